@@ -9,8 +9,8 @@ from typing import Any
 # detects a dead host within 30 s
 KEEPALIVE_IDLE_S, KEEPALIVE_INTERVAL_S, KEEPALIVE_PROBES = 15, 5, 3
 # Receive buffer size for an incoming stream that may pause. The default of 128 KiB holds only two
-# loopback segments. Once it is full, the sender learns of free space only through its own probe,
-# 200 ms later each time.
+# loopback segments. Once the buffer is full, the sender has to probe for free space, which adds 200
+# ms each time.
 RECEIVE_BYTES = 1 << 20
 
 
@@ -22,7 +22,7 @@ def _socket_of(connection: object) -> Any:
 def keep_alive(connection: object) -> None:
     """Enable TCP keepalive, so that a dead peer is detected even on an idle connection.
 
-    `connection` may be a socket, a transport that has one, or None.
+    `connection` may be a socket, a transport that wraps a socket, or None.
     """
     sock = _socket_of(connection)
     if sock is None:

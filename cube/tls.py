@@ -1,4 +1,4 @@
-"""Create the TLS contexts that all of Cube uses. They treat truncated connections as errors.
+"""Create all of Cube's TLS contexts. These contexts treat truncated connections as errors.
 
 Callers decide which peers to trust. The module is in its own layer because both the adapters and
 the client need it, and neither may import the other. It depends only on `ssl`, not on the rest of
@@ -22,9 +22,9 @@ def new_context(protocol: int) -> ssl.SSLContext:
     A connection that ends without the peer's close_notify raises SSLError, because an attacker may
     have truncated it.
 
-    Only OpenSSL's default verify flags are set, on every Python version. Since 3.13,
-    `ssl.create_default_context()` rejects certificates without an authority key identifier, which
-    manually configured Docker engines often have.
+    The context uses OpenSSL's default verify flags on every Python version.
+    `ssl.create_default_context()` is stricter since 3.13: it rejects certificates that lack an
+    authority key identifier, and manually configured Docker engines often use such certificates.
     """
     context = _Context(protocol)
     # Some Python builds, such as Debian 12's, set this option by default. OpenSSL before 3 lacks
@@ -50,7 +50,7 @@ def client_context(ca_file: str | Path | None) -> ssl.SSLContext:
 def unauthenticated_context() -> ssl.SSLContext:
     """Return a client context that accepts any certificate.
 
-    Use it only to find out who a server is, never to send secrets.
+    Use it only to identify a server, never to send secrets.
     """
     context = new_context(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
@@ -59,7 +59,7 @@ def unauthenticated_context() -> ssl.SSLContext:
 
 
 def tls_handshake(context: ssl.SSLContext, connection: socket.socket, host: str) -> ssl.SSLSocket:
-    """Perform the TLS handshake and return the wrapped socket, closing it on failure.
+    """Perform the TLS handshake and return the wrapped socket. Close the socket on failure.
 
     Raise OSError if the handshake fails, and ValueError if the host name is invalid.
     """
@@ -71,7 +71,7 @@ def tls_handshake(context: ssl.SSLContext, connection: socket.socket, host: str)
 
 
 def explain_date_error(error: BaseException | None) -> str:
-    """Explain a certificate that was rejected for its dates, or return an empty string.
+    """Explain an error about an expired or not yet valid certificate. Return "" for other errors.
 
     The usual cause is a wrong clock.
     """
@@ -98,7 +98,7 @@ class _Context(ssl.SSLContext):
         sock: socket.socket,
         server_side: bool = False,
         do_handshake_on_connect: bool = True,
-        # Python's default treats a truncated connection as a normal end.
+        # By default, Python treats a truncated connection as a normal end of stream.
         suppress_ragged_eofs: bool = False,
         server_hostname: str | bytes | None = None,
         session: ssl.SSLSession | None = None,

@@ -1,4 +1,4 @@
-"""Configure all tests with a fixed environment and fixed seeds, and count or forbid skips."""
+"""Give all tests a fixed environment and fixed random seeds, and count or forbid skipped tests."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Stop the garbage collector from scanning modules and tests, saving a tenth of the run time."""
+    """Exclude the loaded modules and tests from garbage collection. This saves 10% of the run time."""
     gc.freeze()
     gc.set_threshold(700, 10, 100)
 

@@ -1,7 +1,7 @@
-"""Choose a node's bind and advertise addresses before its data directory is written.
+"""Choose a node's bind and advertise addresses before anything is written to its data directory.
 
-A joining node needs no explicit address. As in `docker swarm join`, it defaults to the source
-address of the route to the cluster. Explicit addresses are validated, because an unreachable
+A joining node does not need an explicit address. Like `docker swarm join`, it defaults to the
+source address of the route to the cluster. Explicit addresses are validated, because an unreachable
 address would leave the node isolated.
 """
 
@@ -21,7 +21,7 @@ from cube.model.errors import BadConfig, ConfigError
 from cube.model.parsing.addresses import is_loopback, is_unspecified, split_address
 from cube.trust.joining.record import RECORD, NodeRecord
 
-# An unassigned documentation address (RFC 5737), so the route to it is the default route.
+# This address is reserved for documentation (RFC 5737), so it matches only the default route.
 DEFAULT_ROUTE_PROBE_ADDRESS = "192.0.2.1"
 RECORD_BYTES_MAX = 1 << 20
 # Private address ranges (RFC 1918, RFC 4193).
@@ -134,11 +134,11 @@ def resolve_addresses(config: Config, saved_address: str, host: Host) -> Config:
 
 
 def _address_after_move(saved_address: str, listens_at: str, host: Host) -> str:
-    """Return the node's new address if the address has changed since its last start.
+    """Return the node's new address if the address has changed since the node last started.
 
-    Return "" if the node has not moved, or if only the operator can tell. `listens_at` is the
-    explicitly configured bind address. If it is set, a public `saved_address` address that is not on this
-    host may belong to a NAT router, and does not count as a move.
+    Return "" if the node has not moved, or if a move cannot be detected automatically. `listens_at`
+    is the explicitly configured bind address. When it is set, a public `saved_address` may belong
+    to a NAT router, so its absence from this host does not count as a move.
     """
     try:
         address = ipaddress.ip_address(saved_address)
@@ -170,7 +170,7 @@ class _Peers:
             )
 
     def own_address(self) -> str:
-        """Return this host's entry in the bootstrap list, or its source address towards the peers.
+        """Return this host's entry in the bootstrap list, or the source address for reaching the peers.
 
         Return "" if no peers are configured.
         """

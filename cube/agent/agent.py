@@ -1,4 +1,4 @@
-"""The agent, which opens its ports, finds its cluster and runs a node until it is stopped.
+"""The agent opens its ports, finds its cluster and runs a node until it is stopped.
 
 This module only wires components together. Logic that needs testing belongs in the services and
 state machines.
@@ -56,13 +56,13 @@ _log = logging.getLogger(__name__)
 
 
 class Agent:
-    """An agent process, whose whole lifetime is one call to run().
+    """An agent process, which lives for a single call to run().
 
-    The components built in the constructor also exist before the node has joined a cluster.
+    The components that the constructor builds are usable before the node has joined a cluster.
     """
 
     def __init__(self, config: Config, *, task_files_max: int = 0) -> None:
-        """Build the agent's components, passing on any error that `Base` raises.
+        """Build the agent's components. Errors raised by `Base` propagate.
 
         For `task_files_max`, see ProcessSettings.files_max.
         """
@@ -94,7 +94,7 @@ class Agent:
 
     @property
     def name(self) -> str:
-        """Return the name under which the cluster knows this node."""
+        """Return this node's name in the cluster."""
         return self._host.name
 
     @property
@@ -116,7 +116,7 @@ class Agent:
         return None if self._raft is None else self._raft.turns or None
 
     def adopt(self, said: Config) -> None:
-        """Apply the settings in `said` that can be changed while the node is running."""
+        """Apply those new settings that can be changed while the node is running."""
         config = self.base.config = adopted(self.base.config, said)
         for adopt in self._config_listeners:
             adopt(config)
@@ -220,8 +220,8 @@ class Agent:
             on_ready(self)
 
         async with asyncio.TaskGroup() as group:
-            # These run even without a leader, because the node may have been removed or its
-            # certificate may have expired.
+            # These loops start before a leader is known, because a node that was removed or whose
+            # certificate has expired may never find a leader.
             _ = group.create_task(self._exit_when_removed(node), name="removal")
             _ = group.create_task(self._networking.run(node), name="network")
             _ = group.create_task(base.trust.renewal().run(), name="certificate")
@@ -232,7 +232,7 @@ class Agent:
             )
 
     async def _load_drivers(self, record: NodeRecord) -> dict[str, Driver]:
-        """Load the drivers on a thread, so that their 0.1 s of imports overlaps leader discovery."""
+        """Load the drivers in a thread, so that their imports (0.1 s) run during leader discovery."""
         base, cluster_id = self.base, ClusterId(record.cluster_id or "")
         return await asyncio.to_thread(
             make_drivers,
@@ -269,7 +269,10 @@ class Agent:
 
 
 def _make_state_repair(base: Base) -> StateRepair:
-    """Create the state repair service, whose saved states `cube raft snapshot inspect` can read."""
+    """Create the state repair service.
+
+    `cube raft snapshot inspect` can read the states that the service saves.
+    """
 
     def keep(state: ClusterState) -> str:
         path = base.disk.path(REPLACED_STATE_FILE)

@@ -30,7 +30,8 @@ class Base:
     """The shared components of an agent that do not depend on cluster membership.
 
     `me` holds this node's identity and addresses, and `cluster` is the API's view of the node.
-    Components set `facts_changed` when the node has new facts to report to the cluster.
+    Components set `facts_changed` when the node has new information about itself to report to the
+    cluster.
     """
 
     def __init__(self, config: Config) -> None:

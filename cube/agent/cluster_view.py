@@ -1,4 +1,4 @@
-"""The API's view of its node, which implements ports.cluster.Cluster."""
+"""The API's view of the local node. This module implements ports.cluster.Cluster."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def explain_leader(
 ) -> list[Explanation]:
     """Return an explanation if the job is stuck because the leader is failing.
 
-    For `leader`, see LogStatus.
+    `leader` is the leader's Raft member name, as in LogStatus.
     """
     job = state.job_named(job_name)
     leading = {node.id for node in state.nodes.values() if node.facts.member == leader}
@@ -91,9 +91,9 @@ def explain_leader(
 
 
 def ahead_of_leader(status: LogStatus, members: Sequence[MemberView]) -> list[str]:
-    """Return a warning for each node that has applied entries that this leader lacks.
+    """Return a warning for each node that has applied entries missing from this leader's log.
 
-    Applied entries were committed, so the leader's disk must have reverted to older data.
+    Only committed entries are applied, so the leader's disk must have reverted to older data.
     """
     return [
         f"{member.name} has entries of the log that the leader has lost; to restore them, end all other "
@@ -196,7 +196,7 @@ class ClusterView:
 
     @contextlib.contextmanager
     def _naming_silent_voters(self) -> Iterator[None]:
-        """Rewrite an Unavailable error caused by a lost quorum so that it names the missing voters."""
+        """Add the names of the unresponsive voters to an Unavailable error caused by a lost quorum."""
         try:
             yield
         except Unavailable as error:
@@ -233,7 +233,8 @@ class ClusterView:
         found = [f"this node cannot write its log: {status.fault}"] if status.fault else []
         if node.voter_loop.why:
             found.append(node.voter_loop.why)
-        elif len(status.voters) == 1:  # visible on every node; only the leader has more detail
+        # every node can detect this, but only the leader knows the details
+        elif len(status.voters) == 1:
             found.append(ONE_VOTER)
         brake = self._brake.of(self._feed.state.nodes)
         if brake is not None:
@@ -293,7 +294,7 @@ class ClusterView:
     def _with_leader(
         self, state: ClusterState, job: str, found: list[Explanation]
     ) -> list[Explanation]:
-        """Prepend the leader's failure, if any, because it keeps the job's problems from being fixed."""
+        """Prepend the leader's failure, if any. A failing leader cannot fix the job's problems."""
         if not found:
             return found
         leader = self.node.log.status().leader
@@ -306,8 +307,8 @@ class ClusterView:
         known = state.job_named(job)
         if known is not None:
             found += [*explain_silent(state, known), *explain_certificates(state, now_ms, known)]
-        # An application's view omits the proxy's job, so use the full state to decide whether the
-        # proxy has a problem.
+        # An application token cannot see the proxy's job, so use the full state to decide whether
+        # the proxy has a problem.
         if explain_sites(self._feed.state, job):
             found += explain_sites(state, job)
         return found

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-CONFINED = "CUBE_CONFINED"  # set by the unit of `cube agent install`
+CONFINED = "CUBE_CONFINED"  # set by the systemd unit that `cube agent install` creates
 HINT = "cube agent install"
 
 

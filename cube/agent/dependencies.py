@@ -1,4 +1,4 @@
-"""The ports that a node depends on. Production supplies real adapters, and simulations supply fakes."""
+"""The interfaces that a node depends on. Production uses real adapters, and simulations use fakes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Host(Protocol):
     changed: asyncio.Event  # set whenever the result of facts() may have changed
 
     def facts(self, drivers: Mapping[str, DriverInfo]) -> NodeFacts:
-        """Return the facts to report to the cluster about this node and its drivers."""
+        """Return the description of this node and its drivers that is reported to the cluster."""
         ...
 
     async def look(self) -> None:
@@ -46,7 +46,7 @@ class Host(Protocol):
         ...
 
     def judge(self, driver: DriverInfo) -> DriverInfo:
-        """Return the driver's status, overridden by any problem that the host has detected."""
+        """Return the driver's status, adjusted for any problem that the host has detected."""
         ...
 
     def measure(self) -> MemberStats:
@@ -64,7 +64,7 @@ class Outside:
 
     host: Host
     clock: Clock  # the host's clock
-    time: ClusterClock  # the host's clock, corrected to agree with most other nodes
+    time: ClusterClock  # the host's clock, corrected to agree with the clocks of most other nodes
     disk: Disk
     log: Log  # already started
     feed: StateFeed  # the state produced by applying the log's entries
@@ -80,7 +80,8 @@ class Outside:
     backups: Backups | None = None  # None if backups are disabled
     leased_from_ms: int | None = None  # start of the last lease that this node saved to disk
     write_lease: Callable[[int], None]  # may raise OSError
-    new_id: Callable[[], str]  # returns a random string, for command ids and plan seeds
+    # returns a random string, used for command ids and to seed the scheduler's randomness
+    new_id: Callable[[], str]
     dice: RandomSource
-    # imports the scheduler's libraries, which takes 0.1 s
+    # imports the scheduler's libraries (takes about 0.1 s)
     load_scheduler: Callable[[], Awaitable[None]]

@@ -35,12 +35,12 @@ def make_drivers(
 ) -> dict[str, Driver]:
     """Return the node's drivers, by name.
 
-    With `auto`, the Docker driver always exists and is healthy whenever an engine responds. With
-    `auto`, the process driver is enabled only under --insecure. Otherwise it accepts no new tasks,
-    and exists only to manage tasks left by an earlier release or configuration.
+    If Docker is set to `auto`, its driver always exists and is healthy whenever an engine responds.
+    If the process driver is set to `auto`, it is enabled only with --insecure. Otherwise it accepts
+    no new tasks, and only manages tasks left by an earlier release or configuration.
 
-    For `files_max`, see ProcessSettings. `registry` is where the engine pulls the cluster's images
-    from. `on_answer` receives the duration of each engine request.
+    For `files_max`, see ProcessSettings. `registry` is the registry from which the engine pulls the
+    cluster's images. `on_answer` receives the duration of each engine request.
     """
     drivers: dict[str, Driver] = {}
     docker = config.drivers.docker

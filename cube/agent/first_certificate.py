@@ -27,7 +27,7 @@ from cube.trust.joining.bootstrap import make_trust
 from cube.trust.joining.certificates import Enrolment
 
 RETRY_S = 1.0
-JOIN_TOKEN_BYTES_MAX = 1_024  # limit for the token file; a token has 104 characters
+JOIN_TOKEN_BYTES_MAX = 1_024  # size limit for the token file; a token is 104 characters long
 NONCE_BYTES = 16  # a nonce prevents an old response from being replayed
 
 
@@ -92,7 +92,7 @@ class FirstCertificate:
         )
 
     def move(self) -> None:
-        """Delete the certificate after an address change, if the node is able to obtain a new one."""
+        """Delete the certificate after an address change, if the node can obtain a new certificate."""
         if self._can_enrol:
             self._base.disk.delete(CERTIFICATE)
 

@@ -1,4 +1,4 @@
-"""Collect the host's resources and the facts that its node reports to the cluster."""
+"""Detect the host's resources and the other details that a node reports to the cluster."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from cube.worker.disk_pressure import DiskPressure
 
 
 class NodeHost:
-    """The real host of a node. `name` is the name under which the cluster knows the node."""
+    """The production implementation of a node's host. `name` is the node's name in the cluster."""
 
     def __init__(
         self, base: Base, networking: NodeNetworking, images: NodeImages, states: StateRepair

@@ -115,12 +115,12 @@ class Joining:
     ) -> None:
         """Write the initial settings and trust data to the log if this node created the cluster.
 
-        `network` returns the settings of the network between tasks.
+        `network` is a function that returns the settings of the task network.
         """
         record, state = self._records.now, self._base.state
 
         async def try_propose(body: Body, name: str) -> None:
-            """Try to propose `body` once. Callers may retry at once, since propose() waits for a leader."""
+            """Propose `body` once. Callers may retry immediately, since propose() waits for a leader."""
             command_id = CommandId(f"{name}-{record.cluster_id}")
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 await proposer.propose(body, actor="node", command_id=command_id)
@@ -137,11 +137,11 @@ class Joining:
             forget_pending_trust(self._base.disk)
 
     async def _move(self, record: NodeRecord) -> NodeRecord:
-        """Update the node's record after its address has changed since the last start.
+        """Update the node's record if its address has changed since the last start.
 
-        A node that the cluster knows keeps its identity, and the other nodes are notified. A node
-        that the cluster does not know yet joins again, because its old address may have been
-        reassigned. Raise Ended if the node cannot continue.
+        A registered node keeps its identity, and the other nodes are notified of the change. A node
+        that has not registered yet joins again, because its old address may have been reassigned.
+        Raise Ended if the node cannot continue.
         """
         if record.cluster_id is not None:
             state = self._saved_state()

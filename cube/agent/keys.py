@@ -19,7 +19,7 @@ from cube.trust.adapters.envelope import open_envelope
 from cube.trust.ca_rotation import CaRotations
 from cube.trust.joining.keyring import follow_keys, rotate_keys
 
-CONNECTIONS_MAX = 16  # limit for sending a new cluster key to other nodes
+CONNECTIONS_MAX = 16  # maximum number of connections for sending a new cluster key to other nodes
 
 
 class KeyManager:
@@ -31,7 +31,7 @@ class KeyManager:
     def __init__(self, base: Base) -> None:
         self._base = base
         trust = base.trust
-        # Unlike ordinary connections, these verify that the responding node is the one registered
+        # Unlike ordinary connections, these connections verify that the peer is the node registered
         # at that address.
         self._key_peers = HttpPeers(trust.tls.client, lambda: trust.connector(CONNECTIONS_MAX))
         self._rotations = CaRotations(
@@ -89,7 +89,10 @@ def watch_certificates(measures: Measures, base: Base) -> None:
 
 
 def _expiry_gauge(until_ms: Callable[[], int]) -> Callable[[], float]:
-    """Return a gauge callback for an expiry time in seconds, or 0 while there is no certificate."""
+    """Return a gauge callback that reports a certificate's expiry time in seconds.
+
+    The callback reports 0 while there is no certificate.
+    """
 
     def expiry_s() -> float:
         try:

@@ -1,4 +1,4 @@
-"""Accept and limit the connections to a node's API."""
+"""Accept connections to a node's API and limit their number."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ BACKLOG = 128
 # asyncio allocates a 256 KiB buffer for each TLS connection up front and has no public setting for
 # it. This size cuts the cost of a connection from 280 KiB to 90 KiB without slowing reads.
 TLS_BUFFER_BYTES = 64 << 10
-# Release memory once half of a burst of this many connections has closed. The C library would
-# otherwise keep about 5 MiB.
+# After a burst of at least this many connections, release memory once half of them have closed. The
+# C library would otherwise keep about 5 MiB.
 BURST_CONNECTIONS = 64
 MEMORY_RELEASE_DELAY_S = 2.0  # gives the remaining connections of a burst time to close
 
@@ -87,7 +87,7 @@ class ApiServer:
             ) from error
         if not is_loopback(address) and not is_unspecified(address):
             # Also listen on loopback for local clients. If several agents on a host use the same
-            # port, only one succeeds.
+            # port, only one of them can bind it.
             with contextlib.suppress(OSError):
                 self._acceptors.append(self._listen(LOOPBACK, port))
 
@@ -128,7 +128,10 @@ class ApiServer:
         task.add_done_callback(self._handshakes.discard)
 
     async def _handshake(self, guard: ConnectionGuard, connection: socket.socket) -> None:
-        """Complete the TLS handshake, if any, and hand the connection to `guard`. Close it on failure."""
+        """Complete the TLS handshake, if any, and pass the connection to `guard`.
+
+        Close the connection if the handshake fails.
+        """
         tls = self._tls
         try:
             await asyncio.get_running_loop().connect_accepted_socket(
@@ -155,7 +158,7 @@ class ApiServer:
             loop.call_later(MEMORY_RELEASE_DELAY_S, loop.run_in_executor, None, give_back_memory)
 
     def _log_rejection(self, address: str, reason: str) -> None:
-        """Log a rejected connection, rate-limited because any client can trigger the message."""
+        """Log a rejected connection. The message is rate-limited, because any client can trigger it."""
         count = self._rejection_throttle.note(int(asyncio.get_running_loop().time() * 1000))
         if count:
             _log.warning(

@@ -1,4 +1,4 @@
-"""Set up this node's part of the network between tasks, based on its configuration and host."""
+"""Set up this node's part of the task network, based on the node's configuration and host."""
 
 from __future__ import annotations
 
@@ -31,7 +31,8 @@ from cube.worker.adapters.held_ports import HeldPorts
 from cube.worker.launch_networks import LaunchNetworks
 
 ENGINE_SOCKET = "unix:///var/run/docker.sock"  # the Docker Engine's default socket
-INSPECTIONS_MAX = 5  # attempts of up to 20 s each, before the node continues without the network
+# number of attempts (up to 20 s each) before the node continues without the task network
+INSPECTIONS_MAX = 5
 INSPECTION_PAUSE_S = 1.0
 
 _log = logging.getLogger(__name__)
@@ -104,8 +105,8 @@ class NodeNetworking:
         Raise Unavailable if the configuration requires the network and the host cannot provide it.
         """
         if self.mesh.has_addresses:
-            # tasks rely on the network, and a check that times out on a busy host must not disable
-            # it
+            # Tasks already rely on the network. Skip the check, because a timeout on a busy host
+            # would disable the network.
             return
         mesh = mesh_if_unsupported(self._config, os.environ, self._had_network)
         if mesh is None:
@@ -132,9 +133,7 @@ class NodeNetworking:
         )
 
     async def _start_when_caught_up(self) -> None:
-        """Wait for the cluster's settings, rule out conflicts with the host's routes, and start
-        networking.
-        """
+        """Wait for the cluster's settings, check for route conflicts on the host, and start networking."""
         await self._base.feed.caught_up.wait()
         mesh = await self._disable_if_range_in_use(self.mesh)
         if mesh != self.mesh:
@@ -170,7 +169,7 @@ class NodeNetworking:
     async def run(self, node: Node) -> None:
         """Run the network loop until cancelled.
 
-        The loop changes nothing until the node has caught up, unless it learns that the node was
+        The loop makes no changes until the node has caught up with the log or is known to have been
         removed.
         """
         await self._loop.run(node.member_states)
@@ -187,9 +186,9 @@ class NodeNetworking:
 async def inspect_host(network: Network, *, had_network: bool) -> Mesh:
     """Return the host's network capabilities, retrying while the result is uncertain.
 
-    A timeout is always retried, because tasks placed meanwhile would stay outside the cluster's
-    network. Other failures are retried if the host had the network, because leaving it would cut
-    connections.
+    A timeout is always retried, because tasks placed in the meantime would stay outside the
+    cluster's network. Other failures are retried only if the host was already in the network,
+    because leaving the network would break connections.
     """
     mesh = Mesh()
     for attempt in range(INSPECTIONS_MAX):
@@ -213,10 +212,11 @@ def engine_of(config: Config, env: Mapping[str, str]) -> str:
 def mesh_if_unsupported(
     config: Config, env: Mapping[str, str], had_network: Callable[[], bool]
 ) -> Mesh | None:
-    """Return a Mesh that explains why the host cannot join the network, or None if it may.
+    """Return a Mesh that explains why the host cannot join the network, or None if no reason is found.
 
     These checks run before the kernel is queried. `had_network` reports whether the host was in the
-    network before, in which case a briefly missing engine is not a reason to leave.
+    network before. If it was, the host stays in the network while its Docker Engine is briefly
+    missing.
     """
     if config.network.enabled is Switch.OFF:
         return Mesh(MeshKind.NONE, reason='[network] enabled = "false" in its configuration')

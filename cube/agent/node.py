@@ -1,8 +1,8 @@
 """A node that has joined its cluster. It gossips, follows the log, votes or leads, and runs tasks.
 
-A node is fully constructed from the start and depends only on ports. cube.agent.agent supplies the
-real adapters, and simulations supply fakes. The agent's other work (task networking, keys, images)
-runs in separate loops.
+A node is fully initialised by its constructor and depends only on abstract ports. cube.agent.agent
+supplies the real adapters, and simulations supply fakes. The agent's other work (task networking,
+keys, images) runs in separate loops.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ from cube.worker.local_tasks import DriverTasks
 from cube.worker.orphans import Orphans
 from cube.worker.worker_loop import WorkerLoop
 
-CATCH_UP_TIMEOUT_MS = 2_000  # timeout of one read barrier, which is retried until it succeeds
+# timeout for each read barrier attempt; attempts repeat until the barrier succeeds
+CATCH_UP_TIMEOUT_MS = 2_000
 VOTER_SILENCE_MS = 5_000  # voters that stay silent for this long are reported as unresponsive
 LEADER_POLL_INTERVAL_S = 0.05  # how often a starting node checks whether a leader is known
 
@@ -308,8 +309,8 @@ class Node:
     def _heartbeat_target(self) -> str | None:
         """Return the address to send heartbeats to, or None if no heartbeats should be sent.
 
-        The leader sends none. Neither does a node that cannot write its log, because it would never
-        learn of tasks assigned to it.
+        The leader sends no heartbeats. Neither does a node that cannot write its log, because such
+        a node would never learn about the tasks assigned to it.
         """
         leader = None if self.log.status().fault else self.leader_http()
         return None if leader == self._me.http_address else leader
@@ -324,7 +325,8 @@ class Node:
         return known_http_addresses(self._me.http_address, configured, nodes, self.members())
 
     def _on_no_log_source(self, why: str) -> None:
-        # after catch-up the error is transient, and each request reports it
+        # once the node has caught up, this error is transient and each request reports it
+        # separately
         if not self._feed.caught_up.is_set():
             self._not_ready(why)
 
@@ -344,8 +346,8 @@ class Node:
         """Run the node until cancelled. An exception in any loop is a bug and propagates.
 
         `found` is awaited once there is a leader, so that the first node can initialise the
-        cluster. `beside` returns additional loops to run from then on. `on_ready` is called with
-        the node's name once the API is fully available.
+        cluster. `beside` returns additional loops, which are started afterwards. `on_ready` is
+        called with the node's name once the API is fully available.
         """
         await self.gossip.start(self._gossip_seeds())
         opening = asyncio.create_task(self._open(), name="opening")

@@ -37,8 +37,8 @@ class PeerRequestHandler:
     ) -> None:
         """Create the handler.
 
-        `seal_shared(purpose, secret)` encrypts data for hosts with the same secret file, and is
-        None if this host has no such file. `take_key` is CaRotations.take.
+        `seal_shared(purpose, secret)` encrypts data for hosts that have the same secret file. Pass
+        None if this host has no secret file. `take_key` is CaRotations.take.
         """
         self._cluster = cluster
         self._bootstrap_view = bootstrap_view
@@ -57,8 +57,8 @@ class PeerRequestHandler:
     def _reject_taken_address(self, request: JoinRequest) -> None:
         """Raise Unavailable if the Raft address already belongs to another node.
 
-        A node that lost its disk is a new node. It must not take over the vote of the old one,
-        whose log it lacks.
+        A node that has lost its disk counts as a new node. It lacks the old node's log, so it must
+        not inherit the old node's vote.
         """
         for node in self._cluster.state().nodes.values():
             if node.facts.raft_address == request.raft_address and node.id != request.node_id:
@@ -76,8 +76,8 @@ class PeerRequestHandler:
         voters = tuple(sorted(voter.address for voter in log.status().voters))
         name = self._name_for(request)
         if name in voters:
-            # A joining node has no log, so this address belongs to a voter that lost its disk
-            # before it registered.
+            # The address belongs to a voter that never registered. A joining node has no log, so
+            # that voter must have lost its disk.
             raise Unavailable(
                 f"Raft address {request.raft_address} already belongs to a voter; give the new node "
                 "another port"
@@ -96,14 +96,15 @@ class PeerRequestHandler:
         )
 
     def _gossip_seeds(self) -> tuple[str, ...]:
-        """Return the gossip addresses of this node and all known nodes, as seeds for a new node."""
+        """Return the gossip addresses of this node and all known nodes, for a new node to contact."""
         known = {node.facts.gossip_address for node in self._cluster.state().nodes.values()}
         return (self._gossip_address, *sorted(known - {self._gossip_address}))
 
     def _name_for(self, request: JoinRequest) -> str:
         """Return the joining node's Raft member name (NodeFacts.member).
 
-        The name is the node's Raft address, plus its id if another node already has that name.
+        The name is normally the node's Raft address. If that name is taken, the node's id is
+        appended.
         """
         nodes, address = self._cluster.state().nodes, request.raft_address
         if request.node_id in nodes:

@@ -1,4 +1,7 @@
-"""Serve the cluster's images to the local Docker Engine on loopback, where it does not require TLS."""
+"""Serve the cluster's images to the local Docker Engine.
+
+The registry listens on loopback, where the engine does not require TLS.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ _log = logging.getLogger(__name__)
 
 
 class RegistryPort:
-    """The local registry's listener, open from open() until close() if a port is configured."""
+    """The local registry's listener. If a port is configured, it listens from open() until close()."""
 
     def __init__(self, config: Config) -> None:
         self._configured_port = config.images.port
@@ -31,8 +34,8 @@ class RegistryPort:
     async def open(self, api: web.Application) -> None:
         """Start serving images from this node's `api`.
 
-        If another agent has the configured port, use any free port. Raise Unavailable if none is
-        free.
+        If another agent is using the configured port, fall back to any free port. Raise Unavailable
+        if no port is free.
         """
         if not self._configured_port:
             return

@@ -16,8 +16,9 @@ from cube.cluster.state_feed import StateFeed
 from cube.model.cluster import NodeFacts
 from cube.trust.joining.registration import Registration
 
-# Wait this long for another node to confirm our membership. The node that reported the removal may
-# have a diverged history, after `cube cluster recover` was run while the majority was alive.
+# How long to wait for another node to confirm that this node is still a member. The node that
+# reported the removal may have a diverged history. That happens if `cube cluster recover` is run
+# while the majority is still alive.
 REMOVAL_CONFIRMATION_S = 3.0
 NETWORK_TEARDOWN_TIMEOUT_S = 10.0  # time allowed for tearing down this node's network
 POLL_INTERVAL_S = 0.1

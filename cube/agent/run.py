@@ -1,4 +1,4 @@
-"""The entry point of `cube agent`, which loads the configuration, runs a node and returns an exit code."""
+"""The entry point of `cube agent`. It loads the configuration, runs a node and returns an exit code."""
 
 from __future__ import annotations
 
@@ -63,7 +63,8 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
         config = resolve_addresses(
             loaded, read_saved_address(Path(loaded.node.data_dir)), SystemHost()
         )
-    except BadConfig as error:  # worth a restart, since a booting host may get its address later
+    # a restart may help, since a booting host may not have its address yet
+    except BadConfig as error:
         _ = _report_error(error)
         return EXIT_FAILED
     if foreign := _foreign_directories(Path(config.node.data_dir)):
@@ -139,7 +140,7 @@ def _report_error(error: BaseException) -> int:
 
 
 def _foreign_directories(data_dir: Path) -> list[str]:
-    """Return the directories that the agent would take over even though no agent created them."""
+    """Return the existing directories that the agent would use but that no agent created."""
     if os.path.lexists(data_dir / RECORD):
         return []
     return [
@@ -152,8 +153,8 @@ def _foreign_directories(data_dir: Path) -> list[str]:
 def _taken_ports(config: Config) -> list[tuple[str, str, str]]:
     """Return (address, flag, reason) for each port that cannot be bound.
 
-    This is checked before the data directory is written, because a new cluster would keep a wrong
-    port.
+    This check runs before anything is written to the data directory, because a new cluster would
+    otherwise save the unusable port.
     """
     bind = config.bind
     wanted = (
@@ -276,8 +277,9 @@ def _announce(config: Config, agent: Agent) -> None:
 def _next_node_lines(config: Config, agent: Agent) -> list[str]:
     """Return the lines of the startup banner that explain how to add another node.
 
-    The agent that created the cluster prints a join token once, and only to a terminal, because
-    other users may be able to read redirected output. A token that never expires is not printed.
+    The agent that created the cluster prints a join token once. It prints the token only to a
+    terminal, because other users may be able to read redirected output. A token without an expiry
+    is never printed.
     """
     if config.insecure:
         line = f"cube agent --insecure --join {agent.http_address} {_second_agent_flags(config, agent)}"
@@ -311,7 +313,7 @@ def _next_node_lines(config: Config, agent: Agent) -> list[str]:
 
 
 def _second_agent_flags(config: Config, agent: Agent) -> str:
-    """Return flags for another agent on this host that avoid this agent's ports and directory."""
+    """Return flags for starting a second agent on this host with different ports and data directory."""
     data_dir = f"--data-dir {config.node.data_dir}-2"
     head, _, last = agent.advertise.rpartition(".")
     if last.isdigit() and 0 < int(last) < 254:

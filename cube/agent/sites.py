@@ -1,4 +1,4 @@
-"""Serve sites on this node, and manage their certificates while it is the leader."""
+"""Serve sites on this node, and manage site certificates while this node is the leader."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ from cube.sites.site_loop import SiteLoop
 
 
 class NodeSites:
-    """The site-serving loops of one node. `loop` is created early, because proxy launches need it."""
+    """The loops that serve sites on one node.
+
+    `loop` is created early, because it is needed to launch the proxy.
+    """
 
     def __init__(self, base: Base, why_not: Callable[[], str]) -> None:
         """Create the site loop. For `why_not`, see SiteLoop."""

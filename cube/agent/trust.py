@@ -151,7 +151,7 @@ class NodeTrust:
         return self.tls.peer(ssl_object)
 
     def connector(self, connections_max: int) -> NodeConnector:
-        """Return a connector that verifies that each peer is the node registered at its address."""
+        """Return a connector that checks each peer against the node registered at the peer's address."""
         return NodeConnector(self.tls.client, self.tls.peer, self._nodes_at, limit=connections_max)
 
     def _rejection_reason(self, node_id: NodeId, key: str, shown: bytes) -> str:
@@ -247,7 +247,7 @@ class NodeTrust:
         return certificate_facts(self._own_certificate(), (ca_certificate_pem,)).ca != ""
 
     def key_facts(self) -> NodeKeyFacts:
-        """Return the facts about this node's keys that are reported to the cluster."""
+        """Return the information about this node's keys that is reported to the cluster."""
         try:
             facts = certificate_facts(self._own_certificate(), self.trusted_cas())
         except (Unavailable, BadPacket):

@@ -1,5 +1,6 @@
-"""Build the API as an aiohttp application. The only resource that it opens is the session to other
-nodes.
+"""Build the API as an aiohttp application.
+
+The application opens only one resource, the client session for requests to other nodes.
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ from cube.api.registry_errors import IS_LOCAL, ROOT
 from cube.api.routes import ROUTES
 
 KEEPALIVE_S = 60.0  # idle connection timeout; clients reconnect transparently
-# Each forwarded request or stream holds one connection to another node, and ApiSettings limits
-# their number. A lower value here could make a request wait for another user's `logs -f` to end.
+# Each forwarded request or stream holds one connection to another node, and ApiSettings already
+# limits how many there are. A lower limit here could make a request wait until another user's `logs
+# -f` ends.
 NODE_CONNECTIONS_MAX = 768 + 1_024
 
 
@@ -48,8 +50,8 @@ def _application(
         middlewares=[boundary],
         client_max_size=api.settings.body_bytes_max,
         handler_args={
-            # Compressed bodies are rejected by their header. Inflating them first would allow
-            # decompression bombs.
+            # Compressed bodies are rejected based on their header. Decompressing them first would
+            # allow decompression bombs.
             "auto_decompress": False,
             "keepalive_timeout": KEEPALIVE_S,
             "logger": log,

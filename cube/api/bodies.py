@@ -38,8 +38,8 @@ _AT = re.compile(r"^(?P<what>.*?)(?: - at `\$(?P<where>[^`]*)`)?$", re.DOTALL)
 _UNKNOWN_FIELD = re.compile(r"unknown field `(?P<field>.*)`")
 _WHERE_PART = re.compile(r"\.([A-Za-z0-9_-]+)|\[(\d+|\.\.\.)\]")
 DETAIL_CHARS_MAX = 300
-# Body limit for unauthenticated routes. A certificate request with all of a host's names takes 6
-# KiB.
+# Body size limit for unauthenticated routes. A certificate request that lists all of a host's names
+# takes 6 KiB.
 OPEN_BODY_BYTES_MAX = 16 << 10
 
 
@@ -93,7 +93,7 @@ async def read_body(call: Call, bytes_max: int | None = None) -> bytes:
 
 
 async def _read_limited(request: web.Request, bytes_max: int) -> bytes | None:
-    """Read the body, or return None as soon as it exceeds `bytes_max`, ignoring its declared length."""
+    """Read the body, or return None as soon as it exceeds `bytes_max`. The declared length is ignored."""
     data = bytearray()
     async for piece in request.content.iter_any():
         data += piece
@@ -128,7 +128,7 @@ async def read_json(call: Call, shape: type[T]) -> tuple[T, bytes]:
 
 
 def tree_of(data: bytes, parse: Callable[[bytes], object]) -> object:
-    """Parse `data` into a tree. Raise Problem if it is malformed."""
+    """Parse `data` into plain Python objects. Raise Problem if it is malformed."""
     try:
         return parse(data)
     except BadConfig as error:

@@ -1,7 +1,7 @@
-"""The middleware that gives each request an id, load limits, common headers and problem+json errors.
+"""Middleware that assigns request ids, limits load, adds common headers and renders errors.
 
-This is one of the three places in Cube that catch Exception. An unexpected exception is a bug. Its
-traceback is logged, but not sent to the client.
+Errors are sent as problem+json. This is one of the three places in Cube that catch Exception. An
+unexpected exception is a bug, so its traceback is logged. The traceback is not sent to the client.
 """
 
 from __future__ import annotations
@@ -31,9 +31,11 @@ log = logging.getLogger(__name__)
 
 API: web.AppKey[Api] = web.AppKey("api", Api)
 REQUEST_ID = web.RequestKey("request_id", str)
-KIND = web.RequestKey("kind", str)  # "read" or "write", for requests whose latency is meaningful
+# "read" or "write"; set only on requests whose latency is worth measuring
+KIND = web.RequestKey("kind", str)
 INDEX = web.RequestKey("index", int)
-PAGE = web.RequestKey("page", str)  # the request's Origin, if it is another node's dashboard
+# the request's Origin header, if the request comes from another node's dashboard
+PAGE = web.RequestKey("page", str)
 QUORUM = "X-Cube-Quorum"  # `yes` or `no`; absent before the node has a log
 PROBLEM_JSON = "application/problem+json"
 _PRECONDITIONS = ("If-Match", "If-None-Match")
@@ -108,7 +110,10 @@ async def _answer_or_problem(
 def _audit_write(
     api: Api, request: web.Request, response: web.StreamResponse, problem: Problem | None
 ) -> None:
-    """Audit and log a write request. Rejections that the audit only counts are not logged."""
+    """Audit and log a write request.
+
+    A rejected request is not logged if the audit counts it without recording it.
+    """
     note = audit.final_note(request, response, problem, api.cluster.node_id())
     if note is None:
         return
@@ -146,7 +151,7 @@ def _answer_problem(request: web.Request, problem: Problem) -> web.Response:
 async def add_headers(request: web.Request, response: web.StreamResponse) -> None:
     """Add the common response headers.
 
-    This handles on_response_prepare, so it also covers streams and aiohttp's own responses.
+    This is an on_response_prepare callback, so it also covers streams and aiohttp's own responses.
     """
     api = request.app[API]
     headers = response.headers
@@ -194,7 +199,8 @@ def make_handler(route: Route) -> Answer:
         if guard is not None and identity.kind is not CallerKind.NOBODY:
             guard.on_authenticated(identity.actor)
         request[audit.ACTOR] = identity.actor
-        # Trust the forwarding header only from nodes, or a user could set it to evade the audit.
+        # Trust the forwarding header only if a node sent it. Otherwise a user could set it to evade
+        # the audit.
         is_from_node = bool(identity.node_id) or not api.access.tokens
         request[audit.PASSED_ON] = is_from_node and FORWARDED in request.headers
         _check_preconditions(route, request)
@@ -222,10 +228,11 @@ def make_handler(route: Route) -> Answer:
 
 
 def _compress_if_large(request: web.Request, response: web.StreamResponse) -> None:
-    """Enable gzip for a large response, which shrinks it to about a tenth.
+    """Enable gzip for a large response, reducing it to about a tenth of its size.
 
-    The dashboard fetches all nodes every five seconds, possibly over a mobile connection. Forwarded
-    requests are exempt, because the forwarding node relays the response unchanged.
+    This matters because the dashboard fetches all nodes every five seconds, possibly over a mobile
+    connection. Forwarded requests are exempt, because the forwarding node relays the response
+    unchanged.
     """
     if (
         isinstance(response, Reply)
@@ -258,7 +265,7 @@ def _check_preconditions(route: Route, request: web.Request) -> None:
 
 @contextlib.contextmanager
 def _admitted(call: Call) -> Iterator[None]:
-    """Count the request against its lane's limit while it runs. Raise Problem if the lane is full."""
+    """Count a running request against its concurrency limit. Raise Problem if the limit is reached."""
     api = call.api
     lane = Lane.WAITS if call.blocks and call.route.lane is Lane.REQUESTS else call.route.lane
     token, is_operator = share_of(call.identity, call.request.headers, api.cluster.state().trust)

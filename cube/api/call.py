@@ -46,7 +46,8 @@ from cube.ports.cluster import Cluster, Peers, Proposed, SealSecret, TokenIssuer
 from cube.ports.diagnosis import Diagnosis
 
 JSON = "application/json"
-INLINE_SLOTS_MAX = 4_000  # most slots and tasks of a job to process on the event loop (about 20 ms)
+# jobs with at most this many slots and tasks are processed on the event loop (about 20 ms)
+INLINE_SLOTS_MAX = 4_000
 SENT_BLOBS_MAX = 10_000  # enough for five images of the maximum size
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -61,16 +62,18 @@ class ApiSettings(msgspec.Struct, frozen=True, kw_only=True):
     body_bytes_max: int = 1 << 20  # an encoded job takes at most a quarter of this
     body_timeout_ms: int = 30_000  # a slow sender must not keep a request open forever
     requests_max: int = 256  # concurrent requests, not counting streams
-    # limit for each other Lane, whose requests hold a socket for a long time
+    # limit for each of the other lanes, where requests hold a socket for a long time
     streams_max: int = 256
     barrier_timeout_ms: int = 5_000
     min_index_timeout_ms: int = 10_000
     wait_ms_default: int = 30_000
     wait_ms_max: int = 300_000
-    log_hops_max: int = 1_024  # connections to other nodes for job logs, one per node and stream
+    # maximum connections to other nodes for job logs; each stream needs one connection per node
+    log_hops_max: int = 1_024
     # keep-alive interval of event streams, since proxies close connections that idle for a minute
     heartbeat_ms: int = 15_000
-    # wait for the first followed output, so that an early error still gets an error response
+    # how long a followed stream waits for its first output, so that an early failure can still be
+    # sent as an error response
     first_chunk_ms: int = 250
     stream_poll_ms: int = 1_000  # how often a stream checks whether its client has disconnected
     stream_write_ms: int = 30_000  # a client that reads nothing for this long is disconnected
@@ -81,7 +84,7 @@ class ApiSettings(msgspec.Struct, frozen=True, kw_only=True):
 class Kind(enum.StrEnum):
     """The way a route uses the state, which determines its standard parameters and limits."""
 
-    PLAIN = "plain"  # needs no cluster, so it also works before the node has joined
+    PLAIN = "plain"  # does not need a cluster, so it also works before the node has joined
     READ = "read"  # accepts consistent, min_index, index and wait
     PAGE = "page"  # a paginated read; also accepts limit and cursor
     WRITE = "write"  # accepts an Idempotency-Key
@@ -96,8 +99,8 @@ PAGE_PARAMETERS = frozenset({"limit", "cursor"})
 class Reply(web.Response, Generic[View]):
     """A response whose body is a `View` encoded as JSON.
 
-    The type parameter lets the type checker verify handlers, and cube.api.openapi.document
-    publishes it.
+    The type parameter lets the type checker verify handlers. cube.api.openapi.document also
+    publishes it as the response schema.
     """
 
 
@@ -107,13 +110,13 @@ Answer = Callable[["Call"], Awaitable[web.StreamResponse]]
 class Route(msgspec.Struct, frozen=True):
     """The definition of one API route.
 
-    `query` lists the route's own parameters. `versioned` means that it honours If-Match and
-    If-None-Match. `lane` is the concurrency limit that its requests count against; blocking queries
-    use WAITS instead.
+    `query` lists the route's own parameters. `versioned` means that the route honours If-Match and
+    If-None-Match. `lane` selects the concurrency limit for the route's requests, except that
+    blocking queries always use WAITS.
 
     cube.api.openapi reads the docstring and return type of `answer`, and three more fields. `body`
     is the type of the JSON body, or a mapping from media types to types. `statuses` lists the
-    success codes. `media` is the response's media type if it is not a Reply, with alternatives
+    success codes. `media` is the media type of a response other than a Reply, with alternatives
     joined by " or ".
     """
 
@@ -145,7 +148,7 @@ class Route(msgspec.Struct, frozen=True):
 
     @property
     def app_role(self) -> Role | None:
-        """Return the role that an application's token needs, or None if the route is closed to it."""
+        """Return the role that an application token needs, or None if such tokens cannot use the route."""
         return role_for_apps(self.method, self.path, self.role)
 
     @property
@@ -216,7 +219,9 @@ class Api:
         self.saves = 0  # number of snapshot downloads in progress
         self.measures = measures or Measures()
         self.note = (
-            note  # audits a write that bypasses the log; returns False if it was only counted
+            # audits a write that bypasses the log; returns False if the write was counted but not
+            # recorded
+            note
         )
         self.sign_ins = SignInCodes()
         self.diagnose = diagnose
@@ -226,8 +231,9 @@ class Api:
         self._request_number = 0
 
     def now_ms(self) -> int:
-        """Return the current time, never earlier than the cluster's, so a slow clock cannot extend
-        a token.
+        """Return the current time, but never a time earlier than the cluster's.
+
+        This prevents a slow clock from extending a token's lifetime.
         """
         return max(self.cluster.state().now_ms, self.clock.now_ms())
 
@@ -252,7 +258,9 @@ class Call:
 
     @property
     def state(self) -> ClusterState:
-        """Return the state that the caller may see: all of it, or one application's part."""
+        """Return the state that the caller may see, which is either the whole state or one
+        application's part.
+        """
         if not self.identity.app:
             return self._state
         if self._view is None:
@@ -264,9 +272,14 @@ class Call:
         self._state, self._view = state, None
 
     def may_read_blob(self, digest: str) -> bool:
-        """Return True if the blob is in an image visible to the caller, or its application uploaded it."""
+        """Return True if the caller may read the blob.
+
+        The blob must belong to an image that the caller can see, or have been uploaded by the
+        caller's application.
+        """
         app = self.identity.app
-        # On loopback every blob is readable without a login, so an engine will not upload it again.
+        # On loopback, every blob is readable without a login, so that an engine does not upload a
+        # blob again.
         if not app or self.request.app.get(IS_LOCAL) or (app, digest) in self.api.sent_blobs:
             return True
         images = (
@@ -308,9 +321,9 @@ class Call:
         self.state = self.api.cluster.state()
 
     async def find(self, look: Callable[[ClusterState, *Args], T], *args: *Args) -> T:
-        """Look up the target of a write in the state with `look`. May raise Problem or Unavailable.
+        """Call `look` to find the target of a write in the state. May raise Problem or Unavailable.
 
-        This node may be behind, so after a failed lookup it catches up and tries once more.
+        This node may be behind, so if the lookup fails, catch up with the log and try once more.
         """
         with contextlib.suppress(Problem):
             return look(self.state, *args)
@@ -333,11 +346,11 @@ class Call:
 
     @property
     def secret_seed(self) -> str | None:
-        """Return the seed that gives a repeated request the same secret, or None without an
-        Idempotency-Key.
+        """Return the seed from which a secret is derived, or None if there is no Idempotency-Key.
 
-        The command id alone must not be the seed, because it is stored in the log, next to the
-        cluster key on every disk.
+        A repeated request gets the same seed and therefore the same secret. The command id alone
+        would not be a safe seed, because every disk stores both the log, which contains that id,
+        and the cluster key.
         """
         command_id = self.command_id
         if command_id is None:
@@ -346,7 +359,7 @@ class Call:
 
     @property
     def is_repeatable(self) -> bool:
-        """Return True if the request has an Idempotency-Key, so that a retry gets the first outcome."""
+        """Return True if the request has an Idempotency-Key, which lets a retry get the original result."""
         return "Idempotency-Key" in self.request.headers
 
     @property
@@ -403,7 +416,7 @@ class Call:
         return proposed
 
     def expected_version(self) -> int | None:
-        """Return the version required by If-Match, 0 for `If-None-Match: *`, or None without either."""
+        """Return the version required by If-Match, 0 for `If-None-Match: *`, or None if neither is sent."""
         match, none_match = (self.request.headers.get(h) for h in ("If-Match", "If-None-Match"))
         if match is not None and none_match is not None:
             raise Problem("bad_request", "send If-Match or If-None-Match, not both")
@@ -428,7 +441,9 @@ class Call:
             return await asyncio.to_thread(work)
 
     async def slots_of(self, job: Job) -> JobSlots:
-        """Return the job's slots like SlotsOfJobs.of, using a thread for a large job that has changed."""
+        """Return the job's slots, as SlotsOfJobs.of does. Use a thread if the job is large and has
+        changed.
+        """
         slots, state = self.api.slots, self.state
         size = len(state.ids_of_job(job.id)) + sum(
             group.count for group in job.spec.groups.values()

@@ -129,7 +129,7 @@ class Problem(Exception):
 # Neither aiohttp nor browsers can read the body of a rejected WebSocket handshake, so the problem
 # is also sent in this header.
 PROBLEM_HEADER = "X-Cube-Problem"
-# limit for each message before URL quoting, because header size is limited
+# length limit for each message before URL quoting, because headers must be small
 _SHORT_CHARS_MAX = 1_000
 
 
@@ -211,7 +211,7 @@ def _http_problem(error: web.HTTPException) -> Problem:
 def refused(rejected: Rejected) -> Problem:
     """Return the Problem for a command that the state machine rejected."""
     code = _CODE_BY_REJECT_REASON[rejected.reason]
-    # the message describes a bug, and is already in the log of the node that applied the command
+    # the message describes a bug and was already logged by the node that applied the command
     if code == "internal":
         return Problem(
             "internal", "the command failed because of a bug in Cube; nothing was changed"

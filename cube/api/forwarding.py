@@ -40,7 +40,7 @@ ANSWER_BYTES_MAX = 16 << 20
 
 
 def find_live_task(call: Call, name: str) -> Task:
-    """Return the named task. Raise Problem if it is unknown, unplaced or has ended."""
+    """Return the named task. Raise Problem if it is unknown, is not placed yet or has ended."""
     row = find_task(call.state, call.api.slots, name)
     if isinstance(row, Unplaced):
         raise Problem(
@@ -71,7 +71,7 @@ def other_node(call: Call, task: Task) -> Node | None:
 
 
 def is_here(call: Call, node: Node) -> bool:
-    """Return True if `node` is this node. Raise Problem for another node that cannot be reached."""
+    """Return True if `node` is this node. Raise Problem if it is another node and is unreachable."""
     if node.id == call.api.cluster.node_id():
         return True
     check_not_forwarded(call, f"this is not node {node.name}")
@@ -204,9 +204,10 @@ async def _ticket(call: Call, node: Node, method: str, target_url: URL) -> str:
 
 
 async def _store_token_key(call: Call, token: ApiToken) -> None:
-    """Store the key that verifies this token's tickets in the cluster's state. May raise Problem.
+    """Save this token's ticket verification key in the cluster's state. May raise Problem.
 
-    Tokens from before 0.2.0 have no such key until it is first needed, and 0.2.0 keeps them valid.
+    Tokens created before 0.2.0 are still valid, but their key is saved only when it is first
+    needed.
     """
     command = KeepTokenKey(token.id, call.api.tokens.token_key(token.secret))
     proposed = await call.api.cluster.propose(command, actor=call.actor)
@@ -216,7 +217,7 @@ async def _store_token_key(call: Call, token: ApiToken) -> None:
 
 
 def timeout(call: Call, read_ms: int | None) -> aiohttp.ClientTimeout:
-    """Return the timeouts for a forwarded request. `read_ms` limits idle time, unless it is None."""
+    """Return the timeouts for a forwarded request. `read_ms` is the idle timeout, or None for no limit."""
     return aiohttp.ClientTimeout(
         total=None,
         sock_connect=call.api.settings.connect_timeout_ms / 1000,

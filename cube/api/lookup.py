@@ -1,4 +1,4 @@
-"""Resolve references in URL paths, which may be an id, a unique id prefix or a name."""
+"""Resolve the references in URL paths. A reference is an id, a unique id prefix or a name."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.task import Task
 from cube.model.units import whole_number
 
-CANDIDATES_MAX = 10  # most candidates listed in an "ambiguous" error
+CANDIDATES_MAX = 10  # maximum number of candidates listed in an "ambiguous" error
 _ID_PREFIX = re.compile(r"[0-9a-f]{1,16}")
 _NODE_PREFIX = re.compile(r"[0-9a-f][0-9a-f-]{0,35}")
 _SHOWN_CHARS_MAX = 80
 
 
 def shown(reference: str) -> str:
-    """Return user input truncated and with unprintable characters replaced, for use in a message."""
+    """Truncate user input and replace unprintable characters, so that it can be quoted in a message."""
     cut = reference[:_SHOWN_CHARS_MAX] + ("…" if len(reference) > _SHOWN_CHARS_MAX else "")
     return "".join(char if char.isprintable() else "\ufffd" for char in cut)
 
@@ -57,7 +57,8 @@ class NodesAt:
 def _by_http_address(nodes: Mapping[NodeId, Node]) -> dict[str, frozenset[NodeId]]:
     """Map each lowercased API address to node ids.
 
-    An address can have several ids, because a node that lost its disk may have been replaced there.
+    An address can have several ids, because a node that lost its disk may have been replaced by a
+    new node at the same address.
     """
     found: dict[str, frozenset[NodeId]] = {}
     for node_id, node in nodes.items():
@@ -88,8 +89,9 @@ def find_node(state: ClusterState, reference: str) -> Node:
 def find_task(state: ClusterState, slots: SlotsOfJobs, reference: str) -> Task | Unplaced:
     """Find a task by id, id prefix or name. Raise Problem if it is unknown or ambiguous.
 
-    A name resolves to the slot's newest unfinished task. Failing that, it resolves to the slot
-    itself if the slot is waiting for a task, and otherwise to the slot's newest task.
+    A name resolves to the slot's newest unfinished task. If there is none and the slot is waiting
+    for a task, the name resolves to the slot itself. Otherwise it resolves to the slot's newest
+    task.
     """
     task = state.tasks.get(TaskId(reference)) or _by_prefix(state, reference)
     if task is not None:
@@ -111,9 +113,10 @@ def find_task(state: ClusterState, slots: SlotsOfJobs, reference: str) -> Task |
 
 
 def find_placed_task(state: ClusterState, reference: str) -> Task | None:
-    """Find a task like find_task(), but fall back to the newest finished task, for reading output.
+    """Find the task whose output should be read.
 
-    Return None if no task was ever placed under this name, or if it is no longer in the state.
+    This works like find_task(), but falls back to the newest finished task. Return None if no task
+    was ever placed under this name, or if the task is no longer in the state.
     """
     task = state.tasks.get(TaskId(reference)) or _by_prefix(state, reference)
     if task is not None:
@@ -135,7 +138,7 @@ def _by_prefix(state: ClusterState, reference: str) -> Task | None:
 
 
 def _by_name(state: ClusterState, reference: str) -> tuple[list[Task], Job | None]:
-    """Return the named slot's tasks, oldest first, and the job that currently has the name.
+    """Return the tasks of the named slot, oldest first, and the current job with that job name.
 
     The tasks of a cron job are ordered by run.
     """

@@ -1,10 +1,11 @@
 """Rate-limit aiohttp's log messages about malformed requests.
 
-aiohttp logs a traceback for each one, which any client can trigger at will. This module reduces
-them to one line per minute. aiohttp's other messages indicate bugs and are left unchanged.
+aiohttp logs a traceback for each malformed request, so any client could flood the log. This module
+reduces those messages to one line per minute. aiohttp's other messages indicate bugs and are left
+unchanged.
 
-aiohttp itself responds to requests that its parser rejects, such as a 10 KiB header, with a
-plain-text 400.
+If aiohttp's parser rejects a request, for example because of a 10 KiB header, aiohttp itself
+responds with a plain-text 400.
 """
 
 from __future__ import annotations

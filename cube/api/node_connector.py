@@ -1,4 +1,4 @@
-"""Connect to other nodes, and send nothing until the peer proves that the address is its own."""
+"""Connect to other nodes, verifying each peer's identity before any data is sent."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class WrongNode(aiohttp.ClientConnectionError):
 
 
 class NodeConnector(aiohttp.TCPConnector):
-    """A connector that checks each peer's certificate against the nodes registered at its address.
+    """A connector that checks each peer's certificate against the nodes registered at the peer's address.
 
     `peer` returns the identity in a connection's certificate, or raises BadPacket. `nodes_at`
     returns the nodes that may respond at `host:port`.
@@ -40,7 +40,7 @@ class NodeConnector(aiohttp.TCPConnector):
     async def connect(
         self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
     ) -> Connection:
-        """Connect like aiohttp does, and raise WrongNode if the peer is not the expected node."""
+        """Open a connection, and raise WrongNode if the peer is not the expected node."""
         connection = await super().connect(req, traces, timeout)
         try:
             self._check(connection, f"{req.url.host_subcomponent}:{req.url.port}")

@@ -15,7 +15,7 @@ from cube.model.units import whole_number
 
 LIMIT_DEFAULT = 100
 LIMIT_MAX = 1_000
-WORDS_MAX = 16  # most values in one comma-separated parameter
+WORDS_MAX = 16  # maximum number of values in one comma-separated parameter
 LIST_FORMATS = ("json", "prometheus")  # "prometheus" returns scrape targets for http_sd
 INTEGER_MAX = (1 << 63) - 1
 _NAME = msgspec.msgpack.Decoder(str)

@@ -22,16 +22,17 @@ from prometheus_client import (
 from cube.model.lifecycle import NO_FAILURES, RESTART_ASKED, UNHEALTHY
 from cube.model.task import Task
 
-disable_created_metrics()  # type: ignore[no-untyped-call]  # a series more for each counter and histogram, which no query needs
+# avoids an extra, unused series for each counter and histogram
+disable_created_metrics()  # type: ignore[no-untyped-call]
 
-# Histogram bucket bounds in seconds. Keep them few, since each adds a series per label value and
+# Histogram bucket bounds in seconds. Use few buckets, since each adds a series per label value and
 # node.
 FAST_BUCKETS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 SLOW_BUCKETS = (0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
 # fewer buckets, because there are eight operations
 ENGINE_BUCKETS = (0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0)
 
-# Maps restart reasons to label values. Drivers' own reasons are unbounded, so they all count as
+# Maps restart reasons to label values. Drivers can report arbitrary reasons, so those all count as
 # `failed`.
 _RESTARTS: Mapping[str, str] = {
     **{reason.value: "interrupted" for reason in NO_FAILURES},
@@ -162,8 +163,9 @@ class Measures:
         self._tasks.engine_seconds.labels(operation).observe(seconds)
 
     def led(self, election: Election, now_ms: int) -> None:
-        """Record the current leader. The first leader seen is not counted, as it may be long
-        established.
+        """Record the current leader.
+
+        The first leader seen does not count as a change, because it may have been elected long ago.
         """
         if election == self._election:
             return
@@ -175,14 +177,14 @@ class Measures:
     def watch_certificates(self, node: Callable[[], float], ca: Callable[[], float]) -> None:
         """Register callbacks for the expiry times of the node and CA certificates.
 
-        Each returns a time in seconds, or 0 if there is no certificate, and may be called from any
-        thread.
+        Each callback returns a time in seconds, or 0 if there is no certificate. The callbacks may
+        be called from any thread.
         """
         self._cluster.node_until.set_function(node)
         self._cluster.ca_until.set_function(ca)
 
     def reported(self, before: Task, after: Task) -> None:
-        """Count restarts and OOM kills from the change between two states of a local task."""
+        """Count restarts and OOM kills by comparing two consecutive states of a local task."""
         if after.restarts > before.restarts:
             reason = _RESTARTS.get(after.reason, "failed")
             self._tasks.restarts.labels(after.job, reason).inc(after.restarts - before.restarts)

@@ -16,11 +16,12 @@ from cube.api.errors import Problem
 ROOT = "/v2/"  # responses under this path follow the distribution specification
 VERSION = {"Docker-Distribution-API-Version": "registry/2.0"}  # older engines require this header
 BASIC = 'Basic realm="cube"'
-# The token that is issued to an engine without a login, on the port where reading needs none.
+# The token for an engine that has not logged in. It is issued on the loopback port, where reads
+# need no login.
 ANONYMOUS = "anonymous"
 # Marks the registry's loopback port. An engine sends credentials only if its first request is
-# challenged, and a Basic challenge would stop anonymous pulls. This port therefore asks for a
-# Bearer token, which is the user's own.
+# challenged, but a Basic challenge would prevent anonymous pulls. This port therefore asks for a
+# Bearer token, which is the user's own API token.
 IS_LOCAL: web.AppKey[bool] = web.AppKey("is_local", bool)
 
 _STATUS: Mapping[str, int] = {

@@ -37,7 +37,8 @@ from cube.ports.cluster import MemberStats, MemberView
 from cube.ports.log import LogStatus, Progress, RaftRole
 from cube.scheduler import cron
 
-RUNS_SHOWN_MAX = 2 * RUNS_KEPT + RUNS_ACTIVE_MAX  # the most runs that the state keeps for one job
+# the maximum number of runs that the state keeps for one job
+RUNS_SHOWN_MAX = 2 * RUNS_KEPT + RUNS_ACTIVE_MAX
 
 
 def rfc3339(at_ms: int | None) -> str | None:

@@ -34,8 +34,8 @@ def _bound_address(task: Task, group: GroupSpec | None, port: TaskPort) -> str |
 def task_view(task: Task, node: Node | None, group: GroupSpec | None, range_: str = "") -> TaskView:
     """Return the view of a task.
 
-    `node` is None if the node has been removed, and `group` is None if the task's version is no
-    longer kept. `range_` is the address range of the network between tasks.
+    `node` is None if the node has been removed, and `group` is None if the task's job version is no
+    longer stored. `range_` is the address range of the task network.
     """
     return TaskView(
         id=task.id,
@@ -151,11 +151,11 @@ CACHED_TASKS_MAX = 4_096  # about 1 KiB each; a page holds at most 1,000 tasks
 
 
 class RenderedTasks:
-    """A cache of tasks encoded as JSON, valid while the task and its node are unchanged.
+    """A cache of tasks encoded as JSON. An entry is valid while the task and its node are unchanged.
 
-    A list of a hundred tasks may be requested thousands of times between two changes. Because the
-    values are frozen, an identity test detects changes, and a list costs one lookup per task
-    instead of one encoding.
+    A list of a hundred tasks may be requested thousands of times between two changes. The values
+    are immutable, so an identity test detects changes. Each task in a list then costs only a lookup
+    and is not encoded again.
     """
 
     def __init__(self) -> None:

@@ -1,6 +1,7 @@
-"""The table of all API routes, each with the role that it requires.
+"""The table of all API routes and the role that each route requires.
 
-`body`, `statuses` and `media` are used by cube.api.openapi, which reports any that are missing.
+cube.api.openapi uses the `body`, `statuses` and `media` fields, and reports an error if a required
+field is missing.
 """
 
 from __future__ import annotations
@@ -95,8 +96,8 @@ _CLUSTER = (
     _route("POST", "/v1/rebalance", _OPERATOR, _WRITE, rebalance.start_rebalance),
     _route("GET", "/v1/gossip", _OPERATOR, _PAGE, cluster.show_gossip),
     _route("GET", "/metrics", _VIEWER, _READ, metrics.show_metrics, media=_TEXT),
-    # Needs no token, because it is the same for every cluster of a release, like the dashboard's
-    # files.
+    # This route needs no token. Like the dashboard's files, its response depends only on the
+    # release.
     _route(
         "GET", "/v1/openapi.json", _OPEN, _PLAIN, document_of(lambda: ROUTES),
         statuses=(200, 304),
@@ -236,8 +237,8 @@ _TRUST = (
 
 
 def _stored_routes(kind: StoredKind) -> tuple[Route, ...]:
-    # Any user who can run a job can read that job's secrets, so a role above deployer would protect
-    # nothing.
+    # Any user who can run a job can read that job's secrets, so requiring a role above deployer
+    # would protect nothing.
     noun = f"/v1/{kind.value}s"
     named = f"{noun}/{{name}}"
     return (
@@ -257,7 +258,7 @@ def _stored_routes(kind: StoredKind) -> tuple[Route, ...]:
 
 _STORED = (
     *_stored_routes(StoredKind.SECRET),
-    _route(  # viewers could use this route to guess values
+    _route(  # closed to viewers, who could otherwise use it to guess secret values
         "POST", "/v1/secrets/{name}/compare", _DEPLOYER, _READ, secrets_and_configs.compare_secret,
         body=secrets_and_configs.BODY,
     ),
@@ -291,8 +292,8 @@ _PEERS = (
     _route("GET", "/v1/internal/blobs/{digest}/size", _NODE, _PEER, internal_images.size),
     _route("POST", "/v1/internal/blobs/{digest}/source", _NODE, _PEER, internal_images.source),
     _route("POST", "/v1/internal/blobs/{digest}/hold", _NODE, _PEER, internal_images.hold),
-    # A joining host has no credentials yet, so these routes are open and their responses are
-    # self-authenticating.
+    # A joining host has no credentials yet, so these routes are public and their responses carry
+    # their own proof of authenticity.
     _route("GET", "/v1/internal/bootstrap", _OPEN, _PEER, internal.bootstrap, "nonce"),
     _route("GET", "/v1/internal/ca", _OPEN, _PEER, internal.ca),
     _route("POST", "/v1/internal/enrol", _OPEN, _PEER, internal.enrol),

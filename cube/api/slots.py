@@ -25,8 +25,9 @@ from cube.scheduler import dependencies, filters
 from cube.scheduler.precheck import tally_if_one_task_per_slot
 from cube.scheduler.restart import Next, slot_history, up_to_date
 
-SUMMARIES_MAX = 2_000  # jobs whose summaries are cached
-CACHED_JOBS_MAX = 256  # jobs whose slots are cached; clients rarely watch more at once
+SUMMARIES_MAX = 2_000  # maximum number of jobs whose summaries are cached
+# maximum number of jobs whose slots are cached; clients rarely watch more jobs at once
+CACHED_JOBS_MAX = 256
 _LAST = (1 << 63) - 1  # sorts an unplaced slot after its earlier tasks
 
 Place = tuple[str, str, str, int, int, str]  # sort key: job, job id, group, slot, creation time, id
@@ -73,8 +74,8 @@ class Tally(msgspec.Struct, frozen=True):
     """The slot counts of one group.
 
     `given_up` counts slots that will not be retried or can never start. `troubled` counts slots
-    that have had a failure. `active` counts unfinished tasks, whether they are still desired or
-    not.
+    that have had a failure. `active` counts unfinished tasks, including tasks that are no longer
+    desired.
     """
 
     counts: GroupCounts
@@ -159,7 +160,7 @@ _ChangeMarker = JobTaskIds | immutables.Map[TaskId, Task]
 def _change_marker(state: ClusterState, job: Job) -> _ChangeMarker:
     """Return an object whose identity changes whenever one of the job's tasks changes.
 
-    For a cron job, this covers the tasks of its runs.
+    For a cron job, the tasks of all its runs are included.
     """
     return state.ids_of_job(job.id) if job.cron is None else state.tasks
 
@@ -172,8 +173,8 @@ def slots_of_job_fast(state: ClusterState, job: Job) -> JobSlots:
 def slots_of_job(state: ClusterState, job: Job) -> JobSlots:
     """Compute the status of all of a job's slots.
 
-    A cron job reports the counts of its newest run. It has no rows, because those belong to the
-    run.
+    A cron job reports the counts of its newest run. The cron job itself has no rows, because the
+    rows belong to the run.
     """
     if job.cron is not None:
         return _slots_of_cron(state, job, job.cron)
@@ -263,7 +264,7 @@ def _slots_of_cron(state: ClusterState, job: Job, cron: CronState) -> JobSlots:
 
 
 def _cron_status(job: Job, cron: CronState) -> JobStatus:
-    """Return `running` while a run is active, and otherwise the result of the last finished run."""
+    """Return `running` while a run is active, or else the result of the last finished run."""
     if job.stopped:
         return JobStatus.STOPPING if cron.active else JobStatus.STOPPED
     if cron.active:
@@ -332,7 +333,7 @@ def _wanted_slots(
 def _slots_everywhere(
     state: ClusterState, spec: GroupSpec, by_slot: dict[int, list[Task]]
 ) -> list[tuple[int | None, list[Task]]]:
-    """Return one slot for each suitable node that accepts tasks or already has one.
+    """Return one slot for each suitable node that accepts new tasks or already runs the group's task.
 
     If no node is suitable, return a single pending slot so that the problem is visible.
     """
@@ -370,7 +371,10 @@ def count_everywhere(state: ClusterState, spec: GroupSpec, tasks: list[Task]) ->
 def state_of_slot(
     state: ClusterState, job: Job, spec: GroupSpec, tasks: list[Task]
 ) -> tuple[SlotState, bool]:
-    """Return a desired slot's state and whether it was given up, from its tasks (oldest first)."""
+    """Return a desired slot's state and whether Cube has stopped retrying the slot.
+
+    The slot's tasks must be ordered oldest first.
+    """
     live = [task for task in tasks if task.live]
     if live:
         is_running = any(task.state is TaskState.RUNNING for task in live)
@@ -404,11 +408,11 @@ def _is_troubled(newest: Task) -> bool:
 
 
 def job_status(job: Job, tallies: Iterable[Tally], orphans: int = 0) -> JobStatus:
-    """Return a job's overall status. `orphans` counts unfinished tasks of groups that were removed.
+    """Return a job's overall status. `orphans` counts the unfinished tasks of removed groups.
 
-    A service or system job is `running` when every slot is serving, or has completed and is not
-    restarted. It is `pending` when no slot is serving and nothing has failed, `failed` when every
-    slot was given up, and `degraded` otherwise.
+    A service or system job is `running` if every slot is either serving or has completed and will
+    not be restarted. The job is `pending` if no slot is serving and nothing has failed. It is
+    `failed` if Cube has stopped retrying every slot, and `degraded` otherwise.
     """
     found = list(tallies)
     if job.stopped:

@@ -137,8 +137,8 @@ METRICS = (
 class MetricInputs(msgspec.Struct, frozen=True):
     """A snapshot of all the inputs from which the metrics are computed.
 
-    `summaries` covers the listed jobs. Like `pending` and `warnings`, it is empty unless this node
-    is the leader. `use` holds the resource usage of this node's tasks, by job and task name.
+    `summaries` covers the listed jobs. `summaries`, `pending` and `warnings` are empty unless this
+    node is the leader. `use` holds the resource usage of this node's tasks, by job and task name.
     """
 
     state: ClusterState
@@ -171,7 +171,10 @@ def _labelled(counts: Mapping[str, float]) -> dict[tuple[str, ...], float]:
 
 
 def _count(values: Iterable[str], known: Iterable[str]) -> dict[tuple[str, ...], float]:
-    """Count each label value, including zeros, because a series with gaps is hard to compare over time."""
+    """Count the occurrences of each label value.
+
+    Counts of zero are included, because a series with gaps is hard to compare over time.
+    """
     return _labelled({**dict.fromkeys(known, 0), **Counter(values)})
 
 
@@ -192,7 +195,7 @@ def _node_samples(inputs: MetricInputs) -> dict[str, Mapping[tuple[str, ...], fl
 def _host_samples(inputs: MetricInputs) -> dict[str, Mapping[tuple[str, ...], float]]:
     """Return samples from this node's gossiped statistics, which may be a few seconds old.
 
-    The result is empty until the node has measured itself once.
+    The result is empty until the node has taken its first measurement.
     """
     stats = next((member.stats for member in inputs.members if member.node_id == inputs.here), None)
     if stats is None:
@@ -273,8 +276,8 @@ def _cluster_samples(inputs: MetricInputs) -> dict[str, Mapping[tuple[str, ...],
 def _certificate_expiries(state: ClusterState) -> dict[tuple[str, ...], float]:
     """Return the expiry time of each site certificate that Cube is responsible for renewing.
 
-    This excludes user-supplied certificates and those of removed sites, which stay in the state
-    until they expire.
+    User-supplied certificates are excluded. So are the certificates of removed sites, which stay in
+    the state until they expire.
     """
     return {
         (site,): certificate.until_ms / 1000

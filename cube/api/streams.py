@@ -24,7 +24,7 @@ PIECE_COST_BYTES = 64  # overhead per chunk, so that many short lines also reach
 
 
 class ClientGone(Exception):
-    """Raised when the client has disconnected, stopped reading or lost its access."""
+    """Raised when the client has disconnected, has stopped reading or is no longer authorised."""
 
 
 def client_is_gone(call: Call) -> bool:
@@ -42,7 +42,7 @@ def is_still_authorised(call: Call) -> bool:
 
 
 def access_problem(call: Call) -> Problem | None:
-    """Return the Problem that the caller would get for a new request, or None if it is authorised."""
+    """Return the Problem that a new request from the caller would raise, or None if there is none."""
     try:
         call.recheck_access()
     except Problem as problem:
@@ -59,7 +59,7 @@ def cut_off(call: Call) -> None:
 async def write(call: Call, response: web.StreamResponse, data: bytes) -> None:
     """Write to the stream, or raise ClientGone.
 
-    The client is disconnected if it reads nothing for stream_write_ms or has lost its access.
+    The client is disconnected if it reads nothing for stream_write_ms or is no longer authorised.
     """
     if not is_still_authorised(call):
         cut_off(call)
@@ -92,8 +92,8 @@ async def relay(
 ) -> web.StreamResponse:
     """Stream everything from `source` into `response`.
 
-    A CubeError before the response has started is raised, while a later one aborts the stream.
-    `heartbeat` is sent whenever the source has been idle for a while.
+    If a CubeError occurs before the response has started, it is re-raised. A later CubeError aborts
+    the stream. `heartbeat` is sent whenever the source has been idle for a while.
     """
     poll_s = call.api.settings.stream_poll_ms / 1000
     chunks = _Chunks(source)
@@ -133,7 +133,8 @@ async def relay(
 class _Chunks:
     """A read-ahead buffer that drains an iterator in its own task and batches the results.
 
-    Using one task and one write per line was a hundred times slower than producing the line.
+    Without batching, the task and the write for each line cost a hundred times as much as producing
+    the line.
     """
 
     def __init__(self, source: AsyncIterator[bytes]) -> None:
@@ -168,9 +169,9 @@ class _Chunks:
             self._reading.result()
 
     def take(self) -> bytes:
-        """Return all buffered data, or b"" at the end.
+        """Return all buffered data, or b"" at the end of the source.
 
-        An exception from the source is re-raised once the data before it has been taken.
+        An exception from the source is re-raised after all earlier data has been returned.
         """
         self.raise_if_failed()
         data, self._pieces, self._ahead_bytes = b"".join(self._pieces), [], 0

@@ -1,8 +1,8 @@
 """Associate log lines with the current request's id and its W3C Trace Context.
 
-Cube creates no spans. It forwards `traceparent` and `tracestate` to other nodes unchanged, and
-never starts a trace, because the forwarded request id serves the same purpose. See "traceparent
-Header" in w3.org/TR/trace-context.
+Cube creates no spans. It forwards `traceparent` and `tracestate` to other nodes unchanged. It never
+starts a trace, because the forwarded request id serves the same purpose. See "traceparent Header"
+in w3.org/TR/trace-context.
 """
 
 from __future__ import annotations
@@ -49,7 +49,11 @@ REQUEST: ContextVar[RequestContext | None] = ContextVar("request", default=None)
 
 
 def context_of(headers: MultiMapping[str], new_id: str) -> RequestContext:
-    """Build a request's context. Its id is the client's request id, the trace id or else `new_id`."""
+    """Build a request's context.
+
+    The context's id is the client's request id if there is one, then the trace id, and `new_id` as
+    a last resort.
+    """
     trace = trace_of(headers)
     given = headers.get(REQUEST_ID_HEADER, "")
     if _REQUEST_ID.fullmatch(given):
@@ -68,7 +72,8 @@ def trace_of(headers: MultiMapping[str]) -> Trace | None:
         return None
     if not (trace_id.strip("0") and parent_id.strip("0")):
         return None
-    if version != _KNOWN_VERSION:  # later versions share this prefix; drop their unknown additions
+    # later versions of the header start with the same fields, so drop the unknown extra fields
+    if version != _KNOWN_VERSION:
         flags = f"{int(flags, 16) & 1:02x}"
     state = ",".join(headers.getall("tracestate", []))
     return Trace(

@@ -8,13 +8,16 @@ from collections.abc import Awaitable, Callable
 
 RESTART_S = 1.0  # pause after the first crash; doubles after each further crash
 RESTART_MAX_S = 30.0
-STABLE_AFTER_S = 60.0  # a loop that ran for longer than this starts again with no crash history
+STABLE_AFTER_S = 60.0  # a loop's crash history is reset once it has run for this long
 
 _log = logging.getLogger(__name__)
 
 
 class LoopSupervisor:
-    """A supervisor that restarts loops and tracks repeated crashes, which nothing else would reveal."""
+    """A supervisor that restarts crashed loops.
+
+    It also tracks repeated crashes, which would otherwise go unnoticed.
+    """
 
     def __init__(self) -> None:
         self._failing: dict[str, BaseException] = {}  # root cause of the first crash, by loop name
@@ -33,17 +36,17 @@ class LoopSupervisor:
     def lacks_library(self) -> bool:
         """Return True if a loop keeps crashing because a library cannot be imported.
 
-        Another node could take over in that case, whereas a bug would affect every node alike.
+        In that case another node could take over. A bug, by contrast, would affect every node.
         """
         return any(isinstance(cause, ImportError) for cause in self._failing.values())
 
     async def keep_running(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
-        """Run `run()`, and restart it after a pause whenever it raises. Crashes are logged as CRITICAL.
+        """Call `run()`, and restart it after a pause whenever it raises. Crashes are logged as CRITICAL.
 
-        Use this only for loops, like the leader's, that start with a full pass over the state and
-        leave nothing half done. A job that crashes the scheduler must not take down one leader
-        after another. A bug in any other loop exits the process, and its service manager restarts
-        it.
+        Use this only for loops that start with a full pass over the state and leave no work half
+        done. The leader's loop is one example: a job that crashes the scheduler must not take down
+        one leader after another. A bug in any other kind of loop exits the process, and the service
+        manager restarts the agent.
         """
         pause_s = RESTART_S
         first: BaseException | None = None
@@ -70,7 +73,7 @@ class LoopSupervisor:
 
 
 def _root_cause(error: BaseException) -> BaseException:
-    """Return an exception's root cause, which libraries often wrap in lengthy advice."""
+    """Return an exception's root cause. Libraries often wrap it in an error with a lengthy message."""
     while error.__cause__ is not None:
         error = error.__cause__
     return error

@@ -8,7 +8,8 @@ def main() -> None:
     try:
         from cube.cli.conceal import conceal_arguments
 
-        conceal_arguments()  # do this first, because other users can read the arguments until then
+        # do this first, because other users can read the arguments until they are concealed
+        conceal_arguments()
         from cube.cli.inherited import ignore_write_errors, reset_signals
         from cube.cli.root import run
 

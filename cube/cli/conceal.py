@@ -1,9 +1,10 @@
 """Erase secrets from /proc/PID/cmdline, which all users can read, and from /proc/PID/environ.
 
 Both files expose the memory in which the kernel placed the arguments and the environment. Python
-has already copied them, so that memory can be overwritten without re-executing the process. The
-secrets are still visible while Python starts, which is why this module imports nothing. To avoid
-even that brief exposure, pass tokens in a file or an environment variable.
+has already copied that data, so the memory can be overwritten without re-executing the process. The
+secrets are still visible while Python starts, so this module imports nothing in order to run as
+early as possible. To avoid even that brief exposure, pass tokens in a file or an environment
+variable.
 """
 
 from __future__ import annotations

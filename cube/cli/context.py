@@ -64,7 +64,9 @@ class Settings(Options):
         self.token, self._client = token, None
 
     def token_source(self) -> str | None:
-        """Return the file that the token was read from; None if it came from a flag, variable or pipe."""
+        """Return the file that the token was read from, or None if it came from a flag, variable or
+        pipe.
+        """
         from cube.client.credentials import token_file_in
 
         if self.token_path not in (None, "-"):
@@ -118,14 +120,14 @@ class Settings(Options):
 
     @functools.cached_property
     def report(self) -> JsonReport:
-        """Return the reporter that waiting commands use for `-o json` output."""
+        """Return the reporter for the `-o json` output of commands that wait for a result."""
         from cube.cli.waiting.json_lines import JsonReport
 
         return JsonReport(is_told=self.output == "json")
 
     @property
     def at_cluster(self) -> str:
-        """Return " on CLUSTER" for confirmation prompts, or "" unless the user has several clusters."""
+        """Return " on CLUSTER" for confirmation prompts if the user has several clusters, or else ""."""
         if len(self._contexts.names()) < 2:
             return ""
         target = self.target
@@ -170,8 +172,8 @@ class Settings(Options):
     def credentials(self) -> Credentials:
         """Return the token and CA for the target cluster.
 
-        They come from --token and --cacert, their environment variables, the context, or the user's
-        data directory, in that order.
+        The order of precedence is --token and --cacert, then their environment variables, then the
+        context, then the user's data directory.
         """
         from cube.cli.target import credentials
         from cube.cli.tokenfile import validate_token
@@ -306,7 +308,7 @@ class Group(GroupWithExamples):
         return super().invoke(ctx)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the subcommands with their full first sentences, which click would truncate."""
+        """List the subcommands, each with the full first sentence of its help. click would truncate it."""
         commands = [(name, self.get_command(ctx, name)) for name in self.list_commands(ctx)]
         with formatter.section("Commands"):
             formatter.write_dl(
@@ -321,7 +323,7 @@ def _first_sentence(text: str) -> str:
 
 
 def command(name: str, **kwargs: Any) -> Callable[[Callable[..., Any]], click.Command]:
-    """Return a decorator that creates a Command, whose function receives `settings`."""
+    """Return a decorator that creates a Command. The decorated function receives `settings`."""
     return click.command(name, cls=Command, **kwargs)
 
 
@@ -333,7 +335,8 @@ def group(name: str, **kwargs: Any) -> Callable[[Callable[..., Any]], click.Grou
 DIGITS_MAX = 9
 
 
-class Count(click.ParamType):  # type: ignore[type-arg]  # generic in later releases of click
+# ParamType is generic in later releases of click
+class Count(click.ParamType):  # type: ignore[type-arg]
     """An integer parameter from `least` to `most`, with error messages in Cube's style.
 
     If `most` is None, there is no upper limit.

@@ -1,4 +1,4 @@
-"""Turn exceptions into error messages and exit codes. Imported only when an error occurs."""
+"""Turn exceptions into error messages and exit codes. This module is imported only when an error occurs."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ def _from_no_agent(error: NoAgent, *, has_address: bool) -> CommandError:
 
 
 def is_service_here() -> bool:
-    """Return True if this host has a root-owned node whose operator token the user cannot read."""
+    """Return True if a node on this host runs as root and the user cannot read its operator token."""
     return os.geteuid() != 0 and os.path.exists(default_data_dir({}, is_root=True))
 
 

@@ -1,8 +1,8 @@
-"""Usage examples for command help, most common use first. Imported only to print help.
+"""Usage examples for command help, with the most common use first.
 
-Each example can be typed as shown, and the text after # explains it. All examples assume a job
-named shop with the groups web and cache, and the nodes n1, n2 and n3.
-tests/e2e/test_examples_run.py runs them and lists the ones that it cannot run.
+This module is imported only to print help. Each example can be typed as shown, and the text after #
+explains it. All examples assume a job named shop with the groups web and cache, and the nodes n1,
+n2 and n3. tests/e2e/test_examples_run.py runs the examples and lists any that it cannot run.
 """
 
 from __future__ import annotations
@@ -336,7 +336,7 @@ EXAMPLES: dict[str, str] = {
 
 
 def examples_of(words: str) -> list[str]:
-    """Return the example lines for `cube WORDS` with their comments aligned, if there are any."""
+    """Return the example lines for `cube WORDS`, if any, with their comments aligned."""
     text = textwrap.dedent(EXAMPLES.get(words, "")).strip()
     pairs = [line.partition(COMMENT) for line in text.splitlines()]
     width = max((len(command) for command, separator, _ in pairs if separator), default=0)

@@ -22,11 +22,11 @@ def reset_signals() -> None:
 
 
 def ignore_write_errors(name: Literal["stdout", "stderr"]) -> None:
-    """Replace a standard stream with a line-buffered one that drops text it cannot write.
+    """Replace a standard stream with a line-buffered stream that discards text it cannot write.
 
-    This is for diagnostics, which must not change a command's result when the terminal is closed, the
-    pipe is broken or the disk is full. An ordinary stream keeps such text in its buffer, fails again
-    when Python exits, and turns the exit code into 120.
+    Use this for diagnostics, which must not change a command's result when the terminal is closed,
+    the pipe is broken or the disk is full. An ordinary stream keeps unwritten text in its buffer,
+    fails again when Python exits, and changes the exit code to 120.
     """
     stream = getattr(sys, name)
     # the stream is closed or was replaced

@@ -1,4 +1,4 @@
-"""Helpers that describe the state of tasks and jobs, shared by waiting and listing commands."""
+"""Helpers that describe the state of tasks and jobs for commands that list or wait for them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,10 @@ def serves(task: TaskView) -> bool:
 
 
 def display_state(task: TaskView) -> str:
-    """Return a task's state as one word. A task is `healthy` only if it has checks that pass."""
+    """Return a task's state as one word.
+
+    A task is `healthy` only if it has health checks and they pass.
+    """
     if task.state == "running" and task.health in ("healthy", "unhealthy"):
         return task.health
     return task.state
@@ -51,9 +54,9 @@ def from_cluster(images: Sequence[str]) -> str:
 
 
 def is_unplaceable(task: TaskView) -> bool:
-    """Return True if the task's slot fits on no node, rather than just waiting for its turn.
+    """Return True if no node can run the task, as opposed to the task being queued for placement.
 
-    For a slot without a task, `reason` holds the kind of its explanation.
+    If a slot has no task yet, `reason` holds the kind of explanation that the scheduler gave.
     """
     return task.node_id is None and task.reason not in _MAKING_PROGRESS
 
@@ -79,12 +82,15 @@ def is_done(job: JobView, tasks: Sequence[TaskView]) -> bool:
 
 
 def is_everywhere(job: JobView, group: str) -> bool:
-    """Return True if the group runs a task on every node, so that its slot numbers may have gaps."""
+    """Return True if the group runs a task on every node.
+
+    Such a group may have gaps in its slot numbers.
+    """
     return job.type == "system" or spec_of(job, group).get("everywhere") is True
 
 
 def is_surplus(job: JobView, task: TaskView) -> bool:
-    """Return True if the task is still running although its group was scaled down past its slot."""
+    """Return True if the task is still running although scaling down has removed its slot."""
     group = job.groups.get(task.group)
     wanted = group.count if group is not None else 0
     if job.type != "service" or task.state in ENDED or is_everywhere(job, task.group):
@@ -123,7 +129,7 @@ def _time_s(spec: Mapping[str, Any], key: str) -> float:
 
 
 def rollout_summary(found: DeploymentView) -> str:
-    """Return a progress text such as `rolling out v2: 2 of 6`, or "" if nothing is being replaced."""
+    """Return a message such as `rolling out v2: 2 of 6`, or "" if no tasks are being replaced."""
     if not found.replaces or found.status not in ("running", "paused"):
         return ""
     groups = found.groups.values()

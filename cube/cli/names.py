@@ -45,10 +45,10 @@ def find_group(client: Client, name: str) -> tuple[JobView, str]:
 
 
 def job_or_task(client: Client, name: str, instead: str) -> tuple[str, str | None]:
-    """Resolve a name like `job_of`, but raise CommandError if it refers to a group.
+    """Resolve a name as `job_of` does, but raise CommandError if the name refers to a group.
 
-    `instead` is the hint for that error, with the placeholders `{job}` and `{group}`. May also
-    raise ApiProblem.
+    `instead` is the hint for that error, and may contain the placeholders `{job}` and `{group}`.
+    May also raise ApiProblem.
     """
     if not names_group(name):
         return job_of(client, name)

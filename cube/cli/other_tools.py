@@ -10,8 +10,8 @@ import difflib
 import shlex
 from collections.abc import Iterable, Mapping, Sequence
 
-# The Cube command for each foreign command. A trailing placeholder (JOB, NODE, FILE …) is replaced
-# by the user's next argument if there is one.
+# Maps commands from other tools to Cube commands. A trailing placeholder (JOB, NODE, FILE …) is
+# replaced by the user's next argument, if there is one.
 EQUIVALENT_COMMANDS: Mapping[str, str] = {
     "add": "run FILE",
     "apply": "run FILE",
@@ -108,7 +108,8 @@ _NOUNS: Mapping[str, str] = {
     "user": "token",
 }
 _VERBS_FIRST = frozenset({"create", "delete", "describe", "edit", "get", "inspect", "list", "ls"})
-# Equivalents of foreign subcommands. The first one that the command group has is suggested.
+# Cube's equivalents of other tools' subcommands. The first equivalent that exists in the command
+# group is suggested.
 _VERBS: Mapping[str, tuple[str, ...]] = {
     "add": ("create", "set"),
     "create": ("set", "create"),
@@ -132,12 +133,13 @@ _READ_VERBS: Mapping[str, str] = {
     "list": "ls",
     "ls": "ls",
 }
-# Top-level commands to suggest where the subcommand does not exist or is meant for scripts.
+# Top-level commands to suggest in place of subcommands that do not exist or are meant for scripts.
 _TOP_LEVEL_EQUIVALENTS: Mapping[tuple[str, str], str] = {
     ("job", "show"): "status",
     ("task", "ls"): "ps",
 }
-# Equivalents of foreign options. The first one that the command has is suggested.
+# Cube's equivalents of other tools' options. The first equivalent that the command supports is
+# suggested.
 OPTIONS: Mapping[str, tuple[str, ...]] = {
     "-A": ("--all",),
     "-d": ("--detach",),
@@ -172,7 +174,10 @@ Tree = Mapping[str, Sequence[str]]  # maps each command to its subcommands, if a
 
 
 def suggest(words: Sequence[str], tree: Tree) -> str:
-    """Suggest a command line for `words`, which start with an unknown command, or return ""."""
+    """Return a suggested command line, or "" if there is none.
+
+    The first item of `words` is an unknown command.
+    """
     word, rest = words[0].lower(), _without_tokens(words[1:])
     if word in _VERBS_FIRST and rest:
         group_name = _NOUNS.get(rest[0].lower(), rest[0].lower())
@@ -180,7 +185,7 @@ def suggest(words: Sequence[str], tree: Tree) -> str:
             found := suggest_subcommand(group_name, [word, *rest[1:]], tree)
         ):
             return found
-    noun = _NOUNS.get(word, "")  # `nodes drain n2`, `user ls`
+    noun = _NOUNS.get(word, "")  # Handle input such as `nodes drain n2` or `user ls`.
     if noun and rest and (found := suggest_subcommand(noun, rest, tree)):
         return found
     near = difflib.get_close_matches(word, tree, n=1, cutoff=_SIMILARITY_CUTOFF)
@@ -213,7 +218,7 @@ def suggest_subcommand(noun: str, words: Sequence[str], tree: Tree) -> str:
             return _joined(noun, verb, *rest)
     if near := difflib.get_close_matches(word, verbs, n=1, cutoff=_SIMILARITY_CUTOFF):
         return _joined(noun, near[0], *rest)
-    # `job stop shop`, `task logs shop.web.0`
+    # Handle input such as `job stop shop` or `task logs shop.web.0`.
     if noun in ("job", "task", "service", "deployment", "image"):
         if word in tree:
             return _joined(word, *rest)

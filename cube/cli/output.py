@@ -39,8 +39,8 @@ COLORS = {
     "light magenta": "95",
     "light cyan": "96",
 }
-# Colours for distinguishing items. Red and grey are avoided because they carry meaning, and
-# adjacent colours differ clearly.
+# Colours for distinguishing items, ordered so that neighbours contrast. Red and grey are left out
+# because they have special meanings.
 PALETTE = (
     "cyan",
     "yellow",
@@ -85,13 +85,13 @@ _ESCAPES = re.compile(rf"({_ANSI.pattern}|\r\n)|{CONTROL.pattern}")
 
 
 def out(text: str = "") -> None:
-    """Print a line to stdout and flush it, so that a reader of a pipe sees it immediately."""
+    """Print a line to stdout and flush it, so that piped output appears immediately."""
     sys.stdout.write(clean_but_colors(text) + "\n")
     sys.stdout.flush()
 
 
 def note(text: str = "") -> None:
-    """Print a line of progress or advice on standard error, so that data can be piped."""
+    """Print progress or advice to stderr, which keeps stdout free for data."""
     sys.stderr.write(clean_but_colors(text) + "\n")
     sys.stderr.flush()
 
@@ -102,7 +102,10 @@ def actor_name(name: str, actor: str) -> str:
 
 
 def clean_but_colors(text: str) -> str:
-    """Replace control characters like `clean`, but keep colour codes, which can at worst hide text."""
+    """Replace control characters as `clean` does, but keep colour codes.
+
+    Colour codes are safe, because the worst they can do is hide text.
+    """
     return _ESCAPES.sub(lambda found: found[1] or "?", text)
 
 
@@ -137,10 +140,10 @@ def table(
     spare: Sequence[str] = (),
     below: str = "",
 ) -> None:
-    """Print a table with columns as wide as their widest cell, separated by two spaces.
+    """Print a table in which each column fits its widest cell, with two spaces between columns.
 
-    On a terminal, the table is narrowed as described in `fitted`. Otherwise, and with `-o wide`,
-    all columns are printed with one line per row.
+    On a terminal, the table is narrowed as described in `fitted`. Otherwise, or with `-o wide`, all
+    columns are printed and each row takes one line.
     """
     for line in fitted(header, [list(row) for row in rows], terminal_width(), idle, spare, below):
         out(line)
@@ -165,7 +168,7 @@ def _wrap_below_row(text: str, width: int) -> list[str]:
 
 
 def terminal_width() -> int | None:
-    """Return the terminal width that tables must fit, or None for pipes and `-o wide`."""
+    """Return the terminal width available to tables, or None for pipes and `-o wide`."""
     context = click.get_current_context(silent=True)
     options = None if context is None else context.find_object(Options)
     if not sys.stdout.isatty() or (options is not None and options.output == "wide"):
@@ -181,11 +184,12 @@ def fitted(
     spare: Sequence[str],
     below: str,
 ) -> list[str]:
-    """Return the lines of a table, narrowed to fit `width` if one is given.
+    """Return the lines of a table, narrowed to fit `width` if it is given.
 
-    Uninformative columns are dropped, meaning those whose cells are all empty, `–` or the column's
-    value in `idle`. If the lines are still too long, the column `below` is moved under each row.
-    Then the columns in `spare` are dropped, starting with those whose cells are all equal.
+    First, a column is dropped if each of its cells is empty, is `–`, or equals the column's entry
+    in `idle`. If the lines are still too long, the column named by `below` is moved under each row.
+    Finally, the columns listed in `spare` are dropped, starting with those whose cells are all
+    equal.
     """
     lines = [list(header), *rows]
     widths = [max(len(_plain(line[i])) for line in lines) for i in range(len(header))]
@@ -267,10 +271,10 @@ def listing(
     key: str = "name",
     **query: str,
 ) -> list[T] | None:
-    """Return the items from `read` for a table, or print them and return None.
+    """Return the items from `read` for display in a table, or None for other output formats.
 
-    With `-o json`, print the API response for `path`. With `-o name`, print each item's `key`
-    attribute.
+    With `-o json`, print the API response for `path` instead. With `-o name`, print each item's
+    `key` attribute instead.
     """
     if options.output == "json":
         raw(client.read_raw(path, limit="1000", **query))

@@ -7,7 +7,7 @@ from cube.cli.output import note
 from cube.client.client import Client
 from cube.client.errors import ApiProblem, ClientError
 
-NAMED_MAX = 5  # maximum number of voters named; clusters rarely have more
+NAMED_MAX = 5  # maximum number of voters listed in the warning; clusters rarely have more
 
 
 def warn(client: Client) -> None:

@@ -1,4 +1,4 @@
-"""The root command, which knows each subcommand's name and summary and imports it lazily."""
+"""The root command, which lists the subcommands and imports them lazily."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ import click
 from cube.cli.context import GLOBAL_OPTIONS, GroupWithExamples, Settings
 from cube.cli.exits import FAILED, INTERRUPTED, OK, USAGE, CommandError, print_error
 
-# Maps each command name to (module in cube.cli.commands, summary), in help order. The attribute in
-# the module has the command's name unless another name follows a colon.
+# Maps each command name to (module in cube.cli.commands, summary), in the order shown by --help.
+# The module defines the command under the same name, unless it is written as `module:attribute`.
 COMMANDS: dict[str, tuple[str, str]] = {
     "agent": ("agent", "Run this host's agent."),
     "dev": ("dev", "Start a temporary cluster on this machine."),
@@ -68,12 +68,13 @@ MOVED = {
 
 
 class Root(GroupWithExamples):
-    """The root command group. It imports only the requested command's module, to start quickly."""
+    """The root command group. For fast startup, it imports only the requested command's module."""
 
     def invoke(self, ctx: click.Context) -> Any:
         try:
             code = super().invoke(ctx)
-            # Flush now so that errors are reported. At exit they would only cause exit code 120.
+            # Flush now so that write errors are reported. If they happened at exit, Python would
+            # just exit with code 120.
             sys.stdout.flush()
             return code
         except BrokenPipeError:
@@ -108,7 +109,7 @@ class Root(GroupWithExamples):
         return super().resolve_command(ctx, args)
 
     def _help_of(self, ctx: click.Context, words: Sequence[str]) -> str:
-        """Return the help for a command path, so that `cube help node drain` works like `--help`."""
+        """Return the help text for a (sub)command, as in `cube help node drain`."""
         found: click.Command = self
         for word in words:
             subcommand = found.get_command(ctx, word) if isinstance(found, click.Group) else None

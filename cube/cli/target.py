@@ -1,7 +1,7 @@
 """Choose the cluster that a command talks to.
 
-An explicit address comes first, then the context, then the cluster of this machine's agent, which
-stays reachable through other nodes if that agent is down.
+An explicit address takes precedence, followed by the context and then the local agent's cluster. If
+the local agent is down, its cluster is reached through other nodes.
 """
 
 from __future__ import annotations
@@ -72,9 +72,9 @@ def choose(contexts: Contexts, *, addr: str | None, context_name: str | None) ->
 def _may_belong_to(addresses: tuple[str, ...], context: Context) -> bool:
     """Return True if the addresses may belong to the context's cluster.
 
-    Known addresses qualify, as do new remote ones, which must still pass TLS verification. Unknown
-    loopback addresses do not, because a local agent has its own data directory, or no credentials
-    in the case of `cube dev`.
+    Known addresses qualify. So do unknown remote addresses, because they must still pass TLS
+    verification. Unknown loopback addresses do not qualify: a local agent keeps its credentials in
+    its own data directory, and `cube dev` uses none.
     """
     known = {_host_and_port(address) for address in context.addresses}
     return any(
@@ -93,9 +93,9 @@ def _host_and_port(address: str) -> tuple[str, int]:
 def credentials(
     contexts: Contexts, target: Target, *, token: str | None, ca_file: str | None
 ) -> Credentials:
-    """Return the credentials from flags or the environment, the context, or the data directory.
+    """Return the credentials from the flags, the environment, the context or the data directory.
 
-    A context's token is sent only to servers that the context's own CA has certified.
+    A context's token is sent only to servers whose certificates are signed by the context's CA.
     """
     context = target.context
     if context is None or ca_file or os.environ.get("CUBE_CACERT"):
@@ -109,9 +109,9 @@ def credentials(
 
 
 def remember(contexts: Contexts, target: Target, client: Client) -> None:
-    """Record which node responded, and refresh the context's node list if it is old.
+    """Record which node responded, and refresh the context's node list if it is stale.
 
-    That node is tried first next time, although this machine's agent always takes precedence.
+    The next command tries that node first, except that the local agent always takes precedence.
     """
     if not client.has_answered:
         return
@@ -139,7 +139,7 @@ def learn(contexts: Contexts, context: Context, client: Client) -> None:
 
 
 def with_nodes(context: Context, client: Client) -> Context:
-    """Return the context with the cluster's node addresses added after the user's own.
+    """Return the context with the cluster's node addresses appended to the user-supplied ones.
 
     May raise ClientError.
     """

@@ -11,7 +11,8 @@ from cube.cli.exits import USAGE, CommandError
 from cube.cli.files.job_files import default_compose_command
 from cube.cli.other_tools import suggest, suggest_option, suggest_subcommand
 
-# The command that lists each kind of name, for command groups that have no `ls` of their own.
+# Maps each argument type to the command that lists its values. Used for command groups without an
+# `ls` subcommand.
 _LISTS = {"JOB": "cube job ls", "TASK": "cube ps", "NODE": "cube node ls"}
 
 
@@ -92,7 +93,7 @@ def unknown_command(ctx: click.Context, words: Sequence[str]) -> CommandError:
 def tree(root: click.Group) -> dict[str, list[str]]:
     """Return a mapping of every command to its subcommands.
 
-    This imports all commands, so it is used only after an unknown command.
+    This imports all commands, so it is called only when the user has typed an unknown command.
     """
     ctx = click.Context(root, info_name="cube")
     found = {}

@@ -23,7 +23,10 @@ T = TypeVar("T")
 
 
 class BaseClient:
-    """The base of the API client. It tries `addresses` in turn and then prefers the one that responded."""
+    """The base class of the API client.
+
+    It tries each of `addresses` in turn, and sends later requests to the address that responded.
+    """
 
     def __init__(
         self,
@@ -61,16 +64,17 @@ class BaseClient:
         return self._transport.has_quorum
 
     def on_no_quorum(self, callback: Callable[[], None]) -> None:
-        """Register a callback for when the first response reports that there is no quorum.
+        """Register a callback that runs if the first response reports that there is no quorum.
 
-        It is called at most once, before the requesting method returns.
+        The callback runs at most once, before the method that made the request returns.
         """
         self._transport.on_no_quorum = callback
 
     def keep_trying(self, limit_s: float, callback: Callable[[], object]) -> None:
         """Retry reads for up to `limit_s` seconds when no agent responds. See `ReadRetries`.
 
-        From then on, the `on_no_quorum` callback is also called if the quorum is lost later.
+        After this call, the `on_no_quorum` callback also runs if a later response reports no
+        quorum.
         """
         self._transport.retries = ReadRetries(limit_s, callback)
 
@@ -80,9 +84,9 @@ class BaseClient:
         return self._transport.scheme
 
     def read_raw(self, path: str, **query: str) -> bytes:
-        """Return the unparsed body of a GET request, for `-o json`.
+        """Return the unparsed response body of a GET request, for `-o json`.
 
-        `path` is percent-encoded here, because it may end in user input.
+        `path` is percent-encoded here, because it may contain user input.
         """
         quoted_path = quote(path, safe="/%")  # keep existing percent-escapes
         return self._transport.send(Request("GET", quoted_path, given(**query))).body

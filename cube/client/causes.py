@@ -1,4 +1,4 @@
-"""Explain to the user why a request failed, connecting a second time if necessary."""
+"""Explain to the user why a request failed, probing the port again if necessary."""
 
 from __future__ import annotations
 
@@ -11,7 +11,8 @@ from cube.client.errors import NO_HTTPS, RAFT, SPEAKS_TLS, UNKNOWN_CA
 from cube.model.parsing.addresses import is_loopback
 from cube.tls import explain_date_error, is_cut_off, tls_handshake, unauthenticated_context
 
-# timeout for the probe's handshake, and for the rejection by a port that requires a certificate
+# how long the probe waits for the handshake, and for the server to reject the missing client
+# certificate
 PROBE_TIMEOUT_S = 2.0
 _UNANSWERED = (http.client.RemoteDisconnected, ConnectionResetError, BrokenPipeError)
 _CLOSED = (*_UNANSWERED, http.client.IncompleteRead)
@@ -28,8 +29,8 @@ def cause_of(error: Exception, host: str, port: int, *, is_tls: bool, has_ca: bo
         return NO_HTTPS
     if isinstance(error, ssl.SSLError) and error.reason == _WANTS_CERTIFICATE:
         return RAFT
-    # Probe only in these cases. A server that sent a partial response or proved to be a node needs
-    # no probe.
+    # Probe only after these errors. There is no need if the server sent a partial response or was
+    # verified as a node.
     if isinstance(error, (*_UNANSWERED, ssl.SSLCertVerificationError)):
         found = probe_port(host, port)
         if found == RAFT or (found and not is_tls):

@@ -143,7 +143,7 @@ class Client(BaseClient):
         )
 
     def sign_in_code(self) -> SignInCode:
-        """Create a browser sign-in code, which is valid only at the agent in `address`."""
+        """Create a browser sign-in code that only the agent at `address` accepts."""
         return self._write("POST", "/v1/sign-in/codes", SignInCode)
 
     # Secrets and configs
@@ -168,9 +168,9 @@ class Client(BaseClient):
     ) -> StoredChanged:
         """Store a new version of a secret or config.
 
-        If `version` is given, raise ApiProblem 412 unless that is the current version; 0 means that
-        the value must be new. The job `except_job` is not redeployed, because the caller is about
-        to submit it.
+        If `version` is given and is not the current version, raise ApiProblem 412. A `version` of 0
+        means that the secret or config must not exist yet. The job `except_job` is not redeployed,
+        because the caller is about to submit it.
         """
         headers = {"Content-Type": "application/octet-stream", **_precondition(version)}
         path, query = self.stored_path(kind, name), given(**{"except": except_job})
@@ -189,7 +189,11 @@ class Client(BaseClient):
     def create_join_token(
         self, lifetime: str | None, uses: int | None, description: str, *, rotate: bool
     ) -> JoinTokenMade:
-        """Create a join token. None means no expiry for `lifetime` and no limit for `uses`."""
+        """Create a join token.
+
+        If `lifetime` is None, the token never expires. If `uses` is None, it can be used any number
+        of times.
+        """
         body = {"lifetime": lifetime, "uses": uses, "description": description, "rotate": rotate}
         return self._write_json("POST", "/v1/cluster/join-tokens", JoinTokenMade, body)
 
@@ -266,9 +270,9 @@ class Client(BaseClient):
         )
 
     def submit_book_task(self, data: bytes) -> bytes:
-        """Submit a task in the format of the book's API, and return the response in that format.
+        """Submit a task through the compatibility API (`POST /tasks`) and return the raw response.
 
-        The task becomes a job with a single task.
+        Both use the format from the book that Cube is based on. The task becomes a single-task job.
         """
         headers = {"Content-Type": JSON, "Idempotency-Key": random_key()}
         return self._transport.send(Request("POST", "/tasks", body=data, headers=headers)).body
@@ -282,9 +286,9 @@ class Client(BaseClient):
         is_update: bool = False,
         image: str = "",
     ) -> JobPlanView:
-        """Return the changes that `submit`, or `update` with `image`, would make.
+        """Return the changes that `submit` would make, or that `update` would make if `image` is given.
 
-        `stored` lists the secrets and configs, as KIND/NAME, that would get a new value first.
+        `stored` lists the secrets and configs (as KIND/NAME) that would be updated beforehand.
         """
         query = given(stored=",".join(stored), edit="1" if is_update else "", image=image)
         return self._plan("/v1/jobs/plan", JobPlanView, data, content_type, query)
@@ -320,7 +324,7 @@ class Client(BaseClient):
     # Deployments
 
     def deployments(self, job: str = "", latest: bool = False) -> list[DeploymentView]:
-        """List deployments. If `latest` is True, return only the newest one of each job."""
+        """List deployments. If `latest` is True, return only each job's newest deployment."""
         given = {"latest": "1"} if latest else {}
         return self._all("/v1/deployments", Page[DeploymentView], job=job, **given)
 
@@ -401,7 +405,7 @@ class Client(BaseClient):
         return self._get(_node(node), NodeView)
 
     def volumes(self, *, retired: bool = False) -> list[VolumeView]:
-        """Return the volumes of all slots or, if `retired` is True, the jobs' former volumes."""
+        """Return the volumes of all slots, or the volumes that jobs no longer use if `retired` is True."""
         return self._all("/v1/volumes", Page[VolumeView], retired="1" if retired else "")
 
     def node_volumes(self, node: str) -> NodeVolumes:
@@ -413,12 +417,15 @@ class Client(BaseClient):
         return self._write("DELETE", _node(node, path), VolumeRemoved)
 
     def recover_volume(self, name: str, node: str, lost_with: str = "") -> VolumeRecovered:
-        """Record that `node` has the data of a lost volume. Without a node, the volume starts empty."""
+        """Record that `node` has the data of a lost volume.
+
+        If no node is given, the volume is recreated empty.
+        """
         body = {"name": name, "node": node, "empty": not node, "lost_with": lost_with}
         return self._write_json("POST", "/v1/volumes/recover", VolumeRecovered, body)
 
     def images(self) -> list[ImageView]:
-        """List the images stored in the cluster, by repository and newest first."""
+        """List the images stored in the cluster, grouped by repository, newest first."""
         return self._all("/v1/images", Page[ImageView])
 
     def image(self, name: str) -> RepositoryView:

@@ -22,8 +22,10 @@ import msgspec
 
 FILE_BYTES_MAX = 64 << 10
 CONTEXTS_MAX = 100  # maximum number of contexts listed; users create them manually
-ADDRESSES_MAX = 16  # addresses stored per cluster, enough for one of them to be reachable
-ANSWERED_MAX = 32  # number of address lists for which the last responder is remembered
+# maximum addresses stored per cluster, enough that at least one should be reachable
+ADDRESSES_MAX = 16
+# The address that responded last is remembered for at most this many address lists.
+ANSWERED_MAX = 32
 PREVIOUS_SUFFIX = "~previous"  # no valid context name has this suffix
 NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
 
@@ -31,9 +33,9 @@ NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
 class Context(msgspec.Struct, frozen=True, kw_only=True):
     """A cluster that the user has logged in to.
 
-    `addresses` include their scheme, and the first is the one that the user entered.
-    `learned_at_ms` is when the others were last refreshed. `name` is empty for this machine's
-    cluster.
+    Each of `addresses` includes its scheme. The first address is the one that the user entered, and
+    `learned_at_ms` is when the other addresses were last refreshed. `name` is empty for the local
+    agent's cluster.
     """
 
     name: str
@@ -55,7 +57,7 @@ class Contexts:
         self.directory = Path(base) / "cube"
 
     def _context_dir(self, name: str) -> Path:
-        """Return the context's directory, or its previous one if save() was interrupted."""
+        """Return the context's directory, or its backup copy if save() was interrupted."""
         directory, previous = self._directories(name)
         return previous if previous.exists() and not directory.exists() else directory
 
@@ -114,7 +116,7 @@ class Contexts:
             return None
 
     def save(self, context: Context, ca_pem: str, token: str) -> None:
-        """Store a context. After an error or a crash, either the old or the new one is complete."""
+        """Store a context atomically, so that a crash leaves either the old or the new version."""
         directory, previous = self._directories(context.name)
         # cannot collide with a valid context name
         temporary = self._context_dir(f"{context.name}.{os.getpid()}~")
@@ -141,7 +143,7 @@ class Contexts:
             _write(self._file(context.name), msgspec.json.encode(context))
 
     def use(self, name: str) -> None:
-        """Make `name` the current context. An empty name selects no context."""
+        """Make `name` the current context. An empty name clears the selection."""
         self._make_private_dir(self.directory)
         _write(self.directory / "current", f"{name}\n".encode())
 
@@ -155,7 +157,7 @@ class Contexts:
     # Remembering which address responded
 
     def order(self, addresses: Sequence[str]) -> list[str]:
-        """Return the addresses with the one that responded last time first."""
+        """Return the addresses, starting with the one that responded most recently."""
         last = self._answered().get(",".join(addresses)) if len(addresses) > 1 else None
         return sorted(addresses, key=lambda address: address != last)
 

@@ -54,8 +54,8 @@ class ExecSession:
         self._websocket = Connection(CLIENT)
         self._message = bytearray()  # the message received so far
         self._unsent = bytearray()
-        # A pending pong and resize, sent when the buffer has space. Only the latest of each is
-        # kept, so that an agent that does not read cannot make memory grow.
+        # The pong and the resize message to send once the buffer has space. Only the latest of each
+        # is kept, which bounds memory use if the agent stops reading.
         self._pong: Pong | None = None
         self._size: tuple[int, int] | None = None
         self._ended: ExecResult | None = None

@@ -1,4 +1,4 @@
-"""The client's token and trusted CA, by default taken from the same user's agent."""
+"""The client's token and trusted CA. By default, both come from the current user's agent."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
     """The credentials that a client presents, and the CA that it trusts.
 
     If `ca_file` is None, the system's CAs are trusted. `is_found` is True if the token was
-    discovered rather than given, in which case it is sent only to verified nodes of the cluster.
-    `node_files` holds the certificate and key of a node whose data directory the user can read. A
-    node's certificate grants read access to everything.
+    discovered automatically. Such a token is sent only to verified nodes of the cluster.
+    `node_files` holds a node's certificate and key, if the user can read that node's data
+    directory. A node's certificate grants read access to everything.
     """
 
     token: str | None = None
@@ -48,10 +48,10 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def find(env: Mapping[str, str], *, token: str | None, ca_file: str | None) -> Credentials:
-    """Return the given credentials, filling gaps from the environment and the data directory.
+    """Return the given credentials, with missing values taken from the environment or from disk.
 
-    The variables are CUBE_TOKEN and CUBE_CACERT. The data directory is CUBE_DATA_DIR, or the
-    default one for this user's agent.
+    The environment variables are CUBE_TOKEN and CUBE_CACERT. Files are read from CUBE_DATA_DIR, or
+    else from the default data directory of this user's agent.
     """
     token = token or env.get("CUBE_TOKEN") or None
     ca_file = ca_file or env.get("CUBE_CACERT") or None
@@ -90,7 +90,7 @@ def _token_in(path: Path) -> str | None:
 
 
 def _is_insecure(directory: Path) -> bool:
-    """Return True if the node was created with --insecure, so that its API does not use the CA."""
+    """Return True if the node was created with --insecure, in which case its API ignores the CA."""
     try:
         data = (directory / NODE_RECORD_FILE).read_bytes()
         return bool(msgspec.json.decode(data, type=_Record).insecure)

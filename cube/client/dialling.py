@@ -79,7 +79,7 @@ class _Race:
             if self._waiting or self._targets:
                 until = min(until, next_at)
             for key, _ in self._selector.select(max(0.0, until - now)):
-                won = self._settle(key.fileobj)  # type: ignore[arg-type]  # what _begin registered
+                won = self._settle(key.fileobj)  # type: ignore[arg-type]  # the registered socket
                 if won is not None:
                     return won
                 next_at = time.monotonic()
@@ -117,7 +117,7 @@ class _Race:
         self._selector.register(connection, selectors.EVENT_WRITE)
 
     def _settle(self, connection: socket.socket) -> DialResult | None:
-        """Finish a completed attempt. Return the result if it connected, or None if it failed."""
+        """Handle a finished connection attempt. Return the result, or None if the attempt failed."""
         code = connection.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
         attempt = self._drop(connection)
         if code:
@@ -147,5 +147,5 @@ class _Race:
 
 
 def _error(code: int) -> OSError:
-    """Return the OSError subclass instance for an errno, such as ConnectionRefusedError."""
+    """Return the specific OSError for an errno, such as a ConnectionRefusedError."""
     return OSError(code, os.strerror(code))

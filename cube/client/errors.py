@@ -12,7 +12,10 @@ class ClientError(Exception):
 
 
 class ApiProblem(ClientError):
-    """An error response from an agent. `code` is stable, whereas the texts are meant for users."""
+    """An error response from an agent.
+
+    `code` is a stable identifier for programs. The messages are meant for users.
+    """
 
     def __init__(self, problem: ProblemView) -> None:
         super().__init__(problem.detail)
@@ -49,4 +52,4 @@ class StreamBroken(ClientError):
 
 
 class BadAnswer(ClientError):
-    """Raised when a response does not come from an agent that this client understands."""
+    """Raised when a response does not appear to come from a compatible agent."""

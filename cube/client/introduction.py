@@ -51,9 +51,9 @@ def fingerprint(ca_pem: str) -> str:
 
 
 def read_fingerprint(text: str) -> str:
-    """Parse a fingerprint written with colons or spaces, or contained in a join token.
+    """Parse a fingerprint, which may contain colons or spaces, or extract it from a join token.
 
-    Raise ValueError if it is invalid.
+    Raise ValueError if the input is invalid.
     """
     value = text.strip().lower().removeprefix("sha256:").removeprefix("cube-1-").partition("-")[0]
     digits = value.replace(":", "").replace(" ", "")

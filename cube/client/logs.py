@@ -12,19 +12,22 @@ from cube.client.streams import LINE_BYTES_MAX, RECONNECT_DELAY_S, RECONNECTS_MA
 from cube.client.transport import Request, Transport
 from cube.model.views.tasks import LogLine
 
-POSITIONS_MAX = 10_000  # tasks whose position is remembered
+POSITIONS_MAX = 10_000  # maximum number of tasks whose stream position is remembered
 _LINES = msgspec.json.Decoder(LogLine)
 
 
 class Positions:
-    """The position of each task in a stream: its latest time and the number of lines at that time.
+    """The read position of each task in a log stream.
 
-    Tasks on different nodes arrive independently, so a single position would lose lines.
+    A position consists of the latest timestamp and the number of lines with that timestamp. Output
+    from different nodes arrives independently, so resuming from one shared position would lose
+    lines.
     """
 
     def __init__(self) -> None:
         self._latest: dict[str, tuple[str, int]] = {}
-        self._repeated: dict[str, tuple[str, int]] = {}  # the part that is still to be skipped
+        # lines that were already delivered and must be skipped after resuming
+        self._repeated: dict[str, tuple[str, int]] = {}
 
     def resume(self) -> str:
         """Return the time to resume from, or "" if it is unknown."""
@@ -32,7 +35,7 @@ class Positions:
         return min((at for at, _ in self._latest.values()), default="")
 
     def is_new(self, line: LogLine) -> bool:
-        """Return True, and advance the position, unless the line was delivered before."""
+        """Return True and advance the position if the line has not been delivered before."""
         task, at = line.task_id, line.at or ""
         if not task:
             return True
@@ -51,14 +54,16 @@ class Positions:
 
 
 def read_log_lines(transport: Transport, request: Request, follow: bool) -> Iterator[list[LogLine]]:
-    """Yield batches of lines. When following, resume at any agent if the connection is lost.
+    """Yield batches of log lines.
 
-    May raise ApiProblem, NoAgent, StreamBroken or BadAnswer.
+    When following, resume through any agent if the connection is lost. May raise ApiProblem,
+    NoAgent, StreamBroken or BadAnswer.
     """
     positions, failures, has_begun = Positions(), 0, False
     while True:
         try:
-            # A followed stream has heartbeats, so the idle timeout applies to it too.
+            # The server sends heartbeats while following, so the idle timeout applies in that case
+            # too.
             for lines in _decode(read_output(transport, request, follow=False)):
                 failures, has_begun = 0, True
                 yield [line for line in lines if not follow or positions.is_new(line)]
@@ -76,7 +81,7 @@ def read_log_lines(transport: Transport, request: Request, follow: bool) -> Iter
 
 
 def is_refusal(error: ClientError) -> bool:
-    """Return True if the request itself was rejected, so that repeating it cannot help."""
+    """Return True if the request itself was rejected, in which case retrying cannot help."""
     return isinstance(error, ApiProblem) and error.status in (400, 401, 403, 404)
 
 

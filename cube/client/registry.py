@@ -17,7 +17,7 @@ from cube.client.transport import Address, Request, Transport
 from cube.model.views.answers import ProblemView
 
 PIECE_BYTES = 1 << 20
-TEXT_BYTES_MAX = 64 * 1024  # read limit for an error body, of which only one line is shown
+TEXT_BYTES_MAX = 64 * 1024  # maximum bytes read from an error response; only one line is shown
 ATTEMPTS = 3  # attempts per blob, in case its node stops responding during the upload
 # the same error codes as in the rest of the API
 _CODES = {401: "unauthenticated", 403: "forbidden"}
@@ -27,7 +27,11 @@ _RETRYABLE_STATUSES = frozenset({404, 408, 416, 429, 500, 502, 503, 504})
 
 
 class Answered(msgspec.Struct, frozen=True):
-    """A registry response. `at` is the agent that sent it, and that holds any upload it started."""
+    """A registry response.
+
+    `at` is the agent that responded. If the request started an upload, the upload lives on that
+    agent.
+    """
 
     at: Address
     status: int

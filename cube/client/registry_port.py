@@ -1,7 +1,7 @@
 """A loopback proxy through which the local Docker Engine pushes to the cluster's registry.
 
-Engines do not require TLS for registries in 127.0.0.0/8. The proxy forwards each request to the
-cluster with the user's token and keeps statistics on the transfer.
+Docker Engine does not require TLS for registries in 127.0.0.0/8. The proxy forwards each request to
+the cluster with the user's token and keeps statistics on the transfer.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ _RESPONSE_HEADERS = (
 
 
 class Passed(msgspec.Struct):
-    """The running statistics of one image's push."""
+    """Statistics for an image push that is in progress."""
 
     asked: int = 0  # number of requests from the engine
     sent_bytes: int = 0
@@ -130,7 +130,7 @@ class _Server(ThreadingHTTPServer):
         self.homes: dict[str, Address] = {}  # the agent that holds each upload, by upload path
 
     def verify_request(self, request: object, client_address: object) -> bool:
-        """Accept only this user and root, because the proxy acts with the user's token."""
+        """Accept connections only from this user and root, because the proxy uses the user's token."""
         assert isinstance(client_address, tuple)
         return is_trusted(int(client_address[1]), self.server_address[1])
 
@@ -151,7 +151,7 @@ def is_trusted(port: int, own_port: int) -> bool:
     for fields in map(str.split, lines):
         if fields[1].endswith(ends[0]) and fields[2].endswith(ends[1]):
             owner, inode = int(fields[7]), int(fields[9])
-            # A socket without an inode has lost its process, and always shows uid 0.
+            # A socket without an inode no longer belongs to a process, and always shows uid 0.
             return inode != 0 and owner in (0, os.getuid())
     return not lines
 
@@ -254,7 +254,10 @@ class _Handler(BaseHTTPRequestHandler):
             self.wfile.write(piece)
 
     def _forward_error(self, status: int, text: bytes) -> None:
-        """Record and forward an error, turning 401 into 403 so that the engine does not ask for a login."""
+        """Record an error and forward it to the engine.
+
+        Status 401 is changed to 403, so that the engine does not ask the user to log in.
+        """
         passed = self.server.passed
         passed.refused = registry_error(status, text)
         passed.is_final = not is_retryable(status)
@@ -292,7 +295,7 @@ for _method in ("GET", "HEAD", "POST", "PATCH", "PUT", "DELETE"):
 
 
 class _Body:
-    """A request body that is streamed from the engine. `kept` holds a copy if it is a manifest."""
+    """A request body that is streamed from the engine. For a manifest, `kept` holds a copy."""
 
     def __init__(self, handler: _Handler, passed: Passed, *, is_manifest: bool) -> None:
         self._handler, self._passed = handler, passed

@@ -17,9 +17,10 @@ T = TypeVar("T")
 
 
 class ReadRetries:
-    """A retry policy for commands that wait for an operation which continues during outages.
+    """A retry policy for commands that wait for an operation.
 
-    `on_outage` is called if an outage lasts more than a few seconds.
+    The operation continues during an outage, so the command keeps waiting too. `on_outage` is
+    called if an outage lasts more than a few seconds.
     """
 
     def __init__(self, limit_s: float, on_outage: Callable[[], object]) -> None:

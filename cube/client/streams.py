@@ -1,4 +1,4 @@
-"""Iterators over streamed task output, and over events with failover between agents."""
+"""Iterators over streamed task output and events. Event streams fail over between agents."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def read_output(transport: Transport, request: Request, follow: bool) -> Iterato
 def read_events(
     transport: Transport, request: Request, *, follow: bool = True
 ) -> Iterator[StreamedEvent]:
-    """Yield events, resuming at another agent if the connection is lost.
+    """Yield events, reconnecting to another agent if the connection is lost.
 
     If `follow` is True, the iterator never ends. May raise ApiProblem, NoAgent or StreamBroken.
     """

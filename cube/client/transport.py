@@ -28,12 +28,14 @@ from cube.model.views.answers import ProblemView
 from cube.tls import client_context, is_cut_off, tls_handshake
 
 PORT_DEFAULT = 7700
-# A thousand tasks take a few MB, so a response this large cannot come from an agent.
+# A list of a thousand tasks is only a few MB, so a response over this limit cannot come from an
+# agent.
 ANSWER_BYTES_MAX = 256 << 20
-# Response timeout for uploads, which the agent first copies to another node.
+# Response timeout for uploads. The agent copies an upload to another node before it responds.
 UPLOAD_TIMEOUT_S = 300.0
-ROUNDS = 2  # passes over all addresses when a connection breaks or an outcome is unknown
-# Error codes for which another agent may succeed.
+# how many times to go through all addresses when a connection breaks or an outcome is unknown
+ROUNDS = 2
+# After an error with one of these codes, the request may still succeed on another agent.
 _FAILOVER_CODES = frozenset(
     {
         "unavailable",
@@ -53,16 +55,16 @@ _Reached = http.client.HTTPConnection | socket.socket | OSError
 
 class Answer(msgspec.Struct, frozen=True):
     status: int
-    headers: dict[str, str]  # with lower-case names
+    headers: dict[str, str]  # header names are in lower case
     body: bytes
 
 
 class Request(msgspec.Struct, frozen=True):
     """An HTTP request to an agent.
 
-    If `fresh` is True, a read demands state at least as new as any seen before. `reads` marks a
-    POST as a read. An iterator body is allowed only with `pass_on`, because it can be sent only
-    once.
+    If `fresh` is True, a read must return state that is at least as new as the state that the
+    client has already seen. `reads` marks a POST as read-only. An iterator body can be sent only
+    once, so it is allowed only with `pass_on`.
     """
 
     method: str
@@ -119,8 +121,8 @@ class Transport:
         self.index = 0
         self.has_answered = False
         self.has_quorum: bool | None = None  # from the last response, or None if unknown
-        # Called at most once, if the first response with quorum information reports no quorum. With
-        # `retries`, any later response can trigger it too.
+        # Called at most once, if the first response that includes the quorum status reports no
+        # quorum. If `retries` is set, later responses can trigger the callback too.
         self.on_no_quorum: Callable[[], None] | None = None
         self.retries: ReadRetries | None = None  # retry policy for reads during an outage
         # ids of the CAs that the cluster trusts, from the last response
@@ -132,7 +134,7 @@ class Transport:
         self._pool.clear()
 
     def send(self, request: Request) -> Answer:
-        """Send a request and return the response, failing over to other agents where that may help.
+        """Send a request and return the response, failing over to other agents if that may help.
 
         May raise ApiProblem or NoAgent.
         """
@@ -185,7 +187,7 @@ class Transport:
 
     @property
     def first(self) -> Address:
-        """Return the address that is tried first, which is the last one that responded, if any."""
+        """Return the address to try first, preferring the one that responded most recently."""
         return self._addresses[0]
 
     def _connect(self, address: Address) -> http.client.HTTPConnection:
@@ -310,10 +312,11 @@ class Transport:
     def open_stream(
         self, request: Request, idle_timeout_s: float | None
     ) -> tuple[http.client.HTTPConnection, http.client.HTTPResponse]:
-        """Open a dedicated connection and return it with its successful, unread response.
+        """Send a request on a dedicated connection, and return the connection and the response.
 
-        With status 101 there is no body, and the socket has switched protocols. The caller must
-        close the connection. May raise ApiProblem or NoAgent.
+        The response has a success status, and its body has not been read. With status 101 there is
+        no body, and the socket has switched protocols. The caller must close the connection. May
+        raise ApiProblem or NoAgent.
         """
         failures: list[tuple[Address, Exception]] = []
         problem: ApiProblem | None = None
@@ -383,10 +386,10 @@ class Transport:
 
 
 def _with_scheme(address: Address, credentials: Credentials) -> Address:
-    """Return the address with a default scheme if it has none.
+    """Return the address, adding a default scheme if it has none.
 
-    The default is plain HTTP only on loopback, where --insecure agents run, and only without
-    credentials, because another program may have taken the agent's port.
+    Plain HTTP is the default only for loopback addresses, where --insecure agents run. Even then,
+    HTTPS is used if there are credentials, because another program may have taken the agent's port.
     """
     if address.scheme:
         return address
@@ -449,12 +452,13 @@ def _context(credentials: Credentials) -> ssl.SSLContext:
         with contextlib.suppress(OSError, ssl.SSLError):
             context.load_cert_chain(*credentials.node_files)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # The cluster's CA signs only its nodes, and any node can serve any request, so the host name
-    # does not matter. Nodes may also be reached at addresses that they do not know about.
+    # The cluster's CA issues certificates only to its nodes, and any node can serve any request, so
+    # the host name does not matter. A node may also be reached at an address that it does not know
+    # about.
     context.check_hostname = ca_file is None
     return context
 
 
 def _is_transient(error: Exception) -> bool:
-    """Return True if the error is transient, so that retrying the same agent may succeed."""
+    """Return True if the error is transient, meaning that a retry on the same agent may succeed."""
     return is_cut_off(error) or not isinstance(error, ssl.SSLError | ConnectionRefusedError)

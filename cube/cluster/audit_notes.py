@@ -1,4 +1,4 @@
-"""Audit records for API writes that produce no command: rejections and node-local actions.
+"""Audit records for rejected API writes and node-local actions, which produce no Raft command.
 
 The records are batched into no-op commands in the Raft log, so that every node has them. Rate
 limits ensure that even a million requests cost the cluster only an occasional small entry.
@@ -21,11 +21,11 @@ from cube.ports.clock import Clock
 from cube.statemachine.handlers.audit import REFUSED
 
 WINDOW_MS = 60_000
-# Limits on individual notes per window; anything beyond them is only counted. Rejected requests
-# have a small separate quota, so that a flood of them can neither hide real actions nor evict a
-# large cluster's history from memory.
+# Limits on the number of notes per time window. Further requests are only counted. Rejected
+# requests have a small separate quota, so that a flood of them can neither hide real actions nor
+# evict a large cluster's history from memory.
 NOTES_PER_ACTOR_MAX = 20
-NOTES_MAX = 60  # for all actors together, about 20 KB of log
+NOTES_MAX = 60  # total for all actors; takes about 20 KB in the log
 REFUSED_PER_ACTOR_MAX = 5  # all unauthenticated clients count as one actor
 REFUSED_MAX = 20
 ACTORS_MAX = 1_000  # maximum number of actors with a counter, roughly the number of tokens
@@ -58,7 +58,7 @@ class AuditNotes:
         self._advance_window()
         actor = note.actor
         for index, waiting in enumerate(self._waiting):
-            if _is_same(waiting, note):  # a client that keeps retrying
+            if _is_same(waiting, note):  # the client is retrying the same request
                 self._waiting[index] = msgspec.structs.replace(waiting, more=waiting.more + 1)
                 return False
         recorded, per_actor_max, notes_max = self._done, NOTES_PER_ACTOR_MAX, NOTES_MAX
@@ -84,7 +84,7 @@ class AuditNotes:
             self._refused.clear()
 
     def _flush_counts(self) -> None:
-        """Queue the suppressed counts of actors that have sent no later note to carry them."""
+        """Queue the counts of suppressed requests that have not been reported in a later note."""
         self._advance_window()
         if self._done or self._refused:
             return

@@ -1,8 +1,8 @@
 """Scheduled backups, written by every node that has a backup directory.
 
 No node is elected for this. Each node checks the age of the newest backup in its directory. Nodes
-that share a directory are staggered, so the first live node writes the backup and the others find
-it.
+that share a directory check at staggered times. The first live node writes the backup, and the
+other nodes then find that none is due.
 """
 
 from __future__ import annotations
@@ -99,14 +99,16 @@ class BackupLoop:
         found = await backups.found(state.cluster_id)
         self.saved_at_ms = found[-1].header.saved_at_ms if found else 0
         if not (state.jobs or state.stored):
-            # Skip an empty cluster, or a useless backup would delay the first real one by a day.
+            # Do not back up an empty cluster, because that would delay the first useful backup by a
+            # day.
             return TURN_MS
         wait_ms = self._wait_ms(state, found)
         if wait_ms > 0:
             return min(wait_ms, RECHECK_INTERVAL_MS)
         try:
             await self._barrier(BARRIER_MS)
-        except Unavailable:  # A backup of possibly stale state would be mistaken for the newest.
+        # The state may be stale, and a backup of it would be mistaken for the most recent state.
+        except Unavailable:
             return RETRY_MS
         state = self._state()
         node = state.nodes.get(self._node_id)

@@ -19,8 +19,9 @@ class ClusterClock:
         self._own = own
         self._epoch_ms: int | None = None  # cluster time at which the monotonic clock was 0
         self._clocks: Clocks | None = None  # set only while this node is the leader
-        self.led_ms = 0  # cluster time at which a leader was last known
-        # True once other nodes have confirmed the time, or have had time to (see LeaderLoop)
+        self.led_ms = 0  # the last cluster time at which this node knew of a leader
+        # True once other nodes have confirmed the time, or the wait for them has expired (see
+        # LeaderLoop)
         self.is_sure = False
 
     def now_ms(self) -> int:
@@ -48,7 +49,7 @@ class ClusterClock:
     # Methods used on the leader
 
     def look(self, nodes: int, last_ms: int | None = None) -> bool:
-        """Adopt the majority's time if most of the `nodes` have reported, and return True if so.
+        """Adopt the majority's time and return True if most of `nodes` have reported their clocks.
 
         Otherwise the clock keeps running unchanged. See `Clocks.agree` for `last_ms`.
         """

@@ -33,10 +33,12 @@ assert PACKET_BYTES_MAX + SEAL_BYTES_MAX <= DATAGRAM_BYTES_MAX
 QUEUE_MAX = 1_024
 QUEUE_RESERVED = 64  # slots reserved for local calls, so that a packet flood cannot crowd them out
 BATCH_MAX = 64  # inputs handled between two timer checks
-# Maximum concurrent outgoing exchanges. Extra ones are skipped, and the state machine retries.
+# Maximum concurrent outgoing exchanges. Further exchanges are skipped, and the state machine
+# retries them later.
 EXCHANGES_MAX = 8
-INPUT_HISTORY_MAX = 1_000  # for debugging
-# Minimum gap between greetings, so that replayed packets cannot make this node flood the network.
+INPUT_HISTORY_MAX = 1_000  # number of recent inputs kept for debugging
+# Minimum gap between restart notifications (see `_greet`), so that replayed packets cannot make
+# this node flood the network.
 GREETING_INTERVAL_MS = 20
 
 log = logging.getLogger(__name__)
@@ -77,8 +79,8 @@ class GossipLoop:
     """The loop that feeds packets and timer ticks to the SWIM state machine.
 
     After start(), only this loop may call the input methods of `swim`. Other code on the same event
-    loop may read it at any time. Callbacks passed to subscribe() run in the owner task, so they
-    must be short and must not raise.
+    loop may read `swim` at any time. Callbacks passed to subscribe() run in the loop's own task, so
+    they must be short and must not raise.
     """
 
     def __init__(self, swim: Swim, datagrams: Datagrams, clock: Clock, seal: Seal) -> None:
@@ -97,7 +99,7 @@ class GossipLoop:
         self.inputs: deque[tuple[int, str, str]] = deque(maxlen=INPUT_HISTORY_MAX)
 
     async def start(self, seeds: Iterable[str] = ()) -> None:
-        """Start listening, and keep trying to join through the seeds until one answers.
+        """Start listening, and keep trying to join through the seed addresses until one responds.
 
         Raise Unavailable if the port is in use.
         """
@@ -199,8 +201,8 @@ class GossipLoop:
     async def _serve_inputs(self) -> None:
         """Wait for input until the next timer is due, then handle a batch of queued inputs.
 
-        Inputs are handled before the timer fires. After this process has been paused, the replies
-        waiting in the socket therefore count before any timeout does.
+        Inputs are handled before the timer fires. If this process was paused, replies waiting in
+        the socket are therefore processed before their timeouts.
         """
         wait_ms = self._swim.next_tick_ms - self._clock.monotonic_ms()
         try:
@@ -256,7 +258,7 @@ class GossipLoop:
             return None
 
     def _greet(self, sender: str) -> None:
-        """Tell a member that this node has restarted, so that its packets are accepted again.
+        """Notify a member that this node has restarted, so that packets from the member are accepted again.
 
         See cube.gossip.replay_filter.
         """

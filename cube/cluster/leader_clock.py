@@ -7,10 +7,11 @@ from collections.abc import Callable
 from cube.model.cluster import TIME_OFF_MS
 from cube.ports.clock import Clock
 
-# Run a tenth slower: a one-second lead is gone in ten seconds, and timers are barely delayed.
+# While the timestamps are ahead, time runs 10% slower. This absorbs a one-second lead in ten
+# seconds and barely delays timers.
 SLOWDOWN_DIVISOR = 10
-# A longer gap since the last entry may be an outage or a wrong local clock. Only the other nodes'
-# clocks can show which (see LeaderLoop).
+# A longer gap since the last entry means either an outage or a wrong local clock. Only the other
+# nodes' clocks can distinguish the two (see LeaderLoop).
 SUSPICIOUS_GAP_MS = 60_000
 
 
@@ -18,13 +19,14 @@ class LeaderClock:
     """The source of cluster time, used to timestamp entries and to make plans.
 
     Cluster time is the time that most nodes' clocks show (`clock` is a ClusterClock). The last
-    timestamp may be ahead of that, because an earlier leader wrote it or a clock was set back
-    slightly. If it is ahead by at most TIME_OFF_MS, time continues from that timestamp at a reduced
-    rate until the two agree, so it never stops or goes backwards. If it is further ahead, new
-    timestamps use the correct time, and the leader corrects the state's time with CorrectTime.
+    timestamp may be ahead of cluster time if an earlier leader wrote it or a clock was set back
+    slightly. If the difference is at most TIME_OFF_MS, time continues from that timestamp at a
+    reduced rate until the two agree. Time therefore never stops or goes backwards. If the
+    difference is larger, new timestamps use the correct time, and the leader corrects the state's
+    time with CorrectTime.
 
-    Both the log's thread and the main loop call this class. At worst, a race between them repeats a
-    millisecond, which is harmless because apply takes the maximum.
+    Both the log's thread and the main loop use this class. At worst, a race between them repeats a
+    millisecond. That is harmless, because `apply` takes the maximum of the timestamps.
     """
 
     def __init__(
@@ -33,9 +35,10 @@ class LeaderClock:
         last_applied_ms: Callable[[], int],
         is_sure: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Create the clock. `is_sure` reports whether the ClusterClock can be trusted yet.
+        """Create the clock.
 
-        Until it can, time does not jump ahead from the last timestamp.
+        `is_sure` reports whether the ClusterClock can be trusted yet. Until then, time does not
+        jump ahead from the last timestamp.
         """
         self._is_sure = is_sure
         self._clock = clock

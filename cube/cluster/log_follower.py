@@ -22,8 +22,10 @@ from cube.ports.remote import NodeRemoved, Redirected, RemoteNodes
 
 # A voter replies after this long even without new entries, so that a dead voter is noticed.
 LONG_POLL_MS = 1_000
-POLL_INTERVAL_S = 0.25  # interval between checks of whether to follow, and which node
-STEP_S = 0.005  # sleep step, so that a pause can end early when a local caller awaits an entry
+# how often to check whether this node should follow another node, and which one
+POLL_INTERVAL_S = 0.25
+# length of each sleep, kept short so that a pause can end early when a local caller awaits an entry
+STEP_S = 0.005
 # A voter that has had no leader for this long may have been removed without knowing it.
 LEADERLESS_MS = 2_000
 
@@ -168,7 +170,8 @@ class LogFollower:
             self._sources.on_result(address, Result.FAILED, self._clock.monotonic_ms())
             is_removed = isinstance(error, NodeRemoved)
             self._drop_source(address, "" if is_removed and self._is_removed else str(error))
-            if is_removed:  # every node reports this on every request, so log it only once
+            # The removal is reported in every response from every node, so log it only once.
+            if is_removed:
                 self._is_removed = True
                 self._on_removed()
         else:

@@ -19,8 +19,8 @@ def known_http_addresses(
 ) -> tuple[str, ...]:
     """Return the HTTP addresses at which the node at `own` may reach other nodes.
 
-    These are the addresses it was given, those in the state, and those of live gossip members.
-    Gossip still finds the live nodes when all previously known nodes are gone.
+    The result includes the configured addresses, the addresses in the state, and the addresses of
+    live gossip members. Gossip can find live nodes even when all previously known nodes are gone.
     """
     known = {node.facts.http_address for node in nodes}
     from_gossip = {member.http_address for member in members if member.state == "alive"}

@@ -1,4 +1,4 @@
-"""Gossip members as the API and the leader see them, and this node's own gossip payload."""
+"""Present gossip members to the API and the leader, and build this node's gossip payload."""
 
 from __future__ import annotations
 
@@ -32,8 +32,9 @@ _STATES = {
 class Meta(msgspec.Struct, frozen=True, array_like=True):
     """The metadata that a node publishes through gossip.
 
-    Other nodes need the name and addresses before Raft has replicated them. Raft cannot tell them
-    the lineage, which identifies the cluster history that this node belongs to (see LogStatus).
+    The name and addresses are included because other nodes need them before Raft has replicated
+    them. The lineage identifies the cluster history that this node belongs to (see LogStatus), and
+    is not available through Raft.
     """
 
     name: str
@@ -95,7 +96,8 @@ def encode_stats(stats: MemberStats) -> bytes:
 def decode_meta(data: bytes) -> Meta:
     try:
         return msgspec.msgpack.decode(data, type=Meta)
-    except _UNREADABLE:  # written by another release, so show the member without addresses
+    # written by a different release of Cube, so show the member without addresses
+    except _UNREADABLE:
         return Meta("", "", "")
 
 

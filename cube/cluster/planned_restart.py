@@ -26,8 +26,8 @@ async def announce_restart(
 ) -> None:
     """Ask the cluster to wait for this node to restart.
 
-    Do nothing if the node is being drained, which is how nodes leave, or if the whole host is
-    shutting down and taking its tasks with it.
+    Do nothing if the node is being drained, because it may be leaving the cluster. Also do nothing
+    if the host is shutting down, because that stops the tasks too.
     """
     node = cluster.state().nodes.get(cluster.node_id())
     if not grace_ms or node is None or node.drain_deadline_ms is not None or await is_host_ending():

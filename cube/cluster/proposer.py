@@ -21,8 +21,8 @@ from cube.ports.log import ENTRY_BYTES_MAX, Log, LogStatus, LogStopped
 
 # Maximum proposals in flight from this node. It bounds memory use when the log is stuck.
 PROPOSALS_MAX = 1_024
-RETRY_PAUSE_MS = 50  # cut short by a leadership change
-ATTEMPT_MS_MIN = 100  # do not retry with less time left than a round trip needs
+RETRY_PAUSE_MS = 50  # pause between retries, which ends early if the leader changes
+ATTEMPT_MS_MIN = 100  # do not retry if too little time is left for a round trip
 
 _log = logging.getLogger(__name__)
 
@@ -146,7 +146,7 @@ async def propose_until_committed(
     retry_s: float,
     log_event: str,
 ) -> Proposed:
-    """Retry a proposal indefinitely until it is committed exactly once.
+    """Retry a proposal indefinitely until it is committed. It is committed only once.
 
     Use this for background work that has no waiting caller. `log_event` is the event name that is
     logged after each failed attempt.

@@ -1,7 +1,8 @@
 """Compute the digest of this node's state and, on the leader, compare all nodes' digests.
 
-With 100,000 tasks, a digest takes 1.6 s of CPU time, in small slices (`scripts/bench snapshot`). A
-new node that copied its state from a diverged node counts towards that node's digest.
+With 100,000 tasks, a digest takes 1.6 s of CPU time, in small slices (`scripts/bench snapshot`). If
+a new node copies its state from a diverged node, it reports the same digest and adds to that
+digest's count.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ from cube.statemachine.divergence import Judged, StateDigest, Verdict, judge
 
 # Pause between slices so that the Raft thread and the event loop can get the GIL.
 PAUSE_S = 0.0005
-# Idle time between digests, as a multiple of the time the last one took. Without it, hashing would
-# never stop with a million tasks and a busy log. This node reports no digest for milestones that it
-# skips.
+# Idle time between digests, as a multiple of the previous digest's duration. Without this pause, a
+# busy cluster with a million tasks would be hashing constantly. This node reports no digest for
+# milestones that it skips.
 REST_RATIO = 20
 
 
@@ -50,7 +51,7 @@ class StateDigests:
         self._verdicts: dict[NodeId, Judged] = {}
 
     async def look(self) -> None:
-        """Compute the digest of the newest milestone, if one is due. This may take seconds."""
+        """Compute the digest of the newest Milestone state, if a digest is due. This may take seconds."""
         now_ms = self._clock.monotonic_ms()
         if not self._feed.milestones or now_ms < self._next_ms:
             return

@@ -29,13 +29,14 @@ from cube.statemachine import snapshot
 from cube.statemachine.apply import Step, apply
 from cube.statemachine.divergence import DIGEST_INTERVAL
 
-# Events kept for watchers that resume. This covers five full plans or a few minutes of a busy
-# cluster, and takes about 20 MB. The limit counts events because one entry may have ten thousand of
-# them.
+# Number of events kept so that watchers can resume. This covers five maximum-size plans or a few
+# minutes of a busy cluster, and takes about 20 MB. The limit counts events rather than entries,
+# because one entry may have ten thousand events.
 EVENTS_KEPT = 50_000
-TRACKED_STEPS_MAX = 10_000  # entries between two polls by the leader: a few seconds of a busy log
-# Entries with at least this many placements are applied with the garbage collector off, because it
-# took two fifths of the time. Any cyclic garbage that exists at that moment is never freed, but
+# maximum entries tracked between two polls by the leader; a few seconds' worth under load
+TRACKED_STEPS_MAX = 10_000
+# Entries with at least this many placements are applied with the garbage collector off, because
+# collection took 40% of the time. Any cyclic garbage that exists at that moment is never freed, but
 # such entries are too rare for the leak to matter.
 LARGE_PLACEMENTS = 500
 # Limit on the entries buffered while a state is being fetched, about a minute of a busy cluster. If
@@ -66,7 +67,10 @@ class ChangeTracker:
     def add(
         self, before: ClusterState, after: ClusterState, events: tuple[Event, ...] | None
     ) -> None:
-        """Record a step, on the log's thread. `events` is None if `after` came from a snapshot."""
+        """Record a state transition. Runs on the log's thread.
+
+        `events` is None if `after` came from a snapshot.
+        """
         self._steps.append((before, after, events))
 
     def look(self) -> StateChange:
@@ -74,7 +78,8 @@ class ChangeTracker:
         events: list[Event] | None = []
         while self._steps:
             came_from, after_step, step_events = self._steps.popleft()
-            # A missing step either preceded the first poll or was dropped from the full queue.
+            # A missing transition either happened before the first poll or was dropped because the
+            # queue was full.
             if came_from is not after or step_events is None:
                 events = None
             elif events is not None:
@@ -92,7 +97,7 @@ class Milestone(NamedTuple):
 
 
 class Replaced(NamedTuple):
-    """The states before and after a replacement, both at the same log index."""
+    """The local state before and after it was replaced by another node's, at the same log index."""
 
     before: ClusterState
     after: ClusterState
@@ -117,7 +122,10 @@ class Replacement:
     def complete(
         self, state: ClusterState, apply_entry: Callable[[ClusterState, Entry], Step]
     ) -> ClusterState:
-        """Return `state` with the buffered entries that it lacks applied, up to the first gap."""
+        """Apply to `state` the buffered entries that it lacks, and return the result.
+
+        Stop at the first gap in the entries.
+        """
         while self._entries:
             after, entry = self._entries.popleft()
             if after == state.index:
@@ -171,14 +179,15 @@ class StateFeed:
 
     `state` is the newest applied state. It is a single reference that is replaced atomically.
     Subscribers wait with changed(), and events are kept for a while so that subscribers can resume.
-    `caught_up` is set permanently once every entry committed before this process started has been
-    applied.
+    `caught_up` is set, and stays set, once the replica has applied all entries that were committed
+    before this process started.
     """
 
     def __init__(self, digest_every: int = DIGEST_INTERVAL) -> None:
         self.state = ClusterState()
         self.digest_every = digest_every
-        self.milestones: deque[Milestone] = deque(maxlen=1)  # only the newest; the consumer pops it
+        # holds only the newest milestone, until the consumer pops it
+        self.milestones: deque[Milestone] = deque(maxlen=1)
         self.restored = 0  # number of times the state was loaded from a snapshot
         self._replacement: Replacement | None = None
         self._writing = threading.Lock()  # held while `state` is being set
@@ -193,8 +202,8 @@ class StateFeed:
         # (index, number) of the newest event that has been discarded.
         self._forgotten = (0, -1)
         self._restored_index: int | None = None
-        # Held while a large entry is applied, and while the event loop makes a plan. In one process
-        # the two cannot run in parallel, so interleaving them would only delay both.
+        # This lock is held while a large entry is applied, and while the event loop makes a plan.
+        # The two cannot run in parallel in one process, so interleaving them would only delay both.
         self.large_entries = threading.Lock()
 
     def open(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -240,8 +249,8 @@ class StateFeed:
         except (MemoryError, RecursionError):
             raise
         except Exception as error:  # noqa: BLE001 - error boundary, see DESIGN.md
-            # This is a bug. Every replica hits it the same way and keeps the old state, which is
-            # intact because it is immutable.
+            # This is a bug. Every replica hits the same error and keeps the old state, which is
+            # immutable and therefore intact.
             _log.critical(
                 "apply_failed index=%d command=%s",
                 entry.index,

@@ -1,7 +1,7 @@
-"""Replace this node's state with the leader's when it differs from that of most voters.
+"""Replace this node's state with the leader's if it has diverged from the majority of voters.
 
-If this node is the leader, it transfers leadership first. Tasks are not touched directly. Their
-node acts on the new state, as it does after loading any snapshot.
+If this node is the leader, it transfers leadership first. The repair does not touch tasks directly.
+The node acts on the new state as it does after loading any snapshot.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from cube.statemachine.snapshot import differences
 
 POLL_INTERVAL_S = 1.0  # heartbeats carry digests once a second
 RETRY_MS = 30_000  # delay after a failure; long because a state may be large
-# A bug that makes the state diverge will do so again. Limit its cost to one state transfer a day,
-# and report each replacement for that long.
+# A bug that makes the state diverge is likely to recur, so allow only one state transfer a day.
+# Each replacement is also reported for a day.
 REPLACE_INTERVAL_MS = 24 * 3_600_000
 CATCH_UP_MS = 10_000  # time allowed for this node to reach the leader's applied index
 RECORD = "replaced.json"
@@ -41,7 +41,7 @@ _log = logging.getLogger(__name__)
 class Record(msgspec.Struct, frozen=True):
     """A record of the last state replacement. `at_ms` is 0 if there has been none.
 
-    `differed` is True if the contents of the states differed, and not only their encoding.
+    `differed` is True if the two states differed in content rather than just in encoding.
     """
 
     index: int = 0
@@ -53,7 +53,7 @@ class Record(msgspec.Struct, frozen=True):
 class RepairDependencies:
     """The dependencies that exist only once this node has joined a cluster.
 
-    `hand_over` transfers leadership to another voter, and raises Unavailable or OutcomeUnknown.
+    `hand_over` transfers leadership to another voter, and may raise Unavailable or OutcomeUnknown.
     `compact` rewrites the log's snapshot on disk. `on_told` is called when the result of
     attributes() may have changed.
     """
@@ -79,8 +79,8 @@ class StateRepair:
     ) -> None:
         """Load the record of the last replacement. Raise Unavailable if the disk cannot be read.
 
-        `keep` runs on a thread. It saves a state to a file, overwriting the previous one, and
-        returns the path or raises Unavailable.
+        `keep` is called on a worker thread to save a state to a file, overwriting the previously
+        saved state. It returns the file's path or raises Unavailable.
         """
         self._feed = feed
         self._clock = clock
@@ -88,7 +88,8 @@ class StateRepair:
         self.digests = digests
         self._keep = keep
         self._last = _read(disk)
-        self._differs = ""  # the leader's last verdict of divergence, if it still applies
+        # the leader's last report that this state has diverged, if it still applies
+        self._differs = ""
         self._retry_at_ms = 0
         self._reported = self._status_text()  # attribute value as of the last check
 
@@ -105,8 +106,8 @@ class StateRepair:
     def _is_recent(self) -> bool:
         """Return True if the last replacement was recent.
 
-        It also counts as recent if the clock was set back, so that this does not trigger another
-        one.
+        Also return True if the clock was set back, so that a clock change does not allow an extra
+        replacement.
         """
         return self._clock.now_ms() - self._last.at_ms < REPLACE_INTERVAL_MS
 
@@ -144,7 +145,7 @@ class StateRepair:
                 self._differs = f"{Verdict.ODD} {judged.index}"
             case Verdict.SAME:
                 self._differs = ""
-            case _:  # no verdict yet, or one from a newer release
+            case _:  # there is no verdict yet, or it comes from a newer release
                 pass
 
     async def _hand_over(self, judged: Judged, deps: RepairDependencies) -> bool:

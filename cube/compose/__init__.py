@@ -1,1 +1,1 @@
-"""Convert a compose file to the tree of a job file. See DESIGN.md."""
+"""Convert a compose file to the same data structure as a parsed job file. See DESIGN.md."""

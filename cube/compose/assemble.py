@@ -4,9 +4,10 @@ The steps are reading, interpolation, `extends`, merging and `include`, in the o
 specification defines (13-merge.md, 14-include.md).
 
 This module does no I/O. It requests files by path and receives their contents in
-ComposeInputs.files. A missing file is recorded as wanted, and the whole pass is repeated once it
-has been supplied. Paths in files from other directories are rewritten relative to the project
-directory, so the code that reads services need not know where they came from.
+Surroundings.files. If a file has not been supplied yet, its path is recorded, and the caller
+repeats the whole pass after reading it. Paths in files from other directories are rewritten
+relative to the project directory, so the code that reads a service need not know which file defined
+it.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ from cube.model.parsing.tree_text import FILE
 DOTENV = ".env"
 DEPTH_MAX = 8  # maximum nesting of includes
 INCLUDES_MAX = 64  # a file that is included several times counts each time
-# Limit on the YAML nodes in all files together, counting every read. It allows as much time and
-# memory as five large files take.
+# Limit on the total number of YAML nodes in all files. A file that is read twice counts twice. The
+# limit corresponds to the time and memory needed for five large files.
 READ_NODES_MAX = 5 * NODES_MAX
 _REMOTE_PREFIXES = ("git@", "oci:", "docker.io/")
 
@@ -47,7 +48,10 @@ class ComposeFile(msgspec.Struct, frozen=True):
 
 
 class _Project(msgspec.Struct, frozen=True):
-    """Files to merge into one tree, and their base directory. `chain` is the include chain."""
+    """A set of files to merge into one tree, and their base directory.
+
+    `chain` is the sequence of includes that led to these files.
+    """
 
     files: tuple[ComposeFile, ...]
     directory: str
@@ -59,7 +63,7 @@ class Assembly:
     """One pass over all the files of a project.
 
     Errors are recorded in `reading`, and missing files in `reading.wanted`. If `is_whole` is False,
-    a file could not be loaded, and later errors may only be consequences of that.
+    a file could not be loaded, and later errors may just be side effects of that failure.
     """
 
     def __init__(self, reading: Reading) -> None:
@@ -102,7 +106,10 @@ class Assembly:
         return root
 
     def _reject(self, at: str, problem: str, hint: str = "") -> None:
-        """Record an error that leaves out definitions which the rest of the project may use."""
+        """Record an error that causes definitions to be dropped.
+
+        Other parts of the project may still refer to the dropped definitions.
+        """
         self._errors.add(at, problem, hint)
         self.is_whole = False
 
@@ -354,7 +361,7 @@ def _interpolated(node: YamlNode, interpolation: Interpolation) -> YamlNode:
 
 
 def _rebase_service(service: YamlNode, directory: str) -> YamlNode:
-    """Return the service with its paths relative to the project's directory, not its file's."""
+    """Return the service with its paths rewritten relative to the project directory."""
     if not directory or not isinstance(service.value, dict):
         return service
     found: Tree = dict(service.value)
@@ -426,7 +433,7 @@ def _rebase_bind_source(source: str, directory: str) -> str:
 
 
 def _build(node: YamlNode, directory: str) -> YamlNode:
-    """Rebase the build contexts. The Dockerfile's path is relative to a context."""
+    """Rebase the build contexts. The Dockerfile path is relative to the context, so it is unchanged."""
 
     def local(one: YamlNode) -> YamlNode:
         if not isinstance(one.value, str) or is_remote(one.value):

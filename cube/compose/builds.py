@@ -60,7 +60,8 @@ def read_build(
         flags += ["--platform", platform]
     flags += _secrets(section, secrets, variables)
     buildkit = [key for key in sorted(_NEEDS_BUILDKIT) if section.raw(key)]
-    if _GIT.match(context):  # the classic builder would clone it with the user's credentials
+    # the classic builder would clone the repository with the user's credentials
+    if _GIT.match(context):
         buildkit.append("context")
     return Build(
         services=(name,),
@@ -114,7 +115,8 @@ def _flags(section: ComposeSection, context: str) -> list[str]:
 def _build_args(section: ComposeSection) -> list[str]:
     """Return the --build-arg flags.
 
-    An argument without a value takes it from the environment, and is omitted if it is unset there.
+    An argument without a value is looked up in the environment, and is omitted if the variable is
+    unset.
     """
     flags = []
     variables = section.reading.inputs.variables or {}
@@ -126,7 +128,7 @@ def _build_args(section: ComposeSection) -> list[str]:
 
 
 def _pairs(section: ComposeSection, key: str) -> list[tuple[str, str]]:
-    if isinstance(text := section.raw(key), str):  # ssh: default
+    if isinstance(text := section.raw(key), str):  # the short form, as in `ssh: default`
         return [(text, "")]
     return [(name, value or "") for name, value in (section.pairs(key) or {}).items()]
 
@@ -175,7 +177,7 @@ def _secrets(
 
 
 def order_builds(reading: Reading, builds: Sequence[Build]) -> tuple[Build, ...]:
-    """Deduplicate builds that services share, and sort each after the builds it depends on."""
+    """Deduplicate the builds that services share, and sort all builds in dependency order."""
     joined: dict[object, Build] = {}
     for build in builds:
         key = msgspec.structs.replace(build, services=(), images=(), buildkit=(), is_named=False)

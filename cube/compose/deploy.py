@@ -11,7 +11,7 @@ from cube.model.job import COUNT_MAX, GroupSpec
 from cube.model.parsing.tree_reader import shown
 from cube.model.parsing.tree_text import limited_int
 
-# The job type for each mode, used when all services have the same mode.
+# The job type for each `deploy.mode`, used when all services have the same mode.
 MODES = {
     "replicated": "service",
     "global": "system",
@@ -65,7 +65,7 @@ def _restart(section: ComposeSection, inner: ComposeSection, group: GroupDraft) 
     policy = section.raw("restart")
     if (
         policy is False
-    ):  # no and "no" parse as strings, but interpolation and some tools write false
+    ):  # A bare `no` parses as a string, but interpolation and some tools produce false.
         policy = "no"
     if policy is not None:
         policy_name, _, number = str(policy).partition(":")
@@ -80,8 +80,8 @@ def _restart(section: ComposeSection, inner: ComposeSection, group: GroupDraft) 
                 group.put("restart.attempts", limited_int(number), section.at("restart"))
                 _note_attempts(section, "restart")
     if policy is None and not inner.has("restart_policy") and not _is_swarm_file(inner):
-        # As in Docker Compose, a task that exits successfully is not restarted. Unlike in Docker
-        # Compose, a failed task is.
+        # As in Docker Compose, a task that exits successfully is not restarted. Unlike Docker
+        # Compose, Cube does restart a failed task.
         group.put("restart.policy", "on-failure", section.path)
     if not inner.has("restart_policy"):
         return
@@ -256,7 +256,7 @@ def _cpus(
 
 
 def _quota(section: ComposeSection) -> int | None:
-    """Convert cpu_quota microseconds per cpu_period to millicores."""
+    """Convert cpu_quota, given in microseconds per cpu_period, to millicores."""
     quota, period = section.whole("cpu_quota"), section.whole("cpu_period")
     if period is not None and quota is None:
         section.error("cpu_period", "requires cpu_quota", "write cpus")

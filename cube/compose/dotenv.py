@@ -18,8 +18,8 @@ _COMMENT = re.compile(r"(?:^|[ \t])#.*")
 _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
 _INSIDE = {"'": re.compile(r"[^']*"), '"': re.compile(r'(?:[^"\\]|\\.)*')}
 _ESCAPED = {"n": "\n", "r": "\r", "t": "\t"}
-# Python treats more characters as whitespace and line breaks. In this format they are part of the
-# value.
+# Python treats additional characters as whitespace and line breaks. In this format, those
+# characters are part of the value.
 _BLANKS = " \t"
 
 
@@ -33,9 +33,10 @@ def read_dotenv(
 ) -> dict[str, str | None]:
     """Parse a dotenv file and return its values by name.
 
-    A value is None if the line has only a name, which means that it comes from the environment.
-    Values that are not single-quoted may refer to `variables` and to earlier lines. With `is_raw`
-    (format: raw), each value is the rest of its line, verbatim. Errors are reported at `path:line`.
+    If a line has only a name, its value is None, meaning that it should be taken from the
+    environment. Values that are not single-quoted may refer to `variables` and to earlier lines.
+    With `is_raw` (format: raw), each value is the rest of its line, verbatim. Errors are reported
+    at `path:line`.
     """
     variables_read: dict[str, str | None] = {}
     if len(data) > FILE_BYTES_MAX:

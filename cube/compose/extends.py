@@ -12,7 +12,7 @@ from cube.compose.placed import named as named_file
 from cube.compose.yamltext import NODES_MAX
 from cube.model.parsing.tree_reader import Errors, shown
 
-CHAIN_MAX = 16  # a extends b extends c …
+CHAIN_MAX = 16  # maximum length of a chain such as "a extends b extends c"
 CHAIN_CHARS_SHOWN = 400
 # Limit on all merged YAML nodes, counting every merge, because many services may extend one large
 # service.
@@ -41,8 +41,8 @@ class Source(msgspec.Struct):
         return self.ready[name]
 
 
-# A callback that opens a file referenced from another file. It returns None if an error was
-# recorded or the file has not been read yet.
+# A callback that opens a file referenced from another file. It returns None if it recorded an
+# error, or if the file has not been read yet.
 SourceOpener = Callable[[YamlNode, Source], Source | None]
 
 

@@ -1,12 +1,13 @@
-"""Translate bind mounts of paths relative to the compose file, which nodes do not have.
+"""Translate bind mounts of paths relative to the compose file.
 
-- If any service may write to the path, it becomes a volume named after the path, whatever it
-  contains. Its files are copied into that volume (cube.model.storage.copies).
-- If the path is read-only everywhere, each file is shipped with the job and mounted individually.
+Such paths do not exist on the nodes. If any service may write to the path, the mount becomes a
+volume named after the path, regardless of its contents. The files are copied into that volume
+(cube.model.storage.copies). If all services mount the path read-only, each file is shipped with the
+job and mounted individually.
 
 A file is shipped as a config, or as a secret if only its owner may read it. A path is rejected if
-its files are too many or too large. It is also rejected if they are writable and binary, because
-such files are data that exists locally and not on the nodes.
+it has too many files or if they are too large. It is also rejected if it is writable and contains
+binary files, because such files are application data that exists only on the local machine.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ _WEB_ASSET_SUFFIXES = (
     ".woff2",
 )
 _OTHERS_READ = 0o044
-# Temporary key that tags the mounts of files in a mounted directory until all mounts are known.
+# A temporary key that marks the per-file mounts generated for a directory. It is removed once all
+# mounts are known.
 _PART = "part"
 _OWNER_EXECUTE = 0o100
 
@@ -90,7 +92,7 @@ def mounts_of(reading: Reading, at: str, mount: dict[str, object], source: str) 
         return []
     target = str(mount["target"]).rstrip("/")
     if is_read_only:
-        # A tmpfs hides the image's contents of the directory, as a bind mount would.
+        # A tmpfs hides whatever the image has in this directory, as a bind mount would.
         cover: Mounts = [{"type": "tmpfs", "target": target}] if mounted.is_directory else []
         return cover + _files(reading, at, target, path, files, is_copied=False)
     volume = _volume(reading, at, mount, path, files)
@@ -177,7 +179,8 @@ def _files(
 def settle_parts(mounts: Mounts) -> list[int]:
     """Return the indexes of the mounts to keep.
 
-    An explicit mount replaces a mounted directory's file that has the same target.
+    If an explicit mount has the same target as a file from a mounted directory, the explicit mount
+    wins.
     """
     explicit_targets = {mount["target"] for mount in mounts if _PART not in mount}
     return [

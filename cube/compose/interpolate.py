@@ -11,9 +11,10 @@ from collections.abc import Mapping
 
 from cube.model.parsing.tree_reader import Errors, join, shown
 
-NESTED_MAX = 8  # ${A:-${B:-…}}
-VALUE_CHARS_MAX = 64 * 1024  # per value with variables, because each nesting level rescans it
-# Limit on all interpolated values of a file together, because a long variable may be used many
+NESTED_MAX = 8  # maximum nesting depth, as in ${A:-${B:-…}}
+# Limit on a value that contains variables, because each nesting level rescans the value.
+VALUE_CHARS_MAX = 64 * 1024
+# Limit on the total size of a file's interpolated values, because a long variable may be used many
 # times.
 CHARS_MAX = 1 << 20
 
@@ -33,8 +34,8 @@ class _InterpolationError(Exception):
 class Interpolation:
     """The variable substitution for one file.
 
-    `variables` is None if there is no environment, as in the API. `unset` maps each unset variable,
-    which expands to an empty string, to the paths of the values that use it.
+    `variables` is None if there is no environment, as in the API. Unset variables expand to an
+    empty string. `unset` maps each unset variable to the paths of the values that use it.
     """
 
     def __init__(self, errors: Errors, variables: Mapping[str, str] | None) -> None:
@@ -44,7 +45,10 @@ class Interpolation:
         self.unset: dict[str, list[str]] = {}
 
     def tree(self, path: str, value: object) -> object:
-        """Return a copy of the tree with all strings interpolated. yamltext limits the depth."""
+        """Return a copy of the tree with all strings interpolated.
+
+        The recursion is bounded, because the `yamltext` module limits the depth of the tree.
+        """
         if isinstance(value, dict):
             return {key: self.tree(join(path, key), inner) for key, inner in value.items()}
         if isinstance(value, list):
@@ -54,7 +58,7 @@ class Interpolation:
         return value
 
     def text(self, path: str, text: str) -> str:
-        """Return the interpolated text. If that fails, record an error and return it unchanged."""
+        """Return the interpolated text. On failure, record an error and return the original text."""
         try:
             if len(text) > VALUE_CHARS_MAX:
                 raise _InterpolationError(
@@ -95,7 +99,8 @@ class Interpolation:
         braced = text.startswith("{", start)
         name = _NAME.match(text, start + braced)
         if name is None and not braced:
-            return "$", start  # keep it, as Docker Compose does: password hashes contain many
+            # Keep a lone `$`, as Docker Compose does. Password hashes often contain dollar signs.
+            return "$", start
         if name is None:
             raise _InterpolationError(
                 f"{shown(text)} has a ${{ that begins no variable", "write $$ for a dollar sign"
@@ -145,7 +150,7 @@ class Interpolation:
 
 
 def _closing_brace(text: str, start: int) -> int:
-    """Return the position of the brace that closes the one open at `start`, or -1."""
+    """Return the position of the closing brace that matches the brace open at `start`, or -1."""
     depth, position = 1, start
     while position < len(text):
         if text.startswith("${", position):

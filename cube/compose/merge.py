@@ -40,7 +40,7 @@ _TOP_LABELS = ("networks", "volumes", "secrets", "configs")
 
 
 def merged_service(base: YamlNode, over: YamlNode) -> YamlNode:
-    """Return the service `over` merged over the service that it extends.
+    """Merge the service `over` on top of the service that it extends, and return the result.
 
     The YAML tags of `over` are kept, because the result may be merged again.
     """
@@ -48,7 +48,10 @@ def merged_service(base: YamlNode, over: YamlNode) -> YamlNode:
 
 
 def merged_file(base: YamlNode, over: YamlNode) -> YamlNode:
-    """Merge two files whose roots are maps. Shared keys keep the first file's error location."""
+    """Merge two files whose roots are maps.
+
+    For a key that appears in both files, errors are reported at its location in the first file.
+    """
     assert isinstance(base.value, dict)
     assert isinstance(over.value, dict)
     merged: Tree = dict(base.value)

@@ -9,8 +9,8 @@ from cube.compose.section import ComposeSection, GroupDraft, Reading, storage_na
 from cube.model.parsing.tree_reader import kind, shown, spelling_hint
 
 _TYPES = ("volume", "bind", "tmpfs")
-# Options that are silently ignored. They are defaults, apply to other operating systems, or are not
-# needed for a task to work (SELinux labels and mount propagation).
+# Options that are silently ignored, because they are defaults, apply to other operating systems, or
+# are not needed for a task to work (SELinux labels and mount propagation).
 _IGNORED_OPTIONS = frozenset(
     {
         "rw",
@@ -39,8 +39,8 @@ def read_mounts(
 ) -> None:
     """Set the group's mounts from `volumes`, `tmpfs`, `secrets` and `configs`.
 
-    `volumes` maps names in the compose file to volume names. `stored` holds one such map for
-    secrets and one for configs.
+    The `volumes` argument maps names in the compose file to volume names. `stored` holds similar
+    maps for secrets and configs.
     """
     mounts: list[dict[str, object]] = []
     origins: list[str] = []
@@ -78,7 +78,7 @@ def read_mounts(
 
 
 def writable_paths(service: object) -> set[str]:
-    """Return the relative paths that a service mounts writable. Errors are left to read_mounts()."""
+    """Return the relative paths that a service mounts read-write. read_mounts() reports errors."""
     items = service.get("volumes") if isinstance(service, dict) else None
     found = set()
     for item in items if isinstance(items, list) else ():
@@ -120,7 +120,7 @@ def _read_short_syntax(
             )
     is_directory = parts[0].startswith("/etc/") and parts[0].endswith(
         "/"
-    )  # a directory, unlike a file such as /etc/localtime
+    )  # the trailing slash distinguishes a directory from a file such as /etc/localtime
     _create_if_missing(reading, path, mount, is_asked=is_directory and not mount.get("read_only"))
     return mount
 
@@ -131,8 +131,8 @@ def _anonymous_volume_name(reading: Reading, path: str, target: str) -> str:
     return storage_name(f"{reading.job.get('name', '')}_{service}{target}").rstrip("-")
 
 
-# System directories. A path that is missing under one of them is not application data, and creating
-# an empty directory in its place would do harm.
+# System directories. A missing path under these directories is not application data, so creating an
+# empty directory in its place would do harm.
 _SYSTEM_DIRECTORIES = ("/boot", "/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/usr", "/var/run")
 
 

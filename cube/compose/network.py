@@ -53,7 +53,11 @@ class Name(msgspec.Struct, frozen=True):
 
 
 class _Port(msgspec.Struct, frozen=True):
-    """A port mapping. `address` is a loopback address or empty, and `host` is 0 if unspecified."""
+    """A port mapping.
+
+    `address` is either a loopback address or empty. `host` is the host port, or 0 if none was
+    specified.
+    """
 
     path: str
     target: int
@@ -64,7 +68,7 @@ class _Port(msgspec.Struct, frozen=True):
     is_everywhere: bool = True
 
     def tree(self, network_mode: object) -> dict[str, object]:
-        """Return the port in job file format. With host networking, host and target are equal."""
+        """Return the port in job file format. With host networking, the host and target ports are equal."""
         tree: dict[str, object] = {"target": self.target, "protocol": self.protocol}
         if network_mode == "host":
             return tree | {"host": self.target}
@@ -101,9 +105,10 @@ def read_ports(section: ComposeSection, group: GroupDraft) -> None:
 
 
 def _ports_key(section: ComposeSection) -> str:
-    """Return the key to read ports from: `expose` for a site without `ports`, else `ports`.
+    """Return the key that lists the service's ports.
 
-    A site needs a port to route to, but that port need not be published.
+    This is normally `ports`. A site without `ports` uses `expose`, because a site needs a port to
+    route to but need not publish it.
     """
     x_cube = section.raw("x-cube")
     has_site = isinstance(x_cube, dict) and bool(x_cube.get("ingress"))
@@ -111,7 +116,10 @@ def _ports_key(section: ComposeSection) -> str:
 
 
 def _read_short_syntax(section: ComposeSection, path: str, text: str) -> list[_Port]:
-    """Parse `[[IP:]HOST:]TARGET[/PROTOCOL]`, where HOST and TARGET are ports or equal ranges."""
+    """Parse `[[IP:]HOST:]TARGET[/PROTOCOL]`.
+
+    HOST and TARGET are single ports, or ranges of the same length.
+    """
     match = _SHORT.fullmatch(text) if len(text) < 256 else None
     if match is None:
         section.reading.errors.add(path, f"{shown(text)} is not a port", _ACCEPTED)
@@ -126,7 +134,8 @@ def _read_short_syntax(section: ComposeSection, path: str, text: str) -> list[_P
 def _address(section: ComposeSection, path: str, host_ip: str) -> str:
     """Return the loopback address to bind to, or "" for all addresses.
 
-    Any other address is an error, because it belongs to one host and a task may run on any host.
+    Any other address is an error, because it would be specific to one host and a task may run on
+    any host.
     """
     bare = host_ip.removeprefix("[").removesuffix("]")
     if host_ip in _ANY_ADDRESS:
@@ -335,8 +344,8 @@ def links(section: ComposeSection) -> list[tuple[str, str]]:
 def put_names(reading: Reading, names: list[Name], groups: dict[str, str]) -> None:
     """Set each group's aliases.
 
-    A name resolves to only one group, the first that claims it. Service names take precedence over
-    all other names.
+    If several groups claim a name, it resolves to the first of them. Service names take precedence
+    over all other names.
     """
     owners = {name: name for name in groups.values()}
     for service, name in groups.items():

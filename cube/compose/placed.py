@@ -13,7 +13,7 @@ import msgspec
 from cube.compose.yamltext import Tagged
 from cube.model.parsing.tree_reader import Errors, join, shown
 
-PATH_CHARS_SHOWN = 200  # limit on a file name in an error message
+PATH_CHARS_SHOWN = 200  # maximum length of a file name in an error message
 
 
 class YamlNode(msgspec.Struct):
@@ -45,7 +45,8 @@ def named(path: str) -> str:
 def placed(tree: object, at: str) -> YamlNode:
     """Convert a parsed file to a YamlNode tree.
 
-    `at` is "FILE:", or "" for the main file, which error messages do not name.
+    `at` is the location prefix "FILE:". It is "" for the main file, whose name is omitted from
+    error messages.
     """
     tag = ""
     if isinstance(tree, Tagged):
@@ -84,7 +85,10 @@ def settled(node: YamlNode) -> YamlNode:
 
 
 def size(node: YamlNode) -> int:
-    """Count the scalars, lists and maps in the tree. yamltext limits the depth."""
+    """Count the scalars, lists and maps in the tree.
+
+    The recursion is bounded, because the `yamltext` module limits the depth of the tree.
+    """
     value = node.value
     if isinstance(value, dict):
         return 1 + len(value) + sum(map(size, value.values()))
@@ -118,9 +122,9 @@ def place(path: str, known: Mapping[str, str]) -> str:
 
 
 class PlacedErrors(Errors):
-    """An error list that reports paths in the merged tree at their source locations.
+    """An error list that translates paths in the merged tree to their source locations.
 
-    An error that several services inherit from the same location is reported once.
+    If several services inherit an error from the same location, it is reported only once.
     """
 
     def __init__(self) -> None:

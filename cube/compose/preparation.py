@@ -1,4 +1,4 @@
-"""The values to store and images to build before a compose file's job is submitted."""
+"""The values to store and the images to build before a compose project is submitted."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class Build(msgspec.Struct, frozen=True):
     contexts: tuple[tuple[str, str], ...] = ()  # additional build contexts
     buildkit: tuple[str, ...] = ()
     variables: tuple[tuple[str, str], ...] = ()  # environment variables that supply build secrets
-    is_named: bool = False  # named by `image`, so a registry may have it
+    is_named: bool = False  # True if `image` names the image, in which case a registry may have it
 
     def __repr__(self) -> str:
         return f"Build({' '.join(self.services)}: {' '.join(self.images)})"

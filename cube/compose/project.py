@@ -29,8 +29,8 @@ from cube.model.parsing.tree_reader import ERRORS_MAX, join, kind, shown
 from cube.model.parsing.tree_text import FILE
 from cube.model.storage.stored_values import StoredKind
 
-FILES_MAX = 64  # files that a project reads, besides those on the command line
-MOUNTED_PATHS_MAX = 256  # local paths that services mount
+FILES_MAX = 64  # maximum number of files that a project may read, besides those on the command line
+MOUNTED_PATHS_MAX = 256  # maximum number of local paths that services may mount
 PROJECT_VARIABLE = "COMPOSE_PROJECT_NAME"
 _NOT_IN_PROJECTS = re.compile(r"[^a-z0-9_-]")
 _JOB_KEYS = ("name", "type", "priority", "meta", "cron")
@@ -66,17 +66,20 @@ API = Surroundings()  # inputs for an API request body: no files and no environm
 
 
 def parse_compose(data: bytes, inputs: Surroundings = API) -> Composed | FilesWanted:
-    """Return the job that a compose file describes. Raise BadConfig with all of its errors."""
+    """Return the job that a compose file describes.
+
+    If the file is invalid, raise a BadConfig that lists all errors.
+    """
     return parse_project((ComposeFile(data),), inputs)
 
 
 def parse_project(
     files: tuple[ComposeFile, ...], inputs: Surroundings = API
 ) -> Composed | FilesWanted:
-    """Return the job that these files describe, each merged over the previous ones.
+    """Return the job that these files describe. Later files override earlier ones.
 
-    Raise BadConfig with the errors of all files. Errors in the first file have no file name in
-    their paths.
+    If any file is invalid, raise a BadConfig that lists all errors. Error paths include the file
+    name, except for errors in the first file.
     """
     assert files
     if inputs.directory and DOTENV not in inputs.files:
@@ -84,7 +87,8 @@ def parse_project(
     inputs = _with_dotenv(inputs)
     reading, tree = _assemble(files, inputs)
     if inputs.variables is not None and not inputs.variables.get(PROJECT_VARIABLE):
-        # As with Docker Compose, the files may use the project's name however it was chosen.
+        # As in Docker Compose, the files can refer to COMPOSE_PROJECT_NAME no matter how the
+        # project's name was chosen.
         name = tree.get("name")
         name = name if isinstance(name, str) and name else inputs.project
         variables = {**inputs.variables, PROJECT_VARIABLE: compose_name(name)}
@@ -158,7 +162,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
         root.error("services", "each is left out by its profiles", hint)
     type_ = _type(reading, root, {name: services[name] for name in active_services})
     groups = _groups(reading, active_services)
-    # Inactive services count too, so that a profile does not change the kind of storage.
+    # Include inactive services, so that enabling a profile does not change how a path is stored.
     reading.writable_paths.update(*(writable_paths(inner) for _, inner in services.values()))
     known = ProjectDefinitions(
         project=project,
@@ -210,10 +214,10 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
 
 
 def _name(reading: Reading, root: ComposeSection, chosen: str) -> tuple[str, str]:
-    """Return the job's name and the project's name as Docker Compose normalizes it.
+    """Return the job name, and the project name as normalized by Docker Compose.
 
-    `chosen` comes from --project or COMPOSE_PROJECT_NAME. It takes precedence over the name in the
-    file, which takes precedence over the directory name:
+    `chosen` comes from --project or COMPOSE_PROJECT_NAME. The order of precedence is `chosen`, the
+    name in the file, and then the directory name. See
     https://docs.docker.com/compose/how-tos/project-name/
     """
     x_cube = root.raw("x-cube")
@@ -339,7 +343,7 @@ def _volumes(root: ComposeSection, project: str, job: str) -> dict[str, str]:
 
 
 def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:
-    """Return the job with the old name for each volume that exists only under its old name.
+    """Return the job with legacy names restored for volumes that exist only under those names.
 
     Releases up to 0.2.0 named volumes after the job (`my-shop_data`) instead of the project
     (`my_shop_data`). Changing the name would give such a job a new, empty volume.
@@ -366,7 +370,7 @@ def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:
 
 
 def _share_volumes(reading: Reading) -> None:
-    """Mark volumes that several services mount as shared, so that they run on the same node."""
+    """Mark a volume as shared if several services mount it, so that they run on the same node."""
     mounted: dict[str, list[dict[str, object]]] = {}
     for group, found in reading.mounts():
         if group.get("everywhere") is True:
@@ -383,7 +387,7 @@ def _share_volumes(reading: Reading) -> None:
 
 
 def _merge_x_cube(reading: Reading, path: tuple[str, ...], tree: object, origin: str) -> None:
-    """Merge x-cube over the converted job. Maps merge by key, and other values are replaced."""
+    """Merge `x-cube` into the converted job. Maps are merged by key, and other values are replaced."""
     if tree is None:
         return
     if not isinstance(tree, dict):
@@ -423,13 +427,13 @@ def _asks_for_restarts(service: dict[str, object]) -> bool:
 
 
 def _mark_one_shots(reading: Reading, known: ProjectDefinitions) -> None:
-    """Mark the services whose completion other services wait for as one-shot groups."""
+    """Mark a service as a one-shot group if another service waits for it to complete."""
     for group, path in reading.one_shots.items():
         policy = ("groups", group, "restart", "policy")
         if known.is_batch or reading.get(("groups", group)) is None:
             continue
         reading.put(("groups", group, "one_shot"), True, path)
-        # Swarm retries these
+        # Swarm retries failed jobs.
         is_swarm_job = reading.modes.get(group, ("", ""))[0] in deploy.JOB_MODES
         if group in reading.without_restart and not is_swarm_job:
             reading.put(policy, "never", path)  # a migration that failed halfway must not run again
@@ -438,7 +442,7 @@ def _mark_one_shots(reading: Reading, known: ProjectDefinitions) -> None:
 
 
 def _spec(reading: Reading) -> JobSpec:
-    """Return the JobSpec, or raise BadConfig with all conversion and validation errors."""
+    """Return the JobSpec, or raise a BadConfig that lists all conversion and validation errors."""
     errors = list(reading.errors.found)
     taken = [error.path for error in errors]
     spec = None

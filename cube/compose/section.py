@@ -55,17 +55,21 @@ class Reading:
         self.notes: list[Note] = []
         self.wanted: dict[str, None] = {}  # files that the caller must read first
         self.looks: dict[str, None] = {}  # mounted paths that the caller must inspect first
-        self.volumes: dict[str, str] = {}  # local path, by the name of the volume that replaces it
-        self.writable_paths: set[str] = set()  # local paths that any service mounts writable
-        self.former_volumes: dict[str, str] = {}  # name used by older releases, by volume name
-        self.origins: dict[str, str] = {}  # path in the compose file, by path in the job
+        # maps each volume name to the local path that the volume replaces
+        self.volumes: dict[str, str] = {}
+        self.writable_paths: set[str] = set()  # local paths that any service mounts read-write
+        # maps each volume name to the name that older releases used
+        self.former_volumes: dict[str, str] = {}
+        # maps each path in the job to its path in the compose file
+        self.origins: dict[str, str] = {}
         self.job: dict[str, object] = {}
         self.modes: dict[
             str, tuple[str, str]
-        ] = {}  # deploy.mode (unless replicated) and its path, by group
-        # path of the key that waits for the group to complete, by group
+        ] = {}  # maps each group to its deploy.mode (unless "replicated") and that key's path
+        # maps each one-shot group to the path of the key that waits for its completion
         self.one_shots: dict[str, str] = {}
-        self.without_restart: set[str] = set()  # groups whose service has no restart policy
+        # groups converted from services without a restart policy
+        self.without_restart: set[str] = set()
         self.to_store: dict[StoredRef, ValueToStore] = {}
         self.builds: list[Build] = []
 
@@ -298,7 +302,7 @@ class ComposeSection:
         return found
 
     def argv(self, key: str) -> list[str] | None:
-        """Return a command's arguments, given as a list or as a string to split like a shell."""
+        """Return a command's arguments, given as a list or as a string with shell-style quoting."""
         value = self._tree.get(key)
         if not isinstance(value, str):
             return self.words(key)
@@ -358,7 +362,7 @@ def pair(text: str, separators: str) -> tuple[str, str | None]:
 
 
 def job_name(text: str) -> str:
-    """Lowercase the text, and replace characters invalid in job and group names with "-"."""
+    """Lowercase the text, and replace characters that are invalid in job or group names with "-"."""
     return _INVALID_JOB_NAME_CHARS.sub("-", text.lower()).strip("-")
 
 
@@ -368,7 +372,7 @@ def storage_name(text: str) -> str:
 
 
 def as_text(value: object) -> str | None:
-    """Convert a scalar to text as Compose does, where the number 1.10 becomes "1.1"."""
+    """Convert a scalar to text as Compose does. For example, the number 1.10 becomes "1.1"."""
     if isinstance(value, float) and value.is_integer() and abs(value) < 1e21:
         return str(int(value))
     return tree_reader.as_text(value)

@@ -16,7 +16,8 @@ from cube.jobfile.keys import NAME
 from cube.model.parsing.tree_reader import join, kind, shown, spelling_hint
 
 SHELL = ("/bin/sh", "-c")
-HEALTH_INTERVAL_MS = 30_000  # this and the next two are the specification's defaults
+# this value and the next two are the defaults in the Compose specification
+HEALTH_INTERVAL_MS = 30_000
 HEALTH_TIMEOUT_MS = 30_000
 HEALTH_RETRIES = 3
 
@@ -45,10 +46,11 @@ class ProjectDefinitions(msgspec.Struct, frozen=True):
     """The project-level definitions that a service may refer to."""
 
     project: str
-    groups: dict[str, str]  # group name, by service name
+    groups: dict[str, str]  # maps service names to group names
     left_out: dict[str, tuple[str, ...]]  # profiles of each inactive service
-    volumes: dict[str, str]  # volume name, by key in the file
-    stored: dict[str, dict[str, str]]  # the same kind of map, for secrets and for configs
+    volumes: dict[str, str]  # maps volume keys in the file to volume names
+    # like `volumes`, with one map for secrets and one for configs
+    stored: dict[str, dict[str, str]]
     networks: dict[str, network.ComposeNetwork]
     secrets: dict[str, object]  # unparsed top-level secrets
     is_batch: bool
@@ -311,7 +313,10 @@ def _healthcheck(section: ComposeSection, group: GroupDraft) -> None:
 
 
 def _on_failure(healthcheck: ComposeSection) -> str:
-    """Return the action for a failed check. As in Compose, the default only marks the task."""
+    """Return the action to take when a health check fails.
+
+    As in Compose, the default is to mark the task as unhealthy without restarting it.
+    """
     x_cube = healthcheck.raw("x-cube")
     if x_cube is None:
         return "ignore"

@@ -14,7 +14,7 @@ from cube.model.parsing.tree_reader import join, shown
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import format_size
 
-# keys that can supply a value, in the order that errors list them
+# keys that can supply a value, in the order in which error messages list them
 SOURCES = ("file", "environment", "content")
 
 

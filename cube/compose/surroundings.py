@@ -8,7 +8,8 @@ import msgspec
 
 
 class LocalFile(msgspec.Struct, frozen=True):
-    data: bytes  # truncated to one byte over the config limit, which marks it as too large
+    # truncated to one byte more than the config size limit, so that oversized files can be detected
+    data: bytes
     mode: int = 0o644
 
 
@@ -27,10 +28,11 @@ class LocalFiles(msgspec.Struct, frozen=True):
 class Surroundings(msgspec.Struct, frozen=True):
     """The files and environment that a compose file may refer to.
 
-    The defaults provide nothing, which is what the API uses. `directory` is the absolute directory
-    of the compose file, or empty if no files are available. `variables` is None if there is no
-    environment. `files` holds the contents read so far, keyed by the path in the compose file, with
-    None for a missing file. `mounted` does the same for mounted paths, relative to `directory`.
+    The API uses the defaults, which provide no files and no environment. `directory` is the
+    absolute directory of the compose file, or empty if no files are available. `variables` is None
+    if there is no environment. `files` holds the contents read so far, keyed by the path in the
+    compose file, with None for a missing file. `mounted` does the same for mounted paths, relative
+    to `directory`.
     """
 
     directory: str = ""

@@ -39,7 +39,7 @@ _MERGE_TAGS = ("!reset", "!override")
 
 
 class Tagged(msgspec.Struct, frozen=True):
-    """A value tagged `!reset` or `!override`, which controls how it is merged over another file."""
+    """A value tagged `!reset` or `!override`. The tag controls how the value is merged."""
 
     tag: str
     value: object
@@ -92,10 +92,10 @@ def yaml_tree(data: bytes) -> object:
 
 
 def _mask_legacy_breaks(text: str) -> tuple[str, dict[int, str]]:
-    """Replace the characters that only YAML 1.1 treats as line breaks with unused characters.
+    """Replace YAML 1.1's extra line break characters with unused characters.
 
-    The parser implements YAML 1.1. Return the new text and a translation table that restores the
-    original characters.
+    This is needed because the parser implements YAML 1.1. Return the new text and a translation
+    table that restores the original characters.
     """
     found = [char for char in _LEGACY_LINE_BREAKS if char in text]
     unused = (char for char in map(chr, range(0xE000, 0xF8FF)) if char not in text)
@@ -257,7 +257,8 @@ def scalar(text: str) -> object:
         return None
     if text in _BOOLEANS:
         return _BOOLEANS[text]
-    if _INTEGER.fullmatch(text):  # a very long integer stays text; it cannot be a real quantity
+    # keep a very long integer as text, since it cannot be a real quantity
+    if _INTEGER.fullmatch(text):
         return _integer(text) if len(text) <= INT_DIGITS_MAX else text
     if _FLOAT.fullmatch(text):
         return float(text)
@@ -278,7 +279,10 @@ def _integer(text: str) -> int:
 
 
 def _merged(frame: _Frame) -> dict[str, object]:
-    """Apply a map's merge keys. Its own keys win, and earlier merges win over later ones."""
+    """Apply a map's merge keys.
+
+    The map's own keys take precedence, and earlier merges take precedence over later ones.
+    """
     if not frame.merges:
         return frame.tree
     tree: dict[str, object] = {}

@@ -1,4 +1,4 @@
-"""The agent's configuration: TOML, environment and flags → one frozen Config."""
+"""Combine the agent's TOML file, environment variables and flags into one frozen Config."""
 
 from cube.config.load import build, load, parse_address
 from cube.config.settings import Config, LogLevel, Switch

@@ -1,6 +1,6 @@
 """Load the agent's configuration, reporting all errors at once.
 
-Flags override the environment, which overrides the file, which overrides the defaults.
+The order of precedence is flags, environment variables, the file, and then the defaults.
 """
 
 from __future__ import annotations
@@ -57,13 +57,15 @@ from cube.model.security.trust import parse_join_token
 from cube.model.units import format_duration
 
 PORT_FIRST_MIN = 1024  # lower ports require root
-ELECTION_MS_MAX = 3_000  # a cluster should never be without a leader for longer
+ELECTION_MS_MAX = 3_000  # a cluster should never be without a leader for longer than this
 VOTERS_MAX = 9  # more voters slow every write and add little fault tolerance
 BOOTSTRAP_MAX = 9
 WRITE_TIMEOUT_MS_MIN = 100
-MTU_MIN, MTU_MAX = 576, 9_000  # the minimum that every host accepts (RFC 791); jumbo frames
+# from the minimum that every host accepts (RFC 791) up to jumbo frames
+MTU_MIN, MTU_MAX = 576, 9_000
 BACKUP_MS_MIN = 60_000  # more frequent backups would leave little time for other work
-GRACE_MS_MIN = 1_000  # with less, an interpreter pause would look like a dead node
+# with a shorter grace period, an interpreter pause would look like a dead node
+GRACE_MS_MIN = 1_000
 
 
 SECTIONS: dict[str, type[msgspec.Struct]] = {
@@ -85,8 +87,8 @@ SECTIONS: dict[str, type[msgspec.Struct]] = {
     "telemetry": TelemetrySection,
 }
 
-# Keys of supported releases that no longer exist, by section. They are ignored with a warning, so
-# that an upgraded agent starts with its old configuration.
+# Removed keys that older, still supported releases accept, by section. They are ignored with a
+# warning, so that an upgraded agent can start with its old configuration.
 _REMOVED_KEYS = {"images": ("share",)}
 
 _BOUNDS = {
@@ -133,7 +135,8 @@ _ENV_NAMES = {
 _HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
 _NODE_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,61}[A-Za-z0-9])?")
 _USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}\$?(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,62})?")
-# The kernel allows 15 bytes, and the node's number and one or two letters are appended.
+# The kernel limits interface names to 15 bytes. Leave space for the node's number and one or two
+# letters, which are appended.
 _INTERFACE = re.compile(r"[a-z][a-z0-9]{0,7}")
 _RANGE = re.compile(r"([0-9]{1,5})-([0-9]{1,5})")
 
@@ -141,10 +144,11 @@ Layers = dict[str, dict[str, Given]]
 
 
 def load(path: str | Path | None, env: Mapping[str, str], flags: Mapping[str, object]) -> Config:
-    """Load the configuration. Raise BadConfig with all errors from the file, env and flags.
+    """Load the configuration from the file, the environment and the flags.
 
-    `flags` holds the names in _FLAGS plus `insecure`. None or an empty list means that a flag was
-    not given. In the result, data_dir is never empty.
+    If it is invalid, raise a BadConfig that lists all errors. `flags` holds the names in _FLAGS
+    plus `insecure`. None or an empty list means that a flag was not given. In the result, data_dir
+    is never empty.
     """
     tree: dict[str, object] = {}
     if path is not None:
@@ -169,7 +173,10 @@ def load(path: str | Path | None, env: Mapping[str, str], flags: Mapping[str, ob
 
 
 def build(tree: object, env: Mapping[str, str], flags: Mapping[str, object]) -> Config:
-    """Build the configuration from a parsed file without I/O, leaving an empty data_dir empty."""
+    """Build the configuration from a parsed file, without I/O.
+
+    An empty data_dir is not replaced by the default.
+    """
     errors = Errors()
     layers: Layers = {path: {} for path in SECTIONS}
     _add_environment(layers, env, errors)
@@ -273,8 +280,8 @@ def _add_flags(layers: Layers, flags: Mapping[str, object]) -> None:
 def _without_empty_sections(tree: object) -> object:
     """Remove empty sections from the tree.
 
-    `cube agent install` writes every section, and a newer release may have more of them. Ignoring
-    the empty ones lets users downgrade without editing the file.
+    `cube agent install` writes every section, and a newer release may write sections that this
+    release does not know. Ignoring empty sections lets users downgrade without editing the file.
     """
     if not isinstance(tree, dict):
         return tree
@@ -521,7 +528,7 @@ def parse_address(text: str, port: int = HTTP_PORT) -> str:
 
 
 def _is_host(host: str) -> bool:
-    """Return True for an IP address or host name. A bare number is a port, not a host."""
+    """Return True for an IP address or host name. A bare number counts as a port instead."""
     return _ip(host) is not None or (_HOST.fullmatch(host) is not None and not host.isdigit())
 
 

@@ -29,7 +29,7 @@ _TRUE, _FALSE = ("true", "1", "yes", "on"), ("false", "0", "no", "off")
 
 
 class Given(msgspec.Struct, frozen=True):
-    """An override from outside the file. `place` names its source: CUBE_BIND_HTTP or --http."""
+    """An override from outside the file. `place` names its source, e.g. CUBE_BIND_HTTP or --http."""
 
     place: str
     value: object
@@ -77,7 +77,7 @@ class SectionReader(Table):
         return self._places.get(key) or join(self.path, key)
 
     def discard(self, keys: Sequence[str]) -> list[str]:
-        """Drop `keys` without reading them, and return the names of those that were given."""
+        """Drop `keys` without reading them, and return the names of the keys that were set."""
         given = [self.at(key) for key in keys if key in self._tree]
         self._tree = {key: value for key, value in self._tree.items() if key not in keys}
         return given

@@ -20,10 +20,10 @@ HTTP_PORT = 7700  # also the default port for addresses in `join`
 
 
 class Switch(enum.StrEnum):
-    """An on, off or auto setting.
+    """A setting that can be on, off or auto.
 
-    `auto` enables Docker and the network if they work on this host, and enables the process driver
-    only with --insecure.
+    For Docker and the network, `auto` means enabled if the feature works on this host. For the
+    process driver, it means enabled only with --insecure.
     """
 
     AUTO = "auto"
@@ -46,8 +46,8 @@ class LogFormat(enum.StrEnum):
 class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     """The [node] section.
 
-    An empty name means the host name, and zero quantities are detected automatically. After load(),
-    data_dir is never empty.
+    An empty name defaults to the host name. Resource quantities of zero are detected automatically.
+    After load(), data_dir is never empty.
     """
 
     name: str = ""
@@ -123,8 +123,8 @@ class ProcessSection(msgspec.Struct, frozen=True, kw_only=True):
     """The [drivers.process] section.
 
     All keys except `enabled` apply only if the agent runs as root. `users` lists the users that
-    tasks may run as. If `user` is empty, a task that specifies no user gets its own account from
-    the FIRST-LAST range in `accounts`.
+    tasks may run as. If neither `user` nor the task specifies a user, the task gets its own account
+    from the FIRST-LAST range in `accounts`.
     """
 
     enabled: Switch = Switch.AUTO
@@ -169,8 +169,8 @@ class GcSection(msgspec.Struct, frozen=True, kw_only=True):
 
     The node accepts no new tasks while less than `disk_free_min_bytes` is free (0 disables the
     check). Unused images are removed when the engine's disk usage reaches `image_disk_percent` (100
-    means never). Like those of SchedulerSection, the `finished` settings apply when the cluster is
-    created.
+    means never). The `finished` settings apply only when the cluster is created, as with
+    SchedulerSection.
     """
 
     disk_free_min_bytes: int = 1 << 30
@@ -199,9 +199,9 @@ class NetworkSection(msgspec.Struct, frozen=True, kw_only=True):
 class ImagesSection(msgspec.Struct, frozen=True, kw_only=True):
     """The [images] section, for images stored in the cluster.
 
-    `port` is the loopback port from which this host's engine pulls them (0 disables it). The node
+    `port` is the loopback port from which this host's engine pulls images (0 disables it). The node
     accepts no more images once disk usage exceeds `disk_percent`. `keep_versions` is the number of
-    versions kept per repository, in addition to those that jobs need.
+    versions kept per repository, in addition to the versions that jobs use.
     """
 
     port: int = 7705
@@ -212,8 +212,8 @@ class ImagesSection(msgspec.Struct, frozen=True, kw_only=True):
 class BackupSection(msgspec.Struct, frozen=True, kw_only=True):
     """The [backup] section, for snapshots of the cluster's state.
 
-    An empty `directory` disables backups. `keep` counts this cluster's snapshots in the directory,
-    regardless of which node wrote them.
+    An empty `directory` disables backups. `keep` is the number of this cluster's snapshots to keep
+    in the directory, regardless of which node wrote them.
     """
 
     directory: str = ""
@@ -228,10 +228,10 @@ class TelemetrySection(msgspec.Struct, frozen=True, kw_only=True):
 class Config(msgspec.Struct, frozen=True, kw_only=True):
     """The agent's complete configuration.
 
-    Three fields have no key in the file. `insecure` is only a flag, so that it cannot be left in a
-    file by accident. `finds_address` is True if no bind or advertise address was given, in which
-    case the agent detects one. `ignored_keys` names the removed keys that were given, as the user
-    wrote them.
+    Three fields have no key in the file. `insecure` can be set only by a flag, so that it cannot be
+    left in a file by accident. `finds_address` is True if no bind or advertise address was given,
+    in which case the agent detects an address. `ignored_keys` lists the obsolete keys that the user
+    set, in their original spelling.
     """
 
     node: NodeSection = NodeSection()

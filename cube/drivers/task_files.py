@@ -2,9 +2,10 @@
 
     <root>/cube-<uid>/<node id>/<driver>/<task id>/<attempt>/{secrets,configs}/<name>
 
-Only the agent's user can write there. For a process, the attempt's directory can be traversed by
-the process's group. For a container it is private, because the engine runs as root, or open to all
-users if the engine's root is not the host's. Each file's own mode then controls who can read it.
+Only the agent's user can write there. For a process, the process's group can traverse the attempt's
+directory. For a container, the directory is private, because the engine runs as root. If the
+engine's root user is not the host's root user, all users can traverse the directory. In every case,
+each file's own mode controls who can read it.
 
 Like tasks, the files do not survive a reboot. They can be swapped out like any other memory.
 """
@@ -53,11 +54,11 @@ class TaskFiles:
     def write(
         self, launch: Launch, owner: Owner | None, *, mode: int = TRAVERSE_ALL, group: int = -1
     ) -> list[tuple[LaunchFile, Path]]:
-        """Write the attempt's files, and remove those of the task's other attempts.
+        """Write the attempt's files, and remove the files of the task's other attempts.
 
-        `owner` applies to files that do not specify one; None means the agent's user. `mode` and
-        `group` apply to the attempt's directory, so they restrict access regardless of the files'
-        own modes. Raise DriverFailed on failure.
+        `owner` applies to files that do not specify an owner; None means the agent's user. `mode`
+        and `group` apply to the attempt's directory, so they restrict access regardless of the
+        files' own modes. Raise DriverFailed on failure.
         """
         if not launch.files:
             self.remove(launch.task_id)
@@ -87,7 +88,7 @@ class TaskFiles:
         return list(zip(launch.files, paths, strict=True))
 
     def folders(self, launch: Launch) -> dict[StoredKind, Path]:
-        """Return the attempt's directory for each kind of file that it uses."""
+        """Return the attempt's secrets and configs directories, omitting any that it does not use."""
         kinds = {file.value.ref.kind for file in launch.files}
         if not kinds:
             return {}
@@ -105,7 +106,7 @@ class TaskFiles:
     def _prune(self, home: Path) -> None:
         """Remove the driver's and the node's directories if they are empty.
 
-        The per-user directory stays, because other nodes use it from other processes.
+        The per-user directory is kept, because other agent processes on this host also use it.
         """
         with _SHARED_DIRS_LOCK:
             for directory in (home, home.parent):
@@ -115,9 +116,10 @@ class TaskFiles:
                     return
 
     def sweep(self, is_known: Callable[[TaskId], bool]) -> None:
-        """Remove the files of unknown tasks, left by an agent that died while starting or removing them.
+        """Remove the files of unknown tasks.
 
-        Raise DriverFailed if the directory cannot be listed.
+        An agent leaves such files behind if it dies while starting or removing a task. Raise
+        DriverFailed if the directory cannot be listed.
         """
         for root in self._roots:
             if not self._owns_path_below(root):
@@ -134,7 +136,7 @@ class TaskFiles:
             self._prune(home)
 
     def reap(self, removed: Set[NodeId]) -> None:
-        """Delete the files of removed nodes whose agents ran as the same user."""
+        """Delete the files of removed nodes whose agents ran as the same user as this agent."""
         for node_id in sorted(removed):
             if _ID.fullmatch(node_id):
                 TaskFiles(node_id, self._path_parts[-1], self._roots).sweep(lambda _: False)
@@ -182,14 +184,18 @@ def _make_directory(directory: Path) -> None:
 
 
 def _name(number: int, file: LaunchFile) -> str:
-    """Return the file's name: its target for a process, or its index if a container mounts it."""
+    """Return the name under which the file is stored.
+
+    For a process, this is the mount's target. For a container, it is the file's index.
+    """
     return str(number) if file.target.startswith("/") else file.target
 
 
 def _write(file: LaunchFile, path: Path, owner: Owner | None) -> None:
     assert _NAME.fullmatch(path.name), path.name
     uid, gid = agent_ids = (os.geteuid(), os.getegid())
-    # A non-root agent can keep a world-readable file, since its owner does not matter.
+    # A non-root agent can remain the owner of a world-readable file, because the task can read it
+    # anyway.
     if agent_ids[0] == 0 or not file.mode & 0o004:
         uid, gid = owner or agent_ids
     uid, gid = uid if file.uid is None else file.uid, gid if file.gid is None else file.gid
@@ -242,7 +248,7 @@ def _may_write(root: str) -> bool:
 def _is_memory(root: str) -> bool:
     """Return True if `root` is on an in-memory file system.
 
-    The longest matching mount point decides, and the last one wins a tie.
+    The longest matching mount point is used. If there are several, the one listed last is used.
     """
     real = os.path.realpath(root)
     found, kind = "", ""

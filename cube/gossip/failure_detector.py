@@ -2,8 +2,8 @@
 
 Sources: SWIM §3.1 and Lifeguard §III-A (nack). See DESIGN.md for the probe order of SWIM §4.3.
 
-About four of the nodes that hear of a suspect probe it next, so the suspicion is confirmed in one
-period instead of many.
+When a member becomes suspect, about four other nodes make it their next probe target. This confirms
+the suspicion within one period instead of many.
 """
 
 from __future__ import annotations
@@ -54,7 +54,10 @@ class _Relay:
 
 
 class FailureDetector:
-    """The SWIM failure detector. At most one probe is in flight, and it ends with its period."""
+    """The SWIM failure detector.
+
+    At most one probe is in flight at a time, and no probe outlasts its period.
+    """
 
     def __init__(
         self,
@@ -110,7 +113,8 @@ class FailureDetector:
             self._heard_ms[source] = now_ms
 
     def on_ping(self, sender: str, ping: Ping) -> None:
-        # Answer only pings meant for this node, which may have taken over another node's address.
+        # Answer only pings addressed to this node's id, because the address may once have belonged
+        # to another node.
         if ping.target == self._roster.self_id:
             ack = Ack(self._roster.self_id, ping.sequence)
             self._outbox.send(sender, ack, ping.source)
@@ -194,8 +198,9 @@ class FailureDetector:
     def _next_target(self, now_ms: int) -> NodeId | None:
         """Return the live member that has gone longest without being heard from or probed.
 
-        With N members, each is probed at least once every N periods. In a small cluster, where all
-        nodes hear from each other, every node probes a silent member next.
+        With N members, each is probed at least once every N periods. In a small cluster, all nodes
+        hear from each other regularly, so a member that falls silent becomes every node's next
+        target.
         """
         others = self._roster.live_others()
         # Place a new member randomly in the round, so that not all nodes probe it in the same

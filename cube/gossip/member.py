@@ -14,7 +14,8 @@ import msgspec
 
 from cube.model.ids import NodeId
 
-META_BYTES_MAX = 512  # small enough for a member's rumour and its envelope to fit in a datagram
+# small enough for a rumour about the member to fit in a datagram, including the envelope
+META_BYTES_MAX = 512
 STATS_BYTES_MAX = 256  # small enough for several members' statistics to fit in a datagram
 NODE_ID_CHARS_MAX = 64  # a UUID has 36 characters
 ADDRESS_CHARS_MAX = 260  # the longest DNS name plus a port
@@ -43,8 +44,8 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
     Liveness is (incarnation, state, address). Only the node itself increments its incarnation;
     other nodes can only advance the state within an incarnation. `meta` and `stats` are opaque and
-    written only by the node itself. Version 0 means that a part is unknown, and any other version
-    overrides it.
+    written only by the node itself. Version 0 means that the value is unknown, so any other version
+    takes precedence.
     """
 
     node_id: Name
@@ -58,16 +59,16 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_live(self) -> bool:
-        """Return True if the member is alive or suspect, and so still takes part in gossip."""
+        """Return True if the member is alive or suspect. Such members take part in gossip."""
         return self.state <= MemberState.SUSPECT
 
 
 def merge(a: Member, b: Member) -> Member:
     """Merge two reports about a member, keeping the higher-precedence version of each part.
 
-    Merging is commutative, associative and idempotent, so nodes that received the same reports
-    agree, regardless of order or duplicates. The contents break ties, in case a peer reuses a
-    version for different contents.
+    Merging is commutative, associative and idempotent. Nodes that receive the same reports
+    therefore agree, regardless of order or duplicates. If a peer reuses a version number for
+    different contents, the tie is broken by comparing the contents.
     """
     assert a.node_id == b.node_id
     life = a if _liveness_key(a) >= _liveness_key(b) else b

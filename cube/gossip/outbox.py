@@ -20,7 +20,8 @@ from cube.gossip.roster import Roster
 from cube.gossip.rumours import RumourQueue
 from cube.model.ids import NodeId
 
-_ARRAY_HEADER_GROWTH_BYTES = 2  # growth of a msgpack array header from 0 to 16 or more items
+# bytes by which a msgpack array header grows when the array reaches 16 items
+_ARRAY_HEADER_GROWTH_BYTES = 2
 
 
 class Outbox:

@@ -1,8 +1,8 @@
 """Gossip packets and their encoding, which is a version byte followed by msgpack.
 
-Decoding arbitrary bytes either returns a packet or raises BadPacket. Every packet except Sync fits
-in PACKET_BYTES_MAX, including its rumours; Sync uses the reliable transport. seal.py defines the
-envelope around the encoded packet.
+Decoding arbitrary bytes either returns a packet or raises BadPacket. Every packet, including its
+rumours, fits in PACKET_BYTES_MAX. The exception is Sync, which uses the reliable transport. seal.py
+defines the envelope around the encoded packet.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from cube.model.ids import NodeId
 
 WIRE_VERSION = 1
 PACKET_BYTES_MAX = 1_300  # a 1,400-byte datagram minus SEAL_BYTES_MAX
-MEMBERS_MAX = 4_096  # bounds memory and includes dead members; Cube targets a few hundred nodes
+# Limits memory use. Dead members count too; Cube is designed for a few hundred nodes.
+MEMBERS_MAX = 4_096
 RUMOURS_MAX = 64  # per packet; more would not fit even at the minimum size
 
 Sequence = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -54,7 +55,10 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class PingRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A request to ping `target` indirectly. The reply is Ack if it responds in time, else Nack."""
+    """A request to ping `target` on the sender's behalf.
+
+    The helper replies with Ack if the target responds in time, and with Nack otherwise.
+    """
 
     source: Name
     target: Name
@@ -64,7 +68,10 @@ class PingRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Nack(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """A helper's reply that the target has not responded. It shows that the requester is reachable."""
+    """A helper's reply that the target has not responded.
+
+    Receiving a Nack shows the requester that its own network works.
+    """
 
     source: Name
     sequence: Sequence

@@ -1,4 +1,4 @@
-"""The gossip machine's only source of randomness, injected so that a seed reproduces a run."""
+"""The gossip state machine's only source of randomness, injected to make runs reproducible."""
 
 from __future__ import annotations
 

@@ -3,10 +3,10 @@
 Each sender numbers its packets and increments its epoch on every start. A number is accepted once
 per epoch, and packets from older epochs are rejected.
 
-The I/O loop persists `bounds()`. After a restart, all numbers up to the saved bound are rejected,
-even fresh ones. The bound is RESERVE ahead of the highest accepted number, so it rarely needs
-saving. A sender that sees a peer's new epoch skips RESERVE numbers (see Numbering), so its next
-packet is accepted.
+The I/O loop persists `bounds()`. After a restart, all packets with numbers up to the saved bound
+are rejected, even if they are new. The bound is set RESERVE numbers above the highest accepted
+number, so it rarely needs saving. When a sender sees that a peer has restarted, it skips RESERVE
+numbers (see Numbering) so that the peer accepts its next packet.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ from cube.model.errors import BadPacket
 
 WINDOW = 1_024  # how far one sender's packets may be reordered
 RESERVE = 4_096  # at three packets per second, a saved bound lasts twenty minutes
-SENDERS_MAX = 4_096  # same as cube.gossip.packets.MEMBERS_MAX; the least recent sender is evicted
+# same as cube.gossip.packets.MEMBERS_MAX; the least recently seen sender is evicted
+SENDERS_MAX = 4_096
 NUMBER_MAX = (1 << 64) - 1
 _WINDOW_MASK = (1 << WINDOW) - 1
 
@@ -28,7 +29,8 @@ Bound = tuple[int, int]  # (epoch, highest packet number that may have been acce
 class StalePacket(BadPacket):
     """An authentic packet that may be a replay.
 
-    Once its sender receives a packet from this node, the sender's packets are accepted again.
+    The sender's packets will be accepted again once the sender has received a packet from this
+    node.
     """
 
 
@@ -67,9 +69,10 @@ class ReplayFilter:
         )
 
     def take(self, sender: str, epoch: int, number: int) -> bool:
-        """Accept a packet once, and return True if its sender has started a new epoch.
+        """Accept a packet, and return True if its sender has started a new epoch.
 
-        Raise StalePacket if it may be a replay. The caller must check `must_save` afterwards.
+        Raise StalePacket if the packet may be a replay. The caller must check `must_save`
+        afterwards.
         """
         window = self._windows.get(sender)
         if window is None or epoch > window.epoch:

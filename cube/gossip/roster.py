@@ -65,7 +65,10 @@ class Roster:
         ]
 
     def newly_dead(self, now_ms: int) -> list[Member]:
-        """Return the recently dead members, which still get gossip in case they are actually alive."""
+        """Return the members that were recently declared dead.
+
+        They still receive gossip, in case they are actually alive.
+        """
         since_ms = now_ms - self._settings.dead_gossip_ms
         return [m for m in self.dead() if self._gone_ms[m.node_id] > since_ms]
 
@@ -78,10 +81,10 @@ class Roster:
             self._learn(now_ms, rumour.member, rumour.accuser)
 
     def compare(self, now_ms: int, source: NodeId, theirs: Iterable[Member]) -> None:
-        """Merge another node's full member list into this one.
+        """Merge another node's full member list into this node's list.
 
-        A member that is live here but dead there is only marked as suspect, because after a
-        partition each side wrongly considers the other dead.
+        If the other node lists a member as dead but this node considers it live, the member is only
+        marked as suspect. After a partition, each side wrongly considers the other side dead.
         """
         for claim in theirs:
             accuser = NOBODY
@@ -147,8 +150,9 @@ class Roster:
             return
         known = self.members.get(claim.node_id)
         if known is None:
-            # Add an unknown member only on evidence that it is alive. An unknown dead member has
-            # already been forgotten, and adding it again would keep its rumour circulating forever.
+            # Add an unknown member only if the rumour says that it is alive. A dead member is
+            # unknown because it has already been forgotten. Adding it again would keep the rumour
+            # circulating forever.
             if claim.incarnation > 0 and claim.is_live and self._make_space():
                 self._apply_update(now_ms, None, claim, accuser)
             return
@@ -166,8 +170,8 @@ class Roster:
         merged = merge(before, claim)
         after = before
         if liveness_of(merged) != liveness_of(before):
-            # An accusation against an earlier incarnation is merely stale. One against the current
-            # incarnation means that this node's packets are not getting through.
+            # An accusation against an earlier incarnation is merely stale. An accusation against
+            # the current incarnation means that this node's packets are not getting through.
             if claim.incarnation == before.incarnation and claim.state in _FAILED:
                 self._health.worsen()
             after = msgspec.structs.replace(after, incarnation=_next_version(claim.incarnation))
@@ -218,7 +222,10 @@ class Roster:
             self.changes.append(MemberChanged(before, after))
 
     def _make_space(self) -> bool:
-        """Return True if another member fits, evicting the longest-departed one if necessary."""
+        """Return True if there is space for another member.
+
+        If the table is full, evict the member that departed longest ago.
+        """
         if len(self.members) >= MEMBERS_MAX and self._gone_ms:
             self._forget(min(self._gone_ms, key=lambda node_id: self._gone_ms[node_id]))
         return len(self.members) < MEMBERS_MAX

@@ -39,8 +39,8 @@ class _Entry:
 class RumourQueue:
     """A queue of rumours in which a newer rumour about a member replaces the older one.
 
-    The size is bounded: each member has one statistics rumour and one liveness rumour (or one per
-    accuser, up to confirmations + 1).
+    The size is bounded, because each member has at most one statistics rumour and one liveness
+    rumour. A suspect instead has one liveness rumour per accuser, up to confirmations + 1.
     """
 
     def __init__(self, settings: GossipSettings) -> None:
@@ -58,7 +58,7 @@ class RumourQueue:
         self._put(Topic.LIFE, Rumour(update, accuser))
 
     def add_accuser(self, suspect: Member, accuser: NodeId) -> None:
-        """Queue a rumour with another accuser of the suspect, keeping the earlier ones."""
+        """Queue a rumour that names another accuser of the suspect, keeping the earlier rumours."""
         self._put(Topic.LIFE, Rumour(liveness_of(suspect), accuser))
 
     def add_stats(self, member: Member) -> None:
@@ -85,7 +85,8 @@ class RumourQueue:
             ):  # reserve a place for an accusation against the recipient
                 break
             if entry.rumour.member.node_id == recipient:
-                entry.sent += 1  # otherwise it would never expire in a two-node cluster
+                # Count the rumour as sent, or it would never expire in a two-node cluster.
+                entry.sent += 1
                 continue
             if entry.size_bytes > room_bytes:
                 continue

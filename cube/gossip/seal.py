@@ -8,7 +8,7 @@ SEAL_BYTES_MAX = 100  # maximum overhead: key id, sender, epoch, counter, nonce 
 
 
 class Seal(Protocol):
-    """An envelope that rejects packets which it can identify as coming from outside the cluster."""
+    """An envelope for gossip packets, used to reject packets from outside the cluster if possible."""
 
     def seal(self, data: bytes) -> bytes:
         """Wrap `data` in an envelope, adding at most SEAL_BYTES_MAX bytes."""

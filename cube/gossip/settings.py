@@ -17,18 +17,21 @@ class GossipSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Gossip timing settings, tuned for a LAN. check() verifies the constraints in RELATIONS."""
 
     probe_ms: int = 1_000  # one member is probed per period
-    probe_timeout_ms: int = 500  # wait before falling back to indirect probes
+    probe_timeout_ms: int = 500  # how long to wait before falling back to indirect probes
     indirect_probes: int = 3  # number of helpers asked to probe indirectly
-    suspicion_mult: float = 1.5  # minimum suspicion timeout is this × max(1, log10 n) × probe_ms
-    suspicion_max_mult: float = 6.0  # an unconfirmed suspicion lasts this × the minimum timeout
+    # multiplier in the minimum suspicion timeout: suspicion_mult × max(1, log10 n) × probe_ms
+    suspicion_mult: float = 1.5
+    # duration of an unconfirmed suspicion, as a multiple of the minimum timeout
+    suspicion_max_mult: float = 6.0
     confirmations: int = 2  # additional accusers needed to reach the minimum timeout
-    health_max: int = 8  # an unhealthy node slows its probes by up to this + 1 times
+    health_max: int = 8  # an unhealthy node slows its probes by a factor of up to health_max + 1
     gossip_ms: int = 200  # interval between gossip rounds while rumours are pending
     gossip_fanout: int = 3  # number of recipients per gossip round
-    retransmit_mult: int = 3  # each member forwards a rumour ceil(this × ln(n + 1)) times
+    # each member forwards a rumour ceil(retransmit_mult × ln(n + 1)) times
+    retransmit_mult: int = 3
     stats_retransmit_mult: int = 2  # lower for statistics, which quickly become stale
     sync_ms: int = 30_000  # interval between full state syncs with a random member
-    reconnect_ms: int = 5_000  # interval between attempts to reach a dead member or a seed
+    reconnect_ms: int = 5_000  # interval between attempts to reach a dead member or a seed address
     exchange_timeout_ms: int = 3_000  # timeout for one full state sync
     dead_gossip_ms: int = 30_000  # how long dead members still get gossip, in case they are alive
     reap_ms: int = 24 * 3_600_000  # time until dead and departed members are forgotten

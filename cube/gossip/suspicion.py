@@ -15,8 +15,8 @@ from cube.model.ids import NodeId
 class Suspicion:
     """A suspect's timer, which starts long and shrinks with each independent accuser.
 
-    A single accuser may be faulty itself, but several are unlikely to be. Relaying an accusation
-    does not count as making one.
+    A single accuser may itself be faulty, but it is unlikely that several are. A node that merely
+    relays an accusation does not count as an accuser.
     """
 
     def __init__(
@@ -25,7 +25,8 @@ class Suspicion:
         scale = max(1.0, math.log10(max(1, live_count)))
         self._min_ms = round(settings.suspicion_mult * scale * settings.probe_ms)
         self._max_ms = round(settings.suspicion_max_mult * self._min_ms)
-        others = live_count - 2  # possible confirmers, excluding the suspect and the first accuser
+        # nodes that could confirm the suspicion: all but the suspect and the first accuser
+        others = live_count - 2
         self._wanted = settings.confirmations if others >= settings.confirmations else 0
         self._started_ms = now_ms
         self._accusers = {accuser}

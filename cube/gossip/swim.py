@@ -31,18 +31,19 @@ from cube.gossip.rumours import RumourQueue
 from cube.gossip.settings import GossipSettings
 from cube.model.ids import NodeId
 
-SEEDS_MAX = 64  # seed addresses to retry until they respond; further ones are dropped
+SEEDS_MAX = 64  # limit on seed addresses that are retried until they respond; any more are dropped
 LEAVE_FANOUT = 10  # members that a leaving node notifies directly
-SYNC_SCALE_FROM = 32  # each doubling of the cluster above this size makes full syncs rarer
+# above this cluster size, full syncs become less frequent each time the cluster doubles
+SYNC_SCALE_FROM = 32
 IDLE_MS = 60_000  # tick interval while the machine is idle
 
 
 class Swim:
     """One node's view of the cluster.
 
-    `boot_incarnation` must be positive and higher than in earlier runs of the same node; the
-    wall-clock time in ms works. If it is too low, the node raises it on hearing of its earlier
-    incarnation.
+    `boot_incarnation` must be positive and higher than in earlier runs of the same node. The
+    wall-clock time in ms is a suitable value. If the value is too low, the node increases it when
+    it hears about its earlier incarnation.
     """
 
     def __init__(
@@ -114,7 +115,7 @@ class Swim:
 
     @property
     def has_news(self) -> bool:
-        """Return True if rumours are pending, in which case a leaving node should linger."""
+        """Return True if rumours are waiting to be sent. A leaving node should wait until they are."""
         return bool(self._rumours)
 
     @property
@@ -175,7 +176,10 @@ class Swim:
     def on_exchange(
         self, now_ms: int, sender: str, request: Packet
     ) -> tuple[Packet | None, list[Effect]]:
-        """Handle a peer's reliable request. Return the response (None if there is none) and effects."""
+        """Handle a peer's request over the reliable transport.
+
+        Return the response, or None if there is none, together with the effects.
+        """
         answer: Packet | None = None
         match request:
             case Sync():
@@ -190,11 +194,11 @@ class Swim:
         return answer, self._outbox.drain()
 
     def on_answer(self, now_ms: int, address: str, answer: Packet) -> list[Effect]:
-        """Handle the response to an Exchange. A missing response is covered by the timers."""
+        """Handle the response to an Exchange. The timers take care of missing responses."""
         match answer:
             case Sync():
                 if address in self._seeds:
-                    # it is now known as a member, or is this node itself
+                    # the seed is now a known member, or has turned out to be this node
                     self._seeds.remove(address)
                 self._attempts = 0
                 self._roster.compare(now_ms, answer.source, answer.members)
@@ -206,7 +210,7 @@ class Swim:
         return self._outbox.drain()
 
     def on_join(self, now_ms: int, seeds: Iterable[str]) -> list[Effect]:
-        """Request each seed's member list, retrying periodically until the seed responds."""
+        """Request the member list from each seed address, retrying until the node there responds."""
         for seed in seeds:
             is_wanted = seed not in self._seeds and seed != self._roster.me.address
             if is_wanted and len(self._seeds) < SEEDS_MAX:
@@ -223,13 +227,13 @@ class Swim:
         return self._outbox.drain()
 
     def set_stats(self, now_ms: int, stats: bytes) -> list[Effect]:
-        """Spread new statistics on a best-effort basis; a missed update is replaced by the next."""
+        """Spread new statistics on a best-effort basis. A lost update is superseded by the next one."""
         assert len(stats) <= STATS_BYTES_MAX
         self._roster.update_self(stats=stats)
         return self._outbox.drain()
 
     def leave(self, now_ms: int) -> list[Effect]:
-        """Announce that this node is leaving. It stops probing but still responds and gossips."""
+        """Announce that this node is leaving. The node stops probing but still responds and gossips."""
         if self.has_left:
             return []
         self._roster.update_self(state=MemberState.LEFT)
@@ -266,7 +270,7 @@ class Swim:
             self._request_sync(self._rng.sample(others, 1)[0].address)
 
     def _reconnect_if_due(self, now_ms: int) -> None:
-        """Try to contact one dead member or unreached seed, so that partitions heal."""
+        """Try to contact one dead member or unresponsive seed address, so that partitions heal."""
         if now_ms < self._reconnect_ms:
             return
         period_ms = self.settings.reconnect_ms
@@ -280,7 +284,10 @@ class Swim:
             self._request_sync(self._rng.sample(unreached, 1)[0])
 
     def _unreached(self) -> list[str]:
-        """Return the addresses of dead members and unreached seeds that no live member uses."""
+        """Return the addresses of dead members and of seed nodes that have not responded yet.
+
+        Addresses that a live member uses are excluded.
+        """
         missing = [member.address for member in self._roster.dead()] + self._seeds
         if not missing:
             return missing
@@ -289,7 +296,10 @@ class Swim:
         return [address for address in missing if address not in reached]
 
     def _sync_with_unknown_sender(self, now_ms: int, sender: str, source: NodeId) -> None:
-        """Sync with an unknown sender, which must know this node from before it restarted."""
+        """Request a full sync from an unknown sender.
+
+        Such a sender knew this node before this node restarted.
+        """
         if source in self._roster.members or now_ms < self._unknown_sender_sync_ms or self.has_left:
             return
         self._unknown_sender_sync_ms = now_ms + self.settings.probe_ms

@@ -11,8 +11,8 @@ import errno
 import resource
 
 # Descriptors reserved for the node's log, snapshots, calls to other nodes and engines, and the
-# pipes of starting tasks. With a small limit, a quarter is reserved; an idle agent uses about
-# fifteen.
+# pipes of tasks that are starting. If the limit is low, a quarter of it is reserved instead. An
+# idle agent uses about fifteen descriptors.
 RESERVE_MAX = 256
 _EXHAUSTION_ERRNOS = frozenset(
     {errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS, errno.EAGAIN}
@@ -22,8 +22,8 @@ _EXHAUSTION_ERRNOS = frozenset(
 def raise_limit() -> int:
     """Raise the soft limit on open files to the hard limit, and return the old soft limit.
 
-    Child processes should get the old limit back, because some programs close every descriptor up
-    to the limit, and select() supports only 1,024.
+    Child processes should get the old limit back. Some programs close every descriptor up to the
+    limit, and select() supports only 1,024 descriptors.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.suppress(OSError, ValueError):  # a sandbox may forbid this
@@ -43,7 +43,8 @@ def limit() -> int:
 def is_reserved(descriptor: int) -> bool:
     """Return True if a newly opened descriptor falls within the reserve.
 
-    The kernel always assigns the lowest free number, so this means that only the reserve is left.
+    The kernel always assigns the lowest free number, so True means that all unreserved descriptors
+    are in use.
     """
     allowed = limit()
     return descriptor >= allowed - min(RESERVE_MAX, allowed // 4)

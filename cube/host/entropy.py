@@ -13,7 +13,7 @@ def new_id() -> str:
 
 
 def short_id() -> str:
-    """Return 16 random hex digits, for use as a job id, command id or plan seed."""
+    """Return 16 random hex digits, for use as a job id, a command id or a plan's random seed."""
     return secrets.token_hex(8)
 
 

@@ -40,7 +40,10 @@ def write_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
 
 
 class FileDisk:
-    """A ports.disk.Disk backed by a directory (mode 0700) that one process locks at a time."""
+    """A ports.disk.Disk backed by a directory with mode 0700.
+
+    A lock ensures that only one process uses the directory at a time.
+    """
 
     def __init__(self, directory: Path) -> None:
         """Create and lock the directory. Raise Unavailable if another agent holds the lock."""

@@ -45,9 +45,9 @@ def disk_space(path: str) -> DiskRoom | None:
 
 
 def attributes() -> dict[str, str]:
-    """Return NodeFacts.attributes, keyed by the names that constraints use.
+    """Return this machine's NodeFacts.attributes, keyed by the names used in placement constraints.
 
-    Architectures are named as in container images.
+    Architecture names follow the convention of container images.
     """
     machine = platform.machine()
     return {

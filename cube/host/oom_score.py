@@ -1,9 +1,9 @@
 """Control which process the kernel kills first when the host runs out of memory.
 
 A task has no memory limit unless its job sets one, so the host needs other protection. The kernel
-kills the process that uses the most memory, after adding `oom_score_adj` thousandths of the host's
-memory. With the scores below, that is the task that most exceeds its reservation, and tasks are
-killed before other programs. Source: the kubelet's GetContainerOOMScoreAdjust.
+ranks processes by their memory usage plus `oom_score_adj` thousandths of the host's memory, and
+kills the highest. With the scores below, tasks are killed before other programs, starting with the
+task that exceeds its reservation the most. Source: the kubelet's GetContainerOOMScoreAdjust.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ from __future__ import annotations
 import os
 
 SCORE_MAX = 1000  # the kernel's maximum oom_score_adj
-AGENT_SCORE = -900  # a root agent is killed last, because it restarts the killed tasks
+# An agent that runs as root is killed last, because it is needed to restart the killed tasks.
+AGENT_SCORE = -900
 
 
 def task_score(reserved_bytes: int) -> int:

@@ -16,7 +16,7 @@ RESPONSE_TIMEOUT_S = 1.0  # systemd normally responds within milliseconds
 async def is_host_shutting_down(
     program: str = "systemctl", booted: Path = Path(SYSTEMD_BOOTED_DIR)
 ) -> bool:
-    """Return True if systemd reports a shutdown, and False if it is absent or unresponsive."""
+    """Return True if systemd reports a shutdown. Return False if systemd is absent or unresponsive."""
     if not booted.is_dir():
         return False
     try:

@@ -1,8 +1,8 @@
 """Safely remove, walk and chown directory trees that a task may be modifying concurrently.
 
-The agent may be privileged, so every step uses a directory descriptor plus a single name and never
-follows symlinks. An attacker who swaps entries can only redirect it to files that the attacker put
-there.
+The agent may be privileged, so every operation uses a directory descriptor plus a single name and
+never follows symlinks. By swapping entries, an attacker can redirect an operation only to files
+that the attacker placed in the tree.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 PINNED = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 DEPTH_MAX = 200  # maximum depth of walk(); each level holds an open descriptor
-LEVELS_MAX = 100_000  # stops a process that keeps creating directories from stalling a removal
+LEVELS_MAX = 100_000  # keeps a removal from running forever if a process keeps creating directories
 FAILED_ROUNDS_MAX = 20  # consecutive failed passes before a removal gives up
 _REMOVAL_SUFFIX = ".gone"
 
@@ -120,9 +120,10 @@ def _make_accessible(parent: int | None, name: str) -> None:
 
 
 def chown_tree(path: Path, uid: int, gid: int) -> None:
-    """Transfer all entries that have the same owner as `path` to `uid` and `gid`.
+    """Change the owner of the tree's entries to `uid` and `gid`.
 
-    Files with several hard links and entries deeper than DEPTH_MAX are skipped.
+    Only entries with the same owner as `path` are changed. Files with several hard links and
+    entries deeper than DEPTH_MAX are skipped.
     """
     top = os.open(path, DIRECTORY)
     try:
@@ -130,7 +131,8 @@ def chown_tree(path: Path, uid: int, gid: int) -> None:
         for parent, entry in walk(os.dup(top)):
             with contextlib.suppress(FileNotFoundError):
                 _chown_entry(parent, entry.name, former, uid, gid)
-        os.fchown(top, uid, gid)  # last, so that an interrupted transfer is retried
+        # Change the top directory last, so that an interrupted call is retried.
+        os.fchown(top, uid, gid)
     finally:
         os.close(top)
 

@@ -34,8 +34,8 @@ from cube.ports.clock import Clock
 
 UPLOADS_MAX = 256  # one push uploads five layers at a time
 UPLOAD_IDLE_MS = 3_600_000
-# A shorter idle timeout for a full disk. After a broken connection, engines start a new upload and
-# abandon the partial one.
+# The idle timeout is shorter when the disk is full. After a broken connection, container engines
+# start a new upload and abandon the partial one.
 UPLOAD_IDLE_DISK_FULL_MS = 300_000
 HOLD_WAIT_S = 5.0  # maximum wait before hold() responds
 SIZE_WAIT_S = 5.0  # maximum wait for the sending node to report the blob's size
@@ -80,7 +80,10 @@ class BlobKeeper:
         self._spreads: dict[str, tuple[Spread, int]] = {}
 
     def idle_ms(self) -> dict[str, int]:
-        """Return the idle time of each local blob, counting from the agent's start if it is unused."""
+        """Return the idle time of each local blob.
+
+        For a blob that has not been used yet, this is the time since the agent started.
+        """
         now_ms, here = self._clock.monotonic_ms(), self.store.sizes
         self._used_at_ms = {digest: at for digest, at in self._used_at_ms.items() if digest in here}
         return {
@@ -103,8 +106,8 @@ class BlobKeeper:
     async def _find_local(self, digest: str) -> FoundBlob | None:
         """Return the local copy of a blob, if any, and mark it as used.
 
-        Files from before the agent started are not hashed, because 10 GB takes a minute and the
-        client would time out.
+        Files that predate the agent's start are not hashed, because hashing 10 GB takes a minute
+        and the client would time out.
         """
         reader = await self.store.reader(digest)
         if reader is None:
@@ -131,7 +134,8 @@ class BlobKeeper:
     async def read(
         self, digest: str, first: int = 0, last: int | None = None
     ) -> AsyncIterator[bytes]:
-        # Only reads from offset 0 are verified while streaming, so verify the others up front.
+        # Only reads from offset 0 are verified while streaming. For any other offset, verify the
+        # blob first.
         is_here = digest in self.store.sizes and (first == 0 or await self.store.check(digest))
         reader = await self.store.reader(digest) if is_here else None
         self._mark_used(digest)

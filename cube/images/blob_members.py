@@ -12,7 +12,8 @@ from cube.model.derived import Derived
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 
-QUERY_BATCH_SIZE = 8  # batch size for asking the remaining nodes after the holders
+# how many nodes are queried at once after the blob's designated holders have been tried
+QUERY_BATCH_SIZE = 8
 T = TypeVar("T")
 
 
@@ -48,8 +49,8 @@ class BlobMembers:
     def to_ask(self, digest: str) -> list[list[NodeId]]:
         """Return batches of nodes that may know where the blob is stored.
 
-        The holders come first, one per batch, so that all nodes ask the same holder. The whole
-        cluster is asked only if an image references the blob.
+        The blob's designated holders come first, one per batch, so that all nodes ask the same
+        holder. The whole cluster is asked only if an image references the blob.
         """
         reachable = {node.id for node in responding(self.state())} - {self.me}
         order = [node for node in ranked(digest, self.places()) if node in reachable]
@@ -71,7 +72,7 @@ async def first_answer(
 ) -> T:
     """Query the batches in order and return the first response that is not None.
 
-    If there is none, raise Unavailable if any node was unreachable, and KeyError otherwise.
+    If there is no such response, raise KeyError, or Unavailable if any node was unreachable.
     """
     last_error: Unavailable | None = None
     for batch in batches:

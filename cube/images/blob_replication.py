@@ -22,7 +22,7 @@ STALLED_MAX = 3  # consecutive responses without progress, each taking a few sec
 
 
 class BlobCopies:
-    """A replicator that copies blobs to their holders."""
+    """A replicator that copies each blob to the nodes that should store it."""
 
     def __init__(self, store: BlobStore, peers: BlobPeers, members: BlobMembers) -> None:
         self._store = store
@@ -39,7 +39,10 @@ class BlobCopies:
         return self._work.begin(blob.digest, lambda: self._secure(blob))
 
     async def secure(self, blobs: Sequence[Blob]) -> Secured:
-        """Replicate the blobs and return the result with the fewest copies. See ClusterBlobs."""
+        """Replicate the blobs and return the result for the blob with the fewest copies.
+
+        See ClusterBlobs.
+        """
         tasks = [self._task(blob) for blob in {blob.digest: blob for blob in blobs}.values()]
         # Shield the tasks, because other callers may be waiting for the same blobs.
         found = await asyncio.gather(*map(asyncio.shield, tasks))
@@ -97,7 +100,7 @@ class BlobCopies:
         return f"node {self._members.name(node)}: {held.refusal}" if held.refusal else ""
 
     async def hold(self, blob: Blob, node: NodeId, *, is_here: bool) -> Holding:
-        """Ask a node to store the blob, and wait until it has done so or rejected it.
+        """Ask a node to store the blob, and wait until the node has stored or rejected it.
 
         Raise Unavailable if the node is unreachable or the transfer stalls.
         """

@@ -22,7 +22,8 @@ from cube.ports.blobs import PIECE_BYTES
 TRANSFERS_MAX = 64  # concurrent transfers; each buffers a few MiB
 ROUNDS_MAX = 3  # passes over all nodes that may have the blob
 ROUND_PAUSE_S = 1.0
-DAMAGED_MAX = 3  # complete downloads that may fail the digest check
+# how many complete downloads may fail the digest check before the transfer gives up
+DAMAGED_MAX = 3
 
 _log = logging.getLogger(__name__)
 
@@ -241,7 +242,7 @@ class BlobTransfers:
     async def _find_source(self, transfer: Transfer, avoid: list[NodeId]) -> NodeId:
         """Return a node to download the blob from.
 
-        If none is found, raise Unavailable if any peer was unreachable, and KeyError otherwise.
+        If no such node is found, raise KeyError, or Unavailable if any peer was unreachable.
         """
         if transfer.hint is not None and transfer.hint not in avoid:
             return transfer.hint

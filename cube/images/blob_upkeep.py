@@ -1,6 +1,7 @@
 """Keep this node's share of the cluster's blobs on its disk.
 
-Copies are restored after nodes are removed, return or fill up, and unneeded blobs are deleted.
+Missing copies are restored when nodes are removed, come back or run out of disk space. Unneeded
+blobs are deleted.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ _log = logging.getLogger(__name__)
 class BlobUpkeep:
     """A loop that fetches, verifies and removes this node's blobs.
 
-    `on_full` is called whenever the keeper's `full` changes.
+    `on_full` is called whenever `BlobKeeper.full` changes.
     """
 
     def __init__(
@@ -59,7 +60,7 @@ class BlobUpkeep:
         self._is_caught_up = is_caught_up
         self._monotonic_ms = monotonic_ms
         self._share: tuple[Mapping[str, int], tuple[NodeId, ...], frozenset[str]] | None = None
-        # time of the last failed fetch, by digest; already logged
+        # time of the last failed fetch, by digest; these failures have already been logged
         self._missing: dict[str, int] = {}
         self._verified_at_ms: dict[str, int] = {}  # time of the last full verification, by digest
 
@@ -92,7 +93,7 @@ class BlobUpkeep:
             await asyncio.sleep(POLL_INTERVAL_S)
 
     def measure(self) -> None:
-        """Measure the free disk space and update the keeper's `full`."""
+        """Measure the free disk space and update `BlobKeeper.full`."""
         wanted, others = self._members.wanted(), set(self._members.places()) - {self._members.me}
         coming_bytes = lacking_bytes(wanted, self._keeper.store.sizes, len(others))
         full = self._gauge.step(self._disk_space(), coming_bytes)
@@ -115,7 +116,7 @@ class BlobUpkeep:
         wanted = {blob.digest for blob in plan.fetch}
         self._missing = {one: at for one, at in self._missing.items() if one in wanted}
         until_ms = self._monotonic_ms() + FETCH_BUDGET_MS
-        # Try blobs that failed before last, because each failure takes seconds.
+        # Put previously failed blobs at the end, because each failure takes several seconds.
         rest = deque(sorted(plan.fetch, key=lambda one: self._missing.get(one.digest, -1)))
 
         async def fetch() -> None:
@@ -133,7 +134,10 @@ class BlobUpkeep:
         return upkeep(wanted, self._share[2], idle_ms, is_short=is_short)
 
     async def _hand_over(self, digest: str, idle_ms: int) -> None:
-        """Remove the local copy if all holders confirm theirs. The state does not track copies."""
+        """Remove the local copy of a blob if all of its holders confirm that they have a copy.
+
+        The holders must be asked, because the cluster state does not track copies.
+        """
         blob = Blob(digest, self._members.wanted().get(digest, 0))
         holders = self._members.holders(digest)
         if self._members.me in holders or len(holders) < COPIES:

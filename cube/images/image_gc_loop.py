@@ -30,7 +30,9 @@ from cube.ports.driver import Driver
 from cube.ports.images import ImageStore
 
 FILE = "images.json"
-POLL_INTERVAL_S = 60.0  # shorter uses may be missed, which is acceptable with a retention of a day
+# An image used more briefly than this may go unnoticed. That is acceptable, since unused images are
+# kept for a day.
+POLL_INTERVAL_S = 60.0
 REMOVALS_PER_PASS_MAX = 20  # limits removals per pass, so the engine stays available for other work
 REFUSED_PAUSE_MS = 3_600_000  # delay before retrying an image that the engine declined to remove
 RETRY_LATER_CODES = ("image_in_use", "image_renamed")
@@ -39,7 +41,10 @@ _log = logging.getLogger(__name__)
 
 
 class ImageGc:
-    """The image garbage collector. Create it before opening the drivers, so it sees every pull."""
+    """The image garbage collector.
+
+    Create the collector before opening the drivers, so that it is notified of every pull.
+    """
 
     def __init__(
         self,
@@ -54,9 +59,10 @@ class ImageGc:
         room_at: Callable[[str], DiskRoom | None],
         settings: ImageSettings,
     ) -> None:
-        """Load the saved records and subscribe to the drivers' pulls.
+        """Load the saved records and subscribe to the drivers' pull notifications.
 
-        `path_of` returns a driver's image directory, or "" until its engine has reported it.
+        `path_of` returns a driver's image directory, or "" if the engine has not reported the
+        directory yet.
         """
         self._node_id = node_id
         self._disk = disk
@@ -92,7 +98,7 @@ class ImageGc:
     def _read(self) -> dict[str, list[ImageRecord]]:
         """Load the saved image records.
 
-        If the file is unreadable, its images become untracked and are never removed.
+        If the file is unreadable, the images recorded in it become untracked and are never removed.
         """
         try:
             data = self._disk.read(FILE)

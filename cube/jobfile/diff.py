@@ -23,8 +23,8 @@ class SpecChange(msgspec.Struct, frozen=True):
 def spec_changes(old: JobSpec | None, new: JobSpec) -> tuple[SpecChange, ...]:
     """Return the differences between two specs, sorted by path.
 
-    For an added or removed job or group, only identifying fields and non-default values are listed,
-    so that defaults do not bury them.
+    When a whole job or group is added or removed, only its identifying fields and non-default
+    values are listed. Listing every default would obscure the important values.
     """
     if old is None:
         return tuple(sorted(_added(_job_summary(new)), key=_path))

@@ -61,7 +61,7 @@ _SECURITY_ACCEPTED = 'write ["no-new-privileges"], ["apparmor=NAME"] or ["seccom
 
 
 def _namespace(*more: str) -> Keyword:
-    """Return the type of a namespace mode, which is "host" or one of `more`.
+    """Return the value type of a namespace option, which accepts "host" or any value in `more`.
 
     Joining another container's namespace is rejected, because tasks are short-lived.
     """

@@ -1,8 +1,8 @@
 """Parse one group of a job file into a GroupSpec.
 
-Relations between groups are checked in read.py, and the longer sections are parsed in parts.py.
-The keys are declared in keys.py. This module adds the rules between keys, and the defaults that
-depend on the job type, the driver or another key.
+The keys are declared in keys.py. This module adds the rules that involve several keys, and the
+defaults that depend on the job type, the driver or another key. Relations between groups are
+checked in read.py, and the longer sections are parsed in parts.py.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ from cube.model.resources import Resources
 from cube.model.units import DURATION_MS_MAX, format_duration
 
 DOCKER_MEMORY_MIN = 6 << 20  # the engine rejects a limit below 6 MiB
-SHUTDOWN_DELAY_MS = 2_000  # for groups with ports; gives clients time to drop the address
+# default for groups with ports; gives clients time to stop using the task's address
+SHUTDOWN_DELAY_MS = 2_000
 ENV_NAME_CHARS_MAX = 256
 
 # Names that other orchestrators use, and common mistakes, mapped to Cube's keys.
@@ -140,7 +141,8 @@ def _user(table: Table, driver: DriverName) -> str:
 def _working_dir(table: Table, driver: DriverName) -> str:
     path = absolute(table, "working_dir")
     if driver is DriverName.PROCESS:
-        return path  # the task's own account changes to this directory, so any path is safe
+        # Any path is safe, because the task enters this directory under its own account.
+        return path
     return reject_kernel_path(table, "working_dir", path)
 
 
@@ -239,7 +241,11 @@ def _program(table: Table, driver: DriverName) -> tuple[str, tuple[str, ...], tu
 
 
 def _env(table: Table) -> tuple[dict[str, str | SecretRef], dict[str, str]]:
-    """Return the plain and secret variables, and separately those that hold service addresses."""
+    """Read the group's environment variables.
+
+    Variables that contain service addresses are returned separately from the plain and secret
+    variables.
+    """
     env: dict[str, str | SecretRef] = {}
     services: dict[str, str] = {}
     total = 0
@@ -284,7 +290,10 @@ def _signal(table: Table, driver: DriverName) -> str:
 
 
 def _resources(table: Table, driver: DriverName) -> tuple[Resources, dict[str, Any]]:
-    """Return the reservations, and the limits by their field names in GroupSpec."""
+    """Return the group's resource reservations and limits.
+
+    The limits are keyed by their GroupSpec field names.
+    """
     cpu_max = RESOURCES.read(table, "cpu_max")
     memory_max = RESOURCES.read(table, "memory_max")
     # A default reservation must not exceed an explicit limit.
@@ -363,7 +372,7 @@ def _update(group: Table, count: int | None, checks: tuple[CheckSpec, ...]) -> U
     """Read the update policy. `count` is None if the group runs on every node."""
     table, default = group.table("update"), _DEFAULT.update
     min_healthy_ms = UPDATE.read(table, "min_healthy")
-    # The default deadline allows twice the slowest start that the health checks permit.
+    # The default deadline is twice the longest startup time that the health checks allow.
     slowest_ms = max([min_healthy_ms, *(check.start_period_ms for check in checks)])
     deadline_ms = min(max(default.deadline_ms, 2 * slowest_ms), DURATION_MS_MAX)
     fields = UPDATE.read_all(

@@ -51,7 +51,7 @@ INTERVAL_MS_MIN = 100  # keeps a task's health checks from overloading the agent
 TIMEOUT_MS_MIN = 10
 STREAK_MAX = 1_000  # upper limit for healthy_after and unhealthy_after
 CONSTRAINTS_MAX = 64
-VALUES_MAX = 256  # values in one `in` condition
+VALUES_MAX = 256  # maximum number of values in an `in` condition
 
 _ATTRIBUTES = ("node.id", "node.name", "node.os", "node.arch", "node.labels.X", "driver.docker.X")
 ATTRIBUTES_ACCEPTED = f"accepted: {', '.join(_ATTRIBUTES)}"

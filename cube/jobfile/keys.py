@@ -1,7 +1,8 @@
 """The table of job file keys, which drives parsing, rendering, the JSON schema and the reference.
 
-This module declares the job and its groups. The tables inside a group are in group_keys.py and
-docker_keys.py. Rules that involve several keys are in the parser: read.py and the modules below it.
+This module declares the keys of a job and its groups. The tables inside a group are declared in
+group_keys.py and docker_keys.py. Rules that involve several keys are in the parser (read.py and the
+modules it calls).
 """
 
 from __future__ import annotations
@@ -332,7 +333,7 @@ JOB = Section(
     intro="These keys go at the top of the file.",
 )
 
-# The sections of the reference by table path, where X stands for a user-chosen name.
+# The sections of the reference documentation, by table path. X stands for a user-chosen name.
 SECTIONS = {
     "": JOB,
     "cron": CRON,

@@ -51,7 +51,7 @@ def _network_mode(group: Table) -> str:
 def _address(port: Table, *, is_on_host: bool) -> str:
     """Read a port's bind address, which must be empty or a loopback address.
 
-    Other addresses are rejected because it is not known which node has them.
+    Other addresses are rejected, because Cube cannot tell which node they belong to.
     """
     address: str = PORT.read(port, "address")
     if address and not (BARE_ADDRESS.fullmatch(address) and is_loopback(address)):
@@ -106,7 +106,7 @@ def _check_shared_network(table: Table, group: GroupSpec) -> None:
 
 
 def check_network_conflicts(table: Table, group: GroupSpec) -> None:
-    """Reject settings that need the cluster network if the group uses another network mode."""
+    """Reject settings that need the cluster network when the group does not use that network."""
     mode = group.docker.network_mode
     if group.partner:
         _check_shared_network(table, group)

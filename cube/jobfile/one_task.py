@@ -1,8 +1,8 @@
 """Build single-task jobs from `cube run --image` arguments or from the book's task JSON.
 
-"The book" is Build an Orchestrator in Go, whose task API Cube supports. Both paths build a tree and
-pass it to the job file parser, so the same rules apply. Errors in a book task refer to the book's
-keys.
+"The book" is Build an Orchestrator in Go, whose task API Cube supports. Both inputs are converted
+to a tree and passed to the job file parser, so the same rules apply. Error messages about task JSON
+use the book's key names.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from cube.model.parsing.tree_reader import Errors, Table, as_text, shown
 from cube.model.parsing.tree_text import json_tree
 
 GROUP = "main"  # name of the only group in a single-task job
-BOOK_ID = "book.task.id"  # meta key for the task id that the book API's client uses
+BOOK_ID = "book.task.id"  # key in the job's `meta` that stores the task id used by book API clients
 BOOK_ID_CHARS_MAX = 64
 BOOK_PORTS_MAX = 64
 
@@ -36,7 +36,7 @@ BOOK_STATES = {
     "lost": FAILED,
 }
 
-# The book API uses Docker's restart policies. A task that is not always restarted can finish, so it
+# The book API uses Docker's restart policies. A task that can finish without being restarted
 # becomes a batch job.
 _POLICIES = {
     "always": ("service", "always"),
@@ -45,7 +45,8 @@ _POLICIES = {
     "no": ("batch", "never"),
     "": ("batch", "never"),
 }
-# Fields that the book's client may send but only its worker sets. They are accepted and ignored.
+# Fields that only the book's worker sets. Clients may still send them, so they are accepted and
+# ignored.
 _IGNORED = (
     "State",
     "ContainerID",
@@ -73,10 +74,10 @@ def simple_job(
     """Build the service for `cube run [--image I] [--name N --count C -p P -e K=V] [-- CMD]`.
 
     Without an image, the task is a process. Each `publish` entry is HOST:TARGET or TARGET,
-    optionally followed by /udp. A bare TARGET gets a scheduler-assigned host port for a container,
-    and is the listening port for a process. A name instead of a number requests a
-    scheduler-assigned port. `resources` uses job file keys; None values are ignored. Raise
-    BadConfig for invalid arguments.
+    optionally followed by /udp. If only TARGET is given, a container gets a host port assigned by
+    the scheduler, whereas a process listens on TARGET itself. Giving a name instead of a number
+    also lets the scheduler assign the port. `resources` uses job file keys; None values are
+    ignored. Raise BadConfig for invalid arguments.
     """
     errors = Errors()
     driver = DriverName.DOCKER if image else DriverName.PROCESS
@@ -100,10 +101,10 @@ def simple_job(
 
 
 def book_task(data: object) -> JobSpec:
-    """Convert the body of the book API's `POST /tasks`, a Task or a task event, to a job.
+    """Convert the body of a `POST /tasks` request in the book API to a job.
 
-    The job is named after Name, or ID if there is no name. meta[BOOK_ID] stores the ID. Raise
-    BadConfig for invalid input.
+    The body is either a Task or a task event. The job's name comes from the Name field, or from ID
+    if there is no name. The ID is stored in meta[BOOK_ID]. Raise BadConfig for invalid input.
     """
     tree = json_tree(data) if isinstance(data, bytes) else data
     errors = Errors()

@@ -86,7 +86,10 @@ def _check(table: Table, ports: dict[str, PortSpec], group: Table) -> CheckSpec:
 
 
 def _only_port(type_: CheckType, ports: dict[str, PortSpec]) -> str:
-    """Return the default port of a check, which is the group's only TCP port, or ""."""
+    """Return the default port for a check.
+
+    This is the group's TCP port if it has exactly one, and "" otherwise.
+    """
     names = [name for name, port in ports.items() if port.protocol is Protocol.TCP]
     return names[0] if len(names) == 1 and type_ is not CheckType.EXEC else ""
 
@@ -144,7 +147,7 @@ def _is_same_place(mount: MountSpec, other: MountSpec) -> bool:
 
 
 def _check_copy(table: Table, mount: MountSpec, mounts: list[MountSpec]) -> None:
-    """Check that each copied file has a volume, and that each single-file volume has a copy."""
+    """Check that each copied file has a volume, and that each single-file volume has a file to copy."""
     if mount.copy_to:
         volume, target = volume_at(mount.copy_to, mounts), plain_path(mount.target)
         if volume is None or not f"{target}/".startswith(f"{plain_path(volume.target)}/"):

@@ -1,4 +1,4 @@
-"""Parse job files into a JobSpec. Any invalid input raises BadConfig listing all of its errors."""
+"""Parse job files into a JobSpec. Invalid input raises a BadConfig that lists every error."""
 
 from __future__ import annotations
 
@@ -301,7 +301,8 @@ def _check_service_references(
 def _check_shared_networks(groups: dict[str, GroupSpec], tables: dict[str, Table]) -> None:
     """Validate groups that share another group's network.
 
-    The other group must have its own network, and a matching task for each task of this group.
+    The group that provides the network must not itself share another group's network. It must also
+    have a matching task for each task of the sharing group.
     """
     for name, group in groups.items():
         if not group.partner:

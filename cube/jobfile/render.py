@@ -2,7 +2,7 @@
 
 parse_tree(render(spec)) == spec for every spec that parse_tree returns. Durations are in seconds,
 sizes in bytes and CPU in cores. Unset values are null, and keys that do not apply to the driver or
-type are omitted.
+job type are omitted.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ DURATION: Schema = Duration().schema() | {"type": ["string", "number"], "minimum
 def job_schema() -> Schema:
     """Return the JSON schema of a job.
 
-    Every valid job matches the schema, but not vice versa, because a schema cannot express the
-    constraints between keys.
+    Every valid job matches the schema. Some invalid jobs match too, because a schema cannot express
+    the constraints between keys.
     """
     return JOB.schema()

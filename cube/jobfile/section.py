@@ -1,4 +1,7 @@
-"""Key and Section, which declare the keys and tables of a job file. See keys.py for the job."""
+"""The Key and Section classes, which are used to declare the keys and tables of a job file.
+
+The declarations themselves are in keys.py.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +18,9 @@ from cube.model.parsing.tree_reader import Table
 
 Tree = dict[str, object]
 
-REQUIRED = "required"  # a `default_note` for keys that other keys usually make necessary
-ONLY_CONTAINERS = None  # a value of `process_help`
+# the `default_note` of a key that is usually required, depending on other keys
+REQUIRED = "required"
+ONLY_CONTAINERS = None  # the `process_help` of a key that applies only to containers
 
 _LINK = re.compile(r" ?\(?\[([^\]]+)\]\([^)]*\)\)?")
 
@@ -32,13 +36,15 @@ class Key:
 
     # Rendering
     nullable: bool = False  # render an empty or zero value as null
-    applies: Callable[[Any], object] | None = None  # omit the key if this is false for the spec
+    # called with the spec; the key is omitted if the result is false
+    applies: Callable[[Any], object] | None = None
     inline: bool = False  # the keys of this table are fields of the enclosing model
-    after: str = ""  # the preceding key, where the order differs from the model's
+    after: str = ""  # the key to place this one after, if the order differs from the model's
 
     # Documentation, in Markdown
     help: str = ""  # empty for a table that has its own section in the reference
-    process_help: str | None = ""  # replaces `help` for processes, or extends it after a leading +
+    # help text for processes; replaces `help`, or is appended to it if it starts with "+"
+    process_help: str | None = ""
     example: str = ""  # a TOML value, for keys without a default
     default_note: str = ""  # shown in the reference instead of the default
     default_varies: bool = False  # leave the default out of the schema
@@ -58,8 +64,8 @@ class Key:
 class Section:
     """One table of a job file. `defaults` is an instance of its model with the default values.
 
-    The reference lists the keys in the given order. They are read and rendered in the order of the
-    model's fields, unless `in_model_order` is false.
+    The reference documentation lists the keys in the given order. They are read and rendered in the
+    order of the model's fields, unless `in_model_order` is false.
     """
 
     def __init__(
@@ -87,8 +93,9 @@ class Section:
     def read_all(self, table: Table, /, **given: object) -> dict[str, Any]:
         """Read all keys, and return their values by field name.
 
-        Keys in `given` are not read. Each maps to its value, or to a function that returns it. The
-        function is called when it is the key's turn, so that errors are recorded in order.
+        Keys in `given` are not read from the table. Instead, `given` supplies either the value or a
+        function that returns the value. Such functions are called in key order, so errors are
+        recorded in that order too.
         """
         fields = {}
         for key in self._ordered:
@@ -157,7 +164,10 @@ class Subtables(Subtable):
 
 @dataclass
 class NamedSubtables(Subtable):
-    """Tables with user-chosen names, such as [groups.X]. `required` asks for at least one."""
+    """Tables with user-chosen names, such as [groups.X].
+
+    If `required` is true, there must be at least one table.
+    """
 
     names: re.Pattern[str]
     required: bool = False

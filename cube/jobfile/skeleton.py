@@ -59,7 +59,7 @@ _OPTIONAL = {
 
 
 def skeleton(name: str, driver: DriverName) -> str:
-    """Return a template job file that is valid as is, and with any key uncommented."""
+    """Return a job file template. The template stays valid when any key is uncommented."""
     given = {"": f'name = "{name}"\ntype = "service"', **_UNCOMMENTED[driver]}
     job: Tree = {}
     for path, text in given.items():

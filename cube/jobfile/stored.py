@@ -1,8 +1,8 @@
-"""Parse mounts of secrets and configs, each of which is one read-only file in memory.
+"""Parse mounts of secrets and configs. Each is mounted as a read-only, in-memory file.
 
-In a container, `target` is a path; a plain name or the default is placed under /run/secrets or
-/run/configs. A process shares the node's file system, and finds the file by name in
-$CUBE_SECRETS_DIR or $CUBE_CONFIGS_DIR. Containers have these variables too.
+In a container, `target` is a path. If `target` is a plain name or is omitted, the file is placed
+under /run/secrets or /run/configs. A process shares the node's file system, so it looks up the file
+by name in $CUBE_SECRETS_DIR or $CUBE_CONFIGS_DIR. These variables are set in containers too.
 """
 
 from __future__ import annotations

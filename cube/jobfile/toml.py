@@ -35,7 +35,7 @@ def job_toml(spec: JobSpec) -> str:
     """Return the job as TOML that parse_toml converts back to an equal spec."""
     whole = _table(_without_null(render(spec)))
     short = _without_defaults(whole)
-    if parse_tree(short) != spec:  # a default depended on an omitted key
+    if parse_tree(short) != spec:  # a default value depends on one of the omitted keys
         short = whole
     return "\n".join(_job_lines(short)).strip() + "\n"
 
@@ -149,7 +149,7 @@ def _is_section(key: str, value: object) -> bool:
 
 
 def toml_value(key: str, value: object) -> str:
-    """Format a value as TOML, using the unit that belongs to `key`."""
+    """Format a value as TOML, with the appropriate unit for `key`."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int | float):
@@ -171,7 +171,7 @@ def toml_value(key: str, value: object) -> str:
     return _text(value)
 
 
-# json.dumps escapes control characters below 32, but not these.
+# Control characters that json.dumps does not escape; it handles only those below 32.
 _ESCAPES = {code: f"\\u{code:04x}" for code in range(0x7F, 0xA0)}
 
 

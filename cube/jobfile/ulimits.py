@@ -1,4 +1,4 @@
-"""Parse a group's `ulimits`, the per-process limits (setrlimit) of either driver."""
+"""Parse a group's `ulimits`, the per-process limits (setrlimit) that both drivers support."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from cube.jobfile.docker_keys import ULIMIT
 from cube.model.job import DriverName, Ulimit
 from cube.model.parsing.tree_reader import Table
 
-# Limits that both drivers support. Each driver also has one of its own.
+# Limits that both drivers support. Each driver also supports one limit that the other does not.
 _COMMON_NAMES = frozenset(
     {
         "core",

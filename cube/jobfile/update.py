@@ -16,7 +16,7 @@ from cube.jobfile.keys import SIZE_KEYS
 from cube.model.job import JobSpec
 from cube.model.units import exact_size
 
-EDITS_MAX = 32  # edited paths that a job version records; ample for manual updates
+EDITS_MAX = 32  # maximum number of edited paths recorded per job version; ample for manual updates
 EDIT_CHARS_MAX = 200  # longer paths, such as those of very long variable names, are not recorded
 
 
@@ -58,7 +58,7 @@ def updated(tree: Mapping[str, object], group: str, update: GroupUpdate) -> dict
 
 
 def edits_of(known: Sequence[str], old: JobSpec, new: JobSpec) -> tuple[str, ...]:
-    """Return the paths at which a job differs from its original file after this update."""
+    """Return the paths of the keys that differ from the original job file after this update."""
     paths = [change.path for change in spec_changes(old, new)]
     short = [path for path in paths if len(path) <= EDIT_CHARS_MAX]
     return tuple(sorted({*known, *short})[:EDITS_MAX])

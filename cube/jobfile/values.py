@@ -14,7 +14,7 @@ from cube.model.parsing.tree_reader import LINE_CHARS_MAX, Table, shown
 Schema = dict[str, Any]
 
 SCALARS = ("boolean", "number", "string")  # JSON types that the parser converts to text
-_RANGE_SHOWN_MAX = 10**9  # a higher limit is of no interest in the reference
+_RANGE_SHOWN_MAX = 10**9  # higher limits are not worth showing in the reference documentation
 
 
 class ValueType:
@@ -97,7 +97,11 @@ class Integer(ValueType):
 
 @dataclass
 class Text(ValueType):
-    """One line of text. `accepted` is the hint in errors, and `choices` are shown in the reference."""
+    """A single line of text.
+
+    `accepted` is the hint shown in error messages. `choices` are shown in the reference
+    documentation.
+    """
 
     pattern: re.Pattern[str] | None = None
     accepted: str = ""
@@ -132,7 +136,7 @@ class Text(ValueType):
 
 
 class Keyword(Text):
-    """Text that must be the default or one of `choices`, and that the model stores as a string."""
+    """A keyword, which must be the default value or one of `choices`. The model stores it as a string."""
 
     def read(self, table: Table, name: str, default: Any) -> Any:
         text = super().read(table, name, default)
@@ -144,7 +148,7 @@ class Keyword(Text):
 
 @dataclass
 class Choice(ValueType):
-    """A member of an enum, other than `excluded`."""
+    """Any member of an enum except `excluded`."""
 
     members: type[enum.StrEnum]
     required: bool = False
@@ -172,7 +176,7 @@ class Choice(ValueType):
 
 @dataclass
 class Duration(ValueType):
-    """A duration, in milliseconds in the model and in seconds in a rendered job."""
+    """A duration. The model stores milliseconds, and a rendered job shows seconds."""
 
     lowest_ms: int = 0
 
@@ -221,7 +225,7 @@ class Size(ValueType):
 
 
 class Cores(ValueType):
-    """An amount of CPU, in millicores in the model."""
+    """An amount of CPU. The model stores millicores."""
 
     description = "cores"
 
@@ -242,7 +246,7 @@ class Cores(ValueType):
 
 @dataclass
 class Texts(ValueType):
-    """A list of strings. `lines` allows line breaks in them."""
+    """A list of strings. The strings may contain line breaks if `lines` is true."""
 
     description = "list of texts"
 
@@ -272,7 +276,10 @@ class Texts(ValueType):
 
 @dataclass
 class Either(ValueType):
-    """A value of type `usual`, or of type `other` if its Python type is `other_class`."""
+    """A value that can have either of two types.
+
+    Instances of `other_class` are handled by `other`, and all other values by `usual`.
+    """
 
     usual: ValueType
     other: ValueType
@@ -295,7 +302,7 @@ class Either(ValueType):
 
 @dataclass(kw_only=True)
 class Custom(ValueType):
-    """A value that has its own parser. `to_tree` converts it from the model."""
+    """A value with a custom parser. `to_tree` converts the model's value to a job tree value."""
 
     json_schema: Schema
     to_tree: Callable[[Any], object]
@@ -309,7 +316,7 @@ class Custom(ValueType):
 
 
 def mapping(values: Schema, to_tree: Callable[[Any], object] = dict) -> Custom:
-    """Return the type of a table with user-chosen keys, whose values match the given schema."""
+    """Return the value type of a table that has user-chosen keys and values of the given schema."""
     schema = {"type": "object", "additionalProperties": values}
     return Custom(json_schema=schema, to_tree=to_tree, description="table")
 

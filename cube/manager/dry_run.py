@@ -1,6 +1,6 @@
 """Predict a command's effects by running it on a fork of the state and comparing slot by slot.
 
-This module is pure: it changes nothing and can run on any node.
+This module is pure, so it can run on any node.
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ def _live(tasks: list[Task]) -> Task | None:
 
 
 def _newest(tasks: list[Task]) -> Task | None:
-    """Return the slot's live task after the simulation, or else its completed batch task."""
+    """Return the slot's live task after the simulation, or its completed batch task if none is live."""
     live = _live(tasks)
     if live is None and tasks and completed_by_itself(tasks[-1]):
         return tasks[-1]

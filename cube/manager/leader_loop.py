@@ -1,6 +1,6 @@
-"""The leader's loop, which monitors nodes, makes plans and proposes them.
+"""The leader's loop, which monitors nodes and computes and proposes scheduling plans.
 
-The loop runs on every node but acts only on the leader.
+The loop runs on every node but is active only while the node is the leader.
 """
 
 from __future__ import annotations
@@ -33,15 +33,18 @@ from cube.statemachine.handlers.timekeeping import has_deadlines
 
 TICK_MS = 250  # interval between liveness checks; every state change also triggers planning
 COALESCE_MS = 5  # a burst of reports and submissions is merged into one plan
-# During a flood of task reports, each plan examines nearly everything. Pausing leaves two thirds of
-# the event loop's time for other work, and delays planning by at most a second.
+# During a flood of task reports, each plan examines nearly the whole state. Pausing between plans
+# leaves two thirds of the event loop's time for other work, and delays planning by at most a
+# second.
 PAUSE_RATIO = 2
 PAUSE_MS_MAX = 1_000
 # Checking ten thousand nodes takes tens of milliseconds, so large clusters are checked less often.
 NODE_CHECK_RATIO = 20
 NODE_CHECK_MS_MAX = 1_000  # one heartbeat interval, so that status changes are never delayed much
-LEASE_MS = 800  # covers a barrier and the preceding plan; shorter than the heartbeat timeout
-LEASE_COALESCE_MS = 200  # limits leases to five log entries per second, regardless of node count
+# Long enough to commit a barrier and the plan before it, but shorter than the heartbeat timeout.
+LEASE_MS = 800
+# limits lease renewals to five log entries per second, regardless of the number of nodes
+LEASE_COALESCE_MS = 200
 REFUSED_PAUSE_MS = 100  # delay before replanning after a rejected plan
 # A plan of this size takes longer to commit and apply than to compute, so the next plan is computed
 # in the meantime.
@@ -57,7 +60,7 @@ _log = logging.getLogger(__name__)
 class LevelWatch:
     """The leader's tracker of the feature level that all nodes support (see model.levels).
 
-    A new leader restarts the timer, which is harmless because it only delays the upgrade.
+    A new leader restarts the waiting period. This is harmless, because it only delays the upgrade.
     """
 
     def __init__(self) -> None:
@@ -65,7 +68,7 @@ class LevelWatch:
         self._since_ms = 0
 
     def look(self, state: ClusterState, now_ms: int) -> int | None:
-        """Return the level to raise the cluster to, or None.
+        """Return the feature level that the cluster should be raised to, or None.
 
         All nodes must have supported the level for SETTLED_MS, and `hold_level` must be off.
         """
@@ -83,8 +86,8 @@ class LevelWatch:
 class LeaderLoop:
     """The loop that runs the scheduler and tracks node liveness on the leader.
 
-    Each term starts with a full pass over the state, after a barrier in that term (see Log's
-    `ready`).
+    At the start of each term, the loop waits for a barrier in that term (see `Log.ready`) and then
+    examines the whole state.
     """
 
     def __init__(
@@ -126,7 +129,8 @@ class LeaderLoop:
         self._levels = LevelWatch()
         self._status_changed = asyncio.Event()
         self._confirming: asyncio.Task[bool] | None = None
-        self._planning = asyncio.Lock()  # held from reading the state until the plan is in the log
+        # held from the time the state is read until the plan is in the log
+        self._planning = asyncio.Lock()
         # Cluster time and monotonic time at the last clock check.
         self._last_clock_check = (0, 0)
         self._spent_ms = 0  # time spent planning since the last pause
@@ -137,7 +141,10 @@ class LeaderLoop:
         event.set()
 
     def heartbeat(self, node_id: NodeId) -> bool:
-        """Record a node's heartbeat, or return False if not the leader. See ports.cluster.Peers."""
+        """Record a node's heartbeat. Return False if this node is not the leader.
+
+        See ports.cluster.Peers.
+        """
         if self._liveness is None:
             return False
         self._liveness.on_heartbeat(node_id, self._clock.monotonic_ms())
@@ -146,9 +153,10 @@ class LeaderLoop:
     async def lease(self, node_id: NodeId) -> int | None:
         """Confirm a node's lease and return the state index, or None. See ports.cluster.Peers.
 
-        The heartbeat is recorded first, so no later plan treats the node as lost. Any earlier plan
-        precedes the barrier in the log, so the returned index includes it. A deposed leader cannot
-        complete a barrier in its own term.
+        The heartbeat is recorded first, so no later plan treats the node as lost. The leader then
+        commits a barrier. All earlier plans precede the barrier in the log, so the returned index
+        covers them. A deposed leader cannot complete a barrier in its own term, so it cannot
+        confirm a lease.
         """
         before = self._log.status()
         liveness = self._liveness
@@ -234,7 +242,8 @@ class LeaderLoop:
                     TICK_MS, min(NODE_CHECK_RATIO * took_ms, NODE_CHECK_MS_MAX)
                 )
             if await self._correct_time(term):
-                scheduler = Scheduler()  # its cached results use the old time
+                # the old scheduler's cached results are based on the old time
+                scheduler = Scheduler()
                 continue
             planner = _Planner(scheduler, tracker, term, next_look_ms)
             more, wake_at_ms = await self._plan(planner)
@@ -246,9 +255,9 @@ class LeaderLoop:
     async def _confirm_clock(self, term: int) -> None:
         """Wait for a majority to confirm the clock if it is far from the last event's time.
 
-        This happens after an outage, with a wrong clock, or just after the previous leader
-        corrected the time. The state's own time is no evidence, because this leader has already
-        stamped an entry.
+        Such a gap occurs after an outage, when a clock is wrong, or just after the previous leader
+        corrected the time. The state's current time cannot be used for the comparison, because this
+        leader has already overwritten it by appending an entry.
         """
         events = self._feed.events_kept()
         last_ms = events[-1].at_ms if events else self._feed.state.now_ms
@@ -297,13 +306,13 @@ class LeaderLoop:
         await within(wait_ms / 1000, self._feed.changed(index))
 
     async def _pause(self) -> None:
-        """Yield the event loop for twice the time spent planning since the last pause."""
+        """Yield to the event loop for twice the time spent planning since the last pause."""
         spent_ms, self._spent_ms = self._spent_ms, 0
         pause_ms = max(COALESCE_MS, min(PAUSE_RATIO * spent_ms, PAUSE_MS_MAX))
         await asyncio.sleep(pause_ms / 1000)
 
     async def _check_nodes(self, liveness: Liveness, term: int) -> int:
-        """Check node liveness and propose changes. Return the check's own duration in ms."""
+        """Check node liveness and propose status changes. Return how long the check took, in ms."""
         state = self._feed.state
         now_ms = self._clock.monotonic_ms()
         liveness.on_heartbeat(self._node_id, now_ms)
@@ -371,8 +380,9 @@ class LeaderLoop:
     def _may_plan_ahead(self, planner: _Planner) -> bool:
         """Return True if the next plan may be computed while the current one is being committed.
 
-        No lease or node check may be waiting. Preemption must be inactive, because resources that
-        are counted both in the pending plan and in the state could evict a task needlessly.
+        This is not allowed while a lease request or a node check is waiting, or while preemption is
+        active. Resources may be counted both in the pending plan and in the state, which could
+        cause a needless eviction.
         """
         state = self._feed.state
         preempts = state.settings.preemption or bool(state.preempted)
@@ -383,12 +393,13 @@ class LeaderLoop:
         )
 
     async def _was_fully_applied(self, proposed: Proposed | None) -> bool:
-        """Return True if the plan was fully applied. Pause briefly if any of it was rejected."""
+        """Return True if the plan was fully applied. Pause briefly if any part of it was rejected."""
         if proposed is None:
             return False
         match proposed.outcome:
             case PlanApplied(refused_count=refused) if refused:
-                # This is normal if the state changed meanwhile, and the next pass accounts for it.
+                # Rejections are normal if the state changed during planning. The next pass uses the
+                # new state.
                 _log.info("plan_refused count=%d first=%s", refused, proposed.outcome.refused[0])
             case Rejected(reason=reason, message=message):
                 _log.warning("plan_rejected reason=%s message=%s", reason, message)
@@ -413,8 +424,8 @@ class LeaderLoop:
 class _Planner:
     """The context for one round of planning.
 
-    `index` is the state index that the latest plan was based on. `has_proposed` is True once a plan
-    has been proposed, which means that other coroutines have had a chance to run.
+    `index` is the state index that the latest plan was based on. `has_proposed` becomes True when a
+    plan is proposed. By then, other coroutines have had a chance to run.
     """
 
     def __init__(

@@ -26,12 +26,14 @@ from cube.scheduler.restart import up_to_date
 from cube.scheduler.work import WaitCause
 from cube.statemachine.apply import apply
 
-STEPS_MAX = 5_000  # plans; rolling out a thousand tasks one at a time takes four thousand
-TASKS_MAX = 20_000  # tasks placed; this many take a few seconds of CPU time
+# Maximum number of plans. Rolling out 1,000 tasks one at a time takes 4,000 plans.
+STEPS_MAX = 5_000
+TASKS_MAX = 20_000  # maximum number of tasks placed; reaching it takes a few seconds of CPU time
 TASKS_EXAMINED_MAX = (
-    1_000_000  # tasks examined across all plans; this many take about seven seconds
+    # maximum number of tasks examined across all plans; reaching it takes about seven seconds
+    1_000_000
 )
-TIME_MAX_MS = 7 * 24 * 3_600_000  # virtual time; longer than any realistic drain deadline
+TIME_MAX_MS = 7 * 24 * 3_600_000  # limit on virtual time; longer than any realistic drain deadline
 SIGTERM_EXIT = 143
 _STARTING_STATES = (TaskState.SCHEDULED, TaskState.PREPARING, TaskState.STARTING)
 
@@ -39,8 +41,8 @@ _STARTING_STATES = (TaskState.SCHEDULED, TaskState.PREPARING, TaskState.STARTING
 class Simulation:
     """A simulated cluster with its own `state` and `now_ms`.
 
-    `touched` holds the jobs whose tasks have changed. `halted` maps each job whose rollout would
-    fail to the reason. `cut` explains why `run` stopped before the cluster settled.
+    `touched` contains the jobs whose tasks have changed. `halted` gives the reason, by job, for
+    each rollout that would fail. `cut` explains why `run` stopped before the cluster settled.
     """
 
     def __init__(self, state: ClusterState, now_ms: int) -> None:
@@ -90,8 +92,8 @@ class Simulation:
     ) -> None:
         """Simulate until the jobs have settled, `until` is true or a limit is reached (see `cut`).
 
-        With `to_completion`, canaries are promoted automatically, and batch groups that other
-        groups depend on are completed.
+        With `to_completion`, canaries are promoted automatically, and batch groups run to
+        completion if other groups depend on them.
         """
         job_ids = sorted(jobs)
         steps = STEPS_MAX if steps is None else steps
@@ -139,7 +141,8 @@ class Simulation:
     def _without_failures(self, plan: c.ApplyPlan) -> c.ApplyPlan | None:
         """Return the plan without its rollout failures, or None if nothing else remains.
 
-        The automatic rollback would otherwise hide the result of the requested change.
+        Applying a failure would trigger an automatic rollback, which would hide the result of the
+        requested change.
         """
         kept = []
         for verdict in plan.deployments:
@@ -171,7 +174,10 @@ class Simulation:
         return promoted
 
     def _simulate_reports(self) -> bool:
-        """Make all live nodes report their tasks in the desired state. Return True if any did."""
+        """Make all live nodes report that their tasks have reached the desired state.
+
+        Return True if any node sent a report.
+        """
         reports: dict[NodeId, list[c.TaskReport]] = {}
         nodes, tasks = self.state.nodes, self.state.tasks
         for task_id in sorted(self._awaiting_report):
@@ -199,7 +205,8 @@ class Simulation:
     def _next_wake_ms(self, job_ids: list[JobId]) -> int | None:
         """Return the time to advance to, or None if waiting would not help any of the jobs.
 
-        Other jobs' timers are included, because those jobs may take or free capacity meanwhile.
+        Other jobs' timers are included, because those jobs may use or release capacity in the
+        meantime.
         """
         draining = draining_nodes(self.state)
         wakes: list[int] = []
@@ -235,7 +242,8 @@ class Simulation:
                 continue
             work = reconcile(self.state, job, self.now_ms)
             if work.requests or not any(one.cause is WaitCause.DEPENDS_ON for one in work.waiting):
-                # report what cannot be placed now, not what would fit after other tasks finish
+                # Report the tasks that cannot be placed now, even if they would fit after other
+                # tasks finish.
                 continue
             reports.extend(
                 (task.node_id, _final_report(task, TaskState.COMPLETED, 0))

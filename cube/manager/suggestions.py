@@ -25,12 +25,13 @@ from cube.scheduler.work import PlacementRequest
 SUGGESTIONS_MAX = 5  # suggestions shown per explanation; more would not help
 PER_KIND_MAX = 2  # suggestions shown per kind of change, so that several kinds appear
 TRIES_MAX = 24  # simulations per explanation
-EXPLAINED_MAX = 8  # explanations per job that get suggestions
-STEPS_MAX = 200  # per simulation; a useful change places a task within a few steps
+EXPLAINED_MAX = 8  # maximum number of a job's explanations that get suggestions
+# maximum number of plans per simulation; a useful change places a task within a few plans
+STEPS_MAX = 200
 
 
 class Tried(msgspec.Struct, frozen=True):
-    """A simulated change, and the number of affected slots that it placed."""
+    """A simulated change, and the number of affected slots that could be placed as a result."""
 
     remedy: Remedy
     placed: int
@@ -48,7 +49,8 @@ def why(state: ClusterState, now_ms: int, job_name: str) -> list[Explanation]:
     base = Simulation(state, now_ms)
     if job.cron is None:
         return _with_hints(base, job, found)
-    explanations = found[:1]  # the first explanation is about the schedule, the rest about runs
+    # the first explanation is about the cron schedule, and the others are about its runs
+    explanations = found[:1]
     for run in state.runs_of(job):
         explanations.extend(_with_hints(base, run, explain_job(state, now_ms, run)))
     return explanations
@@ -73,10 +75,10 @@ def _with_hints(base: Simulation, job: Job, found: Sequence[Explanation]) -> lis
 
 
 def _hypothetical_request(job: Job, one: Explanation) -> PlacementRequest | None:
-    """Build a hypothetical placement request for an explanation that has no real one.
+    """Build a hypothetical placement request for an explanation that has no actual request.
 
-    This applies to an `everywhere` group that suits no node, and to a task that fits only on its
-    current node.
+    There are two such cases: an `everywhere` group that matches no node, and a task that fits only
+    on its current node.
     """
     spec = job.spec.groups.get(one.group)
     if spec is None or one.kind is not ExplanationKind.UNPLACED or not one.nodes:
@@ -107,7 +109,7 @@ def try_remedies(
 ) -> list[Tried]:
     """Simulate the remedies, smallest first, and return those that place all affected slots.
 
-    If none does, return those that place the most slots.
+    If no remedy places all slots, return the remedies that place the most.
     """
     whole: list[Tried] = []
     partly: list[Tried] = []
@@ -140,7 +142,10 @@ def _placed_by(base: Simulation, job: Job, one: Explanation, remedy: Remedy) -> 
 
 
 def placed(before: ClusterState, after: ClusterState, job: Job, one: Explanation) -> int:
-    """Count the explanation's slots that have a new task or whose task fits its node again."""
+    """Count the explanation's slots that the simulated change has fixed.
+
+    A slot is fixed if it has a new task, or if its existing task fits on its node again.
+    """
     slots = set(one.slots)
     return len(
         {

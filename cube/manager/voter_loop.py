@@ -1,6 +1,6 @@
 """Maintain the set of voters, as decided by cube.cluster.core.voter_selection.
 
-The loop runs on every node but acts only on the leader.
+The loop runs on every node but is active only while the node is the leader.
 """
 
 from __future__ import annotations
@@ -38,9 +38,10 @@ from cube.ports.remote import Redirected, RemoteNodes
 
 TICK_S = 0.25  # interval between checks; a change of leader also triggers one
 STEP_MS = 5_000  # timeout for one membership change, including waiting for the previous one
-RETRY_S = 1.0  # delay after a failed step, whose cause usually outlasts a tick
-# How long a manual transfer waits for a voter that is unresponsive or lagging. A newly added voter
-# has not responded yet.
+# delay after a failed membership change; the cause usually lasts longer than one tick
+RETRY_S = 1.0
+# How long a manual leadership transfer waits for a voter that is unresponsive or lagging. A newly
+# added voter needs this time to respond.
 SUCCESSOR_WAIT_MS = 2_000
 SUCCESSOR_POLL_INTERVAL_S = 0.05
 
@@ -102,9 +103,9 @@ class VoterLoop:
         self._status_changed.set()
 
     def note(self, node_id: NodeId, log_index: int) -> None:
-        """Record a node's log index from its heartbeat.
+        """Record the log index that a node reported in its heartbeat.
 
-        The leader does not replicate to learners, so this is how it tracks their progress.
+        The leader does not replicate to learners, so it tracks their progress through heartbeats.
         """
         if self._positions_term != self._log.status().term:
             self._positions.clear()
@@ -113,9 +114,10 @@ class VoterLoop:
         self._positions[node_id] = _LogPosition(log_index, lag, self._clock.monotonic_ms())
 
     async def remove_vote(self, node_id: NodeId) -> None:
-        """Have the leader remove a node that is down or has left from the voters.
+        """Ask the leader to remove a node from the set of voters.
 
-        May raise OutcomeUnknown or Unavailable, e.g. if the node's vote is still needed.
+        The node must be down or have left. May raise OutcomeUnknown or Unavailable, e.g. if the
+        node's vote is still needed.
         """
         if self._log.status().leads:
             await self._remove_here(node_id)
@@ -123,9 +125,10 @@ class VoterLoop:
             await self._ask_leader(lambda leader: self._remote.remove_vote(leader, node_id))
 
     async def transfer(self, node_id: NodeId | None) -> None:
-        """Have the leader hand over to the node, or to the most up-to-date voter if it is None.
+        """Ask the leader to transfer leadership to the given node.
 
-        May raise OutcomeUnknown or Unavailable, e.g. if the node cannot become leader.
+        If the node is None, the most up-to-date voter is chosen. May raise OutcomeUnknown or
+        Unavailable, e.g. if the node cannot become leader.
         """
         if self._log.status().leads:
             await self._transfer_here(node_id)

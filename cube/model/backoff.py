@@ -4,7 +4,10 @@ from __future__ import annotations
 
 
 def doubling_ms(attempts: int, delay_ms: int, max_delay_ms: int) -> int:
-    """Return the delay before retry number `attempts` (from 1), doubling up to the maximum."""
+    """Return the delay before retry number `attempts`, counting from 1.
+
+    The delay doubles with each retry, up to the maximum.
+    """
     if attempts < 1:
         return 0
     exponent = min(attempts - 1, 40)  # 2^40 times any delay exceeds every maximum

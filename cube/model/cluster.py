@@ -1,7 +1,8 @@
 """The replicated cluster state. It is immutable; only cube.statemachine.apply creates new states.
 
-Each field's writer is documented. *manager* means that apply sets it for a command from a user or
-the leader, and *node* that apply sets it for a report from the node concerned.
+The documentation of each field names its writer. *manager* means that apply() sets the field in
+response to a command from a user or the leader. *node* means that apply() sets the field in
+response to a report from the node concerned.
 """
 
 from __future__ import annotations
@@ -34,26 +35,27 @@ from cube.model.tally import JobTally, tally_of
 from cube.model.task import Task
 from cube.model.task_ids import NO_JOB_TASKS, JobTaskIds, TaskIdSet
 
-OUTCOMES_MAX = 10_000  # remembered command outcomes; more than any client can have in flight
+# number of command outcomes remembered; more than any client can have in flight
+OUTCOMES_MAX = 10_000
 MESSAGE_CHARS_MAX = 500  # maximum length of a user-facing reason
 JOBS_MAX = 10_000  # per cluster
-# NTP keeps clocks within milliseconds. A larger offset is reported and corrected in one step
-# instead of gradually.
+# NTP keeps clocks within milliseconds of each other. An offset above this limit is reported, and is
+# corrected all at once instead of gradually.
 TIME_OFF_MS = 1_000
 
 
-# Limits for ClusterSettings.finished_*. Recent failures must be kept, because the scheduler avoids
-# their nodes.
+# Limits for ClusterSettings.finished_*. Recently failed tasks must be kept, because the scheduler
+# avoids the nodes on which they failed.
 FINISHED_PER_SLOT_MAX = 100
 FINISHED_FOR_MS_MIN = 300_000
 
 
 class ClusterSettings(msgspec.Struct, frozen=True):
-    """Cluster-wide settings, set when the cluster is created and later by operators.
+    """Cluster-wide settings, which are set when the cluster is created and changed by operators.
 
     The `finished_*` fields control how finished tasks are retained in the state and on their nodes.
     Each slot keeps up to `finished_per_slot` tasks for `finished_for_ms` (0 means no age limit),
-    and always keeps its newest. Tasks of removed slots are kept for `finished_beyond_ms`.
+    and always keeps its newest task. Tasks of removed slots are kept for `finished_beyond_ms`.
     """
 
     policy: PlacementPolicy = PlacementPolicy.EPVM
@@ -71,12 +73,13 @@ class ClusterSettings(msgspec.Struct, frozen=True):
 class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     """The facts that a node reports about itself, at startup and whenever they change.
 
-    `advertise` is the host at which the node and its tasks are reached; nodes with the same value
-    share their host ports. Dynamic host ports come from `port_first..port_last` (inclusive).
+    `advertise` is the address at which the node and its tasks can be reached. Nodes with the same
+    address share their host ports. Dynamic host ports come from `port_first..port_last`
+    (inclusive).
     """
 
     id: NodeId
-    name: str  # the configured name; apply assigns the unique one
+    name: str  # the configured name; apply() assigns the unique name (Node.name)
     advertise: str
     http_address: str
     raft_address: str
@@ -92,7 +95,7 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     mesh: Mesh = Mesh()
     images_full: str = ""  # reason for rejecting more cluster images; empty if they are accepted
     raft_name: str = ""  # see `member`; if empty, the Raft address is used
-    level: int = 1  # highest feature level that the node's build supports (model.levels)
+    level: int = 1  # highest feature level that the node's release supports (model.levels)
 
     @property
     def member(self) -> str:
@@ -104,10 +107,10 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     """A registered host, with its self-reported facts and the status that the cluster assigns."""
 
     id: NodeId
-    name: str  # unique name, assigned by apply at registration
+    name: str  # unique name, assigned by apply() at registration
     facts: NodeFacts  # reported by the node itself
-    number: int = 0  # unique number that apply assigns if the cluster has a network, else 0
-    # Set by the leader, or by apply when a node that is down reports a running task.
+    number: int = 0  # unique number assigned by apply(); 0 if the cluster has no network
+    # Set by the leader. Also set by apply() when a node that is marked down reports a running task.
     status: NodeStatus = NodeStatus.READY
     status_reason: str = ""
     status_at_ms: int = 0
@@ -115,8 +118,8 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     drain_deadline_ms: int | None = None  # set by an operator; None unless the node is draining
     labels: dict[str, str] = {}  # set by an operator; these override facts.labels
     joined_at_ms: int = 0
-    # The end of a planned restart (AnnounceRestart), during which the node's tasks are not moved,
-    # or 0. Set by apply.
+    # When the node's planned restart (AnnounceRestart) ends, or 0 if there is none. The node's
+    # tasks are not moved until then. Set by apply().
     restarting_until_ms: int = 0
 
     def label(self, key: str) -> str | None:
@@ -131,18 +134,19 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def may_be_removed(self) -> bool:
-        """Return True if the node is down, or would be but for the mass-failure brake.
+        """Return True if the node is down, or if only mass-failure protection keeps it marked as up.
 
-        In the latter case an operator may know that the node is really gone.
+        The second case is allowed because an operator may know that the node is really gone.
         """
         is_down = self.status in (NodeStatus.DOWN, NodeStatus.LEFT)
         return is_down or self.is_braked
 
     @property
     def is_braked(self) -> bool:
-        """Return True if the node is not marked down only because too many nodes failed at once.
+        """Return True if mass-failure protection is keeping the node from being marked down.
 
-        All other values of status_reason are purely informational.
+        The protection applies when too many nodes fail at once. All other values of status_reason
+        are purely informational.
         """
         return self.status_reason == BRAKED
 
@@ -155,14 +159,14 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
 class JobVersion(msgspec.Struct, frozen=True):
     """One version of a job's spec, with its metadata.
 
-    - `stable`: the version was once healthy at its full count.
-    - `generation`: increased by a restart; tasks of another generation are out of date.
-    - `uses`: secret and config versions by StoredRef.key (0: the newest at the time).
-    - `reason`: why the version exists, if no user submitted it.
+    - `stable`: True if the version has ever been healthy at its full task count.
+    - `generation`: incremented by a restart; tasks of another generation are out of date.
+    - `uses`: secret and config versions by StoredRef.key (0 means the newest at the time).
+    - `reason`: why the version was created, if no user submitted it.
     - `digests`: image digests by reference, as first reported by a node unless pinned.
     - `pinned`: the images whose digests were fixed when the version was submitted.
-    - `looked_up`: the pinned images that were resolved at an external registry.
-    - `format`: the source format if it is not a job file, so that hints use its keys.
+    - `looked_up`: the pinned images that were resolved through an external registry.
+    - `format`: the source format if it is not a job file, so that hints can use its key names.
     - `origin`: where the version came from (model.origin); empty if unknown.
     - `edits`: the paths that `cube update` changed relative to the submitted file.
     """
@@ -175,7 +179,7 @@ class JobVersion(msgspec.Struct, frozen=True):
     generation: int = 0
     uses: dict[str, int] = {}
     reason: str = ""
-    digests: dict[str, str] = {}  # set by apply
+    digests: dict[str, str] = {}  # set by apply()
     format: str = ""  # for example "compose"
     origin: str = ""
     edits: tuple[str, ...] = ()
@@ -201,12 +205,13 @@ class JobVersion(msgspec.Struct, frozen=True):
 class Job(msgspec.Struct, frozen=True, kw_only=True):
     """A job and its version history. Writer: manager.
 
-    `versions` is in ascending order, and the last is the desired one. The newest VERSIONS_MAX are
-    kept, plus any that tasks still use. A deleted job keeps its id until its last task is released,
-    but frees its name immediately.
+    `versions` is in ascending order, and the last entry is the desired version. The newest
+    VERSIONS_MAX versions are kept, plus any that tasks still use. A deleted job keeps its id until
+    its last task is released, but its name becomes available immediately.
 
-    Each run of a cron job is itself a batch job. Its `parent` is the cron job's id, and it has the
-    parent's name and the parent's version at that time. Runs are not in `job_names`.
+    Each run of a cron job is itself a batch job, whose `parent` is the cron job's id. A run has its
+    parent's name and the version that the parent had when the run was created. Runs are not listed
+    in `job_names`.
     """
 
     id: JobId
@@ -219,19 +224,25 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     modified_index: int = 0
     deployments: tuple[Deployment, ...] = ()  # oldest first; only for service and system jobs
     cron: CronState | None = None  # run history, for cron jobs only
-    parent: JobId = JobId("")  # the cron job that this is a run of; empty for submitted jobs
+    parent: JobId = JobId("")  # for a cron run, the id of its cron job; empty for submitted jobs
     run: int = 0  # run number, or 0 if this is not a cron run
-    # The number of each group's service address, assigned by apply when the group first appears.
+    # The number of each group's service address, assigned by apply() when the group first appears.
     addresses: dict[str, int] = {}
 
     @property
     def volumes_id(self) -> JobId:
-        """Return the job id that owns this job's volumes. All runs of a cron job share them."""
+        """Return the id of the job that owns this job's volumes.
+
+        All runs of a cron job share the same volumes.
+        """
         return self.parent or self.id
 
     @property
     def listed(self) -> bool:
-        """Return True if users can refer to this job by name: it is neither deleted nor a cron run."""
+        """Return True if users can refer to this job by name.
+
+        Deleted jobs and cron runs cannot be referred to by name.
+        """
         return not self.deleted and not self.parent
 
     @property
@@ -299,8 +310,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
 class RememberedOutcome(msgspec.Struct, frozen=True, gc=False):
     """A command's outcome, stored so that a retry gets the same result.
 
-    `sequence` orders eviction. `digest` is the hash of the command's body, or empty if the command
-    had no idempotency key.
+    `sequence` determines the order of eviction. `digest` is the hash of the command's body, or
+    empty if the command had no idempotency key.
     """
 
     sequence: int
@@ -312,12 +323,13 @@ class RememberedOutcome(msgspec.Struct, frozen=True, gc=False):
 class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     """The complete replicated state of the cluster.
 
-    Map iteration order depends on hashes, which differ between processes, so sort before the order
-    can affect any output.
+    Map iteration order depends on hashes, which differ between processes. Sort the items wherever
+    their order can affect the output.
 
     Invariants (see tests.support.invariants): the indexes are consistent with `tasks`.
-    `reserved[n]` is the sum over node n's unreleased tasks, and did not exceed its capacity at
-    placement. At most one unreleased task has each (advertise, protocol, host port).
+    `reserved[n]` is the total reservation of node n's unreleased tasks, and it was within the
+    node's capacity when the tasks were placed. No two unreleased tasks have the same (advertise,
+    protocol, host port).
     """
 
     cluster_id: ClusterId = ClusterId("")
@@ -362,11 +374,12 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     task_numbers: immutables.Map[NodeId, int] = immutables.Map()
     # the job that owns each service number (Job.addresses)
     service_numbers: immutables.Map[int, JobId] = immutables.Map()
-    # The jobs that publish each port, by port_key. The first job owns the port; a rollback may add
-    # a second.
+    # The jobs that publish each port, by port_key. The first job listed owns the port; a rollback
+    # may add a second job.
     published: immutables.Map[int, tuple[JobId, ...]] = immutables.Map()
     outcome_order: immutables.Map[int, CommandId] = immutables.Map()
-    # Tasks that are `ending`, by the storage that they write to (model.storage.volumes.written_by).
+    # Tasks that are `ending`, keyed by the storage they write to
+    # (model.storage.volumes.written_by).
     ending: immutables.Map[str, immutables.Map[TaskId, None]] = immutables.Map()
     # The ids of deleted jobs that still have tasks, by name. A new job may have reused the name.
     removed: immutables.Map[str, tuple[JobId, ...]] = immutables.Map()
@@ -431,7 +444,7 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         return digest_in(group.image) or entry.digests.get(group.image, "")
 
     def repository_of(self, image: str, digest: str) -> str:
-        """Return the cluster repository that `image` names if it contains `digest`, else ""."""
+        """Return the cluster repository named by `image`, or "" if it does not contain `digest`."""
         own = split_own(image) if self.repositories else None
         repository = None if own is None else self.repositories.get(own[0])
         return repository.name if repository is not None and repository.image(digest) else ""
@@ -464,8 +477,9 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
 def in_mesh(settings: ClusterSettings, node: Node) -> bool:
     """Return True if the node is part of the cluster network.
 
-    Such a node's tasks are reachable from other nodes, and it routes published ports to tasks on
-    any node. Elsewhere, the first eligible task on the host binds a published port directly.
+    The tasks of such a node are reachable from other nodes, and the node routes published ports to
+    tasks on any node. On a node outside the network, the first eligible task on the host binds a
+    published port directly.
     """
     return settings.network.enabled and bool(node.number) and node.facts.mesh.has_addresses
 

@@ -13,9 +13,10 @@ import msgspec
 from cube.model.ids import JobId
 
 RUNS_KEPT = 10  # finished runs that are retained, with their task records and output
-RUNS_ACTIVE_MAX = 10  # unfinished runs per job, so that hung runs cannot fill the cluster
-DUE_COUNTED_MAX = 1_000  # missed or skipped due times counted at once; more are shown as "many"
-LATE_MS = 60_000  # a run that starts more than this after its due time is reported as late
+RUNS_ACTIVE_MAX = 10  # limit on unfinished runs per job, so that hung runs cannot fill the cluster
+# missed or skipped due times are counted up to this limit; more are shown as "many"
+DUE_COUNTED_MAX = 1_000
+LATE_MS = 60_000  # a run is reported as late if its start is delayed by more than this
 
 
 class RunStatus(enum.StrEnum):
@@ -30,8 +31,8 @@ class RunStatus(enum.StrEnum):
 class Run(msgspec.Struct, frozen=True, kw_only=True):
     """A history entry for one cron run, or for consecutive due times that had no run.
 
-    In the latter case `run` is 0, `job_id` is empty, `count` is the number of due times and
-    `scheduled_at_ms` is the latest of them.
+    For due times without a run, `run` is 0 and `job_id` is empty. `count` is then the number of due
+    times, and `scheduled_at_ms` is the latest of them.
     """
 
     run: int = 0
@@ -56,7 +57,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 class CronState(msgspec.Struct, frozen=True, kw_only=True):
     """The scheduling state of a cron job, with its `runs` ordered oldest first.
 
-    Only times later than `after_ms` are due. It never decreases, so no due time is handled twice.
+    Only times later than `after_ms` are due. `after_ms` never decreases, so no due time is handled
+    twice.
     """
 
     after_ms: int

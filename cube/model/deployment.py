@@ -5,8 +5,9 @@
     running → failed → rolled_back
     failed → successful    (it became healthy late and was not rolled back)
 
-A job has one deployment per version since it was last removed, and the newest belongs to the
-desired version. A deployment that is superseded while in progress is marked as failed.
+A job has one deployment for each version created since the job was last removed. The newest
+deployment belongs to the desired version. A deployment that is superseded while in progress is
+marked as failed.
 """
 
 from __future__ import annotations
@@ -40,10 +41,10 @@ class DeploymentAction(enum.StrEnum):
 class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """The rollout of one job version.
 
-    - `from_version`: the last healthy version, which a failure rolls back to; 0 if none.
-    - `replaces`: some group needs new containers. Only such deployments are rolled back.
+    - `from_version`: the last healthy version, which is restored on failure; 0 if none.
+    - `replaces`: True if any group needs new containers. Only such deployments are rolled back.
     - `rolls_back`: the failed version that this deployment reverts; 0 if none.
-    - `clock_at_ms`: when the deadline starts, unless a task has become healthy since.
+    - `clock_at_ms`: the time from which the deadline counts, unless a task became healthy later.
     - `cause`: why the deployment started, if no user submitted its version.
     """
 
@@ -66,9 +67,10 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def may_be_decided(self) -> bool:
-        """Return True if the leader may still decide the outcome.
+        """Return True if the leader may still decide the deployment's outcome.
 
-        This includes a failed deployment that has no rollback target, because it may yet recover.
+        This is also true of a failed deployment that has no rollback target, because such a
+        deployment may still recover.
         """
         if self.status is DeploymentStatus.FAILED:
             return not self.may_go_back
@@ -80,7 +82,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def holds(self) -> bool:
-        """Return True if the deployment is on hold, so that the older version's tasks must be kept."""
+        """Return True if the deployment is on hold, in which case the old version's tasks must be kept."""
         if self.status is DeploymentStatus.PAUSED:
             return True
         return self.status is DeploymentStatus.FAILED and self.may_go_back
@@ -89,7 +91,8 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 class DeploymentStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The leader's decision on the outcome of a job's newest deployment.
 
-    If it failed and `roll_back` is set, the spec of `from_version` becomes the newest version.
+    If the deployment failed and `roll_back` is set, a new version is created with the spec of
+    `from_version`.
     """
 
     job_id: str

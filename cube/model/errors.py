@@ -1,4 +1,4 @@
-"""Cube's exception types. Rejected commands are returned as values instead (see outcome.py)."""
+"""Cube's exception types. A rejected command returns a value instead of raising (see outcome.py)."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ class Unavailable(CubeError):
 
 
 class OutcomeUnknown(CubeError):
-    """An operation that may or may not have taken effect. Retry only with the same command_id."""
+    """An error raised when an operation may or may not have taken effect.
+
+    Retry the operation only with the same command_id.
+    """
 
 
 class DriverFailed(CubeError):
@@ -23,7 +26,7 @@ class DriverFailed(CubeError):
 
     `transient` is True if the same call may succeed later (hung engine, busy registry), and False
     if it never will (missing image, command not found, port in use). `code` is a short snake_case
-    name, such as image_missing or engine_down, that becomes the task's reason.
+    name, such as image_missing or engine_down. It is reported as the reason for the task's state.
     """
 
     def __init__(self, code: str, message: str, *, transient: bool) -> None:
@@ -42,7 +45,7 @@ class BadPacket(BadBytes):
 
 
 class TooOld(BadPacket):
-    """An error raised when the cluster uses features that this build lacks (see model.levels)."""
+    """An error raised when the cluster uses features that this release lacks (see model.levels)."""
 
 
 class ConfigError(Exception):

@@ -13,9 +13,9 @@ from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 
 
 class ClusterEvent(msgspec.Struct, frozen=True, tag="cluster", tag_field="topic"):
-    """A cluster-wide event, whose message names the actor.
+    """A cluster-wide event. Its message names the actor.
 
-    `name` is the id of the token or key concerned or, for `leader`, the new leader.
+    `name` is the id of the token or key concerned. For a `leader` event, it is the new leader.
     """
 
     # created | leader | level | settings | rebalance | trust_created | join_token_created |
@@ -31,7 +31,8 @@ class ClusterEvent(msgspec.Struct, frozen=True, tag="cluster", tag_field="topic"
 class NodeEvent(msgspec.Struct, frozen=True, tag="node", tag_field="topic"):
     """A change to a node, with the node's state afterwards.
 
-    `eligible` means that it accepts new tasks, and `draining` that its tasks are being moved away.
+    `eligible` means that the node accepts new tasks. `draining` means that its tasks are being
+    moved away.
     """
 
     node_id: NodeId
@@ -68,7 +69,10 @@ class DeploymentEvent(msgspec.Struct, frozen=True, tag="deployment", tag_field="
 
 
 class TaskEvent(msgspec.Struct, frozen=True, tag="task", tag_field="topic", gc=False):
-    """A change to a task, with its state afterwards. The kind `removed` means that it was reaped."""
+    """A change to a task, with the task's state afterwards.
+
+    The kind `removed` means that the task's record was deleted from the cluster state.
+    """
 
     task_id: TaskId
     task: str

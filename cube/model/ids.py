@@ -1,7 +1,7 @@
 """Identifier types. All ids are opaque strings, which are only compared, shown and looked up.
 
-Adapters generate random ids (cube.host.entropy). Task ids are derived from the plan's seed, so that
-every replica computes the same ones.
+Adapters generate random ids (cube.host.entropy). Task ids are derived from the scheduling plan's
+random seed, so that every replica computes the same ids.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ TaskId = NewType("TaskId", str)  # 16 hex digits
 CommandId = NewType("CommandId", str)  # random, or a hash of actor, method, path, Idempotency-Key
 ClusterId = NewType("ClusterId", str)
 
-TASK_ID_BYTES = 8  # with 64 bits, a million tasks collide with probability 3e-8
+TASK_ID_BYTES = 8  # with 64 bits, the probability of a collision among a million tasks is 3e-8
 
 
 class TaskIds:
-    """A generator of task ids from a plan's seed, which gives the same ids on every replica."""
+    """A generator that derives task ids from a plan's random seed, identically on every replica."""
 
     def __init__(self, seed: str) -> None:
         self._seed_hash = hashlib.blake2b(f"{seed}/".encode(), digest_size=TASK_ID_BYTES)

@@ -1,8 +1,8 @@
 """Job specs, which describe what a user requested. Any change creates a new job version.
 
 The types mirror the job file's tables (docs/job-file.md), with all defaults filled in and all
-quantities as integers. cube.jobfile converts between them and job file trees. Mappings are plain
-dicts for the codec's sake, but are never modified after parsing.
+quantities as integers. cube.jobfile converts between these types and job file trees. Mappings are
+plain dicts because the codec needs them to be, but they are never modified after parsing.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ JOB_BYTES_MAX = 256 * 1024  # an encoded spec must fit in one log entry
 SPECS_BYTES_MAX = 64 << 20
 GROUPS_MAX = 64  # per job
 COUNT_MAX = 100_000  # per group, and also per job in total
-# Constraints and affinities per job. The leader evaluates each against every node on its event
-# loop.
+# Maximum number of constraints and affinities per job. The limit is needed because the leader
+# evaluates each one against every node, on its event loop.
 CONDITIONS_MAX = 128
 PORTS_MAX = 64  # per group
 CHECKS_MAX = 16  # per group
@@ -58,7 +58,7 @@ class Protocol(enum.StrEnum):
 
 
 class OnPartition(enum.StrEnum):
-    """The action that a node takes on a task after `lost_after` without contact with a leader."""
+    """What a node does with a task after it has had no contact with a leader for `lost_after`."""
 
     KEEP = "keep"
     STOP = "stop"
@@ -128,7 +128,10 @@ class Operator(enum.StrEnum):
 
 
 class SecretRef(msgspec.Struct, frozen=True):
-    """An environment value that comes from a secret, in the version that the job version pins."""
+    """An environment variable's value that comes from a secret.
+
+    The job version determines which version of the secret is used.
+    """
 
     secret: str
 
@@ -136,9 +139,10 @@ class SecretRef(msgspec.Struct, frozen=True):
 class PortSpec(msgspec.Struct, frozen=True):
     """A named port of a task.
 
-    A `target` of 0 means the same as the host port, and a `host` of 0 lets the scheduler choose.
-    `publish`, if not 0, is a port on every node that routes to healthy tasks anywhere. `address` is
-    a loopback address to bind the host port to, or empty for the node's advertise address.
+    If `target` is 0, the task's port equals the host port. If `host` is 0, the scheduler chooses
+    the host port. A non-zero `publish` is a port that is opened on every node and routed to healthy
+    tasks on any node. `address` is a loopback address to bind the host port to, or empty for the
+    node's advertise address.
     """
 
     target: int = 0
@@ -158,8 +162,8 @@ class MountSpec(msgspec.Struct, frozen=True):
 
     - `mode`, `uid`, `gid`: apply to a secret or config file; None means the task's user.
     - `target`: for a process, just the file's name.
-    - `shared`: all of the job's tasks that use the mount run on the node that has it.
-    - `create`: create a missing bind directory, and keep the slot on that node.
+    - `shared`: all of the job's tasks that use the mount run on the node that stores its data.
+    - `create`: create the bind directory if it is missing, and keep the slot on that node.
     - `copy_to`: for a secret or config; see cube.model.storage.copies.
     """
 
@@ -197,7 +201,10 @@ class CheckSpec(msgspec.Struct, frozen=True):
 
 
 class RestartPolicy(msgspec.Struct, frozen=True):
-    """The policy for restarting a task on the same node. `delay_ms` doubles up to `max_delay_ms`."""
+    """The policy for restarting a task on the same node.
+
+    The delay starts at `delay_ms` and doubles up to `max_delay_ms`.
+    """
 
     policy: RestartCondition = RestartCondition.ALWAYS
     attempts: int = 3
@@ -207,7 +214,10 @@ class RestartPolicy(msgspec.Struct, frozen=True):
 
 
 class ReschedulePolicy(msgspec.Struct, frozen=True):
-    """The policy for replacing a failed task on another node. `attempts` of 0 means unlimited."""
+    """The policy for replacing a failed task with a new task on another node.
+
+    If `attempts` is 0, the number of attempts is unlimited.
+    """
 
     attempts: int = 0
     delay_ms: int = 5_000
@@ -306,7 +316,10 @@ class DockerOptions(msgspec.Struct, frozen=True):
 
 
 class GroupSpec(msgspec.Struct, frozen=True):
-    """The template for a group's tasks. `cpu_max_milli` and `memory_max_bytes` are unlimited if 0."""
+    """The template for a group's tasks.
+
+    A `cpu_max_milli` or `memory_max_bytes` of 0 means unlimited.
+    """
 
     count: int = 1
     driver: DriverName = DriverName.DOCKER
@@ -350,13 +363,19 @@ class GroupSpec(msgspec.Struct, frozen=True):
 
     @property
     def partner(self) -> str:
-        """Return the group whose network this group's tasks share slot by slot, or "" if none."""
+        """Return the name of the group whose network this group shares, or "" if there is none.
+
+        Each task shares the network of that group's task with the same slot number.
+        """
         prefix, colon, group = self.docker.network_mode.partition(":")
         return group if colon and prefix == PARTNER_MODE else ""
 
     @property
     def lives_alone(self) -> bool:
-        """Return True if two tasks of a slot cannot overlap, e.g. because of a fixed port or volume."""
+        """Return True if a slot's old and new tasks cannot run at the same time.
+
+        A fixed port or a volume, for example, prevents this.
+        """
         return (
             self.at_most_one
             or bool(self.partner)
@@ -371,7 +390,7 @@ class GroupSpec(msgspec.Struct, frozen=True):
 
     @property
     def is_leased(self) -> bool:
-        """Return True if the tasks stop after their node has no leader contact for `lost_after_ms`."""
+        """Return True if the tasks stop once their node has been without a leader for `lost_after_ms`."""
         return self.on_partition is OnPartition.STOP or self.at_most_one
 
 
@@ -400,7 +419,7 @@ class JobSpec(msgspec.Struct, frozen=True):
 
     @property
     def has_everywhere(self) -> bool:
-        """Return True if any group runs on every node, so the job depends on the set of nodes."""
+        """Return True if any group runs on every node. Such a job depends on the set of nodes."""
         return self.type is JobType.SYSTEM or any(
             [group.everywhere for group in self.groups.values()]
         )

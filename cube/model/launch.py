@@ -13,7 +13,10 @@ from cube.model.storage.stored_values import StoredRef
 
 
 class LaunchPort(msgspec.Struct, frozen=True):
-    """A port mapping from `host` on `address` to the task's `target`. For a process both are equal."""
+    """A port mapping from port `host` on `address` to the task's port `target`.
+
+    For a process, the two port numbers are equal.
+    """
 
     name: str
     host: int
@@ -25,9 +28,10 @@ class LaunchPort(msgspec.Struct, frozen=True):
 class LaunchNetwork(msgspec.Struct, frozen=True):
     """The network configuration of a task.
 
-    With an `address`, the task is on the cluster network: `gateway` resolves names, and the task's
-    interface is attached to the host's `parent` interface. Otherwise it joins a local engine
-    network for each of `networks` under its group's `names`, and cannot reach other nodes by name.
+    If `address` is set, the task is on the cluster network. `gateway` then resolves names, and the
+    task's interface is attached to the host's `parent` interface. Otherwise, the task joins one
+    local engine network for each entry in `networks`, using `names` as its host names. Such a task
+    cannot reach tasks on other nodes by name.
     """
 
     names: tuple[str, ...] = ()
@@ -40,9 +44,9 @@ class LaunchNetwork(msgspec.Struct, frozen=True):
 class LaunchLease(msgspec.Struct, frozen=True):
     """A lease that stops a task once its node has had no leader contact for `lost_after_ms`.
 
-    The task then gets its stop signal, and SIGKILL `stop_timeout_ms` later. `from_ms` is the last
-    contact, on the host's monotonic clock. Renewals are in the node's lease file
-    (drivers/process/lease.py).
+    The task then gets its stop signal, followed by SIGKILL after `stop_timeout_ms`. `from_ms` is
+    the time of the last contact, on the host's monotonic clock. Renewals are written to the node's
+    lease file (drivers/process/lease.py).
     """
 
     from_ms: int
@@ -60,8 +64,8 @@ class LaunchFile(msgspec.Struct, frozen=True, kw_only=True):
     """A secret or config that a task gets as a read-only, in-memory file.
 
     `target` is a path for a container, or a file name for a process. If `uid` or `gid` is None, the
-    task's own is used. `data` is filled in just before the launch. With `copy_to`, the file is
-    written to a volume instead (see cube.model.storage.copies).
+    task's uid or gid is used. `data` is filled in just before the launch. With `copy_to`, the file
+    is written to a volume instead (see cube.model.storage.copies).
     """
 
     value: LaunchValue
@@ -80,9 +84,9 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that a driver needs to run one attempt, identified by (task_id, attempt).
 
     `env` is final and includes the CUBE_* variables. A limit of 0 means unlimited, and an empty
-    `user` means the driver's default. By the time a driver gets it, a launch contains secrets:
+    `user` means the driver's default. By the time a launch reaches a driver, it contains secrets:
     `env_from` and `login_from` have been resolved into `env` and `login` (trust.stored_values), and
-    the files have their data. repr() shows none of them.
+    the files have their data. repr() does not show any secrets.
     """
 
     cluster_id: ClusterId
@@ -142,13 +146,15 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
     """A driver's view of one attempt. Times use the node's wall clock and are for display only.
 
     - `handle`: the container id, or the command's pid as a string.
-    - `partner`: the handle of the container whose network it shares, if any.
-    - `oom_kills`: how many of its processes were OOM-killed while it was running.
-    - `health`: the result of the image's health check; NONE if there is none.
+    - `partner`: the handle of the container whose network the attempt shares, if any.
+    - `oom_kills`: how many processes were OOM-killed while the attempt was running.
+    - `health`: the result of the image's health check; NONE if the image has no check.
     - `health_message`: the check's output, if the most recent check failed.
     - `exit_code`: 128 + N for signal N; None while running or if unknown (see `reason`).
-    - `message`: a readable explanation, where the `reason` code is not enough.
-    - `interrupted`: the outside event that stopped it, if any; then exit code 0 is not success.
+    - `message`: a readable explanation, if the `reason` code is not enough.
+    - `interrupted`: the external event that stopped the attempt, if any.
+
+    An interrupted attempt does not count as successful, even if its exit code is 0.
     """
 
     task_id: TaskId
@@ -172,8 +178,8 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
 ROOT_FACT = "root"  # the directory that holds the data written by the driver's tasks
 # reported when there is too little disk space for more tasks
 DISK_FACT, DISK_SHORT = "disk", "short"
-# A node attribute, set when the node's copy of the cluster state was or should be replaced. It
-# holds a Verdict and a log index.
+# A node attribute that is set when the node's copy of the cluster state was replaced or needs
+# replacing. The value consists of a Verdict and a log index.
 STATE_FACT = "node.state_copy"
 
 
@@ -193,8 +199,8 @@ class DriverInfo(msgspec.Struct, frozen=True):
 class LogChunk(msgspec.Struct, frozen=True):
     """A chunk of a task's output, which may start or end in the middle of a line.
 
-    `at_ms` is 0 if unknown. `dropped_bytes` estimates how much output before this chunk was
-    overwritten before it could be read.
+    `at_ms` is 0 if unknown. `dropped_bytes` estimates how much output was lost just before this
+    chunk because it was overwritten before being read.
     """
 
     stream: str  # stdout | stderr

@@ -22,10 +22,10 @@ LATENESS_MS = 2_000
 
 
 def wait_ms(job: Job, task: Task) -> int | None:
-    """Return how long after its node's last contact a task has certainly stopped.
+    """Return how long after its node's last contact a task is guaranteed to have stopped.
 
-    Return None if it has no lease. The longest lease of any job version applies, because the node
-    may not have seen the newest version.
+    Return None if the task has no lease. The longest lease of any job version applies, because the
+    node may not have seen the newest version.
     """
     task_group = job.group_of(task)
     if task_group is None or not task_group.is_leased:
@@ -46,10 +46,10 @@ def silence_ms(node: Node, now_ms: int) -> int:
 def removal_blocker(
     node: Node, tasks: Iterable[Task], job_of: Callable[[JobId], Job | None], now_ms: int
 ) -> str:
-    """Return why a down node cannot be removed yet, or "" if it can.
+    """Return the reason why a node that is down cannot be removed yet, or "" if it can.
 
-    A leased task may still be running there. Deleting its record would refill its slot immediately,
-    and two copies could run.
+    A task with a lease may still be running on the node. If the task's record were deleted, a
+    replacement would start immediately, and two copies could run at once.
     """
     silent_ms = silence_ms(node, now_ms)
     left_ms: dict[str, int] = {}

@@ -23,15 +23,16 @@ from cube.model.encoding.content import default_of
 from cube.model.restarts import AnnounceRestart
 from cube.model.units import listed
 
-LEVEL = 4  # the highest feature level that this build supports
-# From this level, RemoveNode waits for leased tasks and keeps the records of completed batch work.
-# A node held by the mass-failure brake also records when that happened.
+LEVEL = 4  # the highest feature level that this release supports
+# From this level on, RemoveNode waits for tasks with leases and keeps the records of completed
+# batch work. The state also records when mass-failure protection started to keep a node from being
+# marked down.
 CAREFUL_REMOVAL = 2
-# From this level, volume records outlive their node and job, and stored values record whether they
-# were set manually.
+# From this level on, volume records outlive their node and job, and stored values record whether
+# they were set manually.
 KEPT_DATA = 3
-# From this level, the state machine checks ownership of application names, site host names and the
-# proxy's job.
+# From this level on, the state machine checks ownership of application names, site host names and
+# the proxy's job.
 OWNERSHIP = 4
 # The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER`. The default is 1.
 SINCE: dict[str, int] = {
@@ -58,9 +59,9 @@ SINCE: dict[str, int] = {
     "TokenRecord.app": 4,
 }
 
-# Commands that nodes send automatically. Their new fields are stripped until the level rises.
-# Rejecting these commands would stop all placement, and a node that cannot register would keep the
-# level from rising.
+# Commands that nodes send automatically. Until the level rises, their new fields are stripped
+# instead of causing a rejection. A rejection would stop all task placement. It would also prevent a
+# node from registering, so the level could never rise.
 AUTOMATIC_COMMANDS = (
     c.RegisterNode,
     AnnounceRestart,
@@ -72,7 +73,8 @@ AUTOMATIC_COMMANDS = (
     c.AdvanceCertificate,
 )
 
-# how long all nodes must support a level before it is raised, ending downgrades
+# How long all nodes must have supported a level before the cluster moves to it. After that, nodes
+# cannot be downgraded.
 SETTLED_MS = 600_000
 NAMES_SHOWN_MAX = 5
 
@@ -80,7 +82,10 @@ _fields = functools.cache(msgspec.structs.fields)
 
 
 def features_used(value: object, since: Mapping[str, int]) -> Iterator[str]:
-    """Yield the names in `since` that the value uses, recursively. Default fields do not count."""
+    """Recursively yield the names in `since` that the value uses.
+
+    Fields with their default value do not count as used.
+    """
     match value:
         case msgspec.Struct():
             kind = type(value)
@@ -111,14 +116,14 @@ def usable(
 ) -> c.Body | str:
     """Return the command adapted to the cluster's level, or a message explaining its rejection.
 
-    `since` defaults to this build's SINCE.
+    `since` defaults to this release's SINCE.
     """
     above = {
         name: level
         for name, level in (SINCE if since is None else since).items()
         if level > state.level
     }
-    is_first = isinstance(body, c.InitCluster)  # a new cluster has no older build to downgrade to
+    is_first = isinstance(body, c.InitCluster)  # a new cluster has no older release to downgrade to
     if not above or is_first:
         return body
     if isinstance(body, AUTOMATIC_COMMANDS):
@@ -164,7 +169,7 @@ def behind(state: ClusterState, level: int) -> list[str]:
 
 
 def too_old(level: int, known: int = LEVEL) -> str:
-    """Return the error message for a build that is too old for the cluster's level."""
+    """Return the error message for a release that is too old for the cluster's level."""
     return (
         f"this version of Cube is too old for its cluster, which uses level {level}; this one knows "
         f"{known}"

@@ -7,8 +7,9 @@ moves forward. A new attempt (a restart in place) can follow any non-final state
     pending → scheduled → preparing → starting → running → stopping → completed | failed
                   └──────────┴──────────┴→ rejected          any non-final state → lost
 
-`lost` is final except for the task's own node. If the node returns before the task is replaced
-(desired is still `run`), the task continues in the state that the node reports.
+Only a report from the task's own node can move a task out of `lost`. If the node returns before the
+task is replaced (the desired state is still `run`), the task continues in the state that the node
+reports.
 """
 
 from __future__ import annotations
@@ -32,23 +33,23 @@ class TaskState(enum.StrEnum):
 
 
 class Desired(enum.StrEnum):
-    """The desired state of a task, set only by apply. It moves from run to stop to remove."""
+    """The desired state of a task, set only by apply(). It moves from run to stop to remove."""
 
     RUN = "run"
     STOP = "stop"
     REMOVE = "remove"
 
 
-# The reason of a task that its node stopped after losing contact with the leader. This counts as a
-# loss, not a failure.
+# The reason recorded when a node stops a task after losing contact with the leader. The task counts
+# as lost, not as failed.
 PARTITIONED = TaskReason.PARTITIONED
 
 
-# The reason of an attempt that its node stopped because its health checks failed.
+# The reason recorded when a node stops an attempt because the health checks failed.
 UNHEALTHY = TaskReason.UNHEALTHY
 
-# The reason of an attempt that was stopped from outside. It is incomplete, regardless of its exit
-# code.
+# The reason recorded when an attempt is stopped externally. The attempt counts as incomplete,
+# regardless of its exit code.
 INTERRUPTED = TaskReason.INTERRUPTED
 VANISHED = TaskReason.VANISHED
 
@@ -60,8 +61,8 @@ NO_FAILURES = frozenset({RESTART_ASKED, PARTNER_CHANGED, INTERRUPTED, VANISHED})
 
 # The status_reason of a node that reported a running task while it was marked as down.
 REVIVED = "it was down, and its tasks run"
-# The status_reason of a node that is not marked as down only because too many nodes failed at once.
-# It is stored in the state so that every node can see it.
+# The status_reason of a node that would be marked as down if too many nodes had not failed at once.
+# The reason is stored in the state so that every node can see it.
 BRAKED = "looks down, and so do too many others at once: its tasks are not replaced"
 
 
@@ -86,7 +87,7 @@ class GossipStatus(enum.StrEnum):
 class NodeStatus(enum.StrEnum):
     """A node's status, set by the leader's membership loop.
 
-    A node that is down becomes suspect as soon as it reports a running task.
+    A node that is marked as down becomes suspect as soon as it reports a running task.
     """
 
     READY = "ready"
@@ -97,8 +98,8 @@ class NodeStatus(enum.StrEnum):
 
 _S = TaskState
 ENDED = frozenset({_S.COMPLETED, _S.FAILED, _S.REJECTED, _S.LOST})
-# States that are not indexed. Most tasks are always in one of them, so an index would cost an entry
-# per task and save little scanning.
+# Task states that are not indexed. Most tasks are in one of these states at any time, so an index
+# would cost an entry per task and save little scanning.
 UNINDEXED = frozenset({_S.SCHEDULED, _S.RUNNING})
 _STOPPING_OR_ENDED = {_S.STOPPING, _S.COMPLETED, _S.FAILED, _S.LOST}
 

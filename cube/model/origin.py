@@ -1,4 +1,4 @@
-"""Track where a job version came from, to detect a run that would replace an unrelated job.
+"""Track where a job version came from, so that `cube run` can avoid replacing an unrelated job.
 
 The origin is stored as text: `command` (`cube run --image`), `api`, or `files PROJECT`. A project
 is identified by the end of its directory's path, because colleagues and pipelines check out the
@@ -12,7 +12,8 @@ from collections.abc import Sequence
 
 COMMAND, API, FILES = "command", "api", "files"
 ORIGIN_CHARS_MAX = 200  # enough for a few directory names
-# Directory names that describe a project's layout or a machine, and do not identify the project.
+# Generic directory names, which describe a project's layout or a machine but do not identify the
+# project.
 _GENERIC = frozenset(
     (
         "app",

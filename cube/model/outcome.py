@@ -1,4 +1,7 @@
-"""Results of applying a command. A rejection is a value and part of the replicated history."""
+"""The results of applying a command.
+
+A rejection is returned as a value and is part of the replicated history.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +20,9 @@ class RejectReason(enum.StrEnum):
     REFUSED = "refused"  # the current state does not allow the command (409)
     INVALID = "invalid"  # the command is invalid in any state (422)
     LIMIT = "limit"  # a cluster limit has been reached (409)
-    STALE_TERM = "stale_term"  # the leader changed before its command arrived
+    STALE_TERM = "stale_term"  # the command came from a leader that has since been replaced
     FORBIDDEN = "forbidden"  # the token or the application lacks permission (403)
-    INTERNAL = "internal"  # a bug in apply; the state is unchanged
+    INTERNAL = "internal"  # a bug in apply(); the state is unchanged
 
 
 class Rejected(msgspec.Struct, frozen=True, tag="rejected"):
@@ -67,8 +70,8 @@ class RefusedPlacement(msgspec.Struct, frozen=True):
 class PlanApplied(msgspec.Struct, frozen=True, tag="plan"):
     """The result of applying a plan.
 
-    `placed` counts the created tasks. `refused` lists up to REFUSED_MAX of the `refused_count`
-    rejected placements.
+    `placed` counts the created tasks, and `refused_count` counts the rejected placements. `refused`
+    lists up to REFUSED_MAX of those placements.
     """
 
     placed: int
@@ -84,7 +87,8 @@ class TaskStopped(msgspec.Struct, frozen=True, tag="task"):
 class StoredAccepted(msgspec.Struct, frozen=True, tag="stored"):
     """The result of storing a secret or config.
 
-    `job_count` jobs got a new version because of the change, and `jobs` names the first few.
+    `job_count` is the number of jobs that got a new version because of the change. `jobs` names the
+    first few of them.
     """
 
     kind: StoredKind

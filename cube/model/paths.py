@@ -14,7 +14,7 @@ SYSTEMD_BOOTED_DIR = "/run/systemd/system"
 
 
 def default_data_dir(env: Mapping[str, str], *, is_root: bool) -> str:
-    """Return the agent's default data directory, which the same user's CLI also searches."""
+    """Return the agent's default data directory. The CLI also looks there when run by the same user."""
     if is_root:
         return "/var/lib/cube"
     if env.get("XDG_DATA_HOME"):

@@ -1,4 +1,4 @@
-"""Decide which versions of the proxy's job may have the private keys of all sites."""
+"""Decide which versions of the proxy's job may be given the sites' private keys."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ RESERVED = (
 
 
 def is_operator(trust: TrustState, actor: str) -> bool:
-    """Return whether the actor has an operator's rights: an operator's token, or the cluster itself."""
+    """Return True if the actor is an operator token or the cluster itself."""
     kind, _, token_id = actor.partition(":")
     if kind != "token":
         return True
@@ -22,9 +22,10 @@ def is_operator(trust: TrustState, actor: str) -> bool:
 
 
 def is_trusted(state: ClusterState, job: Job, version: JobVersion) -> bool:
-    """Return whether an operator or the leader chose this version's spec and images.
+    """Return True if an operator or the leader chose this version's spec and images.
 
-    Versions from before level 4 have no `approved` flag, so the job's history decides.
+    Versions created before feature level 4 have no `approved` flag, so they are judged by the job's
+    history.
     """
     if version.approved:
         return True
@@ -38,13 +39,14 @@ def is_trusted(state: ClusterState, job: Job, version: JobVersion) -> bool:
 
 
 def _is_by_operator(state: ClusterState, version: JobVersion) -> bool:
-    # Automatic rollbacks and rollouts of a changed secret only copy another version's spec.
+    # An automatic rollback, or a rollout caused by a changed secret, only copies another version's
+    # spec.
     is_copy = version.reason or version.actor == "cube" or version.actor.startswith("rollback")
     return not is_copy and is_operator(state.trust, version.actor)
 
 
 def untrusted_image(state: ClusterState, version: JobVersion) -> str:
-    """Return an image of the version that no operator has pushed, or an empty string."""
+    """Return an image of this version that a non-operator pushed to the cluster, or "" if none."""
     for image in sorted({group.image for group in version.spec.groups.values()}):
         name, reference = split_own(image) or ("", "")
         repository = state.repositories.get(name)

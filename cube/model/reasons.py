@@ -29,7 +29,8 @@ class StopReason(enum.StrEnum):
     PREEMPTED = "preempted"  # stored as the PREEMPTED prefix plus a name
     DUPLICATE = "duplicate"  # another task holds its slot
     REPLACED = "replaced"  # replaced while its node was down
-    LOST = "lost"  # this and the next two: the task ended that way and another task took over
+    # LOST and the next two values mean that the task ended in that state and was replaced.
+    LOST = "lost"
     FAILED = "failed"
     REJECTED = "rejected"
     PARTNER_MOVED = "partner_moved"
@@ -60,7 +61,7 @@ class TaskReason(enum.StrEnum):
     """
 
     NONE = ""
-    # stopped because no leader acknowledged the node; counts as lost, not failed
+    # stopped because its node lost contact with the leader; counts as lost, not failed
     PARTITIONED = "partitioned"
     UNHEALTHY = "unhealthy"  # the task's health checks fail
     RESTART_ASKED = "restart_requested"
@@ -69,8 +70,8 @@ class TaskReason(enum.StrEnum):
     VANISHED = "vanished"  # stopped externally and removed without a trace
     # never became healthy, and checks still fail after the start period
     CHECK_FAILING = "check_failing"
-    NO_LEASE = "no_lease"  # waiting to start until a leader acknowledges the node
-    # waiting to start until the container whose network it shares is running
+    NO_LEASE = "no_lease"  # cannot start until a leader acknowledges the node
+    # cannot start until the container whose network it shares is running
     NO_PARTNER = "no_partner"
     NODE_DOWN = "node_down"
     NODE_LEFT = "node_left"
@@ -85,8 +86,8 @@ def task_reason_of(text: str) -> TaskReason:
     return _TASK_REASONS.get(text, TaskReason.DRIVER)
 
 
-# Text added around the cause in the message of a task that restarts or has run out of restarts. The
-# last two alternatives of the pattern match messages from earlier releases.
+# Text that surrounds the original cause in a task's message when the task restarts or runs out of
+# restarts. The last two alternatives of the pattern match messages from earlier releases.
 _RESTARTED = "restarted: "
 _RESTART_SUFFIX = re.compile(
     r"; (restarting in \w+ \(attempt \d+\)|gave up after \d+ restarts? in \w+"
@@ -117,7 +118,8 @@ def restarted(cause: str) -> str:
 def with_exit_code(message: str, exit_code: int | None, reason: str) -> str:
     """Append `(exit code N)` to a message unless it already contains the code.
 
-    The code is omitted for an unhealthy task. Its node stopped it, so the code is meaningless.
+    The code is omitted for an unhealthy task. Such a task was stopped by its node, so its exit code
+    is meaningless.
     """
     if (
         exit_code is None

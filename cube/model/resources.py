@@ -6,7 +6,10 @@ import msgspec
 
 
 class Resources(msgspec.Struct, frozen=True, gc=False):
-    """Amounts of CPU in millicores, and of memory and disk in bytes. Differences may be negative."""
+    """An amount of CPU (in millicores), memory and disk (both in bytes).
+
+    Subtraction may produce negative amounts.
+    """
 
     cpu_milli: int = 0
     memory_bytes: int = 0

@@ -1,4 +1,7 @@
-"""Planned agent restarts. A node announces when it will be back, and its tasks stay until then."""
+"""Planned agent restarts.
+
+A node announces when it will be back, and its tasks are not moved until then.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +10,11 @@ import msgspec
 from cube.model.ids import NodeId
 from cube.model.units import format_duration
 
-AWAY_MS_MAX = 600_000  # drain the node for a longer absence
+AWAY_MS_MAX = 600_000  # for a longer absence, the node should be drained instead
 
 
 class AnnounceRestart(msgspec.Struct, frozen=True, tag="restart_node"):
-    """A node's announcement that its agent will be back `within_ms` after the entry's timestamp."""
+    """A node's announcement that its agent will be back within `within_ms` of the entry's time."""
 
     node_id: NodeId
     within_ms: int

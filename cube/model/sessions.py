@@ -25,12 +25,12 @@ NOT_A_DIRECTORY = 3  # exit code of a "look" action on a path that exists but is
 class FileOrder(
     msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, forbid_unknown_fields=True
 ):
-    """The file operation behind an exec command, which a driver may perform directly instead.
+    """The file operation behind an exec command. A driver may perform the operation directly.
 
     The `get` action outputs a tar archive of `path`, rooted at the path's last component. If that
-    is `.`, the archive holds the directory's contents. `put` unpacks the archive from its input
-    into the directory `path`. `look` exits with 0 if `path` is a directory and with
-    `NOT_A_DIRECTORY` for any other file, and outputs a FileOwner or nothing.
+    component is `.`, the archive holds the directory's contents. `put` reads an archive from its
+    input and unpacks it into the directory `path`. `look` exits with 0 if `path` is a directory and
+    with `NOT_A_DIRECTORY` for any other file. It may also output a FileOwner.
 
     A relative path is resolved against the task's working directory.
     """
@@ -99,8 +99,10 @@ class ExecCaller(msgspec.Struct, frozen=True):
     through: str = ""
 
 
-PROGRAM_CHARS_MAX = 100  # length of a command as shown to users other than its caller
-_COPY_PROGRAM_CHARS_MAX = 30  # length of the program's name when shown with a file path
+# maximum length of a command when it is shown to users other than the caller
+PROGRAM_CHARS_MAX = 100
+# maximum length of the program's name when it is shown with a file path
+_COPY_PROGRAM_CHARS_MAX = 30
 CALLER_CHARS_MAX = 250  # per caller field; a token's description has up to 200 characters
 _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
@@ -109,8 +111,8 @@ def program_of(order: ExecOrder) -> str:
     """Return a description of the command that is safe to show to any viewer of the cluster.
 
     Arguments are omitted, because they may contain secrets (`mysql -pPASSWORD`) and the log would
-    keep them. For a file operation, both the program and the operation are shown, since the driver
-    decides whether the program runs at all.
+    keep them. For a file operation, both the program and the operation are shown, because the
+    driver may perform the operation without running the program.
     """
     if order.files is None:
         return one_line(order.argv[0], PROGRAM_CHARS_MAX)
@@ -153,8 +155,8 @@ class FromCommand(msgspec.Struct, frozen=True, omit_defaults=True):
     """A status message from a command to the client.
 
     `started` means that output may follow. `ended` marks the last message; if `exit_code` is None,
-    `reason` explains why it is unknown. `problem` also marks the last message, and means that the
-    command could not start or continue.
+    `reason` explains why the exit code is unknown. `problem` also marks the last message, and means
+    that the command could not start or continue.
     """
 
     started: bool = False

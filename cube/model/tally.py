@@ -1,8 +1,8 @@
 """Counts of a job's tasks by status, computed once and then updated incrementally.
 
-Listing large jobs needs these counts for twenty thousand tasks, while reports keep changing some of
-them. The first request scans all tasks. After that, `statemachine.draft` keeps the result current
-in JobTaskIds.tally. Tallies are derived data, so replicas need not agree on whether they have one.
+A job listing may need counts of twenty thousand tasks, whose statuses keep changing. The first
+request scans all tasks. After that, `statemachine.draft` keeps the result up to date in
+JobTaskIds.tally. Tallies are derived data, so one replica may have a tally that another lacks.
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ if TYPE_CHECKING:
 class GroupTally(msgspec.Struct):
     """Counts of one group's tasks by status.
 
-    `off` counts tasks that have ended or should stop, and `healthy` those that are serving.
-    `troubled` counts tasks that are unhealthy or not on their first try. `out_of_memory` counts
-    running tasks whose processes the kernel kills. `slots` and `versions` count tasks per slot and
-    version; tallies share these dicts, so never mutate them.
+    `off` counts tasks that have ended or should stop. `healthy` counts tasks that are serving.
+    `troubled` counts tasks that are unhealthy or were restarted or rescheduled. `out_of_memory`
+    counts running tasks in which the kernel has killed processes for lack of memory. `slots` and
+    `versions` count tasks per slot and per version. Tallies share these two dicts, so never mutate
+    them.
     """
 
     tasks: int = 0
@@ -70,7 +71,7 @@ def tally_of(tasks: Iterable[Task]) -> JobTally:
 
 
 def _tally_of_group(tasks: list[Task]) -> GroupTally:
-    """Tally the tasks in bulk, three times as fast as calling GroupTally.count on each."""
+    """Count the tasks in bulk, which is three times as fast as GroupTally.count per task."""
     running = [task for task in tasks if task.state is TaskState.RUNNING]
     none, healthy, unhealthy = Health.NONE, Health.HEALTHY, Health.UNHEALTHY
     return GroupTally(

@@ -10,8 +10,9 @@ from cube.model.lifecycle import ENDED, Desired, Health, TaskState
 from cube.model.reasons import PREEMPTED, StopReason, stop_reason_of
 from cube.model.resources import NOTHING, Resources
 
-HISTORY_MAX = 20  # entries per task, so that a crash loop cannot grow the state
-EXECS_MAX = 8  # most recent exec commands kept per task; the events cover all of them
+# maximum entries per task, so that a crash loop cannot grow the state without limit
+HISTORY_MAX = 20
+EXECS_MAX = 8  # number of recent exec commands kept per task; the events record every command
 
 
 class TaskPort(msgspec.Struct, frozen=True, gc=False):
@@ -35,9 +36,9 @@ class HistoryEntry(msgspec.Struct, frozen=True, gc=False):
 class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """One placed instance of a group, permanently bound to a slot and a node.
 
-    `released` means that the node has confirmed that nothing of the task remains, or that the task
-    never started. Only then are its resources and ports freed, and only then may it be reaped. A
-    task that has ended but is not released is on an unreachable node.
+    A task is `released` once its node confirms that nothing of the task remains, or if the task
+    never started. Only then are its resources and ports freed, and only then may its record be
+    deleted. If a task has ended but is not released, its node is unreachable.
     """
 
     id: TaskId
@@ -47,26 +48,27 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     slot: int
     version: int  # job version; the manager changes it for in-place updates
     node_id: NodeId
-    address: str = ""  # the node's advertise address at placement, which scopes the task's ports
+    # the node's advertise address when the task was placed; the task's ports belong to this address
+    address: str = ""
     driver: str = ""
     resources: Resources = NOTHING
     ports: tuple[TaskPort, ...] = ()
     number: int = (
-        # determines the task's address on its node (model.network.addressing.task_address); 0 if
-        # none; set by apply
+        # Determines the task's address on its node (see model.network.addressing.task_address), or
+        # 0 if it has no address. Set by the state machine.
         0
     )
     created_at_ms: int = 0
-    # Index of the log entry that placed the task, higher than for any earlier task of the slot. Set
-    # by apply.
+    # Index of the log entry that placed the task, which is higher than for any earlier task in the
+    # slot. Set by the state machine.
     fence: int = 0
     placed_reason: str = ""
     # consecutive failed tasks that preceded this one in the slot; set by the manager
     reschedules: int = 0
     desired: Desired = Desired.RUN  # set by the manager
     desired_reason: str = ""
-    # Attempts up to this number must stop and restart immediately. Set by apply when a restart is
-    # requested.
+    # Attempts up to this number must stop and restart immediately. The state machine sets this
+    # field when a restart is requested.
     restart_after: int = 0
     state: TaskState = TaskState.SCHEDULED  # reported by the node, except for `lost`
     attempt: int = 1  # reported by the node
@@ -79,8 +81,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     restarts: int = 0  # number of attempts after the first; reported by the node
     exit_code: int | None = None  # reported by the node
     oom_killed: bool = False  # reported by the node
-    # Number of the running attempt's processes that the kernel killed for lack of memory. The node
-    # resets it to 0 after a while (see cube.worker.core.kills).
+    # Number of processes in the running attempt that the kernel killed for lack of memory. The node
+    # resets the count to 0 after a while (see cube.worker.core.kills).
     oom_kills: int = 0
     reason: str = ""  # short code reported by the node
     message: str = ""  # readable explanation reported by the node
@@ -134,5 +136,5 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def serving_since_ms(self) -> int:
-        """Return the time since which a serving task has served continuously with its current checks."""
+        """Return the time when a serving task last began serving under its current health checks."""
         return max(self.started_at_ms, self.health_at_ms)

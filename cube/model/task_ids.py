@@ -15,11 +15,11 @@ _SEPARATOR = " "  # never occurs in ids, which are hexadecimal
 
 
 class TaskIdSet(Collection[TaskId]):
-    """An immutable, unordered set of task ids. Sort it wherever order could affect output.
+    """An immutable, unordered set of task ids. Sort the ids wherever order could affect output.
 
-    The ids are stored in one string, so adding an id only copies bytes. A tuple or tree would touch
-    every id object in memory, which takes four times as long for 100 ids on each of 10,000 nodes.
-    Iteration is half as fast as for a tuple.
+    The ids are stored in one string, so adding an id only copies bytes. Updating a tuple or tree
+    would touch every id object in memory, which takes four times as long with 100 ids on each of
+    10,000 nodes. In exchange, iteration is half as fast as for a tuple.
     """
 
     __slots__ = ("_text",)
@@ -62,7 +62,7 @@ class JobTaskIds(Collection[TaskId]):
     """The immutable, sorted ids of a job's tasks.
 
     A job gets a new instance whenever one of its tasks changes, even if the ids stay the same. Data
-    derived from the tasks therefore stays valid as long as the instance is identical.
+    derived from the tasks is therefore valid for as long as the job has the same instance.
     """
 
     __slots__ = ("_ids", "tally")
@@ -91,7 +91,9 @@ class JobTaskIds(Collection[TaskId]):
         return f"JobTaskIds({self._ids})"
 
     def has_same(self, other: JobTaskIds) -> bool:
-        """Return True if both instances share one tuple of ids, so no task was added or removed."""
+        """Return True if both instances share one tuple of ids, meaning that no task was added or
+        removed.
+        """
         return self._ids is other._ids
 
     def again(self) -> JobTaskIds:
@@ -99,7 +101,7 @@ class JobTaskIds(Collection[TaskId]):
         return JobTaskIds(self._ids)
 
     def changed(self, gone: Collection[TaskId], added: Iterable[TaskId]) -> JobTaskIds:
-        """Return a new instance with ids removed and added, even if there are no changes."""
+        """Remove and add the given ids, returning a new instance even if nothing changed."""
         ids = self._ids
         if gone:
             ids = tuple([id_ for id_ in ids if id_ not in gone])

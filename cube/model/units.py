@@ -28,7 +28,7 @@ _SIZE_BYTES = {
 DURATION_MS_MAX = 10 * 365 * 86_400_000  # ten years; anything longer is a typo
 SIZE_BYTES_MAX = 1 << 50  # 1 PiB
 CPU_MILLI_MAX = 1_000_000  # a thousand cores
-TEXT_CHARS_MAX = 64  # length of a duration or size string
+TEXT_CHARS_MAX = 64  # maximum length of a duration or size string
 
 
 def whole_number(text: str, digits_max: int = 18) -> int | None:
@@ -47,7 +47,8 @@ def parse_duration_ms(value: object) -> int:
     if isinstance(value, int | float):
         if isinstance(value, float) and not math.isfinite(value):
             raise ValueError("must be a finite number of seconds")
-        if not 0 <= value <= DURATION_MS_MAX / 1000:  # check first, since 10**400 overflows a float
+        # check the range first, because 10**400 overflows a float
+        if not 0 <= value <= DURATION_MS_MAX / 1000:
             raise ValueError("must be between 0 and ten years")
         ms = round(value * 1000)
     elif isinstance(value, str):

@@ -16,9 +16,10 @@ WARNINGS_MAX = 10
 def claims_of(state: ClusterState, node_id: NodeId, name: str) -> tuple[str, ...]:
     """Return the sorted claims on the volume `name` on this node's host.
 
-    Slots claim it as `job.group.slot`, even if their job is stopped or they are no longer wanted.
-    Groups that run on every node claim it as `job.group`. Nodes on one host may share an engine and
-    its data, so a claim on one of them applies to all.
+    A slot's claim is written `job.group.slot`. It remains even if the job is stopped or no longer
+    needs the slot. The claim of a group that runs on every node is written `job.group`. Nodes on
+    one host may share a container engine and its data, so a claim on one node applies to every node
+    on that host.
     """
     host_nodes = _on_same_host(state, node_id)
     claims = {
@@ -38,7 +39,7 @@ def claims_of(state: ClusterState, node_id: NodeId, name: str) -> tuple[str, ...
 
 
 def all_volumes(state: ClusterState, *, retired: bool = False) -> list[Volume]:
-    """Return the active volumes of all slots, or the retired ones, in no particular order."""
+    """Return all slots' active volumes, or their retired volumes if `retired` is set, unordered."""
     return [
         volume
         for job_volumes in state.volumes.values()
@@ -48,7 +49,7 @@ def all_volumes(state: ClusterState, *, retired: bool = False) -> list[Volume]:
 
 
 def records_named(state: ClusterState, name: str) -> list[Volume]:
-    """Return all records of volumes with this name, including retired ones, in no order."""
+    """Return all records of volumes with this name, including retired records, unordered."""
     return [
         volume
         for job_volumes in state.volumes.values()
@@ -58,7 +59,7 @@ def records_named(state: ClusterState, name: str) -> list[Volume]:
 
 
 def volume_names_of(state: ClusterState, job_name: str) -> set[str]:
-    """Return the names of all volumes that jobs with this name have or had."""
+    """Return the names of all volumes of current or former jobs with this name."""
     job = state.job_named(job_name)
     ids = [retired_id(job_name), *([] if job is None else [job.id])]
     names = {

@@ -1,4 +1,4 @@
-"""Keep this host's part of the task network in line with the cluster's state."""
+"""Keep this host's part of the task network in sync with the cluster's state."""
 
 from __future__ import annotations
 
@@ -23,7 +23,8 @@ BATCH_DELAY_S = 0.05  # delay after a change, to batch the next changes into one
 POLL_INTERVAL_S = 0.25  # how often to poll gossip for suspects
 RETRY_S, RETRY_MAX_S = 0.5, 30.0  # backoff after a failure, doubling each time
 READY_TIMEOUT_S = (
-    20.0  # how long a task waits for its network before its start fails and is retried
+    # how long a starting task waits for its network; after that, the start fails and is retried
+    20.0
 )
 ANY_ADDRESS = "0.0.0.0"
 UNRESPONSIVE_STATES = ("suspect", "dead")
@@ -34,15 +35,18 @@ _log = logging.getLogger(__name__)
 
 
 class PortHolder(Protocol):
-    """Reserves the host ports whose traffic Cube's rules divert from any local listener."""
+    """An interface for reserving the host ports that Cube's rules redirect.
+
+    A local program listening on such a port would receive no traffic.
+    """
 
     def hold(
         self, wanted: frozenset[Port], at_loopback: Mapping[Port, frozenset[str]] | None = None
     ) -> frozenset[Port]:
         """Reserve these ports, release all others, and return the ports that other programs use.
 
-        Ports of `wanted` that are also in `at_loopback` are reserved only on the addresses listed
-        there.
+        If a port in `wanted` is also in `at_loopback`, it is reserved only on the addresses listed
+        in `at_loopback`.
         """
         ...
 
@@ -56,7 +60,10 @@ class PortHolder(Protocol):
 
 
 class NetworkLoop:
-    """The loop that owns the node's Network. `wanted` is the newest plan, also used for DNS."""
+    """The loop that manages the node's Network.
+
+    `wanted` is the newest plan, which the DNS resolver also uses.
+    """
 
     def __init__(
         self,
@@ -89,7 +96,10 @@ class NetworkLoop:
         self._on_ports_taken = on_ports_taken
 
     def on_caught_up(self) -> None:
-        """Start applying the state, now that it is current. Until then the network is left untouched."""
+        """Start applying the state, now that the replica has caught up.
+
+        Until this call, the network is left untouched.
+        """
         self._may_start.set()
 
     def on_removed(self) -> None:
@@ -99,7 +109,7 @@ class NetworkLoop:
 
     @property
     def has_left(self) -> bool:
-        """Return True if this agent has made sure that nothing of the network remains on the host."""
+        """Return True if this agent has confirmed that the network is fully removed from the host."""
         return self.real is None and not self._is_first
 
     async def run(self, gossip: Callable[[], Mapping[NodeId, str]]) -> None:
@@ -169,7 +179,10 @@ class NetworkLoop:
         self._set_real(wanted)
 
     async def _leave(self, state: ClusterState) -> None:
-        """Take down the network of a node that is not a member, unless tasks still have addresses."""
+        """Tear down the network of a node that is no longer part of it.
+
+        Do nothing while the node's tasks still have addresses, unless the node was removed.
+        """
         if self.has_left or (state.task_numbers.get(self._node_id) and not self._is_removed):
             return
         await self._network.take_down()  # a previous agent may have created it
@@ -202,8 +215,8 @@ class NetworkLoop:
             if (key := (entry.protocol, entry.port)) not in ports:
                 loopback[key] = loopback.get(key, frozenset()) | {entry.address}
         taken = self._holder.hold(frozenset(ports | loopback.keys()), loopback)
-        # The task's port was checked only on the node's address, but a rule captures it on every
-        # address.
+        # The task's port was checked only on the node's address, but a rule redirects the port on
+        # every address.
         taken |= {port for port in shared if self._holder.is_used_elsewhere(port)}
         taken |= {port for port in sorted(awaited) if await self._program_at(port)}
         if taken != self.ports_taken.keys():
@@ -223,7 +236,7 @@ class NetworkLoop:
         )
 
     async def _program_at(self, port: Port) -> str:
-        """Return the name of the program that uses the port, without its pid, which may change."""
+        """Return the name of the program that uses the port. The pid is omitted because it may change."""
         user = await self._holder.user_of(ANY_ADDRESS, port[1], port[0])
         return user.partition(" (pid ")[0]
 

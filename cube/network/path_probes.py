@@ -1,4 +1,4 @@
-"""Test the path between tasks periodically, so that a firewall cannot cut a node off unnoticed."""
+"""Periodically test connectivity between tasks, to detect a firewall that cuts off a node."""
 
 from __future__ import annotations
 
@@ -52,7 +52,10 @@ class PathProbes:
             self._probe.close()
 
     async def _send(self) -> tuple[int, set[int]] | None:
-        """Start a round and return this node's number, which stands for its resolver, and all targets."""
+        """Start a round of probes, and return this node's number and the numbers of all targets.
+
+        As a target, this node's own number stands for the local resolver.
+        """
         network, state = self._network(), self._state()
         if network is None:
             self._probe.close()

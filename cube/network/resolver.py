@@ -21,7 +21,10 @@ _log = logging.getLogger(__name__)
 
 
 class Resolver:
-    """A DNS server on the gateway's address that answers from the newest plan or forwards upstream."""
+    """A DNS server on the gateway's address.
+
+    It answers queries from the newest network plan or forwards them upstream.
+    """
 
     def __init__(
         self,
@@ -39,7 +42,7 @@ class Resolver:
         self.obstacle = ""  # why the resolver cannot listen; empty if it can
 
     async def run(self) -> None:
-        """Listen on the gateway's address, and follow that address when it changes."""
+        """Listen on the gateway's address, and rebind whenever that address changes."""
         real: NodeNetwork | None = None
         address = ""
         try:

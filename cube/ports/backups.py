@@ -23,10 +23,10 @@ class Backups(Protocol):
     """
 
     async def found(self, cluster_id: str) -> list[Backup]:
-        """Return the cluster's backups, oldest first by log position, since clocks may be wrong.
+        """Return the cluster's backups, oldest first.
 
-        Only complete files signed with the current cluster key are included, and copies are listed
-        once.
+        Backups are ordered by log position, since clocks may be wrong. Only complete files signed
+        with the current cluster key are included, and duplicates are listed once.
         """
         ...
 

@@ -43,7 +43,7 @@ class BlobReader(Protocol):
 
 
 class Arriving(Protocol):
-    """A blob being written by a single writer. It cannot be found by digest until finish()."""
+    """A blob that a single writer is writing. It cannot be found by digest until finish() is called."""
 
     @property
     def size_bytes(self) -> int:
@@ -83,7 +83,7 @@ class BlobStore(Protocol):
         ...
 
     async def check(self, digest: str, *, again: bool = False) -> str:
-        """Return the blob's path if its contents are intact. Otherwise drop it and return "".
+        """Return the blob's path if its contents are intact. Otherwise delete the blob and return "".
 
         The file is hashed only if it changed since the last check. `again` forces a slow, full
         check.
@@ -91,7 +91,11 @@ class BlobStore(Protocol):
         ...
 
     async def reader(self, digest: str) -> BlobReader | None:
-        """Open a blob as check() would, but hash a not yet verified file only while it is read."""
+        """Open a blob for reading.
+
+        Unlike check(), this does not hash an unverified file up front. The file is hashed as it is
+        read.
+        """
         ...
 
     async def begin(self) -> Arriving: ...
@@ -102,7 +106,7 @@ class BlobStore(Protocol):
 
 
 class BlobSize(msgspec.Struct, frozen=True):
-    """The size of a blob that a node has or is fetching, or None otherwise."""
+    """The size of a blob, or None if the node neither has the blob nor is fetching it."""
 
     size_bytes: int | None
 
@@ -114,14 +118,17 @@ class BlobSource(msgspec.Struct, frozen=True):
 
 
 class SourceRequest(msgspec.Struct, frozen=True):
-    """A request for a blob's source by the node `asker`, which failed to get it from `avoid`."""
+    """A request to find a node that has a blob.
+
+    `asker` is the requesting node. It already failed to fetch the blob from the nodes in `avoid`.
+    """
 
     asker: NodeId
     avoid: tuple[NodeId, ...] = ()
 
 
 class HoldRequest(msgspec.Struct, frozen=True):
-    """A request that a node store a blob. `source` is a node that has it, or None if unknown."""
+    """A request for a node to store a blob. `source` is a node that has the blob, or None if unknown."""
 
     size_bytes: int
     source: NodeId | None
@@ -130,8 +137,8 @@ class HoldRequest(msgspec.Struct, frozen=True):
 class Holding(msgspec.Struct, frozen=True):
     """A node's progress in storing a blob.
 
-    `is_whole` means that the blob is on its disk. Otherwise `arrived_bytes` gives the progress, or
-    `refusal` explains why the node will not store it.
+    `is_whole` means that the complete blob is on the node's disk. Otherwise `arrived_bytes` gives
+    the progress, or `refusal` explains why the node will not store the blob.
     """
 
     is_whole: bool
@@ -148,7 +155,7 @@ class Sending(msgspec.Struct, frozen=True):
 
 @runtime_checkable
 class BlobServer(Protocol):
-    """The blob requests that this node serves to other nodes. Its ClusterBlobs implements them."""
+    """Handlers for blob requests from other nodes, implemented by this node's ClusterBlobs."""
 
     async def size(self, digest: str) -> int | None:
         """Return the size of a blob that is stored or arriving here, or None."""
@@ -167,7 +174,10 @@ class BlobServer(Protocol):
         ...
 
     async def send(self, digest: str, first: int) -> Sending | None:
-        """Stream a blob from byte `first`, even while it is arriving. Return None if it is not here."""
+        """Stream a blob from byte `first`, even while the blob is still arriving.
+
+        Return None if this node does not have the blob.
+        """
         ...
 
 

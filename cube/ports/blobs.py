@@ -1,7 +1,7 @@
 """One node's access to the cluster's blobs, which are image layers, configs and manifests.
 
-A digest is `sha256:` followed by 64 hex digits. Data moves in pieces of at most PIECE_BYTES, and
-code that relays it holds only a few pieces at a time.
+A digest is `sha256:` followed by 64 hex digits. Data moves in pieces of at most PIECE_BYTES. Code
+that relays a blob keeps only a few pieces in memory at a time.
 """
 
 from __future__ import annotations
@@ -24,7 +24,11 @@ class FoundBlob(msgspec.Struct, frozen=True):
 
 
 class Secured(msgspec.Struct, frozen=True):
-    """The minimum number of nodes that store each blob. `why` explains a number below two."""
+    """The result of replicating blobs.
+
+    Every blob is stored on at least `copies` nodes. If that is fewer than two, `why` gives the
+    reason.
+    """
 
     copies: int
     why: str = ""
@@ -76,5 +80,8 @@ class ClusterBlobs(Protocol):
         ...
 
     async def secure(self, blobs: Sequence[Blob]) -> Secured:
-        """Store each blob on two nodes, or one in a single-node cluster, to survive a machine failure."""
+        """Store each blob on two nodes, so that it survives a machine failure.
+
+        A single-node cluster stores only one copy.
+        """
         ...

@@ -4,7 +4,7 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """The only source of time for code above the pure layers."""
+    """The only source of time for code outside the pure state machines."""
 
     def now_ms(self) -> int:
         """Return the wall clock in milliseconds since the epoch.
@@ -19,7 +19,7 @@ class Clock(Protocol):
 
 
 class ComparedClock(Protocol):
-    """This node's wall clock, which the leader compares with the others'."""
+    """This node's wall clock, which the leader compares with the clocks of other nodes."""
 
     def own_ms(self) -> int: ...
 

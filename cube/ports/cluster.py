@@ -1,4 +1,7 @@
-"""The interfaces through which the API uses its node. The agent implements them and tests fake them."""
+"""The interfaces through which the API accesses its node.
+
+The agent implements these interfaces, and tests replace them with fakes.
+"""
 
 from __future__ import annotations
 
@@ -36,9 +39,9 @@ from cube.statemachine.divergence import Judged, StateDigest
 
 
 class MemberStats(msgspec.Struct, frozen=True, kw_only=True):
-    """Metrics that a node measures and spreads by gossip, so they are a few seconds old.
+    """Metrics that a node measures and spreads by gossip.
 
-    They cover the whole host, not just Cube's share.
+    The values are a few seconds old. They cover the whole host, not just Cube's share.
     """
 
     cpu_percent: float = 0.0  # across all cores
@@ -83,7 +86,10 @@ def failing(members: Iterable[MemberView]) -> list[str]:
 def silent_voters(
     status: LogStatus, members: Sequence[MemberView], own_name: str
 ) -> tuple[str, ...]:
-    """Return the voters that gossip does not see alive. `own_name` is this node's NodeFacts.member."""
+    """Return the voters that gossip does not report as alive.
+
+    `own_name` is this node's NodeFacts.member.
+    """
     alive = (member for member in members if member.state == "alive")
     responding = {member.raft_name or member.raft_address for member in alive} | {own_name}
     return tuple(voter.address for voter in status.voters if voter.address not in responding)
@@ -103,7 +109,9 @@ class AppliedEvents(msgspec.Struct, frozen=True):
 
 class Proposed(msgspec.Struct, frozen=True):
     outcome: Outcome
-    index: int  # commit index, of the original if this was a retry; 0 if rejected before the log
+    # commit index (for a retry, that of the original command); 0 if rejected before reaching the
+    # log
+    index: int
 
 
 class Cluster(Protocol):
@@ -124,8 +132,9 @@ class Cluster(Protocol):
     ) -> Proposed:
         """Commit a command and wait until it is applied on this node.
 
-        Retry with the same id until write_timeout. Raise Unavailable if nothing was done, or
-        OutcomeUnknown. `command_id` defaults to a random id. See Command for `notes`.
+        The command is retried with the same id until write_timeout expires. Raise Unavailable if
+        the command was not committed, and OutcomeUnknown if it may have been. `command_id` defaults
+        to a random id. See Command for `notes`.
         """
         ...
 
@@ -140,14 +149,14 @@ class Cluster(Protocol):
     def log_status(self) -> LogStatus: ...
 
     async def transfer_leadership(self, to: NodeId | None) -> None:
-        """Transfer leadership from any node, and wait until this node knows the new leader.
+        """Transfer leadership, and wait until this node knows the new leader.
 
-        See Peers.transfer.
+        Unlike Peers.transfer, this works on any node.
         """
         ...
 
     async def progress(self) -> tuple[Progress, ...]:
-        """Return the leader's Log.progress from any node, or raise Unavailable."""
+        """Return the leader's Log.progress. This works on any node, and raises Unavailable on failure."""
         ...
 
     async def remove_vote(self, node_id: NodeId) -> None:
@@ -155,7 +164,7 @@ class Cluster(Protocol):
         ...
 
     def warnings(self) -> tuple[str, ...]:
-        """Return the warnings about the cluster that this node can detect, for the operator."""
+        """Return warnings for the operator about the cluster problems that this node can detect."""
         ...
 
     def node_id(self) -> NodeId:
@@ -171,15 +180,15 @@ class Cluster(Protocol):
 
     @property
     def node_gc(self) -> NodeGc:
-        """Return this node's garbage collector. Raise Unavailable until it has joined a cluster."""
+        """Return this node's garbage collector. Raise Unavailable until the node has joined a cluster."""
         ...
 
     def joined(self) -> str | None:
-        """Return None once this node has joined a cluster, or else the message for 503 responses."""
+        """Return the message for 503 responses, or None once this node has joined a cluster."""
         ...
 
     def joined_hint(self) -> str:
-        """Return advice for the operator if waiting will not resolve joined()'s message, or ""."""
+        """Return advice for the operator if this node cannot join without help, or "" otherwise."""
         ...
 
     def events_since(self, index: int, number: int) -> list[AppliedEvents] | None:
@@ -195,16 +204,18 @@ class Cluster(Protocol):
         ...
 
     def explain(self, state: ClusterState, job: str) -> list[Explanation]:
-        """Explain why the job's tasks are not running as desired, or return an empty list if they are.
+        """Explain why the job's tasks are not running as desired.
 
-        The result is computed locally from the given state.
+        Return an empty list if nothing is wrong. The result is computed locally from the given
+        state.
         """
         ...
 
     async def why(self, state: ClusterState, job: str) -> list[Explanation]:
-        """Return the result of `explain`, plus tested single changes that would place unplaced tasks.
+        """Return the result of `explain`, with suggested fixes for unplaced tasks.
 
-        The work is done locally, off the event loop. Raise Unavailable on failure.
+        Each suggestion is a single change that was verified to allow placement. The work is done
+        locally, off the event loop. Raise Unavailable on failure.
         """
         ...
 
@@ -279,9 +290,9 @@ class LocalTasks(Protocol):
     def exec(
         self, task: Task, order: ExecOrder, caller: ExecCaller
     ) -> AbstractAsyncContextManager[Session]:
-        """Open an exec session in the task, log it immediately and report it to the cluster.
+        """Open an exec session in the task, log the session immediately and report it to the cluster.
 
-        Raise DriverFailed on failure, including "too_many_sessions".
+        Raise DriverFailed on failure, for example with the code "too_many_sessions".
         """
         ...
 
@@ -294,7 +305,10 @@ class LocalTasks(Protocol):
         ...
 
     async def volume_names(self) -> list[str]:
-        """Return the names from VolumeStore, or none if no driver has volumes. May raise DriverFailed."""
+        """Return the volume names from VolumeStore, or no names if no driver supports volumes.
+
+        Raise DriverFailed on failure.
+        """
         ...
 
     async def remove_volume(self, name: str) -> bool:
@@ -340,8 +354,9 @@ class BootstrapView(msgspec.Struct, frozen=True, kw_only=True):
 class TokenIssuer(Protocol):
     """A source of new tokens and keys.
 
-    A given `seed` yields the same secret on every node of this cluster, and in no other cluster.
-    Every method raises Unavailable while this node has no keys.
+    Secrets are derived from the `seed` argument. The same seed yields the same secret on every node
+    of this cluster, and a different secret in any other cluster. Every method raises Unavailable
+    while this node has no keys.
     """
 
     def api_token(self, seed: str | None) -> ApiToken: ...
@@ -369,18 +384,18 @@ class TokenIssuer(Protocol):
 
 
 # Takes a secret's name and value, and returns the sealed value for the log and a fingerprint. The
-# fingerprint is equal for equal values of one name, but does not help to guess them. Raises
-# Unavailable while this node has no keys.
+# same name and value always give the same fingerprint, but the fingerprint does not help to guess
+# the value. Raises Unavailable while this node has no keys.
 SealSecret = Callable[
     [str, bytes], tuple[bytes, bytes]
 ]  # raises BadPacket if the value is invalid for that name
 
 
 class LogRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A request for the next log entries from a node that follows the log.
+    """A node's request for the next log entries.
 
     `was_member` means that the node is registered according to its own state. If the cluster does
-    not know such a node, it has been removed.
+    not know such a node, the node must have been removed.
     """
 
     node_id: NodeId
@@ -395,23 +410,25 @@ class Peers(Protocol):
     async def join(self, request: JoinRequest) -> JoinGrant:
         """Return the information that a joining node needs to follow the log.
 
-        Raise Unavailable unless this node is the leader, whose address `leader_http()` returns.
+        Raise Unavailable if this node is not the leader. `leader_http()` returns the leader's
+        address.
         """
         ...
 
     async def remove_vote(self, node_id: NodeId) -> None:
-        """Remove a node that is down or has left from the voters, and wait for the commit.
+        """Remove a node that is down or has left from the set of voters, and wait for the commit.
 
-        This is idempotent and works only on the leader. Raise Unavailable on failure, including
-        when the vote is still needed, or OutcomeUnknown.
+        This is idempotent and works only on the leader. Raise Unavailable on failure, for example
+        if the node's vote is still needed. Raise OutcomeUnknown if the change may still be
+        committed.
         """
         ...
 
     async def transfer(self, node_id: NodeId | None) -> None:
         """Transfer leadership to the node, or to the most up-to-date voter if `node_id` is None.
 
-        This works only on the leader. Raise Unavailable on failure, including when the node cannot
-        lead, or OutcomeUnknown.
+        This works only on the leader. Raise Unavailable on failure, for example if the node cannot
+        become the leader. Raise OutcomeUnknown if the result is unknown.
         """
         ...
 
@@ -426,26 +443,27 @@ class Peers(Protocol):
     def heartbeat(self, node_id: NodeId, log_index: int | None) -> bool:
         """Record a node's heartbeat. Return False if this node is not the leader.
 
-        `log_index` is the last entry that the sender knows to be committed, or None if it did not
-        say.
+        `log_index` is the last entry that the sender knows to be committed, or None if the
+        heartbeat omits it.
         """
         ...
 
     def clock_off_ms(self, node_id: NodeId, clock_ms: int) -> int | None:
-        """Return how far the node's wall clock, which reads `clock_ms`, is ahead of most nodes.
+        """Return how far a node's wall clock is ahead of most other nodes' clocks.
 
-        Return None if this node is not the leader or does not know yet.
+        `clock_ms` is the time on that node's clock. Return None if this node is not the leader or
+        does not know the offset yet.
         """
         ...
 
     def judge_state(self, node_id: NodeId, told: StateDigest | None) -> Judged | None:
-        """Return the leader's verdict on a node's state digest, or None if this is not the leader."""
+        """Check a node's state digest and return the verdict, or None if this node is not the leader."""
         ...
 
     async def lease(self, node_id: NodeId) -> int | None:
-        """Grant a lease and return the index that the node must apply before using it.
+        """Grant a lease and return the log index that the node must apply before using the lease.
 
-        The lease counts from when the node sent its heartbeat. Return None if no lease can be
+        The lease starts at the time the node sent its heartbeat. Return None if no lease can be
         granted now.
         """
         ...
@@ -477,5 +495,8 @@ class Peers(Protocol):
         ...
 
     def take_cluster_key(self, key: bytes) -> None:
-        """Accept the next cluster key from another node. Raise Unavailable if it is not yet expected."""
+        """Accept the next cluster key from another node.
+
+        Raise Unavailable if this node is not yet expecting a new key.
+        """
         ...

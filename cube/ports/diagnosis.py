@@ -1,4 +1,4 @@
-"""Diagnostic data for bug reports that only the agent's own process has."""
+"""Diagnostic data for bug reports, available only inside the agent's process."""
 
 from __future__ import annotations
 

@@ -4,7 +4,10 @@ from typing import Protocol
 
 
 class Disk(Protocol):
-    """Small files in the node's data directory, always replaced whole. Names are relative, without `..`."""
+    """Storage for small files in the node's data directory.
+
+    Files are always replaced as a whole. Names are relative paths and must not contain `..`.
+    """
 
     def read(self, name: str) -> bytes | None:
         """Return the contents from the last completed replace(), or None if there is no such file.

@@ -19,12 +19,12 @@ from cube.ports.session import Session
 
 
 class Driver(Protocol):
-    """A runner of task attempts, which identifies everything it creates by (task_id, attempt).
+    """The interface for running task attempts.
 
-    Every method is idempotent for that identity and raises only DriverFailed. Every call is bounded
-    in time; a hung engine causes DriverFailed("engine_down", …, transient=True). A driver touches
-    only objects labelled with this cluster and node. Tasks keep running when the agent dies, and
-    recover() finds them again.
+    A driver identifies everything it creates by (task_id, attempt). Every method is idempotent for
+    that identity and raises only DriverFailed. Every call has a timeout, so a hung engine causes
+    DriverFailed("engine_down", …, transient=True). A driver touches only objects labelled with this
+    cluster and node. Tasks keep running when the agent dies, and recover() finds them again.
     """
 
     name: str
@@ -42,19 +42,22 @@ class Driver(Protocol):
         ...
 
     async def fingerprint(self) -> DriverInfo:
-        """Return whether tasks can run here now, and attributes for constraints. Never raises."""
+        """Return whether tasks can run here now, along with attributes for placement constraints.
+
+        This method never raises.
+        """
         ...
 
     async def recover(self) -> list[Observation]:
-        """Return all of this cluster's and node's attempts on the host, whether running or ended."""
+        """Return all running and ended attempts on the host that belong to this cluster and node."""
         ...
 
     async def prepare(self, launch: Launch) -> str:
         """Set up everything that start() needs, such as the image and directories.
 
         This may take minutes and can be cancelled. Return the digest of the image that start()
-        would run: `launch.image_digest` if it is set and available, otherwise the tag's current
-        digest, or "" if there is none.
+        would run. That is `launch.image_digest` if it is set and available, and otherwise the tag's
+        current digest. Return "" if there is no digest.
         """
         ...
 
@@ -75,9 +78,9 @@ class Driver(Protocol):
     ) -> Observation:
         """Stop the attempt and return its status, as inspect() would.
 
-        Send `stop_signal`, which defaults to the image's signal or else TERM. After `timeout_ms`,
-        kill everything that the attempt started; 0 kills at once. Stopping an ended or missing
-        attempt is not an error.
+        Send `stop_signal`, which defaults to the image's stop signal, or to TERM if the image has
+        none. After `timeout_ms`, kill everything that the attempt started; a timeout of 0 kills
+        immediately. Stopping an ended or missing attempt is not an error.
         """
         ...
 
@@ -106,19 +109,19 @@ class Driver(Protocol):
     ) -> AsyncIterator[LogChunk]:
         """Stream the output of all of the task's attempts, oldest first.
 
-        Yield the last `tail` lines, or all retained lines if it is None. With `follow`, continue
-        with new output until the task ends or the caller stops; END_OF_PAST separates the last
-        lines from the new output. An unknown task yields nothing.
+        Yield the last `tail` lines, or all retained lines if `tail` is None. With `follow`, then
+        yield END_OF_PAST and continue with new output until the task ends or the caller stops
+        reading. Yield nothing for an unknown task.
         """
         ...
 
     async def execute(
         self, task_id: TaskId, attempt: int, argv: tuple[str, ...], timeout_ms: int
     ) -> ExecResult:
-        """Run a command in the task and wait for it, killing it at the deadline.
+        """Run a command in the task and wait for it to exit. Kill the command at the deadline.
 
-        The command runs in the task's container, or with the task's environment, directory, user
-        and limits.
+        The command runs in the task's container. For a process task, it runs with the task's
+        environment, directory, user and limits.
         """
         ...
 
@@ -129,7 +132,7 @@ class Driver(Protocol):
     async def open_exec(self, task_id: TaskId, attempt: int, order: ExecOrder) -> Session:
         """Start an interactive command in the task, in the same context as execute().
 
-        The session ends at the latest when the attempt or this agent does. Raise DriverFailed
-        "not_running" if the attempt is not running.
+        The session cannot outlive the attempt or this agent. Raise DriverFailed "not_running" if
+        the attempt is not running.
         """
         ...

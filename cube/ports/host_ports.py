@@ -13,7 +13,7 @@ class HostPorts(Protocol):
     def port_free(self, host: str, port: int, protocol: PortProtocol) -> bool:
         """Return True if a task could bind the port now.
 
-        Raise OSError if the port can never be bound, and DriverFailed if that cannot be determined
+        Raise OSError if the port can never be bound. Raise DriverFailed if the check cannot be made
         now.
         """
         ...

@@ -12,14 +12,14 @@ from cube.model.images.references import ImagePulled, ImageSeen
 class ImageStore(Protocol):
     """An optional extension of cube.ports.driver.Driver for drivers whose tasks run images.
 
-    Every call is bounded in time and raises only DriverFailed.
+    Every method has a timeout and raises only DriverFailed.
     """
 
     def report_pulls(self, on_pulled: Callable[[ImagePulled], None]) -> None:
-        """Register a callback for when one of this driver's pulls gives an image a name.
+        """Register a callback that runs whenever a pull by this driver adds a name to an image.
 
-        The callback runs on this event loop before prepare() returns. It does not report an image
-        that already had the name. A cancelled or interrupted pull may have completed without being
+        The callback runs on this event loop before prepare() returns. It does not run if the image
+        already had the name. A cancelled or interrupted pull may have completed without being
         reported.
         """
         ...
@@ -36,11 +36,11 @@ class ImageStore(Protocol):
         ...
 
     async def remove_image(self, image_id: str, names: Sequence[str]) -> bool:
-        """Remove the image if it has exactly these names. Return False if it does not exist.
+        """Remove the image if it has exactly these names. Return False if the image does not exist.
 
-        Names use the format of images(). Raise DriverFailed "image_in_use" if any container or
-        another image needs it, and "image_renamed" if its names differ; in both cases the image
-        stays. If a container starts using the image at that very moment, some of its names may
-        still be removed.
+        Names use the same format as images(). Raise DriverFailed "image_in_use" if a container or
+        another image needs the image, and "image_renamed" if its names differ. In both cases the
+        image is kept. If a container starts using the image during the call, some of the image's
+        names may still be removed.
         """
         ...

@@ -26,10 +26,10 @@ class Voter(msgspec.Struct, frozen=True, order=True):
 class LogStatus(msgspec.Struct, frozen=True):
     """This node's current view of the Raft cluster.
 
-    `leader` is the leader's Raft address, or None if unknown. `quorum` is True if this node is a
-    leader that hears from a majority, or has heard from its leader within the election timeout.
-    `ready` is True once the entries known to be committed in earlier runs have been applied; a
-    leader must also have applied a barrier from its own term.
+    `leader` is the leader's Raft address, or None if unknown. `quorum` is True if this node is the
+    leader and is in contact with a majority, or if it has heard from the leader within the election
+    timeout. `ready` is True once this node has applied all entries that it knew to be committed
+    before it restarted. A leader must also have applied a barrier from its own term.
 
     `fault` explains why this member cannot currently participate ("disk: No space left on device"),
     and is cleared when the cause goes away. `lineage` identifies the history that this member
@@ -57,8 +57,8 @@ class LogPosition(msgspec.Struct, frozen=True):
     """A member's position in the log, as the index and term of its last known committed entry.
 
     During a snapshot transfer, `snapshot` is the snapshot's index and `offset` is the number of
-    bytes received. `office` is the leadership reported in the last response; feed() waits until
-    either the log or the leadership changes.
+    bytes received. `office` identifies the leader reported in the last response. feed() waits until
+    either the log or the leader changes.
     """
 
     index: int
@@ -71,8 +71,9 @@ class LogPosition(msgspec.Struct, frozen=True):
 class Taken(msgspec.Struct, frozen=True):
     """The result of take().
 
-    `is_current` means that the source member hears from a leader and is not far behind it. `next`
-    is the position to request next. `is_more` means that more entries are available immediately.
+    `is_current` means that the source member is in contact with a leader and is nearly caught up.
+    `next` is the position to request next. `is_more` means that more entries are available
+    immediately.
     """
 
     next: LogPosition
@@ -83,9 +84,10 @@ class Taken(msgspec.Struct, frozen=True):
 class Progress(msgspec.Struct, frozen=True):
     """Another member's replication progress, as seen by the leader.
 
-    Its log is known to match the leader's up to `match_index`, which is 0 until it first responds
-    to this leader. `lag` counts the leader's entries that it is not known to have. `silent_ms` is
-    the time since its last response, or since this leader took office or started tracking it.
+    The member's log is known to match the leader's log up to `match_index`, which is 0 until the
+    member first responds to this leader. `lag` counts the entries that the member has not
+    confirmed. `silent_ms` is the time since the member's last response. If there has been no
+    response, it is the time since this leader was elected or started tracking the member.
     """
 
     address: str
@@ -105,8 +107,8 @@ class Committed(msgspec.Struct, frozen=True):
 class Replica(Protocol):
     """The state machine that the log drives.
 
-    Calls happen one at a time, in index order, on the log's thread. Only loading a dump from
-    another member runs on a separate thread.
+    Methods are called one at a time, in index order, on the log's thread. The only exception is
+    that a dump from another member is loaded on a separate thread.
     """
 
     def apply(self, index: int, term: int, at_ms: int, data: bytes) -> object:
@@ -120,8 +122,8 @@ class Replica(Protocol):
     def dump(self) -> Callable[[], Iterator[bytes]]:
         """Capture the state as of the last applied entry, without copying, and return an encoder.
 
-        The encoder may run on any thread and yields after about a millisecond of work. The log
-        pauses between slices, because a CPU-bound thread would stall all others.
+        The encoder may run on any thread and yields a slice after about a millisecond of work. The
+        log pauses between slices, because a CPU-bound thread would stall all other threads.
         """
         ...
 
@@ -131,16 +133,17 @@ class Replica(Protocol):
 
 
 class LogStopped(Unavailable):
-    """This member's log has stopped along with its agent, so retrying is pointless."""
+    """This member's log has stopped because its agent is stopping. Retrying will not help."""
 
 
 class Log(Protocol):
     """A replicated, totally ordered, durable list of opaque entries.
 
-    Once propose() returns, the entry will be applied on every member in the same order. It survives
-    kill -9 of any minority, and even of all members at once after they restart. The leader sets
-    each entry's `at_ms` from its own stamp function when appending it. The adapter runs on its own
-    thread, so no method blocks the caller's event loop.
+    Once propose() returns, the entry will be applied on every member in the same order. The entry
+    survives kill -9 of any minority of the members. It also survives kill -9 of all members,
+    provided that they restart. The leader sets each entry's `at_ms` from its own stamp function
+    when appending the entry. The adapter runs on its own thread, so no method blocks the caller's
+    event loop.
     """
 
     async def start(self) -> None:
@@ -156,7 +159,7 @@ class Log(Protocol):
         ...
 
     async def propose(self, data: bytes, timeout_ms: int) -> Committed:
-        """Commit and apply `data`, of at most ENTRY_BYTES_MAX bytes, from any member.
+        """Commit and apply `data`, which may be up to ENTRY_BYTES_MAX bytes. Any member may call this.
 
         Raise Unavailable or LogStopped if the entry will certainly never be committed. The message
         gives the cause: no known leader, a full queue, an oversized entry, or a fault in this
@@ -194,19 +197,20 @@ class Log(Protocol):
     async def feed(self, position: LogPosition, wait_ms: int) -> bytes:
         """Return the next committed entries for another member, up to FEED_BYTES_MAX bytes.
 
-        If they were compacted, return a piece of the snapshot instead. Return as soon as there is
-        something new, or after `wait_ms`. Any member can serve this, because committed entries are
-        the same everywhere. Raise Unavailable if this member is behind the requester, has a fault
-        or too many followers, or belongs to another history.
+        If the entries were compacted, return a piece of the snapshot instead. Return as soon as
+        there is something new, or after `wait_ms`. Any member can serve this request, because
+        committed entries are the same everywhere. Raise Unavailable if this member is behind the
+        requester, has a fault, has too many followers, or belongs to another lineage.
         """
         ...
 
     async def take(self, source: str, answer: bytes) -> Taken:
-        """Store and apply a feed() response from the member `source`, and learn the leader from it.
+        """Store and apply a feed() response from the member `source`.
 
-        `source` can be any name that stays the same across the pieces of a snapshot. A leader, or a
-        voter that hears from one, only takes the entries that it lacks. No acknowledgement is sent.
-        Raise BadPacket for an invalid response, or Unavailable.
+        The response also identifies the leader. `source` can be any name that stays the same across
+        the pieces of a snapshot. If this member is the leader or a voter in contact with the
+        leader, it only stores the entries that it lacks. No acknowledgement is sent. Raise
+        BadPacket for an invalid response, and Unavailable for other failures.
         """
         ...
 
@@ -226,7 +230,10 @@ class Log(Protocol):
         ...
 
     async def remove_voter(self, address: str, timeout_ms: int) -> None:
-        """Remove a voter and wait for the commit. Only the leader can do this, and not for itself."""
+        """Remove a voter and wait for the commit.
+
+        This works only on the leader, and the leader cannot remove itself.
+        """
         ...
 
     async def transfer_leadership(self, timeout_ms: int, to: str | None = None) -> None:
@@ -238,10 +245,11 @@ class Log(Protocol):
 
 
 ENTRY_BYTES_MAX = 1 << 20  # 1 MiB: one append batch (cube/raft/settings.py)
-# The number of learners that a cluster is designed for. Each holds two idle connections to the
-# leader.
+# The number of learners that a cluster is designed for. Each learner keeps two idle connections to
+# the leader.
 LEARNERS_MAX = 200
-# The number of members that may wait on this member's feed at once. Others turn to another voter.
+# The number of members that may wait on this member's feed at once. Further members must use
+# another voter.
 FOLLOWERS_MAX = 128
 # The size limit of a feed() response. It fits a batch, or one entry of any size, plus metadata.
 FEED_BYTES_MAX = 8 << 20

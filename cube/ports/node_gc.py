@@ -11,7 +11,7 @@ class NodeGc(Protocol):
     """This node's garbage collector. It never raises, and reports failures in `problems` instead."""
 
     async def waste(self) -> Waste:
-        """List the images and outputs on this node and which are removable, without changing anything."""
+        """List this node's images and task outputs and mark the removable items, changing nothing."""
         ...
 
     async def clean(self, actor: str) -> Cleaned:

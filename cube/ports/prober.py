@@ -20,13 +20,16 @@ class Probed(msgspec.Struct, frozen=True):
 
 
 class Prober(Protocol):
-    """A runner of HTTP and TCP probes. Calls finish within their timeout and return errors as results."""
+    """The interface for running HTTP and TCP probes.
+
+    Calls finish within their timeout and report errors in the result instead of raising.
+    """
 
     async def http(self, address: str, port: int, path: str, timeout_ms: int) -> Probed:
-        """GET `path` from exactly this address and port, treating 2xx and 3xx as healthy.
+        """Send a GET request for `path` to this address and port, treating 2xx and 3xx as healthy.
 
-        Redirects and proxies are not used, and at most RESPONSE_BYTES_MAX bytes of the body are
-        read.
+        Redirects are not followed and proxies are not used. At most RESPONSE_BYTES_MAX bytes of the
+        body are read.
         """
         ...
 

@@ -10,12 +10,16 @@ from cube.model.ids import NodeId
 
 @runtime_checkable
 class Reaper(Protocol):
-    """A driver extension that cleans up other nodes' tasks. A host's agents may run it concurrently."""
+    """A driver extension that cleans up the tasks of removed nodes.
+
+    Several agents on one host may run the cleanup concurrently.
+    """
 
     async def reap(self, removed: Set[NodeId]) -> int:
-        """Stop and remove this cluster's tasks of the removed nodes, and return how many were stopped.
+        """Stop and remove the tasks of the given removed nodes, and return how many were stopped.
 
-        Only objects on this host or its engine that are labelled with this cluster and one of these
-        nodes are touched. If DriverFailed is raised, some may remain.
+        This affects only objects on this host or its container engine, and only if they are
+        labelled with this cluster and one of these nodes. If DriverFailed is raised, some tasks may
+        remain.
         """
         ...

@@ -14,8 +14,8 @@ from cube.statemachine.divergence import Judged, StateDigest
 class RemoteNodes(Protocol):
     """A client for other nodes, addressed by HTTP host:port.
 
-    Every call is bounded in time. It raises Unavailable if the peer is unreachable, not ready or
-    rejects the request, and `Redirected` if the request must go to another node.
+    Every method has a timeout. Methods raise Unavailable if the peer is unreachable, is not ready
+    or rejects the request. They raise `Redirected` if the request must go to another node.
     """
 
     async def join(self, address: str, request: JoinRequest) -> JoinGrant: ...
@@ -68,10 +68,12 @@ class Redirected(Exception):
 
 
 class ComparedState(Protocol):
-    """This node's state, which the leader compares with the others'."""
+    """This node's state, which the leader compares with the states of other nodes."""
 
     def own_digest(self) -> StateDigest | None: ...
 
     def tell(self, leader: str, judged: Judged) -> None:
-        """Record the result of a state comparison by `leader`, an HTTP host:port."""
+        """Record the result of a state comparison. `leader` is the HTTP host:port of the leader
+        that made it.
+        """
         ...

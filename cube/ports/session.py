@@ -11,10 +11,11 @@ CLOSE_GRACE_MS = 2_000  # time for a command to exit by itself after its caller 
 
 
 class Session(Protocol):
-    """An exec session with one reader and one writer, from Driver.open_exec until close().
+    """An exec session, which lasts from Driver.open_exec until close().
 
-    Buffers are small, so unread output blocks the command, and a command that does not read blocks
-    write(). Only DriverFailed is raised.
+    A session supports one reader and one writer. Buffers are small, so the command blocks if its
+    output is not read, and write() blocks if the command does not read its input. Methods raise
+    only DriverFailed.
     """
 
     def output(self) -> AsyncIterator[ExecOutput]:
@@ -45,8 +46,8 @@ class Session(Protocol):
         ...
 
     async def close(self) -> None:
-        """Hang up on the command, kill it after CLOSE_GRACE_MS if needed, and release the session.
+        """Disconnect from the command and release the session.
 
-        This is idempotent.
+        The command is killed if it is still running after CLOSE_GRACE_MS. This is idempotent.
         """
         ...

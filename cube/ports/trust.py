@@ -63,7 +63,10 @@ def bootstrap_purpose(nonce: str) -> str:
 
 
 class JoinRemote(Protocol):
-    """A client for joining through a host:port. Calls are bounded in time and raise Unavailable."""
+    """A client for joining a cluster through the node at a given host:port.
+
+    Every method has a timeout and raises Unavailable on failure.
+    """
 
     async def ca(self, address: str) -> str:
         """Return the CA certificate that the peer claims to have, as PEM.

@@ -9,7 +9,7 @@ from typing import Protocol, runtime_checkable
 class VolumeStore(Protocol):
     """An optional extension of cube.ports.driver.Driver for drivers that mount named volumes.
 
-    Every call is bounded in time and raises only DriverFailed.
+    Every method has a timeout and raises only DriverFailed.
     """
 
     async def volume_names(self) -> list[str]:
@@ -22,6 +22,7 @@ class VolumeStore(Protocol):
     async def remove_volume(self, name: str) -> bool:
         """Delete a volume and its data. Return False if this cluster created no such volume.
 
-        Raise DriverFailed "volume_in_use" while any container uses it, even a stopped one.
+        Raise DriverFailed "volume_in_use" if any container uses the volume, even a stopped
+        container.
         """
         ...

@@ -1,8 +1,8 @@
 """Decide which Raft messages a member accepts from which senders.
 
-A member never knows the current voters for sure, because it may be a learner or may have missed a
-change. It therefore also accepts Raft messages from unknown members, unless they could depose a
-leader that it hears from (Raft dissertation §4.2.3).
+A member can never be sure who the current voters are, because it may be a learner or may have
+missed a change. It therefore also accepts Raft messages from unknown members, unless those messages
+could depose an active leader (Raft dissertation §4.2.3).
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ _ALLOWED_SENDERS: dict[str, int] = {
     "term_hint": Roles.VOTER | Roles.LEARNER,
     "apply_command_response": Roles.LEADER,
     "timeout_now": Roles.LEADER,
-    # Learners also propose and may be unknown here, since a node's first command registers it.
+    # Learners also propose commands. A learner may be unknown here, because a node is registered
+    # only by its first command.
     "apply_command": ANYONE,
 }
 
@@ -47,9 +48,9 @@ _CLAIMS = frozenset(("append_entries", "request_vote", "pre_vote"))
 def accepts_message(kind: str, roles: int, *, heard_a_leader: bool) -> bool:
     """Return True if a message of this kind is accepted from a peer with these roles.
 
-    `heard_a_leader` means that there was a leader recently, possibly this member. An unknown leader
-    or candidate must then wait. That delays a genuine one by a few seconds and keeps any other from
-    doing harm.
+    `heard_a_leader` means that there was a leader recently, possibly this member. In that case,
+    messages from an unknown leader or candidate are rejected. This delays a legitimate peer by a
+    few seconds, and prevents any other peer from disrupting the cluster.
     """
     roles = roles or Roles.GUEST
     if not roles & _ALLOWED_SENDERS[kind]:

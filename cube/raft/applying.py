@@ -1,8 +1,8 @@
 """Apply committed entries and compact the journal.
 
-PySyncObj applies an entry again if its method or a callback raises an exception. Here the index
-advances before any caller is notified, and an exception from the replica exits the process. Such an
-exception is a bug, and members would diverge if this one continued.
+PySyncObj applies an entry again if its method or a callback raises an exception. This module
+instead advances the index before notifying any caller, and exits the process if the replica raises.
+Such an exception is a bug, and the members would diverge if this member continued.
 
 A received snapshot is loaded on a separate thread. Meanwhile this member stores and acknowledges
 later entries, and applies them once the snapshot is loaded.
@@ -52,7 +52,8 @@ class Applier:
         self._snapshots = snapshots
         self._replica = replica
         self._on_voters_committed = on_voters_committed
-        # Callers waiting for the entry at each index, with the term that they expect it to have.
+        # The callers waiting for the entry at each index, with the term that each caller expects
+        # the entry to have.
         self._waiting: defaultdict[int, list[tuple[int, Callback]]] = defaultdict(list)
         self._loader: threading.Thread | None = None
         self._loading_index = 0  # index of the snapshot being loaded
@@ -166,7 +167,10 @@ class Applier:
 
 
 class Compaction:
-    """The component that periodically writes a snapshot and trims the journal to just before it."""
+    """The component that periodically writes a snapshot and trims the journal.
+
+    The last few entries before the snapshot are kept.
+    """
 
     def __init__(self, member: Member, snapshots: SnapshotStore, replica: Replica) -> None:
         self._member = member

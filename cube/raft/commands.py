@@ -1,8 +1,9 @@
-"""The format of log entries, which is a kind byte followed by the content. Pickle is not used.
+"""The format of log entries: one byte for the kind of entry, followed by the content.
 
-The kind bytes are those of PySyncObj, which writes NO_OP itself. Its replicated methods are not
-used, because it numbers them by sort order, so a new release would misread old entries. Instead
-there is a single operation with opaque bytes.
+Pickle is not used. The kind bytes are the same as in PySyncObj, which writes NO_OP entries itself.
+PySyncObj's replicated methods are not used either. PySyncObj numbers them in sorted order, so a
+release that added a method would misread old entries. Instead there is a single operation that
+carries opaque bytes.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Track the set of voters at every index of the log.
 
-A membership entry lists all voters, so a single entry determines them. It takes effect as soon as
-it is in the log (Raft §4.1), and is dropped again if the log is truncated.
+Each membership entry lists all voters, so earlier entries are not needed to determine them. An
+entry takes effect as soon as it is in the log (Raft §4.1), and is undone if truncation removes it.
 """
 
 from __future__ import annotations

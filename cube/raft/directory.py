@@ -67,10 +67,10 @@ def continue_snapshot(journal: FileJournal, header: SnapshotHeader | None, path:
 
 
 def align_journal(journal: FileJournal, header: SnapshotHeader) -> None:
-    """Make the journal continue the snapshot, keeping later entries from the same history.
+    """Make the journal continue where the snapshot ends.
 
-    Raise BadPacket if the journal starts after the snapshot ends, since the entries in between are
-    lost.
+    Later entries are kept if they are consistent with the snapshot. Raise BadPacket if there is a
+    gap between the snapshot and the journal, since the entries in the gap are lost.
     """
     if journal.first_index > header.index:
         raise BadPacket(
@@ -96,7 +96,7 @@ def open_configuration(
 
 
 def read_member(path: Path) -> MemberFile:
-    """Read the member file. Raise BadPacket if it is corrupt, or OSError."""
+    """Read the member file. Raise BadPacket if it is corrupt, and OSError on I/O errors."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=MemberFile)
     except msgspec.MsgspecError as error:

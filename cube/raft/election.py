@@ -1,13 +1,13 @@
 """Decide when this member campaigns and when it grants a vote.
 
 PySyncObj has no pre-vote, so a member that was cut off returns with a higher term and deposes a
-healthy leader. Here a member first asks whether it could win (Raft dissertation §9.6). A member
-that hears from a leader grants no vote, and a peer in an old term is sent the new term. A member
-that is joining or was removed never campaigns.
+healthy leader. This module adds pre-vote: a member first asks whether it could win (Raft
+dissertation §9.6). A member that is in contact with a leader grants no votes. A peer in an old term
+is sent the new term. A member that is joining or was removed never campaigns.
 
 When a leader's process dies, its connections close. The followers then wait a short random time
 instead of the election timeout. If only one connection broke, pre-vote protects the leader, because
-the other members still hear from it.
+the other members are still in contact with it.
 """
 
 from __future__ import annotations
@@ -27,8 +27,9 @@ LEADER_GONE_S = (0.02, 0.15)
 # Delay after a failed pre-vote. It is short because a pre-vote is cheap and changes no term, and a
 # peer may simply not have noticed yet that the leader is gone.
 RETRY_S = (0.1, 0.3)
-# A leader that is not a known voter is accepted after this many election timeouts of silence. By
-# then the known voters would have elected a leader among themselves.
+# A leader that is not a known voter is accepted only after the previous leader has been silent for
+# this many election timeouts. By then the known voters would have elected a leader among
+# themselves.
 UNKNOWN_LEADER_TIMEOUTS = 2
 
 
@@ -58,7 +59,7 @@ class Election:
         self.is_joining = False
 
     def step(self, *, is_late: bool) -> None:
-        """Campaign if it is time. `is_late` means that peers' messages may still be unread."""
+        """Start a campaign if one is due. `is_late` means that peers' messages may still be unread."""
         member, now = self._member, monotonic()
         is_electable = member.is_voter and not self.is_joining and not member.journal.fault
         has_majority = len(self._pre_votes) + 1 >= member.quorum_size
@@ -84,10 +85,11 @@ class Election:
         """Return True if an election may start. PySyncObj calls this right before each election."""
         may_campaign, self._may_campaign = self._may_campaign, False
         if may_campaign and self._is_restarted:
-            # The disk may have been restored to an older state. The next term may then have had a
-            # leader already, and two different entries could get the same index and term. Unix time
-            # in seconds exceeds all earlier terms. (This does not stop the member from voting for
-            # an outdated log until it has caught up.)
+            # The disk may have been restored to an older state. In that case the next term may
+            # already have had a leader, and two different entries could get the same index and
+            # term. Avoid this by using the Unix time in seconds, which exceeds all earlier terms.
+            # (Until it has caught up, the member can still vote for a candidate with an outdated
+            # log.)
             self._member.campaign_above(wall_s())
         return may_campaign
 
@@ -117,7 +119,7 @@ class Election:
         return monotonic() - self._member.heard_at
 
     def on_peer_silent(self, peer: Peer) -> None:
-        """Campaign soon if the peer whose incoming connection closed is the leader."""
+        """Handle a closed incoming connection by campaigning soon if the peer was the leader."""
         member = self._member
         if peer == member.leader and not member.is_leader and not member.is_candidate:
             member.set_leader(None)
@@ -174,7 +176,7 @@ class Election:
             self._member.step(peer, message)
 
     def on_vote(self, peer: Peer, message: Message) -> None:
-        """Count each voter once, since PySyncObj would count a repeated message again."""
+        """Count a vote, ignoring duplicates. PySyncObj would count a repeated message twice."""
         term = self._member.term
         if message["term"] == term and (term, peer.id) not in self._votes:
             self._votes = {vote for vote in self._votes if vote[0] == term}

@@ -37,7 +37,7 @@ from cube.raft.storage.snapshots import SnapshotPieces
 # enough that a hundred slow readers fit in memory.
 ANSWER_ENTRIES_MAX = 5_000
 ANSWER_ENTRY_BYTES_MAX = 1 << 20
-# The longest wait before a response, so that the requester knows that this member is alive.
+# Maximum wait before responding, so that the requester can tell that this member is alive.
 WAIT_MS_MAX = 5_000
 # The number of encoded responses cached for other members.
 RESPONSE_CACHE_SIZE = 4
@@ -48,10 +48,11 @@ _KINDS = (KIND_DATA, KIND_NO_OP, KIND_MEMBERS)
 
 
 class Office(msgspec.Struct, frozen=True):
-    """The leadership as known to the responding member. `leader` is empty if unknown.
+    """The current leader and term, as known to the responding member.
 
-    `is_current` means that the member hears from the leader and is not far behind it. `cluster`
-    includes the lineage, and entries from another cluster or lineage are rejected.
+    `leader` is empty if unknown. `is_current` means that the member is in contact with the leader
+    and is nearly caught up. `cluster` includes the lineage. Entries from another cluster or lineage
+    are rejected.
     """
 
     term: _Index

@@ -1,14 +1,16 @@
-"""Fetch the log from any other member, as learners must, since the leader sends them nothing.
+"""Fetch the log from another member.
 
-cube.cluster.log_follower polls a voter over HTTP and passes the responses to take(). They contain
-only committed entries, so a learner never discards an entry, except uncommitted ones from its time
-as a voter. A learner acknowledges nothing and counts towards no quorum.
+Learners must fetch the log, because the leader does not send it to them. cube.cluster.log_follower
+polls a voter over HTTP and passes the responses to take(). The responses contain only committed
+entries, so a learner never discards an entry, except for uncommitted entries from its time as a
+voter. A learner sends no acknowledgements and does not count towards a quorum.
 
 The responses also name the leader. A learner stays connected to the leader and forwards proposals
 to it, like a follower.
 
-A voter that hears from no leader may fetch the log too, since it may have been removed without
-knowing. Committed entries cannot contradict its votes or any acknowledgement that still counts.
+A voter that has lost contact with the leader may fetch the log too, since it may have been removed
+without being notified. This is safe because committed entries cannot contradict the voter's votes
+or any of its acknowledgements that are still valid.
 """
 
 from __future__ import annotations
@@ -23,8 +25,8 @@ from cube.raft.member import Member
 from cube.raft.replication import Replication
 from cube.raft.storage.snapshots import SnapshotStore
 
-# A learner forgets the leader if no response confirms it for this long, which spans several missed
-# responses.
+# A learner forgets the leader if no response has confirmed the leader for this long. The timeout
+# allows for several missed responses.
 LEADER_CONFIRMATION_TIMEOUT_S = 4.0
 
 
@@ -125,8 +127,8 @@ class Learner:
         """
         member = self._member
         member.observe_term(office.term)
-        # A lower term means a stale response, unless this member once campaigned and is ahead of
-        # all others.
+        # A lower term means a stale response, unless this member's term is ahead of the cluster's
+        # because it once campaigned.
         if member.is_voter or (office.term < member.term and not office.is_current):
             return
         has_leader = office.leader not in ("", member.address)
@@ -134,7 +136,7 @@ class Learner:
         member.set_leader(leader, is_heard=has_leader and office.is_current)
 
     def step(self) -> None:
-        """Keep a learner connected to the leader, and forget a leader that is no longer confirmed."""
+        """Keep a learner connected to the leader, and forget the leader if its confirmation expires."""
         member, transport = self._member, self._transport
         if not member.is_voter and monotonic() - member.heard_at > LEADER_CONFIRMATION_TIMEOUT_S:
             member.set_leader(None)

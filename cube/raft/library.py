@@ -55,7 +55,7 @@ class Reason:
     UNKNOWN_OUTCOME: Final = 7
 
 
-# This is CLOCK_MONOTONIC_RAW, so never compare its deadlines with those of another clock.
+# This clock is CLOCK_MONOTONIC_RAW, so never compare its times with times from another clock.
 monotonic: Callable[[], float] = pysyncobj.monotonic.monotonic
 
 POLL_READ: int = POLL_EVENT_TYPE.READ

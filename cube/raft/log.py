@@ -1,4 +1,7 @@
-"""PySyncObjLog, which implements the Log port on the caller's event loop on top of thread.py."""
+"""PySyncObjLog, the implementation of the Log port.
+
+It runs on the caller's event loop and passes requests to the Raft thread in thread.py.
+"""
 
 from __future__ import annotations
 
@@ -35,10 +38,10 @@ from cube.raft.transport.sockets import AddressFinder
 
 logger = logging.getLogger(__name__)
 
-# How long stop() tries to transfer leadership first.
+# How long stop() tries to transfer leadership before shutting down.
 STOP_TRANSFER_MS = 1_000
-# The Raft thread answers each request by its deadline. After this extra time, it is considered
-# hung.
+# The Raft thread should answer each request by the request's deadline. If the answer is this much
+# later, the thread is considered hung.
 BACKSTOP_MS = 1_000
 # Timeout for storing one feed response from another member.
 TAKE_MS = 60_000
@@ -110,20 +113,20 @@ class _Pending:
 class PySyncObjLog:
     """A Log backed by PySyncObj. See cube.ports.log.Log for the contract of each method.
 
-    `members` are the other founders, or the members that a joining member listens to. They apply
-    only until the log itself lists the voters. `joining` persists across restarts until the
-    member's own addition is committed. `cluster` and `lineage` separate different clusters and
-    different histories of one cluster; `lineage` is used only on the first start. `stamp` and
-    `on_fatal` are called on the Raft thread. `on_fatal` reports that a bug in the replica or this
-    adapter has stopped the log.
+    `members` lists the other founders or, for a joining member, the members to accept messages
+    from. The list applies only until the log itself lists the voters. `joining` persists across
+    restarts until the member's own addition is committed. `cluster` distinguishes clusters, and
+    `lineage` distinguishes histories of one cluster. `lineage` is used only on the first start.
+    `stamp` and `on_fatal` are called on the Raft thread. `on_fatal` reports that a bug in the
+    replica or this adapter has stopped the log.
 
-    With `tls`, every connection uses mutual TLS 1.3. Without it, the member uses only loopback, and
-    any process on this host can pose as a peer.
+    With `tls`, every connection uses mutual TLS 1.3. Without `tls`, the member uses only loopback,
+    and any process on this host can pose as a peer.
 
-    `address` is the member's permanent name, which is the address it first had. `at` is its current
-    address, if different. `listen_at` is the local address to bind if peers dial another one, such
-    as 0.0.0.0 or the target of a port forward. `find` returns the current addresses of other
-    members.
+    `address` is the member's original address, which serves as its permanent name. `at` is its
+    current address, if different. `listen_at` is the local address to bind if that differs from the
+    address that peers dial; examples are 0.0.0.0 and the target of a port forward. `find` returns
+    the current addresses of other members.
     """
 
     def __init__(
@@ -214,7 +217,7 @@ class PySyncObjLog:
         return await self._commit(unstamped(data), timeout_ms)
 
     async def barrier(self, timeout_ms: int) -> int:
-        """Wait for a barrier. Callers that arrive while one is in flight share the next one."""
+        """Wait for a barrier. Callers that arrive during a pending barrier share the next barrier."""
         deadline = monotonic() + timeout_ms / 1000
         while (left_s := deadline - monotonic()) > 0:
             if self._barrier_next is None:
@@ -288,12 +291,12 @@ class PySyncObjLog:
     # -- additions to the Log port -----------------------------------------------------------------
 
     def recheck_peers(self) -> None:
-        """Schedule the closing of connections to nodes that were removed or changed their address.
+        """Ask the Raft thread to disconnect from nodes that were removed or changed their address.
 
-        Call this on the event loop that called start(), whenever either may have happened.
+        Call this whenever such a change may have happened, on the event loop that called start().
         """
-        # A restart applies the log only up to the saved commit index, and would otherwise readmit
-        # those nodes.
+        # Save the commit index. A restart applies the log only up to the saved index, so it could
+        # otherwise readmit the removed nodes.
         self._thread.call(lambda node: node.journal.note_commit_index())
         self._thread.call(lambda node: node.transport.recheck_peers())
 

@@ -1,8 +1,9 @@
-"""A wrapper that presents PySyncObj's object in the terms of the Raft paper.
+"""A wrapper around PySyncObj's main object that uses the terminology of the Raft paper.
 
 This is the only module that touches PySyncObj's private names. PySyncObj still drives each
 iteration, holds elections, counts votes and makes a leader step down. replace_methods() substitutes
-Cube's code for its other methods. If a new release drops one of the names, a test reports which.
+Cube's code for PySyncObj's other methods. If a new release of PySyncObj drops one of the private
+names, a test reports the missing name.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class Member:
     # Index of the leader's first entry. Once it is committed, so are all earlier entries.
     no_op_index: int | None = _private("noopIDx")
     heartbeat_due: float = _private("newAppendEntriesTime")
-    # When this member campaigns, unless it hears from a leader first.
+    # The time at which this member will campaign, unless it hears from a leader first.
     election_deadline: float = _private("raftElectionDeadline")
     # True if the leader has asked this member to campaign immediately.
     is_transferee: bool = _private("transferInProgress")
@@ -135,9 +136,10 @@ class Member:
         self._raft.addOnTickCallback(callback)
 
     def run_turn(self, wait_s: float, quorum_s: float) -> None:
-        """Campaign if it is time, run the replace_methods() callbacks, and wait up to `wait_s`.
+        """Run one iteration of the Raft loop.
 
-        A leader steps down if no majority has responded for `quorum_s`.
+        Campaign if an election is due, run the replace_methods() callbacks, and wait up to
+        `wait_s`. A leader steps down if no majority has responded for `quorum_s`.
         """
         if self.is_leader:
             self.heard_at = monotonic()
@@ -152,7 +154,10 @@ class Member:
             self._raft._SyncObj__pipeNotifier.notify()
 
     def close_pipe(self) -> None:
-        """Close the wake-up pipe. Call this last, since a later wake() could write to another file."""
+        """Close the wake-up pipe.
+
+        Call this last, since a later wake() could write to a reused file descriptor.
+        """
         pipe = self._raft._SyncObj__pipeNotifier
         os.close(pipe._PipeNotifier__pipeR)
         os.close(pipe._PipeNotifier__pipeW)
@@ -183,7 +188,7 @@ class Member:
             self._raft._SyncObj__onLeaderChanged()  # PySyncObj omits this call
 
     def become_follower(self, term: int, leader: Peer | None) -> None:
-        """Follow `leader`, which has just sent a message, or wait for a leader if it is None."""
+        """Follow `leader`, which has just sent a message. If `leader` is None, wait for a leader."""
         if term > self.term:
             self.is_transferee = False
             self._raft._SyncObj__setCurrentTerm(term, None)
@@ -212,7 +217,7 @@ class Member:
         self.term = max(self.term, term)
 
     def transfer_to(self, peer: Peer) -> bool:
-        """Ask `peer` to campaign immediately. Return False if it lacks part of the log."""
+        """Ask `peer` to campaign immediately. Return False if the peer lacks part of the log."""
         reasons: list[int] = []
         self._raft.transferLeadership(peer, lambda _result, reason: reasons.append(reason))
         return reasons == [Reason.SUCCESS]

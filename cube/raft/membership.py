@@ -1,11 +1,11 @@
 """Change the set of voters, one change at a time.
 
-PySyncObj makes several changes at once. Here they are queued, and a change is appended only after
-the previous change and the leader's first entry are committed.
+PySyncObj makes several changes at once. This module queues the changes instead, and appends each
+only after the previous change and the leader's first entry are committed.
 
-PySyncObj also adds voters that are down, which can cost the quorum. Here a new member catches up
-before it becomes a voter. Until then, the leader sends it entries like a follower but does not
-count it.
+PySyncObj also adds voters that are down, which can cause a loss of quorum. This module makes a new
+member catch up before it becomes a voter. Until then, the leader sends entries to the member but
+does not count it towards the quorum.
 
 A leader cannot remove itself and must transfer leadership first.
 """
@@ -51,7 +51,7 @@ class Change:
 
 
 class Membership:
-    """The queue of requested voter changes, which it carries out one at a time."""
+    """A queue that carries out requested voter changes one at a time."""
 
     def __init__(self, member: Member, replication: Replication, proposals: Proposals) -> None:
         self._member = member
@@ -116,14 +116,14 @@ class Membership:
 
     def _append_voters(self, change: Change, voters: frozenset[str]) -> None:
         change.is_appended = True
-        # hold until the voters are updated, so new ones also get the entry
+        # delay sending until the voters are updated, so that new voters also get the entry
         self._replication.hold()
         index = self._proposals.append(encode_members(voters), change.settle)
         self._member.set_configuration(self._member.configuration.appended(index, voters))
         self._replication.release()
 
     def progress(self) -> tuple[Progress, ...]:
-        """Return the other members' replication progress, or nothing if this is not the leader."""
+        """Return the other members' replication progress. The result is empty except on the leader."""
         member, now = self._member, monotonic()
         if not member.is_leader:
             return ()

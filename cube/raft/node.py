@@ -39,7 +39,7 @@ from cube.raft.transport.transport import PeerTransport
 
 logger = logging.getLogger(__name__)
 
-# The journal saves the commit index, and overdue replies expire, at least this often.
+# Maximum time between saving the commit index and between checks for overdue replies.
 POLL_S_MAX = 1.0
 # A voter that lacks more committed entries than this is still catching up, so learners should not
 # follow it.
@@ -165,9 +165,10 @@ class RaftNode:
     def turn(self) -> None:
         """Do all work that is due, then wait for a message, a command or the next deadline.
 
-        The order of the steps protects the data. A vote is on disk before it is sent. A follower
-        syncs its new entries once per iteration and then acknowledges them. The leader sends its
-        entries first, syncs while the followers do, and only then counts itself.
+        The order of operations prevents data loss. A vote is written to disk before it is sent. A
+        follower syncs its new entries once per iteration and then acknowledges them. The leader
+        sends its entries first and syncs them in parallel with the followers. Only then does it
+        count itself towards the majority.
         """
         now = monotonic()
         late_s = now - self._listened_at if self._listened_at else 0.0
@@ -186,8 +187,8 @@ class RaftNode:
     def tick(self, wait_s: float, late_s: float = 0.0) -> None:
         """Run PySyncObj's part of an iteration.
 
-        After a pause of `late_s`, peers' messages are still unread, so their silence is not held
-        against them.
+        `late_s` is how long this thread was paused. Peers' messages from that period are still
+        unread, so the pause does not count towards their timeouts.
         """
         is_late = late_s > self.member.settings.heartbeat_ms / 1000
         self.replication.hold()
@@ -213,7 +214,8 @@ class RaftNode:
         self.journal.sync()
         is_alone = member.quorum_size == 1 and member.is_leader
         if is_alone and self.journal.last_index > member.commit_index:
-            member.wake()  # a sole voter gets no reply to wake it for the commit
+            # a sole voter receives no reply that would wake the thread to commit the entry
+            member.wake()
 
     @property
     def _may_take_proposals(self) -> bool:
@@ -298,7 +300,7 @@ class RaftNode:
     # --- status
 
     def _has_quorum(self) -> bool:
-        """Return True if a majority (for a leader) or the leader (otherwise) was heard recently."""
+        """Return True if this member has recently heard from the leader or, as leader, from a majority."""
         member, now = self.member, monotonic()
         window = member.settings.election_max_ms / 1000
         if self.journal.fault:

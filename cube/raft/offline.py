@@ -1,12 +1,12 @@
 """Read and recover a Raft member's directory while no agent is running.
 
-read_contents() is read-only. A recovery atomically writes one small file, `order`, which is applied
-the next time the directory is opened. Every step is idempotent, so the next start resumes an
-interrupted recovery. Nothing changes before the file is written; afterwards, only the backup copy
-can undo the recovery.
+read_contents() is read-only. A recovery atomically writes its instructions to one small file, named
+`order`. The instructions are applied the next time the directory is opened. They are idempotent, so
+the next start resumes an interrupted recovery. Nothing changes before the file is written;
+afterwards, the recovery can be undone only from the backup copy.
 
-The recovery order makes this member the only voter, with a new lineage and a term far above all
-earlier ones. Members of the old lineage can neither vote here nor send entries.
+A recovery makes this member the only voter, with a new lineage and a term far above all earlier
+terms. Members of the old lineage can neither vote here nor send entries.
 """
 
 from __future__ import annotations
@@ -48,8 +48,8 @@ from cube.raft.storage.records import SegmentHead, Tail
 from cube.raft.storage.snapshots import SnapshotHeader, read_snapshot, write_snapshot
 
 ORDER = "order"
-# Added to the highest term. The excluded members would need a week of elections to reach the
-# result.
+# A recovery adds this to the highest term. The excluded members would need a week of elections to
+# reach the new term.
 TERM_LEAP = 1 << 20
 
 
@@ -96,9 +96,9 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Order(msgspec.Struct, frozen=True, kw_only=True):
-    """A recovery instruction that makes this member the only voter of `lineage` in `term`.
+    """A recovery instruction that makes this member the only voter.
 
-    It also appends `commands` with the timestamp `at_ms`.
+    It sets the member's `lineage` and `term`, and appends `commands` with the timestamp `at_ms`.
     """
 
     term: int
@@ -223,7 +223,7 @@ def apply_recovery_order(directory: Path, settings: RaftSettings) -> None:
 
 
 def _append(journal: FileJournal, order: Order, address: str) -> None:
-    """Append the order's entries in one batch, so that a crash leaves all or none.
+    """Append the recovery order's entries in one batch, so that a crash leaves all or none of them.
 
     The entries are committed immediately because there is no other voter.
     """

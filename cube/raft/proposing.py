@@ -31,8 +31,8 @@ class Submission:
     """A command waiting to be appended to the log.
 
     The Raft thread calls `settle` once with the outcome, unless the command was withdrawn first. A
-    command forwarded by a peer also has `on_placed`, because the peer waits for the position
-    (index, term) in the leader's log instead of the outcome.
+    command forwarded by a peer also has an `on_placed` callback, because the peer waits only for
+    the command's position (index, term) in the leader's log.
     """
 
     __slots__ = ("command", "is_waiting", "on_placed", "settle")
@@ -81,7 +81,7 @@ class SubmissionQueue:
         return None
 
     def withdraw(self, submission: Submission) -> bool:
-        """Withdraw a submission. Return True if it was still queued and so will never be logged."""
+        """Withdraw a submission. Return True if it was still queued and so will never be appended."""
         with self._lock:
             was_waiting, submission.is_waiting = submission.is_waiting, False
             return was_waiting
@@ -183,7 +183,8 @@ class Proposals:
             submission.settle(None, Reason.NOT_LEADER)
             return
         if not member.is_voter and not self._transport.is_heard(leader):
-            # The leader replies on its own connection, which it opens once it sees this member's.
+            # The leader replies over its own connection, which it opens only after it sees this
+            # member's connection.
             submission.settle(None, Reason.MISSING_LEADER)
             return
         self._request_id += 1
@@ -205,8 +206,8 @@ class Proposals:
         if "error" in message:
             settle(None, message["error"])
         elif message["log_idx"] <= self._member.applied_index:
-            # A snapshot may have overtaken the reply, and it does not show which entry was at this
-            # index.
+            # A snapshot may have arrived before the reply, and a snapshot does not show which entry
+            # was at this index.
             settle(None, Reason.UNKNOWN_OUTCOME)
         else:
             self._applier.wait_for(message["log_idx"], message["log_term"], settle)

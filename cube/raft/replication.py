@@ -1,13 +1,14 @@
 """The leader and follower sides of AppendEntries and InstallSnapshot.
 
-In the Raft library, a follower truncates acknowledged entries whenever a message overlaps them, and
-the leader causes such overlaps because an acknowledgement moves the next index back. Here, a
+In PySyncObj, a follower truncates acknowledged entries whenever a message overlaps them. The leader
+causes such overlaps, because an acknowledgement moves the next index back. In this module, a
 follower skips entries it already has, truncates only when terms conflict, and acknowledges only the
-entries it has compared. A success never moves the next index back. Acknowledgements carry their
-term, so stale ones are ignored.
+entries it has compared. A successful acknowledgement never moves the next index back.
+Acknowledgements carry their term, so that stale acknowledgements can be ignored.
 
-One encoded message serves all receivers that need the same entries. New entries are sent once per
-loop iteration. So are acknowledgements, after the journal is synced.
+One encoded message serves all receivers that need the same entries. New entries and
+acknowledgements are sent once per loop iteration. Acknowledgements are sent only after the journal
+is synced.
 """
 
 from __future__ import annotations
@@ -146,7 +147,10 @@ class Replication:
         raise BadPacket("it contradicts a committed entry, and is not a voter here")
 
     def _ack(self, peer: Peer, next_index: int, *, success: bool, reset: bool) -> None:
-        """Queue an acknowledgement for flush_acks(). A success also covers earlier successes."""
+        """Queue an acknowledgement for flush_acks().
+
+        A positive acknowledgement also covers all earlier positive acknowledgements.
+        """
         term = self._member.term
         queued_ack = self._acks.get(peer)
         if (

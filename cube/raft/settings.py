@@ -7,7 +7,7 @@ import msgspec
 from cube.ports.log import ENTRY_BYTES_MAX
 from cube.raft.storage.journal import SEGMENT_BYTES
 
-# Must exceed the size of any command. The Raft library splits commands of this size into chunks and
+# This must exceed the size of any command. PySyncObj splits commands of this size into chunks and
 # may flag the last chunk twice.
 APPEND_BATCH_BYTES_MAX = ENTRY_BYTES_MAX + 1024
 # A leader steps down if no majority has replied for this long. The library's default of 30 s would
@@ -28,8 +28,8 @@ class RaftSettings(msgspec.Struct, frozen=True):
     heartbeat_ms: int = 150
     election_min_ms: int = 600
     election_max_ms: int = 1_200
-    # Number of entries between snapshots. Each member adds up to 50 %, depending on its address, so
-    # that members do not all write snapshots at the same time.
+    # Number of entries between snapshots. Each member increases this by up to 50%, depending on its
+    # address, so that members do not all write snapshots at the same time.
     snapshot_every: int = 10_000
     # Number of entries kept in the journal although a snapshot covers them, so that a briefly
     # absent member can catch up without a snapshot.

@@ -110,7 +110,7 @@ class RaftThread:
     # -- called on the Raft thread -----------------------------------------------------------------
 
     def settle(self, outcome: Outcome) -> None:
-        """Queue an outcome, so that one event loop call delivers all outcomes of this iteration."""
+        """Queue an outcome, so that this iteration's outcomes are delivered in one event loop callback."""
         self._outcomes.append(outcome)
 
     def _run(self, started: asyncio.Future[None]) -> None:
@@ -180,7 +180,7 @@ class RaftThread:
             self._post(self._on_status, status)
 
     def _publish_view(self, view: View) -> None:
-        """Give the feed the view from which it answers other members, and wake its waiters."""
+        """Publish the current view of the log to the feed, and wake the feed's waiting requests."""
         self._feed.view = view
         if self._feed.is_awaited:
             feed_state = (view.commit_index, view.office, view.fault)
@@ -194,7 +194,7 @@ class RaftThread:
             self._post(_deliver_outcomes, outcomes)
 
     def _post(self, function: Callable[..., None], *arguments: object) -> None:
-        """Run `function` on the caller's event loop, unless that is closed. Never raises."""
+        """Run `function` on the caller's event loop, unless the loop is closed. Never raise."""
         assert self._loop is not None
         try:
             self._loop.call_soon_threadsafe(function, *arguments)

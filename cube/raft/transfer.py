@@ -1,6 +1,7 @@
 """Transfer Raft leadership to a follower.
 
-Commands are held back until the follower has caught up; it then starts an election immediately.
+New commands are delayed until the follower has caught up. The follower then starts an election
+immediately.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Troubleshooting advice for task failures, chosen by error code.
 
-For example, suggesting the logs is useless if the task never ran.
+The advice must fit the error. For example, there is no point in checking the logs of a task that
+never ran.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from cube.model.reasons import IMAGE_CHECK, TaskReason, task_reason_of
 
 
 def is_job_error(code: str) -> bool:
-    """Return True if the error is caused by the job, so any other node would fail the same way."""
+    """Return True if the job itself causes the error, meaning that it would occur on any node."""
     return code in IMAGE_ERRORS or code in KEYS or code in BAD_OPTION
 
 

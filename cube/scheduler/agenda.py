@@ -1,9 +1,9 @@
 """The queue that determines which jobs a plan examines, and in which order.
 
-High-priority and older jobs come first. A job with nothing to do leaves the queue until it changes,
-or until a node change may affect it. Each plan examines a limited number of jobs, and the next plan
-continues where it stopped. A round is the sequence of plans that covers the queue from the first
-job to the last.
+High-priority and older jobs come first. A job with nothing to do leaves the queue until the job
+changes or a node change may affect it. Each plan examines a limited number of jobs, and the next
+plan continues from that point. A round is the sequence of plans that covers the queue from the
+first job to the last.
 """
 
 from __future__ import annotations
@@ -20,16 +20,17 @@ from cube.scheduler.plan_draft import PlanDraft
 from cube.scheduler.precheck import draining_nodes, quick_check
 from cube.scheduler.work import JobWork
 
-# Limits per plan on the groups to place and on the work done, in cost units of one task check
-# (about 1 µs). A job is always examined completely. Like the placement limits in plan_draft, these
-# exist because planning blocks the event loop.
+# Per-plan limits on the number of groups to place and on the work done. Work is measured in cost
+# units, where one unit is one task check (about 1 µs). A job is always examined completely. Like
+# the placement limits in plan_draft, these limits exist because planning blocks the event loop.
 REQUESTS_MAX = 400
 PLAN_COST_MAX = 10_000
 JOB_COST = 30  # fixed cost per job, whether or not its tasks are checked
 RECONCILE_COST = 5  # cost of reconciling one task
 SLOTS_PER_COST_UNIT = 10  # requested slots per cost unit, whether or not they are placed
 COMPARE_COST = 2  # cost of matching one node against a condition that no plan has cached yet
-# Schedules parsed per plan, at 70 µs each. A new leader has to parse those of all cron jobs.
+# Maximum schedules parsed per plan; each takes 70 µs. A new leader has to parse the schedule of
+# every cron job.
 SCHEDULES_MAX = 250
 
 _QueueKey = tuple[int, int, str, JobId]
@@ -67,9 +68,10 @@ class Agenda:
         self._examined: set[JobId] = set()
         self._revisited: set[JobId] = set()
         self._round_wake_at_ms: int | None = None
-        self._full_at: int | None = None  # priority of the job that filled the last plan
-        # Budgets for this plan. Jobs revisited within a round use the second, which is half as
-        # large.
+        # priority of the job at which the last plan reached its size limit
+        self._full_at: int | None = None
+        # Work budgets for this plan. Jobs revisited within a round use the second budget, which is
+        # half the size of the first.
         self._first_budget, self._second_budget = _Budget(0), _Budget(0)
         self._examined_in_plan: list[JobId] = []
         self._newly_idle: set[JobId] = set()
@@ -98,10 +100,11 @@ class Agenda:
     def due(
         self, state: ClusterState, now_ms: int, draft: PlanDraft, ahead: ApplyPlan | None
     ) -> Iterator[tuple[Job, bool]]:
-        """Yield each job that needs a full check, and whether its tasks are known to be well placed.
+        """Yield each job that needs a full check, with a flag for whether its tasks are well placed.
 
-        The caller must report each result with `done` and exhaust the iterator, so that the draft
-        records whether and when more work is due. For `ahead`, see Scheduler.plan.
+        The flag is True only if the tasks are known to be on suitable nodes. The caller must report
+        each result with `done` and exhaust the iterator, so that the draft records when more work
+        is due. For `ahead`, see Scheduler.plan.
         """
         queue = self._catch_up(state)
         busy = frozenset[JobId]() if ahead is None else _jobs_of(state, ahead)
@@ -115,7 +118,8 @@ class Agenda:
         for key in queue:
             job = state.jobs[key[-1]]
             if full_at is not None and job.spec.priority < full_at:
-                is_cut = True  # reserve the free capacity for the rest of a higher-priority job
+                # keep the free capacity for the remaining tasks of a higher-priority job
+                is_cut = True
                 break
             if job.id in self._examined or job.id in busy or self._is_sleeping(job, draft, now_ms):
                 continue
@@ -181,10 +185,10 @@ class Agenda:
         return True
 
     def _end_round(self, draft: PlanDraft, *, is_cut: bool) -> None:
-        """Finish a plan, and also the round unless the plan was cut short.
+        """Finish a plan. Also finish the round, unless the plan was cut short.
 
-        After a plan is cut short, the next one continues where it stopped. Together, such plans
-        examine every job once, and the last of them records when the next plan is due.
+        If a plan is cut short, the next plan continues from that point. Together, the plans of a
+        round examine every job once. The last of them records when the next plan is due.
         """
         draft.wake(self._round_wake_at_ms)
         if is_cut:

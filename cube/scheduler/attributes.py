@@ -87,7 +87,7 @@ def format_condition(condition: Constraint | Affinity) -> str:
 def unsatisfiable_reason(condition: Constraint | Affinity) -> str:
     """Return why the condition can never match, as a sentence fragment, or "" if it can match.
 
-    Older jobs may contain patterns that are now rejected.
+    Jobs submitted under an older release may contain patterns that are now rejected.
     """
     return (
         patterns.pattern_error(_as_string(condition.value))

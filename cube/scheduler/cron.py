@@ -1,10 +1,11 @@
-"""Pure functions that decide when a cron job is due and which step to take.
+"""Pure functions that decide when a cron job is due and what action to take.
 
 The inputs are the schedule, the earlier decisions and the current time.
 
-Schedules behave as in Debian's cron. A job with a fixed time of day runs once a day, even when the
-clocks change: it runs at the next minute that exists, and never twice. A job that runs every few
-minutes or every hour follows elapsed time.
+Schedules behave as in Debian's cron. A job with a fixed time of day runs once a day, even when
+daylight saving time starts or ends. If its time is skipped, the job runs at the next valid minute;
+if its time is repeated, the job runs only once. A job that runs every few minutes or every hour
+follows elapsed time.
 """
 
 from __future__ import annotations
@@ -29,9 +30,10 @@ from cube.model.units import format_duration
 from cube.scheduler import dependencies
 from cube.scheduler.restart import Next, slot_history
 
-# As in Vixie cron, a larger jump is treated as a time correction rather than a clock change.
+# As in Vixie cron, a larger clock jump is treated as a time correction rather than a daylight
+# saving change.
 EARLY_MS_MAX = 3 * 3_600_000
-FAILED_NAMED_MAX = 5  # maximum number of tasks whose exit codes a failed run's record lists
+FAILED_NAMED_MAX = 5  # maximum number of task exit codes listed in the record of a failed run
 _MINUTE_MS = 60_000
 _UTC = datetime.UTC
 
@@ -39,7 +41,7 @@ _UTC = datetime.UTC
 class Decision(msgspec.Struct, frozen=True):
     """The scheduling decision for a cron job.
 
-    `step` is the step that is due now. `wake_at_ms` is None if the job will never be due again.
+    `step` is the action that is due now. `wake_at_ms` is None if the job will never be due again.
     `problem` is set if the schedule cannot be evaluated on this node.
     """
 
@@ -52,7 +54,7 @@ NOTHING_DUE = Decision()
 
 
 def decide(job: Job, now_ms: int) -> Decision:
-    """Return the step that is due for a cron job, if any, and when to check again."""
+    """Return the action that is due for a cron job, if any, and the time of the next check."""
     spec, cron = job.spec.cron, job.cron
     if spec is None or cron is None or job.stopped or job.deleted:
         return NOTHING_DUE
@@ -136,7 +138,7 @@ def next_due_ms(spec: CronSpec, after_ms: int) -> int | None:
 def next_run_ms(job: Job) -> int:
     """Return when the job's next run is due, or 0 if there is none or it cannot be computed.
 
-    The time is in the past if the scheduler has not yet processed it.
+    The result is in the past if the scheduler has not yet processed a run that is due.
     """
     spec, cron = job.spec.cron, job.cron
     if spec is None or cron is None or job.stopped or job.deleted:
@@ -153,8 +155,8 @@ def times_after(spec: CronSpec, after_ms: int) -> Iterator[int]:
     start = datetime.datetime.fromtimestamp(after_ms // 1000, _UTC)
     for at in CronSim(spec.schedule, start.astimezone(_zone(spec.timezone))):
         at_ms = int(at.timestamp()) * 1000
-        # In the hour that repeats when the clocks go back, cronsim starts with times from the first
-        # pass.
+        # When the clocks go back, an hour repeats, and cronsim starts with times from the first
+        # occurrence of that hour.
         if at_ms > last_ms:
             last_ms = at_ms
             yield at_ms
@@ -222,8 +224,9 @@ def explain_schedule(job: Job, now_ms: int) -> Explanation:
 def jobs_that_ran_early(jobs: Iterable[Job], now_ms: int) -> tuple[JobId, ...]:
     """Return the cron jobs that must not repeat their last run when the clock goes back to `now_ms`.
 
-    As in Vixie cron, a run that happened up to a few hours early still counts. The exception is a
-    job that runs more often than that, because it would pause for longer than its schedule allows.
+    As in Vixie cron, a run that happened up to a few hours early still counts. However, the run
+    does not count if it was early by more than the job's interval, because the job would otherwise
+    pause for too long.
     """
     found = []
     for job in jobs:

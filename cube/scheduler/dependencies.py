@@ -1,4 +1,4 @@
-"""Evaluate depends_on: a group that has never run waits for the groups that it names."""
+"""Evaluate `depends_on`, which delays a group's first start until its dependencies are ready."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def _problem(state: ClusterState, job: Job, name: str) -> str | None:
 
 
 def _still_done(job: Job, tasks: list[Task], slots: set[int]) -> set[int]:
-    """Return the slots among `slots` in which no task of another version has completed since."""
+    """Return the subset of `slots` in which no task of another version has completed more recently."""
     by_slot: dict[int, list[Task]] = {}
     for task in tasks:
         by_slot.setdefault(task.slot, []).append(task)
@@ -138,8 +138,8 @@ def _everywhere_problem(
 ) -> str | None:
     """Return why a group that runs on every node is not ready, or None if it is ready.
 
-    All of its live tasks must be healthy. A one-shot group must have completed on every suitable
-    node that accepts tasks.
+    To be ready, all of the group's live tasks must be healthy. A one-shot group must have completed
+    on every suitable node that accepts tasks.
     """
     live = [task for task in tasks if task.live]
     if not spec.one_shot:
@@ -156,7 +156,7 @@ def _everywhere_problem(
 
 
 def blocked_groups(spec: JobSpec, given_up: Collection[str]) -> set[str]:
-    """Return the groups of a batch job that depend, directly or not, on a group in `given_up`.
+    """Return a batch job's groups that depend, directly or indirectly, on a group in `given_up`.
 
     If such a group has not started yet, it never will.
     """
@@ -183,8 +183,8 @@ def _local_group_name(spec: JobSpec, dependency: str) -> str:
 def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
     """Return a `path: message` warning for each dependency on another job that cannot be met now.
 
-    Such a dependency is not an error, because it may appear later. `cube why` shows which groups
-    are waiting.
+    This is not an error, because the dependency may be deployed later. `cube why` shows which
+    groups are waiting.
     """
     found: list[str] = []
     for name, group in spec.groups.items():
@@ -230,5 +230,5 @@ def _shortfall(label: str, have: int, want: int) -> str | None:
 
 
 def started_before(tasks: Sequence[Task]) -> bool:
-    """Return True if the group has already started once, so depends_on no longer applies."""
+    """Return True if the group has started before, in which case `depends_on` no longer applies."""
     return any(task.live or task.started_at_ms for task in tasks)

@@ -19,16 +19,18 @@ from cube.scheduler.restart import up_to_date
 from cube.scheduler.work import WaitCause, WorkDraft
 
 REJECTIONS_MAX = 3  # per slot; with this many rejections, the nodes are unlikely to be at fault
-# per slot in a job's first version, where other groups may not have been ready yet
+# failures per slot in a job's first version, whose groups may fail because other groups are not
+# ready yet
 FIRST_FAILURES_MAX = 2
 NO_END_MS = 1 << 62  # means that the deadline is suspended
 PULL_MS_MAX = 3_600_000  # per image; the driver itself aborts and reports a stalled pull
 
 
 def judge(draft: WorkDraft, passes: Sequence[GroupPass], has_leftovers: bool) -> None:
-    """Set the draft's verdict on the deployment, or a wake-up time if one may follow later.
+    """Record in the draft whether the deployment has succeeded or failed.
 
-    `has_leftovers` is True if tasks remain from groups that the newest version no longer has.
+    If that cannot be decided yet, record when to check again. `has_leftovers` is True if tasks
+    remain from groups that the newest version no longer has.
     """
     job = draft.job
     deployment = job.deployment
@@ -95,9 +97,10 @@ def _failure(one: GroupPass) -> str:
 
 
 def _stays_unhealthy(one: GroupPass) -> str:
-    """Return why an update has failed if a new task has been unhealthy for `min_healthy`, else "".
+    """Return a failure reason if a new task has been unhealthy for `min_healthy`, or "" otherwise.
 
-    A task whose checks do not restart it never fails, and would hold up the rollback until the deadline.
+    If its health checks do not trigger a restart, an unhealthy task never fails. Without this rule,
+    the task would block the rollout until the deadline.
     """
     deployment = one.draft.job.deployment
     if deployment is None or not (deployment.may_go_back and one.phase.is_judged):
@@ -115,7 +118,7 @@ def _stays_unhealthy(one: GroupPass) -> str:
 
 
 def _failed_tasks(one: GroupPass) -> list[Task]:
-    """Return the failed tasks of the newest version that count against the open deployment.
+    """Return the newest version's failed tasks that count against the deployment in progress.
 
     Only failures since the last manual action on the deployment count. Groups that a rollback would
     not change are ignored.
@@ -137,10 +140,10 @@ def _failed_tasks(one: GroupPass) -> list[Task]:
 
 
 def _failure_limit(job: Job) -> int:
-    """Return the number of task failures in one slot that fails the deployment.
+    """Return how many task failures in one slot cause the deployment to fail.
 
-    If no rollback is possible, a group is retried after the other groups have had time to start,
-    because it may need them.
+    If no rollback is possible, a failed group is retried after the other groups have had time to
+    start, because it may depend on them.
     """
     deployment = job.deployment
     is_update = deployment is not None and deployment.may_go_back
@@ -172,7 +175,7 @@ def _watch_deadline(draft: WorkDraft, deployment: Deployment, passes: Sequence[G
 
 
 def _is_waiting_for_promotion(one: GroupPass) -> bool:
-    """Return True if the group's canaries have settled and await manual promotion."""
+    """Return True if the group's canaries have been healthy long enough and await manual promotion."""
     if not one.phase.is_gated:
         return False
     job = one.draft.job
@@ -185,7 +188,10 @@ def _is_waiting_for_promotion(one: GroupPass) -> bool:
 
 
 def _describe_unsettled(one: GroupPass, version: int) -> str:
-    """Describe how many of the group's slots are unsettled, with the first new task's message."""
+    """Describe how many of the group's slots are not yet up to date and healthy.
+
+    The description includes the status message of the first new task that is not serving.
+    """
     tasks_with_message = [
         task
         for task in one.tasks
@@ -200,7 +206,10 @@ def _describe_unsettled(one: GroupPass, version: int) -> str:
 
 
 def deadline_ms(job: Job, progress_ms: int) -> int | None:
-    """Return when the newest deployment fails without further progress, or None for no deadline."""
+    """Return when the newest deployment will fail unless it makes progress.
+
+    Return None if the deployment has no deadline.
+    """
     deployment = job.deployment
     if deployment is None or deployment.status is not DeploymentStatus.RUNNING:
         return None
@@ -220,7 +229,7 @@ def deadline_ms(job: Job, progress_ms: int) -> int | None:
 def progress_ms(state: ClusterState, job: Job, tasks: Iterable[Task]) -> int:
     """Return when the job's newest version last made progress, given all of the job's tasks.
 
-    The result is in the future while an operation is expected to last until then.
+    During an expected delay, the result is the future time at which the delay should end.
     """
     found = max([task_progress_ms(job, task) for task in tasks], default=0)
     deployment = job.deployment
@@ -257,10 +266,10 @@ def _expected_exit_ms(job: Job, task: Task) -> int:
 
 
 def untried_until_ms(draft: WorkDraft) -> int:
-    """Return until when empty slots are expected to wait for other tasks to stop.
+    """Return the time until which empty slots are expected to wait for other tasks to stop.
 
-    Those tasks leave no trace afterwards, so for a slot that has not yet run the newest version,
-    the deadline counts from when the slot can be filled.
+    The state keeps no record of this wait afterwards. For a slot that has not yet run the newest
+    version, the deadline therefore starts when the slot can be filled.
     """
     state, job = draft.state, draft.job
     leases = [entry for entry in draft.waiting if entry.cause is WaitCause.ON_PARTITION]
@@ -285,7 +294,7 @@ def untried_until_ms(draft: WorkDraft) -> int:
 
 
 def _dependencies_ready_ms(state: ClusterState, job: Job) -> int:
-    """Return when the job's dependencies in other jobs became ready, or NO_END_MS if some are not.
+    """Return when the job's dependencies in other jobs became ready, or NO_END_MS if any is not ready.
 
     A version that is waiting for another job has not been tried yet and must not be rolled back.
     """

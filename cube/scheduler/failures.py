@@ -30,7 +30,7 @@ SETTLED_MS = 60_000  # uptime after which a task has recovered from a single fai
 
 
 def is_failure(state: TaskState, reason: str) -> bool:
-    """Return True if a task that is, or was, in this state with this reason has failed."""
+    """Return True if this combination of task state and reason indicates a failure."""
     match state:
         case TaskState.STOPPING | TaskState.COMPLETED | TaskState.LOST:
             return False  # here, the reason explains why the task was stopped
@@ -78,8 +78,8 @@ def status_message(task: Task) -> str:
 def current_failure(task: Task) -> Reason | None:
     """Return the task's current failure, or None.
 
-    The failure belongs to the current attempt, or to the previous one if the current attempt is not
-    running yet.
+    The failure comes from the current attempt, or from the previous attempt if the current attempt
+    is not running yet.
     """
     if not is_failure(task.state, task.reason):
         return None
@@ -100,7 +100,8 @@ def failures_of(task: Task) -> list[Reason]:
         if (entry.reason or entry.message) and is_failure(entry.state, entry.reason)
     ]
     unique: list[Reason] = []
-    # history entries lack the exit code, so their message may be a substring of another
+    # history entries lack the exit code, so a duplicate's message may be a substring of the full
+    # message
     for failure in found:
         if failure is not None and not any(failure.message in other.message for other in unique):
             unique.append(failure)
@@ -108,7 +109,7 @@ def failures_of(task: Task) -> list[Reason]:
 
 
 def restart_cause(task: Task, earlier: Sequence[Task]) -> Reason | None:
-    """Return the failure that caused the task's current attempt, or None if it had another cause.
+    """Return the failure that led to the task's current attempt, or None if no failure did.
 
     `earlier` holds the finished tasks of the same slot and version, oldest first.
     """
@@ -121,7 +122,8 @@ def restart_cause(task: Task, earlier: Sequence[Task]) -> Reason | None:
         return None
     if own:
         return Reason(own[0].reason, cause_in(own[0].message or own[0].reason))
-    # The node merged its reports, so assume that the newest recorded failure is similar.
+    # The node merged several reports and this failure was not recorded. Assume that the newest
+    # recorded failure is similar.
     found = failures_of(task)
     return found[0] if found else None
 
@@ -137,9 +139,9 @@ def failing_nodes(
     The group is placed on these nodes only if it fits nowhere else. `tasks` holds all retained
     tasks of the group.
 
-    In-place restarts and rejections count. Failures of older versions do not, because they say
-    nothing about the newest one. Source: moby/swarmkit manager/scheduler/nodeinfo.go, taskFailed
-    and countRecentFailures.
+    In-place restarts and rejections count as failures. Failures of older versions are ignored,
+    because they say nothing about the newest version. Source: moby/swarmkit
+    manager/scheduler/nodeinfo.go, taskFailed and countRecentFailures.
     """
     since_ms = now_ms - FAILING_WINDOW_MS
     counted: dict[NodeId, int] = {}
@@ -160,8 +162,8 @@ def failed_since(task: Task, since_ms: int) -> bool:
 def failures_since(task: Task, since_ms: int) -> int:
     """Count the task's attempts that failed after `since_ms`, excluding manual restarts.
 
-    Reports may have been merged, so the count is based on attempt numbers. The history covers
-    roughly the last six attempts.
+    The count is based on attempt numbers, because the node may have merged several reports into
+    one. The history covers roughly the last six attempts.
     """
     count = 0
     for before, entry in zip(task.history, task.history[1:], strict=False):

@@ -1,8 +1,9 @@
-"""Filters that decide whether a node can take one more task of a group, and explain why not.
+"""Filters that decide whether a node can take one more task of a group.
 
-A filter returns None or a Reason. The scan over all nodes (mirror.py) calls the `STANDING` filters
-once per kind of group. It implements the other filters as columns (Mirror.checks, candidates.py),
-and tests/property/test_scheduler_walks.py checks that both implementations agree.
+A filter returns None to accept the node, or a Reason to reject it. The scan over all nodes
+(mirror.py) calls the `STANDING` filters once for each distinct set of group requirements. The scan
+has its own vectorised versions of the other filters (Mirror.checks, candidates.py).
+tests/property/test_scheduler_walks.py checks that both versions agree.
 
 The design follows moby/swarmkit manager/scheduler/filter.go.
 """
@@ -51,8 +52,8 @@ class Context(msgspec.Struct, frozen=True):
 class NodeSelector(msgspec.Struct, frozen=True):
     """The requirements that a group places on its node.
 
-    The `STANDING` filters see nothing else of the group, so groups with equal requirements share
-    their results.
+    The `STANDING` filters depend only on these requirements, so groups with equal requirements can
+    share filter results.
     """
 
     driver: str
@@ -153,9 +154,10 @@ def rejected_here(context: Context, node: Node) -> Reason | None:
 
 
 def unsuited(group: GroupSpec, node: Node) -> Reason | None:
-    """Return why the node must not run the group's tasks, even existing ones, or None.
+    """Return why the node must not run even the group's existing tasks, or None if it may.
 
-    An unhealthy driver or a node that temporarily accepts no tasks is not such a reason.
+    Temporary conditions, such as an unhealthy driver or a node that is not accepting tasks, do not
+    count.
     """
     selector = selector_of(group)
     if selector.driver not in node.facts.drivers:
@@ -178,8 +180,8 @@ def suits(group: GroupSpec, node: Node) -> bool:
 def _is_known(node: Node, name: str) -> bool:
     """Return True if the attribute's value is currently known.
 
-    A driver reports its attributes only while healthy, so they are unknown, not lost, while an
-    engine restarts.
+    A driver reports its attributes only while it is healthy. During an engine restart, the
+    attributes therefore count as unknown rather than absent.
     """
     if not name.startswith("driver."):
         return True
@@ -188,9 +190,9 @@ def _is_known(node: Node, name: str) -> bool:
 
 
 def may_ever_take(group: GroupSpec, node: Node, since_ms: int) -> bool:
-    """Return True if the node could run a task of the group if it were empty.
+    """Return True if the node, when empty, could run a task of the group.
 
-    The node must accept tasks, or have become unavailable only after `since_ms`.
+    The node must either accept tasks now or have become unavailable after `since_ms`.
     """
     has_capacity = group.resources.fits_in(node.facts.capacity)
     is_away = node.status in (NodeStatus.SUSPECT, NodeStatus.DOWN) and node.status_at_ms > since_ms
@@ -276,7 +278,7 @@ def dynamic_ports(context: Context, node: Node) -> Reason | None:
     return None
 
 
-# Filters for whether the node accepts any tasks.
+# Filters that check whether the node accepts tasks at all.
 ACCEPTING: tuple[Filter, ...] = (status, eligibility, draining)
 # Filters for node properties that change only when the node is reconfigured.
 STANDING: tuple[StandingFilter, ...] = (driver, allowed, constraints)

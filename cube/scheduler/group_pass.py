@@ -1,4 +1,4 @@
-"""Examine each slot of one group and decide what it needs. Shared by all job types."""
+"""Examine each slot of a group and decide what action it needs. All job types use this module."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _PLACED_REASON = {
 
 
 class Vacancy(msgspec.Struct, frozen=True):
-    """A slot that may be filled, and the version to fill it with."""
+    """A slot that may be filled, and the job version that its new task should run."""
 
     past: SlotHistory
     version: int
@@ -82,13 +82,13 @@ class GroupPass:
             survivor = slot.live[0] if len(slot.live) == 1 else self._stop_duplicates(slot)
             if len(slot.live) > 1 or slot.stopping:
                 is_settled = self._record_progress(survivor)
-                # A canary that awaits manual promotion must not hold up a drain.
+                # A canary that awaits manual promotion must not block a drain.
                 self._in_transit += not (self.phase.is_gated and is_settled)
                 self._moving += 1
             else:
                 self._handle_live_task(survivor)
         elif slot.stopping:
-            # wait for the task to stop, so that the slot never runs two at once
+            # wait for the task to stop, so that the slot never runs two tasks at once
             self._in_transit += 1
             self._unfilled_count += 1
             self._moving += slot.stopping[-1].stop_reason is StopReason.UPDATE
@@ -101,8 +101,8 @@ class GroupPass:
     def _stop_duplicates(self, slot: Slot) -> Task:
         """Choose and return the live task that keeps the slot.
 
-        The other tasks are stopped as soon as the chosen one is reliable. Every task is stopped at
-        its node's drain deadline, even if its replacement is an unpromoted canary.
+        The other tasks are stopped once the chosen task has been healthy long enough. Every task is
+        stopped at its node's drain deadline, even if its replacement is an unpromoted canary.
         """
         draft, staying = self.draft, []
         for task in slot.live:
@@ -119,10 +119,10 @@ class GroupPass:
         return survivor
 
     def _keep_key(self, slot: Slot, task: Task) -> tuple[bool, bool, bool, bool, int, TaskId]:
-        """Return a sort key by which the smallest task keeps the slot.
+        """Return a sort key for a slot's tasks. The task with the smallest key keeps the slot.
 
-        Among up-to-date tasks, a task that is being replaced loses. Among outdated tasks, a serving
-        task is kept until there is a better one.
+        Among up-to-date tasks, a task that is being replaced sorts later. Among outdated tasks, a
+        serving task sorts first.
         """
         job = self.draft.job
         is_draining = rollout.is_draining(self.draft.state.nodes.get(task.node_id))
@@ -164,7 +164,10 @@ class GroupPass:
         return reason
 
     def _record_progress(self, task: Task) -> bool:
-        """Record the task in the group's progress. Return True if it is up to date and settled."""
+        """Record the task in the group's progress.
+
+        Return True if the task is up to date and has been healthy long enough.
+        """
         if not up_to_date(self.draft.job, task):
             self.progress.unsettled += 1
             return False
@@ -187,8 +190,8 @@ class GroupPass:
         if rollout.is_draining(node):
             assert node is not None
             draft.wake(node.drain_deadline_ms)
-            # Some tasks stay until the drain deadline: batch tasks may finish by themselves, and
-            # tasks that run everywhere or use volumes cannot move to another node.
+            # Some tasks stay until the drain deadline. Batch tasks may finish by themselves, and
+            # tasks that run on every node or use volumes cannot move to another node.
             moves = (
                 draft.job.spec.type is JobType.SERVICE
                 and not self._is_everywhere
@@ -219,7 +222,7 @@ class GroupPass:
             self._moving += self.phase.base is not None
 
     def _obstacle(self, task: Task) -> Reason | None:
-        """Return why the task may not stay on its node, judged by the version that it runs."""
+        """Return why the task's own job version does not allow the task to stay on its node."""
         if self._is_everywhere:
             return None
         return self._misfits.obstacle(task, 0 if up_to_date(self.draft.job, task) else task.version)
@@ -238,9 +241,9 @@ class GroupPass:
         return True
 
     def _filter_misplaced(self) -> None:
-        """Keep only the misplaced tasks that fit elsewhere in the backlog.
+        """Remove misplaced tasks from the backlog if they fit on no other node.
 
-        A stuck task counts against the newest version if that version caused the misplacement.
+        Such a task counts against the newest version if that version caused the misplacement.
         """
         deployment, backlog = self.draft.job.deployment, self._backlog
         found = backlog.misplaced
@@ -256,9 +259,7 @@ class GroupPass:
         backlog.misplaced = movable
 
     def _failed_before(self, task: Task) -> bool:
-        """Return True if the newest version already failed in this task's slot and must not be
-        retried yet.
-        """
+        """Return True if the newest version failed in this task's slot and must not be retried yet."""
         ended, job = self.slots[task.slot].ended, self.draft.job
         if not ended or not up_to_date(job, ended[-1]):
             return False
@@ -321,8 +322,8 @@ class GroupPass:
     def _version_for(self, number: int, last: Task | None) -> int | None:
         """Return the version to place in a slot, or None if the slot must wait.
 
-        If the rollout has not reached the slot yet, it lost its task for another reason and gets
-        the last healthy version.
+        If the rollout has not reached the slot yet, the slot must have lost its task for another
+        reason. It then gets the last healthy version.
         """
         newest, phase = self.draft.job.version, self.phase
         if phase.base is None or (last is not None and up_to_date(self.draft.job, last)):
@@ -373,9 +374,9 @@ class GroupPass:
     # Resulting actions
 
     def finish(self, is_behind: bool = False) -> None:
-        """Add the next step's stops, updates, start-first replacements and waiting slots to the draft.
+        """Add the resulting stops, updates, start-first replacements and waiting slots to the draft.
 
-        `is_behind` is True if a group that this group depends on is not up to date yet.
+        `is_behind` is True if one of this group's dependencies is not up to date yet.
         """
         draft = self.draft
         self._fill()
@@ -473,7 +474,7 @@ class GroupPass:
         return (ended[-1].node_id,) if up_to_date(self.draft.job, ended[-1]) else ()
 
     def may_start(self) -> bool:
-        """Return True if there are empty slots that depends_on and leases allow to be filled."""
+        """Return True if the group has empty slots that are not blocked by `depends_on` or by a lease."""
         draft, numbers = self.draft, tuple(sorted((*self.fresh, *self.empty)))
         if not numbers:
             return False
@@ -514,5 +515,5 @@ def placed_reason(past: SlotHistory) -> StopReason:
     if past.last is None:
         return StopReason.NONE
     if past.is_refused:
-        return StopReason.FAILED  # makes the task's node count another rejection as a failure
+        return StopReason.FAILED  # with this reason, the node treats another rejection as a failure
     return _PLACED_REASON.get(past.last.state, StopReason.REPLACED)

@@ -1,9 +1,9 @@
-"""Make a new task wait until stopping tasks of other jobs release its volumes and directories.
+"""Make a new task wait until other jobs' stopping tasks release the volumes and directories it needs.
 
-Only tasks that are being stopped are waited for, because running jobs may share a directory or a
-volume. Within one job, group_pass handles this for slots and removed_groups for groups. A stopping
-task never waits for anything, so there is no deadlock. The cost is that a shared directory can
-delay a new task by the stop_timeout of an unrelated task.
+A new task waits only for tasks that are being stopped, because running jobs may share a directory
+or a volume. Within one job, group_pass handles this for slots, and removed_groups handles it for
+groups. A stopping task never waits for anything, so there is no deadlock. The drawback is that a
+shared directory can delay a new task by the stop_timeout of an unrelated task.
 """
 
 from __future__ import annotations
@@ -34,10 +34,10 @@ class Writer(msgspec.Struct, frozen=True):
 
 
 class Writers:
-    """An index of the stopping tasks that write to each volume or directory in one cluster state.
+    """An index of stopping tasks by the volume or directory that they write to.
 
-    Many requests may share a directory, so its writers are looked up only once. For `silent_ms`,
-    see singleton.leased_slots.
+    The index is valid for one cluster state. Many requests may share a directory, so each
+    directory's writers are looked up only once. For `silent_ms`, see singleton.leased_slots.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class Writers:
         self._near: dict[tuple[tuple[str, ...], JobId | None], dict[NodeId, Writer]] = {}
 
     def near(self, request: PlacementRequest) -> dict[NodeId, Writer]:
-        """Return, for each node, the writer that a task of the request must wait for there."""
+        """Return, by node, the writer that the requested tasks would have to wait for on that node."""
         sources = written_by(request.spec) if self._state.ending else ()
         if not any([self._writers_of(source) for source in sources]):
             return {}
@@ -72,7 +72,7 @@ class Writers:
         return found
 
     def closed(self, request: PlacementRequest) -> PlacementRequest:
-        """Return the request, changed to avoid the nodes on which it would have to wait."""
+        """Return a copy of the request that avoids the nodes on which its tasks would have to wait."""
         found = self.near(request)
         if not found:
             return request

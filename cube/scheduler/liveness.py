@@ -1,24 +1,26 @@
-"""Decide on the leader which nodes are up (docs/architecture.md#when-a-node-fails).
+"""The leader's logic for deciding which nodes are up (docs/architecture.md#when-a-node-fails).
 
 This module does no I/O and uses monotonic time. It has two sources of evidence: heartbeats to the
-leader, and gossip. Either can make a node suspect. Both are needed to declare a node down quickly,
-because that restarts its tasks elsewhere.
+leader, and gossip. Either source can make a node suspect. Both must agree before a node is declared
+down quickly, because declaring a node down restarts its tasks elsewhere.
 
 - Suspect: gossip suspects the node, or two heartbeats are missing.
-- Down: gossip does not see the node alive and no heartbeat has arrived for node_grace, or no
-  heartbeat has arrived for `HEARD_BY_GOSSIP_ONLY_MS` (the node's disk may be full). A node that
-  still follows the log then reports its running tasks and becomes suspect again.
-- Ready: heartbeats arrive and gossip sees the node alive, or heartbeats have arrived without a gap
-  for GOSSIP_LAG_MS while gossip reports nothing or dead (a firewall may block UDP but not HTTP).
+- Down: gossip does not report the node alive, and no heartbeat has arrived for node_grace.
+  Regardless of gossip, a node is also down after `HEARD_BY_GOSSIP_ONLY_MS` without a heartbeat
+  (its disk may be full). If a down node still follows the log, it reports its running tasks and
+  becomes suspect again.
+- Ready: heartbeats arrive and gossip reports the node alive. Regardless of gossip, a node is also
+  ready after GOSSIP_LAG_MS of uninterrupted heartbeats (a firewall may block UDP but not HTTP),
+  unless gossip suspects it.
 
-A node in a planned restart (AnnounceRestart) stays suspect until it registers again or its time
-runs out. Its heartbeats are ignored, because the last ones before the restart look like those of a
-returned node.
+A node in a planned restart (AnnounceRestart) stays suspect until it registers again or the restart
+times out. Its heartbeats are ignored, because heartbeats sent just before the restart cannot be
+distinguished from heartbeats sent after it.
 
-Silence is measured from the last heartbeat or the start of this leader's term, whichever is later,
-because a new leader has no history. The leader itself is always ready. `left` in gossip counts as
-dead, because an agent also announces it on shutdown and remains a member. Only a command ends
-membership.
+A new leader has no history, so silence is measured from the last heartbeat or the start of this
+leader's term, whichever is later. The leader itself is always ready. The gossip state `left` counts
+as dead, because an agent also announces that state on an ordinary shutdown, after which the node is
+still a member. Only a command ends membership.
 """
 
 from __future__ import annotations
@@ -34,23 +36,27 @@ from cube.model.lifecycle import BRAKED, REVIVED, GossipStatus, NodeStatus
 from cube.model.units import format_duration, listed
 
 HEARTBEATS_MISSING_MAX = 2  # missed heartbeats after which a node is suspect
-GOSSIP_LAG_MS = 10_000  # uninterrupted heartbeats for this long override gossip
+GOSSIP_LAG_MS = 10_000  # after this long, uninterrupted heartbeats override gossip
 # Gives an operator time to free disk space. Kubernetes evicts the pods of a silent node after the
 # same time.
 HEARD_BY_GOSSIP_ONLY_MS = 300_000
 BRAKE_WINDOW_MS = 60_000
 NAMES_SHOWN_MAX = 5
-BRAKE_NODES_MIN = 2  # a single node may always go down, even in a two-node cluster
+# the limit on mass failures never applies to a single node, even in a two-node cluster
+BRAKE_NODES_MIN = 2
 
 
 def braked(nodes: Mapping[NodeId, Node]) -> list[Node]:
-    """Return the nodes that the mass-failure brake keeps from being declared down, sorted by name."""
+    """Return the nodes that would be down if not for the limit on mass failures, sorted by name."""
     found = [node for node in nodes.values() if node.is_braked]
     return sorted(found, key=lambda node: (node.name, node.id))
 
 
 def brake_warning(nodes: Mapping[NodeId, Node]) -> str | None:
-    """Return a warning if the mass-failure brake is engaged, based only on the cluster state."""
+    """Return a warning if the limit on mass failures is keeping nodes from being declared down.
+
+    The result depends only on the cluster state.
+    """
     held = braked(nodes)
     if not held:
         return None
@@ -66,8 +72,9 @@ def brake_warning(nodes: Mapping[NodeId, Node]) -> str | None:
 class Verdict(msgspec.Struct, frozen=True):
     """The result of a liveness check.
 
-    `changes` lists, sorted by node id, the nodes whose status or brake-related reason differs from
-    the state. `brake` explains why apparently dead nodes are not declared down, or is None.
+    `changes` lists the nodes whose status must be updated, sorted by node id. It also includes
+    nodes whose status reason changes because of the limit on mass failures. If that limit keeps
+    apparently dead nodes from being declared down, `brake` explains why; otherwise `brake` is None.
     """
 
     changes: tuple[tuple[NodeId, NodeStatus, str], ...]
@@ -88,7 +95,8 @@ class Liveness:
         self._since_ms = 0
         self._leader: NodeId | None = None
         self._last_ms: dict[NodeId, int] = {}
-        self._known_ms: dict[NodeId, int] = {}  # when this leader began to expect its heartbeats
+        # when this leader began to expect heartbeats from each node
+        self._known_ms: dict[NodeId, int] = {}
         # nodes from which heartbeats are expected; never modified
         self._expected: Mapping[NodeId, Node] | None = None
         # start of each node's uninterrupted run of heartbeats
@@ -117,7 +125,7 @@ class Liveness:
         self._last_ms[node_id] = max(mono_ms, last_ms or mono_ms)
 
     def silent_ms(self, nodes: Mapping[NodeId, Node], mono_ms: int) -> dict[NodeId, int]:
-        """Return, for each down node, how long no leader has acknowledged a heartbeat from it.
+        """Return, for each down node, the time since any leader last acknowledged its heartbeat.
 
         The durations are lower bounds.
         """
@@ -128,9 +136,9 @@ class Liveness:
 
     @property
     def _gap_ms(self) -> int:
-        """Return the longest interval between two heartbeats that does not count as a gap.
+        """Return the longest interval between two heartbeats that still counts as uninterrupted.
 
-        It includes half an interval of slack, because heartbeats are never exactly on time.
+        The result includes half an interval of slack, because heartbeats are never exactly on time.
         """
         return HEARTBEATS_MISSING_MAX * self._heartbeat_ms + self._heartbeat_ms // 2
 
@@ -143,7 +151,8 @@ class Liveness:
     ) -> Verdict:
         """Return the node status changes that are due. The caller is assumed to apply them.
 
-        A node missing from `gossip` counts as not seen alive. `time_ms` is the cluster time.
+        A node missing from `gossip` is treated as not confirmed alive. `time_ms` is the cluster
+        time.
         """
         if self._expected is not nodes or len(self._last_ms) > len(nodes):
             self._expect(nodes, mono_ms)

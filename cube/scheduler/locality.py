@@ -1,8 +1,8 @@
-"""Pin slots to the node that holds their volumes or the task whose network they share.
+"""Pin slots to the node that holds their volumes or runs the task whose network they share.
 
-Data never moves: ClusterState.volumes records where each volume is, and apply rejects any other
-placement. Groups that run everywhere have a task and a volume on each node, so they need no
-pinning.
+Data never moves: ClusterState.volumes records where each volume is, and the state machine rejects
+any other placement. Groups that run on every node have a task and a volume on each node, so they
+need no pinning.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def local_volumes(
         for record in records_of(group_name, slot, group_spec):
             if (volume := state.volume(job.volumes_id, *record)) is not None:
                 found.setdefault((volume.name, volume.node_id), volume)
-    # a new shared volume is created on the node of the volumes that it is mounted with
+    # a new shared volume is created on the same node as the volumes mounted alongside it
     if not found:
         linked = (
             state.volume(job.volumes_id, "", 0, other_name)
@@ -53,10 +53,10 @@ def local_volumes(
 
 
 def pin_to_volumes(draft: WorkDraft) -> None:
-    """Restrict the placement of each slot that has volumes to the node that holds them.
+    """Restrict each slot that has volumes to the node that holds those volumes.
 
-    A slot waits if it has no possible node, or if it shares a new volume with another slot whose
-    placement in this plan decides the volume's node.
+    A slot waits if no node is possible. It also waits if it shares a new volume with another slot
+    that this plan places, because that placement determines the volume's node.
     """
     has_homes = draft.job.volumes_id in draft.state.volumes
     if has_homes or any(shared_by(request.spec) for request in draft.requests):
@@ -137,7 +137,7 @@ def format_locations(state: ClusterState, volumes: Sequence[Volume]) -> str:
 def describe_location(state: ClusterState, volumes: Sequence[Volume]) -> str:
     """Describe where volumes are, such as `its volume shop-data is on n2, which is down`.
 
-    `volumes` must not be empty, and all of them must be on the same node.
+    `volumes` must not be empty, and all of the volumes must be on the same node.
     """
     node = state.nodes.get(volumes[0].node_id)
     names = ", ".join(volume.name for volume in volumes)
@@ -199,7 +199,7 @@ def _pin_to_partner(
     draft: WorkDraft, request: PlacementRequest, partners: Mapping[int, Task]
 ) -> list[PlacementRequest]:
     partner = request.spec.partner
-    if not partner:  # the request is for an older version with its own network
+    if not partner:  # the request is for an older version, in which the group has its own network
         return [request]
     at = []
     homes = dict(zip(request.slots, request.only_on, strict=True)) if request.only_on else {}

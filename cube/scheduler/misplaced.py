@@ -1,11 +1,12 @@
 """Find and move running tasks whose nodes no longer suit their group.
 
-This happens when the group's constraints change, or the node's labels, name, drivers or
-permissions. Such tasks are replaced on other nodes in the same way as during an update.
+A task becomes misplaced when its group's constraints change, or when its node's labels, name,
+drivers or permissions change. Such tasks are replaced on other nodes in the same way as during an
+update.
 
-A task that has nowhere better to go keeps running, and `cube why` shows the reason. New constraints
-that no node meets therefore stop nothing; the version fails at its deadline instead. An unhealthy
-driver does not cause a move either.
+If no other node fits, the task keeps running, and `cube why` shows the reason. New constraints that
+no node meets therefore do not stop any task; the version fails at its deadline instead. An
+unhealthy driver does not cause a move either.
 """
 
 from __future__ import annotations
@@ -29,8 +30,9 @@ from cube.scheduler.locality import local_volumes
 from cube.scheduler.removed_groups import blocking_tasks
 from cube.scheduler.work import Misplaced, PlacementRequest, WorkDraft
 
-# Delay before a slot is moved again because its node changed. It doubles each time, so that a
-# flapping label does not keep a service moving. A new job version takes effect without this delay.
+# Delay before a slot is moved again because of a node change. The delay doubles with each move, so
+# that a flapping label cannot move a service back and forth constantly. A new job version takes
+# effect without this delay.
 MOVE_COOLDOWN_MS = 10_000
 MOVE_COOLDOWN_MAX_MS = 600_000
 # Interval for checking again whether another node fits, because no event signals free capacity.
@@ -78,7 +80,7 @@ class MisplacedTasks:
     def may_move(self, task: Task, obstacle: Reason, ended: Sequence[Task]) -> bool:
         """Return True if the task may move when its turn comes; otherwise record why it stays.
 
-        `ended` holds the finished tasks of its slot.
+        `ended` holds the finished tasks of the same slot.
         """
         draft, stay_reason = self._draft, self._pin_reason(task, obstacle)
         if not stay_reason:
@@ -134,9 +136,9 @@ class MisplacedTasks:
     def _free_places(
         self, context: filters.Context, leaving: Sequence[Task], most: int
     ) -> list[NodeId]:
-        """Return up to `most` node ids, one for each additional task of the group that a node can take.
+        """Return up to `most` node ids, repeating each id for every further task that the node can take.
 
-        Ports held by the tasks in `leaving` count as free.
+        Ports used by the tasks in `leaving` count as free.
         """
         found: list[NodeId] = []
         need, state = context.group.resources, context.state
@@ -179,7 +181,10 @@ class MisplacedTasks:
 
 
 def _cooldown_until_ms(job: Job, ended: Sequence[Task]) -> int:
-    """Return until when a slot must stay put, given its moves since the newest version."""
+    """Return the earliest time at which a slot may move again.
+
+    The delay depends on how often the slot has moved since the newest version was created.
+    """
     since_ms = job.versions[-1].created_at_ms
     moved = [
         task
@@ -196,8 +201,8 @@ def _cooldown_until_ms(job: Job, ended: Sequence[Task]) -> int:
 class WellPlaced:
     """A cache of the jobs whose tasks are all on suitable nodes.
 
-    An entry stays valid until the job, its set of tasks or the properties of their nodes change, so
-    an event does not require checking every task.
+    The cache avoids checking every task after each event. An entry stays valid until the job, its
+    set of tasks or the properties of their nodes change.
     """
 
     def __init__(self) -> None:

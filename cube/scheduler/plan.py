@@ -31,11 +31,13 @@ if TYPE_CHECKING:
 
 
 class Scheduler:
-    """A planner that caches the job queue, a mirror of the nodes and the demands that did not fit.
+    """A planner that turns the cluster state into plans.
 
-    A plan depends only on its arguments, so two schedulers with different histories produce the
-    same plan, with two exceptions. A scheduler may reach jobs beyond the agenda's limits one plan
-    later. And only the scheduler that moved a task knows which capacity is reserved for it.
+    It caches the job queue, a mirror of the nodes, and the resource demands that did not fit. A
+    plan depends only on the arguments, so two schedulers with different histories produce the same
+    plan. There are two exceptions. First, jobs beyond the agenda's limits may be handled one plan
+    later. Second, only the scheduler that moved a task knows which capacity is reserved for that
+    task.
     """
 
     def __init__(self) -> None:
@@ -46,11 +48,11 @@ class Scheduler:
         self._blocked: set[Demand] = set()
 
     def note(self, before: ClusterState, after: ClusterState, events: Sequence[Event]) -> None:
-        """Record that `events`, a complete list, turned the state `before` into `after`.
+        """Record the complete list of events that turned the state `before` into `after`.
 
-        This is an optional optimisation. If the calls form an unbroken chain from one planned state
-        to the next, the states need not be compared. The caller of plan() calls this for each
-        applied entry, in order.
+        This is an optional optimisation. The caller of plan() calls this method for each applied
+        entry, in order. If no entry is missed between two plans, the scheduler does not have to
+        compare the two states.
         """
         self._agenda.note(before, after, events)
         if self._mirror is not None:
@@ -68,9 +70,10 @@ class Scheduler:
         """Return the plan to propose now.
 
         `seed` determines the ids of new tasks and the first dynamic ports, and must be new for each
-        proposed plan. `silent_ms` comes from Liveness and covers the down nodes; it is None on
-        non-leaders and for previews. `ahead` is the previous plan if it may not have been applied
-        yet. Its jobs are skipped, and its placements count as using capacity.
+        proposed plan. `silent_ms` comes from Liveness and covers the nodes that are down; it is
+        None on non-leaders and for previews. `ahead` is the previous plan, if that plan may not
+        have been applied yet. The jobs in `ahead` are skipped, and its placements count as using
+        capacity.
         """
         self._promised.keep(state, () if ahead is None else {stop.task_id for stop in ahead.stops})
         draft = PlanDraft(term, seed, state.index)
@@ -96,7 +99,7 @@ class Scheduler:
 
     @property
     def _compared(self) -> int:
-        """Return the running total of node-to-condition comparisons."""
+        """Return the number of times so far that a node was compared with a condition."""
         return 0 if self._mirror is None else self._mirror.compared
 
     def _rebalance(
@@ -132,7 +135,7 @@ class Scheduler:
     def _preemption(
         self, state: ClusterState, now_ms: int, placer: Placer, seed: str
     ) -> Preemption | None:
-        """Return this plan's Preemption, or None if it is disabled and no node is reserved."""
+        """Return this plan's Preemption, or None if preemption is disabled and no node is reserved."""
         if not (state.settings.preemption or state.preempted):
             return None
         ids = placer.node_ids
@@ -149,7 +152,7 @@ class Scheduler:
         request: PlacementRequest,
         preemption: Preemption | None,
     ) -> None:
-        """Place the slots that fit, and preempt other tasks for the rest if that is enabled."""
+        """Place the slots that fit. If preemption is enabled, use it for the remaining slots."""
         if preemption is None:
             self._fit(placer, draft, request)
             return
@@ -181,7 +184,8 @@ class Scheduler:
                 )
             return None
         demand = placer.demand_of(request)
-        # If the demand alone decides whether a task fits, an equal demand need not be tried again.
+        # If fitting depends only on the demand, then an equal demand will also fail and can be
+        # skipped.
         is_cacheable = not (
             request.avoid or request.spec.ports or request.spec.placement.max_per_node
         )

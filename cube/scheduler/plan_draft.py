@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 # limit for an encoded ApplyPlan: a quarter of the maximum log entry size
 PLAN_BYTES_MAX = 256 * 1024
-# Maximum placements per plan, which bounds how long planning blocks the leader.
+# Maximum number of placements per plan. This limits how long planning blocks the leader.
 PLANNED_MAX = 3_000
 _HEAD_BYTES = 512  # term, seed and structural overhead
 _GROUP_BYTES = 64  # GroupPlacement overhead, excluding slots and strings
@@ -26,7 +26,7 @@ _PORT_BYTES = 3
 _ID_BYTES = 3  # string header; the string's length is added separately
 _UPDATE_BYTES = 6  # pair header and version
 _RUN_BYTES = 64  # RunStep or RunEnd overhead, excluding strings
-_NODE_ID_BYTES = 64  # a UUID takes 36; node registration limits the length of ids
+_NODE_ID_BYTES = 64  # a UUID takes 36 bytes; node registration limits the length of ids
 _VERDICT_BYTES = 32  # DeploymentStep overhead, excluding strings
 _SLOTS_MIN = 16  # a plan with space for fewer slots counts as full, to avoid tiny fragments
 
@@ -34,9 +34,9 @@ _SLOTS_MIN = 16  # a plan with space for fewer slots counts as full, to avoid ti
 class Plan(msgspec.Struct, frozen=True):
     """The result of one scheduling pass.
 
-    `command` is None if there is nothing to do. `wake_at_ms` is when the passage of time alone
-    could change the plan. `more` is True if the plan was full, so the next one should be made as
-    soon as this one is applied.
+    `command` is None if there is nothing to do. `wake_at_ms` is the earliest time at which the plan
+    could change without a state change. `more` is True if the plan was full; the next plan should
+    then be made as soon as this one is applied.
     """
 
     command: ApplyPlan | None
@@ -117,7 +117,7 @@ class PlanDraft:
             self._wake_at_ms = at_ms if self._wake_at_ms is None else min(self._wake_at_ms, at_ms)
 
     def slot_capacity(self, request: PlacementRequest) -> int:
-        """Return how many of the request's slots fit in the plan, even if each needs a different node."""
+        """Return how many of the requested slots fit in the plan if each needs a different node."""
         bytes_per_slot = (
             _replace_bytes(request)
             + _SLOT_BYTES

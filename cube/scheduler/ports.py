@@ -1,9 +1,9 @@
-"""Allocate host ports, tracking those in the cluster state and those in the current plan.
+"""Allocate host ports, taking into account both the cluster state and the current plan.
 
-Nodes with the same advertise address form a domain and share their ports. Ports that a job requests
-by number are allocated to other jobs last, and in ascending order; otherwise a plan's seed would
-affect where that job fits. Published ports route elsewhere and are never allocated as dynamic
-ports.
+Nodes with the same advertise address form a domain and share their ports. If a job requests a port
+by number, other jobs get that port only as a last resort, and such ports are handed out in
+ascending order. Otherwise, a plan's random seed would affect where the requesting job fits.
+Published ports route elsewhere and are never allocated as dynamic ports.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from cube.model.job import GroupSpec, JobSpec, PortSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.task import Task
 
-WARNINGS_MAX = 100  # per job; a user must fix some warnings to see more
+WARNINGS_MAX = 100  # per job; further warnings appear once some of these are fixed
 
 
 def awaited_port(state: ClusterState, node: Node, group: GroupSpec) -> tuple[PortSpec, Task] | None:
-    """Return a published port that a stopping task still holds on this node, with that task.
+    """Return (port, task) if a stopping task on this node still uses a published port.
 
-    This applies only where the group's next task would bind the port itself, and that task waits
-    for the port. A port held by a live task is not waited for.
+    This applies only if the group's next task would bind the port itself. The next task then waits
+    for the port to be freed. It never waits for a port that a live task uses.
     """
     used = state.ports.get(node.facts.advertise)
     if used is None or in_mesh(state.settings, node):
@@ -42,7 +42,7 @@ def awaited_port(state: ClusterState, node: Node, group: GroupSpec) -> tuple[Por
 def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
     """Return `path: message` warnings about published ports on nodes without a task network.
 
-    Such ports are not available on every node, or do not reach every task.
+    In that situation, a published port is not available on every node or does not reach every task.
     """
     hosts = {
         node.facts.advertise
@@ -71,7 +71,7 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
 def binds_published_port(task: Task, group: GroupSpec) -> bool:
     """Return True if the task itself binds a port that the group publishes.
 
-    A replacement that runs alongside the task could not get that port.
+    In that case, a replacement that runs alongside the task cannot bind the same port.
     """
     wanted = {(port.publish, port.protocol) for port in group.ports.values() if port.publish}
     return bool(wanted) and any((port.host, port.protocol) in wanted for port in task.ports)
@@ -100,8 +100,8 @@ class PortAllocator:
     def begin(self, seed: str) -> None:
         """Start allocating ports for a new plan.
 
-        Dynamic ports start at an offset derived from the seed, so that a port that was just freed
-        is not reused at once. Peers may still have its old address.
+        Dynamic ports start at an offset derived from the plan's random seed. This avoids
+        immediately reusing a freed port, which peers may still be connecting to.
         """
         self._seed = seed
         self._allocated = {}
@@ -147,7 +147,7 @@ class PortAllocator:
         return tuple(chosen[name] for name in sorted(chosen))
 
     def take(self, node: Node, group: GroupSpec, hosts: tuple[int, ...]) -> None:
-        """Mark `hosts`, which are sorted by port name, as already allocated."""
+        """Mark the host ports in `hosts` as already allocated. They must be sorted by port name."""
         allocated = self._allocated.setdefault(node.facts.advertise, set())
         for name, host in zip(sorted(group.ports), hosts, strict=True):
             allocated.add(port_key(host, group.ports[name].protocol))
@@ -159,7 +159,7 @@ class PortAllocator:
             allocated.discard(port_key(host, group.ports[name].protocol))
 
     def _published(self, node: Node, allocated: set[int], port: PortSpec) -> int | None:
-        """Return the published port number if the task must bind it directly and it is free."""
+        """Return the published port's number if the port is free and the task must bind it directly."""
         if not port.publish or in_mesh(self._state.settings, node):
             return None
         key = port_key(port.publish, port.protocol)

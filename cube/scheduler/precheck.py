@@ -20,7 +20,8 @@ from cube.scheduler import rollout
 from cube.scheduler.deployments import deadline_ms, progress_ms
 from cube.scheduler.work import JobWork
 
-TALLIED_MIN = 32  # with fewer tasks, checking each is faster than building a tally
+# below this many tasks, checking them individually is faster than building a tally
+TALLIED_MIN = 32
 
 QuickResult = tuple[JobWork, int]  # the work to do, and the number of tasks examined
 
@@ -28,10 +29,10 @@ QuickResult = tuple[JobWork, int]  # the work to do, and the number of tasks exa
 def quick_check(
     state: ClusterState, job: Job, now_ms: int, draining: frozenset[NodeId]
 ) -> QuickResult | None:
-    """Return empty work, possibly with a wake-up time, or None if the job needs a full reconcile.
+    """Return an empty JobWork if the job needs nothing now, or None if it needs a full reconcile.
 
-    The job's tasks must be known to be well placed (misplaced.WellPlaced). `draining` holds the ids
-    of the draining nodes.
+    The JobWork may have a wake-up time. The caller must already know that the job's tasks are on
+    suitable nodes (misplaced.WellPlaced). `draining` holds the ids of the draining nodes.
     """
     ids, groups, deployment = state.ids_of_job(job.id), job.spec.groups, job.deployment
     is_rolling = deployment is not None and deployment.may_be_decided
@@ -55,7 +56,8 @@ def quick_check(
             return None
         if not is_rolling:
             return JobWork(), examined
-        # Progress cannot predate the rollout, so this is the earliest possible deadline.
+        # No progress can have been made before the rollout started, so this is the earliest
+        # possible deadline.
         fails_ms = deadline_ms(job, 0)
         is_up = all([tally.healthy == tally.tasks for tally in tallies.values()])
         if fails_ms is not None and fails_ms > now_ms and not is_up:
@@ -123,7 +125,7 @@ def _one_task_per_slot(
 def _until_settled(
     state: ClusterState, job: Job, now_ms: int, tasks: Sequence[Task]
 ) -> JobWork | None:
-    """Return work that sleeps until the rollout's next task settles or its deadline passes.
+    """Return a JobWork that waits until the next task settles or the rollout's deadline passes.
 
     Return None if the rollout needs a full reconcile now.
     """

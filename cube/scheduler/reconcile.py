@@ -114,7 +114,10 @@ def dependency_order(groups: Mapping[str, GroupSpec], others: Iterable[str]) -> 
 
 
 def _reconcile_stopped(draft: WorkDraft, tasks: Sequence[Task]) -> None:
-    """Reap the surplus tasks of a stopped job. Apply has already told its tasks to stop."""
+    """Reap the surplus tasks of a stopped job.
+
+    The state machine has already marked the job's tasks for stopping.
+    """
     for slot in slots_of(tasks).values():
         reap_surplus(draft, slot)
 
@@ -125,7 +128,7 @@ _Kind = tuple[tuple[tuple[NodeId, int], ...], NodeId | None, int]
 def _reconcile_counted(
     draft: WorkDraft, name: str, group: GroupSpec, tasks: Sequence[Task], is_behind: bool
 ) -> GroupPass:
-    """Reconcile a service or batch group, which has the slots 0 to count - 1."""
+    """Reconcile a service or batch group, whose slots are numbered from 0 to count - 1."""
     slots = slots_of(tasks)
     group_pass = GroupPass(draft, name, group, slots, tasks)
     for number, slot in slots.items():
@@ -223,10 +226,10 @@ def _slots_of_nodes(tasks: Sequence[Task], nodes: Sequence[Node]) -> dict[NodeId
 
 
 def _stop_elsewhere(draft: WorkDraft, slot: Slot, numbers: Mapping[NodeId, int]) -> None:
-    """Stop the tasks of a slot that no suitable node owns.
+    """Stop the tasks in slots that do not belong to any suitable node.
 
-    A node that is merely unreachable or cordoned keeps its task. If a node has several tasks from
-    when the group had a count, only one stays.
+    A node that is merely unreachable or cordoned keeps its task. A node may have several tasks left
+    over from when the group had a fixed count; only one of them keeps running.
     """
     for task in slot.live:
         if task.node_id in numbers:

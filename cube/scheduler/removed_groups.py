@@ -1,8 +1,8 @@
-"""Stop the tasks of groups that a job's newest version has removed, once that version is healthy.
+"""Stop the tasks of groups that were removed from a job, once the new version is healthy.
 
-As in a stop-first update, a task stops earlier if it is in the way: a group of the new version
-needs the same fixed host port, volume, host directory or singleton role, or no node has free
-capacity for that group.
+As in a stop-first update, a task is stopped earlier if it blocks a group of the new version. This
+happens if that group needs the same fixed host port, volume, host directory or singleton role, or
+if no node has free capacity for it.
 """
 
 from __future__ import annotations
@@ -59,7 +59,10 @@ def stop_unneeded(draft: WorkDraft, tasks: Sequence[Task]) -> None:
 
 
 def _is_replacement_done(draft: WorkDraft) -> bool:
-    """Return True if the old tasks are not needed because the new version is healthy or absent."""
+    """Return True if the old tasks are no longer needed.
+
+    This is the case if the new version is healthy or absent.
+    """
     job, deployment = draft.job, draft.job.deployment
     if deployment is None or job.stopped or job.deleted:
         return True
@@ -70,7 +73,7 @@ def _is_replacement_done(draft: WorkDraft) -> bool:
 
 
 def _is_dispensable(job: Job, task: Task) -> bool:
-    """Return True if the task is not serving and is not of the version that a rollback restores."""
+    """Return True if the task is not serving and does not belong to the rollback target version."""
     if task.serving or job.deployment is None:
         return False
     base = job.deployment.from_version
@@ -80,7 +83,7 @@ def _is_dispensable(job: Job, task: Task) -> bool:
 def _may_stay(draft: WorkDraft, tasks: Sequence[Task]) -> int:
     """Return how many old tasks may keep running.
 
-    Tasks that are in the way stop at the pace of a stop-first update.
+    Tasks that block the new version are stopped at the same rate as in a stop-first update.
     """
     may_stay = len(tasks)
     spec = draft.job.spec_of(tasks[0].version)
@@ -103,8 +106,8 @@ def _may_stay(draft: WorkDraft, tasks: Sequence[Task]) -> int:
 def _excludes(old: GroupSpec, new: GroupSpec, before: GroupSpec | None) -> bool:
     """Return True if the groups cannot run together, because they share data or a singleton role.
 
-    `before` is the new group's spec in the old group's version. Anything that the groups shared
-    then may stay shared.
+    `before` is the spec that the new group had in the old version. Storage that the two groups
+    already shared in that version is not a conflict.
     """
     if old.at_most_one and new.at_most_one and before is None:
         return True
@@ -136,7 +139,8 @@ def _shares_port(tasks: Sequence[Task], old: GroupSpec, new: GroupSpec) -> bool:
 def free_capacity(draft: WorkDraft) -> None:
     """Stop old tasks if that is the only way to free capacity for a task of the new version.
 
-    Tasks stop at the pace of an update, and not while other tasks are about to free capacity.
+    Tasks are stopped at the same rate as in an update. No task is stopped while other tasks are
+    about to free capacity.
     """
     job, state = draft.job, draft.state
     _defer_blocked_requests(draft)
@@ -174,7 +178,7 @@ def free_capacity(draft: WorkDraft) -> None:
 
 
 def has_place(draft: WorkDraft, request: PlacementRequest) -> bool:
-    """Return True if some node can take a task of the request now."""
+    """Return True if some node can accept one of the requested tasks now."""
     return _has_place(*_context_and_nodes(draft, request))
 
 
@@ -194,10 +198,11 @@ def _has_place(context: filters.Context, nodes: Sequence[Node]) -> bool:
 
 
 def _defer_blocked_requests(draft: WorkDraft) -> None:
-    """Defer the requests that need something that another group's task still holds exclusively.
+    """Defer placement requests for resources that another group's task is still using exclusively.
 
-    A request waits for a volume or singleton role if the holder is stopping or its group was
-    removed. It waits for a published port or other written data only once the holder is stopping.
+    A request waits for a volume or singleton role if the other task is stopping or its group was
+    removed. For a published port or other writable data, the request waits only if the other task
+    is stopping.
     """
     job, to_stop = draft.job, {task_id for task_id, _ in draft.stops}
     ending = [
@@ -256,7 +261,7 @@ def _is_busy(draft: WorkDraft, request: PlacementRequest, tasks: Sequence[Task])
 
 
 def blocking_tasks(context: filters.Context, node: Node, old: Sequence[Task]) -> list[Task]:
-    """Return the tasks in `old` that must stop for the node to fit a new task.
+    """Return the tasks in `old` that must stop before a new task fits on the node.
 
     Return an empty list if stopping them would not be enough.
     """

@@ -1,7 +1,8 @@
-"""Decide from a slot's finished tasks whether to place a new task now, later or never.
+"""Decide, based on a slot's finished tasks, whether to place a new task now, later or never.
 
-In-place restarts are the worker's job. This module covers rescheduling failed tasks with
-exponential backoff, avoiding nodes after a rejection, and lost tasks whose node has returned.
+In-place restarts are the worker's responsibility. This module reschedules failed tasks with
+exponential backoff, avoids nodes that rejected a task, and handles lost tasks whose node has
+returned.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ PORT_DELAY_MAX_MS = 10_000  # same rate as replacements in a crash loop
 # Once this many nodes have permanently rejected a task, assume that the task is at fault. (Reaping
 # retains ten tasks.)
 REJECTING_NODES_MAX = 8
-# consecutive rejections retried immediately on another node, before pauses begin
+# number of consecutive rejections that are retried immediately on another node, without backoff
 IMMEDIATE_RETRIES_MAX = 5
 REJECTED_PAUSE_MS = 1_000  # doubles with each rejection
 REJECTED_PAUSE_MAX_MS = 30_000
@@ -39,10 +40,11 @@ LOOP_DELAY_MS = (
 )
 LOOP_DELAY_MAX_MS = 10_000  # at most six replacements a minute in the long run
 LOOP_GRID_MS = 1_000  # round up retry times, so that crash-looping slots share one plan per second
-# a node absent for less time may return and accept a task that others rejected
+# a node that has been absent for less than this may still return and accept a rejected task
 NODE_RETURN_WINDOW_MS = 600_000
 RETURNED_WAIT_MS = 5_000  # time for a returning node to report on its lost tasks
-GOOD_RUN_MS = 600_000  # a failure after running this long resets the backoff (Kubernetes: 10 min)
+# if a task ran this long before failing, the backoff is reset (Kubernetes: 10 min)
+GOOD_RUN_MS = 600_000
 
 
 class Next(enum.Enum):
@@ -55,11 +57,11 @@ class Next(enum.Enum):
 
 
 class SlotHistory(msgspec.Struct, frozen=True):
-    """The scheduling consequences of a slot's history.
+    """The scheduling decision derived from a slot's history.
 
-    `failed_on` is the node of the last failure. `avoid` maps the nodes that rejected the task to
-    the time until which they are avoided. `is_refused` is True if no suitable node is left, so the
-    next rejection counts as a failure.
+    `failed_on` is the node of the last failure. `avoid` maps each node that rejected the task to
+    the time when that node may be tried again. `is_refused` is True if no suitable node is left;
+    the next rejection then counts as a failure.
     """
 
     verdict: Next
@@ -74,7 +76,7 @@ _FRESH = SlotHistory(Next.PLACE)
 
 
 def up_to_date(job: Job, task: Task, version: int = 0) -> bool:
-    """Return True if the task is valid for `version` (0 for the newest) without being replaced."""
+    """Return True if the task can run as part of `version` (0 for the newest) without replacement."""
     return job.same_container(task.group, task.version, version or job.version)
 
 
@@ -95,9 +97,9 @@ def completed_by_itself(task: Task) -> bool:
 def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
     """Return True if a slot of a one-shot group is done for `version` (0 for the newest).
 
-    Only the task that completed last counts. So the previous migration is not rerun after a failed
-    one, but rolling back past a successful migration reruns the older one, and its dependents wait
-    for it.
+    Only the most recently completed task counts. For example, rolling back after a failed migration
+    does not rerun the previous migration. Rolling back after a successful migration does rerun it,
+    and dependent groups wait for it to finish.
     """
     completed = [task for task in tasks if completed_by_itself(task)]
     last = max(completed, key=lambda task: (task.fence, task.created_at_ms), default=None)
@@ -112,9 +114,10 @@ def slot_history(
     now_ms: int,
     version: int = 0,
 ) -> SlotHistory:
-    """Decide what a slot's finished tasks, oldest first, mean for a new task of `version`.
+    """Decide whether and when to place a task of `version`, given the slot's finished tasks.
 
-    Version 0 means the newest. `group` is the group's spec in that version.
+    The tasks must be sorted oldest first. Version 0 means the newest. `group` is the group's spec
+    in that version.
     """
     if not ended:
         return _FRESH
@@ -151,7 +154,7 @@ def slot_history(
 def stays_ended(group: GroupSpec, failed: Task) -> bool:
     """Return True if restart.policy = "never" forbids starting the task again on any node.
 
-    A task that never ran, or that was stopped for failing its checks, is still replaced.
+    A task is still replaced if it never ran or was stopped because its health checks failed.
     """
     has_run = bool(failed.started_at_ms) or failed.exit_code is not None
     is_never = group.restart.policy is RestartCondition.NEVER
@@ -219,17 +222,19 @@ def _count_final_rejections(
         or group.partner
         or job.spec.is_everywhere(group)
     ):
-        return count  # in the last three cases, the task cannot use another node
+        # A task cannot use another node if its group has volumes, shares a network or runs
+        # everywhere.
+        return count
     since_ms = now_ms - NODE_RETURN_WINDOW_MS
     others = [node for node in nodes.values() if node.id not in rejecting_nodes]
     return 0 if any(filters.may_ever_take(group, node, since_ms) for node in others) else count
 
 
 def _after_final_rejection(group: GroupSpec, last: Task, count: int, now_ms: int) -> SlotHistory:
-    """Back off as after a failure, once all suitable nodes have rejected the task.
+    """Apply the failure backoff once all suitable nodes have rejected the task.
 
-    Retries continue as far as the group's policy allows. While another task serves the slot, they
-    continue indefinitely with growing delays.
+    Retries continue for as long as the group's policy allows. While another task is serving in the
+    slot, retries continue indefinitely with growing delays.
     """
     due_ms = last.state_at_ms + _delay_ms(group, count)
     verdict = Next.WAIT if due_ms > now_ms else Next.PLACE
@@ -267,7 +272,7 @@ def _after_loss(last: Task, node: Node | None, now_ms: int) -> SlotHistory:
 
 
 def _avoid(ended: Sequence[Task], now_ms: int) -> dict[NodeId, int]:
-    """Return the nodes that rejected this slot's tasks, and until when to avoid each.
+    """Return the nodes that rejected this slot's tasks, with the time when each may be retried.
 
     The delay starts at 30 s and doubles with each rejection. It is shorter for port conflicts.
     """

@@ -1,12 +1,12 @@
-"""Choose the next safe step for replacing tasks in a rollout or a drain.
+"""Choose which tasks can safely be replaced next in a rollout or a drain.
 
 With stop-first, a task is stopped and a new one is placed once it has exited. With start-first, a
 new task is placed alongside the old one, which stops once the new one has served for min_healthy. A
-slot is in transit until its replacement is complete.
+slot is "in transit" until its replacement is complete.
 
-No step starts while the policy's maximum number of slots is in transit, so a version that never
-becomes healthy halts the rollout. Tasks that are not serving are replaced immediately and
-regardless of that limit, because nothing depends on them, unless they run the version that a
+The update policy limits how many slots may be in transit, so a version that never becomes healthy
+halts the rollout. Tasks that are not serving are replaced immediately, regardless of that limit,
+because nothing depends on them. This shortcut does not apply to tasks of the version that a
 rollback would restore.
 """
 
@@ -31,10 +31,12 @@ DRAIN_PARALLELISM = 1  # per group
 class RolloutPhase(msgspec.Struct, frozen=True):
     """The actions that the job's deployment allows for one group.
 
-    `base` and `base_version` are the rollback target. Until the deployment is decided, they also
-    fill the slots that the rollout has not reached. `is_judged` means that the group has changed,
-    so its failures count against the new version. `is_held` allows no steps, and `is_gated` allows
-    only canaries. `is_open` means that the deployment is still undecided.
+    - `base`, `base_version`: the rollback target. Until the deployment succeeds or fails, this
+      version also fills the slots that the rollout has not reached.
+    - `is_judged`: the group has changed, so its failures count against the new version.
+    - `is_held`: no tasks may be replaced.
+    - `is_gated`: only canaries may be started.
+    - `is_open`: the deployment has not yet succeeded or failed.
     """
 
     is_open: bool = False
@@ -77,17 +79,17 @@ def phase_of(job: Job, name: str) -> RolloutPhase:
 def lives_alone(job: Job, group: GroupSpec) -> bool:
     """Return True if the group's replacements must be stop-first, regardless of its update order.
 
-    In a group that runs everywhere, each slot belongs to one node. Some other groups cannot run two
-    tasks side by side.
+    This applies to groups that run on every node, where each slot is tied to one node. It also
+    applies to groups that cannot run two tasks side by side.
     """
     return job.spec.is_everywhere(group) or group.lives_alone
 
 
 def settled_at_ms(group: GroupSpec, task: Task) -> int | None:
-    """Return when the task will have served long enough to be relied on.
+    """Return the time at which the task will have served long enough to count as stable.
 
-    Return None if the task is not serving, or if it is a one-shot task, which counts only once it
-    has completed.
+    Return None if the task is not serving. Also return None for a one-shot task, because such a
+    task counts only once it has completed.
     """
     if not task.serving or group.one_shot:
         return None
@@ -122,9 +124,9 @@ class RolloutStep(msgspec.Struct, frozen=True):
 class Backlog(msgspec.Struct):
     """The live tasks that are waiting to be replaced. Each task is in exactly one list.
 
-    Tasks in `rechecked` are up to date except for changed health checks, which they may fail.
-    `shaky` marks the tasks that are already unreliable, so their slots effectively count as in
-    transit.
+    Tasks in `rechecked` are up to date, except that their health checks have changed and may now
+    fail. `shaky` holds the ids of tasks that are already unreliable. Their slots effectively count
+    as in transit.
     """
 
     outdated: list[Task] = []
@@ -150,9 +152,9 @@ def next_steps(
 ) -> list[RolloutStep]:
     """Return the replacement steps that are safe to start now for one group.
 
-    `in_transit` counts the slots that have no settled serving task or have two live tasks. If
-    `is_waiting`, the group's dependencies are unmet, so only moves off a node proceed. `canaries`
-    are the slots that are updated first.
+    `in_transit` is the number of slots that have either two live tasks or no stable serving task.
+    `is_waiting` is True if the group's dependencies are unmet; tasks are then replaced only to move
+    them off a node. `canaries` lists the slots to update first.
     """
     group = job.spec.groups[name]
     needs_stop_first = lives_alone(job, group)
@@ -209,7 +211,7 @@ def next_steps(
 
 
 def _is_dispensable(job: Job, phase: RolloutPhase, task: Task) -> bool:
-    """Return True if the task is not serving and is not of the last healthy version."""
+    """Return True if the task is not serving and does not belong to the last healthy version."""
     if task.serving:
         return False
     return not (

@@ -44,15 +44,15 @@ COST_BITS = 26
 POINT_BITS = 20
 NODES_MAX = 1 << RANK_BITS
 COST_MAX = (1 << COST_BITS) - 1
-# one below the maximum, so that mirror.NO_PLACE is always greater
+# one below the maximum, so that mirror.NO_PLACE is greater than every key
 POINTS_MAX = (1 << (POINT_BITS - 1)) - 2
-COST_UNITS = float(1 << 24)  # scale factor for costs of at most about 2
+COST_UNITS = float(1 << 24)  # scale factor for costs that range up to about 2
 MARGINAL_UNITS = float(
     1 << 19
 )  # scale factor for normalised marginal costs (at most BASE); stays below COST_MAX
 
 SAME_GROUP_POINTS = 50  # the default weight of one affinity
-SAME_GROUP_MAX = 4_000  # cap on counted tasks, so that the points fit in their bits
+SAME_GROUP_MAX = 4_000  # maximum number of tasks counted, so that the points fit in their bit field
 FAILED_HERE_POINTS = 100_000  # outweighs all affinities, so any other node is preferred
 
 _LOG = math.log(BASE) / STEPS
@@ -68,7 +68,7 @@ def share(used: int, capacity: int) -> float:
 
 
 def power(utilisation: float) -> float:
-    """Return BASE^utilisation to 11 digits, bit for bit equal to the vectorised version."""
+    """Return BASE^utilisation, accurate to 11 digits and identical to the vectorised result."""
     scaled = utilisation * STEPS
     whole = int(scaled)
     rest = scaled - whole
@@ -78,9 +78,9 @@ def power(utilisation: float) -> float:
 def counts_same_group(policy: PlacementPolicy, job_type: JobType) -> bool:
     """Return True if a node is penalised for already running tasks of the same group.
 
-    A service's replicas exist to survive a node failure, so epvm spreads them, whereas batch work
-    only needs capacity. Users who choose binpack or greedy want dense placement, and can limit it
-    with max_per_node.
+    The epvm policy spreads a service's replicas, because their purpose is to survive a node
+    failure. Batch tasks only need capacity. Users who choose binpack or greedy want dense
+    placement, and can limit the density with max_per_node.
     """
     match policy:
         case PlacementPolicy.SPREAD | PlacementPolicy.ROUNDROBIN:
@@ -92,11 +92,11 @@ def counts_same_group(policy: PlacementPolicy, job_type: JobType) -> bool:
 
 
 class Load(Generic[N]):
-    """The inputs of a placement policy, as numbers for one node or as arrays for many.
+    """The inputs of a placement policy, as numbers for one node or as arrays for many nodes.
 
-    Each pair is (CPU, memory). `share` is the current utilisation and `more` is the increase from
-    one more task. `power` and `growth` are BASE raised to those values. All four are functions,
-    because no policy needs all of them.
+    Each pair is (CPU, memory). `share` is the current utilisation, and `more` is the increase from
+    one more task. `power` and `growth` are BASE raised to those values. All four are functions, so
+    that a policy computes only the values that it needs.
     """
 
     def __init__(

@@ -1,22 +1,22 @@
-"""Decide when a slot may be refilled although its old task's exit was never confirmed.
+"""Decide when a slot may be refilled even though its old task's exit was never confirmed.
 
 This module does no I/O. A leased task (on_partition = "stop", at_most_one) runs while a leader
-acknowledges its node, and for `lost_after` beyond that. The node measures this on its own clock,
-from the *sending* of the last acknowledged heartbeat. It then stops the task, with KILL after
-`stop_timeout`, regardless of connectivity. The leader therefore needs no confirmation from the
-node; it only has to wait.
+acknowledges its node's heartbeats, and for `lost_after` beyond that. The node measures this time on
+its own clock, starting when it *sent* the last acknowledged heartbeat. It then stops the task
+regardless of connectivity, and sends SIGKILL after `stop_timeout`. The leader therefore needs no
+confirmation from the node; it only has to wait.
 
-The wait starts at the last heartbeat that this leader received, or at the start of its leadership.
-Any acknowledgement by an earlier leader predates that: a lease is granted only after a barrier in
-the leader's own term (LeaderLoop.lease), and a term commits nothing once a later one has begun.
-Without the barrier, a partitioned leader would grant leases for as long as it believed itself
-leader: LEADER_FALLBACK_MS (1.5 s), or longer if it was paused. The safety margin thus covers only
-clock drift and delays, not elections.
+The wait starts when this leader last received a heartbeat, or else when it became leader. An
+earlier leader cannot have granted a lease after that point. A leader grants a lease only after
+committing a barrier in its own term (LeaderLoop.lease), and it cannot commit once a later term has
+begun. Without the barrier, a partitioned leader would grant leases for as long as it believed that
+it was the leader: LEADER_FALLBACK_MS (1.5 s), or longer if it was paused. With the barrier, the
+safety margin only has to cover clock drift and delays, not elections.
 
 Times are monotonic, because setting the wall clock forward must not end a wait.
 
-The guarantee does not hold if a container's agent is dead, the engine hangs, or a supervisor or
-host was suspended. Tasks get CUBE_FENCE for those cases.
+The guarantee does not hold if a container's agent is dead, the container engine hangs, or a
+supervisor or host was suspended. Tasks receive CUBE_FENCE to protect themselves in those cases.
 """
 
 from __future__ import annotations
@@ -56,11 +56,11 @@ def leased_slots(
     now_ms: int,
     silent_ms: Mapping[NodeId, int] | None,
 ) -> dict[int, LeaseWait]:
-    """Return the empty `slots` that must stay empty because an old task may still be running.
+    """Return those `slots` that must stay empty because an old task may still be running.
 
-    `tasks` holds all tasks of the group. `silent_ms` gives, for each node, how long this leader is
-    sure that the node has gone unacknowledged. It is None if the caller is not the leader, in which
-    case the times in the state are used.
+    `tasks` holds all tasks of the group. `silent_ms` maps each node to a lower bound on the time
+    since its last acknowledged heartbeat. It is None if the caller is not the leader, in which case
+    the times in the state are used.
     """
     found: dict[int, LeaseWait] = {}
     if not group.is_leased:
@@ -78,12 +78,12 @@ def leased_slots(
 
 
 def predecessor_tasks(state: ClusterState, job: Job, name: str, group: GroupSpec) -> list[Task]:
-    """Return the tasks of the group's predecessors, which count as the group's own.
+    """Return the tasks of the group's predecessors. They are treated as the group's own tasks.
 
-    A predecessor is a removed job of the same name, an earlier run of the same cron job, or the
-    group under an earlier name.
+    A predecessor is a removed job with the same name, an earlier run of the same cron job, or the
+    same group before it was renamed.
     """
-    # in a group that runs everywhere, each slot belongs to one node
+    # in a group that runs on every node, each slot is tied to one node
     if not group.is_leased or job.spec.is_everywhere(group):
         return []
     others = {job_id: state.jobs[job_id] for job_id in state.removed.get(job.name, ())}
@@ -97,7 +97,8 @@ def predecessor_tasks(state: ClusterState, job: Job, name: str, group: GroupSpec
         for task in state.tasks_of_job(other.id)
         if task.group == name or (group.at_most_one and _was_renamed(other, task, job, name))
     ]
-    if group.at_most_one:  # only lost tasks matter; removed_groups stops the unfinished ones first
+    # only lost tasks matter, because removed_groups stops unfinished tasks first
+    if group.at_most_one:
         own = state.tasks_of_job(job.id)
         found += [t for t in own if t.state is TaskState.LOST and _was_renamed(job, t, job, name)]
     return found
@@ -115,10 +116,10 @@ def _was_renamed(before: Job, task: Task, job: Job, name: str) -> bool:
 def may_run(
     state: ClusterState, task: Task, now_ms: int, silent_ms: Mapping[NodeId, int] | None
 ) -> bool:
-    """Return True if a task that should stop may still be running and must be waited for.
+    """Return True if the scheduler must wait for a stopping task that may still be running.
 
-    If its node is dead, only a lease shows when the task has exited. Without a lease, the task is
-    not waited for.
+    If the task's node is dead, only the expiry of a lease proves that the task has exited. If the
+    task has no lease, the scheduler does not wait for it.
     """
     node = state.nodes.get(task.node_id)
     if node is None or node.status not in _DEAD_STATUSES:
@@ -140,7 +141,7 @@ def _held_by(
     now_ms: int,
     silent_ms: Mapping[NodeId, int] | None,
 ) -> LeaseWait | None:
-    """Return why the task still holds its slot, or None if it has certainly exited."""
+    """Return why the task still occupies its slot, or None if the task has certainly exited."""
     node = state.nodes.get(task.node_id)
     node_name = task.node_id if node is None else node.name
     unconfirmed = f"{node_name} has not said that {task.name} ({task.id}) is gone"

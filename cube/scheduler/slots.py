@@ -12,7 +12,7 @@ from cube.scheduler.failures import FAILING_WINDOW_MS, failed_since
 from cube.scheduler.restart import completed_by_itself
 from cube.scheduler.work import WorkDraft
 
-FAILED_PER_SLOT_MAX = 10  # failed tasks kept to detect failing nodes: 5 on each of two nodes
+FAILED_PER_SLOT_MAX = 10  # enough failed tasks to detect failing nodes: five each on two nodes
 
 
 class Slot:
@@ -46,9 +46,9 @@ def slots_of(tasks: Sequence[Task]) -> dict[int, Slot]:
 
 
 def reap_surplus(draft: WorkDraft, slot: Slot) -> None:
-    """Reap a desired slot's finished tasks if there are too many or they are too old.
+    """Reap excess or expired finished tasks from a slot that is still needed.
 
-    The newest task and the newest successfully completed one are kept, because they show whether
+    The newest task and the newest successfully completed task are kept, because they show whether
     the slot is waiting or done. Recently failed tasks are also kept.
     """
     ended, settings, now_ms = slot.ended, draft.state.settings, draft.now_ms

@@ -47,7 +47,7 @@ class PlacementRequest(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WaitCause(enum.StrEnum):
-    """The reason why slots get no task now. Only BACKOFF and OVER are caused by failures."""
+    """The reason why slots cannot get a task yet. Only BACKOFF and OVER are caused by failures."""
 
     DEPENDS_ON = "depends_on"
     BACKOFF = "backoff"
@@ -59,12 +59,15 @@ class WaitCause(enum.StrEnum):
     ROLLOUT = "rollout"
     VOLUME = "volume"
     VOLUME_LOST = "volume_lost"
-    SHARED = "shared"  # another slot is deciding the node of their shared volume
-    PARTNER = "partner"  # the task whose network they share is not running
+    SHARED = "shared"  # placing another slot will determine which node holds the shared volume
+    PARTNER = "partner"  # the slots share the network of a task that is not running
 
 
 class Waiting(msgspec.Struct, frozen=True):
-    """Slots of a group that get no task now. `until_ms` is 0 if the wait has no time limit."""
+    """The slots of a group that cannot get a task yet.
+
+    `until_ms` is 0 if the wait has no time limit.
+    """
 
     group: str
     slots: tuple[int, ...]
@@ -74,10 +77,10 @@ class Waiting(msgspec.Struct, frozen=True):
 
 
 class Misplaced(msgspec.Struct, frozen=True):
-    """A running task on a node that no longer suits its group.
+    """A running task on a node that is no longer suitable for its group.
 
-    `stays` is a readable reason why the task stays, or empty if it moves. `is_stuck` is True if no
-    other node fits.
+    `stays` explains why the task is not being moved, and is empty if it is. `is_stuck` is True if
+    the task fits on no other node.
     """
 
     task: Task
@@ -89,8 +92,9 @@ class Misplaced(msgspec.Struct, frozen=True):
 class JobWork(msgspec.Struct, frozen=True):
     """All the work that one job needs at one point in time.
 
-    `wake_at_ms` is when the passage of time alone may change that. `misplaced` is informational;
-    tasks that can move appear in the requests and stops when their turn comes.
+    `wake_at_ms` is the earliest time at which the work could change without a state change.
+    `misplaced` is only informational. A misplaced task that can move appears in the requests and
+    stops when its turn comes.
     """
 
     requests: tuple[PlacementRequest, ...] = ()
@@ -141,8 +145,8 @@ class GroupProgress(msgspec.Struct):
 class ReservedCapacity:
     """Node capacity reserved for tasks that will move there once they have stopped elsewhere.
 
-    The leader that moves the tasks keeps these reservations, so that it does not stop other tasks
-    on the strength of the same capacity.
+    The leader that moves the tasks keeps these reservations. They prevent it from stopping more
+    tasks in order to move them to the same capacity.
     """
 
     def __init__(self) -> None:
@@ -200,8 +204,8 @@ class WorkDraft:
         promised: ReservedCapacity | None = None,
         is_well_placed: bool = False,
     ) -> None:
-        # True if already known to hold (see misplaced.WellPlaced); False means that it must be
-        # checked.
+        # True if the tasks are known to be on suitable nodes (see misplaced.WellPlaced). If False,
+        # this must still be checked.
         self.is_well_placed = is_well_placed
         self.promised = ReservedCapacity() if promised is None else promised
         self.state = state

@@ -36,8 +36,8 @@ from cube.sites.core.certified_names import certified_names
 TICK_S = 0.5  # interval for checking that this node is still the leader
 DECISION_INTERVAL_S = 1.0  # pause between decisions, because jobs may change constantly
 SLEEP_MAX_S = 60.0  # maximum sleep, because the leader's clock may be adjusted
-# How long to wait for a name to serve a challenge before an order and during one, and the polling
-# interval.
+# The timeouts for a host name to return the probe challenge (before an order) and the real
+# challenge (during an order), and the polling interval.
 PROBE_TIMEOUT_S, CHALLENGE_TIMEOUT_S, POLL_INTERVAL_S = 3.0, 20.0, 0.25
 PROBE_LEFT_MS = 60_000  # minimum remaining lifetime of the probe challenge
 
@@ -62,7 +62,10 @@ class _StoredOrder(msgspec.Struct, frozen=True):
 
 
 class _PointsElsewhereError(Unavailable):
-    """Raised when a name points elsewhere during an order, so validation must be postponed."""
+    """Raised when a host name stops pointing to this cluster during an order.
+
+    Validation must then be postponed.
+    """
 
 
 class CertificateDependencies(NamedTuple):
@@ -101,7 +104,7 @@ async def keep_certificates(deps: CertificateDependencies, term: Callable[[], in
             working.cancel()
             await asyncio.wait({working})
         if not working.cancelled():
-            working.result()  # re-raise a bug to the caller that supervises this loop
+            working.result()  # re-raise unexpected errors to the caller that supervises this loop
 
 
 async def _lead(deps: CertificateDependencies, term: int) -> None:
@@ -120,7 +123,7 @@ class CertificateOrderer:
         self._checked_at_ms: dict[str, int] = {}
         self._jobs: object = None
         self._names: tuple[str, ...] = ()
-        # Cube's own probe challenge. A name that serves it points to this cluster.
+        # Cube's own probe challenge. If a host name returns it, the name points to this cluster.
         self._probe = (f"cube-{deps.new_token()}", deps.new_token())
 
     async def step(self) -> None:
@@ -190,7 +193,7 @@ class CertificateOrderer:
     # Ordering a certificate for one name
 
     async def _may_order(self, name: str) -> bool:
-        """Return True if an order for the name may start; otherwise record the reason in the state."""
+        """Return True if an order for the name may start. If not, record the reason in the state."""
         now_ms, state = self._deps.now_ms(), self._deps.states.state
         before = self._known(name)
         certificate = machine.waiting(
@@ -214,10 +217,10 @@ class CertificateOrderer:
     async def _until_answered(
         self, name: str, token: str, answer: str, *, limit_s: float
     ) -> NameCheckResult:
-        """Poll the name until it serves the challenge or `limit_s` has passed.
+        """Poll the host name until it returns the challenge response or `limit_s` has passed.
 
-        Proxies get a new challenge shortly after it is committed, and some nodes are slower than
-        others.
+        Proxies receive a new challenge shortly after it is committed, and some nodes are slower
+        than others.
         """
         clock = self._deps.clock
         give_up_at_ms = clock.monotonic_ms() + int(limit_s * 1000)
@@ -243,7 +246,7 @@ class CertificateOrderer:
         except OrderRefused as refusal:
             after = machine.failed(certificate, str(refusal), refusal.retry_after_ms, deps.now_ms())
             _log.warning("certificate_failed name=%s cause=%s", name, refusal)
-        # keep the order, to resume it when the name points here again
+        # keep the order, to resume it when the name points to this cluster again
         except _PointsElsewhereError as error:
             after = machine.waiting(certificate, name, str(error), deps.now_ms())
             _log.warning("certificate_waits name=%s cause=%s", name, error)
@@ -274,7 +277,7 @@ class CertificateOrderer:
             _log.info("certificate_revoked name=%s", name)
 
     def _build_order(self, name: str, settings: CertificateSettings) -> CertificateOrder:
-        """Build the order for a name, resuming one that any leader has already started."""
+        """Build the order for a host name. If a leader has already started an order, resume it."""
         order = CertificateOrder(
             name=name,
             directory=settings.acme,
@@ -293,9 +296,9 @@ class CertificateOrderer:
         return msgspec.structs.replace(order, order_url=stored.url, certificate_key=stored.key)
 
     async def answer(self, one: SiteCertificate, token: str, answer: str) -> None:
-        """Publish a challenge response and wait until the name serves it.
+        """Publish a challenge response and wait until it can be fetched from the host name.
 
-        Raise Unavailable if the name returns a wrong response. No response at all is not an error.
+        Raise Unavailable if a wrong response is returned. Getting no response is not an error.
         """
         await self.advance(one, challenges=((token, answer),))
         reached = await self._until_answered(one.name, token, answer, limit_s=CHALLENGE_TIMEOUT_S)

@@ -17,7 +17,7 @@ from cube.sites.core.proxy_config import owners
 from cube.sites.core.proxy_job import ACTOR, next_step
 
 POLL_INTERVAL_S = 1.0
-RETRY_S = 5.0  # delay after a rejection, for example because another job holds the ports
+RETRY_S = 5.0  # delay after a rejected command, for example when another job uses the ports
 
 _log = logging.getLogger(__name__)
 

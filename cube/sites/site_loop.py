@@ -34,7 +34,10 @@ _log = logging.getLogger(__name__)
 
 
 class SiteLoop:
-    """A loop that manages the configuration of this node's proxy. The worker keeps it running."""
+    """A loop that manages the configuration of this node's proxy.
+
+    The worker keeps the proxy itself running.
+    """
 
     def __init__(
         self,
@@ -49,8 +52,8 @@ class SiteLoop:
     ) -> None:
         """Set up the loop.
 
-        `why_not` returns why this node's containers cannot mount host directories, or "" if they
-        can.
+        `why_not` returns the reason why this node's containers cannot mount host directories, or ""
+        if they can.
         """
         self._node_id = node_id
         self._states = states
@@ -67,12 +70,15 @@ class SiteLoop:
         self._cached_document = b""  # the last configuration built
         # the proxy's identity and the configuration sent to it
         self._sent: tuple[object, bytes] = (None, b"")
-        # None while a previous agent's challenges may still be there
+        # None as long as the proxy may still be serving challenges from a previous agent
         self._served_challenges: dict[str, str] | None = None
         self._last_error = ""
 
     def on_caught_up(self) -> None:
-        """Start following the state now that it is up to date. Until then, the proxy is left alone."""
+        """Start configuring the proxy, now that the local state is up to date.
+
+        The proxy is left unchanged until this method is called.
+        """
         self._caught_up.set()
 
     async def run(self) -> None:
@@ -127,7 +133,7 @@ class SiteLoop:
         return self._cached_document
 
     def _certificate(self, state: ClusterState, host: str) -> Certificate:
-        """Return the certificate from the host's secret if usable, otherwise the cluster's own."""
+        """Return the certificate from the host's secret if it is usable, or else a generated one."""
         stored = secret_of(state, host)
         cached = self._parsed_secrets.get(host)
         if cached is None or cached[0] is not stored:
@@ -149,7 +155,7 @@ class SiteLoop:
             return None
 
     def ready(self, launch: Launch) -> Launch:
-        """Add the proxy's directories and user to its launch. May raise DriverFailed."""
+        """Add the proxy's directories and user to its launch settings. May raise DriverFailed."""
         if launch.job != INGRESS_JOB:
             return launch
         if reason := self._why_not():

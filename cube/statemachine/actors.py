@@ -16,7 +16,7 @@ def named(actor: str, *details: str) -> str:
 
 
 def announce(draft: Draft, kind: str, name: str = "", what: str = "") -> None:
-    """Emit a ClusterEvent attributed to the command's actor. `what` adds detail to its message."""
+    """Emit a ClusterEvent attributed to the command's actor. `what` adds detail to the message."""
     by = f"by {_describe_actor(draft)}" if draft.actor else ""
     message = ", ".join(part for part in (what, by) if part)
     draft.events.append(ClusterEvent(kind, name, message))
@@ -33,7 +33,7 @@ def change_trust(
 def announce_leader(draft: Draft) -> None:
     """Emit a leader event if the actor is a leader.
 
-    A new leader first writes a no-op, so that every node learns of the change.
+    A new leader starts by writing a no-op entry, so every node learns of the leadership change.
     """
     kind, _, id_ = draft.actor.partition(":")
     node = draft.node(NodeId(id_))

@@ -1,8 +1,8 @@
 """Apply log entries to the cluster state. This is the only way in which the state changes.
 
-apply() never raises for an entry that decodes. It is deterministic: it uses no clock, no randomness
-and no iteration order of sets or Maps. A command that cannot be carried out yields a Rejected value
-and changes nothing but the record of its outcome.
+apply() never raises an exception for an entry that can be decoded. It is deterministic: it does not
+depend on a clock, on randomness or on the iteration order of sets or Maps. If a command cannot be
+carried out, the result is a Rejected value, and only that outcome is recorded.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ COUNT_BYTES_MAX = 16
 class Step(msgspec.Struct, frozen=True):
     """The result of applying one entry.
 
-    `index` is the entry that first produced the outcome, which is an earlier one for a repeated
-    command.
+    `index` identifies the entry that first produced the outcome. For a repeated command, this is an
+    earlier entry.
     """
 
     state: ClusterState
@@ -239,7 +239,7 @@ def _start_rebalance(draft: Draft) -> Outcome:
 
 
 def _remember(state: ClusterState, command: c.Command, outcome: Outcome) -> ClusterState:
-    """Record the outcome under the command's id, evicting the oldest if there are too many."""
+    """Record the outcome under the command's id, and evict the oldest outcome if there are too many."""
     sequence = state.outcome_next
     first = state.outcome_first
     outcomes = state.outcomes.set(

@@ -1,7 +1,7 @@
 """Compute a digest of a cluster state's content (see model.encoding.content).
 
-Snapshot bytes cannot be compared directly, because a release with an extra field writes different
-bytes.
+Snapshots cannot be compared byte for byte, because a release that adds a field encodes the same
+state differently.
 """
 
 from __future__ import annotations

@@ -18,10 +18,11 @@ from cube.model.ids import NodeId
 from cube.model.launch import STATE_FACT
 from cube.model.units import listed
 
-# Number of entries between digests. They cost as much as snapshots, so they are equally rare.
+# Number of entries between digests. A digest costs as much as a snapshot, so it is computed just as
+# rarely.
 DIGEST_INTERVAL = 10_000
 AGREEING_MIN = 2  # a single node trivially agrees with itself
-# Nodes that have not reported a digest by then are slow or offline, so decide without them.
+# A node that has not reported a digest within this time is slow or offline, so decide without it.
 SPLIT_AFTER_MS = 60_000
 NAMED_MAX = 5  # maximum number of nodes listed in a warning
 
@@ -39,7 +40,7 @@ class Verdict(enum.StrEnum):
 
 
 class StateDigest(msgspec.Struct, frozen=True):
-    """The digest of the state produced by the entries before `index`."""
+    """The digest of the state after applying all entries before `index`."""
 
     index: int
     digest: str
@@ -59,11 +60,11 @@ class Judged(msgspec.Struct, frozen=True):
 def judge(
     own: NodeId, voters: Collection[NodeId], digests: Mapping[NodeId, StateDigest], waited_ms: int
 ) -> dict[NodeId, Verdict]:
-    """Return a verdict for each node whose digest has the same index as that of the leader `own`.
+    """Return a verdict for each node that reported a digest at the same index as the leader.
 
-    The result is empty if it is too early to decide. `waited_ms` is the time since the leader
-    computed its digest. If the leader itself diverges, only it gets a verdict; a leader with the
-    correct state judges the other nodes later.
+    `own` identifies the leader, and `waited_ms` is the time since the leader computed its digest.
+    The result is empty if it is too early to decide. If the leader's own state diverges, only the
+    leader gets a verdict. The other nodes are checked later by a leader that has the correct state.
     """
     own_digest = digests.get(own)
     if own_digest is None:

@@ -159,7 +159,7 @@ class Draft:
         return sorted(found, key=lambda job: job.id)
 
     def jobs_in_order(self) -> list[Job]:
-        """Return the listed jobs (not cron runs or deleted jobs), sorted by id."""
+        """Return the jobs sorted by id, excluding cron runs and deleted jobs."""
         return sorted((job for job in self._jobs.values() if job.listed), key=lambda job: job.id)
 
     def job_count(self) -> int:
@@ -169,8 +169,8 @@ class Draft:
     def put_job(self, job: Job, kind: str) -> None:
         """Store a job, stamped with the entry's index and time, and emit its events.
 
-        Pass an empty `kind` to skip the job event, if a more detailed one was already emitted or
-        only the deployments changed.
+        An empty `kind` suppresses the job event. Use it if a more detailed event was already
+        emitted or if only the deployments changed.
         """
         old = self._jobs.get(job.id)
         self.specs_bytes += specs.growth(() if old is None else old.versions, job.versions)
@@ -187,7 +187,8 @@ class Draft:
         if kind:
             self.events.append(JobEvent(job.id, job.name, kind, job.version, job.run))
         before = {} if old is None else {entry.version: entry for entry in old.deployments}
-        self.events.extend(  # only changed deployments; the version's event announces a new one
+        # only for changed deployments; a new deployment is announced by the version's event
+        self.events.extend(
             DeploymentEvent(job.id, job.name, entry.version, entry.status, entry.message)
             for entry in job.deployments
             if before.get(entry.version, entry) != entry
@@ -326,7 +327,7 @@ class Draft:
     def note_task(self, task: Task) -> None:
         """Store a task without emitting an event.
 
-        Only its annotations may have changed, and those have their own event.
+        The caller may change only the task's annotations, which have their own event.
         """
         self._by_job.change(task.job_id, self._tasks[task.id], task)
         self._tasks[task.id] = task
@@ -354,9 +355,10 @@ class Draft:
             self._drop_job(job)
 
     def _index_ending(self, task: Task, *, is_ending: bool) -> None:
-        """Update the index of stopping tasks by the volumes and directories that they write to.
+        """Update the index of stopping tasks, keyed by the volumes and directories that they write to.
 
-        The task's job version is retained until its node has released it.
+        The task's job version is still available, because it is retained until the node releases
+        the task.
         """
         job = self._jobs.get(task.job_id)
         group = None if job is None else job.group_of(task)

@@ -95,7 +95,10 @@ def dump(state: ClusterState) -> bytes:
 def dump_slices(
     state: ClusterState, encode: Callable[[object], bytes] = codec.encode_part
 ) -> Iterator[bytes]:
-    """Yield the output of dump() in chunks that take about a millisecond each. Some are empty."""
+    """Yield the output of dump() in chunks that each take about a millisecond to produce.
+
+    Some chunks are empty.
+    """
     heads: dict[str, object] = {
         "cluster_id": state.cluster_id,
         "cluster_name": state.cluster_name,
@@ -208,7 +211,7 @@ def load(data: bytes) -> ClusterState:
 
 
 class _Level(msgspec.Struct, frozen=True):
-    """The part of a snapshot that can be read whichever version of Cube wrote it."""
+    """The part of a snapshot that is readable regardless of which Cube release wrote it."""
 
     level: int = 1
 
@@ -305,7 +308,7 @@ def _map_of_sets(
 
 
 def digest(state: ClusterState) -> str:
-    """Return a hash of the state as 32 hex digits, equal for equal states in any process."""
+    """Return a hash of the state as 32 hex digits. Equal states have the same hash in any process."""
     return hashlib.blake2b(dump(state), digest_size=16).hexdigest()
 
 

@@ -4,10 +4,10 @@ The size is limited because the specs are in every node's memory, on its disk an
 Every version counts, including those of deleted jobs and of cron runs. Fields with default values
 are left out, so that all releases compute the same size.
 
-At the limit, a new job version drops the job's oldest unused versions, and a cron run drops earlier
-finished runs. A command that still increases the total is rejected, but a leader's plan never is.
-The limit arrives in SubmitJob and is kept in the state, so an older log is replayed without a
-limit.
+When the limit is reached, a new job version evicts the job's oldest unused versions, and a new cron
+run evicts earlier finished runs. A command that still increases the total is rejected, unless it is
+a leader's plan. The limit is passed in SubmitJob and stored in the state, so logs from older
+releases are replayed without a limit.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def size_of(spec: JobSpec) -> int:
 
 
 def growth(before: Iterable[JobVersion], after: Iterable[JobVersion]) -> int:
-    """Return the change in total spec size in bytes, skipping specs that both sides share."""
+    """Return the change in total spec size in bytes. Specs that did not change are not measured."""
     if before is after:
         return 0
     counts: dict[int, int] = {}

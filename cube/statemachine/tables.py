@@ -51,8 +51,8 @@ class NestedMapDraft(Generic[K, IK, V]):
             inner[inner_key] = value
         elif key in self._folded:
             self.open(key)[inner_key] = value
-        # A log entry writes to most inner maps only once, so a mutation would cost more than it
-        # saves.
+        # A log entry writes to most inner maps only once, so opening a map for mutation would cost
+        # more than it saves.
         else:
             base = self._base.get(key)
             self._folded[key] = (immutables.Map() if base is None else base).set(inner_key, value)
@@ -116,7 +116,7 @@ class MapDraft(Generic[K, V]):
             del self.open()[key]
 
     def values(self) -> Iterable[V]:
-        """Return the current values, unordered. Sort them before they affect any output."""
+        """Return the current values in arbitrary order. Callers must sort them if the order matters."""
         return self.finish().values()
 
     def finish(self) -> immutables.Map[K, V]:
@@ -186,7 +186,7 @@ class _IdSets(Generic[K, S]):
 class JobIds(_IdSets[K, JobTaskIds]):
     """Task id sets by job, optimised for few keys, large changes and frequent reads.
 
-    A job's tally is updated incrementally if it has one.
+    If a job has a task tally, the tally is updated incrementally.
     """
 
     def __init__(self, base: immutables.Map[K, JobTaskIds]) -> None:

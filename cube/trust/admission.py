@@ -1,7 +1,7 @@
-"""Decide whether a join token admits a node. EnrolDesk checks this first.
+"""Decide whether a join token admits a node. EnrolDesk checks this before issuing a certificate.
 
-Each use is a log entry, so two nodes that handle requests at once cannot both grant a token's last
-use.
+Each use of a token is a log entry, so two nodes that handle requests concurrently cannot both grant
+the token's last use.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from cube.ports.cluster import Proposed
 from cube.ports.trust import EnrolRefusal, RefusalCode
 
 WRONG_MAX = 5  # wrong secrets in a row from one host; allows for a few paste errors
-WRONG_FORGET_MS = 10_000  # time after which one wrong secret stops counting
+WRONG_FORGET_MS = 10_000  # time after which one failed attempt no longer counts towards the limit
 HOSTS_MAX = 1_024  # hosts tracked; the least recently seen is dropped first
 # Timeout for each of the two requests to the leader. Together they must take less than the joining
 # node's timeout (see http_join).
@@ -71,7 +71,7 @@ class WrongSecretLimiter:
 
 
 class Admission:
-    """A checker of join tokens that consults the local state first and then the leader."""
+    """A join token validator that consults the local state first and then the leader."""
 
     def __init__(self, cluster: Consensus, actor: str, clock: Clock) -> None:
         """Create the checker. `actor` identifies this node in the cluster's history."""
@@ -81,7 +81,7 @@ class Admission:
         self._wrong = WrongSecretLimiter()
 
     async def check(self, host: str, secret: bytes, node_id: NodeId) -> EnrolRefusal | None:
-        """Return a rejection, or None if the secret belongs to a token that admits the node.
+        """Return None if the secret belongs to a token that admits the node, or a rejection otherwise.
 
         This does not count as a use of the token.
         """
@@ -92,7 +92,8 @@ class Admission:
             )
         token = self._find(secret)
         if token is None:
-            # Count it before waiting, so that concurrent requests from this host are limited too.
+            # Count the failed attempt before waiting, so that concurrent requests from this host
+            # are limited too.
             self._wrong.note(host, now_ms)
             try:
                 # The token may have been created a moment ago.
@@ -107,14 +108,15 @@ class Admission:
         return _wrong_secret(f"{refusal}; {_NEW_TOKEN_HINT}") if refusal else None
 
     async def count(self, hash_: bytes, node_id: NodeId) -> EnrolRefusal | None:
-        """Record a use of the token in the log. Return None on success, otherwise a rejection."""
+        """Record a use of the token in the log. Return None on success, or a rejection on failure."""
         use = UseJoinToken(hash_, node_id)
         try:
             proposed = await self._cluster.propose(
                 use, actor=self._actor, timeout_ms=LEADER_TIMEOUT_MS
             )
         except (Unavailable, OutcomeUnknown) as error:
-            # If the use was counted anyway, it belongs to this node, so a retry succeeds.
+            # If the use was recorded despite the error, it was recorded for this node, so a retry
+            # will succeed.
             return _not_ready(error)
         outcome = proposed.outcome
         if not isinstance(outcome, Rejected):

@@ -1,8 +1,8 @@
-"""Rotate the cluster's CA and cluster key, both on each node and as the leader.
+"""Rotate the cluster's CA and cluster key. This covers both the leader's and each node's part.
 
 `cube.statemachine.handlers.rotation` defines what each phase waits for. The new cluster key is
-never in the log. Nodes that have it push it to the others at their registered addresses, after
-verifying their identity. The key cannot be requested.
+never stored in the log. Instead, nodes that have the key push it to other nodes at their registered
+addresses, after verifying the recipient's identity. A node cannot request the key.
 """
 
 from __future__ import annotations
@@ -36,10 +36,12 @@ from cube.trust.joining.keyring import Keyring, OpenEnvelope
 from cube.trust.joining.token_issuer import KeyringTokenIssuer
 from cube.trust.stored_values import StoredValues
 
-POLL_INTERVAL_S = 0.5  # poll interval during a rotation; a phase may take just one poll
+# poll interval during a rotation; a phase may complete within a single interval
+POLL_INTERVAL_S = 0.5
 IDLE_INTERVAL_S = 2.0  # poll interval when no rotation is in progress
 RETRY_S = 2.0  # delay after a disk error on this node
-# Nodes send the new key to the leader at once, so after this long the key counts as lost.
+# Nodes send the new key to the leader immediately, so the key is considered lost if it has not
+# arrived within this time.
 KEY_LOST_AFTER_S = 15.0
 RESEAL_BYTES_MAX = 512 << 10  # per log entry; half of the maximum entry size
 
@@ -69,7 +71,7 @@ class NodeFiles(Protocol):
 
 
 def keys_to_keep(trust: TrustState, keys: NodeKeys, offered: Iterable[bytes] = ()) -> NodeKeys:
-    """Return the cluster keys that a node should keep, from its current and `offered` keys."""
+    """Return the cluster keys that a node should keep, chosen from its current and `offered` keys."""
     by_id = {key_id(key): key for key in (*keys.cluster_keys, *offered)}
     rotation = trust.rotation
     new_key = None if rotation is None else by_id.get(rotation.cluster_key_id)
@@ -80,7 +82,9 @@ def keys_to_keep(trust: TrustState, keys: NodeKeys, offered: Iterable[bytes] = (
     if rotation is not None and new_key is not None:
         is_next = rotation.phase is RotationPhase.SPREAD
         kept = [*kept, new_key] if is_next else [new_key, *kept]
-    if not kept:  # The data directory does not match the state, but its keys are better than none.
+    # The keys in the data directory do not match the state, but keeping them is better than having
+    # no keys.
+    if not kept:
         return keys
     return msgspec.structs.replace(
         keys, cluster_key=kept[0], other_cluster_key=kept[1] if len(kept) > 1 else None
@@ -92,8 +96,8 @@ def key_recipients(
 ) -> list[Node]:
     """Return the nodes that this node should send the new cluster key to.
 
-    The leader sends it to all nodes, and other nodes only to the leader. A node that is down gets
-    it when it returns.
+    The leader sends the key to all nodes. Other nodes send it only to the leader. A node that is
+    down receives the key when it comes back.
     """
     return [
         node
@@ -152,8 +156,8 @@ class CaRotations:
     def _follow(self) -> None:
         """Update this node's trusted CAs, keys and certificate to match the state.
 
-        The next start can resume after a crash at any point, because CAs are trusted first and the
-        certificate is replaced last. May raise Unavailable or BadPacket.
+        The CAs are updated first and the certificate last, so the node can resume after a crash at
+        any point. May raise Unavailable or BadPacket.
         """
         trust = self._state().trust
         if trust.rotation is None and not trust.cluster_key_id:
@@ -201,7 +205,8 @@ class CaRotations:
 
         `hand` sends the new cluster key to a node and may raise Unavailable.
         """
-        lacking_since_ms = 0  # when the leader first lacked the key; 0 if it has the key
+        # time when the leader first noticed that the key was missing; 0 if it has the key
+        lacking_since_ms = 0
         while True:
             rotation = self._state().trust.rotation
             await asyncio.sleep(IDLE_INTERVAL_S if rotation is None else POLL_INTERVAL_S)
@@ -246,7 +251,7 @@ class CaRotations:
     def _restart_with_new_key(self, rotation: CaRotation) -> Body | None:
         """Return a command that restarts the rotation after the new key was lost.
 
-        Return None if it is too late because something already depends on the key.
+        Return None if a restart is no longer possible because the new key is already in use.
         """
         if rotation.phase is not RotationPhase.SPREAD:
             return None
@@ -270,7 +275,7 @@ class CaRotations:
             if not any(sealed):
                 return self._tokens.new_gossip_key(None)
             if not all(sealed):
-                return None  # keyring.rotate_keys removes the old ones
+                return None  # keyring.rotate_keys removes the old gossip keys
         if behind(state.nodes.values(), rotation):
             return None
         return EndRotationPhase(id_, rotation.phase)

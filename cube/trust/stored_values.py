@@ -73,7 +73,7 @@ class StoredValues:
         return hashlib.blake2b(key=key, digest_size=KEY_BYTES, person=b"cube-sites").digest()
 
     def reseal(self, stored: Stored, version: StoredVersion) -> ResealedValue:
-        """Re-encrypt a secret version with the current key. Raise BadPacket if no key opens it."""
+        """Re-encrypt a secret version with the current key. Raise BadPacket if it cannot be decrypted."""
         keys, name = self._keyring.known, stored.name
         value = open_sealed(keys, self._open_envelope, stored.ref.key, version.data)
         return ResealedValue(
@@ -118,8 +118,8 @@ class StoredValues:
         files = tuple(
             msgspec.structs.replace(file, data=self._value(file.value)) for file in launch.files
         )
-        # Cube's own variables win, but a group cannot use their names, so the order does not
-        # matter.
+        # Cube's own variables take precedence. This has no effect in practice, because a group
+        # cannot use their names.
         return msgspec.structs.replace(
             launch, env=resolved_env | launch.env, env_from={}, files=files
         )

@@ -20,11 +20,12 @@ from cube.worker.core.inputs import ProbeResult
 from cube.worker.core.instructions import Probe
 
 MESSAGE_CHARS_MAX = 200  # maximum length of a check's output in a task's message
-# Number of most recent results kept: ten checks each for 400 tasks, about 1 MB.
+# Number of recent results to keep. This is enough for 400 tasks with ten checks each, and takes
+# about 1 MB.
 ANSWERS_MAX = 4_000
 
-# These codes mean that the check itself is misconfigured, so it counts as failed. Any other driver
-# error says nothing about the task and is not held against it.
+# These codes mean that the check itself is misconfigured, so the check counts as failed. Other
+# driver errors are unrelated to the task's health and do not count as failures.
 _MISCONFIGURED_CODES = frozenset({"command_not_found", "not_allowed", "unsupported"})
 
 
@@ -56,7 +57,7 @@ class CheckAnswers:
 
 
 def named(probe: Probe, result: ProbeResult) -> ProbeResult:
-    """Return the result with the request in its message, as in `GET :8000/healthz → 404`."""
+    """Return the result with the request added to its message, as in `GET :8000/healthz → 404`."""
     if not result.message:
         return result
     message = f"{describe_check(probe.check, probe.target)} → {result.message}"

@@ -1,4 +1,4 @@
-"""Mark a node's drivers unhealthy when a disk is nearly full, so that it gets no new tasks."""
+"""Mark a node's drivers as unhealthy when a disk is nearly full, so the node gets no new tasks."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from cube.model.units import format_size
 class DiskPressure:
     """A monitor of the free space on the disks that drivers need.
 
-    `data_dir` holds the log and the output and files of process tasks. A driver's `root` holds the
-    data of its tasks. `free_bytes` returns the free space at a path, or None if the path is not on
-    this host (as with a remote engine).
+    `data_dir` holds the Raft log, as well as the output and files of process tasks. A driver's
+    `root` holds the data of that driver's tasks. `free_bytes` returns the free space at a path, or
+    None if the path is not on this host (as with a remote engine).
     """
 
     def __init__(

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from cube.model.launch import DriverInfo
 from cube.ports.driver import Driver
 
-REFRESH_MS = 10_000  # longest time until the scheduler learns that an engine is down
+REFRESH_MS = 10_000  # maximum delay before the scheduler learns that an engine is down
 FIRST_PAUSE_MS = 50  # initial refresh interval; doubles up to REFRESH_MS
 
 _log = logging.getLogger(__name__)

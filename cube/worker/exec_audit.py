@@ -1,6 +1,7 @@
-"""Record who ran which exec command in this node's tasks in the replicated log.
+"""Write an audit record to the replicated log for each exec command run in this node's tasks.
 
-Entries are written in the background and never delay the command.
+A record identifies the caller and the command. Records are written in the background and never
+delay the command.
 """
 
 from __future__ import annotations
@@ -23,9 +24,9 @@ from cube.ports.clock import Clock
 
 WINDOW_MS = 60_000
 NOTES_PER_TASK_MAX = 6  # execs recorded individually per task and window; the rest are only counted
-NOTES_MAX = 60  # per window for the whole node, which also limits scripts that loop over tasks
+NOTES_MAX = 60  # limit per window for the whole node, in case a script runs exec in many tasks
 WAITING_MAX = 256  # notes queued while there is no quorum; further execs are only counted
-TASKS_MAX = 1_000  # tasks with exec counters; nearly always more than a node runs
+TASKS_MAX = 1_000  # maximum number of tasks with exec counters; a node rarely runs this many
 FLUSH_INTERVAL_S = 5.0  # interval between checks for counts to record
 RETRY_S = 1.0  # can be short, because propose() has already waited for a leader
 
@@ -33,7 +34,7 @@ _log = logging.getLogger(__name__)
 
 
 class _Window(msgspec.Struct):
-    """One task's rate limit window. `counted` is the number of execs since its last note."""
+    """One task's rate limit window. `counted` is the number of execs since the last audit note."""
 
     since_ms: int
     about: NoteExec
@@ -59,7 +60,7 @@ class ExecTally:
         self._written = 0
 
     def take(self, note: ExecNote, now_ms: int, *, has_room: bool) -> ExecNote | None:
-        """Return the note to record now, or None if the exec was only counted."""
+        """Return the audit note to record now, or None if the exec was only counted."""
         self._roll_window(now_ms)
         body = note.body
         window = self._windows.get(body.task_id)
@@ -80,9 +81,10 @@ class ExecTally:
         return ExecNote(msgspec.structs.replace(body, more=more), note.actor)
 
     def due(self, now_ms: int) -> list[ExecNote]:
-        """Return count-only notes for expired windows.
+        """Return an audit note with the exec count of each expired window.
 
-        Counts are normally attached to the task's next note, but there may never be one.
+        A count is normally attached to the task's next note, but the task may never get another
+        note.
         """
         self._roll_window(now_ms)
         found: list[ExecNote] = []
@@ -110,7 +112,10 @@ class ExecTally:
 
 
 def _count_note(window: _Window) -> ExecNote:
-    """Return a count-only note. It names no caller, because there may have been several."""
+    """Return an audit note that contains only a count.
+
+    The note names no caller, because there may have been several.
+    """
     about = msgspec.structs.replace(
         window.about,
         role="",
@@ -126,7 +131,7 @@ def _count_note(window: _Window) -> ExecNote:
 
 
 class ExecAudit:
-    """A queue that writes exec notes to the replicated log. Only the event loop may use it."""
+    """A queue that writes exec audit notes to the replicated log. Only the event loop may use it."""
 
     def __init__(self, clock: Clock, new_id: Callable[[], str]) -> None:
         self._clock = clock
@@ -136,7 +141,7 @@ class ExecAudit:
         self._wake = asyncio.Event()
 
     def note(self, task: Task, order: ExecOrder, caller: ExecCaller) -> None:
-        """Queue a note about an exec, to be written to the replicated log as soon as possible."""
+        """Queue an audit note about an exec, to be written to the replicated log as soon as possible."""
         body = NoteExec(
             task_id=task.id,
             task=task.name,

@@ -34,7 +34,7 @@ class LaunchNetworks:
     ) -> None:
         """Create the helper.
 
-        `loop` is None if this host's kernel does not take part in the network. `parent_of` maps a
+        `loop` is None if the task network is not set up in this host's kernel. `parent_of` maps a
         node number to the interface that containers attach to. `sites` adds the settings that
         proxies need.
         """
@@ -45,7 +45,7 @@ class LaunchNetworks:
         self._parent_of = parent_of
 
     def complete(self, launch: Launch) -> Launch:
-        """Return the launch with the task's address, or without a network if there is none."""
+        """Return the launch with the task's address, or without a network if the task has no address."""
         state = self._states.state
         node, task = state.nodes.get(self._node_id), state.tasks.get(launch.task_id)
         settings = state.settings.network
@@ -69,7 +69,7 @@ class LaunchNetworks:
         return msgspec.structs.replace(launch, network=None)
 
     async def ready(self, launch: Launch) -> Launch:
-        """Return the launch with its network and service addresses, once the task may start.
+        """Wait until the task may start, then return the launch with its network and service addresses.
 
         May raise DriverFailed.
         """

@@ -1,4 +1,4 @@
-"""Pass each acknowledged heartbeat to the node's lease file, and then to the worker."""
+"""Record each acknowledged heartbeat in the node's lease file, and then notify the worker."""
 
 from __future__ import annotations
 

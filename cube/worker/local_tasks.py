@@ -1,4 +1,4 @@
-"""Operations on this node's tasks (logs, stats, signals, exec), carried out by its drivers."""
+"""Operations on this node's tasks (logs, stats, signals, exec), carried out by the node's drivers."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from cube.worker.usage_history import UsageHistory
 log = logging.getLogger(__name__)
 
 SESSIONS_MAX = 32  # concurrent exec sessions; each costs a process, a connection and buffers
-# Concurrent stats requests per driver. This is half of a driver's threads, so that tasks can still
-# start. A remote engine takes a second per request.
+# Maximum number of concurrent stats requests per driver. They may use only half of a driver's
+# threads, so that tasks can still start. A remote engine takes a second per request.
 STATS_REQUESTS_MAX = 4
 ARGV_CHARS_MAX = 500  # maximum length of a command in the node's log
 
@@ -87,10 +87,10 @@ class DriverTasks:
     async def exec(
         self, task: Task, order: ExecOrder, caller: ExecCaller
     ) -> AsyncIterator[Session]:
-        """Open an exec session in the task, and record the caller and command in the node's log.
+        """Open an exec session in the task, and record the caller and command in the node's local log.
 
-        Access to the cluster's state is not enough to alter that log. `on_exec` may record the exec
-        elsewhere too. The session's input and output are not recorded.
+        An attacker with access to the cluster state cannot alter that log. `on_exec` may record the
+        exec elsewhere too. The session's input and output are not recorded.
         """
         if self._sessions >= SESSIONS_MAX:
             raise DriverFailed(
@@ -103,9 +103,8 @@ class DriverTasks:
             session = await self._driver(task).open_exec(task.id, task.attempt, order)
         except BaseException as error:
             self._sessions -= 1
-            if not isinstance(
-                error, DriverFailed
-            ):  # The caller left while the command was starting, so it may have run.
+            # The caller disconnected while the command was starting, so the command may have run.
+            if not isinstance(error, DriverFailed):
                 self._on_exec(task, order, caller)
             raise
         self._on_exec(task, order, caller)

@@ -1,4 +1,4 @@
-"""Implement `cube node gc` on top of the image and task output garbage collectors."""
+"""Implement `cube node gc` using the garbage collectors for images and for task output."""
 
 from __future__ import annotations
 
@@ -132,14 +132,16 @@ class GarbageCollector:
             return []
 
     def _record_problem(self, driver: str, error: DriverFailed, problems: list[str]) -> None:
-        """Record a driver's failure once, unless its engine has never been available."""
+        """Record a driver's failure once. Ignore drivers whose engine has never been available."""
         problem = f"{driver}: {error.message}"
         is_there = driver not in self.images.drivers or self.images.is_known(driver)
         if is_there and problem not in problems:
             problems.append(problem)
 
     async def _outputs(self, problems: list[str]) -> list[OutputVerdict]:
-        """Return a verdict for each task's output, sorted by driver with removable output first."""
+        """Return whether each task's output can be removed, sorted by driver with removable output
+        first.
+        """
         found = []
         for driver in self._output_gc.drivers:
             try:

@@ -20,12 +20,12 @@ _log = logging.getLogger(__name__)
 class Orphans:
     """A loop that stops the containers and processes of removed nodes.
 
-    Removed node ids are never reused (see TrustState), so even a stale replica is safe to act on. A
-    node never stops its own tasks, even if it is listed as removed.
+    The ids of removed nodes are never reused (see TrustState), so it is safe to act on a stale
+    state. A node never stops its own tasks, even if it is listed as removed.
     """
 
     def __init__(self, states: States, node_id: NodeId, drivers: Mapping[str, object]) -> None:
-        """Create the loop. Only the `drivers` that implement Reaper are used."""
+        """Create the loop. Drivers that do not implement Reaper are ignored."""
         self._states = states
         self._node_id = node_id
         self._reapers = {

@@ -21,7 +21,7 @@ INITIAL_DELAY_S = (
     120.0
 )
 SWEEP_INTERVAL_S = 3600.0  # sweeps can be rare, because leftover output only costs disk space
-REMOVED_AT_ONCE_MAX = 100  # per sweep, so that other work can use the driver
+REMOVED_AT_ONCE_MAX = 100  # limit per sweep, so that a sweep does not monopolise the driver
 
 _log = logging.getLogger(__name__)
 
@@ -29,7 +29,8 @@ _log = logging.getLogger(__name__)
 class OutputGc:
     """A garbage collector for the output of tasks that are no longer in the state.
 
-    Task ids are never reused, so output is safe to remove if an up-to-date state has no such task.
+    Task ids are never reused, so a task's output is safe to remove once the task is missing from an
+    up-to-date state.
     """
 
     def __init__(
@@ -87,7 +88,7 @@ class OutputGc:
     async def remove(self, driver: str, task_id: TaskId) -> bool:
         """Remove all of the task's data from this node. May raise DriverFailed.
 
-        Return False without removing anything if the cluster may still have the task.
+        Return False without removing anything if the task may still exist in the cluster.
         """
         if not self._is_caught_up() or task_id in self._state().tasks:
             return False

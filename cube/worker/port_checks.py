@@ -1,4 +1,4 @@
-"""Check a task's host ports before it starts, and name the program that holds a taken port."""
+"""Check a task's host ports before it starts, and identify the program behind any conflict."""
 
 from __future__ import annotations
 
@@ -34,7 +34,8 @@ class PortTests:
                     is_free &= self._ports.port_free("127.0.0.1", port.host, port.protocol)
             except PermissionError as error:
                 if driver != DriverName.PROCESS:
-                    # The engine may be allowed to use the port, and reports a conflict itself.
+                    # The engine may have permission to use the port even if the agent does not, and
+                    # it reports conflicts itself.
                     continue
                 raise _port_taken(f"only root can use {_name(port)}") from error
             except OSError as error:
@@ -43,7 +44,7 @@ class PortTests:
                 raise _port_taken(f"{_name(port)} is in use{_by(await self._user_of(port))}")
 
     async def explained(self, failure: DriverFailed, launch: Launch) -> DriverFailed:
-        """Return the start failure, adding the port's user if the engine found a port taken."""
+        """Return the start failure. If it is a port conflict, add the program that uses the port."""
         if failure.code == PORT_TAKEN and "in use by" not in failure.message:
             for port in launch.ports:
                 if user := await self._user_of(port):

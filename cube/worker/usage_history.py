@@ -20,7 +20,7 @@ from cube.ports.cluster import PastStats
 SAMPLE_INTERVAL_MS = 15_000
 SAMPLES_PER_TASK = 40  # samples per task: ten minutes, about 8 KB
 TASKS_MAX = 500  # about 4 MB in total
-_SLACK_MS = 1_000  # a sample this much too early is still recorded
+_SLACK_MS = 1_000  # how early a sample may arrive and still be recorded
 
 _PAST = msgspec.msgpack.Decoder(PastStats)
 
@@ -29,7 +29,10 @@ class UsageHistory:
     """A history of task usage, fed by periodic sampling and by users' stats requests."""
 
     def __init__(self, look: Callable[[Task], Awaitable[TaskStats]]) -> None:
-        """Create the history. `look` samples a task and calls note(); it may raise DriverFailed."""
+        """Create the history.
+
+        `look` is a callback that samples a task and calls note(). It may raise DriverFailed.
+        """
         self._sample = look
         # samples are stored encoded, which takes a fifth of the memory
         self._samples: dict[TaskId, deque[bytes]] = {}

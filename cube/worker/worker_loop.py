@@ -32,14 +32,16 @@ from cube.worker.core.machine import Worker
 from cube.worker.launch_networks import LaunchNetworks
 from cube.worker.port_checks import PortTests
 
-# Hints are dropped when this many inputs are queued. The next resync makes up for them.
+# Change notifications from drivers are dropped when this many inputs are queued. The next resync
+# catches the missed changes.
 HINTS_MAX = 4_096
 INPUTS_PER_STEP_MAX = 512  # so that a burst of inputs cannot block the event loop
 # Number of recent input batches kept for debugging. Each may list all tasks of the node.
 INPUTS_KEPT = 50
 
-# Concurrent calls per driver. An engine slows down above 4 to 8 concurrent calls (see scripts/bench
-# docker_start). Stops mostly wait for the workload, so their limit is higher.
+# Maximum number of concurrent calls per driver. An engine slows down above 4 to 8 concurrent calls
+# (see scripts/bench docker_start). Stops have a higher limit, because they spend most of their time
+# waiting for the task to exit.
 _SLOTS: dict[type[do.DriverInstruction], int] = {
     do.Prepare: 4,
     do.Start: 8,
@@ -82,8 +84,9 @@ class WorkerLoop:
         """Create the loop.
 
         `is_caught_up` returns True once this replica has applied everything that was committed when
-        the process started. It then stays true, and on_caught_up() is called. `propose` returns
-        when the reports are applied locally, and may raise Unavailable or OutcomeUnknown.
+        the process started. From then on it always returns True, and the caller must call
+        on_caught_up() at that point. `propose` returns when the reports are applied locally, and
+        may raise Unavailable or OutcomeUnknown.
 
         `values` and `networks` add secrets and addresses to each launch, so the state machine never
         sees a secret. `on_started` receives the time that a driver took to prepare or start a task.
@@ -105,13 +108,13 @@ class WorkerLoop:
         self.on_lease_wanted = on_lease_wanted
         self.wants_lease = False
         self.on_checked = on_checked
-        # (sent_ms, index) of a lease that waits for the state to reach that index
+        # (sent_ms, index) of a pending lease, which takes effect when the state reaches that index
         self._lease: tuple[int, int] | None = None
         self._last_queued: tuple[list[Task], bool] | None = None
         # The queue's size is bounded by one result per instruction in progress (one per task and
         # one per check), one view of the state, and HINTS_MAX hints.
         self._inputs: asyncio.Queue[i.Input] = asyncio.Queue()
-        # newest view of the state; replaces the queued one when that is read
+        # newest assignments; when an older value is read from the queue, this one is used instead
         self._newest: i.Assignments | None = None
         self._wake_at_ms: int | None = None
         self._running: dict[int, asyncio.Task[None]] = {}
@@ -127,8 +130,8 @@ class WorkerLoop:
     async def open(self) -> None:
         """Try to open all drivers. run() retries those that fail.
 
-        A driver provides no facts or logs until it is open. This may run concurrently with run(),
-        which only waits for the driver that it is calling.
+        A driver provides no facts or logs until it is open. This method may run concurrently with
+        run(), because run() waits only for the particular driver that it needs.
         """
         await asyncio.gather(*(self._try_to_open(name) for name in sorted(self._drivers)))
 
@@ -164,7 +167,7 @@ class WorkerLoop:
                 await self._drivers[name].close()
 
     async def _next_inputs(self) -> list[i.Input]:
-        """Wait for inputs and return them, or return an empty list when it is time to wake up."""
+        """Wait for inputs and return them. Return an empty list if the wake-up timer fires first."""
         inputs: list[i.Input] = []
         wait_s: float | None = None
         if self._wake_at_ms is not None:
@@ -197,14 +200,14 @@ class WorkerLoop:
             await self._states.changed(state.index)
 
     def on_caught_up(self) -> None:
-        """Notify the loop that `is_caught_up` became true, which may not have changed the state."""
+        """Notify the loop that `is_caught_up` has become true. This can happen without a state change."""
         self._queue_assignments(self._states.state)
 
     def _queue_assignments(self, state: ClusterState) -> None:
         """Queue this node's tasks from `state` for the state machine, if they have changed.
 
-        The state machine sees them, and whether they are up to date, before any input that is
-        queued later.
+        The state machine receives the tasks and the caught-up flag before any input that is queued
+        later.
         """
         is_caught_up = self._is_caught_up()
         tasks = state.tasks_of_node(self._node_id)
@@ -229,8 +232,8 @@ class WorkerLoop:
     def on_leased(self, sent_ms: int, index: int) -> None:
         """Record that a leader acknowledged the heartbeat sent at `sent_ms` (monotonic time).
 
-        The lease takes effect once the state machine has the state at `index`, where the leader saw
-        the heartbeat.
+        `index` is the leader's log index when it received the heartbeat. The lease takes effect
+        once the state machine has seen the state at that index.
         """
         self._lease = (sent_ms, index)
         self._queue_assignments(self._states.state)
@@ -351,7 +354,7 @@ class WorkerLoop:
         self._inputs.put_nowait(answer)
 
     def _hide_secrets(self, observation: Observation) -> Observation:
-        """Return the observation with secrets redacted, since its text goes into the state and log."""
+        """Return the observation with secrets redacted, since its text is stored in the state and log."""
         hide = functools.partial(self._values.hide, observation.task_id)
         return msgspec.structs.replace(
             observation,

@@ -1,4 +1,4 @@
-"""Measure how fast a node applies state changes to its kernel and answers DNS queries.
+"""Measure how fast a node applies state changes to the kernel and answers DNS queries.
 
 network.py runs this as a separate process in an empty network namespace:
 
@@ -41,7 +41,7 @@ CONCURRENT_QUERIES, QUERY_DURATION_S = 32, 3.0
 
 
 def cluster_of(count: int) -> MeshCluster:
-    """Return a cluster with `count` tasks in services of ten, on as many nodes as needed."""
+    """Return a cluster with `count` tasks, ten per service, on as many nodes as needed."""
     nodes = [f"n{number}" for number in range(1, max(3, count // TASKS_PER_NODE + 1) + 1)]
     addresses = (f"10.0.{high}.{low}" for high in range(9) for low in range(1, 250))
     facts = [mesh_facts(name, advertise=next(addresses)) for name in nodes]
@@ -99,7 +99,7 @@ async def measure(count: int) -> dict[str, Any]:
 
 
 async def names_per_s(loop: NetworkLoop, machine: MeshCluster) -> int:
-    """Return the DNS queries per second that a dedicated server process answers over sockets.
+    """Measure how many DNS queries per second a dedicated server process answers over sockets.
 
     The queries come from a separate client process.
     """
@@ -118,7 +118,7 @@ async def names_per_s(loop: NetworkLoop, machine: MeshCluster) -> int:
 
 
 def ask(source: str, address: str) -> int:
-    """Send DNS queries, QUESTIONS at a time, and return the answers per second."""
+    """Send DNS queries, CONCURRENT_QUERIES at a time, and return the answers per second."""
     subprocess.run(["ip", "address", "add", f"{source}/32", "dev", "lo"], check=True)
     question = b"\x00\x01\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x01g\x00\x00\x01\x00\x01"
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:

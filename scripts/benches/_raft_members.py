@@ -46,7 +46,7 @@ DUMP_SLICE = 500
 
 
 class Replica:
-    """A replica that records the applied payloads, so that a test can check which survived."""
+    """A replica that records the applied payloads, so that a test can check that none were lost."""
 
     def __init__(self) -> None:
         self.payloads: list[bytes] = []
@@ -197,7 +197,7 @@ class Member:
         return node.journal.getVotedForNodeId() if node is not None else None
 
     async def propose_each(self, prefix: str, count: int) -> list[str]:
-        """Propose entries and print each acknowledgement at once, as the process may be killed."""
+        """Propose entries and print each acknowledgement immediately, in case the process is killed."""
         for number in range(count):
             data = f"{prefix}-{number}".encode()
             with contextlib.suppress(CubeError):
@@ -206,7 +206,7 @@ class Member:
         return []
 
     async def serve_puts(self) -> int:
-        """Serve put requests in etcd's gateway format as log entries, and return the HTTP port."""
+        """Start a server that appends etcd-style put requests to the log, and return its HTTP port."""
 
         async def put(request: web.BaseRequest) -> web.Response:
             body = json.loads(await request.read())
@@ -432,7 +432,8 @@ async def busy_cores(count: int) -> AsyncIterator[None]:
 def free_port() -> int:
     """Return an unused port from the range assigned to this test run."""
     from tests.support.ports import (
-        free_port as of_this_run,  # imported late, because members run without the tests
+        # imported lazily, because member processes run without the test package
+        free_port as of_this_run,
     )
 
     return of_this_run()

@@ -1,6 +1,6 @@
 """Helper processes for `scripts/bench orchestrate`.
 
-One is a voter that also simulates all nodes, and the other is an API client.
+`follow` runs a voter that also simulates all nodes. `read` runs an API client.
 
     _voters.py follow ADDRESS FOUNDER DIRECTORY
     _voters.py read URL
@@ -35,7 +35,8 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.lifecycle import TaskState
 from cube.raft import PySyncObjLog, RaftSettings
 
-REPORT_DELAY_S = 0.02  # as in real workers, a node's changes within this time form one report
+# as in real workers, a node's changes within this time are batched into one report
+REPORT_DELAY_S = 0.02
 REPORTERS = 500  # reports in flight at once
 READS_PER_S = 20
 TIMEOUT_MS = 60_000
@@ -76,7 +77,7 @@ class Member:
 
 
 class Workers:
-    """A simulation of all nodes, which immediately reports every placed task as running."""
+    """A simulation of all nodes that immediately reports every placed task as running."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
@@ -127,7 +128,7 @@ class Workers:
 
 
 async def follow(address: str, founder: str, directory: Path) -> None:
-    """Run a voter, and the simulated nodes on request. Answer each stdin line with a JSON line."""
+    """Run a voter, and start the simulated nodes on request. Reply to each stdin line with JSON."""
     logging.basicConfig(level=os.environ.get("CUBE_LOG_LEVEL", "WARNING"))
     member = Member(address, founder, directory, StateFeed())
     await member.start()

@@ -1,9 +1,9 @@
-"""Measure how long a viewer's worst-case requests block a node's event loop.
+"""Measure how long worst-case requests from a read-only client block a node's event loop.
 
-A ticker tries to run every millisecond and records its longest wait. The lowest result of several
-tries is reported, to filter out other load on the host. The node is the real API on a socket, with
-a state of a few hundred nodes. The viewer is a separate process. `answers` holds the HTTP statuses
-of the last try.
+A timer task tries to run every millisecond and records its longest delay. The lowest result of
+several runs is reported, to filter out other load on the host. The node serves the real API on a
+socket, with a state of a few hundred nodes. The client is a separate process. `answers` holds the
+HTTP statuses of the last run.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ print(*sorted(answers))
 
 
 def busy_state(nodes: int, tasks: int) -> ClusterState:
-    """Return a state with `tasks` running tasks, and a job whose tasks fit on no node."""
+    """Return a state with `tasks` running tasks, and a job whose tasks do not fit on any node."""
     cluster = Cluster()
     for number in range(nodes):
         capacity = Resources(64_000, 256 * GIB, 100 * GIB)

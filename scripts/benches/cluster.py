@@ -58,9 +58,9 @@ def write(node: Node, name: str) -> bool:
 
 
 def start(cluster: TestCluster, times: int) -> dict[str, Any]:
-    """Measure the time from `cube run hello` until its three tasks are healthy.
+    """Measure the time from `cube run hello` until the job's three tasks are healthy.
 
-    Report it both with and without the CLI's own startup and exit time.
+    Report the time both with and without the CLI's own startup and exit time.
     """
     text = (EXAMPLES / "hello.toml").read_text()
     job = text.replace('min_healthy = "2s"', 'min_healthy = "0s"').encode()
@@ -98,13 +98,14 @@ def failover(cluster: TestCluster, kills: int) -> dict[str, Any]:
 def death(cluster: TestCluster, times: int) -> dict[str, Any]:
     """Measure the time from killing an agent until its tasks are running elsewhere.
 
-    Health checks are not awaited. Every second round kills the leader.
+    The time does not include health checks. The leader is killed in every other round.
     """
     gaps: dict[str, list[float]] = {"follower": [], "leader": []}
     cluster.cube("run", "--name", "spread", "--count", "3", "--", "sleep", "100000")
     for number in range(times):
         cluster.serving("spread", 3)
-        # After an earlier kill, some nodes may have no tasks of the job, so choose one that has.
+        # After an earlier kill, some nodes may not run any of the job's tasks, so choose a node
+        # that does.
         holders = {task["node_id"] for task in cluster.tasks("spread")}
         leader = cluster.leader()
         leader_id = leader.get("/v1/status")["node"]["id"]
@@ -160,8 +161,8 @@ def idle(cluster: TestCluster, seconds: float) -> dict[str, Any]:
 def api(cluster: TestCluster, seconds: float) -> dict[str, Any]:
     """Measure a follower's API throughput.
 
-    One client lists 100 tasks repeatedly. Then one client, and then eight, submit distinct small
-    jobs.
+    First, one client lists 100 tasks repeatedly. Then distinct small jobs are submitted, first by
+    one client and then by eight.
     """
     node = cluster.follower()
     many = small_job("many", count=100, command=["sleep", "100000"])

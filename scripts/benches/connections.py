@@ -1,7 +1,8 @@
-"""Measure what unauthenticated connections cost a real agent with TLS and tokens enabled.
+"""Measure the cost of unauthenticated connections to a real agent with TLS and tokens enabled.
 
-It reports the agent's memory before, during and after stalled TLS connections and unfinished
-request bodies, and whether a user's request is still answered.
+The benchmark opens TLS connections that stall or leave their request bodies unfinished. It reports
+the agent's memory before, during and after these connections, and whether the agent still answers a
+user's request.
 """
 
 from __future__ import annotations

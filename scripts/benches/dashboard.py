@@ -1,9 +1,9 @@
 """Benchmark the dashboard in Debian's Chromium.
 
-By default it shows 200 nodes with 5,000 tasks and ten events per second. `first_paint_ms` is the
-time until anything is visible, and `map_ms` until all nodes are. Both count from the page request,
-with an empty cache. `long_tasks_ms` lists every period in which the browser's main thread was
-blocked for 50 ms or more.
+By default, the dashboard shows 200 nodes with 5,000 tasks and ten events per second.
+`first_paint_ms` is the time until anything is visible, and `map_ms` is the time until all nodes are
+visible. Both are measured from the page request, with an empty cache. `long_tasks_ms` lists every
+period in which the browser's main thread was blocked for 50 ms or more.
 """
 
 from __future__ import annotations

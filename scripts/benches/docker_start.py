@@ -1,12 +1,13 @@
 """Measure how much time Cube adds to starting a container.
 
 The same container is started alternately by a plain Docker client and by a cluster on the same
-engine. Each node runs up to 8 starts at once, so for a fair comparison the plain client runs as
-many as all nodes together.
+engine. Each node runs up to 8 starts at once. For a fair comparison, the plain client runs as many
+concurrent starts as all nodes combined.
 
-`started` is the time until the engine's own timestamp of the last start, and `reported` the time until
-the API reports the tasks as running. The engine is the one at DOCKER_HOST, or else a temporary one
-from scripts/test-engine, which needs root.
+`started` is the time until the last container starts, according to the engine's own timestamp.
+`reported` is the time until the API reports the tasks as running. The benchmark uses the engine at
+DOCKER_HOST if that is set. Otherwise it starts a temporary engine with scripts/test-engine, which
+needs root.
 """
 
 from __future__ import annotations
@@ -35,7 +36,8 @@ from tests.e2e.harness import TestCluster, wait_for
 ROOT = Path(__file__).resolve().parents[2]
 IMAGE = "busybox:latest"
 COMMAND = ["sleep", "100000"]
-IN_FLIGHT = DockerSettings().pool_size  # the engine's start rate does not improve beyond 4
+# the engine's start rate does not improve beyond 4 concurrent starts
+IN_FLIGHT = DockerSettings().pool_size
 LABEL = "cube-bench"
 MEMORY_BYTES = 8 << 20
 
@@ -154,7 +156,7 @@ def measure(host: str, args: argparse.Namespace) -> dict[str, Any]:
     one = {name: spread(values) for name, values in single_starts.items()}
     result: dict[str, Any] = {
         "one_task_ms": one,
-        # Compare each start with the baseline start just before it, which saw the same machine
+        # Compare each start with the preceding baseline start, which ran under the same machine
         # load.
         "one_task_overhead_ms": {
             name: spread(

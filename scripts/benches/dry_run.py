@@ -2,7 +2,7 @@
 
 The cluster has 1,000 nodes with 8 cores each in three zones, running 100 services of 100 tasks. The
 cases are a new job of 100 tasks, a rolling update of 100 tasks one at a time, losing a node,
-draining a node, and a job of 100 tasks that fits nowhere.
+draining a node, and a job of 100 tasks that does not fit on any node.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def main(args: list[str]) -> dict[str, Any]:
     parser.add_argument("--runs", type=int, default=5)
     options = parser.parse_args(args)
     cluster = full_cluster(options.nodes, options.nodes // 10, 100)
-    # A real agent holds only one state, which keeps its garbage collections short.
+    # A real agent keeps only one state in memory, so its garbage collection pauses are short.
     cluster.steps.clear()
     keep_collections_short()
     state, now_ms, runs = cluster.state, cluster.now_ms, options.runs

@@ -115,7 +115,7 @@ async def cube(seconds: float, *, has_tls: bool) -> dict[str, Any]:
 
 @contextlib.asynccontextmanager
 async def etcd_members(directory: Path, *, has_tls: bool) -> AsyncIterator[list[int]]:
-    """Run an etcd cluster and yield its client ports, with the leader's first."""
+    """Run an etcd cluster and yield its client ports, with the leader's port first."""
     scheme = "https" if has_tls else "http"
     ports = [(free_port(), free_port()) for _ in range(SIZE)]
     peers = [f"m{number}={scheme}://127.0.0.1:{peer}" for number, (_, peer) in enumerate(ports)]

@@ -1,8 +1,8 @@
 """Benchmark the cluster's built-in image registry.
 
-`speed` compares one node with Debian's docker-registry, on the same disk over plain HTTP. `spread`
-has ten hosts (network namespaces) pull one layer at the same time, and reports the bytes that each
-sent, the duration and the agents' memory usage.
+`speed` compares one node with Debian's docker-registry, on the same disk over plain HTTP. In
+`spread`, ten hosts (network namespaces) pull one layer at the same time. It reports the bytes sent
+by each host, the duration and the agents' memory usage.
 """
 
 from __future__ import annotations
@@ -181,11 +181,11 @@ def summary(values: list[float]) -> dict[str, float]:
 
 
 def spread(directory: Path, mib: int, hosts: int) -> dict[str, Any]:
-    """Push a layer to the first host, then pull it on all hosts at once from their own agents."""
+    """Push a layer to the first host, then have all hosts pull it concurrently from their own agents."""
     network = Hosts(hosts)
     cluster = FaultCluster(
         directory, network, {"CUBE_RAFT_VOTERS": "9"}
-    )  # as many voters as form() waits for
+    )  # the number of voters that form() waits for
     try:
         cluster.form(hosts)
         blob = directory / "blob"

@@ -1,8 +1,8 @@
-"""Measure what learners cost the leader.
+"""Measure the load that learners put on the leader.
 
-Three voters run as three processes, and 0, 20 or 50 learners in a fourth, all on loopback. This
-process is the leader. Like real agents, learners follow a node of their choice through the real
-HTTP API, and report their progress to the leader once a second.
+Three voters run as three processes, and 0, 20 or 50 learners run in a fourth process, all on
+loopback. This process is the leader. Like real agents, learners follow a node of their choice
+through the real HTTP API, and report their progress to the leader once a second.
 
     scripts/bench learners [--counts 0,20,50] [--fsync]
 """
@@ -160,7 +160,8 @@ async def run_learner(log: PySyncObjLog, address: str, voters: Sequence[str]) ->
 async def host(arguments: Sequence[str]) -> None:
     """Run members in this child process until stdin closes.
 
-    The members are voters if `voters` is empty, and otherwise learners that follow those voters.
+    If `voters` is empty, the members are voters. Otherwise they are learners that follow the given
+    voters.
     """
     directory, founder, fsync, voters, *addresses = arguments
     logs = [make(a, Path(directory), founder, fsync=fsync == "1") for a in addresses]
@@ -242,8 +243,8 @@ async def run(learners: int, *, fsync: bool) -> dict[str, Any]:
         while len(desk.told) < learners or min(desk.told.values(), default=9) < 3:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         results = await measure(log)
-        # Based on the last heartbeats, which are up to a second old. The log has been idle for
-        # three.
+        # This uses the last heartbeats, which are up to a second old. The log has been idle for
+        # three seconds.
         last = log.status().commit_index
         results["learner_lag_max_after_3_s"] = last - min(desk.told.values(), default=last)
         await runner.cleanup()

@@ -70,7 +70,10 @@ def kept(ways: dict[str, Node], times: int) -> dict[str, Any]:
 
 
 def talker(cluster: TestCluster, ways: dict[str, Node], seconds: float) -> dict[str, Any]:
-    """Follow a task that writes as fast as it can through the other node, and report the cost."""
+    """Measure the cost of following a task's log through the other node.
+
+    The task writes output as fast as it can.
+    """
     agents = {node.name: psutil.Process(node.pid) for node in cluster.nodes}
     before = {name: process.memory_info().rss for name, process in agents.items()}
     peak = dict(before)
@@ -101,7 +104,7 @@ def talker(cluster: TestCluster, ways: dict[str, Node], seconds: float) -> dict[
 
 
 def first_byte(ways: dict[str, Node], times: int) -> dict[str, Any]:
-    """Measure the milliseconds from launching `cube exec TASK -- echo x` to its first byte."""
+    """Measure the milliseconds from launching `cube exec TASK -- echo x` to its first output byte."""
     results: dict[str, Any] = {}
     for way, node in ways.items():
         waits = []
@@ -175,7 +178,7 @@ def seconds(argv: list[str], environment: dict[str, str]) -> float:
 
 
 def compare_with_docker(cluster: TestCluster, host: str, lines: int, times: int) -> dict[str, Any]:
-    """Compare `cube logs` with `docker logs` on a container's output of 70-byte lines.
+    """Compare `cube logs` with `docker logs` for a container that wrote 70-byte lines.
 
     Report the elapsed seconds and the agents' CPU time.
     """
@@ -236,7 +239,7 @@ def main(args: list[str]) -> dict[str, Any]:
 
 
 def measure(cluster: TestCluster, options: argparse.Namespace) -> dict[str, Any]:
-    """Measure reading the process driver's logs, and running exec commands."""
+    """Measure the performance of log reads and exec commands with the process driver."""
     cluster.cube("run", "--name", "kept", "--", "sh", "-c", WRITE_OUTPUT_COMMAND)
     cluster.cube("run", "--name", "talker", "--", "sh", "-c", "yes cube")
     [task] = cluster.serving("kept", 1)

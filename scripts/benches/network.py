@@ -1,7 +1,8 @@
 """Benchmark the network between tasks against its performance targets.
 
 Results are ratios between two ways of doing the same thing. The two are measured alternately, so
-that a busy machine slows both. This needs root, Docker, cc and everything that tests/network needs.
+that other load on the machine affects both equally. This needs root, Docker, cc and everything that
+tests/network needs.
 
 Hosts are network namespaces on this machine, each with a Docker Engine if needed. If the kernel has
 no WireGuard, `wireguard` uses wireguard-go.
@@ -36,7 +37,8 @@ PARTS = ("node", "hosts", "tables", "starts", "memory")
 NAMES = ROOT / "tests" / "e2e" / "names.yaml"
 PORT = 5001
 SERVICE = service_address(RANGE, 1)
-FLOW_MS = 400  # duration of each measurement; many short alternating ones beat a few long ones
+# duration of each measurement; many short alternating runs are more reliable than a few long runs
+FLOW_MS = 400
 PINGS = 2_000
 IDLE_S = 10.0  # idle time before an agent's memory is measured
 

@@ -1,7 +1,8 @@
 """Benchmark a whole cluster under one leader, with simulated nodes.
 
-Three voters with TLS and fdatasync each run in their own process. The leader's process has the real
-leader loop, feed and API. Another process reads from that API 20 times a second.
+Three voters each run in their own process, with TLS and fdatasync enabled. The leader's process
+runs the real leader loop, state feed and API. Another process reads from that API 20 times a
+second.
 
     scripts/bench orchestrate [--sizes 100:10000,1000:100000,10000:1000000] [--during]
 
@@ -10,10 +11,10 @@ committed and applied on the leader. Next (or concurrently, with --during) the n
 task as running. A node batches 20 ms of reports into one ReportTasks, sent through a follower's
 log. This is timed until every deployment has succeeded.
 
-The workload is services of 100–1,000 tasks at three priorities. A third have a constraint, a fifth
-have an affinity, and an eighth are spread over three zones. Two thirds of the capacity stays free.
-Workers, containers, gossip (all nodes are alive) and heartbeats (passed to the leader loop in
-process) are simulated, and all three voters share one machine.
+The workload consists of services of 100–1,000 tasks at three priorities. A third of the services
+have a constraint, a fifth have an affinity, and an eighth are spread over three zones. Two thirds
+of the capacity stays free. Workers, containers, gossip (all nodes are alive) and heartbeats (passed
+to the leader loop in process) are simulated, and all three voters share one machine.
 """
 
 from __future__ import annotations
@@ -317,9 +318,9 @@ class Leader:
             await asyncio.sleep(1)
 
     async def stay(self, followers: Sequence[Child]) -> None:
-        """Win leadership back whenever it is lost, and count the losses.
+        """Regain leadership whenever it is lost, and count the losses.
 
-        The followers have no leader loop, so they are told to yield if elected.
+        The followers have no leader loop, so they must hand over leadership if they are elected.
         """
         log = self.member.log
         while True:

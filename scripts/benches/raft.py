@@ -1,8 +1,8 @@
 """Benchmark Raft by itself, with three voters as three processes on loopback.
 
 fdatasync is on, and the voters use TLS as agents do. `--plain` turns TLS off, and `--compare`
-measures both ways. `--busy` keeps every core busy with other work. Afterwards etcd (if installed)
-and Cube's own API are measured.
+measures both with and without TLS. `--busy` keeps every core busy with other work. Afterwards, etcd
+(if installed) and Cube's own API are measured.
 
 Metrics that vary between runs are measured several times, and both the median and all values are
 reported.
@@ -68,8 +68,8 @@ async def run_throughput(
             results[name] = {
                 "per_s": round(statistics.median(rates)),
                 "all_per_s": rates,
-                # CPU time of all members per operation, which is more reliable than wall time on a
-                # busy machine.
+                # Total CPU time of all members per operation. On a busy machine, this is more
+                # reliable than wall time.
                 "cpu_us": round(cpu_s / (REPETITIONS * count) * 1e6),
                 "failed": sum(run["failed"] for run in runs),
             }
@@ -99,7 +99,7 @@ async def run_batches(count: int = 100, items: int = 1_000, **settings: Any) -> 
 
 
 async def run_failover(kills: int = 50, **settings: Any) -> dict[str, Any]:
-    """Measure the time from killing the leader until a write commits through a survivor."""
+    """Measure the time from killing the leader until a write to a surviving member commits."""
     times = []
     async with cluster_of(SIZE, **settings) as processes:
         for number in range(kills):
@@ -121,7 +121,7 @@ async def run_failover(kills: int = 50, **settings: Any) -> dict[str, Any]:
 
 
 async def first_commit(survivors: list[Process], number: int) -> float:
-    """Retry a write on each survivor in turn, and return the time when one commits."""
+    """Retry a write on each surviving member in turn, and return the time of the first commit."""
     attempt = 0
     while True:
         attempt += 1

@@ -1,12 +1,12 @@
 """Compare the scheduler's placement rate with a naive loop, and measure its memory usage.
 
-The workload is services of 1–1,000 tasks in twenty shapes. A third have a constraint, one in eight
-is spread over three zones, and all use the default spread policy. Nodes come in three sizes, and a
-third are partly loaded. In `with_wishes`, half of the services also have a positive or negative
-affinity, and priorities range from 10 to 90.
+The workload consists of services of 1–1,000 tasks, based on twenty different group specs. A third
+of the services have a constraint, one in eight is spread over three zones, and all use the default
+spread policy. Nodes come in three sizes, and a third are partly loaded. In `with_wishes`, half of
+the services also have a positive or negative affinity, and priorities range from 10 to 90.
 
-A run is timed until all plans are made. Each plan is applied before the next one, which is not
-timed.
+A run is timed until all plans are made. Each plan is applied before the next plan is made. The time
+spent applying plans is not counted.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ def plan_all(state: ClusterState, seed: int) -> tuple[int, float, int]:
     """Plan until all tasks are placed, and return (placements, CPU seconds, number of plans).
 
     CPU time is used because plan() never waits and the machine may be shared. The scheduler is
-    warmed up first, as on a real leader; `cold_ms` measures the cost of that.
+    warmed up first, as on a real leader; `cold_ms` measures the cost of warming up.
     """
     scheduler = Scheduler()
     scheduler.plan(with_jobs(state, [1] * 20, seed), NOW_MS, 1, "warm")
@@ -161,14 +161,17 @@ def plan_all(state: ClusterState, seed: int) -> tuple[int, float, int]:
 
 
 def cold_ms(state: ClusterState) -> float:
-    """Measure a new leader's first plan, for one task, which builds the columns and masks."""
+    """Measure how long a new leader takes to plan its first task.
+
+    This includes building the scheduler's node columns and masks.
+    """
     started = time.process_time()
     Scheduler().plan(with_jobs(state, [1], 0), NOW_MS, 1, "cold")
     return round((time.process_time() - started) * 1000, 1)
 
 
 def naive(state: ClusterState, most: int) -> float:
-    """Return the placements per CPU second of a plain loop over all nodes for each task.
+    """Measure placements per CPU second for a plain loop that checks every node for each task.
 
     The loop uses the same filters (checking constraints once per group) and the same E-PVM score,
     but neither numpy nor a heap.

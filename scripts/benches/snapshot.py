@@ -74,7 +74,7 @@ class Stalls:
         self._in_turn_ms = 0.0  # time spent in syncs during the current iteration
 
     def watch_syncs(self) -> None:
-        """Time the journal's fdatasync calls, by patching `os` in that module only."""
+        """Time the journal's fdatasync calls by patching `os` in the journal module only."""
         sync = os.fdatasync
 
         class Timed:
@@ -195,7 +195,7 @@ async def measure(tasks: int, directory: Path, times: int) -> dict[str, Any]:
 async def measure_load(
     feed: StateFeed, stalls: Stalls, times: int
 ) -> tuple[list[float], dict[str, Any]]:
-    """Measure loading a snapshot in a separate thread, as the log does when it receives one."""
+    """Measure loading a snapshot in a separate thread, as the Raft log does with received snapshots."""
     data = await asyncio.to_thread(snapshot.dump, feed.state)
     await asyncio.sleep(0.5)
     stalls.take()

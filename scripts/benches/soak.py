@@ -34,8 +34,8 @@ driver = "process"
 count = 2
 command = ["sh", "-c", "while sleep 0.2; do date; done"]
 """
-# Installed as the agent's sitecustomize.py. SIGUSR1 counts objects, and SIGUSR2 collects all
-# garbage first.
+# Installed as the agent's sitecustomize.py. SIGUSR1 counts objects. SIGUSR2 runs a full garbage
+# collection and then counts them.
 COUNTER = """
 import gc, json, os, signal, time
 

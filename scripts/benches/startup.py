@@ -1,4 +1,4 @@
-"""Measure Cube's startup time from the virtual environment and, if it is built, dist/cube.
+"""Measure Cube's startup time, both in the virtual environment and as dist/cube (if built).
 
 `agent_ready` is the time from exec until /v1/readyz first returns 200, for a new single-node
 cluster. `ps` is the time that `cube ps` takes against that agent.
@@ -50,7 +50,7 @@ def _is_ready(port: int) -> bool:
 
 
 def _agent(command: list[str], env: dict[str, str], directory: str) -> tuple[float, float]:
-    """Start an agent, and return the seconds until it is ready and the seconds for `cube ps`."""
+    """Start an agent, and return its startup time and the duration of `cube ps`, in seconds."""
     ports = free_ports(3)
     flags = [
         word
@@ -85,7 +85,7 @@ def main(args: list[str]) -> dict[str, Any]:
     seconds: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     with tempfile.TemporaryDirectory() as directory:
         for run in range(options.runs):
-            # Use a new directory, so that each run unpacks the file again.
+            # Use a new directory, so that dist/cube has to unpack itself on every run.
             env = {
                 **os.environ,
                 "CUBE_PROGRAMS": f"{directory}/programs{run}",

@@ -1,4 +1,4 @@
-"""Measure the write outage during a rolling upgrade of three nodes from the last release.
+"""Measure the write outage while three nodes are upgraded, one by one, from the last release.
 
 A client writes a config every 50 ms to whichever node responds first. `pause_ms` is the longest
 time without an acknowledged write during each restart.

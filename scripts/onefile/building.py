@@ -38,7 +38,7 @@ def identify() -> tuple[str, str]:
 
 
 def assemble(payload: Path, version: str, out: Path) -> str:
-    """Write the executable to `out`, and return the name of the directory that it unpacks to."""
+    """Write the executable to `out`, and return the name of its extraction directory."""
     data = payload.read_bytes()
     name = f"{version}-{hashlib.sha256(data).hexdigest()[:12]}"
     head = (HERE / "head.sh").read_text().replace("@NAME@", name)

@@ -1,7 +1,7 @@
 """Shrink 64-bit little-endian ELF programs and libraries in memory, without a linker.
 
-The `strip` tool moves the data that it keeps, which breaks libraries from wheels. These functions
-move nothing.
+The `strip` tool rearranges the remaining data, which breaks libraries that come from wheels. These
+functions leave all data at its original offset.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ _GLOBAL, _WEAK = 1, 2  # symbol bindings; a weak symbol may be missing
 
 
 def strip(data: bytes) -> bytes:
-    """Return the file without the debug symbols and section table after its loaded segments."""
+    """Return the file without its trailing debug symbols and section table.
+
+    Both are stored after the segments that are loaded into memory.
+    """
     start, size, count = *struct.unpack_from("<Q", data, 32), *struct.unpack_from("<HH", data, 54)
     end = start + size * count
     for at in range(start, end, size):
@@ -29,9 +32,10 @@ def strip(data: bytes) -> bytes:
 
 
 def forget_library(data: bytes, name: bytes) -> bytes:
-    """Return the file without its dependency on the library whose file name contains `name`.
+    """Return the file with one library dependency removed.
 
-    Calling one of that library's functions then terminates the process.
+    `name` is part of the library's file name. Afterwards, calling any function from that library
+    terminates the process.
     """
     patched = bytearray(data)
     for kind, offset, size, strings in _sections(data):

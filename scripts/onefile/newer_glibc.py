@@ -23,7 +23,9 @@ _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = (
 )  # system call numbers, which are the same on all architectures
 _SETSIGDEF, _SETSIGMASK, _SETSID = 0x04, 0x08, 0x80  # flags for posix_spawnattr_setflags
 _STRUCT_BYTES = (
-    512  # fits posix_spawnattr_t (336), posix_spawn_file_actions_t (80) and sigset_t (128)
+    # large enough for posix_spawnattr_t (336 bytes), posix_spawn_file_actions_t (80) and sigset_t
+    # (128)
+    512
 )
 
 
@@ -94,5 +96,5 @@ def _strings(texts):
 
 _spawn = os.posix_spawn
 if not hasattr(os, "pidfd_open"):
-    os.P_PIDFD = 3  # type: ignore[misc]  # this Python lacks the constant
+    os.P_PIDFD = 3  # type: ignore[misc]  # missing from the bundled Python
     os.memfd_create, os.pidfd_open, os.posix_spawn = memfd_create, pidfd_open, posix_spawn

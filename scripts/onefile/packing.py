@@ -19,7 +19,7 @@ from collections import Counter
 from pathlib import Path
 
 LIB = "lib/python3.11/"
-# .pyc flag: the header has a source hash that is never checked
+# .pyc flag for hash-based files that are not checked against their source
 _UNCHECKED = (1).to_bytes(4, "little")
 
 

@@ -1,7 +1,7 @@
 """Regenerate pins.txt, which lists the URL and sha256 of each package in the single-file build.
 
-Python and its libraries come from conda-forge and are named here. Everything else comes from PyPI,
-in the versions that the tests use (scripts/constraints.txt).
+Python and its libraries come from conda-forge and are listed in this module. Everything else comes
+from PyPI, at the versions that the tests use (scripts/constraints.txt).
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ PINS = HERE / "pins.txt"
 CHANNEL = "https://conda.anaconda.org/conda-forge/linux-64"
 INDEX = "https://pypi.org/simple"
 TIMEOUT_S = 60
-# Python has the minor version that all tests run with (Debian 12's). `micromamba search
-# python=3.11` lists newer builds and the libraries that they need.
+# Use the same minor version of Python as the tests, which run on Debian 12. `micromamba search
+# python=3.11` lists newer builds and their required libraries.
 LIBRARIES = (
     "python-3.11.17-h5f976f7_2_cpython",
     "openssl-3.5.9-h781a0a9_0",

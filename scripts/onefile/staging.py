@@ -25,7 +25,8 @@ from onefile.pinning import PINS, fetch
 ROOT = Path(__file__).resolve().parents[2]
 LIB = "lib/python3.11"
 PYTHON = "bin/cube-python"
-BUNDLED_MODULES = ("unpacked.py", "newer_glibc.py")  # modules from this directory that are included
+# modules from this directory to include in the build
+BUNDLED_MODULES = ("unpacked.py", "newer_glibc.py")
 
 # Package files that Cube never loads, matched by their path in the build.
 _LEFT_OUT = re.compile(
@@ -47,7 +48,8 @@ _LIBRARY = re.compile(r"^lib/lib(ssl|crypto|ffi|z|gcc_s|stdc\+\+)\.so\.\d+$")
 _LICENSE = re.compile(r"(?:^|/)(?:[^/]+\.dist-info|info)/licenses/(.+)$|/(LICENSE[^/]*)$")
 
 
-# Pairs of a path in the build and a function that reads the file. Most files are skipped unread.
+# Each item is a path in the build and a function that reads the file. Reading is deferred because
+# most files are skipped.
 Files = Iterator[tuple[str, Callable[[], bytes]]]
 
 
@@ -167,7 +169,8 @@ def _destination(path: str, package: str) -> str | None:
 def _patch(path: str, data: bytes) -> bytes:
     if path == f"{LIB}/signal.py":
         return data + newer_glibc.IN_SIGNAL.encode()
-    # numpy's sanity check multiplies matrices, which needs the omitted OpenBLAS.
+    # numpy's sanity check multiplies matrices, which requires OpenBLAS. The build omits that
+    # library.
     if path == f"{LIB}/numpy/__init__.py":
         assert data.count(b"\n    _sanity_check()\n") == 1
         return data.replace(b"\n    _sanity_check()\n", b"\n")
@@ -201,7 +204,7 @@ def _write(path: Path, data: bytes) -> None:
 
 
 def _stamp_version(path: Path, version: str, build: str) -> None:
-    """Write the version and build into Cube's __init__.py, and make it import newer_glibc."""
+    """Write the version and build ID into Cube's __init__.py, and add an import of newer_glibc."""
     text = path.read_text()
     text, versions = re.subn(r'(?m)^(__version__ = ").*"$', rf'\g<1>{version}"', text)
     text, builds = re.subn(r'(?m)^(BUILD = ").*"$', rf'\g<1>{build}"', text)

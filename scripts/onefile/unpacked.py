@@ -15,7 +15,8 @@ import re
 import shutil
 import sys
 
-# followed by the version, a dot, and the pid of the process that unpacks or deletes it
+# Prefix of temporary directories. The full name is `.new-VERSION.PID`, where PID is the process
+# that is unpacking or deleting the directory.
 NEW = ".new-"
 VERSION = r"[0-9][0-9A-Za-z.+_-]*-[0-9a-f]{12}"  # matches the names from building.assemble()
 
@@ -54,7 +55,7 @@ def tidy(base: str, name: str) -> None:
 
 
 def _running(base: str) -> list[str]:
-    """Return the versions in `base` that running agents or task supervisors use."""
+    """Return the versions in `base` that are in use by an agent or a task supervisor."""
     found = []
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         with contextlib.suppress(OSError):  # the process has exited, or belongs to another user
@@ -68,6 +69,6 @@ if __name__ == "__main__":
     action, *arguments = sys.argv[1:]
     if action == "settle":
         settle(*arguments)
-    # Cleanup is optional, and this user may not be allowed to delete.
+    # Cleanup is optional, and this user may lack permission to delete the files.
     with contextlib.suppress(OSError):
         tidy(*arguments[:2])

@@ -10,7 +10,8 @@ from cube.jobfile.reference import default_of, type_of
 from cube.jobfile.section import REQUIRED, Key, Section
 
 NOTHING = "–"
-# The heading and an example (a partial or complete job file) for each TOML table, by its path.
+# Maps the path of each TOML table to a heading and an example. An example is a partial or complete
+# job file.
 EXAMPLES: dict[str, tuple[str, str]] = {
     "": (
         "The job",

@@ -23,7 +23,7 @@ HERE = Path(__file__).parent
 REQUIREMENTS = HERE / "notes" / "app" / "requirements.txt"
 ENTRYPOINT = HERE / "postgres-entrypoint"
 COMMON = ("dash", "coreutils", "libc-bin")
-# Dependencies that only installation scripts or PostgreSQL's JIT compiler use.
+# Dependencies that are needed only by installation scripts or by PostgreSQL's JIT compiler.
 UNUSED = re.compile(
     r"(libllvm|libz3|perl|libperl|locales|dpkg|debconf|postgresql-(client-)?common)"
 )

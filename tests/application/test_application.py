@@ -86,7 +86,10 @@ class Team:
 
     @contextlib.contextmanager
     def load(self) -> Iterator[dict[str, Any]]:
-        """Keep writing notes through every host. On exit, the yielded dict holds the load report."""
+        """Write notes continuously through every host while the context is active.
+
+        On exit, the yielded dict holds the load report.
+        """
         urls = [f"http://{self.cluster.network.address(host)}:{PRODUCTION_PORT}" for host in HOSTS]
         with self.cluster.network.outside():
             clients = subprocess.Popen(

@@ -1,7 +1,7 @@
-"""Infer the connections between a job's groups, which compose files do not declare.
+"""Infer the connections between a job's groups, since compose files do not declare them.
 
-They are derived from hosts and ports in the environment, commands and configs, and from
-`depends_on`.
+Connections are derived from `depends_on`, and from the hosts and ports that appear in environment
+variables, commands and configs.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _TASKS = "tasks."
 
 
 class Connection(NamedTuple):
-    """A connection from a task of `group` to `host`, which is a name of the group `target`."""
+    """A connection from a task in `group` to the group `target`, using the host name `host`."""
 
     group: str
     host: str
@@ -91,7 +91,10 @@ def _may_talk(spec: JobSpec, one: GroupSpec, other: GroupSpec) -> bool:
 
 
 def _first_port(group: GroupSpec) -> tuple[int, ...]:
-    """Return the group's default port, used when a client gives only a host name, if any."""
+    """Return the group's default port as a 1-tuple, or an empty tuple if it has none.
+
+    The default applies when a client specifies only a host name.
+    """
     own = [port.target for port in group.ports.values() if port.protocol is Protocol.TCP]
     return (known_ports(group.image) or tuple(own))[:1]
 

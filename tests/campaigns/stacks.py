@@ -1,7 +1,7 @@
 """Run unmodified compose files on three hosts, each with its own engine, and check the result.
 
-A file works if all groups run, the connections that it implies succeed, and its published ports
-answer on every host.
+A file works if all its groups run, the groups can connect to each other as required, and the
+published ports respond on every host.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ CONNECT_S = 30
 _DIGEST = re.compile(rb"@sha256:[0-9a-f]{64}")
 _LIMIT = re.compile(rb"\b(soft|hard|nofile): *([0-9]+)")
 _LABEL = "node.labels."
-# Paths that exist on every Docker host and that compose files mount.
+# Standard Docker host paths that compose files commonly mount.
 _ON_HOSTS = ("/run/docker.sock", "/var/lib/docker/volumes", "/var/lib/docker/containers")
 # Host directories that compose files mount. Writes to them are discarded after the campaign.
 _WRITTEN_TO = ("/etc", "/home", "/media", "/mnt", "/opt", "/srv", "/var/lib")
@@ -265,7 +265,7 @@ class Stacks:
 
 
 def _adapt_to_machine(text: bytes) -> bytes:
-    """Remove the compose settings that the stand-in images or this machine cannot satisfy."""
+    """Adjust compose settings that would not work with the stand-in images or on this machine."""
     text = _LIMIT.sub(_within_limit, _DIGEST.sub(b"", text))
     status = Path("/proc/self/status").read_text()
     rights = int(status.partition("CapBnd:")[2].split()[0], 16)
@@ -276,7 +276,7 @@ def _adapt_to_machine(text: bytes) -> bytes:
 
 
 def _within_limit(match: re.Match[bytes]) -> bytes:
-    """Cap an open files limit at this machine's hard limit, which its engines cannot exceed."""
+    """Cap an open-file limit at this machine's hard limit, since Docker cannot exceed it."""
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     return b"%s: %d" % (match[1], min(int(match[2]), limit))
 
@@ -294,7 +294,7 @@ def _services_to_build(file: Path) -> list[str]:
 
 
 def _read(files: list[Path]) -> tuple[JobSpec, dict[str, str]]:
-    """Parse the files silently as `cube run` would, and return the spec and the config texts."""
+    """Parse the files as `cube run` would, but without output. Return the spec and config texts."""
     with contextlib.redirect_stderr(io.StringIO()):
         composed = read_compose([(str(file), file.read_bytes()) for file in files])
     texts = {one.ref.name: one.data.decode(errors="replace") for one in composed.to_store}
@@ -312,7 +312,7 @@ def files_in(directory: Path) -> list[Path]:
 
 
 def prepare_machine() -> None:
-    """Create the paths that compose files mount, and overlay the directories that they write to.
+    """Create the paths that compose files mount, and put overlays on the writable directories.
 
     Call this only in a private mount namespace.
     """

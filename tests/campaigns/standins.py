@@ -1,7 +1,7 @@
-"""Stand-ins for the images that compose files name.
+"""Stand-ins for the images used in compose files.
 
-Each stand-in is busybox plus one script, linked under the name of every program that the file's
-commands and health checks call.
+Each stand-in consists of busybox and one script. Every program called by the compose file's
+commands and health checks is a link to that script.
 """
 
 from __future__ import annotations

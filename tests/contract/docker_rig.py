@@ -93,7 +93,7 @@ class DockerRig:
         return self.driver
 
     async def kill_agent(self) -> None:
-        # close() sends nothing to the engine, so to the engine it looks like a killed agent.
+        # close() sends nothing, so the engine cannot distinguish it from a killed agent.
         self._generation += 1
         await self.driver.close()
 
@@ -190,7 +190,7 @@ class DockerRig:
         return ("sh", "-c", "head -c 67108864 /dev/zero | tr '\\0' x")
 
     async def process_count(self, task_id: TaskId) -> int:
-        """Count the task's processes, after waiting for each init to start its command."""
+        """Count the task's processes, once each container's init process has started its command."""
         ids = [container["Id"] for container in self.containers(task_id)]
         return sum([len(await started_pids(self, container_id)) for container_id in ids])
 

@@ -72,7 +72,7 @@ class Rig(Protocol):
         ...
 
     def ignores_sigterm(self, launch: Launch) -> Launch:
-        r"""Return a launch that only SIGKILL can stop once it has printed "ready\\n"."""
+        r"""Return a launch that prints "ready\\n" and from then on can be stopped only by SIGKILL."""
         ...
 
     def forks(self, launch: Launch) -> Launch:
@@ -327,7 +327,7 @@ class DriverContract:
         assert failed.value.code == "still_running"
         assert await rig.driver.inspect(launch.task_id, 1) == observation
 
-    async def test_removed_task_keeps_its_logs_until_they_are_removed_too(self, rig: Rig) -> None:
+    async def test_logs_of_removed_task_are_kept_until_explicitly_removed(self, rig: Rig) -> None:
         launch = rig.prints(rig.launch(new_task_id()), "kept\n")
         await self._prepare_and_start(rig, launch)
         await ended(rig, launch.task_id)
@@ -344,9 +344,7 @@ class DriverContract:
             if isinstance(rig.driver, OutputKeeper):
                 assert await rig.driver.kept() == []
 
-    async def test_task_that_was_not_removed_is_not_listed_among_retained_logs(
-        self, rig: Rig
-    ) -> None:
+    async def test_retained_logs_list_includes_only_removed_tasks(self, rig: Rig) -> None:
         launch = rig.prints(rig.launch(new_task_id()), "said\n")
         await self._prepare_and_start(rig, launch)
         assert isinstance(rig.driver, OutputKeeper)
@@ -356,7 +354,7 @@ class DriverContract:
 
     # -- attempts ---------------------------------------------------------------------------------
 
-    async def test_next_attempt_replaces_exited_attempt_and_keeps_its_output(
+    async def test_next_attempt_replaces_exited_attempt_and_keeps_earlier_output(
         self, rig: Rig
     ) -> None:
         task_id = new_task_id()
@@ -546,7 +544,7 @@ class DriverContract:
 
         await until(exit_was_reported, rig.patience_s)
 
-    async def test_exit_while_agent_is_down_is_recovered_with_its_code(self, rig: Rig) -> None:
+    async def test_exit_code_is_recovered_if_task_exits_while_agent_is_down(self, rig: Rig) -> None:
         launch = rig.exits(rig.launch(new_task_id()), 7)
         await self._prepare_and_start(rig, launch)
         await rig.kill_agent()

@@ -23,7 +23,7 @@ class FileRig(Rig, Protocol):
     has_paths: bool  # True if each file has its own path, False if they share one directory
 
     def runs(self, launch: Launch, script: str) -> Launch:
-        """Return a launch that runs a shell script, which SIGTERM stops while it is waiting."""
+        """Return a launch that runs a shell script. SIGTERM stops the script while it is waiting."""
         ...
 
 
@@ -54,7 +54,7 @@ def attempt_directories(rig: FileRig, task_id: str = "*") -> list[Path]:
 
 
 class FileContract:
-    async def test_secret_and_config_files_exist_with_their_modes_when_task_starts(
+    async def test_secret_and_config_files_exist_with_correct_modes_when_task_starts(
         self, rig: FileRig
     ) -> None:
         task_id = new_task_id()

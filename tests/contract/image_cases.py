@@ -31,7 +31,7 @@ class ImageRig(Protocol):
     def pull_manually(self, image: str) -> None: ...
 
     def tag_manually(self, image: str, other: str) -> str:
-        """Give the image another tag, and return the new name as the engine spells it."""
+        """Give the image another tag, and return the new name in the engine's format."""
         ...
 
     def run_manually(self, image: str) -> str:

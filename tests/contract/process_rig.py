@@ -24,7 +24,7 @@ from cube.ports.driver import Driver
 CLUSTER = ClusterId("cluster-1")
 
 
-# cgroup v2 mounted alongside v1; it is real, but enforces no limits
+# a real cgroup v2 hierarchy that is mounted alongside v1 and enforces no limits
 UNIFIED = Path("/sys/fs/cgroup/unified")
 
 SETTINGS = ProcessSettings(users=("nobody",))  # Tests run tasks under this account.
@@ -112,7 +112,7 @@ class ProcessRig:
         )
 
     def work(self, task_id: TaskId) -> Path:
-        """Return the task's working directory, the only test directory that the task can enter."""
+        """Return the task's working directory. The task cannot enter any other test directory."""
         return self.directory / self.node_id / task_id / "work"
 
     def shell(self, launch: Launch, script: str) -> Launch:

@@ -1,4 +1,4 @@
-"""Tests that complete in-process agents find each other over both IPv4 and IPv6."""
+"""Tests that full in-process agents can discover each other over both IPv4 and IPv6."""
 
 from __future__ import annotations
 
@@ -96,7 +96,8 @@ async def test_node_that_was_never_reachable_can_rejoin_from_another_address(
 async def test_node_keeps_its_identity_after_address_change(tmp_path: Path) -> None:
     """Every restart uses new ports.
 
-    First both the only voter and the other node change address, then only the other node does.
+    The cluster has one voter and one other node. In the first restart, both change address. In the
+    second, only the other node does.
     """
     entry, two = tmp_path / "one", tmp_path / "two"
     async with (

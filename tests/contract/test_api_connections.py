@@ -115,10 +115,10 @@ async def test_header_timeout_does_not_apply_to_idle_connections_or_long_polls(p
     writer.close()
 
 
-async def test_new_client_is_served_despite_many_silent_connections(
+async def test_new_client_is_served_despite_many_connections_that_send_nothing(
     port: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The server closes the oldest silent connections and logs only one line about it."""
+    """The server closes the oldest of those connections and logs a single line about them."""
     # effectively disables the timeout
     monkeypatch.setattr(connection_guard, "HEADER_TIMEOUT_S", 10 * DEADLINE_S)
     silent = [await asyncio.open_connection(HOST, port) for _ in range(600)]

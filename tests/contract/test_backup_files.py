@@ -136,7 +136,7 @@ async def test_backup_directory_behind_symlink_is_rejected(tmp_path: Path, path:
     assert not list(tmp_path.rglob("*.snapshot"))
 
 
-async def test_symlink_planted_after_backup_cleanup_is_not_followed(
+async def test_symlink_planted_between_cleanup_and_backup_write_is_not_followed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The test assumes that the attacker also guesses the random part of the file name."""

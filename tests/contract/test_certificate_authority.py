@@ -103,7 +103,7 @@ def rig(request: pytest.FixtureRequest) -> Rig:
 
 
 class FakeOrderHost:
-    """A fake of the cluster's side of a certificate order, which records each step.
+    """A fake of the cluster's side of a certificate order. It records each step of the order.
 
     The step named `dies_at` fails as if leadership were lost. If `leads_here` is true, the domain
     points to this cluster and its challenges are answered.
@@ -243,7 +243,7 @@ assert type(_classify_error(Error.with_code("serverInternal", detail="later"))).
 
 
 def children() -> list[psutil.Process]:
-    """Return the subprocesses that work on orders, ignoring zombies left by earlier tests."""
+    """Return the subprocesses that handle certificate orders, ignoring zombies from earlier tests."""
     found = []
     for child in psutil.Process().children():
         with contextlib.suppress(psutil.NoSuchProcess):  # includes ZombieProcess
@@ -299,7 +299,7 @@ def test_agent_does_not_import_acme_library() -> None:
 # Checking a domain before ordering
 
 
-async def test_domain_precheck_reports_what_authority_would_find() -> None:
+async def test_domain_precheck_predicts_result_of_acme_validation() -> None:
     answers = {"token": "answer"}
     site = Site(answers.get, HOST, free_port())
     try:

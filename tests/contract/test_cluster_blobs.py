@@ -69,7 +69,9 @@ async def test_blob_survives_when_receiving_node_dies_right_after_push(three: Bl
         assert await other.read(digest) == data
 
 
-async def test_securing_node_copies_blob_itself_when_no_other_node_can(three: BlobWorld) -> None:
+async def test_node_makes_second_copy_of_blob_itself_when_no_other_node_can(
+    three: BlobWorld,
+) -> None:
     """The layer already exists on two nodes, one of which then dies."""
     first, second, third = three.nodes
     digests = {await push_blob(three, third, noise(count)): count for count in range(1, 20)}
@@ -90,7 +92,9 @@ async def test_blobs_of_removed_node_are_replicated_again(three: BlobWorld) -> N
     assert all(node.has(digest) for node in others for digest in digests)
 
 
-async def test_full_node_rejects_uploads_and_hands_over_its_blobs(three: BlobWorld) -> None:
+async def test_full_node_rejects_uploads_and_moves_its_blobs_to_other_nodes(
+    three: BlobWorld,
+) -> None:
     first, *others = three.nodes
     digests = [await push_blob(three, first, noise(count)) for count in range(1, 9)]
     reports = []
@@ -131,7 +135,7 @@ async def test_node_stays_full_until_it_has_space_for_its_share_of_blobs(three: 
     ]
 
 
-async def test_securing_blob_explains_why_only_one_copy_exists(three: BlobWorld) -> None:
+async def test_secure_method_explains_why_blob_has_only_one_copy(three: BlobWorld) -> None:
     first, second, third = three.nodes
     three.fill(second)
     await third.die()
@@ -294,7 +298,7 @@ async def test_unreferenced_blob_is_removed_after_grace_period(three: BlobWorld)
     assert three.having(digest) == []
 
 
-async def test_full_node_keeps_blob_that_may_be_the_second_copy(tmp_path: Path) -> None:
+async def test_full_node_keeps_blob_that_might_be_one_of_only_two_copies(tmp_path: Path) -> None:
     async with blob_world(tmp_path, 2) as two:
         first, second = two.nodes
         digest = await push_blob(two, first, b"x")
@@ -316,7 +320,7 @@ async def test_finding_blob_after_restart_does_not_wait_for_verification(three: 
     assert await first.blobs.find(digest) == FoundBlob(len(data), str(first.path(digest)))
 
 
-async def test_securing_blob_does_not_wait_for_other_holder_to_hash_it(tmp_path: Path) -> None:
+async def test_secure_method_does_not_wait_for_other_node_to_hash_its_copy(tmp_path: Path) -> None:
     async with blob_world(tmp_path, 2) as two:
         first, second = two.nodes
         digest = await push_blob(two, first, b"x")
@@ -334,7 +338,8 @@ async def test_blob_needed_by_push_in_progress_is_not_removed(three: BlobWorld) 
     digest = await first.upload(b"base")
     await first.blobs.secure([Blob(digest, 4)])
     for node in three.nodes:
-        node.clock.advance(UNNEEDED_MS)  # The image's other layers take this long to push.
+        # Simulate the time that it takes to push the image's other layers.
+        node.clock.advance(UNNEEDED_MS)
     await first.blobs.secure([Blob(digest, 4)])
     for node in three.nodes:
         await node.upkeep.look()
@@ -382,7 +387,9 @@ async def test_lost_blobs_do_not_starve_other_fetches(three: BlobWorld) -> None:
     assert len(requests) <= 2 * len(missing)
 
 
-async def test_push_to_new_node_copies_existing_layers_from_only_other_node(tmp_path: Path) -> None:
+async def test_existing_layers_are_copied_to_second_node_when_it_receives_a_push(
+    tmp_path: Path,
+) -> None:
     async with blob_world(tmp_path, 2) as two:
         old, new = two.nodes
         # simulates an upload to a single-node cluster

@@ -131,7 +131,9 @@ async def test_sending_from_closed_endpoint_never_raises(make: DatagramsFactory)
     await a.datagrams.close()
 
 
-async def test_opening_port_in_use_raises_unavailable(pair: tuple[Peer, Peer]) -> None:
+async def test_opening_port_that_is_already_in_use_raises_unavailable(
+    pair: tuple[Peer, Peer],
+) -> None:
     a, _ = pair
     if isinstance(a.datagrams, UdpDatagrams):
         with pytest.raises(Unavailable):
@@ -338,7 +340,7 @@ async def test_connection_accepted_during_close_is_closed(turns: int) -> None:
     sock = UdpDatagrams("127.0.0.1", 0)
     await sock.open(lambda _sender, _data: None, _unexpected_exchange)
     with socket.create_connection(("127.0.0.1", sock.port), timeout=2) as client:
-        # After some number of iterations, the loop has accepted the connection but has not yet
+        # For some value of `turns`, the event loop has accepted the connection but has not yet
         # called its handler.
         for _ in range(turns):
             await asyncio.sleep(0)

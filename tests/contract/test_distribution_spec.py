@@ -57,24 +57,24 @@ def codes(body: bytes) -> list[str]:
 # 1. Pull
 
 
-async def test_version_check_identifies_registry_per_end_1(registry: Client) -> None:
+async def test_version_check_identifies_registry_per_oci_end_1(registry: Client) -> None:
     assert await status(registry, "GET", "/v2/") == 200
 
 
-async def test_blob_is_pulled_by_digest_per_end_2(registry: Client) -> None:
+async def test_blob_is_pulled_by_digest_per_oci_end_2(registry: Client) -> None:
     present, missing = f"blobs/{digest_of(LAYER)}", f"blobs/{MISSING}"
     assert await status(registry, "HEAD", missing) == 404
     head, _ = await send_request(registry, "HEAD", present)
     assert (head.status, head.headers["Content-Length"]) == (200, str(len(LAYER)))
     assert head.headers["Docker-Content-Digest"] == digest_of(LAYER)
     response, body = await send_request(registry, "GET", missing)
-    assert (response.status, codes(body)) == (404, ["BLOB_UNKNOWN"])  # code-1
+    assert (response.status, codes(body)) == (404, ["BLOB_UNKNOWN"])  # OCI error code-1
     response, body = await send_request(registry, "GET", present)
     assert (response.status, body) == (200, LAYER)
     assert response.headers["Docker-Content-Digest"] == digest_of(LAYER)
 
 
-async def test_range_request_returns_part_of_blob_per_end_2(registry: Client) -> None:
+async def test_range_request_returns_part_of_blob_per_oci_end_2(registry: Client) -> None:
     present = f"blobs/{digest_of(LAYER)}"
     response, body = await send_request(registry, "GET", present, headers={"Range": "bytes=2-5"})
     assert (response.status, body) == (206, LAYER[2:6])
@@ -82,7 +82,7 @@ async def test_range_request_returns_part_of_blob_per_end_2(registry: Client) ->
     assert await status(registry, "GET", present, headers={"Range": "bytes=999-"}) == 416
 
 
-async def test_manifest_is_pulled_by_tag_or_digest_per_end_3(registry: Client) -> None:
+async def test_manifest_is_pulled_by_tag_or_digest_per_oci_end_3(registry: Client) -> None:
     for method in ("HEAD", "GET"):
         assert await status(registry, method, "manifests/.INVALID_MANIFEST_NAME") in (400, 404)
         assert await status(registry, method, f"manifests/{MISSING}") == 404
@@ -95,20 +95,20 @@ async def test_manifest_is_pulled_by_tag_or_digest_per_end_3(registry: Client) -
             assert response.headers["Content-Length"] == str(len(IMAGE.data))
             assert body == (IMAGE.data if method == "GET" else b"")
     _, body = await send_request(registry, "GET", "manifests/unknown")
-    assert codes(body) == ["MANIFEST_UNKNOWN"]  # code-7
+    assert codes(body) == ["MANIFEST_UNKNOWN"]  # OCI error code-7
     _, body = await send_request(registry, "GET", "/v2/unknown/manifests/1")
-    assert codes(body) == ["NAME_UNKNOWN"]  # code-9
+    assert codes(body) == ["NAME_UNKNOWN"]  # OCI error code-9
 
 
 async def test_400_response_body_has_oci_error_code(registry: Client) -> None:
     wrong = f"manifests/sha256:{'b' * 64}"
     sent = {"data": b"blablabla", "headers": {"Content-Type": IMAGE.type}}
     response, body = await send_request(registry, "PUT", wrong, **sent)
-    assert (response.status, codes(body)) == (400, ["DIGEST_INVALID"])  # code-4
+    assert (response.status, codes(body)) == (400, ["DIGEST_INVALID"])  # OCI error code-4
     response, body = await send_request(registry, "PUT", "manifests/1", **sent)
-    assert (response.status, codes(body)) == (400, ["MANIFEST_INVALID"])  # code-6
+    assert (response.status, codes(body)) == (400, ["MANIFEST_INVALID"])  # OCI error code-6
     response, body = await send_request(registry, "GET", "/v2/NAME/manifests/1")
-    assert (response.status, codes(body)) == (400, ["NAME_INVALID"])  # code-8
+    assert (response.status, codes(body)) == (400, ["NAME_INVALID"])  # OCI error code-8
 
 
 # 2. Push
@@ -122,7 +122,7 @@ async def start_upload(client: Client, query: str = "") -> str:
     return response.headers["Location"]
 
 
-async def test_streamed_blob_upload_succeeds_per_end_4a_5_6(registry: Client) -> None:
+async def test_streamed_blob_upload_succeeds_per_oci_end_4a_5_6(registry: Client) -> None:
     location = await start_upload(registry)
     response, _ = await send_request(registry, "PATCH", location, data=BLOB, headers=BYTES)
     assert response.status == 202
@@ -132,7 +132,7 @@ async def test_streamed_blob_upload_succeeds_per_end_4a_5_6(registry: Client) ->
     assert (await send_request(registry, "GET", created.headers["Location"]))[1] == BLOB
 
 
-async def test_monolithic_blob_upload_succeeds_per_end_4a_6(registry: Client) -> None:
+async def test_monolithic_blob_upload_succeeds_per_oci_end_4a_6(registry: Client) -> None:
     assert await status(registry, "GET", f"blobs/{digest_of(BLOB)}") == 404
     location = f"{await start_upload(registry)}?digest={digest_of(BLOB)}"
     created, _ = await send_request(registry, "PUT", location, data=BLOB, headers=BYTES)
@@ -140,14 +140,14 @@ async def test_monolithic_blob_upload_succeeds_per_end_4a_6(registry: Client) ->
     assert (await send_request(registry, "GET", created.headers["Location"]))[1] == BLOB
 
 
-async def test_single_request_blob_upload_succeeds_per_end_4b(registry: Client) -> None:
+async def test_single_request_blob_upload_succeeds_per_oci_end_4b(registry: Client) -> None:
     path = f"blobs/uploads/?digest={digest_of(BLOB)}"
     created, _ = await send_request(registry, "POST", path, data=BLOB, headers=BYTES)
     assert created.status == 201
     assert (await send_request(registry, "GET", created.headers["Location"]))[1] == BLOB
 
 
-async def test_unsupported_digest_algorithm_is_rejected_per_end_4c(registry: Client) -> None:
+async def test_unsupported_digest_algorithm_is_rejected_per_oci_end_4c(registry: Client) -> None:
     assert await status(registry, "POST", "blobs/uploads/?digest-algorithm=sha512") == 400
 
 
@@ -158,7 +158,9 @@ async def send_chunk(client: Client, location: str, number: int) -> ClientRespon
     return (await send_request(client, "PATCH", location, data=CHUNKS[number], headers=headers))[0]
 
 
-async def test_chunked_upload_accepts_chunks_only_in_order_per_end_5_13(registry: Client) -> None:
+async def test_chunked_upload_accepts_chunks_only_in_order_per_oci_end_5_13(
+    registry: Client,
+) -> None:
     location = await start_upload(registry)
     assert (await send_chunk(registry, location, 1)).status == 416  # out of order
     first = await send_chunk(registry, location, 0)
@@ -174,7 +176,7 @@ async def test_chunked_upload_accepts_chunks_only_in_order_per_end_5_13(registry
     assert (await send_request(registry, "GET", f"blobs/{digest_of(BLOB)}"))[1] == BLOB
 
 
-async def test_closing_request_may_carry_last_chunk_per_end_6(registry: Client) -> None:
+async def test_closing_request_may_carry_last_chunk_per_oci_end_6(registry: Client) -> None:
     location = await start_upload(registry)
     await send_chunk(registry, location, 0)
     end = f"{location}?digest={digest_of(BLOB)}"
@@ -184,14 +186,14 @@ async def test_closing_request_may_carry_last_chunk_per_end_6(registry: Client) 
     assert await status(registry, "PUT", end, data=CHUNKS[1], headers=headers) == 201
 
 
-async def test_upload_can_be_cancelled_per_end_14(registry: Client) -> None:
+async def test_upload_can_be_cancelled_per_oci_end_14(registry: Client) -> None:
     location = await start_upload(registry)
     assert await status(registry, "DELETE", location) == 204
     response, body = await send_request(registry, "GET", location)
-    assert (response.status, codes(body)) == (404, ["BLOB_UPLOAD_UNKNOWN"])  # code-3
+    assert (response.status, codes(body)) == (404, ["BLOB_UPLOAD_UNKNOWN"])  # OCI error code-3
 
 
-async def test_blob_is_mounted_from_another_repository_per_end_11(registry: Client) -> None:
+async def test_blob_is_mounted_from_another_repository_per_oci_end_11(registry: Client) -> None:
     uploads = f"/v2/{OTHER}/blobs/uploads/"
     assert await status(registry, "POST", f"{uploads}?mount={MISSING}") == 202
     assert await status(registry, "POST", f"{uploads}?mount={MISSING}&from={NAME}") == 202
@@ -204,7 +206,9 @@ async def test_blob_is_mounted_from_another_repository_per_end_11(registry: Clie
         assert (await send_request(registry, "GET", created.headers["Location"]))[1] == LAYER
 
 
-async def test_manifest_push_succeeds_only_if_its_blobs_exist_per_end_7a(registry: Client) -> None:
+async def test_manifest_push_succeeds_only_if_its_blobs_exist_per_oci_end_7a(
+    registry: Client,
+) -> None:
     for number in range(4):
         response = await put_manifest(registry, NAME, f"test{number}", IMAGE)
         assert response.status == 201
@@ -215,7 +219,7 @@ async def test_manifest_push_succeeds_only_if_its_blobs_exist_per_end_7a(registr
     partial = image(b"nobody has this")
     sent = {"data": partial.data, "headers": {"Content-Type": partial.type}}
     response, body = await send_request(registry, "PUT", "manifests/partial", **sent)
-    assert (response.status, codes(body)) == (404, ["MANIFEST_BLOB_UNKNOWN"])  # code-5
+    assert (response.status, codes(body)) == (404, ["MANIFEST_BLOB_UNKNOWN"])  # OCI error code-5
 
 
 # 3. Content discovery
@@ -230,7 +234,7 @@ async def tags(client: Client, query: str = "") -> tuple[list[str], str]:
     return found["tags"], response.headers.get("Link", "")
 
 
-async def test_tag_list_is_sorted_and_paginated_per_end_8a_8b(registry: Client) -> None:
+async def test_tag_list_is_sorted_and_paginated_per_oci_end_8a_8b(registry: Client) -> None:
     for tag in ("b", "B", "a", "1"):
         await put_manifest(registry, NAME, tag, IMAGE)
     everything = ["1", "B", "a", "b", "tagtest0"]
@@ -257,7 +261,7 @@ def about(subject: Image, **more: Any) -> dict[str, Any]:
     return {"subject": subject.descriptor(), **more}
 
 
-async def test_referrers_are_listed_and_filtered_per_end_12a_12b(registry: Client) -> None:
+async def test_referrers_are_listed_and_filtered_per_oci_end_12a_12b(registry: Client) -> None:
     assert (await referrers(registry, MISSING))[0] == []
     later = image(b"pushed after what is about it")
     signature = image(**about(IMAGE, artifactType="a/signature", annotations={"by": "me"}))
@@ -286,7 +290,7 @@ async def test_referrers_are_listed_and_filtered_per_end_12a_12b(registry: Clien
     assert await status(registry, "GET", "referrers/sha256:x") == 400
 
 
-async def test_long_referrers_list_is_paginated_per_end_12a(
+async def test_long_referrers_list_is_paginated_per_oci_end_12a(
     registry: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cube.api.registry.manifests.REFERRERS_MAX", 2)
@@ -307,7 +311,7 @@ async def test_long_referrers_list_is_paginated_per_end_12a(
 # 4. Content management
 
 
-async def test_deleting_tag_keeps_manifest_per_end_9(registry: Client) -> None:
+async def test_deleting_tag_keeps_manifest_per_oci_end_9(registry: Client) -> None:
     await put_manifest(registry, NAME, "another", IMAGE)
     assert await status(registry, "DELETE", "manifests/another") == 202
     assert await status(registry, "GET", "manifests/another") == 404
@@ -315,7 +319,7 @@ async def test_deleting_tag_keeps_manifest_per_end_9(registry: Client) -> None:
     assert (await tags(registry))[0] == ["tagtest0"]
 
 
-async def test_deleting_manifest_deletes_its_tags_per_end_9(registry: Client) -> None:
+async def test_deleting_manifest_deletes_its_tags_per_oci_end_9(registry: Client) -> None:
     await push(registry, NAME, "stays", image(b"another layer"))
     assert await status(registry, "DELETE", f"manifests/{IMAGE.digest}") == 202
     for reference in (IMAGE.digest, "tagtest0"):
@@ -324,6 +328,6 @@ async def test_deleting_manifest_deletes_its_tags_per_end_9(registry: Client) ->
     assert await status(registry, "DELETE", f"manifests/{IMAGE.digest}") == 404
 
 
-async def test_blob_deletion_is_unsupported_per_end_10(registry: Client) -> None:
+async def test_blob_deletion_is_unsupported_per_oci_end_10(registry: Client) -> None:
     response, body = await send_request(registry, "DELETE", f"blobs/{digest_of(LAYER)}")
-    assert (response.status, codes(body)) == (405, ["UNSUPPORTED"])  # code-13
+    assert (response.status, codes(body)) == (405, ["UNSUPPORTED"])  # OCI error code-13

@@ -20,9 +20,9 @@ from tests.contract.driver_cases import ended, new_task_id, read, text
 
 pytestmark = pytest.mark.docker
 
-# Regression test for a review finding. When the mount point was predictable, these links made the
-# agent read a manifest from the image, run the image's `rm` on the volume, and bind-mount the link
-# that `rm` left there.
+# This image reproduces an attack found in review. When the mount point was predictable, these links
+# tricked the agent into reading a manifest from the image and running the image's `rm` on the
+# volume. That `rm` left a link behind, which the agent then bind-mounted.
 HOSTILE = """
 FROM busybox
 RUN mkdir -p /v /a/b/c /e && ln -s /v/l/../../e /cube-volume && ln -s /a/b/c /v/l && ln -s /v /a/e \\
@@ -92,7 +92,7 @@ async def test_malicious_image_cannot_turn_copied_file_into_host_path(
         "truncate -s 5M /data/sub/file",
     ],
 )
-async def test_copied_file_that_cannot_be_replaced_is_skipped_until_it_can_be(
+async def test_copy_skips_file_that_cannot_be_replaced_and_retries_later(
     volume: Volume, obstacle: str
 ) -> None:
     await volume.output({"sub/file": "first", "other": "first"}, obstacle)

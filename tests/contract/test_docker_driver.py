@@ -77,7 +77,7 @@ async def test_published_port_is_reachable_on_host_address(rig: DockerRig) -> No
 
 
 @pytest.mark.parametrize("by_container", [True, False])
-async def test_port_in_use_fails_permanently_and_leaves_no_container(
+async def test_start_fails_permanently_and_leaves_no_container_when_port_is_in_use(
     rig: DockerRig, by_container: bool
 ) -> None:
     with contextlib.closing(socket.socket()) as holder:
@@ -212,7 +212,8 @@ async def test_container_removed_by_driver_is_not_reported_as_gone(rig: DockerRi
     await run(rig, launch)
     await wait_for_report(rig, launch, RunState.EXITED)
     await rig.driver.remove(launch.task_id, keep_logs=False)
-    other = rig.exits(rig.launch(new_task_id()), 0)  # Its events arrive after the removal's.
+    # This task's events arrive after those of the removal.
+    other = rig.exits(rig.launch(new_task_id()), 0)
     await run(rig, other)
     await wait_for_report(rig, other, RunState.EXITED)
     assert {c.state for c in rig.changes if c.task_id == launch.task_id} == {RunState.EXITED}
@@ -300,7 +301,9 @@ async def test_paused_container_counts_as_running_and_can_be_stopped(rig: Docker
 # -- container ownership ---------------------------------------------------------------------------
 
 
-async def test_start_fails_and_spares_foreign_container_with_same_name(rig: DockerRig) -> None:
+async def test_start_fails_without_touching_unmanaged_container_of_same_name(
+    rig: DockerRig,
+) -> None:
     launch = rig.launch(new_task_id())
     name = f"cube-{launch.task_id}-1"
     foreign: Any = rig.client.create_container(IMAGE, ["sleep", "1000"], name=name)
@@ -318,7 +321,7 @@ async def test_start_fails_and_spares_foreign_container_with_same_name(rig: Dock
         rig.client.remove_container(foreign["Id"], force=True)
 
 
-async def test_foreign_containers_are_ignored_and_left_running(
+async def test_unmanaged_containers_are_ignored_and_left_running(
     rig: DockerRig, caplog: pytest.LogCaptureFixture
 ) -> None:
     task_id = new_task_id()
@@ -345,8 +348,8 @@ async def test_foreign_containers_are_ignored_and_left_running(
         assert all(
             rig.client.inspect_container(decoy)["State"]["Running"] for decoy in container_ids
         )
-        # Once this task's exit is reported, the driver has also handled the decoys' start events
-        # and any exits that they caused.
+        # Once this task's exit is reported, the driver has also handled the start events of the
+        # unmanaged containers, and any resulting exits.
         other = rig.exits(rig.launch(new_task_id()), 0)
         await run(rig, other)
         await wait_for_report(rig, other, RunState.EXITED)
@@ -494,7 +497,8 @@ async def test_recovery_kills_exec_sessions_of_previous_agent(rig: DockerRig) ->
     observation = await run(rig, launch)
     order = ExecOrder(argv=("sh", "-c", "sleep 1234 & sleep 1235"))
     lost: Any = await rig.driver.open_exec(launch.task_id, 1, order)
-    lost._connection._writer.transport.abort()  # as the kernel does when a process is killed
+    # Close the connection, as the kernel does when a process is killed.
+    lost._connection._writer.transport.abort()
     manual = rig.client.exec_create(observation.handle, ["sleep", "1236"])
     rig.client.exec_start(manual["Id"], detach=True)
 

@@ -157,7 +157,8 @@ class TestEngineFaults:
         assert await rig.driver.inspect(stays.task_id, 1) == before[0]
         assert rig.inspected(stays.task_id)["State"]["Pid"] == pids[0]
         assert {c.task_id for c in rig.changes} == {ends.task_id}
-        # Events must flow again, beyond the single scan after reconnecting.
+        # Check that the event stream works again. The single scan after reconnecting would miss
+        # this exit.
         await rig.driver.stop(waits.task_id, 1, "SIGTERM", 60_000)
         await wait_for_report(rig, waits, RunState.EXITED)
 
@@ -172,7 +173,7 @@ class TestEngineFaults:
         rig.client.remove_container(observation.handle, force=True)
         await wait_for_report(rig, launch, RunState.GONE)
 
-    async def test_log_follower_fails_if_engine_dies_and_can_close_if_it_hangs(
+    async def test_log_stream_fails_if_engine_dies_and_can_be_closed_if_engine_hangs(
         self, engine: PrivateEngine, rig: DockerRig
     ) -> None:
         launch = shell(rig.launch(new_task_id()), f"{TRAP_SIGTERM}echo once; {WAIT_FOREVER}")
@@ -201,7 +202,7 @@ class TestEngineFaults:
         self, engine: PrivateEngine, rig: DockerRig, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         monkeypatch.setattr("cube.drivers.docker.engine.engine.STREAM_WAIT_S", 0.1)
-        # The task prints only one line, so only closing can end the streams that wait for more.
+        # The task prints only one line, so the streams wait for more output until they are closed.
         launch = shell(rig.launch(new_task_id()), f"{TRAP_SIGTERM}echo tick; {WAIT_FOREVER}")
         await run(rig, launch)
         followers = [
@@ -269,7 +270,7 @@ async def run_loop_briefly() -> None:
 
 
 async def close(server: asyncio.Server) -> None:
-    """Stop accepting, let pending connections reach their handlers, and close the server.
+    """Close the server after letting pending connections reach their handlers.
 
     asyncio 3.11 leaks a connection that was accepted but has not reached its handler.
     """

@@ -113,7 +113,8 @@ class TestWithoutLiveRestore:
             ended = {change.task_id for change in rig.changes if change.state is RunState.EXITED}
             return ended == {slow.task_id, graceful.task_id}
 
-        await until(were_reported, rig.patience_s)  # even though the engine is down
+        # The exits are reported even though the engine is down.
+        await until(were_reported, rig.patience_s)
         while_down = {change.task_id: change for change in rig.changes}
         await rig.kill_agent()
         engine.start()

@@ -132,7 +132,7 @@ async def test_files_are_copied_into_container_with_given_owner(
     )
 
 
-async def test_owner_for_copied_files_is_the_task_user(rig: DockerRig) -> None:
+async def test_copied_files_are_owned_by_task_user(rig: DockerRig) -> None:
     task_id = await ready(rig, "", user="65534:7")
     _, output = await files(rig, task_id, "look", "/")
     assert msgspec.json.decode(output, type=FileOwner) == FileOwner(65534, 7)

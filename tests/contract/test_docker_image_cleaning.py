@@ -89,7 +89,8 @@ async def test_unused_images_are_removed_only_until_disk_has_enough_space(tmp_pa
             assert after is not None and after.free_bytes >= wanted_bytes
             filler.write_bytes(b"")
             assert await collector.look() == 0
-            # Fill the disk again. A task's image can be removed only after its logs are.
+            # Fill the disk again. A task's image can be removed only after the task's logs have
+            # been removed.
             await rig.driver.remove(launch.task_id, keep_logs=True)
             with filler.open("wb") as file:
                 file.write(b"x" * (after.free_bytes - CONTENT_BYTES))

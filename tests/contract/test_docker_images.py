@@ -168,7 +168,7 @@ async def test_external_changes_to_node_images_take_effect_immediately(
     assert await prepared() == second
 
 
-async def test_deleted_digest_falls_back_to_current_image_of_tag(
+async def test_driver_falls_back_to_tag_when_pinned_digest_was_deleted(
     rig: DockerRig, store: Registry
 ) -> None:
     image = f"{store.address}/app:1"
@@ -273,7 +273,7 @@ async def test_private_registry_pull_uses_group_login_without_leaking_it(
 
 
 @pytest.mark.parametrize("login", ["nonsense", "user:", "{", '{"auths": 1}', '{"auths": {}}'])
-async def test_malformed_login_secret_fails_with_expected_format_in_message(
+async def test_error_for_malformed_login_secret_describes_expected_format(
     rig: DockerRig, store: Registry, login: str
 ) -> None:
     with pytest.raises(DriverFailed, match="USER:PASSWORD") as failed:
@@ -363,9 +363,7 @@ async def test_application_cannot_run_private_image_cached_on_node(
                 await rig.driver.prepare(launch)
 
 
-async def test_application_does_not_get_an_image_that_was_built_on_the_node(
-    rig: DockerRig, store: Registry
-) -> None:
+async def test_application_cannot_use_image_built_on_node(rig: DockerRig, store: Registry) -> None:
     image = f"{store.address}/app:1"
     rig.client.tag(IMAGE, f"{store.address}/app", "1")
     try:
@@ -391,7 +389,7 @@ async def test_application_does_not_replace_an_image_that_was_built_on_the_node(
     assert (await run_and_read(rig, launch_with_image(rig, image)))[1] == "operator's"
 
 
-async def test_application_with_access_to_node_image_does_not_move_its_tag(
+async def test_image_pull_for_application_does_not_move_existing_tag_on_node(
     rig: DockerRig, store: Registry
 ) -> None:
     image = f"{store.address}/app:1"
@@ -406,7 +404,7 @@ async def test_application_with_access_to_node_image_does_not_move_its_tag(
     assert (await run_and_read(rig, launch_with_image(rig, image, pull="never")))[1] == "reviewed"
 
 
-async def test_application_does_not_create_a_tag_that_other_jobs_run(
+async def test_image_pull_for_application_creates_no_tag_that_other_jobs_could_use(
     rig: DockerRig, store: Registry
 ) -> None:
     image = f"{store.address}/app:1"
@@ -422,7 +420,9 @@ async def test_application_does_not_create_a_tag_that_other_jobs_run(
         await rig.driver.prepare(launch_with_image(rig, image, pull="never"))
 
 
-async def test_application_restarts_its_image_while_the_registry_is_down(rig: DockerRig) -> None:
+async def test_application_can_reuse_its_pulled_image_while_registry_is_down(
+    rig: DockerRig,
+) -> None:
     with registry() as store:
         image, digest = f"{store.address}/app:1", store.push("app", "1", "one")
         await rig.driver.prepare(app_launch(rig, "shop", image))

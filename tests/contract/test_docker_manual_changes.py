@@ -15,7 +15,7 @@ OUTSIDE = "it was stopped outside Cube"
 pytestmark = pytest.mark.docker
 
 
-async def test_only_container_stopped_outside_cube_is_reported_as_interrupted(
+async def test_container_is_reported_as_interrupted_only_if_stopped_outside_cube(
     rig: DockerRig,
 ) -> None:
     own, signalled, manual = (rig.launch(new_task_id()) for _ in range(3))

@@ -1,4 +1,4 @@
-"""Tests that tasks on one engine find each other by name, isolated from other jobs and clusters."""
+"""Tests for name resolution between tasks on one engine, and isolation between jobs and clusters."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def test_group_name_resolves_to_all_its_tasks(rig: DockerRig) -> None:
         assert joined["IPAddress"] in found.output.decode()
 
 
-async def test_container_of_older_release_keeps_running_and_next_attempt_gets_names(
+async def test_container_from_older_release_gets_dns_names_only_on_next_attempt(
     rig: DockerRig,
 ) -> None:
     named = serving(rig, "x", "x")
@@ -165,7 +165,9 @@ async def test_sweep_removes_only_unused_networks_of_own_cluster(
         await other.close()
 
 
-async def test_driver_creates_more_networks_than_engine_default_pools_allow(rig: DockerRig) -> None:
+async def test_driver_can_create_more_networks_than_default_address_pools_allow(
+    rig: DockerRig,
+) -> None:
     """The engine's default address pools run out after about 30 networks."""
     job_names = tuple(f"job-{number}" for number in range(40))
     networks.make(rig.client, serving(rig, "", "x", on=job_names))

@@ -128,7 +128,8 @@ async def test_cluster_image_already_on_engine_is_not_pulled_again(
     request_count = len(store.asked())
     for pull in ("missing", "always", "never"):
         await rig.driver.prepare(rig.asking(digest, pull))
-    # The agent restarts with an unreachable registry port. Later, the cluster forgets the image.
+    # Restart the agent with an unreachable registry port. Later, the image is removed from the
+    # cluster.
     [rig.port] = free_ports(1)
     await rig.restart()
     await rig.driver.prepare(rig.asking(digest))
@@ -189,7 +190,7 @@ async def test_failed_pull_of_cluster_image_reports_the_cause(
     digest = push(rig, store, "one")
     never = await prepare_error(rig, rig.asking(digest, "never"))
     assert f"docker pull 127.0.0.1:{store.port}/shop/web@{digest}" in never.message
-    # Simulate that both nodes holding the blob are down.
+    # Simulate an outage of both nodes that store the blob.
     store.lose_blob(digest)
     gone = await prepare_error(rig, rig.asking(digest))
     assert (gone.code, gone.transient) == ("image_unavailable", True)

@@ -1,4 +1,4 @@
-"""Tests that a real engine rejects the specs that validation rejects, and accepts similar ones."""
+"""Tests that job validation and a real engine agree on which specs to reject or accept."""
 
 from __future__ import annotations
 

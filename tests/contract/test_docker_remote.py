@@ -53,7 +53,7 @@ def remote(
 
 @pytest.fixture
 async def rig(remote: Remote, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[DockerRig]:
-    """Yield a rig whose driver connects over TCP while its own client uses the Unix socket."""
+    """Yield a rig whose driver connects over TCP. The rig's inspection client uses the Unix socket."""
     for name, value in remote.environment.items():
         monkeypatch.setenv(name, value)
     rig = DockerRig(remote.engine.host, DockerSettings(host=None))
@@ -84,7 +84,7 @@ async def communicate(session: Session, *data: bytes) -> tuple[bytes, int | None
     return output, code
 
 
-async def test_task_on_remote_engine_starts_runs_exec_and_stops(rig: DockerRig) -> None:
+async def test_start_exec_and_stop_work_on_remote_engine(rig: DockerRig) -> None:
     launch = shell(rig.launch(new_task_id()), f"{TRAP_SIGTERM}echo hello; {WAIT_FOREVER}")
     observation = await run(rig, launch)
     assert observation.state is RunState.RUNNING

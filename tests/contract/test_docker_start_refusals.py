@@ -16,7 +16,9 @@ from tests.support.ports import free_port
 pytestmark = pytest.mark.docker
 
 
-async def test_engine_rejection_that_retries_cannot_fix_is_permanent(rig: DockerRig) -> None:
+async def test_engine_rejection_is_permanent_failure_if_retrying_cannot_help(
+    rig: DockerRig,
+) -> None:
     limits = DockerOptions(ulimits=(Ulimit("nofile", 1 << 40, 1 << 40),))
     for changes, message in (
         ({"working_dir": "/bin/sh"}, "is not a directory"),
@@ -28,7 +30,7 @@ async def test_engine_rejection_that_retries_cannot_fix_is_permanent(rig: Docker
         assert (failed.value.code, failed.value.transient) == ("engine_refused", False)
 
 
-async def test_port_held_by_foreign_container_is_identified_and_blocks_start(
+async def test_start_fails_and_names_unmanaged_container_that_uses_the_port(
     rig: DockerRig,
 ) -> None:
     driver, port, name = rig.driver, free_port(), f"other-{rig.node_id}"

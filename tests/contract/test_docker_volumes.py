@@ -20,8 +20,10 @@ from tests.contract.driver_cases import new_task_id
 pytestmark = pytest.mark.docker
 
 
-async def test_foreign_volume_is_mounted_only_if_node_allows_it(rig: DockerRig) -> None:
-    """A foreign volume may hold a database or be bound to a host directory."""
+async def test_volume_created_outside_cluster_is_mounted_only_if_node_allows_it(
+    rig: DockerRig,
+) -> None:
+    """A volume created outside the cluster may hold a database or be bound to a host directory."""
     foreign = f"test-{new_task_id()}"
     launch = msgspec.structs.replace(
         shell(rig.launch(new_task_id()), "ls /data"),
@@ -71,7 +73,7 @@ async def test_volume_outlives_tasks_and_is_removed_only_on_request(rig: DockerR
                 rig.client.remove_volume(volume)
 
 
-async def test_application_gets_claimed_volume_only_if_created_for_that_application(
+async def test_application_can_mount_claimed_volume_only_if_volume_was_created_for_it(
     rig: DockerRig,
 ) -> None:
     new, composed, forgotten = (f"test-{new_task_id()}" for _ in range(3))

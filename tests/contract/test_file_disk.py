@@ -1,4 +1,4 @@
-"""Tests for atomically replaced small files in a data directory locked by one agent."""
+"""Tests for the atomic replacement of small files, and for the lock on the data directory."""
 
 from __future__ import annotations
 
@@ -205,7 +205,7 @@ def test_lock_is_released_when_agent_is_killed_even_if_children_survive(place: P
         holder.communicate()
 
 
-def test_links_in_data_directory_are_not_written_through(tmp_path: Path) -> None:
+def test_writes_do_not_follow_links_in_data_directory(tmp_path: Path) -> None:
     """Root may run commands in the data directory of an agent that runs as another user."""
     data, victim = tmp_path / "data", tmp_path / "victim"
     data.mkdir()

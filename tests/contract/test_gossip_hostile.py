@@ -32,8 +32,8 @@ from tests.support.waiting import until
 
 PACKETS = 100_000
 CONNECTIONS = 200  # TCP connections
-# Packets sent before yielding to the members, which share this process. With larger batches the
-# kernel drops most packets.
+# Number of packets to send before yielding to the members, which run in this process. With larger
+# batches, the kernel drops most packets.
 BATCH = 1
 GROWTH_BYTES_MAX = 64 << 20
 DEADLINE_S = 60.0
@@ -89,7 +89,7 @@ def all_alive(members: list[Member]) -> bool:
 def attack_generators(rng: random.Random, recorded: list[bytes]) -> list[Callable[[], bytes]]:
     """Return one packet generator per kind of attack.
 
-    `recorded` holds sealed packets captured from real members.
+    `recorded` holds encrypted packets captured from real members.
     """
     now_ms = SystemClock().now_ms()
     wrong_key_seal = AesSeal(

@@ -1,4 +1,4 @@
-"""Tests for the attributes that a host reports and for constraints that match them."""
+"""Tests for the attributes that a host reports, and for matching constraints against them."""
 
 from __future__ import annotations
 

@@ -79,7 +79,7 @@ async def test_enrolment_grant_and_rejection_reach_the_client(
     assert received == [REQUEST, REQUEST]
 
 
-async def test_join_secret_is_not_sent_to_server_that_only_presents_the_ca(
+async def test_join_secret_is_not_sent_to_impostor_that_relays_real_ca_certificate(
     node: tuple[Authority, NodeTls], tmp_path: Path
 ) -> None:
     """A man in the middle can relay the real CA certificate, but has no certificate signed by it."""

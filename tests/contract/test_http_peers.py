@@ -167,7 +167,7 @@ async def test_peer_is_reachable_over_ipv6(peers: HttpPeers) -> None:
 
 
 @pytest.mark.parametrize("number", range(5))
-async def test_response_naming_leader_raises_redirected(
+async def test_response_that_points_to_leader_raises_redirected_error(
     peers: HttpPeers, server: Server, number: int
 ) -> None:
     server.says(409, {"status": 409, "leader": "10.0.0.9:7700", "detail": "not me"})
@@ -207,7 +207,7 @@ async def test_error_detail_from_peer_is_included_in_exception(
         await peers.join(server.address, REQUEST)
 
 
-async def test_only_remove_vote_raises_outcome_unknown_on_504(
+async def test_http_504_raises_outcome_unknown_only_for_remove_vote_call(
     peers: HttpPeers, server: Server
 ) -> None:
     """The other calls change nothing on the peer, so their callers do not expect OutcomeUnknown."""
@@ -340,7 +340,7 @@ async def test_invalid_peer_address_raises_unavailable(peers: HttpPeers, address
         await peers.join(address, REQUEST)
 
 
-async def test_heartbeat_sends_clock_and_receives_clock_offset(
+async def test_heartbeat_sends_local_time_and_receives_clock_offset(
     server: Server,
 ) -> None:
     class Own:

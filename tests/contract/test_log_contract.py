@@ -56,7 +56,8 @@ async def test_concurrent_proposals_commit_in_same_order_on_all_members(cluster:
     payloads = await cluster.agree()
     assert sorted(payloads) == sorted(f"{n}-{i}".encode() for n in range(3) for i in range(40))
     for number, committed in enumerate(results):
-        # Each proposer's order is preserved, and it gets the results of its own replica.
+        # Each proposer's entries stay in order, and each proposer gets results from its own
+        # replica.
         own_payloads = [p for p in payloads if p.startswith(f"{number}-".encode())]
         assert own_payloads == [f"{number}-{i}".encode() for i in range(40)]
         assert [c.result for c in committed] == [(f"replica-{number}", c.index) for c in committed]
@@ -154,7 +155,9 @@ async def test_concurrent_voter_changes_are_applied_sequentially(cluster: Cluste
     await leader.propose(b"y", PROPOSE_MS)
 
 
-async def test_only_leader_can_change_voters_and_it_cannot_remove_itself(cluster: Cluster) -> None:
+async def test_only_leader_can_change_voters_and_leader_cannot_remove_itself(
+    cluster: Cluster,
+) -> None:
     leader = await cluster.found(2)
     with pytest.raises(Unavailable):
         await cluster.logs[1].add_voter("127.0.0.1:9", 300)
@@ -175,7 +178,8 @@ async def test_unreachable_member_is_not_added_as_voter(cluster: Cluster) -> Non
 
 async def test_proposals_and_barriers_fail_without_quorum(cluster: Cluster) -> None:
     await cluster.found(3)
-    # Stop the followers: a leader that stops starts an election, which the last member may still win.
+    # Stop the followers rather than the leader. Stopping the leader would start an election, which
+    # the last member might still win.
     await cluster.agree()
     [leader] = cluster.leaders()
     followers = [number for number in cluster.logs if number != leader]
@@ -280,7 +284,8 @@ async def test_joining_member_is_learner_until_added_as_voter(cluster: Cluster) 
     joiner = await cluster.start(1, (cluster.addresses[0],), joining=True)
     assert joiner.status().role is RaftRole.LEARNER
     await cluster.stop(1)
-    joiner = await cluster.start(1)  # It stays a learner even when restarted without `joining`.
+    # The member stays a learner even when restarted without `joining`.
+    joiner = await cluster.start(1)
     assert joiner.status().role is RaftRole.LEARNER
     await leader.add_voter(cluster.addresses[1], PROPOSE_MS)
     await until(lambda: joiner.status().role is RaftRole.VOTER)
@@ -299,7 +304,7 @@ async def test_learner_applies_entries_and_forwards_proposals_without_voting(
     await leader.propose(b"before", PROPOSE_MS)
     learner = await cluster.start(1, (cluster.addresses[0],), joining=True)
     await wait_for_leader(cluster, 1)
-    await learner.barrier(PROPOSE_MS)  # waits for its connections
+    await learner.barrier(PROPOSE_MS)  # waits until the learner is connected
     committed = await learner.propose(b"through it", PROPOSE_MS)
     assert committed.result == ("replica-1", committed.index)
     assert await learner.barrier(PROPOSE_MS) >= committed.index

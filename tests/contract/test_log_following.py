@@ -85,7 +85,9 @@ async def test_leader_sends_no_raft_frames_to_learner(cluster: RealCluster) -> N
     await cluster.agree()
 
 
-async def test_learner_switches_to_another_voter_when_its_source_dies(cluster: RealCluster) -> None:
+async def test_learner_switches_to_another_voter_when_followed_voter_dies(
+    cluster: RealCluster,
+) -> None:
     leader = await cluster.found(3)
     learner = await start_learner(cluster, 3)
     follower = cluster.followers[3]
@@ -106,7 +108,9 @@ async def test_learner_switches_to_another_voter_when_its_source_dies(cluster: R
 async def test_learner_stays_connected_to_leader_that_was_once_demoted(
     cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The learner hears of the leader before it replays that member's demotion and promotion."""
+    """The learner discovers the current leader first, and only then replays the entries that
+    demoted and promoted that member.
+    """
     leader = await cluster.found(3)
     demoted = cluster.addresses[1]
     await leader.remove_voter(demoted, PROPOSE_MS)
@@ -123,7 +127,7 @@ async def test_learner_stays_connected_to_leader_that_was_once_demoted(
     await cluster.agree()
 
 
-async def test_learner_switches_to_another_voter_when_disk_of_its_source_fails(
+async def test_learner_switches_to_another_voter_when_followed_voter_has_disk_failure(
     cluster: RealCluster,
 ) -> None:
     leader = await cluster.found(3)
@@ -229,8 +233,8 @@ async def test_removed_voter_discards_its_uncommitted_entries(cluster: RealClust
         await propose_until_committed(cluster.leader(), b"%d" % number)
     back = await cluster.start(0)
     assert node_of(cluster, 0).journal.last_index >= committed + 5
-    # Its own log says that it is a voter. When no leader contacts it, it polls the other members
-    # and learns that it was removed.
+    # The member's own log still lists it as a voter. When no leader contacts it, it polls the other
+    # members and learns that it was removed.
     await until(lambda: back.status().role is RaftRole.LEARNER)
     await propose_until_committed(back, b"as a learner")
     payloads = await cluster.agree()
@@ -253,7 +257,8 @@ async def test_learner_loses_no_entries_during_compaction(tmp_path: Path) -> Non
                 learner = await restart_learner(cluster)
         await propose_until_committed(learner, b"end")
         payloads = await cluster.agree()
-        assert b"end" in payloads  # possibly twice, if retried after an unknown outcome
+        # The entry may appear twice if it was retried after an unknown outcome.
+        assert b"end" in payloads
         assert sorted(cluster_wide) == sorted(p for p in payloads if p != b"end")
         assert node_of(cluster, 3).journal.first_index > 400
     finally:
@@ -266,7 +271,9 @@ async def restart_learner(cluster: RealCluster) -> PySyncObjLog:
     return log
 
 
-async def test_large_entries_are_fed_in_responses_of_bounded_size(cluster: RealCluster) -> None:
+async def test_large_entries_are_sent_to_followers_in_size_limited_responses(
+    cluster: RealCluster,
+) -> None:
     leader = await cluster.found(1)
     large = bytes(ENTRY_BYTES_MAX)
     for _ in range(4):
@@ -292,7 +299,7 @@ async def test_followers_at_same_position_share_one_response(cluster: RealCluste
     await leader.barrier(PROPOSE_MS)
     position = leader.position()
     waiting = [asyncio.create_task(leader.feed(position, 5_000)) for _ in range(20)]
-    # These return at once, because the followers do not know the leader yet.
+    # These calls return immediately, because the followers do not know the leader yet.
     first = await asyncio.gather(*waiting)
     assert all(answer is first[0] for answer in first)
     office = str(decode_answer(first[0]).office)
@@ -308,7 +315,7 @@ async def test_followers_at_same_position_share_one_response(cluster: RealCluste
     assert [entry[1] for entry in decoded.entries] == [position.index + 1]
 
 
-async def test_feed_rejects_bad_position_too_many_followers_and_stopped_log(
+async def test_log_feed_fails_if_position_is_bad_follower_limit_is_hit_or_log_is_stopped(
     cluster: RealCluster,
 ) -> None:
     leader = await cluster.found(1)
@@ -368,7 +375,7 @@ async def test_learner_rejects_entries_from_conflicting_history(cluster: RealClu
             ),
         )
     assert list(node_of(cluster, 1).journal.entries()) == before
-    # A leader ignores fed entries, and a learner ignores stale responses.
+    # A leader ignores entries from a log feed, and a learner ignores stale responses.
     await leader.take("x", encode(last.index, last.term, (no_op, last.index + 1, last.term)))
     await learner.take("x", encode(last.index + 9, last.term))
     assert list(node_of(cluster, 1).journal.entries()) == before

@@ -1,6 +1,7 @@
 """Tests for adapters in a process that has run out of file descriptors.
 
-Adapters must report a transient error, and never conclude that something is gone.
+Adapters must report a transient error, and never conclude that a process or resource no longer
+exists.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ async def test_reaping_removed_nodes_fails_without_file_descriptors(rig: Process
         await rig.process_driver.reap({NodeId("removed")})
 
 
-async def test_tasks_get_the_agent_original_open_file_limit(rig: ProcessRig) -> None:
+async def test_tasks_get_open_file_limit_that_agent_started_with(rig: ProcessRig) -> None:
     """The agent raises its own limit, which tasks must not inherit."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     output = await output_of(rig, rig.shell(rig.launch(new_task_id()), "ulimit -Sn; ulimit -Hn"))

@@ -1,4 +1,4 @@
-"""Tests that all processes of a task exit with it, even when no agent is running."""
+"""Tests that all of a task's processes end when the task does, even if no agent is running."""
 
 from __future__ import annotations
 

@@ -120,7 +120,8 @@ async def test_task_inherits_no_file_descriptors_or_signal_settings(rig: Process
         output = await output_of(rig, changed(launch, command=(sys.executable, "-c", script)))
     assert output == "[0, 1, 2]\n/dev/null\n"
     launch = rig.shell(rig.launch(new_task_id()), "grep -E 'Sig(Blk|Ign)|Umask' /proc/self/status")
-    with ignored(signal.SIGQUIT, signal.SIGUSR2):  # as in an agent that a shell started with `&`
+    # Simulate an agent that was started from a shell with `&`.
+    with ignored(signal.SIGQUIT, signal.SIGUSR2):
         output = await output_of(rig, launch)
     assert output.split() == [
         "Umask:",
@@ -405,13 +406,14 @@ async def test_task_without_user_runs_as_node_default_user(tmp_path: Path) -> No
         ("54321", ProcessSettings()),
         ("nobody", ProcessSettings()),
         ("69999", ProcessSettings(users=("*",))),  # the uid of the proxy
-        ("nobody:daemon", ProcessSettings(users=("nobody",))),  # it is not in that group
+        # `nobody` is not a member of `daemon`
+        ("nobody:daemon", ProcessSettings(users=("nobody",))),
         ("daemon:nogroup", ProcessSettings(users=("daemon",))),
         ("daemon", ProcessSettings(users=("daemon:nogroup",))),
         ("daemon", ProcessSettings(user="nobody", users=())),
     ],
 )
-async def test_task_cannot_run_as_user_that_node_does_not_list(
+async def test_task_cannot_run_as_user_missing_from_node_allowlist(
     tmp_path: Path, user: str, settings: ProcessSettings
 ) -> None:
     """Otherwise anyone who can submit jobs could act as any user or group on the host."""

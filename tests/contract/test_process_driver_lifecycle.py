@@ -150,7 +150,7 @@ async def test_reused_pid_is_not_mistaken_for_task(rig: ProcessRig) -> None:
         unrelated.wait()
 
 
-async def test_after_reboot_task_is_exited_and_no_process_is_killed(rig: ProcessRig) -> None:
+async def test_task_counts_as_exited_after_reboot_and_no_process_is_killed(rig: ProcessRig) -> None:
     launch = rig.exits(rig.launch(new_task_id()), 0)
     await rig.driver.start(launch)
     await ended(rig, launch.task_id)
@@ -187,7 +187,8 @@ async def test_two_agents_starting_same_attempt_run_only_one_process(
 ) -> None:
     """This race happens when an agent dies right after forking and its successor starts quickly.
 
-    With `is_late`, the second supervisor's exit is noticed before its driver reads its message.
+    With `is_late`, the driver notices that the second supervisor has exited before it reads that
+    supervisor's message.
     """
 
     async def read_late(fd: int, buffer: bytearray, size: int) -> None:
@@ -337,10 +338,10 @@ async def test_task_keeps_running_when_files_of_its_release_are_deleted(
 def test_records_of_first_release_are_readable_and_unknown_fields_ignored(
     tmp_path: Path,
 ) -> None:
-    """Records and supervisor orders only ever gain fields.
+    """New releases only add fields to records and supervisor orders, and never remove any.
 
-    An agent that could not read the records of an older or newer supervisor would consider the task
-    lost and kill it.
+    If an agent could not read the records of an older or newer supervisor, it would consider the
+    task lost and kill it.
     """
     claim = (
         '{"version":1,"cluster_id":"c","node_id":"n","task_id":"t","attempt":3,"boot_id":"b",'
@@ -504,7 +505,9 @@ async def test_running_task_is_killed_if_its_claim_record_is_lost(plain_rig: Pro
     await wait_for_no_processes(launch.task_id)
 
 
-async def test_recovery_kills_processes_in_cgroup_without_records(plain_rig: ProcessRig) -> None:
+async def test_recovery_kills_processes_in_cgroup_that_has_no_task_records(
+    plain_rig: ProcessRig,
+) -> None:
     rig = plain_rig
     if rig.process_driver.cgroup_version == "none":
         pytest.skip("no writable cgroups here")

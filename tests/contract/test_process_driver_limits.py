@@ -250,7 +250,7 @@ async def test_ulimit_above_kernel_maximum_fails_the_start(rig: ProcessRig) -> N
 async def test_task_does_not_inherit_supervisor_oom_score(
     rig: ProcessRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Raise the supervisor's score, which needs no privileges, unlike lowering it.
+    # Raise the supervisor's score, because lowering it would require privileges.
     setting = "cube.drivers.process.supervisor.OOM_SCORE_ADJ = b'500'; main()"
     bootstrap = BOOTSTRAP.replace("main()", f"import cube.drivers.process.supervisor; {setting}")
     monkeypatch.setattr("cube.drivers.process.spawning.BOOTSTRAP", bootstrap)
@@ -282,7 +282,7 @@ async def test_task_has_higher_oom_score_than_its_supervisor(rig: ProcessRig) ->
     )
     assert exec_result.output == b"999\n"
     parent = Path(f"/proc/{observation.handle}/stat").read_text().rpartition(")")[2].split()[1]
-    # A supervisor that cannot lower its score is still at least as safe as its task.
+    # Even if a supervisor cannot lower its score, it is no more likely to be killed than its task.
     wanted = "-998" if is_permitted("echo -998 > /proc/self/oom_score_adj") else "0"
     assert Path(f"/proc/{parent}/oom_score_adj").read_text().strip() == wanted
 
@@ -292,12 +292,13 @@ async def test_task_has_higher_oom_score_than_its_supervisor(rig: ProcessRig) ->
 FAST_DISK_POLL = ProcessSettings(disk_look_ms=50)
 
 
-async def test_task_over_its_disk_limit_is_killed_and_restarts_with_empty_directory(
+async def test_task_over_disk_limit_is_killed_and_restarted_with_empty_directory(
     tmp_path: Path,
 ) -> None:
     async with process_rig(tmp_path / "tasks", FAST_DISK_POLL) as rig:
         task_id = new_task_id()
-        # Move a finished file into place, so that the watcher cannot measure half of it.
+        # Write the file elsewhere and move it into place, so that the disk usage check never sees a
+        # partial file.
         (tmp_path / "big").write_bytes(bytes(2_000_000))
         launch = rig.shell(rig.launch(task_id), "exec sleep 1000")
         await rig.driver.start(changed(launch, disk_bytes=MIB))
@@ -416,7 +417,7 @@ async def test_exit_code_is_recorded_even_when_disk_is_full(small_disk: Path) ->
 
 
 @pytest.mark.root
-async def test_disk_exceeded_is_reported_even_when_disk_is_too_full_to_record_it(
+async def test_exceeded_disk_limit_is_reported_even_when_disk_is_too_full_to_record_it(
     small_disk: Path,
 ) -> None:
     async with process_rig(small_disk / "tasks", FAST_DISK_POLL) as rig:

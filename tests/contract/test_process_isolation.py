@@ -1,4 +1,4 @@
-"""Tests that a root agent's task cannot access host files, other tasks or the agent."""
+"""Tests that tasks cannot access host files, other tasks or the agent, which runs as root."""
 
 from __future__ import annotations
 
@@ -99,7 +99,7 @@ async def test_task_keeps_uid_and_files_across_attempts_and_agent_restarts(rig: 
 async def test_files_of_task_from_older_agent_are_chowned_on_next_attempt(
     rig: ProcessRig, everybodys: Path
 ) -> None:
-    """Older agents ran tasks as their own user.
+    """Older releases ran tasks under the agent's own user.
 
     Files that are also linked from outside the task's directory must keep their owner.
     """
@@ -110,7 +110,7 @@ async def test_files_of_task_from_older_agent_are_chowned_on_next_attempt(
     (work / "a/b").mkdir(parents=True)
     (work / "a/b/old").write_text("old\n")
     (work / "a/link").symlink_to(elsewhere)
-    with contextlib.suppress(OSError):  # fails across file systems
+    with contextlib.suppress(OSError):  # hard links cannot cross file systems
         os.link(elsewhere, work / "a/other-name")
     work.chmod(0o700)
     launch = rig.shell(rig.launch(TaskId(work.parent.name)), "cat a/b/old; echo new > a/b/old")
@@ -120,7 +120,9 @@ async def test_files_of_task_from_older_agent_are_chowned_on_next_attempt(
 
 
 async def test_uid_is_reused_only_after_its_task_is_removed(tmp_path: Path) -> None:
-    """Two agents on one host coordinate through the file system. A dead agent keeps its uids."""
+    """Two agents on one host coordinate through the file system. An agent's uids stay reserved even
+    after it dies.
+    """
     claims = tmp_path / "claims"
     settings = ProcessSettings(accounts=(FIRST_UID, FIRST_UID + 1), claims=str(claims))
     async with (
@@ -144,7 +146,7 @@ async def test_uid_is_reused_only_after_its_task_is_removed(tmp_path: Path) -> N
 
 
 async def test_uid_of_live_process_is_not_assigned_to_new_task(tmp_path: Path) -> None:
-    """No agent may know of the process, for example if its data directory was removed."""
+    """The process may be unknown to every agent, for example if its agent's data directory was removed."""
     settings = ProcessSettings(accounts=(FIRST_UID, FIRST_UID + 1), claims=str(tmp_path / "claims"))
     stray = subprocess.Popen(["sleep", "1000"], user=FIRST_UID, group=FIRST_UID, extra_groups=[])
     try:
@@ -361,7 +363,8 @@ def test_tree_removal_is_safe_when_directories_are_swapped_concurrently(everybod
         swapper.start()
         try:
             while tree.exists():
-                with contextlib.suppress(OSError):  # Retry if the swapping interfered too often.
+                # Retry if concurrent swaps made the removal give up.
+                with contextlib.suppress(OSError):
                     remove_tree(tree)
         finally:
             stop.set()

@@ -84,7 +84,8 @@ async def test_restarted_removed_member_does_not_disrupt_leader(processes: Any) 
     await removed.start()
     for number in range(20):
         await leader.request("propose", data=f"{number}".encode().hex(), timeout_ms=5_000)
-        await asyncio.sleep(0.1)  # in total, longer than the removed member's election timeout
+        # the sleeps add up to more than the removed member's election timeout
+        await asyncio.sleep(0.1)
     after = await leader.request("status")
     assert (after["role"], after["term"]) == ("leader", before["term"])
     assert (await removed.request("status"))["role"] != "leader"

@@ -56,7 +56,7 @@ class Partition:
 async def test_partitioned_follower_does_not_depose_leader_when_it_returns(
     cluster: RealCluster,
 ) -> None:
-    """In plain PySyncObj, the follower would return with a higher term and force an election."""
+    """In unmodified PySyncObj, the follower would return with a higher term and force an election."""
     leader = await cluster.found(3)
     term = leader.status().term
     partition = Partition(node_of(cluster, 2))
@@ -88,7 +88,7 @@ async def test_partitioned_leader_steps_down_and_commits_nothing(
 
 
 async def test_slow_apply_does_not_trigger_election(cluster: RealCluster) -> None:
-    """Members must keep exchanging messages while they apply more than 1.5 s of committed work."""
+    """Members must keep exchanging messages even when applying committed entries takes more than 1.5 s."""
     leader = await cluster.found(3)
     term = leader.status().term
     count, each_s = 1_000, 0.002
@@ -133,7 +133,7 @@ async def test_lagging_member_catches_up_from_snapshot(cluster: RealCluster) -> 
 
 
 async def make_lagging_member(cluster: RealCluster) -> list[bytes]:
-    """Start three members, stop member 2, and compact the entries that it misses."""
+    """Start three members, stop member 2, and compact away the entries that member 2 missed."""
     leader = await cluster.found(3)
     await cluster.stop(2)
     wanted = [b"%d" % i for i in range(60)]
@@ -231,7 +231,7 @@ async def test_joining_member_receives_snapshot(cluster: RealCluster) -> None:
 async def test_crash_between_snapshot_and_journal_trim_loses_no_entries(
     cluster: RealCluster, tmp_path: Path
 ) -> None:
-    """On restart, plain PySyncObj discarded entries that were acknowledged after the snapshot."""
+    """On restart, unmodified PySyncObj discarded entries that were acknowledged after the snapshot."""
     leader = await cluster.found(1)
     wanted = [b"%d" % i for i in range(50)]
     for data in wanted:
@@ -280,7 +280,7 @@ async def test_member_with_damaged_snapshot_or_journal_fails_to_start(
             await cluster.start(0)
         path.write_bytes(original)
     (tmp_path / "0" / "snapshot").rename(tmp_path / "gone")
-    with pytest.raises(BadPacket):  # The journal lacks the snapshot that it continues.
+    with pytest.raises(BadPacket):  # The snapshot that precedes the journal is missing.
         await cluster.start(0)
     (tmp_path / "gone").rename(tmp_path / "0" / "snapshot")
     await cluster.start(0)
@@ -290,7 +290,7 @@ async def test_member_with_damaged_snapshot_or_journal_fails_to_start(
 async def test_exception_in_replica_is_fatal_and_entry_is_not_applied_again(
     cluster: RealCluster,
 ) -> None:
-    """Plain PySyncObj would retry the entry forever."""
+    """Unmodified PySyncObj would retry the entry forever."""
     leader = await cluster.found(1)
     calls: list[int] = []
 
@@ -357,7 +357,9 @@ def frame(message: dict[str, Any]) -> bytes:
 
 
 async def test_invalid_raft_connections_are_closed(cluster: RealCluster, tmp_path: Path) -> None:
-    """The member must not execute, obey or wait for anything from an unknown connection."""
+    """The member must not execute or act on data from an unknown connection, and must not block on
+    the connection.
+    """
     leader = await cluster.found(2)
     address = cluster.addresses[0]
     host, port = address.rsplit(":", 1)

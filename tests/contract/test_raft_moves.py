@@ -1,4 +1,4 @@
-"""Tests that Raft members keep their identity and vote when they restart at another address."""
+"""Tests that Raft members keep their identity and voter status after an address change."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ def voters(cluster: RealCluster) -> set[frozenset[str]]:
 
 
 async def agreed(cluster: RealCluster) -> list[bytes]:
-    """Return the agreed payloads without duplicates, which retries during an election can cause."""
+    """Return the payloads that all members agree on, with duplicates removed.
+
+    Retries during an election can cause duplicates.
+    """
     return list(dict.fromkeys(await cluster.agree()))
 
 

@@ -189,13 +189,13 @@ async def test_wiped_voter_cannot_rejoin_under_its_old_address(cluster: RealClus
     )
     await log.start()
     try:
-        # Wait until its connection attempts have been rejected several times.
+        # Wait until the wiped node has been rejected several times.
         await until(lambda: node_of(cluster, 0).transport.refusals >= 5)
         assert not link_of(cluster, 0, 2).is_up
         assert not node_of(cluster, 0).transport.is_up(link_of(cluster, 0, 2).peer)
         assert log.status().leader is None
         await leader.propose(b"without it", PROPOSE_MS)
-        # With the leader gone, its vote would make a majority.
+        # With the leader stopped, the wiped node's vote would complete a majority.
         await cluster.stop(0)
         with pytest.raises(Unavailable):
             await cluster.logs[1].barrier(3_000)
@@ -212,7 +212,7 @@ async def test_removed_node_is_disconnected_immediately(cluster: RealCluster) ->
     leader = await cluster.found(3)
     await leader.remove_voter(cluster.addresses[2], PROPOSE_MS)
     transport, address = node_of(cluster, 0).transport, cluster.addresses[2]
-    # As a learner it stays connected, so that it can forward proposals.
+    # The node stays connected as a learner, so that it can forward proposals.
     await until(lambda: cluster.logs[2].status().role is RaftRole.LEARNER)
     await propose_until_committed(cluster.logs[2], b"heard")
     cluster.cut.add(2)
@@ -222,7 +222,8 @@ async def test_removed_node_is_disconnected_immediately(cluster: RealCluster) ->
     await until(lambda: address not in transport._links and address not in transport._inbound)
     await leader.propose(b"not heard", PROPOSE_MS)
     refusals = transport.refusals
-    await until(lambda: transport.refusals >= refusals + 3)  # It keeps trying to reconnect.
+    # The removed node keeps trying to reconnect.
+    await until(lambda: transport.refusals >= refusals + 3)
     assert address not in transport._links
     assert cluster.replicas[2].payloads == [b"heard"]
     await cluster.stop(2)

@@ -1,4 +1,4 @@
-"""Tests that a node stops the tasks that removed nodes left on its host, and no other tasks."""
+"""Tests that a node stops leftover tasks of removed nodes on its host, and no other tasks."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ async def rig(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[P
 async def neighbour(
     rig: ProcessRig, cluster: ClusterId = CLUSTER
 ) -> AsyncIterator[tuple[ProcessDriver, Launch]]:
-    """Yield the driver of another node on this host, with its own data directory, and a launch."""
+    """Yield a driver and a launch for another node on this host, with its own data directory."""
     node = NodeId(f"node-{secrets.token_hex(4)}")
     driver = rig._new(cluster, node)
     await driver.open(lambda _: None)
@@ -87,7 +87,8 @@ async def test_reaping_kills_only_processes_of_removed_nodes(rig: ProcessRig) ->
         await until(has_forked, rig.patience_s)
         await removed.close()
         assert await rig.process_driver.reap(set()) == 0
-        # Ids that should never be passed, such as this node's or another cluster's, kill nothing.
+        # Invalid ids, such as this node's own id or one from another cluster, must not cause any
+        # process to be killed.
         node_ids = {gone.node_id, rig.node_id, NodeId("../evil")}
         if rig.process_driver.cgroup_version == "none":
             node_ids.add(foreign.node_id)
@@ -136,7 +137,10 @@ async def test_two_agents_can_reap_same_node_concurrently(rig: ProcessRig) -> No
 
 @contextlib.contextmanager
 def forged_order(victim: Launch, node: NodeId, size: int = 0) -> Iterator[int]:
-    """Yield the descriptor of a forged order that assigns a live node's task to a removed node."""
+    """Yield a file descriptor that holds a forged supervisor order.
+
+    The order claims that a live node's task belongs to a removed node.
+    """
     order = pack(
         [
             ("mode", b"supervise"),
@@ -193,7 +197,7 @@ async def test_forged_supervisor_order_does_not_cause_reaping(rig: ProcessRig, w
 
 
 def stdins_below(pid: int) -> list[str]:
-    """Return the stdin targets of the process and its children."""
+    """Return the paths that stdin points to for the process and each of its children."""
     found = []
     for candidate in (pid, *(child.pid for child in psutil.Process(pid).children())):
         with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""Tests that the registry port for the local engine listens on loopback and serves nothing else."""
+"""Tests that the local engine's registry port is loopback-only and serves only the registry."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Tests for the cluster's registry with third-party clients: skopeo and the Docker CLI.
 
-Each runs against the API port, which requires a login, and the host-local port, which allows
-anonymous reads.
+Each client is tested against two ports. The API port requires a login, and the host-local port
+allows anonymous reads.
 """
 
 from __future__ import annotations

@@ -138,7 +138,7 @@ def test_proxy_is_not_root_and_can_write_only_its_socket_directory(tmp_path: Pat
     assert int(proxy.user.partition(":")[0]) > 0
 
 
-def test_symlinks_in_proxy_directory_of_earlier_release_are_not_followed(tmp_path: Path) -> None:
+def test_symlinks_in_proxy_directory_left_by_older_release_are_not_followed(tmp_path: Path) -> None:
     victim, old = tmp_path / "victim", tmp_path / "ingress"
     victim.mkdir()
     old.mkdir()
@@ -153,7 +153,7 @@ def test_symlinks_in_proxy_directory_of_earlier_release_are_not_followed(tmp_pat
     assert not proxy.is_outdated()
 
 
-async def test_keys_of_earlier_release_are_removed_once_new_proxy_serves(
+async def test_private_keys_left_by_older_release_are_removed_once_new_proxy_is_serving(
     caddy: CaddyProcess, tmp_path: Path
 ) -> None:
     [data] = tmp_path.iterdir()
@@ -169,20 +169,20 @@ async def test_keys_of_earlier_release_are_removed_once_new_proxy_serves(
     assert (tmp_path / "victim/file").exists()
 
 
-def test_proxy_can_use_its_directories_under_umask_of_service(tmp_path: Path) -> None:
+def test_proxy_can_use_its_directories_despite_system_service_umask(tmp_path: Path) -> None:
     proxy, before = CaddyProxy(tmp_path), os.umask(0o077)
     try:
         config, admin = (Path(mount.source) for mount in proxy.mounts(b"{}"))
         proxy.answer({"token": "answer"})
     finally:
         os.umask(before)
-    # No setgid bit either, which RestrictSUIDSGID would refuse.
+    # The setgid bit must not be set either, because systemd's RestrictSUIDSGID would reject it.
     assert {path.stat().st_mode & 0o7777 for path in (config, *config.rglob("*"))} == {0o755, 0o644}
     assert admin.stat().st_mode & 0o7777 == 0o777
 
 
 @pytest.mark.parametrize("kind", ["symlink", "hard link", "fifo"])
-async def test_agent_does_not_connect_to_admin_socket_that_proxy_replaced(
+async def test_agent_does_not_connect_to_admin_socket_if_proxy_has_replaced_it(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -18,7 +18,7 @@ DIGEST_INTERVAL = 10
 
 
 class DigestRecordingFeed(StateFeed):
-    """A state feed that records the state's digest at each milestone."""
+    """A state feed that records the state's digest at each milestone (a periodic log index)."""
 
     def __init__(self) -> None:
         super().__init__(DIGEST_INTERVAL)
@@ -33,7 +33,7 @@ class DigestRecordingFeed(StateFeed):
 
 
 class DigestCluster(RealCluster):
-    """A Raft cluster whose `feeds` list holds one state feed for every start of every member."""
+    """A Raft cluster that adds a new state feed to `feeds` each time a member starts."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, RaftSettings(snapshot_every=15, snapshot_tail=1))
@@ -69,11 +69,11 @@ async def test_all_members_have_same_state_digest_at_same_entry(tmp_path: Path) 
         await cluster.write(c.InitCluster(ClusterId("cluster"), "test"))
         await cluster.write(c.RegisterNode(facts("n1")))
         await cluster.work()
-        await cluster.stop(2)  # It falls far enough behind to need a snapshot.
+        await cluster.stop(2)  # This member falls far enough behind to need a snapshot.
         for _ in range(3):
             await cluster.work()
         await cluster.start(2, tuple(cluster.addresses.values()))
-        await cluster.stop(1)  # It restarts from its own snapshot.
+        await cluster.stop(1)  # This member restarts from its own snapshot.
         await cluster.start(1, tuple(cluster.addresses.values()))
         await cluster.start(3, tuple(cluster.addresses.values()), joining=True)  # a learner
         await cluster.caught_up()

@@ -1,4 +1,4 @@
-"""A test with three complete agents in which the leader's state diverges from the others'."""
+"""A test with three full agents in which the leader's state diverges from that of its followers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ DIGEST_INTERVAL = 50
 
 
 async def pass_milestone(agent: Agent) -> None:
-    """Propose commands until the log has passed a digest milestone."""
+    """Propose commands until the log passes an index at which state digests are compared."""
     before = agent.base.feed.state.index
     while agent.base.feed.state.index <= before + DIGEST_INTERVAL:
         labels = {"at": str(agent.base.feed.state.index)}
@@ -63,7 +63,7 @@ async def test_diverged_leader_state_is_detected_and_replaced(tmp_path: Path) ->
         await pass_milestone(other)
         await until(lambda: len({agent.base.feed.state.index for agent in agents}) == 1)
         assert len({snapshot.digest(agent.base.feed.state) for agent in agents}) == 1
-        # the snapshot that its next start will load
+        # Wait for the snapshot that the agent will load on its next start.
         await until((one / "raft" / "snapshot").exists)
         _, snapshot_data = read_snapshot(one / "raft" / "snapshot")
         assert snapshot.load(snapshot_data).cluster_name == other.base.feed.state.cluster_name

@@ -61,7 +61,7 @@ def test_secret_directories_are_traversable_but_not_listable_under_any_umask(mem
     assert [stat.S_IMODE(parent.stat().st_mode) for parent in list(path.parents)[:6]] == [0o711] * 6
 
 
-def test_container_secret_files_are_numbered_to_avoid_name_clashes(memory: str) -> None:
+def test_secret_files_for_containers_are_numbered_to_avoid_name_clashes(memory: str) -> None:
     written = TaskFiles(NODE, "docker", [memory]).write(
         launch(file("/a/key", data=b"1"), file("/b/key", data=b"2")), None
     )
@@ -101,7 +101,7 @@ def test_sweep_does_not_follow_symlink_planted_by_another_user(
 
 
 @pytest.mark.skipif(not IS_ROOT, reason="only root can make what is another user's")
-def test_sweep_skips_path_below_directory_of_another_user(memory: str) -> None:
+def test_cleanup_skips_path_inside_directory_owned_by_another_user(memory: str) -> None:
     home = Path(memory, f"cube-{os.geteuid()}", NODE, "docker")
     (home / "image").mkdir(parents=True)
     os.chown(home.parent.parent, 12345, -1)
@@ -162,7 +162,7 @@ def test_unprivileged_agent_rejects_files_that_need_another_owner(
     assert len(files.write(launch(file("/a", mode=0o444)), (101, 101))) == 1
 
 
-def test_node_directory_is_removed_with_last_task_files(memory: str) -> None:
+def test_node_directory_is_removed_together_with_files_of_last_task(memory: str) -> None:
     docker, process = (TaskFiles(NODE, driver, [memory]) for driver in ("docker", "process"))
     home = Path(memory, f"cube-{os.geteuid()}", NODE)
     _ = docker.write(launch(file("/a")), None), process.write(launch(file("a")), None)
@@ -173,7 +173,7 @@ def test_node_directory_is_removed_with_last_task_files(memory: str) -> None:
     assert len(docker.write(launch(file("/a")), None)) == 1
 
 
-def test_sweep_without_file_descriptors_is_a_transient_failure(memory: str) -> None:
+def test_cleanup_fails_transiently_when_file_descriptors_run_out(memory: str) -> None:
     files = TaskFiles(NODE, "process", [memory])
     files.write(launch(file()), None)
     with no_descriptors(), pytest.raises(DriverFailed) as failed:
@@ -190,7 +190,7 @@ def test_sweep_keeps_files_of_known_tasks(memory: str) -> None:
     assert names == [TASK]
 
 
-def test_reaping_deletes_driver_secret_files_of_removed_nodes(memory: str) -> None:
+def test_reaping_deletes_secret_files_of_removed_nodes_for_own_driver_only(memory: str) -> None:
     gone, alive = NodeId("removed"), NodeId("alive")
     for node_id in (gone, alive):
         _ = TaskFiles(node_id, "docker", [memory]).write(launch(file("/a")), None)

@@ -1,6 +1,6 @@
 """Sample clusters for dashboard tests, built on the real state machine and scheduler.
 
-Simulated nodes run their tasks, or fail them if the task's command says so. Time is advanced
+Simulated nodes run their tasks. A special task command makes a task fail instead. Time is advanced
 manually.
 """
 
@@ -82,7 +82,10 @@ class Sample(Cluster):
 
 
 class ExplainingCluster(FakeCluster):
-    """A fake cluster that answers `why` like an agent and also raises `weather` from dry runs."""
+    """A fake cluster that answers `cube why` queries as a real agent does.
+
+    If `weather` is set to an error, dry runs raise that error too.
+    """
 
     async def dry_run(self, state: ClusterState, body: Foreseeable) -> DryRun:
         if self.weather is not None:

@@ -30,7 +30,10 @@ MARKUP = '<img src=x onerror="document.title=1">'
 async def open_dashboard(
     world: sample.Sample, tmp_path: Path, access: Access | None = None
 ) -> AsyncIterator[tuple[Served, DashboardBrowser]]:
-    """Yield the sample's API and a browser, then assert that no script or CSP error occurred."""
+    """Yield the sample cluster's API and a browser.
+
+    On exit, assert that no script error or CSP violation occurred.
+    """
     async with launch_browser(tmp_path) as browser, node_for(browser, world, access=access) as api:
         yield api, browser
         assert browser.faults == []

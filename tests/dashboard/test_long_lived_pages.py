@@ -1,4 +1,4 @@
-"""Tests for open dashboard pages whose token is revoked, node loses its leader or tab is hidden."""
+"""Tests for how open dashboard pages react to a revoked token, a lost leader or a hidden tab."""
 
 from __future__ import annotations
 

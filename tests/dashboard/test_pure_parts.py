@@ -23,7 +23,7 @@ LOG = next(Path(recording.__file__).parent.glob("*.log.xz"))
 
 
 def _events() -> list[dict[str, Any]]:
-    """Return one event of each kind that the state machine emits for a release's recorded logs."""
+    """Return one event of each kind, obtained by replaying a release's recorded logs."""
     found: dict[tuple[str, ...], dict[str, Any]] = {}
     for history in recording.read(LOG):
         state = ClusterState()

@@ -1,6 +1,6 @@
 """Turn the examples in the command-line help into a page with one block per command.
 
-Each block starts with two running jobs and nothing left over from other commands' examples.
+Each block starts from a clean state with two running jobs.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ from cube.cli.examples import EXAMPLES, examples_of
 from cube.cli.root import make_root
 from tests.documented.pages import Block, Page
 
-# Prefixes of examples that cannot be run, with the reason. They are still checked by the parser.
+# Maps the prefix of each example that cannot be run to the reason. The CLI parser still checks
+# these examples.
 NOT_RUN = {
     "cube agent": "changes a host",
     "cube dev": "starts a cluster of its own",
@@ -38,7 +39,8 @@ _ROLLOUT = "cube update shop/web --detach --env A=$RANDOM"  # takes a few second
 _CANARY = r"""sed 's/^parallelism = 1/&\ncanaries = 1/' shop.toml | cube run --yes -
 shown=1 cube update shop/web --env A=$RANDOM"""
 _CRON = """sed 's/^schedule = .*/schedule = "0 0 1 1 *"/' nightly.toml | cube run --detach -"""
-# All nodes share a host here, so a task of an earlier example with a fixed port could not move.
+# All nodes share one host here, so a task with a fixed port, left by an earlier example, could not
+# be moved.
 _DRAINABLE = """for name in $(cube job ls -o name); do
 case $name in shop | hello) ;; *) cube rm "$name" --detach ;; esac; done"""
 # Setup commands that run before each command's examples.
@@ -71,7 +73,8 @@ SETUP_COMMANDS = {
     "start": "cube stop shop --detach",
     "task": "rolled_out",
     "task restart": "rolled_out",
-    # An earlier example restarts this task, and nothing shows when that restart has begun.
+    # An earlier example restarts this task, and there is no way to detect when that restart has
+    # begun.
     "task signal": "cube rm shop; shown=1 cube run shop.toml",
     "task stop": "rolled_out",
 }

@@ -26,8 +26,9 @@ MARKS = "<!-- not run: REASON -->, <!-- file: NAME --> or <!-- first: COMMANDS -
 class Block(NamedTuple):
     """A fenced code block in a page.
 
-    `line` is the 1-based number of its first line. `not_run` is the reason for not running it, or
-    "". `first` holds the line number and text of its setup commands.
+    `line` is the 1-based number of the block's first line. `not_run` is the reason why the block is
+    skipped, or "" if it is run. `first` holds the line number and text of the block's setup
+    commands.
     """
 
     line: int

@@ -6,8 +6,9 @@ its client.
     python -m tests.documented.server FIFO
 
 Each line written to FIFO names a request file. The file holds these NUL-terminated fields: the
-reply FIFO, the pid whose files and working directory to use, the argument count, the arguments and
-the environment. The reply is the child's pid, followed by its exit code.
+reply FIFO, a pid, the argument count, the arguments and the environment. The command uses the open
+files and working directory of the process with that pid. The reply is the child's pid, followed by
+its exit code.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from cube.cli import root
 from cube.cli.usage import tree
 from cube.client import client  # noqa: F401 - every command needs it
 
-# first of the descriptors that hold the shell's copies of stdin, stdout and stderr
+# the shell keeps copies of stdin, stdout and stderr in three descriptors, starting at this one
 FIRST_STDIO_FD = 7
 
 
@@ -50,7 +51,8 @@ def _run(request: list[str]) -> None:
             file = os.open(f"/proc/{pid}/fd/{FIRST_STDIO_FD + number}", flags)
             os.dup2(file, number)
             os.close(file)
-        # Open new streams, because the inherited ones may assume regular files and seek in a pipe.
+        # Open new streams, because the inherited ones may have been set up for regular files and
+        # would try to seek on a pipe.
         sys.stdin = os.fdopen(0, closefd=False)
         sys.stdout, sys.stderr = (os.fdopen(item, "w", 1, closefd=False) for item in (1, 2))
         os.environ.clear()

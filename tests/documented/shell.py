@@ -18,14 +18,15 @@ COMMAND_S = 60  # timeout for one command
 FOLLOW_S = 2  # how long to run a command that never exits by itself
 END = "end"  # printed when the shell reaches the end of the page
 TAIL_LINES = 12  # lines of output to show for a failed command
-# In expected output, this matches any text within a line, or any lines if it stands alone.
+# In expected output, this wildcard matches any text within a line. On a line by itself, it matches
+# any number of lines.
 WILDCARD = "…"
 ADVICE = "mend the example or the code, or write <!-- not run: REASON --> above the block"
 _QUANTITY = re.compile(r"\W?[\d.,:]+[A-Za-z%]{0,3}\W?|(?:\d+[dhms]){2,}")
 
 
 class Step(NamedTuple):
-    """Commands typed at a line of the page, with the expected output (None if none is shown)."""
+    """The commands at one line of a page, and their expected output (None if the page shows none)."""
 
     line: int
     typed: tuple[str, ...]
@@ -33,7 +34,7 @@ class Step(NamedTuple):
 
     @property
     def fails(self) -> bool:
-        """Return True if the page shows an error, so the step is expected to fail."""
+        """Return True if the step is expected to fail because the page shows an error."""
         return any(line.startswith("error:") for line in self.shown or ())
 
 
@@ -154,7 +155,7 @@ def _tail(output: str) -> str:
 
 
 def first_missing_line(shown: tuple[str, ...], output: str) -> str:
-    """Return the first expected line that the output lacks in order, or "" if none is missing."""
+    """Return the first expected line that is missing or out of order, or "" if all lines match."""
     printed = iter(output.splitlines())
     for line in shown:
         if line.strip() in ("", WILDCARD):
@@ -166,7 +167,7 @@ def first_missing_line(shown: tuple[str, ...], output: str) -> str:
 
 
 def _word_pattern(word: str) -> str:
-    """Return a regular expression for the word in which any number matches any other."""
+    """Return a regular expression that matches the word, allowing the numbers in it to differ."""
     if _QUANTITY.fullmatch(word):
         return r"\S*\d\S*"
     parts = (re.escape(part) for part in word.split(WILDCARD))

@@ -78,7 +78,7 @@ def _toml(tree: dict[str, Any]) -> str:
 
 
 def _completed(group: Any) -> Any:
-    """Add a placeholder image to a group fragment that does not say what to run."""
+    """Add a placeholder image to a group fragment that does not specify what to run."""
     if not isinstance(group, dict) or "image" in group or group.get("driver") == "process":
         return group
     return {"image": "x", **group}

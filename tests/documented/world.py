@@ -1,7 +1,7 @@
 """The environment that the documentation's examples assume.
 
-It has three nodes as `cube dev` starts them, a Docker engine, two jobs, the files in
-cube/examples/, and stand-in images under the names that the examples use.
+The environment has three nodes configured as in `cube dev`, a Docker engine, two jobs and the files
+in cube/examples/. Stand-in images replace the images that the examples use.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from tests.documented.shell import COMMAND_S, FOLLOW_S
 from tests.e2e.harness import EXAMPLES, TestCluster, wait_for
 
 JOBS = ("hello", "shop")  # jobs from cube/examples/, started before any page that mentions them
-STAND_IN = "cube-example-stand-in:1"  # an image that serves on PORTS regardless of its command
+STAND_IN = "cube-example-stand-in:1"  # an image that listens on PORTS regardless of its command
 PORTS = (80, 3000, 5000, 5432, 6379, 8000, 8080, 9000)
-# checkout paths linked into the reader's directory
+# paths in the checkout that are linked into the directory where the examples run
 LINKED_PATHS = ("README.md", "docs", "scripts", "cube")
 FILES = {"app.toml": 'level = "info"\n', "notes.txt": "hello\n", "key.pem": "a key\n"}
 _IMAGE = re.compile(r"""(?:\bimage\s*[=:]|--image[ =]|\bimage push )\s*["']?([a-z0-9][\w./:-]*)""")
@@ -111,7 +111,7 @@ class World:
         self._server.wait()
         wait_for("all tasks have ended", lambda: not self._cluster.tasks())
         for image in {*self._tags, STAND_IN} if self._tags else ():
-            # A page or an agent may have removed it already.
+            # An example or an agent may have removed the image already.
             with contextlib.suppress(docker.errors.ImageNotFound):
                 self._engine.remove_image(image, force=True)
         cluster_filter = {"label": f"{LABEL_CLUSTER}={self._cluster_id}"}

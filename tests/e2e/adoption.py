@@ -1,6 +1,7 @@
 """Helpers that repeatedly kill and restart agents and check that their tasks are unaffected.
 
-Decoy processes and containers that resemble the agents' own must be left alone.
+Decoys are processes and containers that only resemble an agent's tasks. The agents must leave them
+alone.
 """
 
 from __future__ import annotations
@@ -49,9 +50,9 @@ def job(driver: str, count: int) -> Json:
 class RestartTimings:
     """The timings of one agent restart, in milliseconds since the kill.
 
-    `adopted_ms` is when the log reports that each driver has recovered its tasks, and `ready_ms` is
-    when the agent responds. `import_ms` is when the first log line appears, which shows how long
-    the interpreter takes to load the agent.
+    `adopted_ms` is when the log reports that each driver has recovered its tasks. `ready_ms` is
+    when the agent responds. `import_ms` is when the first log line appears, so it measures how long
+    Python takes to load the agent.
     """
 
     node: str
@@ -62,9 +63,10 @@ class RestartTimings:
 
 @dataclass
 class Adoption:
-    """A running cluster with tasks that must survive agent restarts and decoys that must be spared.
+    """A running cluster whose tasks must survive agent restarts.
 
-    `engine` is the Docker engine that all agents share, or None to run no containers.
+    It also runs decoys, which are lookalike workloads that the agents must not touch. `engine` is
+    the Docker engine that all agents share, or None to run no containers.
     """
 
     cluster: TestCluster
@@ -88,7 +90,7 @@ class Adoption:
         self.wanted = self.seen()
 
     def seen(self) -> set[tuple[object, ...]]:
-        """Return the facts about each task that must not change, including its handle and start time."""
+        """Return each task's properties that must not change, including its handle and start time."""
         found: set[tuple[object, ...]] = set()
         for driver in self.counts:
             for task in self.cluster.tasks(JOBS[driver]):
@@ -112,8 +114,8 @@ class Adoption:
     def kill(self, node: Node, *, with_strays: bool = False) -> RestartTimings:
         """Kill and restart the agent, check the outcome, and return the timings.
 
-        Tasks and decoys must be unchanged. With `with_strays`, unknown tasks that carry the agent's
-        labels are started while it is down, and it must remove them.
+        Tasks and decoys must be unchanged. With `with_strays`, unknown tasks with the agent's
+        labels are started while the agent is down. The agent must remove them when it restarts.
         """
         where = self._identity(node)
         log_bytes = node.log.stat().st_size
@@ -274,7 +276,7 @@ class Adoption:
 def _unique_node_id() -> NodeId:
     """Return a node id that is unique on this host.
 
-    Sharing an id is unsafe, because a node kills processes in its cgroups that it has no record of.
+    Sharing an id is unsafe, because a node kills any unknown process that it finds in its cgroups.
     """
     return NodeId(f"another-node-{secrets.token_hex(8)}")
 
@@ -284,7 +286,7 @@ def _driver(directory: Path, launch: Launch) -> ProcessDriver:
 
 
 async def _start_one(directory: Path, launch: Launch) -> str:
-    """Start the task as if its agent were killed right afterwards, and return its handle."""
+    """Start the task, close its driver to simulate an agent crash, and return the task's handle."""
     driver = _driver(directory, launch)
     await driver.open(lambda _: None)
     await driver.prepare(launch)

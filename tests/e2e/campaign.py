@@ -55,10 +55,11 @@ def processes(jobs: set[str]) -> Counter[str]:
 
 @dataclass
 class Campaign:
-    """A seeded run of random faults and changes against a cluster.
+    """A reproducible sequence of random faults and changes, applied to a cluster.
 
-    `wanted` maps each job to its acknowledged count. `doubtful` holds the jobs with a change of
-    unknown outcome, for which the cluster's own state is trusted.
+    `wanted` maps each job to its last acknowledged task count. `doubtful` holds the jobs whose
+    latest change has an unknown outcome. For those jobs, the count is read from the cluster
+    instead.
     """
 
     cluster: TestCluster

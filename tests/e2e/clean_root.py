@@ -42,7 +42,7 @@ def populate_root(root: Path) -> None:
 
 
 class CleanRoot:
-    """A minimal root file system running in its own namespaces. `end` kills all its processes."""
+    """A minimal root file system running in its own namespaces. Call end() to kill its processes."""
 
     def __init__(self, root: Path, engine: str = "") -> None:
         self.root = root

@@ -1,7 +1,7 @@
 """Fuzz a real agent under every role with requests that schemathesis derives from the OpenAPI spec.
 
-`_defuse` defuses requests that would break the cluster midway. `Target.mend` restores the target
-after each change, so that the last operation finds the same resources as the first.
+`_defuse` rewrites requests that would break the cluster during the run. `Target.mend` restores the
+agent's resources after each change, so that every operation starts with the same resources.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ NIGHTLY = {
     "name": "nightly", "type": "cron", "cron": {"schedule": "0 3 1 1 *"},
     "groups": {"x": {"driver": "process", "command": ["true"]}},
 }  # fmt: skip
-# Names of existing resources, by the path segment that precedes them. Random names are tried too.
+# Names of existing resources, keyed by the preceding URL path segment. Random names are tried too.
 NAMES = {
     "apps": "fuzzed",
     "jobs": "shop", "deployments": "shop", "tasks": "shop.web.0", "nodes": "n1",
@@ -125,7 +125,7 @@ class Target:
 
 @contextlib.contextmanager
 def target(directory: Path) -> Iterator[Target]:
-    """Yield a single-node target, which rejects requests to change any other node."""
+    """Yield a target that is a single-node cluster, so that requests cannot change other nodes."""
     cluster = TestCluster(directory, {"CUBE_DRIVERS_DOCKER_ENABLED": "off"}, is_secure=True)
     try:
         node = cluster.start(cluster.add("n1"))
@@ -146,10 +146,10 @@ def target(directory: Path) -> Iterator[Target]:
 class Fuzz:
     """A fuzzing run against one target.
 
-    `examples` is the number of requests per operation, sent under the lowest role that may use it.
-    The first request is sent under every role. With `strict`, requests that violate the schema must
-    be rejected. After `run`, `faults` holds each operation's first failure and `statuses` counts
-    the response codes.
+    `examples` is the number of requests per operation. They are sent with the least privileged role
+    that may use the operation, and the first request is also sent with every other role. With
+    `strict`, requests that violate the schema must be rejected. After `run`, `faults` holds each
+    operation's first failure and `statuses` counts the response codes.
     """
 
     at: Target
@@ -250,11 +250,12 @@ def _defuse(case: Any) -> None:
     """Adjust a generated request so that it neither blocks for minutes nor changes the host."""
     query = case.query if isinstance(case.query, dict) else {}
     for name in ("wait", "min_index"):
-        if re.fullmatch(r"[0-9.]+\w*", str(query.get(name, ""))):  # a valid value
+        if re.fullmatch(r"[0-9.]+\w*", str(query.get(name, ""))):  # replace only valid values
             query[name] = "0.01" if name == "wait" else 1
     if "index" in query and "wait" not in query:
         query["wait"] = "0.01"
     if case.path.endswith(("/events", "/logs")):
         query["follow"] = 0
     if case.path == "/v1/cluster/settings" and isinstance(case.body, dict):
-        case.body.pop("network", None)  # would change the host's interfaces and routes
+        # This setting would change the host's interfaces and routes.
+        case.body.pop("network", None)

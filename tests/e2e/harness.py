@@ -1,7 +1,8 @@
 """A harness that runs real agent processes and drives them with the CLI, HTTP and signals.
 
-AgentCluster starts, stops and queries agents. TestCluster runs them on loopback and adds a user's
-actions. FaultCluster, in tests/faults/cluster.py, adds hosts, disks and clocks that can fail.
+AgentCluster starts, stops and queries agents. TestCluster runs them on loopback and adds methods
+for common user actions. FaultCluster, in tests/faults/cluster.py, adds hosts, disks and clocks that
+can fail.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "cube" / "examples"
 WAIT_S = 60.0  # generous, because a loaded machine is slow
 LOG_TAIL_LINES = 40  # lines of each agent's log to show on failure
-STATUS_TIMEOUT_S = 1.0  # for the status in a failure message; a paused agent never responds
+# timeout for fetching an agent's status for a failure message; a paused agent never responds
+STATUS_TIMEOUT_S = 1.0
 DEFAULT_VOTERS = 5  # the default of `[raft] voters`
 REMOVED = 78  # exit code of an agent that was removed from its cluster
 
@@ -116,7 +118,7 @@ class Connection(http.client.HTTPConnection):
 
 @dataclass(eq=False)
 class Node:
-    """An agent with its ports, its data directory and, while it runs, its process."""
+    """An agent, together with its ports, data directory and current process."""
 
     timeout_s: ClassVar[float] = 15.0  # default for requests
 
@@ -150,7 +152,7 @@ class Node:
         return self.log.read_text(errors="replace").splitlines() if self.log.exists() else []
 
     def credentials(self) -> Credentials | None:
-        """Return the credentials for a new connection. They are not kept, as tests rotate them."""
+        """Return the credentials for a new connection. They are not cached, because tests rotate them."""
         return Credentials(self.trusted) if self.trusted else None
 
     def dial(self, timeout_s: float) -> socket.socket:
@@ -205,7 +207,7 @@ class Node:
         self.process.send_signal(number)
 
     def kill(self) -> None:
-        """Kill the agent, if it runs, with SIGKILL, so that it cannot send or save anything more."""
+        """Kill the agent with SIGKILL if it is running, giving it no chance to send or save anything."""
         if self.process is not None:
             self.process.kill()
             self.process.wait()
@@ -275,7 +277,7 @@ class AgentCluster(abc.ABC, Generic[N]):
         return node
 
     def form(self, count: int) -> None:
-        """Form a cluster of `count` ready nodes. The first node creates it and the others join."""
+        """Form a cluster of `count` ready nodes. The first node creates the cluster and the others join."""
         first = self.start(self.add("n1"))
         self.wait_ready(first)
         if self.is_secure:

@@ -20,12 +20,12 @@ TIMEOUT_S = 5.0
 
 
 class Load:
-    """A context manager that keeps a service under load while it is active.
+    """A context manager that keeps a service under load until the block exits.
 
-    `requests` counts the requests sent, and `failures` lists those not answered with 200. `lowest`
-    is the smallest number of endpoints that a lookup returned. Each client cycles through all
-    endpoints. Like the CLI, it can query any node and passes `min_index` so that it never reads an
-    older state than before.
+    `requests` counts the requests sent, and `failures` lists the requests that did not get a 200
+    response. `lowest` is the smallest number of endpoints that a lookup returned. Each client
+    cycles through all endpoints. Like the CLI, a client can query any node, and passes `min_index`
+    to avoid reading state that is older than it has already seen.
     """
 
     def __init__(self, cluster: TestCluster, service: str, path: str = "/") -> None:

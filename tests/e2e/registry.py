@@ -28,8 +28,9 @@ _APPLETS = ("sh", "cat", "sleep", "echo")
 class Registry:
     """An in-memory image registry.
 
-    `address` is the prefix of its image names, and `pulled` lists the requested references in
-    order. If `login` is set to `user:password`, requests must carry those credentials.
+    `address` is the prefix for image names in this registry. `pulled` lists the requested
+    references in order. If `login` is set to `user:password`, requests must carry those
+    credentials.
     """
 
     def __init__(self, address: str) -> None:

@@ -123,9 +123,9 @@ class Progress:
 class Point:
     """A point in a rollout at which the leader is killed.
 
-    If `returns` is true, the node restarts as soon as a new leader is elected, as it would under a
-    service manager. Otherwise it restarts after the rollout, when other nodes have taken over its
-    tasks.
+    If `returns` is true, the killed node restarts as soon as a new leader is elected, as it would
+    under a service manager. Otherwise the node restarts after the rollout, when other nodes have
+    taken over its tasks.
     """
 
     name: str
@@ -174,8 +174,9 @@ def kill_leader_at(
 ) -> Death:
     """Roll out a new version under load and kill the leader at the given point.
 
-    With `hangs`, the leader is paused instead and later resumes without noticing. Either way, the
-    node is back when this function returns. Raise AssertionError if the rollout fails.
+    With `hangs`, the leader is paused instead, and is later resumed unaware of the pause. Either
+    way, the node is running again when this function returns. Raise AssertionError if the rollout
+    fails.
     """
     wait_for("all nodes are ready", lambda: cluster.all_ready(len(cluster.nodes)))
     leader = cluster.leader()
@@ -275,7 +276,7 @@ def _since_ms(started_at: float) -> int:
 
 
 def crash_loop(count: int) -> Json:
-    """Return a job that crash-loops as fast as a job file allows."""
+    """Return a job that crash-loops with the shortest restart delay that a job file allows."""
     no_pause = {"delay": "100ms", "max_delay": "100ms"}
     group = {
         "count": count,

@@ -20,8 +20,8 @@ ROUNDS = 5
 def test_tasks_and_unrelated_workloads_survive_agent_crashes(
     tmp_path: Path, engine: docker.APIClient, request: pytest.FixtureRequest
 ) -> None:
-    """Two agents share a host and a Docker Engine. Each removes only those unwanted workloads that
-    carry its own labels.
+    """Two agents share a host and a Docker Engine. An agent may remove an unwanted workload only if
+    the workload has that agent's labels.
     """
     # Keep a restarting agent from being marked as down.
     environment = {

@@ -131,7 +131,7 @@ def test_invalid_job_file_exits_with_2_and_lists_every_error(
     assert one.nodes[0].get("/v1/jobs")["items"] == []
 
 
-def test_run_warns_about_ignored_job_file_key(one: TestCluster) -> None:
+def test_run_command_warns_about_ignored_key_in_job_file(one: TestCluster) -> None:
     job = (
         b'name="w"\ntype="service"\n[groups.g]\ndriver="process"\ncommand=["sleep","9"]\n'
         b"ports = { http = { target = 80 } }\n"

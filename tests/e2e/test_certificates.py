@@ -100,7 +100,10 @@ def secrets(cluster: TestCluster) -> set[str]:
 
 
 def order_pids() -> list[int]:
-    """Return the pids of this cluster's ordering processes, including those of a killed agent."""
+    """Return the pids of the processes that order certificates for this cluster.
+
+    This includes processes left behind by a killed agent.
+    """
     found = psutil.process_iter(["cmdline", "environ"])
     worker = os.environ.get("PYTEST_XDIST_WORKER")
     return [
@@ -111,7 +114,7 @@ def order_pids() -> list[int]:
     ]
 
 
-def test_certificate_order_survives_leader_crash_without_duplicate(
+def test_certificate_order_survives_leader_crash_and_is_not_placed_twice(
     cluster: TestCluster, proxies: Proxies, authority: Pebble, tmp_path: Path
 ) -> None:
     cluster.form(3)

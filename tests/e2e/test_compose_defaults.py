@@ -1,4 +1,4 @@
-"""Tests for common compose assumptions: no memory limit, PID 1 and one-off migrations."""
+"""Tests for what compose apps often expect: no memory limit, running as PID 1, one-off migrations."""
 
 from __future__ import annotations
 

@@ -26,8 +26,8 @@ HALF_A_BODY = (
     b"Content-Length: 1000000\r\n\r\n" + b" " * 100_000
 )
 
-# A sitecustomize.py that makes the agent use up all file descriptors on SIGUSR1, including any that
-# it frees later. A second SIGUSR1 releases them.
+# A sitecustomize.py that makes the agent use up all file descriptors on SIGUSR1. Descriptors that
+# become free later are taken too. A second SIGUSR1 releases them all.
 HOG = """
 import os, signal, threading
 
@@ -56,7 +56,7 @@ signal.signal(signal.SIGUSR1, begin)
 def idle_connections(
     node: Node, port: int, count: int, payload: bytes, *, tls: bool
 ) -> Iterator[None]:
-    """Open `count` connections, send `said` on each, and hold them as long as the agent allows."""
+    """Open `count` connections, send `said` on each, and keep them open as long as the agent allows."""
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     with contextlib.ExitStack() as held:
@@ -106,8 +106,8 @@ def test_agent_keeps_working_when_connections_exceed_its_file_limit(cluster: Tes
 def test_agent_recovers_after_running_out_of_file_descriptors(
     cluster: TestCluster, tmp_path: Path
 ) -> None:
-    """Whatever the cause, running tasks must not be treated as dead, and failed starts must be
-    retried later.
+    """Whatever exhausted the descriptors, the agent must not treat running tasks as dead, and must
+    retry failed starts later.
     """
     (tmp_path / "hog").mkdir()
     (tmp_path / "hog" / "sitecustomize.py").write_text(HOG)
@@ -126,7 +126,8 @@ def test_agent_recovers_after_running_out_of_file_descriptors(
     os.kill(node.pid, signal.SIGUSR1)
     wait_for("nothing can be opened", lambda: descriptors() >= FILES)
     os.kill(int(ending["handle"]), signal.SIGKILL)
-    # Failures are spaced out, so after several of them the other loops have run too.
+    # These errors are logged at intervals. By the time several have appeared, the agent's other
+    # loops have run too.
     wait_for("its loops have failed", lambda: node.log.read_text().count("Too many open") > 3)
     os.kill(node.pid, signal.SIGUSR1)
     wait_for("there are descriptors again", lambda: descriptors() < FILES // 2)
@@ -143,7 +144,7 @@ def test_agent_recovers_after_running_out_of_file_descriptors(
 
 
 @pytest.mark.docker
-def test_container_flooding_its_nodes_ports_cannot_disrupt_the_agent(
+def test_container_cannot_disrupt_agent_by_flooding_its_ports(
     docker_cluster: TestCluster, engine: docker.APIClient
 ) -> None:
     """The container holds connections to all of the agent's ports and sends garbage to them."""

@@ -1,7 +1,7 @@
 """Tests that cron runs survive a leader crash on real agents and are recorded only once.
 
-Leader changes at every moment around a due time are covered in
-tests/unit/manager/test_cron_leaders.py.
+tests/unit/manager/test_cron_leaders.py covers every possible timing of a leader change around a
+run's scheduled time.
 """
 
 from __future__ import annotations
@@ -80,10 +80,10 @@ driver = "process"
 command = ["sh", "-c", "umask 0; echo $CUBE_TASK_ID >> {witness}"]
 """
 MINUTE_MS = 60_000
-BEFORE_MS = 100  # kill the leader this long before a run is due (less than an election)
+BEFORE_MS = 100  # kill the leader this long before a run is due; an election takes longer than this
 
 
-def test_cron_run_due_during_leader_election_starts_exactly_once(
+def test_cron_run_starts_exactly_once_when_due_during_leader_election(
     cluster: TestCluster, everybodys: Path
 ) -> None:
     """The agents' wall clock is moved to just before a full minute, and later to just before the

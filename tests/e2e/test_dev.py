@@ -150,7 +150,7 @@ def test_dev_cluster_serves_example_survives_leader_crash_and_cleans_up(folder: 
         dev.end()
 
 
-def test_dev_removes_leftovers_of_a_killed_earlier_run(folder: Path) -> None:
+def test_dev_command_removes_leftovers_of_previous_run_that_was_killed(folder: Path) -> None:
     first = Dev(folder, 1, CUBE_TOKEN="of another cluster")
     second = None
     try:

@@ -130,7 +130,10 @@ def test_run_with_image_option_starts_container_or_reports_missing_image(
 
 @pytest.fixture
 def book_image(engine: docker.APIClient) -> Iterator[str]:
-    """Yield an image that starts a web server by default, as the book's tasks set no command."""
+    """Yield an image that starts a web server by default.
+
+    The example tasks from the book do not set a command.
+    """
     container = engine.create_container("busybox:latest")
     engine.commit(
         container["Id"],
@@ -192,9 +195,9 @@ def test_api_and_commands_from_the_book_still_work(
 def test_node_gc_removes_only_images_pulled_by_cube(
     tmp_path: Path, engine: docker.APIClient
 ) -> None:
-    """An operator requests the cleanup through another node, after the agent that pulled the image
-    was restarted. The output of process tasks that were deleted while the agent was down is removed
-    too.
+    """The agent that pulled the image is restarted, and an operator then requests the cleanup
+    through another node. The cleanup also removes the output of process tasks that were deleted
+    while the agent was down.
     """
     environment = {"CUBE_DRIVERS_DOCKER_HOST": engine_for_tests(), "CUBE_GC_IMAGE_UNUSED_FOR": "0s"}
     cluster = TestCluster(tmp_path, environment, is_secure=True)
@@ -232,10 +235,11 @@ def test_node_gc_removes_only_images_pulled_by_cube(
                 return images, outputs
 
             def left() -> list[str]:
-                """Return the ids of the tasks whose directories the agent has not already removed."""
+                """Return the ids of the tasks whose directories still exist."""
                 return sorted(id_ for id_ in here if (owner.directory / "tasks" / id_).exists())
 
-            with contextlib.suppress(AssertionError):  # the assertion below shows the difference
+            # On timeout, let the assertion below fail instead, because it shows a diff.
+            with contextlib.suppress(AssertionError):
                 wait_for(
                     "nothing uses the image any more", lambda: removable() == ([pulled], left())
                 )

@@ -1,4 +1,4 @@
-"""Tests for a Swarm-style monitoring stack with an agent on every node and two collectors."""
+"""Tests for a Swarm-style stack with two collectors and a monitoring agent on every node."""
 
 from __future__ import annotations
 

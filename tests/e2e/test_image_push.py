@@ -25,7 +25,7 @@ TIMEOUT_S = 60
 
 @pytest.fixture
 def registry(monkeypatch: pytest.MonkeyPatch) -> Iterator[ImageRegistry]:
-    """Yield a registry that stands in for the cluster, and point docker at the test engine."""
+    """Yield a registry that stands in for the cluster, and point the docker CLI at the test engine."""
     monkeypatch.setenv("DOCKER_HOST", engine_for_tests())
     monkeypatch.setenv("CUBE_TOKEN", "canary")
     with image_registry() as found:
@@ -127,7 +127,9 @@ def test_push_of_unknown_image_suggests_similar_name(registry: ImageRegistry, im
     assert (code, f"try: cube image push {image}" in err) == (4, True), err
 
 
-def test_push_of_file_path_suggests_file_option(registry: ImageRegistry, tmp_path: Path) -> None:
+def test_push_suggests_file_option_when_given_a_file_path(
+    registry: ImageRegistry, tmp_path: Path
+) -> None:
     (tmp_path / "web.tar").touch()
     code, err = push(registry, f"{tmp_path}/web.tar")
     assert (code, f"try: cube image push --file {tmp_path}/web.tar" in err) == (2, True), err

@@ -1,4 +1,4 @@
-"""Tests that task data survives redeployment of compose paths and the removal of a node."""
+"""Tests that task data survives the redeployment of a compose file and the removal of a node."""
 
 from __future__ import annotations
 
@@ -116,7 +116,8 @@ def test_database_waits_for_volume_recovery_after_its_node_is_removed(
     assert "job kept lost kept_data" in status.stdout + status.stderr
     assert [task["node_id"] for task in cluster.tasks("kept")] == [None]
 
-    # The nodes share a Docker Engine, so the survivor has the data, as after a manual restore.
+    # The nodes share a Docker Engine, so the surviving node already has the data. This simulates a
+    # manual restore.
     cluster.cube("volume", "recover", "kept_data", "--node", survivor.name)
     assert cluster.serving("kept", 1)[0]["node_name"] == survivor.name
     assert cluster.cube("exec", "kept.db.0", "--", "cat", "/data/table").stdout == "rows\n"

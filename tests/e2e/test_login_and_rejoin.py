@@ -1,4 +1,4 @@
-"""Tests for logging in to a cluster from a laptop and for guidance given to removed nodes."""
+"""Tests for logging in from a laptop, and for the rejoin instructions that a removed node prints."""
 
 from __future__ import annotations
 

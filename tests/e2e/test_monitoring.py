@@ -153,7 +153,7 @@ def test_prometheus_discovers_nodes_and_tasks_and_all_queries_return_data(
         def up() -> dict[str, str]:
             """Return the health of each scrape target, by node or task name.
 
-            A single scrape may exceed its one-second limit here.
+            On a test machine, an individual scrape may exceed its one-second timeout.
             """
             found = (query_prometheus(address, "targets") or {}).get("activeTargets", [])
             return {
@@ -165,7 +165,7 @@ def test_prometheus_discovers_nodes_and_tasks_and_all_queries_return_data(
         wait_for("three nodes and two tasks are up", lambda: up() == every)
 
         def empty_queries() -> list[str]:
-            """Return the queries that have no data yet. A rate needs two scrapes."""
+            """Return the queries that have no data yet. Rate queries have none until the second scrape."""
             queries = [(title, query) for title, query in expressions() if title not in EMPTY]
             queries += [
                 (rule["alert"], selector) for rule in RULES for selector in selectors(rule["expr"])

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 
 NAMES = Path(__file__).with_name("names.yaml")
 
-# A template for two jobs, each with a db service that serves the name of its job.
+# A template for two jobs. Each job's db service responds to HTTP requests with the job's name.
 JOB = """
 name = "{job}"
 type = "service"

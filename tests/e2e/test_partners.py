@@ -19,7 +19,7 @@ def by_group(cluster: TestCluster) -> dict[str, Json]:
     return {task["group"]: task for task in cluster.serving("partners", 3)}
 
 
-def test_container_follows_the_service_whose_network_it_shares(
+def test_container_stays_attached_to_service_whose_network_it_shares(
     docker_cluster: TestCluster, engine: docker.APIClient
 ) -> None:
     cluster = docker_cluster
@@ -33,7 +33,8 @@ def test_container_follows_the_service_whose_network_it_shares(
         mode: str = inspected["HostConfig"]["NetworkMode"]
         return mode == f"container:{tasks['tunnel']['handle']}"
 
-    cluster.run(str(FILE))  # web becomes healthy once it reaches client under the name tunnel
+    # `web` becomes healthy once it can reach `client` using the host name `tunnel`.
+    cluster.run(str(FILE))
     assert is_joined()
     first = by_group(cluster)
 

@@ -39,8 +39,8 @@ def nodes(
 ) -> Iterator[TestCluster]:
     """Yield a three-node cluster that all tests in this module share.
 
-    Each test removes its own jobs, and the last test adds a node. Depending on `volume` ensures
-    that the volume is removed after the cluster.
+    Each test removes its own jobs, and the last test adds a node. This fixture depends on `volume`
+    so that the cluster is torn down before the volume is removed.
     """
     with docker_nodes(tmp_path_factory.mktemp("nodes"), engine_for_tests(), 3) as cluster:
         failures = request.session.testsfailed
@@ -143,7 +143,7 @@ def test_high_priority_job_preempts_low_priority_task(nodes: TestCluster) -> Non
     nodes.cube("cluster", "settings", "preemption=off")
 
 
-def test_task_is_placed_on_its_volumes_node_and_waits_while_it_is_down(
+def test_task_is_pinned_to_node_with_its_volume_and_waits_while_node_is_down(
     nodes: TestCluster, volume: str
 ) -> None:
     mount = {"type": "volume", "source": volume, "target": "/data"}
@@ -160,7 +160,7 @@ def test_task_is_placed_on_its_volumes_node_and_waits_while_it_is_down(
     submit(nodes, sleeper("keeper", 1, **group))
     [first] = nodes.serving("keeper", 1)
     home = next(node for node in nodes.nodes if node.name == first["node_name"])
-    # Load this node so that every other node scores better.
+    # Put load on this node, so that every other node gets a better placement score.
     here = {"attribute": "node.name", "operator": "==", "value": home.name}
     resources = {"cpu": 0.5, "memory": "4MiB"}
     submit(nodes, sleeper("crowd", 1, resources=resources, placement={"constraints": [here]}))
@@ -225,7 +225,7 @@ while :; do sleep 0.1; done
 """
 
 
-def test_resubmitted_job_does_not_overlap_with_its_removed_predecessor(
+def test_tasks_of_resubmitted_job_never_overlap_with_tasks_of_removed_job(
     nodes: TestCluster,
 ) -> None:
     with tempfile.TemporaryDirectory() as name:

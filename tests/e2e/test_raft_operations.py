@@ -23,7 +23,7 @@ def test_leadership_is_transferred_on_request_and_on_drain(cluster: TestCluster)
     leader = cluster.leader()
     target = next(n for n in cluster.nodes if n.name in voters and n is not leader)
     learner = next(n for n in cluster.nodes if n.name not in voters)
-    # Request a transfer to a named voter through a learner.
+    # Send the request through a learner, and name the voter that should become the leader.
     done = cluster.cube("raft", "transfer", target.name, at=learner)
     assert f"{target.name} is now the leader (was {leader.name})" in done.stderr
     assert cluster.leader() is target
@@ -45,7 +45,7 @@ def test_leadership_is_transferred_on_request_and_on_drain(cluster: TestCluster)
         return all(member["caught_up"] for member in (*members["voters"], *members["learners"]))
 
     wait_for("all have caught up with the new leader", all_caught_up)
-    # A drained or cordoned leader hands over exactly once, with no further elections.
+    # A drained or cordoned leader transfers leadership exactly once, with no further elections.
     leader = cluster.leader()
     cluster.cube("node", "drain", leader.name)
     wait_for("another one leads", lambda: cluster.leader() is not leader)
@@ -88,7 +88,8 @@ def test_cluster_without_quorum_is_recovered_from_a_single_survivor(cluster: Tes
         "cluster", "recover", "--data-dir", directory, "--yes", code=5, at=survivor
     )
     assert "only voter" in again.stderr
-    # The survivor leads alone. All jobs exist, writes succeed, and its task kept running.
+    # The survivor is now the leader and only voter. All jobs still exist, writes succeed, and the
+    # survivor's task has kept running.
     cluster.start(survivor)
     wait_for("it is ready", survivor.is_ready)
     assert jobs_at(survivor) == {"x", "y", "z"}
@@ -125,8 +126,9 @@ def test_old_voter_cannot_disrupt_a_recovered_cluster(cluster: TestCluster) -> N
     assert back.process is not None
     assert back.process.wait(60) == 78
     back.process = None
-    # Together, the two old voters form a majority of the old cluster and cannot be prevented from
-    # continuing. Both sides warn about the split, and neither changes the other's state.
+    # Together, the two old voters form a majority of the old cluster, so nothing can stop them from
+    # continuing to run it. Both clusters warn about the split, and neither changes the other's
+    # state.
     third = cluster.nodes[2]
     for node in (back, third):
         cluster.start(node)
@@ -233,7 +235,8 @@ def test_secure_cluster_can_be_recovered_and_restored_from_backup(
         cluster.start(node, first)
         wait_for(f"{node.name} is ready", node.is_ready)
     assert len(cluster.voters(3)) == 3
-    # Lose all machines, then restore the newest backup on a host that has only the keys.
+    # Simulate the loss of all machines, then restore the newest backup on a host that has only the
+    # keys.
     wait_for("a backup is there", lambda: first.get("/v1/status")["last_backup_at"])
     for node in cluster.running():
         node.kill()
@@ -291,6 +294,6 @@ def warnings_at(node: Node) -> list[str]:
 
 
 def end_tasks(node: Node) -> None:
-    """Stop the node's tasks, as the loss of its host would."""
+    """Stop the node's tasks to simulate the loss of its host."""
     flags = {"insecure": True, "data_dir": str(node.directory)}
     end_tasks_now(load(None, {"CUBE_DRIVERS_DOCKER_ENABLED": "off"}, flags))

@@ -30,7 +30,7 @@ ports.http.host = %d
 """
 
 
-def test_docker_error_fails_the_task_but_busy_port_is_waited_for(
+def test_task_fails_on_docker_error_but_waits_when_its_port_is_busy(
     docker_cluster: TestCluster,
 ) -> None:
     cluster = docker_cluster

@@ -34,7 +34,7 @@ resources = { cpu = 0.01, memory = "16MiB" }
 """
 RSS_BYTES_MAX = (
     60 << 20
-)  # extra memory an agent may use to stream a noisy task's logs over two hops
+)  # extra memory that an agent may use while a noisy task's logs are streamed over two hops
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +58,7 @@ def owner_and_other(cluster: TestCluster, task: str) -> tuple[Node, Node]:
     return (first, second) if here else (second, first)
 
 
-def test_exec_runs_on_the_tasks_node_and_logs_the_caller(cluster: TestCluster) -> None:
+def test_exec_runs_on_node_that_hosts_task_and_logs_the_caller(cluster: TestCluster) -> None:
     owner, other = owner_and_other(cluster, "shop.web.0")
     for at in (owner, other):
         done = cluster.cube(

@@ -22,8 +22,8 @@ command = ["sleep", "1h"]
 
 
 def test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks(cluster: TestCluster) -> None:
-    """The upgrade goes from the last release to a version with one more feature level, which
-    introduces `cube rebalance`.
+    """The cluster is upgraded from the last release to a version with the next feature level. In
+    this test, that level introduces `cube rebalance`.
     """
     old = released(RELEASES[-1].commit if RELEASES else "HEAD", cluster.directory / "old")
     new = following(cluster.directory / "new", "StartRebalance", settled_ms=1_000)

@@ -29,8 +29,8 @@ from tests.support.ports import free_port
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 
 CRASH_S = 20
-# The most log entries that six tasks may cause in CRASH_S, based on their per-minute limit. Without
-# rate limiting there would be thousands.
+# Maximum number of log entries that six tasks may generate in CRASH_S, based on their per-minute
+# limit. Without rate limiting there would be thousands.
 CRASH_ENTRIES_MAX = 6 * 30
 
 
@@ -38,7 +38,7 @@ CRASH_ENTRIES_MAX = 6 * 30
 def three(
     tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest
 ) -> Iterator[TestCluster]:
-    """Yield a shared three-node cluster. Each test must leave it as it found it."""
+    """Yield a shared three-node cluster. Each test must restore the cluster's original state."""
     with docker_nodes(tmp_path_factory.mktemp("nodes"), engine_for_tests(), 3) as cluster:
         failures = request.session.testsfailed
         yield cluster
@@ -57,7 +57,7 @@ def address(task: Json) -> str:
     return f"{task['address']}:{task['ports']['http']['host']}"
 
 
-def test_rolling_update_under_load_fails_no_request(shop: TestCluster) -> None:
+def test_no_request_fails_during_rolling_update_under_load(shop: TestCluster) -> None:
     before = shop.serving(JOB, COUNT)
     with load_of(shop) as load:
         after = rolled_out(shop, submit(shop, service("second")))
@@ -92,7 +92,7 @@ def test_unreachable_registry_is_retried_until_deployment_deadline(shop: TestClu
     assert {task_identity(task) for task in shop.serving(JOB, COUNT)} == before
 
 
-def test_node_drain_under_load_fails_no_request(shop: TestCluster) -> None:
+def test_no_request_fails_during_node_drain_under_load(shop: TestCluster) -> None:
     node = shop.follower()
     node_id = node.get("/v1/status")["node"]["id"]
     before = shop.serving(JOB, COUNT)

@@ -163,7 +163,7 @@ def in_memory(node_id: str) -> list[Path]:
 
 
 def await_hashes(cluster: TestCluster, name: str) -> None:
-    """Wait until both tasks have read the named file secret and the environment secret."""
+    """Wait until both tasks have read the given file secret and the secret in their environment."""
 
     def have_read() -> bool:
         tasks = cluster.nodes[0].get("/v1/tasks?job=app&state=running")["items"]

@@ -76,7 +76,7 @@ def test_agent_notifies_service_manager_of_readiness_reloads_and_liveness(
         os.kill(node.pid, signal.SIGUSR1)
         notify_socket.settimeout(
             2 * WATCHDOG_S
-        )  # twice the watchdog timeout, which is six heartbeats
+        )  # Wait twice the watchdog timeout, which equals six heartbeats.
         try:
             while True:
                 notify_socket.recv(1_000)
@@ -85,7 +85,7 @@ def test_agent_notifies_service_manager_of_readiness_reloads_and_liveness(
         assert node.get("/v1/livez") is not None, "only the log's thread stands still"
 
 
-def test_agent_with_a_removed_key_in_its_configuration_starts_and_warns(
+def test_agent_starts_with_warning_when_configuration_has_obsolete_key(
     cluster: TestCluster,
 ) -> None:
     config = cluster.directory / "cube.toml"

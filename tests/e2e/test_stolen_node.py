@@ -75,10 +75,14 @@ class Thief:
         directory.mkdir()
 
     def disguised(self, disguise: str) -> Thief:
-        """Return a thief whose certificates pass TLS but are not directly issued by the stolen CA."""
+        """Return a thief whose certificates do not name the stolen CA exactly as their direct issuer.
+
+        The certificates still pass TLS verification.
+        """
         ca = x509.load_pem_x509_certificate(self.ca.encode())
         thief, name = shallow_copy(self), ca.subject
-        # path_length=0 ignores intermediates that have the CA's name
+        # The path_length=0 constraint does not apply to an intermediate that has the same name as
+        # the CA.
         if disguise == "intermediate":
             thief.ca_key = make_key()
         else:  # OpenSSL compares names case-insensitively
@@ -131,7 +135,7 @@ class Thief:
             return 0
 
     def is_hung_up_on(self, node: Node, node_id: str) -> bool:
-        """Return True if the Raft port closes the connection before the hello deadline."""
+        """Return True if the Raft port closes the connection before the handshake timeout expires."""
         context = self.context(node_id)
         with socket.create_connection((node.host, node.raft), 10) as plain:
             plain.settimeout(HELLO_DEADLINE_S / 2)
@@ -290,7 +294,9 @@ def all_keys(keys: dict[str, object]) -> list[object]:
     return found
 
 
-def test_removing_compromised_node_replaces_all_keys(secure: TestCluster, tmp_path: Path) -> None:
+def test_all_keys_are_replaced_when_compromised_node_is_removed(
+    secure: TestCluster, tmp_path: Path
+) -> None:
     secure.form(3)
     gone, survivor, third = secure.nodes  # only the first node stores an operator token
     for name in ("password", "other"):
@@ -357,7 +363,7 @@ def test_removing_compromised_node_replaces_all_keys(secure: TestCluster, tmp_pa
     assert "copy ca.crt from the data directory of a node" in refused
 
 
-def test_snapshot_saved_during_ca_rotation_is_restored_and_finishes_rotation(
+def test_cluster_restored_from_mid_rotation_snapshot_finishes_ca_rotation(
     secure: TestCluster, tmp_path: Path
 ) -> None:
     """The restore uses keys from before the rotation. The new key is lost, so the cluster must

@@ -71,7 +71,8 @@ def _use_application_token(secure: TestCluster, at: Node, foreign_task: str) -> 
 def test_secure_cluster_authenticates_users_and_enforces_roles(secure: TestCluster) -> None:
     secure.form(3)
     first, second = secure.nodes[:2]
-    # The CLI finds the CA and token in the first agent's data directory. Other users have neither.
+    # The CLI finds the CA and token in the first agent's data directory. Other users cannot read
+    # either.
     assert "healthy" in secure.cube("run", HELLO, at=second).stderr
     before = {task_identity(task) for task in secure.serving("hello", 3)}
     nothing = secure.directory / "nothing"
@@ -102,7 +103,8 @@ def test_secure_cluster_authenticates_users_and_enforces_roles(secure: TestClust
         "its node remembers what it used",
         lambda: second.get(f"/v1/tasks/{task['id']}/stats")["earlier"],
     )
-    # Privileged requests are forwarded with a ticket, so the token never leaves the first node.
+    # Privileged requests are forwarded with a ticket instead of the token, so the token never
+    # leaves the first node.
     output = secure.cube("exec", task["name"], "--", "echo", "beside it", at=second).stdout
     assert output == "beside it\n"
     wait_for(
@@ -147,7 +149,7 @@ def test_node_without_valid_join_token_cannot_join(secure: TestCluster) -> None:
         assert wait_for_exit(joiner) == exit_code
         assert message in joiner.log.read_text()
         secure.nodes.remove(joiner)
-    # With another cluster's token, the agent withholds the secret and keeps retrying.
+    # When given another cluster's token, the agent does not send the secret and keeps retrying.
     secure.token = f"CUBE-1-{'0' * 64}-{'0' * 32}"
     joiner = secure.start(secure.add("other"), first)
     wait_for("it says why", lambda: "the token was not sent" in joiner.log.read_text())
@@ -157,7 +159,7 @@ def test_node_without_valid_join_token_cannot_join(secure: TestCluster) -> None:
     assert rotated != token
     secure.token = token
     assert wait_for_exit(secure.start(secure.add("late"), first)) == 1
-    # With the new token, the same data directory that was rejected can join.
+    # With the new token, the previously rejected node can join using the same data directory.
     secure.token = rotated
     secure.start(secure.nodes[-1], first)
     wait_for("it joined", secure.nodes[-1].is_ready)
@@ -182,7 +184,7 @@ def enrol_and_lose_response(node: Node, through: Node, token: str) -> None:
 def test_join_token_enforces_its_use_limit_and_lifetime(secure: TestCluster) -> None:
     secure.form(1)
     first = secure.nodes[0]
-    # uses a token with unlimited uses, valid for an hour
+    # This node joins with an unlimited-use token that is valid for an hour.
     second = secure.start(secure.add("n2"), first)
     wait_for("it joined", second.is_ready)
     once = secure.token = secure.new_token("--description", "for n3", at=second)
@@ -284,7 +286,7 @@ def test_unauthenticated_clients_are_rejected_and_secrets_stay_private(secure: T
         status_of(f"{base}/v1/livez", ssl.create_default_context())
     with pytest.raises(OSError):
         urllib.request.urlopen(f"http://{first.address}/v1/livez", timeout=15)
-    # The agent rejects the same data directory when it is started with --insecure.
+    # When started with --insecure, the agent refuses to use the same data directory.
     first.kill()
     secure.is_secure = False
     assert wait_for_exit(secure.start(first)) == 1
@@ -341,7 +343,7 @@ def test_bootstrap_expect_forms_secure_cluster_from_shared_secret(
         wait_for(f"{node.name} is ready", node.is_ready)
     wait_for("all see all", lambda: secure.all_ready(3))
     assert len({node.get("/v1/status")["cluster_id"] for node in nodes}) == 1
-    # a token in the log would never expire
+    # No token may be logged, because this token would never expire.
     assert all("CUBE-1-" not in node.log.read_text() for node in nodes)
     # A fourth host joins with the same secret and no token.
     later = secure.add("n4")

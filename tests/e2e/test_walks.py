@@ -48,7 +48,9 @@ def test_three_agents_become_one_cluster(cluster: TestCluster) -> None:
     assert {path.stat().st_mode & 0o777 for path in keys} == {0o600}
 
 
-def test_bootstrap_expect_makes_one_cluster(cluster: TestCluster, tmp_path: Path) -> None:
+def test_agents_started_with_bootstrap_expect_form_a_single_cluster(
+    cluster: TestCluster, tmp_path: Path
+) -> None:
     nodes = [cluster.add(f"n{i}") for i in (1, 2, 3)]
     config = tmp_path / "cube.toml"
     join = json.dumps([node.address for node in nodes])
@@ -277,7 +279,7 @@ def test_graceful_agent_restart_moves_no_tasks(cluster: TestCluster) -> None:
         assert {task_identity(task) for task in cluster.serving("hello", 3)} == before
 
 
-def test_run_of_unplaceable_job_explains_why_and_exits_3(cluster: TestCluster) -> None:
+def test_run_command_explains_why_job_cannot_be_placed_and_exits_3(cluster: TestCluster) -> None:
     cluster.form(1)
     big = """
 name = "big"
@@ -298,7 +300,7 @@ memory = "900GiB"
     assert [(t["name"], t["state"]) for t in pending] == [("big.g.0", "pending")]
 
 
-def test_run_of_failing_batch_job_reports_failure_and_exits_1(cluster: TestCluster) -> None:
+def test_run_command_reports_failed_batch_job_and_exits_1(cluster: TestCluster) -> None:
     cluster.form(1)
     done = cluster.cube(
         "run",
@@ -314,7 +316,7 @@ def test_run_of_failing_batch_job_reports_failure_and_exits_1(cluster: TestClust
     assert "bad.g.0: failed, exited with code 1" in done.stderr
 
 
-def test_run_of_crashing_service_fails_and_shows_its_last_output(cluster: TestCluster) -> None:
+def test_run_command_fails_and_shows_last_output_when_service_crashes(cluster: TestCluster) -> None:
     cluster.form(1)
     good = b"""
 name = "site"

@@ -12,10 +12,11 @@ ONE_NODE = Secured(1, "the cluster has one node")
 
 
 class FakeBlobs:
-    """A fake blob store that keeps its blobs in `kept`, by digest.
+    """A fake blob store that keeps its blobs in the dict `kept`, keyed by digest.
 
-    `paths` maps digests to files for blobs that are stored on disk. If `trouble` is set, store
-    operations raise it. secure() records its argument in `asked_to_secure` and returns `secured`.
+    For blobs stored on disk, `paths` maps each digest to a file. If `trouble` is set to an
+    exception, store operations raise it. secure() records its argument in `asked_to_secure` and
+    returns `secured`.
     """
 
     def __init__(self) -> None:

@@ -11,8 +11,8 @@ from cube.client.client import Client
 class FakeClient(Client):
     """An API client with stubbed methods, as in `FakeClient(job=JOB, tasks=[])`.
 
-    Each keyword gives a method's return value, or a function to call instead of the method. For a
-    real API, see tests/fakes/served.py.
+    Each keyword argument names a method. Its value is either the method's return value or a
+    function to call instead. For a real API, see tests/fakes/served.py.
     """
 
     def __init__(self, **answers: Any) -> None:

@@ -1,7 +1,7 @@
 """In-memory implementations of the cube.ports.cluster interfaces that the API depends on.
 
-Commands are applied immediately by the real state machine, wrapped in a World or any other Machine.
-Tests use that object to play the scheduler and the workers.
+The real state machine applies each command immediately. It is wrapped in a Machine (such as a
+World), which tests use to act as the scheduler and the workers.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class FakeNodeGc:
     def __init__(self) -> None:
         self.found = Waste()
         self.answers: list[Cleaned] = []
-        self.asked: list[str] = []  # the actor of each clean() call
+        self.asked: list[str] = []  # the user who made each clean() call
 
     async def waste(self) -> Waste:
         return self.found
@@ -63,10 +63,10 @@ class FakeNodeGc:
 
 
 class FakeCluster:
-    """A fake of one node's access to the cluster state, which tests control through attributes.
+    """A fake of one node's access to the cluster state. Tests control it through these attributes:
 
-    - `weather` is an error for proposals to raise. Unavailable is raised before the command is
-      applied, and also by barriers. OutcomeUnknown is raised after it is applied.
+    - `weather` is an error that proposals raise. Unavailable is raised before the command is
+      applied, and OutcomeUnknown afterwards. Barriers also raise Unavailable.
     - `behind` is a stale state that the node sees until it contacts the leader.
     - `heard` holds nodes that are marked down but that gossip considers alive.
     - `forgotten_index` is the index up to which events have been discarded.
@@ -235,8 +235,9 @@ class FakeCluster:
 class FakeLocalTasks:
     """A fake of a node's local tasks, with scripted output.
 
-    Every task's past output is `chunks`, unless `said_by` has an entry for the task. A log follower
-    then receives each chunk passed to `say`, until None is passed.
+    A task's existing output is its entry in `said_by`, or `chunks` if it has no entry. After that
+    output, a client that follows the logs receives each chunk passed to say(). Passing None ends
+    the stream.
     """
 
     def __init__(self) -> None:

@@ -75,7 +75,10 @@ def response_violations(method: str, path: str, status: int, media: str, body: b
 
 
 async def check_response(request: web.Request, response: web.StreamResponse) -> None:
-    """Record the response's OpenAPI violations in the app, as an on_response_prepare handler."""
+    """Record any OpenAPI violations of the response in the app.
+
+    This function is an on_response_prepare handler.
+    """
     if request.transport is None or request.transport.is_closing():
         return  # the client has disconnected
     resource = request.match_info.route.resource
@@ -86,8 +89,8 @@ async def check_response(request: web.Request, response: web.StreamResponse) -> 
     ):
         return
     body = response.body if isinstance(response, web.Response) else b""
-    # Responses compressed in transit still have a plain body here. Only the OpenAPI document is
-    # precompressed.
+    # Compression happens after this point, so the body is still plain. The exception is the OpenAPI
+    # document, which is precompressed.
     if isinstance(body, bytes | None) and not (body or b"").startswith(_GZIP):
         found = response_violations(
             request.method, path, response.status, response.content_type, body or b""

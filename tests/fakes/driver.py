@@ -66,8 +66,8 @@ class FakeAttempt:
 class FakeHost:
     """The host state that survives agent restarts. Tests can read and modify it.
 
-    `starts` counts how often each attempt was actually started. Tasks are keyed by node id and task
-    id, so several nodes can share a host.
+    `starts` counts how many times each attempt was actually started. Tasks are keyed by node id and
+    task id, so several nodes can share a host.
     """
 
     attempts: dict[tuple[NodeId, TaskId], FakeAttempt] = field(default_factory=dict)

@@ -1,6 +1,6 @@
-"""A seeded virtual-time simulation of gossip nodes, with packet loss, delay and partitions.
+"""A deterministic virtual-time simulation of gossip nodes, with packet loss, delay and partitions.
 
-The seed determines the whole run. Packets go through the real encoder and decoder.
+The random seed determines the whole run. Packets go through the real encoder and decoder.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ class World:
         self.settings = settings or GossipSettings()
         self.now_ms = 1_000_000
         self.nodes: dict[str, Swim] = {}
-        self.islands: dict[str, int] = {}  # partition, by node; packets do not cross partitions
+        # the partition that each node is in; packets do not cross partitions
+        self.islands: dict[str, int] = {}
         self.has_udp = True
         self.deaf: set[str] = set()  # nodes that can send but not receive
         self.stopped: dict[str, list[Callable[[], None]]] = {}  # queued input of paused nodes

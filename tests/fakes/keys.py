@@ -1,4 +1,4 @@
-"""Keyrings for tests, in which every node has the same keys by default."""
+"""Keyrings for tests. By default, every node has the same keys."""
 
 from __future__ import annotations
 

@@ -3,9 +3,10 @@
 FakeLogCluster holds the committed entries and, like a data directory, outlives its members. Use
 `outcomes_to_lose` and `cut_off` to provoke failures that are rare in real clusters.
 
-The simulator has its own log (tests/simulation/log.py), a Raft whose members can disagree and whose
-elections take a random time. Here, the test chooses the leader and the choice takes effect
-immediately. Both logs satisfy the port's contract (tests/contract/test_log_contract.py).
+The simulator has its own log (tests/simulation/log.py). That log implements Raft, so its members
+can disagree and its elections take a random amount of time. In this module, the test chooses the
+leader and the choice takes effect immediately. Both logs pass the contract tests in
+tests/contract/test_log_contract.py.
 """
 
 from __future__ import annotations
@@ -80,7 +81,8 @@ class FakeLogCluster:
     def hears_leader(self, address: str) -> bool:
         """Return True if the member is in contact with the leader.
 
-        Voters hear from the leader directly. Learners find out about it from the node they follow.
+        Voters hear from the leader directly. A learner discovers the leader through the node that
+        it follows.
         """
         if self.leader is None or not self.is_reachable(address):
             return False
@@ -141,7 +143,7 @@ class FakeLog:
         self._results: dict[int, object] = {}
         self._watchers: list[Callable[[LogStatus], None]] = []
         self._watched: tuple[object, ...] = ()
-        # a learner's leader, as reported by the node it follows
+        # on a learner, the leader reported by the followed node
         self.told_leader: str | None = None
         self._waiting = 0
 
@@ -327,7 +329,10 @@ class FakeLog:
                 asyncio.get_running_loop().call_soon(watcher, status)
 
     async def _wait_until_applied(self, index: int, timeout_ms: int) -> None:
-        """Wait until the entry is applied locally or the timeout expires, since learners lag behind."""
+        """Wait until the entry is applied locally or the timeout expires.
+
+        The wait is needed because learners lag behind the leader.
+        """
         await asyncio.sleep(0)
         self._waiting += 1
         for _ in range(timeout_ms // FEED_POLL_INTERVAL_MS):

@@ -73,7 +73,8 @@ class Leader(LogNode):
         )
         self.proposed: list[c.Body] = []
         self.outcomes: list[Proposed] = []
-        self.failures: list[Exception] = []  # raised by the next proposals, before they commit
+        # errors for upcoming proposals to raise before they commit
+        self.failures: list[Exception] = []
         self.loop = LeaderLoop(
             node_id=self.id,
             log=self.log,

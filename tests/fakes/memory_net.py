@@ -17,7 +17,7 @@ class MemoryNet:
     """An in-memory network of datagram endpoints.
 
     Addresses in `cut` can neither send nor receive. If `is_deaf` is set, all datagrams are dropped
-    but exchanges still work.
+    but request-response exchanges still work.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""An in-memory task network for one node, and a harness for the loop that maintains it."""
+"""An in-memory task network for one node, and a test harness for the node's network loop."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def networked(*nodes: str, settings: NetworkSettings = ON) -> MeshCluster:
 
 
 class World:
-    """A running network loop for node `a`, which has not caught up with the log yet."""
+    """A running network loop for node `a`. The node has not yet caught up with the log."""
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine

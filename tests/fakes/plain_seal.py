@@ -1,4 +1,4 @@
-"""A keyless packet seal for gossip in tests."""
+"""A keyless stand-in for gossip packet encryption."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ _HEADER_BYTES = 1 + _CLUSTER_BYTES + _CRC_BYTES
 
 
 class PlainSeal:
-    """A seal that rejects foreign and corrupted packets but does not stop attackers.
+    """A packet wrapper that rejects corrupted packets and packets from other clusters.
 
-    The format is a version byte, 8 bytes of the cluster id's hash, a CRC-32 of everything else, and
-    the data.
+    It offers no protection against attackers. A packet consists of a version byte, 8 bytes of the
+    cluster id's hash, a CRC-32 of all the other fields, and the data.
     """
 
     def __init__(self, cluster_id: ClusterId) -> None:

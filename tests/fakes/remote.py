@@ -23,8 +23,10 @@ class FakeRemote:
     def __init__(self) -> None:
         self.joins: dict[str, Callable[[JoinRequest], JoinGrant]] = {}
         self.beats: dict[str, Callable[[NodeId], None]] = {}
-        self.leases: dict[str, int] = {}  # log index granted with a lease, by address
-        self.log_index_told: int | None = None  # sent with the last heartbeat
+        # the log index that each address returns when it grants a lease
+        self.leases: dict[str, int] = {}
+        # the log index that was sent with the last heartbeat
+        self.log_index_told: int | None = None
         self.logs: dict[str, Callable[[LogRequest], Awaitable[bytes]]] = {}
         self.states: dict[str, Callable[[], bytes]] = {}
         self.views: dict[str, Callable[[], BootstrapView]] = {}

@@ -117,7 +117,7 @@ class World:
         self.secrets[body.name] = (value, changes + (value != before))
 
     def round(self, *, leads: bool = True, is_lost: bool = False) -> None:
-        """Let every node that is up do its pending rotation work, then run the leader's step."""
+        """Run the pending rotation work on every live node, then run the leader's rotation loop once."""
         for node in self.nodes.values():
             if node.name != self.down:
                 node.catch_up()
@@ -224,9 +224,10 @@ class Member:
     # Simulation steps
 
     def follow(self, dies_after: int | None = None) -> None:
-        """Follow the rotation, optionally crashing after `dies_after` disk writes.
+        """Update this node's files to match the rotation's current phase.
 
-        After a crash, the node restarts with an old state and catches up later.
+        If `dies_after` is set, the node crashes after that many disk writes. It then restarts with
+        an old state and catches up later.
         """
         self.disk.dies_after = dies_after
         try:

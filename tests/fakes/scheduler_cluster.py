@@ -24,8 +24,8 @@ from tests.support.invariants import violations
 class Cluster(Machine):
     """A state machine together with a scheduler.
 
-    `silent_ms` maps each down node to the time since the leader last heard from it. None means that
-    the leader does not provide this information.
+    `silent_ms` maps each node that is down to the time since the leader last heard from that node.
+    None means that the leader does not provide this information.
     """
 
     def __init__(self, *nodes: str | NodeFacts, state: ClusterState | None = None) -> None:
@@ -50,7 +50,7 @@ class Cluster(Machine):
         self.scheduler = Scheduler()
 
     def settle(self) -> None:
-        """Plan and simulate the nodes repeatedly until the state stops changing."""
+        """Run the scheduler and simulate the nodes, repeating until the state stops changing."""
         for _ in range(50):
             before = self.state.index
             self.plan()
@@ -60,7 +60,9 @@ class Cluster(Machine):
         raise AssertionError("the scheduler does not come to rest")
 
     def roll(self, until_ms: int = 3_600_000) -> None:
-        """Settle the cluster, advancing time to each scheduler wake-up within `until_ms`."""
+        """Run the cluster until it is stable, advancing time to each scheduler wake-up within
+        `until_ms`.
+        """
         end_ms = self.now_ms + until_ms
         for _ in range(500):
             before = self.state.index
@@ -74,7 +76,7 @@ class Cluster(Machine):
         raise AssertionError("the scheduler does not come to rest")
 
     def obey(self) -> None:
-        """Simulate the nodes starting and stopping their tasks as desired.
+        """Simulate the nodes starting and stopping tasks to match the desired state.
 
         A task whose command is `broken` fails instead of running.
         """

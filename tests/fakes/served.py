@@ -94,7 +94,7 @@ async def read(response: ClientResponse, status: int = 200) -> object:
 
 
 class PlainServer(TestServer):
-    """A test server that is configured like an agent's.
+    """A test server that is configured like an agent's API server.
 
     Unlike aiohttp's test server, it does not cancel a handler when the client disconnects. On
     shutdown, it waits only briefly for pending handlers.

@@ -21,7 +21,7 @@ PIECE_BYTES = 16 * 1024
 
 
 class FakeSession:
-    """A scripted exec session that is killed when the `over` event signals the task's exit."""
+    """A scripted exec session. It is killed when `over` is set, which means that the task has exited."""
 
     def __init__(self, order: ExecOrder, over: asyncio.Event, other_code: int) -> None:
         self._order = order

@@ -142,7 +142,7 @@ class World:
         self._agent = None
 
     def forget_agent(self) -> None:
-        """Discard an agent that has exited by itself, once the test has checked its result."""
+        """Discard an agent that has exited by itself. Call this after checking the agent's result."""
         self._agent = None
 
     async def restart_agent(self) -> None:
@@ -212,7 +212,7 @@ class World:
         return self.states.state.tasks[task_id]
 
     def starts(self, task_id: TaskId) -> int:
-        """Return how often the driver actually started the task, across all attempts."""
+        """Return how many times the driver actually started the task, across all attempts."""
         return sum(n for (id_, _), n in self.host.starts.items() if id_ == task_id)
 
     async def until(self, claim: Callable[[], Any], patience_ms: int = TIMEOUT_MS) -> None:

@@ -1,4 +1,4 @@
-"""Derives a fault round from a seed, so that a failed round can be reproduced."""
+"""Derive a round of fault injection from a random seed, so that failed rounds can be reproduced."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from tests.faults.cluster import FaultCluster
 from tests.faults.nemeses import ALL
 from tests.faults.rounds import Result, Round
 
-FAULT_S_MIN, FAULT_S_MAX = 0.5, 6.0  # from below to above the election and other timeouts
+# Fault durations range from shorter to longer than the election timeout and the other timeouts.
+FAULT_S_MIN, FAULT_S_MAX = 0.5, 6.0
 FIVE_NODE_PERCENT = 25
 
 
@@ -26,7 +27,10 @@ class Planned:
 
 
 def plan(seed: int, nodes: int | None = None, nemesis: str | None = None) -> Planned:
-    """Return the round for this seed. `nodes` and `nemesis` override the random choices."""
+    """Return the round for this random seed.
+
+    `nodes` and `nemesis` (the fault injector) override the random choices.
+    """
     rng = random.Random(f"round {seed}")
     node_count = 5 if rng.randrange(100) < FIVE_NODE_PERCENT else 3
     chosen = rng.choice(list(ALL))

@@ -1,6 +1,6 @@
-"""Random membership churn, in which nodes join, die, return and are removed while clients write.
+"""Random membership churn: nodes join, die, restart and are removed while clients write.
 
-A majority of the voters stays alive at every step. The cluster chooses its voters by itself.
+A majority of the voters stays alive at all times. The cluster chooses its voters automatically.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from tests.raft.disks import directory_for_disks
 INITIAL_NODES = 3
 NODES_MIN, NODES_MAX = 3, 7  # including dead members
 VOTERS_MAX = 5
-PAUSE_S_MAX = 2.5  # pause between events; some then overlap with voter changes
+# maximum pause between events; short enough that some events overlap with voter changes
+PAUSE_S_MAX = 2.5
 REPORTED_GAP_MIN_S = 0.7
 POLL_INTERVAL_S = 0.02
 _KINDS = {"join": 3, "death": 4, "return": 4, "removal": 2}
@@ -34,7 +35,7 @@ ENVIRONMENT = {"CUBE_CLUSTER_DEAD_VOTER_GRACE": "2s", "CUBE_CLUSTER_NODE_GRACE":
 
 @contextlib.contextmanager
 def on_loopback() -> Iterator[FaultCluster]:
-    """Yield a cluster of FIRST nodes with a two-second grace period for dead nodes and voters."""
+    """Yield a cluster with FIRST nodes, in which dead nodes and voters get a two-second grace period."""
     with directory_for_disks() as directory:
         cluster = FaultCluster(directory, Loopback(), ENVIRONMENT)
         try:
@@ -45,7 +46,7 @@ def on_loopback() -> Iterator[FaultCluster]:
 
 
 class LeaderWatch:
-    """A background monitor that records leaderless intervals and the terms that had a leader."""
+    """A background monitor that records the periods without a leader, and each leader's term."""
 
     def __init__(self, cluster: FaultCluster) -> None:
         self.leaderless: list[tuple[float, float]] = []
@@ -72,15 +73,15 @@ class LeaderWatch:
                 if status is None or status["role"] != "leader" or not status["quorum"]:
                     continue
                 if status["term"] not in self.terms:
-                    # The gap runs from the last sighting of the old leader to the first of the new
-                    # leader.
+                    # The gap starts when the old leader was last seen and ends when the new leader
+                    # is first seen.
                     self.terms.add(status["term"])
                     self.leaderless.append((seen_at, time.monotonic()))
                 last, seen_at = agent, polled_at
                 break
 
     def beyond(self, begin: float, end: float) -> float:
-        """Return for how many seconds of this interval the cluster had a leader."""
+        """Return the number of seconds in this interval during which the cluster had a leader."""
         out = sum(max(0.0, min(end, b) - max(begin, a)) for a, b in self.leaderless)
         return max(0.0, end - begin - out)
 

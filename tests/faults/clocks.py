@@ -1,4 +1,4 @@
-"""Skewed wall clocks for agents, using a preloaded library that reads an offset from a file."""
+"""Skewed wall clocks for agents. A preloaded library reads the clock offset from a file."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def build(directory: Path) -> None:
 
 
 class Clock:
-    """The wall clock of every process that is started with this object's `environment`."""
+    """A wall clock shared by all processes that are started with this object's `environment`."""
 
     def __init__(self, directory: Path, name: str) -> None:
         self._path = directory / f"{name}.clock"

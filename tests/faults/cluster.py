@@ -34,11 +34,11 @@ class Agent(Node):
 
     @property
     def log(self) -> Path:
-        """Return the path of the log, which is outside the disk that can fail."""
+        """Return the path of the log file. It is stored outside the disk used for fault injection."""
         return self.directory.parent.with_suffix(".log")
 
     def credentials(self) -> Credentials | None:
-        """Return credentials that stay in memory while the first node's disk is unavailable."""
+        """Return cached credentials, which remain usable while the first node's disk is unavailable."""
         return self.cluster_credentials
 
     def dial(self, timeout_s: float) -> socket.socket:
@@ -48,8 +48,9 @@ class Agent(Node):
 class FaultCluster(AgentCluster[Agent]):
     """The agents of one cluster, connected by `network`.
 
-    With `disks`, each agent has a disk that can fill up or lose power. With `clocks`, the directory
-    of the compiled clock library, each agent has a wall clock that can be skewed.
+    If `disks` is set, each agent has a disk that can fill up or lose power. `clocks` is the
+    directory of the compiled clock library. If it is set, each agent has a wall clock that can be
+    skewed.
     """
 
     def __init__(
@@ -72,7 +73,7 @@ class FaultCluster(AgentCluster[Agent]):
         return self.nodes
 
     def add(self, name: str = "") -> Agent:
-        """Add a node on the next host. By default it is named after the host's number."""
+        """Add a node on the next host. By default, the node is named after the host's number."""
         number = len(self.nodes) + 1
         name = name or f"n{number}"
         data_dir = self.directory / name / "data"

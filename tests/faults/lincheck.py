@@ -2,9 +2,9 @@
 
 It uses Wing and Gong's search algorithm with Lowe's memoization.
 
-A register is a job in the API. It has a value and a version that counts its changes, and version 0
-means that the job does not exist. Each key is checked separately, because a history is linearizable
-if the sub-history of every key is.
+Each register is stored as a job through the API. A register has a value and a version. The version
+counts the changes, and is 0 if the job does not exist. Each key is checked separately, because a
+history is linearizable if the history of every key is linearizable.
 
 An operation that never returned has an unknown outcome. It may have taken effect at any time after
 its call, or not at all. Operations that definitely had no effect must be left out of the history.
@@ -16,7 +16,8 @@ import enum
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-STEPS_MAX = 2_000_000  # search steps per key (a few seconds) before the verdict is "undecided"
+# maximum search steps per key (a few seconds' worth); beyond this, the verdict is "undecided"
+STEPS_MAX = 2_000_000
 SHOWN_MAX = 12  # operations to show around a violation
 
 
@@ -147,8 +148,9 @@ def check(history: Iterable[Operation], steps_max: int = STEPS_MAX) -> list[Find
 def check_key(key: str, operations: list[Operation], steps_max: int = STEPS_MAX) -> Finding:
     """Check whether the operations on one key are linearizable.
 
-    There must be an order in which each operation takes effect between its call and its return, and
-    in which every response matches a register that initially does not exist.
+    They are linearizable if some order satisfies two conditions. Each operation must take effect
+    between its call and its return. Each response must match the behavior of a single register that
+    initially does not exist.
     """
     facts = _Facts(operations)
     if facts.contradiction:
@@ -165,7 +167,8 @@ def check_key(key: str, operations: list[Operation], steps_max: int = STEPS_MAX)
 class _Search:
     """A backtracking search that extends a linearization one operation at a time.
 
-    `stuck` is the index of the operation that the longest attempt could not place.
+    `stuck` is the index of the operation that could not be added to the longest partial
+    linearization.
     """
 
     def __init__(self, operations: list[Operation], facts: _Facts) -> None:
@@ -208,7 +211,8 @@ class _Search:
     def _settle(self) -> _Event:
         """Place all eligible operations that leave the register unchanged.
 
-        Placing them later could never help. Return the event at which the search continues.
+        Placing these operations later could never help the search. Return the event at which the
+        search continues.
         """
         event = self._head.after
         while event.is_call:
@@ -257,8 +261,8 @@ class _Search:
 class _Facts:
     """The constraints that follow directly from the responses.
 
-    Each version is created by exactly one write and has exactly one value. This keeps the search
-    short when many outcomes are unknown.
+    Each version is created by exactly one write and has exactly one value. These constraints keep
+    the search short when many outcomes are unknown.
     """
 
     def __init__(self, operations: list[Operation]) -> None:
@@ -277,8 +281,9 @@ class _Facts:
             elif isinstance(action, Read):
                 self._tell(action.seen.version, action.seen.value, operation)
         values = {value for value, _ in self._observed.values()}
-        # A bit set of the interchangeable unknown writes, which are unconditional and whose value
-        # was never read. Once called they remain possible, so only their number matters.
+        # A bit set of the interchangeable writes. Such a write has an unknown outcome, is
+        # unconditional, and has a value that was never read. It can take effect at any time after
+        # its call, so only the number of these writes matters.
         self.alike = sum(
             1 << number
             for number, operation in enumerate(operations)

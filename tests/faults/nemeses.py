@@ -1,6 +1,7 @@
 """Fault injectors. Each applies one fault and heals it at the end of its `with` block.
 
-A nemesis takes the cluster, a random generator and a duration, and records its actions.
+An injector (a nemesis) takes the cluster, a random number generator and a duration, and records its
+actions.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from tests.faults.networks import Hosts
 from tests.faults.registers import ATTEMPT_S, job
 
 PAUSE_S = 5.0
-CLOCK_STEP_MS_MAX = 50 * 60_000  # certificates are backdated by one hour
+CLOCK_STEP_MS_MAX = 50 * 60_000  # stays below the one hour by which certificates are backdated
 LOSS_PERCENT = 30
 _BALLAST = "ballast"
 LARGE_JOB = "large"
@@ -40,7 +41,7 @@ class Nemesis:
         return self.dice.choice(self.cluster.agents)
 
     def minority(self, first: Agent) -> list[Agent]:
-        """Return a largest possible minority of the agents that includes `first`."""
+        """Return a minority of the agents that is as large as possible and includes `first`."""
         others = [agent for agent in self.cluster.agents if agent is not first]
         count = (len(self.cluster.agents) - 1) // 2
         return [first, *self.dice.sample(others, count - 1)]
@@ -82,7 +83,7 @@ class Nemesis:
 
     @contextlib.contextmanager
     def cut(self, what: str, links: list[tuple[Agent, Agent]]) -> Iterator[None]:
-        """Drop all packets from the first to the second agent of each pair."""
+        """Drop all packets sent from the first agent in each pair to the second."""
         hosts = self._hosts()
         self.story.append(f"{what}: {' '.join(f'{a.name}>{b.name}' for a, b in links)}")
         try:

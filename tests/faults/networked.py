@@ -32,7 +32,8 @@ INTERFACE = f"t{os.getpid()}"  # unique, because all hosts share wireguard-go's 
 CONNECT_LOOP = (
     "while :; do nc -w 5 db $PORT </dev/null >/dev/null && echo ok || echo failed; sleep 0.1; done"
 )
-RESPONSE_TIMEOUT_S = 20.0  # can be generous, because a lost connection is reset at once
+# This timeout can be generous, because a lost connection is reset immediately.
+RESPONSE_TIMEOUT_S = 20.0
 PAUSE_S = 0.01  # pause between a client's requests, to leave CPU for the servers
 
 
@@ -71,7 +72,7 @@ class Networked(FaultCluster):
         return [one for one in items if one["group"] == group and one["state"] == "running"]
 
     def homes(self, group: str) -> list[str]:
-        """Return the node ids of the group's healthy tasks."""
+        """Return the ids of the nodes that run the group's healthy tasks."""
         return [one["node_id"] for one in self.tasks(group) if one["health"] == "healthy"]
 
     def address_of(self, service: str) -> str:
@@ -138,7 +139,7 @@ class Container:
 
 
 def ask(one: socket.socket, *, is_last: bool = False) -> tuple[str, bool]:
-    """Send a request to server.c and return the body and whether the connection stays open.
+    """Send a request to server.c. Return the response body and whether the connection is still open.
 
     Raise OSError if the connection fails.
     """
@@ -156,8 +157,9 @@ def ask(one: socket.socket, *, is_last: bool = False) -> tuple[str, bool]:
 class Clients:
     """A context manager that runs external clients against a published port on each host.
 
-    Each host gets one client that connects for every request and one that reuses its connection.
-    `failures` lists the unanswered requests, and `said` counts the responses per task.
+    Each host gets two clients. One opens a new connection for every request, and the other reuses
+    its connection. `failures` lists the unanswered requests, and `said` counts the responses per
+    task.
     """
 
     def __init__(self, network: HostsWithEngines, port: int, hosts: tuple[int, ...]) -> None:
@@ -240,7 +242,8 @@ def networked(count: int, **more: str) -> Iterator[Networked]:
     with directory_for_disks() as directory:
         environment = {
             "CUBE_DRIVERS_DOCKER_ENABLED": "on",
-            "CUBE_CLUSTER_NODE_GRACE": "60s",  # an agent keeps its tasks during a short outage
+            # long enough for a node to keep its tasks during a short outage
+            "CUBE_CLUSTER_NODE_GRACE": "60s",
             "CUBE_NETWORK_INTERFACE": INTERFACE,
             **more,
         }

@@ -139,7 +139,8 @@ class Hosts:
         return 7700, 7701, 7702
 
     def wrap(self, number: int, command: list[str]) -> list[str]:
-        # `ip netns exec` would create a mount namespace, which would keep every disk mounted.
+        # Avoid `ip netns exec`, because it creates a mount namespace that would keep every disk
+        # mounted.
         return ["nsenter", f"--net={_NAMESPACES / self._namespace(number)}", "--", *command]
 
     def dial(self, address: str, port: int, timeout_s: float) -> socket.socket:
@@ -200,7 +201,7 @@ def why_no_hosts() -> str:
 
 
 def namespace_name(label: str) -> str:
-    """Return a namespace name that includes our pid, so that it can be cleaned up after a crash."""
+    """Return a namespace name that includes this process's pid, to allow cleanup after a crash."""
     return f"{_PREFIX}-{os.getpid()}-{label}"
 
 

@@ -1,10 +1,10 @@
-"""Clients that use jobs as registers and record their operations and the API's responses.
+"""Clients that use jobs as registers, recording each operation and the API's response.
 
-A job with a count of 0 runs nothing. Its `meta.value` is the register's value, and its version is
-the register's version. Writes carry an Idempotency-Key and are sometimes retried with it on another
-node. Some writes are conditional on a version (If-Match). Reads use ?consistent=1. In between,
-clients make local reads with ?min_index=, which must never return an older state than the client
-has already seen.
+The jobs have a count of 0, so they run nothing. A job's `meta.value` is the register's value, and
+the job's version is the register's version. Writes carry an Idempotency-Key and are sometimes
+retried on another node with the same key. Some writes are conditional on a version (If-Match).
+Reads use ?consistent=1. Between those operations, clients make local reads with ?min_index=. A
+local read must never return an older state than the client has already seen.
 """
 
 from __future__ import annotations
@@ -67,8 +67,8 @@ class Unexpected(Exception):
 class Client(threading.Thread):
     """A thread that performs random reads and writes on the registers.
 
-    With `pinned`, it talks only to that agent. This checks that a partitioned agent never gives
-    wrong answers.
+    If `pinned` is set to an agent, the client talks only to that agent. This checks that a
+    partitioned agent never gives wrong answers.
     """
 
     number: int
@@ -127,7 +127,7 @@ class Client(threading.Thread):
         self._seen[key] = found.version
 
     def _read_local(self, key: str) -> None:
-        """Read the key locally and check that it is not older than a version seen earlier."""
+        """Read the key locally and check that the result is not older than a version seen earlier."""
         known = self._seen.get(key, 0)
         path = f"/v1/jobs/{key}?min_index={self._index}"
         try:
@@ -243,10 +243,11 @@ class Client(threading.Thread):
 
 
 class Workload:
-    """A set of CLIENTS clients that operate on `keys` between start() and stop().
+    """A set of clients that operate on `keys` between start() and stop().
 
-    Half of the clients switch nodes on failure, and the rest are each pinned to one node. With
-    `members_change`, none is pinned and all choose among the running nodes.
+    There are CLIENTS clients. Half of them switch nodes on failure, and the rest are each pinned to
+    one node. With `members_change`, no client is pinned, and all clients choose among the running
+    nodes.
     """
 
     def __init__(

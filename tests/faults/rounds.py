@@ -1,4 +1,4 @@
-"""A fault round, which runs clients, injects one fault and then checks the invariants."""
+"""One round of fault testing: run clients, inject one fault, then check the invariants."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def on_hosts(count: int, *, is_bare: bool = False) -> Iterator[FaultCluster]:
 
 
 def why_no_hosts_with_everything() -> str:
-    """Return the reason why this machine cannot run every nemesis, or "" if it can."""
+    """Return the reason why this machine cannot inject every kind of fault, or "" if it can."""
     reason = why_no_hosts() or clocks.why_no_clocks()
     if not reason:
         with directory_for_disks() as directory:
@@ -217,7 +217,7 @@ class Round:
 
 
 def final_reads(agents: list[Agent], keys: list[str]) -> list[Operation]:
-    """Read every register from every idle node, both consistently and locally.
+    """Read every register from every idle node, using both a consistent read and a local read.
 
     Adding these reads to the history reveals acknowledged writes that were lost.
     """
@@ -235,7 +235,7 @@ def final_reads(agents: list[Agent], keys: list[str]) -> list[Operation]:
 
 
 def _check_history(history: list[Operation], workload: Workload) -> int:
-    """Assert that the history is linearizable and return the number of undecided registers."""
+    """Assert that the history is linearizable, and return how many registers could not be verified."""
     wrong = workload.wrong
     assert not wrong, "\n".join(wrong[:5])
     findings = check(history)

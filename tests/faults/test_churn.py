@@ -29,8 +29,8 @@ def test_random_membership_changes_lose_no_writes() -> None:
 
 
 def test_node_rejoins_even_if_all_peers_it_knew_are_dead() -> None:
-    """The returning node cannot reach any peer that it knows. The current members know the node and
-    contact it through gossip.
+    """The restarted node cannot reach any of its former peers. However, the current members know
+    about the node and contact it through gossip.
     """
     with directory_for_disks() as directory:
         cluster = FaultCluster(directory, Loopback(), ENVIRONMENT)

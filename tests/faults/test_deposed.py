@@ -1,4 +1,4 @@
-"""Tests on a real log that a deposed leader's commands are rejected in a later term."""
+"""Tests with a real Raft log that a deposed leader's commands are rejected in a later term."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ def proposer(log: Log) -> Proposer:
 async def test_command_of_deposed_leader_is_rejected_for_its_stale_term(
     tmp_path: Path, is_begun: bool
 ) -> None:
-    """The command is either first proposed while the old leader still believes that it leads, or
-    sent only after it has been deposed.
+    """The test covers two cases. The old leader proposes the command either while it still believes
+    that it is the leader, or after it has been deposed.
     """
     cluster = StateCluster(tmp_path)
     old = await cluster.found(3)

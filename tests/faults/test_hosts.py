@@ -13,7 +13,8 @@ from tests.faults.nemeses import CLOCKS, DISKS, NETWORK
 from tests.faults.rounds import Round
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root]
-# Leader faults last long enough for the leader to step down. Other faults can be shorter.
+# Faults that target the leader must last long enough for it to step down. Other faults can be
+# shorter.
 LEADER_S, OTHER_S = 2.0, 1.0
 
 NEMESES = [*NETWORK, *CLOCKS, *DISKS]

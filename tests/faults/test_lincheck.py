@@ -140,7 +140,7 @@ def test_verdict_is_undecided_when_search_exceeds_step_limit() -> None:
 
 
 def brute_force_check(operations: list[Operation]) -> bool:
-    """Return True if the history is linearizable, by brute force straight from the definition."""
+    """Return True if the history is linearizable, using a brute-force check of the definition."""
     known = [o for o in operations if not isinstance(o.action, Unknown)]
     unknown = [o for o in operations if isinstance(o.action, Unknown)]
     for count in range(len(unknown) + 1):
@@ -192,7 +192,7 @@ def test_checker_agrees_with_brute_force_on_random_histories(history: list[Opera
 
 
 def simulated(count: int, seed: int) -> list[Operation]:
-    """Return a history of eight concurrent clients on a correct register, with lost responses."""
+    """Return a history of eight concurrent clients on a correct register, with some responses lost."""
     rng = random.Random(seed)
     free_at = [0.0] * 8
     moments = []
@@ -224,7 +224,7 @@ def simulated(count: int, seed: int) -> list[Operation]:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_checker_decides_histories_of_a_thousand_operations(seed: int) -> None:
+def test_checker_reaches_verdict_on_histories_of_a_thousand_operations(seed: int) -> None:
     history = simulated(1_000, seed)
     assert check_key("x", history).verdict is Verdict.GOOD
     acknowledged = [h.action for h in history if isinstance(h.action, Write)]

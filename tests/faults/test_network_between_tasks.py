@@ -48,7 +48,7 @@ def test_compose_services_find_each_other_before_and_after_host_reboot() -> None
         cluster.network.start_engine(1)
         cluster.start(agent)
         cluster.wait_ready(agent)
-        # Both tasks are found dead and are restarted in a recreated network.
+        # Both tasks are detected as dead, and are restarted after their network is recreated.
         cluster.wait_for("web finds db again", lambda: is_healthy(2))
 
 
@@ -96,7 +96,8 @@ def test_service_address_in_environment_reaches_the_service(tmp_path: Path) -> N
         for job in ("shop", "blog"):
             file = tmp_path / f"{job}.toml"
             file.write_text(ADDRESSES.format(job=job))
-            cluster.cube("run", str(file))  # returns once the checks of web and tool pass
+            # This returns once the health checks of `web` and `tool` pass.
+            cluster.cube("run", str(file))
         before = {task["id"]: task["attempt"] for task in cluster.tasks("web")}
         known = {task["id"] for task in cluster.tasks("db")}
         cluster.cube("stop", "shop.db.0")
@@ -110,7 +111,7 @@ def test_service_address_in_environment_reaches_the_service(tmp_path: Path) -> N
 
 def test_container_sharing_another_services_network_resolves_names() -> None:
     with networked(2) as cluster:
-        # web reaches client under the name tunnel
+        # `web` reaches `client` using the host name `tunnel`.
         cluster.cube("run", str(NAMES.with_name("partners.yaml")))
         for name in ("tunnel", "tunnel.partners.cube"):
             cluster.cube("exec", "partners.client.0", "--", "nc", "-w", "5", name, "8080")
@@ -163,7 +164,7 @@ def wait_for_answers(cluster: Networked, containers: list[Container]) -> None:
 def held_connections(
     cluster: Networked, containers: list[Container]
 ) -> Iterator[list[socket.socket]]:
-    """Hold connections from each container to db and from outside to each host.
+    """Keep connections open from each container to db, and from outside the cluster to each host.
 
     On exit, check that every connection still works.
     """
@@ -181,7 +182,9 @@ def held_connections(
             ask(sock)
 
 
-def test_dns_connections_and_published_ports_survive_agent_crashes(shop: Networked) -> None:
+def test_name_lookups_connections_and_published_ports_all_survive_agent_crashes(
+    shop: Networked,
+) -> None:
     """The agents are killed one at a time, and then two at once so that there is no leader."""
     containers = wait_for_web(shop)
     for container in containers:
@@ -201,7 +204,8 @@ def test_dns_connections_and_published_ports_survive_agent_crashes(shop: Network
             for number in away:
                 shop.wait_ready(shop.agents[number - 1])
     assert clients.failures == []
-    # Each container made hundreds of attempts. One that was in flight during a kill may fail.
+    # Each container made hundreds of connection attempts. An attempt that was in flight during a
+    # kill may fail.
     assert all(container.asked()[1] <= 1 for container in containers)
 
 
@@ -228,7 +232,7 @@ def test_connections_survive_switching_the_network_transport(shop: Networked) ->
             wait_for_answers(shop, containers)
 
 
-def test_status_and_why_name_a_node_blocked_by_firewalld(shop: Networked) -> None:
+def test_status_and_why_commands_identify_node_blocked_by_firewalld(shop: Networked) -> None:
     """The test installs an nftables table named firewalld that rejects the same traffic as
     firewalld's default zone.
     """
@@ -256,8 +260,12 @@ def test_every_container_has_an_egress_filter_on_its_interface(shop: Networked) 
         assert "hook egress" in container.rules()
 
 
-def test_rolling_update_fails_no_request_to_published_port(shop: Networked, tmp_path: Path) -> None:
-    """This holds both for clients that connect for every request and for keep-alive clients."""
+def test_no_request_to_published_port_fails_during_rolling_update(
+    shop: Networked, tmp_path: Path
+) -> None:
+    """This is true both for keep-alive clients and for clients that open a new connection for every
+    request.
+    """
     newer = tmp_path / "shop.yaml"
     newer.write_text(SHOP.read_text().replace('"v1"', '"v2"'))
     with Clients(shop.network, PUBLISHED, EVERYWHERE) as clients:
@@ -341,10 +349,11 @@ def is_git(cluster: Networked, host: int) -> bool:
         return False
 
 
-def test_traffic_avoids_dead_host_which_can_rejoin_as_a_new_node(shop: Networked) -> None:
+def test_traffic_avoids_dead_host_and_host_can_rejoin_as_new_node(shop: Networked) -> None:
     """New connections reach other tasks within seconds, and open connections are reset once the
-    node is marked down. After its removal, the host rejoins with an empty data directory. It gets
-    no task network while one of its addresses overlaps the network's range.
+    node is marked down. After the node is removed, its host rejoins with an empty data directory.
+    The host cannot join the task network as long as one of its addresses overlaps that network's
+    range.
     """
     shop.environment["CUBE_CLUSTER_NODE_GRACE"] = "3s"
     for agent in shop.agents:
@@ -363,7 +372,8 @@ def test_traffic_avoids_dead_host_which_can_rejoin_as_a_new_node(shop: Networked
         dead.kill()
         shop.run(3, "ip", "link", "set", "eth0", "down")
         for _ in range(20):
-            with containers[0].dial(web, 80) as sock:  # each must connect before the client timeout
+            # Each connection must succeed before the client times out.
+            with containers[0].dial(web, 80) as sock:
                 ask(sock)
         shop.wait_for("the open one is reset", lambda: is_reset(lost))
     shop.wait_for("it can be removed", lambda: shop.try_cube("node", "rm", dead.name))

@@ -42,7 +42,7 @@ def hosts(cluster: Networked, group: str) -> int:
 
 
 def pages(cluster: Networked, name: str) -> list[str]:
-    """Return the content of /page in each of the group's containers, skipping any that exit."""
+    """Return the content of /page in each of the group's containers, skipping exited containers."""
     found = []
     for agent in cluster.running():
         for container in cluster.containers(agent, name):

@@ -1,7 +1,8 @@
 """Tests that two instances of an at_most_one task never run at the same time.
 
-The task keeps sending its fencing token to a witness that no partition affects. The witness must
-never hear from two instances at once, whatever happens to the node, its agent or the leader.
+The task keeps sending its fencing token to a listener (the witness) that is unaffected by
+partitions. The witness must never hear from two instances at once, whatever happens to the node,
+its agent or the leader.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ class Witness:
         return [fence for fence, _ in itertools.groupby(fence for _, fence in list(self.heard))]
 
     def gap_s(self, before: int, after: int) -> float:
-        """Return the seconds between the last message with `before` and the first with `after`."""
+        """Return the seconds between the last message with token `before` and the first with `after`."""
         heard = list(self.heard)
         first_s = next(at_s for at_s, fence in heard if fence == after)
         return first_s - max(at_s for at_s, fence in heard if fence == before)
@@ -146,7 +147,7 @@ CASES: dict[str, Callable[[Agent, Agent], list[Agent]]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_at_most_one_task_never_overlaps_with_its_replacement_in_partition(
+def test_singleton_task_never_overlaps_with_its_replacement_during_partition(
     cluster: FaultCluster, witness: Witness, case: str
 ) -> None:
     network = cluster.network

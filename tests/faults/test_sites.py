@@ -47,7 +47,7 @@ checks = [{{ name = "up", type = "http", port = "http", interval = "200ms" }}]
 
 
 def import_proxy(engine: str) -> None:
-    """Import an image named IMAGE that contains busybox and the host's caddy binary."""
+    """Import a Docker image, tagged IMAGE, that contains busybox and the host's caddy binary."""
     caddy = shutil.which("caddy")
     assert caddy is not None
     client = docker.APIClient(base_url=engine, timeout=120)
@@ -100,7 +100,7 @@ class Site:
     def certificate(self) -> bytes | None:
         """Return the certificate that the proxy presents, or None if the connection fails.
 
-        A proxy drops connections at the moment when its configuration changes.
+        Failures are expected, because a proxy drops connections when its configuration changes.
         """
         try:
             with contextlib.closing(self._connect_tls()) as sock:
@@ -116,7 +116,7 @@ class Site:
 
 @contextlib.contextmanager
 def background_requests(site: Site) -> Iterator[list[object]]:
-    """Keep requesting the site during the block, and yield a list that collects the failures."""
+    """Keep requesting the site during the `with` block, and yield a list of the failures."""
     failures: list[object] = []
     stopped, count = threading.Event(), [0]
 
@@ -143,7 +143,7 @@ def background_requests(site: Site) -> Iterator[list[object]]:
 
 
 class Shop:
-    """A job with sites on two hosts. `text` is the content that it serves."""
+    """A test job that serves a site from two hosts. `text` is the content of the site."""
 
     def __init__(self, cluster: Networked, directory: Path) -> None:
         self.cluster = cluster
@@ -183,7 +183,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shop]:
         cluster.cube("cluster", "settings", f"ingress_image={IMAGE}")
         made = Shop(cluster, tmp_path_factory.mktemp("shop"))
         assert f"https://{HOST}" in made.run("one")
-        # No task needed a restart, although all started before the network existed.
+        # No task was restarted, even though the tasks started before the network existed.
         assert {task["attempt"] for task in cluster.tasks("proxy") + cluster.tasks("web")} == {1}
         yield made
         cluster.check_logs()
@@ -205,7 +205,7 @@ def test_no_site_request_fails_while_tasks_or_proxies_are_replaced(shop: Shop) -
     assert failures == []
 
 
-def test_proxy_serves_user_certificate_and_picks_up_its_replacement(shop: Shop) -> None:
+def test_proxy_serves_user_supplied_certificate_and_reloads_it_when_replaced(shop: Shop) -> None:
     before = shop.sites[0].certificate()
     assert before is not None
     for _ in range(2):
@@ -234,7 +234,7 @@ def test_site_is_served_and_proxy_can_restart_while_agent_is_down(shop: Shop) ->
     shop.wait()
 
 
-def test_why_names_node_where_another_program_uses_port_80(shop: Shop) -> None:
+def test_why_command_reports_node_on_which_another_program_uses_port_80(shop: Shop) -> None:
     cluster = shop.cluster
     cluster.cube("stop", INGRESS_JOB)
     assert f"job {INGRESS_JOB} is stopped" in cluster.cube("why", "shop")

@@ -40,12 +40,12 @@ def is_ready(host: SystemdHost) -> bool:
     return output == "node h1 is ready\n"
 
 
-def test_tasks_survive_restart_hang_crash_and_uninstall_of_systemd_agent() -> None:
+def test_tasks_keep_running_when_systemd_agent_restarts_hangs_crashes_or_is_uninstalled() -> None:
     with systemd_hosts(2) as [host, other]:
         output = host.cube("agent", "install", "--bind", "10.99.0.9", code=2)
         assert "10.99.0.9" in output
         host.run("chown", "nobody", CUBE)
-        for user in ("root", "cube"):  # even with --user, the unit runs the program once as root
+        for user in ("root", "cube"):  # even with --user, the systemd unit runs `cube` once as root
             output = host.cube("agent", "install", "--user", user, code=1)
             assert f"an account other than root can change {CUBE}" in output
         host.run("chown", "root", CUBE)
@@ -93,14 +93,14 @@ def test_tasks_survive_restart_hang_crash_and_uninstall_of_systemd_agent() -> No
         )
         _, task = pids(host)
 
-        # After an address change, the agent fails on every restart until it is given the new
-        # address.
+        # After the host's address changes, the agent fails to start until it is configured with the
+        # new address.
         moves = "ip addr del 10.99.0.1/24 dev eth0; ip addr add 10.99.0.5/24 dev eth0"
         host.run("sh", "-c", f"{moves}; systemctl restart cube", code=1)
         output = host.cube("agent", "install", "--advertise", "10.99.0.5")
         assert "node h1 is ready" in output
 
-        # A second host joins and does not retain the join token.
+        # A second host joins the cluster and must not keep the join token afterwards.
         assert "requires a join token" in other.cube(
             "agent", "install", "--join", "10.99.0.5", code=2
         )

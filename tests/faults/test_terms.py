@@ -1,4 +1,4 @@
-"""Tests for the leader and term of a five-host cluster while a minority is unreachable."""
+"""Tests for Raft leadership in a five-host cluster while a minority of hosts is unreachable."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.faults.registers import job
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root]
 
-AWAY_S = 2.0  # many election timeouts, so any election would have started
+AWAY_S = 2.0  # several election timeouts, which is long enough to trigger any election
 JSON = {"Content-Type": "application/json"}
 
 
@@ -58,7 +58,7 @@ def term_of(agents: list[Agent]) -> int:
 
 
 @pytest.mark.parametrize("how", AWAYS)
-def test_unreachable_minority_never_raises_the_term(five: FaultCluster, how: str) -> None:
+def test_unreachable_minority_never_increases_the_raft_term(five: FaultCluster, how: str) -> None:
     nemesis = Nemesis(five, random.Random(how), 0.0)
     leader = five.leader()
     minority = [agent for agent in five.agents if agent is not leader][:2]
@@ -78,7 +78,7 @@ def is_leader(agent: Agent) -> bool:
 
 
 @pytest.mark.parametrize("how", ["stopped", "isolated"])
-def test_returning_leader_becomes_follower_without_raising_the_term(
+def test_former_leader_rejoins_as_follower_without_increasing_the_term(
     five: FaultCluster, how: str
 ) -> None:
     nemesis = Nemesis(five, random.Random(how), 0.0)
@@ -95,8 +95,8 @@ def test_returning_leader_becomes_follower_without_raising_the_term(
 
 
 def test_isolated_leader_acknowledges_no_writes(five: FaultCluster) -> None:
-    """No write sent after the partition is acknowledged. Once the leader notices the partition, it
-    immediately reports writes as not applied, and they really are not.
+    """The leader must not acknowledge any write sent after the partition. Once it notices the
+    partition, it rejects writes immediately, and those writes must never be applied.
     """
     nemesis = Nemesis(five, random.Random(1), 0.0)
     old = five.leader()

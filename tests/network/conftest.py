@@ -19,7 +19,7 @@ def skip_reason() -> str:
 
 @pytest.fixture(scope="package")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    """Yield a lab with three hosts, one node on each, and four tasks.
+    """Yield a simulated network with three hosts, one node per host and four tasks.
 
     Tasks 1t2, 1t3 and 2t2 are in the network `shop`, and task 1t4 is in `blog`.
     """

@@ -1,8 +1,8 @@
-"""Simulated hosts in network namespaces, with tunnels and rules from the real adapter.
+"""Simulates hosts with network namespaces, configured by Cube's real network adapter.
 
-Each host is locked down. Its firewall drops everything that is not explicitly allowed, and
-rp_filter is 1. A task is an interface like those that Docker's macvlan driver creates. All servers
-and clients run in the test process.
+Each host is locked down: its firewall drops everything that is not explicitly allowed, and
+rp_filter is 1. A task is simulated by a macvlan interface, as Docker would create for a container.
+All servers and clients run in the test process.
 """
 
 from __future__ import annotations
@@ -65,9 +65,9 @@ STRICT = (
 
 
 class EchoServer:
-    """An echo server that greets each peer with its own name and the peer's address.
+    """An echo server that first sends each client the server's name and the client's address.
 
-    It closes a connection when it receives `end`.
+    The server closes a connection when it receives `end`.
     """
 
     def __init__(self) -> None:
@@ -143,7 +143,10 @@ def until(is_true: Callable[[], bool]) -> None:
 
 
 def echoes_large_payload(one: socket.socket) -> bool:
-    """Return True if a large payload is echoed intact, so full-size packets pass both ways."""
+    """Return True if a large payload is echoed intact.
+
+    This shows that full-size packets get through in both directions.
+    """
     data = bytes(range(256)) * 256
     sender = threading.Thread(target=one.sendall, args=(data,))
     sender.start()
@@ -156,14 +159,15 @@ def echoes_large_payload(one: socket.socket) -> bool:
 
 @dataclass
 class Cluster:
-    """The cluster state that all nodes share, from which plan() derives each node's configuration."""
+    """The cluster state shared by all nodes. plan() derives each node's configuration from it."""
 
     hosts: dict[int, str]  # advertise address, by node number
     keys: dict[int, str] = field(default_factory=dict)
     down: set[int] = field(default_factory=set)
     transport: Transport = Transport.WIREGUARD
     tasks: dict[str, tuple[int, DnsClient]] = field(default_factory=dict)
-    services: dict[int, tuple[Endpoint, ...]] = field(default_factory=dict)  # by service number
+    # endpoints, by service number
+    services: dict[int, tuple[Endpoint, ...]] = field(default_factory=dict)
     by_port: dict[int, tuple[PortEndpoints, ...]] = field(default_factory=dict)
     published: dict[tuple[Protocol, int], tuple[Endpoint, ...]] = field(default_factory=dict)
     host_ports: dict[int, tuple[HostPort, ...]] = field(default_factory=dict)
@@ -271,9 +275,13 @@ class Lab(Hosts):
         *,
         path: str = "",
     ) -> None:
-        """Create the hosts and start their nodes. `path` overrides PATH; sbin is always searched."""
+        """Create the hosts and start their nodes.
+
+        `path` overrides PATH, but the sbin directories are always searched.
+        """
         self._path = path or os.environ["PATH"]
-        # unique, because wireguard-go's sockets share a directory
+        # The name must be unique, because all wireguard-go processes keep their sockets in one
+        # directory.
         self.interface = f"t{os.getpid() % 100_000}x"
         self.directory = directory
         self.talk = EchoServer()
@@ -316,7 +324,7 @@ class Lab(Hosts):
         return Names(self.interface, number)
 
     def start(self, number: int, place: str = "") -> Node:
-        """Start or restart the node's adapter. `place` overrides the name of its directory."""
+        """Start or restart the node's network adapter. `place` overrides the directory name."""
         directory = str(self.directory / (place or f"n{number}"))
         address = self.cluster.hosts[number]
         argv = [
@@ -336,7 +344,7 @@ class Lab(Hosts):
         return msgspec.convert(self.nodes[number].do("look"), Mesh)
 
     def apply(self, *numbers: int) -> None:
-        """Apply the current plan on the given nodes, or on all nodes by default."""
+        """Apply the current network plan on the given nodes, or on all nodes by default."""
         targets = numbers or tuple(self.nodes)
         for number in targets:
             self.nodes[number].send("apply", self.cluster.plan(number))
@@ -344,7 +352,7 @@ class Lab(Hosts):
             self.nodes[number].answer()
 
     def tries(self, number: int) -> bool:
-        """Apply the current plan on the node, and return False if its host rejects it."""
+        """Apply the current network plan on the node. Return False if the host rejects the plan."""
         try:
             self.apply(number)
         except AssertionError:
@@ -352,9 +360,10 @@ class Lab(Hosts):
         return True
 
     def task(self, node: int, last: int, *networks: str) -> str:
-        """Add a task to the node and return its address.
+        """Add a task to the node and return the task's address.
 
-        The task listens on PORT over TCP and UDP, in a namespace named `NODEtLAST`.
+        The task listens on PORT over TCP and UDP. Its namespace is named after the node number and
+        the last byte of the address, for example `1t2`.
         """
         address, names = task_address(RANGE, node, last), self.names(node)
         space, host = self.space(f"{node}t{last}"), self.space(self.where[node])
@@ -374,7 +383,7 @@ class Lab(Hosts):
         return address
 
     def confine(self, node: int, last: int) -> None:
-        """Install the interface filter of a task."""
+        """Install the packet filter on a task's network interface."""
         install_filter(
             f"/run/netns/{self.space(f'{node}t{last}')}", task_address(RANGE, node, last)
         )
@@ -424,7 +433,7 @@ class Lab(Hosts):
         times: int = 1,
         timeout_s: float = REPLY_TIMEOUT_S,
     ) -> Counter[str]:
-        """Connect `times` times and return a count of each greeting or error type."""
+        """Connect `times` times and return how often each greeting or error type occurred."""
         results: Counter[str] = Counter()
         for _ in range(times):
             try:

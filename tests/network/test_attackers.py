@@ -32,7 +32,10 @@ RAW = (socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW)
 
 @pytest.fixture(scope="module", params=list(Transport))
 def lab(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    """Yield two hosts with no firewall of their own. Task 1t4 shares no network with other tasks."""
+    """Yield a lab of two hosts that have only Cube's firewall rules.
+
+    Task 1t4 shares no network with the other tasks.
+    """
     if reason := skip_reason():
         pytest.skip(reason)
     made = Lab(tmp_path_factory.mktemp("nodes"), {1: 1, 2: 2}, request.param)
@@ -57,7 +60,10 @@ def lab(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 
 
 def _add_bridge_container(lab: Lab) -> None:
-    """Add the namespace `bridge` behind host 1, with NAT as on an engine's default network."""
+    """Simulate a container on Docker's default bridge network on host 1, including NAT.
+
+    The container's namespace is named `bridge`.
+    """
     lab.run(1, "ip", "netns", "add", lab.space("bridge"))
     for where, line in (
         (1, f"ip link add docker0 type veth peer name eth0 netns {lab.space('bridge')}"),
@@ -78,7 +84,7 @@ def open_socket(lab: Lab, where: int | str, *kind: int) -> socket.socket:
 
 @contextlib.contextmanager
 def nothing_arrives(lab: Lab) -> Iterator[None]:
-    """Assert that no listener receives a datagram that the block sends."""
+    """Assert that no datagram sent inside the `with` block reaches a listener."""
     before = len(lab.talk.heard)
     yield
     # these probes take the same paths, so they arrive after the attack packets
@@ -103,12 +109,15 @@ def frame(source_mac: str, target_mac: str, payload: bytes, kind: int = 0x0800) 
 
 
 def vxlan(sender: int, receiver: int, packet: bytes) -> bytes:
-    """Return a VXLAN frame between the nodes with these numbers (RFC 7348)."""
+    """Return a VXLAN frame (RFC 7348) for the given source and destination node numbers."""
     return struct.pack("!II", 0x08 << 24, receiver << 8) + frame(mac(sender), mac(receiver), packet)
 
 
 def fragments(packet: bytes) -> tuple[bytes, bytes]:
-    """Split a packet near its end. A raw socket fills in each fragment's length and checksum."""
+    """Split a packet into two fragments near its end.
+
+    The raw socket that sends the fragments fills in their lengths and checksums.
+    """
     blocks = (len(packet) - 21) // 8
     first, last = (packet[:4] + struct.pack("!HH", 77, at) for at in (0x2000, blocks))
     cut = 20 + blocks * 8
@@ -120,7 +129,9 @@ def mac_of(lab: Lab, where: int | str, interface: str = "eth0") -> str:
 
 
 @pytest.mark.parametrize("source", ["clients", "bridge"])
-def test_outsider_cannot_reach_any_address_in_the_task_network(lab: Lab, source: str) -> None:
+def test_external_client_cannot_reach_any_address_in_the_task_network(
+    lab: Lab, source: str
+) -> None:
     targets = [(address, PORT) for address in TASK_TARGETS]
     targets += [(gate, port) for gate in (GATE1, GATE2) for port in (53, PROCESS_PORT)]
     with contextlib.ExitStack() as stack:
@@ -151,15 +162,15 @@ def test_task_reaches_other_tasks_only_if_they_share_a_network(lab: Lab) -> None
         assert lab.ask_udp("1t2", address).endswith(WEB)
 
 
-def test_host_reaches_every_task_and_tasks_reach_docker_bridge_containers(lab: Lab) -> None:
-    """Both are known limitations that are documented in docs/SECURITY.md."""
+def test_host_can_reach_every_task_and_tasks_can_reach_docker_bridge_containers(lab: Lab) -> None:
+    """These two kinds of access are known limitations, documented in docs/SECURITY.md."""
     for address in (*TASK_TARGETS, BLOG):
         assert lab.ask_udp(1, address).endswith(GATE1)
     with lab.listening("bridge", "container", "", PORT):
         assert lab.ask_udp("1t4", "172.17.0.2").startswith("container ")
 
 
-def test_outsider_cannot_spoof_task_address_at_published_port(lab: Lab) -> None:
+def test_external_client_cannot_spoof_task_address_on_published_port(lab: Lab) -> None:
     with nothing_arrives(lab), open_socket(lab, "clients") as udp:
         udp.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
         udp.bind((WEB, 0))
@@ -186,7 +197,7 @@ def test_bridge_container_cannot_pose_as_another_node(lab: Lab) -> None:
             raw.sendto(datagram(lab.address(2), target, TUNNEL_PORT, forged), (target, 0))
 
 
-def test_unresolved_peer_address_does_not_admit_packets_from_0_0_0_0(lab: Lab) -> None:
+def test_packets_from_zero_address_are_dropped_while_a_peer_is_unresolved(lab: Lab) -> None:
     """An unresolved peer has the placeholder address 0.0.0.0. The kernel accepts that source in
     broadcasts because DHCP needs it.
     """
@@ -216,7 +227,7 @@ def test_forged_fragment_is_not_reassembled_with_genuine_node_fragment(
     harmless = datagram(*ends, 9, bytes(len(forged)))
     with nothing_arrives(lab), open_socket(lab, source, *RAW) as raw:
         raw.sendto(fragments(datagram(*ends, port, forged))[0], (ends[1], 0))
-        # this refused connection gives the fragment time to arrive
+        # making a connection, which is refused, gives the fragment time to arrive
         lab.ask(source, lab.address(1), 9)
         with open_socket(lab, 2, *RAW) as node:
             for part in fragments(harmless):
@@ -231,9 +242,9 @@ def test_fragmented_datagram_reaches_a_task(lab: Lab) -> None:
             assert udp.recv(100).startswith(b"2t2 ")
 
 
-def test_process_cannot_send_tunnel_packets_as_replies(lab: Lab) -> None:
-    """Replies to a client that connected through another node carry a packet mark, and the client
-    chooses their destination port.
+def test_process_task_cannot_disguise_tunnel_packets_as_replies(lab: Lab) -> None:
+    """This attack is plausible for two reasons. Replies carry a packet mark if the client connected
+    through another node, and the client controls the port that the replies are sent to.
     """
     lab.cluster.published[Protocol.UDP, 8082] = (Endpoint(GATE2, PROCESS_PORT),)
     lab.apply()
@@ -243,7 +254,8 @@ def test_process_cannot_send_tunnel_packets_as_replies(lab: Lab) -> None:
         client.bind(("", INBOUND_PORT))
         client.sendto(b"?", (lab.address(1), 8082))
         assert process.recvfrom(1)[1] == (GATE1, INBOUND_PORT)
-        lab.run(1, "conntrack", "-D", "-p", "udp", "--dport", "8082")  # simulates expiry after 30 s
+        # simulates the conntrack entry expiring after 30 s
+        lab.run(1, "conntrack", "-D", "-p", "udp", "--dport", "8082")
         process.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, lab.names(2).tunnel.encode())
         packet_info = struct.pack("I4s4x", 0, socket.inet_aton(lab.address(2)))
         source = [(socket.SOL_IP, IP_PKTINFO, packet_info)]
@@ -252,8 +264,8 @@ def test_process_cannot_send_tunnel_packets_as_replies(lab: Lab) -> None:
 
 
 def test_tunnel_packet_to_a_broadcast_address_is_dropped(lab: Lab) -> None:
-    """The firewall rules open a process task's port before the node notices that the tunnel already
-    uses it.
+    """A process task may be given the port that the tunnel uses. The firewall opens that port
+    before the node notices the conflict.
     """
     before = lab.cluster.processes[2]
     lab.cluster.processes[2] = (*before, (Protocol.UDP, INBOUND_PORT))
@@ -266,8 +278,10 @@ def test_tunnel_packet_to_a_broadcast_address_is_dropped(lab: Lab) -> None:
         lab.apply(2)
 
 
-def test_local_account_cannot_query_resolver_from_loopback_addresses(lab: Lab) -> None:
-    """The resolver's limits are per address, and every account can use all of 127.0.0.0/8."""
+def test_local_user_cannot_query_resolver_from_loopback_addresses(lab: Lab) -> None:
+    """The resolver's limits apply per source address. Any local user could evade them by sending
+    from different addresses in 127.0.0.0/8.
+    """
     with lab.listening(1, "resolver", GATE1, 53), open_socket(lab, 1) as udp:
         udp.bind(("127.0.0.9", 0))
         with nothing_arrives(lab):
@@ -275,7 +289,7 @@ def test_local_account_cannot_query_resolver_from_loopback_addresses(lab: Lab) -
         assert lab.ask_udp(1, GATE1, 53) == f"resolver saw {GATE1}"
 
 
-def test_task_reaches_no_ipv6_port_after_the_host_enables_ipv6(lab: Lab) -> None:
+def test_task_cannot_connect_over_ipv6_after_the_host_enables_ipv6(lab: Lab) -> None:
     """Writing `net.ipv6.conf.all.disable_ipv6`, which `sysctl --system` may do, resets the setting
     on every interface.
     """
@@ -319,7 +333,7 @@ def test_task_cannot_take_its_neighbours_address(lab: Lab) -> None:
     assert lab.ask_udp("2t2", WEB, timeout_s=SILENCE_S) == f"1t2 saw {DB2}"
 
 
-def test_interface_filter_stops_a_task_that_knows_its_neighbours_mac(lab: Lab) -> None:
+def test_interface_filter_blocks_task_even_if_it_knows_its_neighbours_mac(lab: Lab) -> None:
     victim, gate = mac_of(lab, "1t2"), mac_of(lab, 1, lab.names(1).gateway)
     lab.confine(1, 4)
     with nothing_arrives(lab), open_socket(lab, "1t4", socket.AF_PACKET, socket.SOCK_RAW) as raw:
@@ -329,7 +343,7 @@ def test_interface_filter_stops_a_task_that_knows_its_neighbours_mac(lab: Lab) -
     assert lab.ask_udp("1t4", lab.address(1), 8080).startswith("2t2 ")
 
 
-def test_loopback_port_does_not_capture_other_loopback_addresses(lab: Lab) -> None:
+def test_port_on_localhost_does_not_capture_traffic_to_other_loopback_addresses(lab: Lab) -> None:
     port = HostPort(Protocol.TCP, 9001, Endpoint(WEB, PORT), "127.0.0.1")
     lab.cluster.loopback_ports = {1: (port,)}
     lab.apply()
@@ -338,7 +352,7 @@ def test_loopback_port_does_not_capture_other_loopback_addresses(lab: Lab) -> No
         assert {reply.split()[0] for reply in lab.ask(1, "127.0.0.53", 9001)} == {"host"}
 
 
-def test_private_host_port_is_open_to_its_own_host_only(lab: Lab) -> None:
+def test_private_host_port_is_reachable_only_from_its_own_host(lab: Lab) -> None:
     port = HostPort(Protocol.TCP, 9002, Endpoint(WEB, PORT), is_private=True)
     lab.cluster.host_ports = {1: (port,)}
     lab.apply()
@@ -361,8 +375,10 @@ def test_private_host_port_is_open_to_node_outside_the_task_network(lab: Lab) ->
         lab.apply()
 
 
-def test_docker_user_rules_hold_if_the_agent_starts_after_docker(lab: Lab) -> None:
-    """The jump to DOCKER-USER initially comes after Cube's rule, which is where older releases left it."""
+def test_docker_user_chain_still_applies_if_the_agent_starts_after_docker(lab: Lab) -> None:
+    """The test starts with the jump to DOCKER-USER after Cube's rule, because older releases left
+    the rules in that order.
+    """
     lab.run(1, "iptables", "-N", "DOCKER-USER")
     lab.run(1, "iptables", "-A", "FORWARD", "-j", "DOCKER-USER")
     lab.run(1, "iptables", "-A", "DOCKER-USER", "-s", CLIENT, "-j", "DROP")
@@ -390,7 +406,9 @@ def test_container_started_during_a_downgrade_keeps_its_network(lab: Lab) -> Non
 
 
 @pytest.mark.parametrize("other_peer", ["none", "without key", "with key"])
-def test_removed_node_that_keeps_running_reaches_no_task(lab: Lab, other_peer: str) -> None:
+def test_removed_node_cannot_reach_tasks_even_if_it_keeps_running(
+    lab: Lab, other_peer: str
+) -> None:
     def is_reached() -> bool:
         return lab.ask_udp("2t2", DB1, timeout_s=SILENCE_S).startswith("1t3")
 

@@ -1,4 +1,4 @@
-"""Tests for which ports are reachable from the LAN, from the host itself and from its tasks."""
+"""Tests for port reachability from the LAN, from the host itself and from tasks."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def test_published_port_prefers_tasks_on_the_same_host(lab: Lab) -> None:
 
 
 def test_published_port_is_reachable_from_host_including_via_localhost(lab: Lab) -> None:
-    """This must work whether or not the host runs one of the tasks."""
+    """A published port must be reachable whether or not the host runs one of the target tasks."""
     for host, address in (
         (1, "127.0.0.1"),
         (1, lab.address(1)),
@@ -67,7 +67,9 @@ def test_published_port_is_reachable_from_host_including_via_localhost(lab: Lab)
 
 
 def test_published_port_is_reachable_from_tasks_in_other_networks(lab: Lab) -> None:
-    """The client task may connect to its own host or to another host, wherever the target task runs."""
+    """The client task may connect to the port on its own host or on another host. Both must work,
+    no matter where the target task runs.
+    """
     for host, tasks in ((1, {"1t3"}), (2, {"2t2"}), (3, {"1t3", "2t2"})):
         replies = lab.ask("1t4", lab.address(host), 8080, times=6)
         assert {reply.split()[0] for reply in replies} <= tasks, (host, replies)
@@ -121,7 +123,7 @@ def test_outbound_task_traffic_uses_the_hosts_address(lab: Lab) -> None:
         assert set(lab.ask("1t2", CLIENT)) == {f"world saw {lab.address(1)}"}
 
 
-def test_lan_client_reaches_neither_tasks_nor_the_resolver(lab: Lab) -> None:
+def test_lan_client_cannot_reach_tasks_or_the_resolver(lab: Lab) -> None:
     route = ("ip", "route", "replace", node_network(RANGE, 1), "via", lab.address(1))
     lab.run("clients", *route)
     with lab.listening(1, "resolver", GATES[1], 53):
@@ -137,8 +139,8 @@ def test_tasks_still_reach_resolver_when_a_job_publishes_port_53(lab: Lab) -> No
 
 
 def test_lan_client_cannot_pose_as_another_node(lab: Lab) -> None:
-    """Tasks accept external traffic that another node forwards, so an attacker could try to imitate
-    that. The host's own firewall is open in this test.
+    """Tasks accept external traffic forwarded by another node, so an attacker could try to imitate
+    such traffic. The host's own firewall is open in this test.
     """
     lab.run(1, "iptables", "-I", "INPUT", "-j", "ACCEPT")
     to = f"type vxlan id 1 dstport {INBOUND_PORT} remote {lab.address(1)}"
@@ -160,8 +162,8 @@ def test_lan_client_cannot_pose_as_another_node(lab: Lab) -> None:
 
 @pytest.mark.parametrize("forged", [GATES[2], "10.214.0.9", "10.99.0.77"])
 def test_task_cannot_spoof_the_address_of_another_host(lab: Lab, forged: str) -> None:
-    """Host processes may reach all tasks, so spoofing a host's address would grant the same access.
-    rp_filter would prevent this, but not every host enables it.
+    """Processes on a host may reach all tasks, so a task that spoofed a host's address would gain
+    the same access. rp_filter would prevent the spoofing, but not every host enables it.
     """
     lab.run(1, "sysctl", "-qw", "net.ipv4.conf.all.rp_filter=0")
     received_before = len(lab.talk.heard)
@@ -180,7 +182,9 @@ def test_task_cannot_spoof_the_address_of_another_host(lab: Lab, forged: str) ->
 
 
 def test_task_cannot_reach_unpublished_ports_of_another_host(lab: Lab) -> None:
-    """This holds even for a daemon that listens on all addresses of a host whose own firewall is open."""
+    """The ports must be unreachable even if a daemon listens on all addresses and the host's own
+    firewall is open.
+    """
     lab.run(2, "iptables", "-I", "INPUT", "-j", "ACCEPT")
     with lab.listening(2, "sshd", "", 22):
         assert set(lab.ask("1t2", GATES[2], 22)) == {"ConnectionRefusedError"}

@@ -53,11 +53,12 @@ def is_reset(one: socket.socket) -> bool:
     return False
 
 
-def test_withdrawn_task_keeps_open_connections_but_gets_no_new_ones(lab: Lab) -> None:
+def test_removed_endpoint_keeps_open_connections_but_gets_no_new_ones(lab: Lab) -> None:
     set_endpoints(lab, *BOTH)
     with contextlib.ExitStack() as stack:
         held: dict[str, socket.socket] = {}
-        while len(held) < 4:  # to both tasks, via the service and from outside
+        # connect to both tasks, through the service address and from outside the cluster
+        while len(held) < 4:
             for where, address, port in (("1t2", SERVICE, PORT), ("clients", lab.address(3), 8090)):
                 one = stack.enter_context(lab.connection(where, address, port))
                 held.setdefault(one.recv(100).decode(), one)
@@ -81,7 +82,7 @@ def test_udp_client_with_fixed_source_port_moves_to_new_endpoint(lab: Lab) -> No
         until(partial(is_answered_by, ask, "2t2"))
 
 
-def test_service_can_have_more_endpoints_than_the_small_nftables_map_holds(lab: Lab) -> None:
+def test_service_works_when_its_endpoints_outgrow_the_small_nftables_map(lab: Lab) -> None:
     """Each endpoint is repeated to simulate many tasks. The service then shrinks again."""
     set_endpoints(lab, *BOTH * 7)
     for where, address, port in (("1t2", SERVICE, PORT), ("clients", lab.address(3), 8090)):
@@ -91,7 +92,7 @@ def test_service_can_have_more_endpoints_than_the_small_nftables_map_holds(lab: 
     assert {one.split()[0] for one in lab.ask("1t2", SERVICE, times=12)} == {"2t2"}
 
 
-def test_reapplying_the_same_network_plan_breaks_no_connection(lab: Lab) -> None:
+def test_reapplying_the_same_network_plan_does_not_break_connections(lab: Lab) -> None:
     set_endpoints(lab, *BOTH)
     with contextlib.ExitStack() as stack:
         held = [stack.enter_context(lab.connection("1t2", SERVICE)) for _ in range(8)]
@@ -102,7 +103,7 @@ def test_reapplying_the_same_network_plan_breaks_no_connection(lab: Lab) -> None
         assert replies <= {"1t3", "2t2"}
 
 
-def test_200_endpoint_changes_fail_no_connection(lab: Lab) -> None:
+def test_no_connection_fails_during_200_endpoint_changes(lab: Lab) -> None:
     set_endpoints(lab, *BOTH)
     failed: list[str] = []
     count, is_over = [0] * 4, threading.Event()
@@ -138,7 +139,7 @@ def test_200_endpoint_changes_fail_no_connection(lab: Lab) -> None:
     assert min(count) > 0
 
 
-def test_traffic_continues_without_agent_and_restarted_agent_adopts_network(lab: Lab) -> None:
+def test_traffic_continues_while_agent_is_down_and_after_it_restarts(lab: Lab) -> None:
     set_endpoints(lab, *BOTH)
     with lab.connection("1t2", DB2) as across, lab.connection("1t2", DB1) as near:
         for one in (across, near):
@@ -213,7 +214,8 @@ def test_connections_to_down_node_are_reset_and_new_ones_go_elsewhere(lab: Lab) 
         lab.cluster.services = {5: (Endpoint(DB1),)}
         lab.apply(1, 3)
         for one in (task, process, client):
-            until(partial(is_reset, one))  # rather than timing out after 15 minutes
+            # the connection is reset instead of timing out after 15 minutes
+            until(partial(is_reset, one))
         assert set(lab.ask("1t2", SERVICE)) == {f"1t3 saw {WEB}"}
     lab.run(2, "ip", "link", "set", "eth0", "up")
     lab.cluster.down = set()

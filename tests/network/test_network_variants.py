@@ -1,4 +1,4 @@
-"""Tests for other network setups, such as plain transport or several nodes on one host."""
+"""Tests for less common network setups, such as unencrypted transport or several nodes on one host."""
 
 from __future__ import annotations
 
@@ -128,7 +128,7 @@ def test_tasks_on_one_host_reach_each_other_without_wireguard_tools(tmp_path: Pa
         lab.close()
 
 
-def test_host_reports_a_reason_only_if_it_uses_userspace_wireguard(lab: Lab) -> None:
+def test_mesh_status_includes_a_reason_only_for_userspace_wireguard(lab: Lab) -> None:
     mesh = lab.look(1)
     assert mesh.kind in (MeshKind.KERNEL, MeshKind.USERSPACE)
     assert mesh.mtu == MTU
@@ -152,8 +152,8 @@ def test_tunnel_works_between_hosts_with_ipv6_addresses(lab: Lab) -> None:
 
 
 def test_node_with_emptied_data_directory_removes_its_old_interfaces(lab: Lab) -> None:
-    """The node comes back with a different number, and its old tunnel would otherwise keep holding
-    the port.
+    """The node rejoins with a different node number. If its old tunnel were not removed, the
+    tunnel's port would still be in use.
     """
     lab.nodes[3].kill()
     shutil.rmtree(lab.directory / "n3")
@@ -179,8 +179,8 @@ def test_node_with_emptied_data_directory_removes_its_old_interfaces(lab: Lab) -
 
 
 def test_single_node_cluster_creates_no_tunnel(lab: Lab) -> None:
-    """There is also no other resolver to fall back on. A DNS query is dropped rather than refused,
-    so that the client retries it.
+    """A single node also has no other resolver to fall back on. While its resolver is down, DNS
+    queries are dropped rather than refused, so that clients retry.
     """
     hosts = lab.cluster.hosts
     lab.cluster.hosts = {1: hosts[1]}

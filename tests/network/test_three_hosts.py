@@ -41,14 +41,14 @@ def test_host_process_reaches_services_on_other_hosts(lab: Lab) -> None:
     assert set(lab.ask(3, DB_SERVICE, times=24)) == {f"1t3 saw {gate}", f"2t2 saw {gate}"}
 
 
-def test_tasks_without_a_shared_network_cannot_connect_on_any_host(lab: Lab) -> None:
+def test_tasks_without_a_shared_network_cannot_connect_regardless_of_host(lab: Lab) -> None:
     replies = lab.ask("1t4", DB1) + lab.ask("1t4", DB2) + lab.ask("1t4", DB_SERVICE, times=4)
     assert set(replies) == {"ConnectionRefusedError"}
 
 
 def test_new_task_connects_as_soon_as_the_other_host_learns_of_it(lab: Lab) -> None:
-    """The task's first connection must not be refused, because the other host may learn of the task
-    a few milliseconds late.
+    """The other host may learn of the new task a few milliseconds late. It must not refuse the
+    task's first connection in the meantime.
     """
     lab.task(1, 5, "shop")
     lab.apply(1)
@@ -80,7 +80,9 @@ def test_dns_queries_fall_back_to_other_hosts_when_local_resolver_is_down(lab: L
 
 
 def test_one_running_resolver_serves_tasks_on_all_hosts(lab: Lab) -> None:
-    """No query may be lost by being forwarded to another node whose agent is also down."""
+    """A query must never be forwarded to a node whose agent is also down, because the query would
+    be lost.
+    """
     with lab.listening(3, "resolver 3", gateway(RANGE, 3), 53):
         for task, node, address in (("1t2", 1, WEB), ("2t2", 2, DB2)):
             replies = {lab.ask_udp(task, gateway(RANGE, node), 53) for _ in range(12)}

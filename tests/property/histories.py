@@ -50,8 +50,8 @@ NETWORK = NetworkSettings(enabled=True, range="10.212.0.0/14")
 
 @cache  # strategies are slow to construct
 def node_facts() -> st.SearchStrategy[NodeFacts]:
-    # Two nodes share a host, and therefore a port space, and nodes may move between hosts. Capacity
-    # never shrinks, because overcommitted() assumes that.
+    # Two nodes share a host, and therefore its ports. Nodes may move between hosts. A node's
+    # capacity never shrinks, because overcommitted() relies on that.
     return st.builds(
         lambda i, mesh, away: facts(
             f"n{i}",
@@ -87,7 +87,8 @@ def specs() -> st.SearchStrategy[JobSpec]:
             count=count,
             driver=driver,
             ports=port,
-            resources=Resources(cpu, (64 << 20) if cpu else 0, 0),  # also cover empty reservations
+            # also test tasks that reserve no resources
+            resources=Resources(cpu, (64 << 20) if cpu else 0, 0),
             command=(command,),
             mounts=tuple(
                 MountSpec(MountType.VOLUME, f"/{name}", name, shared=name + command == "vtwo")
@@ -242,9 +243,10 @@ def trust_bodies() -> st.SearchStrategy[c.Body]:
 
 
 def rotation_bodies() -> tuple[st.SearchStrategy[c.Body], ...]:
-    """Return strategies for the commands of a CA rotation to cluster key 0a… or 0b….
+    """Return strategies for the commands that rotate the CA and the cluster key.
 
-    One rotation may follow the other or replace it.
+    There are two rotations, to the keys 0a… and 0b…. The second may start after the first finishes
+    or replace it midway.
     """
     ids = st.sampled_from(["0a0a0a0a", "0a0a0a0a", "0b0b0b0b"])
 
@@ -520,7 +522,7 @@ def likely(draw: st.DrawFn, state: ClusterState) -> c.Body | None:
 
 
 def likely_run(draw: st.DrawFn, state: ClusterState) -> c.Body | None:
-    """Draw a command that starts a scheduled or manual run of the cron job, or ends its runs."""
+    """Draw a command that starts a scheduled or manual run of the cron job, or ends the job's runs."""
     found = state.job_named("c")
     if found is None or found.cron is None:
         return None

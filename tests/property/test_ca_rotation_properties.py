@@ -108,7 +108,10 @@ def test_ca_rotation_always_completes_without_locking_out_a_node(
 
 
 def check_secrets(world: World, cluster_key: bytes) -> None:
-    """Assert that secrets open with this key but not the old one, and have no extra versions."""
+    """Assert that the secrets can be decrypted with this key but not with the old key.
+
+    Also assert that no secret has extra versions.
+    """
     for name, (value, changes) in world.secrets.items():
         ref = StoredRef(StoredKind.SECRET, name)
         stored = world.state.stored[ref.key]
@@ -139,7 +142,7 @@ def test_certificate_forged_with_old_ca_is_rejected_once_rotation_begins() -> No
     assert forged("id-b") == "not the key of node b"
 
 
-def test_connection_from_old_ca_stays_rejected_during_second_rotation() -> None:
+def test_connection_authenticated_by_old_ca_is_still_rejected_in_second_rotation() -> None:
     world = World()
     a = world.nodes["a"]
     for _ in range(2):

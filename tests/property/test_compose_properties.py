@@ -1,4 +1,4 @@
-"""Property tests that any compose input yields either a job or a readable BadConfig.
+"""Property tests that converting any Compose file returns a job or raises a readable BadConfig.
 
 Every resulting job must also survive a round trip through TOML.
 """

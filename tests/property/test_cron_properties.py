@@ -26,7 +26,7 @@ ACTIONS = (
 
 
 class World(Crontab):
-    """A cluster with one cron job that records the due time of every scheduled run."""
+    """A simulated cluster with one cron job. It records when each scheduled run was due."""
 
     def __init__(self, period: int, overlap: Overlap, count: int) -> None:
         super().__init__("a", "b")
@@ -53,7 +53,8 @@ class World(Crontab):
             self.noted.note(self.before, step.state, step.events)
             self.before = step.state
         self.seen = len(self.steps)
-        assert plan == self.noted.plan(*args)  # change notifications must not affect it either
+        # change notifications must not affect the plan either
+        assert plan == self.noted.plan(*args)
         if plan.command is not None:
             self.proposed.append(plan.command)
         return plan.command
@@ -76,7 +77,7 @@ class World(Crontab):
             assert begun == []
             return
         assert after.cron.after_ms % self.period_ms == 0
-        # Every due time must be counted as started, skipped or missed.
+        # Every scheduled run must be counted as started, skipped or missed.
         (step,) = command.run_steps
         assert step.missed + 1 == min(decided, DUE_COUNTED_MAX)
         for run in begun:
@@ -114,7 +115,7 @@ def _check_runs_do_not_overlap(world: World) -> None:
 
 @settings(max_examples=examples(200), deadline=None)
 @given(st.data(), st.sampled_from(PERIODS), st.sampled_from(Overlap), st.integers(0, 2))
-def test_each_due_time_starts_at_most_one_run_across_leader_changes(
+def test_scheduled_run_never_starts_twice_across_leader_changes(
     data: st.DataObject, period: int, overlap: Overlap, count: int
 ) -> None:
     world = World(period, overlap, count)

@@ -75,9 +75,10 @@ class World(Machine):
         self.plans = 0
 
     def plan(self) -> int | None:
-        """Run the scheduler, apply its plan and return the time when it wants to run again.
+        """Run the scheduler, apply its plan and return the scheduler's next wake-up time.
 
-        Verdicts on failing deployments are dropped, so no deployment is rolled back or paused.
+        The scheduler's decisions about failing deployments are discarded, so no deployment is
+        rolled back or paused.
         """
         self.plans += 1
         seed = f"{self.seed}-{self.plans}"
@@ -110,7 +111,7 @@ class World(Machine):
         self.report(task.id, state, task.attempt, health=Health.HEALTHY, **changes)
 
     def settle(self, ms: int = 0) -> None:
-        """Plan and work until there is nothing left to do now or within the next `ms` milliseconds."""
+        """Run the scheduler and workers until no work is due within the next `ms` milliseconds."""
         ends_at_ms = self.now_ms + ms
         for _ in range(3_000):
             before = self.state
@@ -227,7 +228,10 @@ Moves = dict[tuple[str, int], tuple[str, str]]
 
 
 def predicted_moves(prediction: DryRun, name: str) -> Moves:
-    """Return the predicted (kind of move, node) by (group, slot), excluding in-place updates."""
+    """Return a map from (group, slot) to the predicted (kind of move, node).
+
+    In-place updates are excluded.
+    """
     [effect] = [item for item in prediction.jobs if item.job == name]
     found: Moves = {}
     for move in effect.moves:
@@ -264,7 +268,7 @@ def actual_moves(before: ClusterState, after: ClusterState, job_id: JobId) -> tu
 
 
 def waits_only_for_itself(world: World, name: str) -> bool:
-    """Return True if no task is unplaced and some group is waiting for its dependencies."""
+    """Return True if every task is placed but some group is waiting for its dependencies."""
     found = explain(world.state, world.now_ms, name)
     codes = {reason.code for item in found for reason in item.reasons}
     return "depends_on" in codes and all(item.kind != "unplaced" for item in found)

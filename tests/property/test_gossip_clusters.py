@@ -20,7 +20,7 @@ LEADER_GRACE_MS = 5_000
 
 
 def formed(seed: int, size: int, *, loss: float = 0.0) -> World:
-    """Return a converged cluster that has then run for a random few seconds."""
+    """Return a cluster that has converged and then run for a random number of seconds."""
     world = World(seed, size, loss=loss)
     world.run_until(world.all_alive, MINUTE_MS)
     world.run(5_000 + world.dice.randrange(3_000))
@@ -54,20 +54,20 @@ def test_all_nodes_detect_a_death_within_the_time_limit(
     assert max(times) <= max_ms, times
 
 
-def test_no_node_is_declared_dead_in_an_hour_of_five_percent_loss() -> None:
+def test_no_node_is_declared_dead_during_an_hour_of_5_percent_packet_loss() -> None:
     world = formed(1, 10, loss=0.05)
     world.run(60 * MINUTE_MS)
     assert world.verdicts(DEAD) == []
     assert world.all_alive()
 
 
-def test_no_node_is_declared_dead_in_ten_minutes_of_twenty_percent_loss() -> None:
+def test_no_node_is_declared_dead_during_ten_minutes_of_20_percent_packet_loss() -> None:
     world = formed(2, 5, loss=0.20)
     world.run(10 * MINUTE_MS)
     assert world.verdicts(DEAD) == []
 
 
-def test_gossip_without_udp_detects_real_deaths_and_no_false_ones() -> None:
+def test_gossip_without_udp_detects_failures_without_false_positives() -> None:
     world = formed(2, 5)
     world.has_udp = False
     world.run(10 * MINUTE_MS)
@@ -101,8 +101,8 @@ def test_gossip_membership_converges_after_partition_heals(size: int, duration_m
     assert world.run_until(world.all_alive, MINUTE_MS) <= 20_000
     world.run(MINUTE_MS)
     assert world.all_alive()
-    # Each side wrongly considered the other side dead. Correcting that must not cause new death
-    # verdicts.
+    # Each side of the partition wrongly considered the other side dead. No node may be declared
+    # dead while this is being corrected.
     late = [v for v in world.verdicts(DEAD) if v[0] > healed_ms + 5_000]
     assert late == []
 
@@ -128,7 +128,8 @@ def test_metadata_change_reaches_all_members() -> None:
     world.act("n004", lambda swim: swim.set_meta(world.now_ms, b"new"))
     member = NodeId("n004")
     world.run_until(
-        lambda: all(s.member(member).meta == b"new" for s in world.nodes.values()),  # type: ignore[union-attr] # all know it
+        # every node has received the new metadata
+        lambda: all(s.member(member).meta == b"new" for s in world.nodes.values()),  # type: ignore[union-attr]
         5_000,
     )
 
@@ -154,7 +155,7 @@ def test_restarted_node_rejoins_with_same_id_and_higher_incarnation(
         assert member.meta == b"meta of n002"
 
 
-def test_node_restarted_without_seeds_is_found_by_the_others() -> None:
+def test_node_restarted_without_join_addresses_is_rediscovered_by_its_peers() -> None:
     world = formed(8, 3)
     world.kill("n000")
     world.run(20_000)
@@ -162,7 +163,7 @@ def test_node_restarted_without_seeds_is_found_by_the_others() -> None:
     world.run_until(world.all_alive, 15_000)
 
 
-def test_node_keeps_retrying_until_its_seed_starts() -> None:
+def test_node_retries_joining_until_the_target_node_starts() -> None:
     world = World(9, 1)
     world.boot("n001")
     world.join("n001", "n005")
@@ -181,7 +182,7 @@ def test_graceful_leave_reaches_all_members_and_is_not_reported_as_death() -> No
     assert world.verdicts(DEAD) == []
 
 
-def test_paused_node_is_declared_dead_and_accuses_no_peer_on_resume() -> None:
+def test_paused_node_is_declared_dead_and_does_not_suspect_peers_after_resuming() -> None:
     world = formed(11, 5)
     world.stop("n004")
     world.run(15_000)

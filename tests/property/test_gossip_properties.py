@@ -116,8 +116,9 @@ steps = st.one_of(
 def test_swim_keeps_its_invariants_for_any_input_sequence(
     story: list[tuple[str, object]], seed: int
 ) -> None:
-    """The state machine never raises, its packets fit in a datagram, and its change events match
-    members(). Only the node itself can change its own state.
+    """The state machine must never raise an exception, its packets must fit in a datagram, and its
+    change events must match members(). A node's own membership state must not be changed by other
+    nodes.
     """
     swim = Swim(
         settings=GossipSettings(),
@@ -134,11 +135,14 @@ def test_swim_keeps_its_invariants_for_any_input_sequence(
         effects: list[Effect] = []
         match kind, value:
             case "packet", packet:
-                effects = swim.on_packet(now_ms, "h:1", packet)  # type: ignore[arg-type] # a step's value
+                # the type of the value depends on the action
+                effects = swim.on_packet(now_ms, "h:1", packet)  # type: ignore[arg-type]
             case "request", packet:
-                _, effects = swim.on_exchange(now_ms, "h:1", packet)  # type: ignore[arg-type] # a step's value
+                # the type of the value depends on the action
+                _, effects = swim.on_exchange(now_ms, "h:1", packet)  # type: ignore[arg-type]
             case "answer", packet:
-                effects = swim.on_answer(now_ms, "h:1", packet)  # type: ignore[arg-type] # a step's value
+                # the type of the value depends on the action
+                effects = swim.on_answer(now_ms, "h:1", packet)  # type: ignore[arg-type]
             case "stats", bytes(stats):
                 effects = swim.set_stats(now_ms, stats)
             case "meta", bytes(meta):

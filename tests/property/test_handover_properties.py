@@ -1,7 +1,7 @@
-"""Property tests for handing over volumes as jobs are stopped, removed and resubmitted.
+"""Property tests for passing volumes between tasks as jobs are stopped, removed and resubmitted.
 
-A new task must never write to the same data as a task that is still stopping, and all wanted tasks
-must eventually run.
+A new task must never write to a volume while an old task that uses it is still stopping. Every
+desired task must eventually run.
 """
 
 from __future__ import annotations
@@ -104,7 +104,9 @@ class World(Cluster):
 def test_new_task_waits_for_conflicting_old_task_and_eventually_runs(
     steps: list[tuple[Any, ...]],
 ) -> None:
-    world = World("a")  # with more nodes, a slot could need volumes on two of them and wait forever
+    # Use a single node. With more, a slot could need volumes on two different nodes and wait
+    # forever.
+    world = World("a")
     for what in steps:
         world.happen(what)
         world.plan()

@@ -163,7 +163,7 @@ def without_hostname_conflict(docker: dict[str, Any]) -> dict[str, Any]:
 
 
 def add_networking(draw: st.DrawFn, tree: dict[str, Any], static: Callable[[], int]) -> None:
-    """Add the aliases, networks, sites and port bindings that the group's network mode allows."""
+    """Add aliases, networks, sites and port bindings, if the group's network mode allows them."""
     mode = "host" if "docker" not in tree else tree["docker"].get("network_mode")
     for port in tree["ports"].values():
         if mode != "host" and draw(st.booleans()):
@@ -273,7 +273,7 @@ def groups(
 
 @st.composite
 def jobs(draw: st.DrawFn) -> dict[str, Any]:
-    """Draw a job tree that is valid by construction."""
+    """Draw a valid job definition, as nested dicts and lists."""
     job_type = draw(enum_values(JobType))
     names = draw(st.lists(NAMES, min_size=1, max_size=3, unique=True))
     used = iter(range(1024, 2048))
@@ -369,7 +369,7 @@ def test_mutated_job_file_yields_spec_or_config_error(tree: dict[str, Any], data
 
 @given(ANYTHING)
 @settings(max_examples=examples(200), deadline=None)
-def test_arbitrary_tree_as_job_file_yields_spec_or_config_error(tree: object) -> None:
+def test_arbitrary_nested_data_as_job_file_yields_spec_or_config_error(tree: object) -> None:
     check_parses(tree)
     check_parses({"name": "a", "type": "service", "groups": tree})
     check_parses({"name": "a", "type": "cron", "cron": tree, "groups": {"web": tree}})
@@ -391,7 +391,7 @@ def test_arbitrary_bytes_as_job_file_yield_spec_or_config_error(data: bytes | st
     })})
 )  # fmt: skip
 @settings(max_examples=examples(200), deadline=None)
-def test_arbitrary_task_in_book_format_yields_spec_or_config_error(tree: object) -> None:
+def test_arbitrary_input_to_book_api_task_parser_yields_spec_or_config_error(tree: object) -> None:
     spec = outcome(book_task, tree)
     if isinstance(spec, JobSpec):
         assert parse_tree(render(spec)) == spec

@@ -23,7 +23,7 @@ def schema_errors(tree: object) -> list[str]:
 
 @settings(max_examples=examples(200), deadline=None)
 @given(jobs())
-def test_schema_accepts_parsed_job_as_written_and_with_all_defaults(tree: dict[str, Any]) -> None:
+def test_schema_accepts_valid_job_with_or_without_explicit_defaults(tree: dict[str, Any]) -> None:
     try:
         spec = parse_tree(tree)
     except BadConfig:

@@ -1,7 +1,8 @@
 """Property tests that bootstrap_expect creates exactly one cluster under any interleaving.
 
-A cluster must form as soon as all nodes can communicate. All disks but one may also be lost. In
-that case the nodes may fail to form a cluster, and report why, but they must still never form two.
+A cluster must form as soon as all nodes can communicate. The tests may also wipe the disks of all
+nodes but one. The nodes may then fail to form a cluster and report the reason, but they must never
+form two clusters.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ Step = tuple[str, int, int]  # (action, node, other node)
 class Node:
     """A bootstrapping node with a persistent disk.
 
-    Its views of the other nodes are lost when it crashes. Each view is read in a separate step, so
-    the node may act on stale views.
+    A crash erases everything the node knows about the other nodes. The node queries its peers one
+    at a time, so it may act on stale information.
     """
 
     def __init__(self, number: int, order: list[int], expect: int) -> None:
@@ -129,8 +130,8 @@ def stories(draw: st.DrawFn) -> tuple[list[int], list[Step]]:
         number,
         number,
     )
-    # Favor complete read-then-act sequences and whole rounds of them, or no node would ever know
-    # enough to act.
+    # Favor sequences in which a node queries all its peers and then acts, and rounds in which every
+    # node does so. With purely random actions, no node would ever know enough to act.
     read_then_act = number.map(lambda n: [*(("read", n, o) for o in range(count)), ("act", n, n)])
     rounds = st.permutations(range(count)).map(
         lambda order: [

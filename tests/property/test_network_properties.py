@@ -1,4 +1,4 @@
-"""Property tests that the task network routes packets as designed after any history."""
+"""Property tests that the task network routes packets correctly after any sequence of changes."""
 
 from __future__ import annotations
 
@@ -50,7 +50,10 @@ def fresh() -> MeshCluster:
 
 
 def apply_step(cluster: MeshCluster, step: Step) -> None:
-    """Apply one random step to the cluster. Half of all steps place a task or report it running."""
+    """Apply one random change to the cluster.
+
+    Half of the changes place a task or report that a task is running.
+    """
     what, which, how, more = step
     name, node = JOBS[which % 2], f"id-{NODES[more % len(NODES)]}"
     found = cluster.state.job_named(name)
@@ -105,7 +108,10 @@ class Packets:
         return f"10.212.{self.state.nodes[task.node_id].number}.{task.number or 1}"
 
     def arrive(self, networks: tuple[str, ...], protocol: Protocol, to: Endpoint) -> TaskId | None:
-        """Return the id of the task that receives packets for this endpoint, or None if rejected."""
+        """Return the id of the task that receives packets for this endpoint.
+
+        Return None if the packets are rejected.
+        """
         number = int(to.address.split(".")[2])
         (target_plan,) = [one for one in self.plans.values() if one.number == number]
         holders = [task for task in self.state.tasks.values() if not task.released]
@@ -127,9 +133,10 @@ class Packets:
     def to_service(
         self, from_: NodeId, networks: tuple[str, ...], job_id: JobId, group_: str, port: int
     ) -> set[TaskId | None]:
-        """Return the tasks that a service's connections can reach from the given node and networks.
+        """Return the tasks that a client reaches when it connects to the service.
 
-        None in the result stands for a rejected connection.
+        The client is on the given node and in the given networks. None in the result stands for a
+        rejected connection.
         """
         (service,) = [
             one for one in self.plans[from_].services if (one.job_id, one.group) == (job_id, group_)
@@ -144,8 +151,9 @@ class Packets:
     def backends(self, job_id: JobId, group_: str) -> list[Task]:
         """Return the group's tasks that are eligible to receive traffic.
 
-        A backend is serving, is meant to run, and is on a node that is in the task network and not
-        down. Backends on suspect nodes are used only if there are no others.
+        A task is eligible if it is serving and is supposed to be running. Its node must be in the
+        task network and must not be down. Tasks on suspect nodes are used only if there are no
+        others.
         """
         return [
             task
@@ -166,7 +174,7 @@ class Packets:
 
 
 def for_any_history(check: Callable[[Packets], None]) -> None:
-    """Run `check` after random histories, with random sets of suspect nodes."""
+    """Run `check` on randomly generated cluster states, with random sets of suspect nodes."""
 
     @settings(max_examples=examples(120), deadline=None)
     @given(STEPS, st.sets(st.sampled_from([NodeId(f"id-{name}") for name in NODES]), max_size=3))

@@ -48,7 +48,7 @@ def specs(name: str) -> st.SearchStrategy[JobSpec]:
 
 
 def cluster(nodes: int, jobs: list[JobSpec], dead: int) -> Machine:
-    """Return a cluster running the given jobs, in which every `dead`-th task has not started."""
+    """Return a cluster that runs the given jobs. One in every `dead` tasks has not started."""
     machine = Machine()
     for number in range(nodes):
         capacity = Resources(2000 + 1000 * (number % 2), 1 << 30, 0)
@@ -67,7 +67,10 @@ def cluster(nodes: int, jobs: list[JobSpec], dead: int) -> Machine:
 
 
 def keeps_availability(state: ClusterState, tasks: tuple[Task, ...]) -> bool:
-    """Return True if each service group keeps count − parallelism serving tasks without `tasks`."""
+    """Return True if stopping `tasks` would leave enough serving tasks in each service group.
+
+    A group needs at least `count - parallelism` serving tasks.
+    """
     gone = {task.id for task in tasks}
     for task in tasks:
         of_job = state.jobs[task.job_id]
@@ -81,7 +84,8 @@ def keeps_availability(state: ClusterState, tasks: tuple[Task, ...]) -> bool:
             for other in state.tasks_of_job(task.job_id)
             if other.group == task.group and other.live and other.serving and other.id not in gone
         }
-        # Count a victim that is not serving as if it were, because it may be about to.
+        # A preempted task that is not serving yet still counts as a loss, because it may be about
+        # to start serving.
         idle = sum(
             1
             for victim in tasks
@@ -199,7 +203,7 @@ def test_repeated_preemption_respects_availability_limits_and_terminates(
 
 
 def obey(machine: Machine) -> bool:
-    """Stop or start one task as desired. Return False if there was nothing to do."""
+    """Move one task to its desired state. Return False if there was nothing to do."""
     for task in sorted(machine.state.tasks.values(), key=lambda task: task.id):
         if task.ended:
             continue

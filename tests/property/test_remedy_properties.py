@@ -18,7 +18,10 @@ from tests.support.examples import examples
 
 
 def check(state: ClusterState, now_ms: int, name: str) -> int:
-    """Assert that each suggestion places the tasks it promises, and return the number checked."""
+    """Assert that following each suggestion places the promised tasks.
+
+    Return the number of suggestions checked.
+    """
     job_ = state.job_named(name)
     assert job_ is not None
     requests = {(w.group, w.slots): w for w in reconcile(state, job_, now_ms).requests}
@@ -31,7 +34,8 @@ def check(state: ClusterState, now_ms: int, name: str) -> int:
         for found in try_remedies(Simulation(state, now_ms), job_, explanation, ideas):
             world = World(f"seed-{found.remedy.told}", state, now_ms)
             world.do(found.remedy.body)
-            # Use the peak, because an ongoing rollout may stop some of the tasks again later.
+            # Track the peak number of placed tasks, because an ongoing rollout may stop some of
+            # them later.
             best = 0
             for _ in range(80):
                 before, wake_at_ms = world.state.tasks, world.plan()
@@ -45,7 +49,7 @@ def check(state: ClusterState, now_ms: int, name: str) -> int:
 
 
 @pytest.mark.parametrize("seed", range(examples(60)))
-def test_applying_a_why_suggestion_places_the_promised_tasks(seed: int) -> None:
+def test_following_a_why_command_suggestion_places_the_promised_tasks(seed: int) -> None:
     rng = random.Random(seed)
     past = random_cluster(rng)
     for _ in range(4):

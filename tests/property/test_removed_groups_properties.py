@@ -37,7 +37,7 @@ event_lists = st.lists(
 class World(Cluster):
     """A cluster with one group that is renamed repeatedly.
 
-    Each plan that stops the old group's tasks is checked against the new group's health.
+    Whenever a plan stops tasks of the old group, the new group's health is checked.
     """
 
     def __init__(self, count: int, update: UpdatePolicy) -> None:
@@ -93,7 +93,7 @@ class World(Cluster):
 
 @given(st.integers(1, 4), updates, event_lists)
 @settings(max_examples=examples(150), deadline=None, suppress_health_check=list(HealthCheck))
-def test_renamed_groups_old_tasks_stop_only_after_new_tasks_serve(
+def test_renaming_a_group_stops_old_tasks_only_after_new_tasks_are_serving(
     count: int, update: UpdatePolicy, steps: list[tuple[Any, ...]]
 ) -> None:
     world = World(count, update)

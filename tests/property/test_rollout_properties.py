@@ -78,7 +78,8 @@ def check_fast_paths(state: ClusterState, now_ms: int) -> None:
         assert reconcile(state, job, now_ms, is_well_placed=True) == reconcile(state, job, now_ms)
         for is_tallied in (False, True):
             if is_tallied:
-                state.tally_of_job(job.id)  # as is done for jobs with many tasks
+                # cache the task counts, as the scheduler does for large jobs
+                state.tally_of_job(job.id)
             quick = quick_check(state, job, now_ms, draining_nodes(state))
             if quick is None:
                 continue
@@ -105,9 +106,10 @@ def check_nothing_is_to_be_done(state: ClusterState, job: Job, now_ms: int, wait
 
 
 class World(Cluster):
-    """A cluster with one service whose availability is checked after every plan.
+    """A cluster with one service. The service's availability is checked after every plan.
 
-    If `count` is None, the group runs on every node, alongside a second group with a fixed count.
+    If `count` is None, the service's group runs on every node, and the job has a second group with
+    a fixed count.
     """
 
     def __init__(self, count: int | None, update: UpdatePolicy) -> None:
@@ -195,7 +197,8 @@ class World(Cluster):
                 self.change_leader()
             case ("obey", only):
                 self.obey_some(only)
-            # crash: restarts are exhausted; sick: health checks fail
+            # "crash" means that the task has run out of restarts; "sick" means that its health
+            # checks fail
             case ("crash" | "sick", number):
                 running = [task for task in self.tasks() if task.state is TaskState.RUNNING]
                 if running:
@@ -204,7 +207,7 @@ class World(Cluster):
                         self.report(task.id, "running", health=Health.UNHEALTHY)
                     elif task.desired is Desired.RUN:
                         self.fail(task)
-            case ("refuse", reason):  # rejected by whichever node was just assigned a task
+            case ("refuse", reason):  # a node rejects the task that was just assigned to it
                 for task in [one for one in self.tasks() if one.state is TaskState.SCHEDULED]:
                     is_second = task.placed_reason == "failed" and reason not in TRANSIENT
                     state = "failed" if is_second else "rejected"
@@ -260,7 +263,9 @@ def test_rollout_respects_availability_limit_and_eventually_succeeds(
         world.happen(("undrain", name))
         world.happen(("open", name))
         world.happen(("up", name))
-    world.now_ms += 1  # failures in the same millisecond as the resume would still count
+    # otherwise, earlier failures would have the same timestamp as the resume command and would
+    # still count
+    world.now_ms += 1
     world.submit(world.spec("one"))
     world.do(c.SteerDeployment("web", world.web.version, DeploymentAction.RESUME))
     world.roll(8 * 3_600_000)

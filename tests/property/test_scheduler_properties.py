@@ -1,4 +1,8 @@
-"""Property tests that the scheduler is exact and deterministic, never overcommits and settles."""
+"""Property tests for the scheduler.
+
+The scheduler must match a naive implementation, be deterministic, never overcommit a node and
+eventually stop making changes.
+"""
 
 from __future__ import annotations
 
@@ -199,7 +203,7 @@ seeds = st.lists(node_facts(), min_size=1, max_size=8)
 
 
 def happen(machine: Machine, what: c.Body | str) -> None:
-    """Apply a command, or simulate the task reports or passage of time that `what` names."""
+    """Apply the event `what`, which is a command, a set of task reports or the passage of time."""
     if not isinstance(what, str):
         machine.do(what)
         return
@@ -232,7 +236,7 @@ def requests_of(state: ClusterState, now_ms: int) -> list[PlacementRequest]:
 
 
 def check_choices(state: ClusterState, now_ms: int, plan: Plan) -> None:
-    """Assert that every placement matches a naive scan of all nodes for each task."""
+    """Assert that each task is placed on the node that a naive scan of all nodes would choose."""
     naive = NaiveCluster(state)
     placed = list(plan.command.placements) if plan.command else []
     nodes = plan.command.nodes if plan.command else ()
@@ -271,7 +275,7 @@ def check_choices(state: ClusterState, now_ms: int, plan: Plan) -> None:
 
 
 def check_applies(machine: Machine, plan: Plan) -> None:
-    """Assert that the plan applies cleanly and that planning again places nothing more."""
+    """Assert that the plan applies cleanly and that a second plan places no further tasks."""
     if plan.command is not None:
         assert len(codec.encode(plan.command)) <= PLAN_BYTES_MAX
         outcome = machine.do(plan.command)
@@ -288,7 +292,7 @@ def check_applies(machine: Machine, plan: Plan) -> None:
 
 @settings(max_examples=examples(60), deadline=None)
 @given(seeds, st.lists(bodies, min_size=1, max_size=14))
-def test_placements_match_naive_scheduler_and_caching_changes_nothing(
+def test_placements_match_naive_scheduler_with_and_without_caching(
     nodes: list[c.RegisterNode], steps: list[c.Body | str]
 ) -> None:
     machine = Machine()
@@ -338,7 +342,7 @@ submissions = specs.map(lambda spec: c.SubmitJob(spec, JobId(f"job-{spec.name}")
         [("REQUESTS_MAX", 1), ("REQUESTS_MAX", 2), ("PLANNED_MAX", 3), ("PLANNED_MAX", 7)]
     ),
 )
-def test_plan_made_ahead_of_an_uncommitted_plan_applies_cleanly(
+def test_plan_computed_before_previous_plan_commits_still_applies_cleanly(
     nodes: list[c.RegisterNode], steps: list[list[c.Body | str]], bound: tuple[str, int]
 ) -> None:
     """Both plans are computed from the same state and applied in order. No part of them may be
@@ -400,7 +404,7 @@ def test_placements_match_naive_scheduler_when_tasks_outnumber_nodes(
 
 @settings(max_examples=examples(60), deadline=None)
 @given(seeds, specs, st.sets(node_ids, max_size=4))
-def test_placer_chooses_failing_nodes_last_like_the_naive_scheduler(
+def test_placer_ranks_failing_nodes_last_as_the_naive_scheduler_does(
     nodes: list[c.RegisterNode], spec: JobSpec, trouble: set[NodeId]
 ) -> None:
     machine = Machine()

@@ -1,4 +1,7 @@
-"""Long seeded random walks that test the scheduler on larger clusters than Hypothesis builds."""
+"""Tests that run the scheduler through long, reproducible sequences of random events.
+
+The clusters are larger than those that Hypothesis generates.
+"""
 
 from __future__ import annotations
 
@@ -139,9 +142,9 @@ def check_columns(state: ClusterState, now_ms: int) -> None:
 
 @pytest.mark.parametrize("seed", range(examples(30)))
 def test_scheduler_invariants_hold_over_long_random_walk(seed: int) -> None:
-    """At each step, placements must match the naive scheduler, and caching must not change the
-    plan, with or without change notifications. No placement may be rejected and no resource
-    assigned twice.
+    """After each event, placements must match those of the naive scheduler. Caching must not change
+    the plan, with or without change notifications. No placement may be rejected, and no resource
+    may be assigned twice.
     """
     rng = random.Random(seed)
     machine = Machine()

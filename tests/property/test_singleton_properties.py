@@ -1,11 +1,12 @@
 """Property tests that an at_most_one group never runs two tasks at once.
 
-The guarantee must hold through partitions, crashes, restarts and leader changes, and when the job
-is removed and resubmitted or its group is renamed.
+The guarantee must hold through partitions, crashes, restarts and leader changes. It must also hold
+when the job is removed and resubmitted, and when the group is renamed.
 
 Three nodes run in virtual time with the real state machine, scheduler, liveness tracker and
-workers. Their clock rates differ by as much as singleton.py allows. Tasks stop as late as possible:
-every stop takes its full timeout, and the supervisor enforces the lease of a dead agent's tasks.
+workers. Their clock rates differ by as much as singleton.py allows. Tasks stop as late as possible,
+always using their full stop timeout. If an agent dies, the supervisor stops its tasks when the
+lease expires.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class Running:
     attempt: int
     fence: int
     lease: LaunchLease
-    ends_at_ms: int | None = None  # set when a stop is requested; on the node's clock
+    ends_at_ms: int | None = None  # stop deadline on the node's clock, set when a stop is requested
     stop_token: int = 0
 
 
@@ -57,8 +58,8 @@ class Node:
     view: ClusterState  # the state that this node has applied
     worker: Worker | None = None
     leased_from_ms: int | None = None  # contents of the lease file
-    heard: bool = True  # outgoing messages are delivered
-    hears: bool = True  # incoming messages are delivered
+    heard: bool = True  # whether the node's outgoing messages are delivered
+    hears: bool = True  # whether the node's incoming messages are delivered
     beat_at_ms: int = 0
     tasks: dict[TaskId, Running] = field(default_factory=dict)
     ended: dict[TaskId, Observation] = field(default_factory=dict)
@@ -94,7 +95,7 @@ class World:
             Node(name, rate, self.machine.state) for name, rate in zip(NAMES, rates, strict=True)
         ]
         self.plans = 0
-        self.fences: list[int] = []  # fencing token of each task start
+        self.fences: list[int] = []  # the fencing token used each time a task was started
         for node in self.nodes:
             self.boot(node)
         self.elect(self.nodes[0])
@@ -167,7 +168,7 @@ class World:
             self.machine.do(plan.command)
 
     def live(self, node: Node) -> None:
-        """Run the agent's loop once: apply the state, send a heartbeat and step the worker."""
+        """Run one iteration of the agent: apply the state, send a heartbeat and run the worker."""
         local_ms = self.clock_ms(node)
         assert node.worker is not None
         if self.reaches(node) and node.view is not self.machine.state:
@@ -237,7 +238,7 @@ class World:
         return node.ended.get(task_id, gone)
 
     def supervise(self, node: Node) -> None:
-        """End the tasks whose stop timeout or lease has expired, as the supervisor does."""
+        """Kill the tasks whose stop timeout or lease has expired, as the supervisor does."""
         local_ms = self.clock_ms(node)
         for task_id, task in list(node.tasks.items()):
             from_ms = max(task.lease.from_ms, node.leased_from_ms or 0)

@@ -33,7 +33,7 @@ def run(entries: list[c.Entry], state: ClusterState | None = None) -> ClusterSta
 
 @settings(max_examples=examples(300), deadline=None)
 @given(histories())
-def test_any_command_in_any_order_keeps_every_invariant(entries: list[c.Entry]) -> None:
+def test_invariants_hold_for_any_sequence_of_commands(entries: list[c.Entry]) -> None:
     state = ClusterState()
     for entry in entries:
         before = state
@@ -45,10 +45,10 @@ def test_any_command_in_any_order_keeps_every_invariant(entries: list[c.Entry]) 
         assert violations(state) == []
         assert overcommitted(state) == []
         for job_id in state.tasks_by_job:
-            # cache a tally, so that the next state updates it incrementally
+            # cache the job's task counts, so that the next state updates them incrementally
             state.tally_of_job(job_id)
         for job_id in {*before.tasks_by_job, *state.tasks_by_job}:
-            # readers assume that the same id object means unchanged tasks
+            # callers assume that the tasks are unchanged if ids_of_job() returns the same object
             if before.ids_of_job(job_id) is state.ids_of_job(job_id):
                 assert before.tasks_of_job(job_id) == state.tasks_of_job(job_id)
         for id_, task in state.tasks.items():
@@ -73,7 +73,7 @@ def test_any_command_in_any_order_keeps_every_invariant(entries: list[c.Entry]) 
 
 @settings(max_examples=examples(100), deadline=None)
 @given(histories(), st.integers(0, 40))
-def test_full_replay_equals_snapshot_plus_remaining_entries(
+def test_replaying_full_log_gives_same_state_as_snapshot_plus_later_entries(
     entries: list[c.Entry], cut: int
 ) -> None:
     head, tail = entries[:cut], entries[cut:]
@@ -86,7 +86,7 @@ def test_full_replay_equals_snapshot_plus_remaining_entries(
 
 @settings(max_examples=examples(100), deadline=None)
 @given(histories(), st.data())
-def test_applying_a_command_twice_has_no_further_effect(
+def test_applying_a_command_a_second_time_has_no_effect(
     entries: list[c.Entry], data: st.DataObject
 ) -> None:
     state = run(entries)

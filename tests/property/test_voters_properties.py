@@ -1,8 +1,8 @@
 """Property tests for changes to the set of Raft voters.
 
-Changes are interrupted at every step, and nodes die and return between steps. No step may lose a
-quorum that the cluster had, and the number of voters must reach its target when enough nodes are
-alive.
+Membership changes are interrupted at every stage, and nodes fail and recover in between. A change
+must never cause the cluster to lose its quorum. The number of voters must reach its target when
+enough nodes are alive.
 """
 
 from __future__ import annotations
@@ -33,7 +33,10 @@ STEPS_MAX = 60  # far more steps than any membership change needs
 
 
 class World:
-    """A model cluster and its leader's view of it, in which a down node appears as silent."""
+    """A model of a cluster and of the leader's view of it.
+
+    The leader sees only how long each node has been silent, not whether the node is down.
+    """
 
     def __init__(self, voters_max: int) -> None:
         self.voters_max = voters_max
@@ -104,7 +107,7 @@ class World:
                 self.leader = sorted(candidates)[0]
 
     def run(self) -> list[Step]:
-        """Apply membership steps until none is left, checking that each one keeps the quorum."""
+        """Apply membership changes until none is needed, checking that each preserves the quorum."""
         steps: list[Step] = []
         while True:
             self.elect()
@@ -140,7 +143,7 @@ def worlds(draw: st.DrawFn) -> World:
 
 @given(worlds())
 @settings(max_examples=examples(600), deadline=None)
-def test_no_membership_step_loses_the_quorum(world: World) -> None:
+def test_membership_change_never_causes_loss_of_quorum(world: World) -> None:
     if world.is_available:
         world.run()
         assert world.is_available
@@ -151,7 +154,7 @@ def test_no_membership_step_loses_the_quorum(world: World) -> None:
 def test_voter_count_reaches_its_target_when_enough_nodes_are_alive(
     world: World, data: st.DataObject
 ) -> None:
-    """The target is also reached when starting from a half-finished membership change."""
+    """The voter count must reach its target even if a membership change was left half-finished."""
     if not world.is_available:
         return
     for _ in range(data.draw(st.integers(0, 3))):
@@ -184,10 +187,10 @@ EVENTS = st.tuples(
 
 @given(st.sampled_from((1, 3, 5, 7)), st.lists(EVENTS, max_size=60))
 @settings(max_examples=examples(500), deadline=None)
-def test_cluster_stays_available_through_joins_crashes_returns_and_removals(
+def test_cluster_stays_available_as_nodes_join_crash_recover_and_are_removed(
     voters_max: int, events: list[tuple[str, int]]
 ) -> None:
-    """Only crashes may cost the cluster its quorum; a membership step must never do so."""
+    """A crash may cause the cluster to lose its quorum, but a membership change must never do so."""
     world = World(voters_max)
     world.add("0")
     world.voters = frozenset({"0"})
@@ -201,7 +204,7 @@ def test_cluster_stays_available_through_joins_crashes_returns_and_removals(
             case "kill" if node in world.silent_ms:
                 world.silent_ms[node] = 1
                 if not world.is_available:
-                    # undo the crash, which no membership rule could survive
+                    # undo the crash, because no membership policy could have preserved the quorum
                     world.silent_ms[node] = 0
             case "return" if node in world.silent_ms:
                 world.silent_ms[node] = 0
@@ -235,7 +238,7 @@ def test_cluster_stays_available_through_joins_crashes_returns_and_removals(
     [(0, 5, 1), (1, 5, 1), (2, 5, 1), (3, 5, 3), (4, 5, 3), (5, 5, 5), (6, 5, 5), (9, 5, 5),
      (6, 7, 5), (7, 7, 7), (9, 3, 3), (9, 1, 1)],
 )  # fmt: skip
-def test_voter_target_is_largest_odd_count_within_nodes_and_maximum(
+def test_voter_target_is_largest_odd_number_not_above_node_count_or_maximum(
     registered: int, voters_max: int, wanted: int
 ) -> None:
     assert target(registered, voters_max) == wanted

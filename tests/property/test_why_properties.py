@@ -1,7 +1,7 @@
 """Property tests for `cube why`.
 
-Planned changes must never be reported as failures, and a real failure must be named in every phase
-that follows it.
+Planned changes must never be reported as failures. A real failure must still be reported while the
+task is being restarted or replaced.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ def apply_step(cluster: Cluster, step: str, number: int) -> None:
         case "return":
             cluster.do(c.SetNodeStatus(cluster.term, node, NodeStatus.READY))
         case _:
-            pass  # there is no task to apply the step to
+            pass  # there is no task to apply this action to
 
 
 @settings(max_examples=examples(150), deadline=None)
@@ -128,10 +128,11 @@ def report_failure(cluster: Cluster, task: Task, attempt: int, **changes: Any) -
 
 
 @pytest.mark.parametrize("merged", [False, True])
-def test_the_last_failure_is_named_in_every_phase_of_a_crash_loop(merged: bool) -> None:
-    """A task restarts twice in place and is then replaced; the cause must be shown throughout.
+def test_last_failure_is_reported_in_every_phase_of_a_crash_loop(merged: bool) -> None:
+    """A task restarts twice in place and is then replaced. The cause must be shown throughout.
 
-    With `merged`, the node reports only that the next attempt is running, and why it restarted.
+    If `merged` is true, the node does not report the failure separately. It reports only that the
+    next attempt is running, along with the reason for the restart.
     """
     cluster = Cluster("a", "b")
     cluster.submit(web(1, checks=CHECKS, reschedule=ReschedulePolicy(delay_ms=5_000)))

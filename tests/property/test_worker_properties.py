@@ -1,8 +1,8 @@
 """Property tests that the worker keeps its invariants under any order of events.
 
 The worker runs against the real state machine and a driver that follows the driver contract. An
-adversary controls delivery: results arrive late, twice, or as failures of operations that actually
-succeeded. It also restarts the agent and changes the leader's decisions.
+adversary delays and duplicates the driver's results, and reports some successful operations as
+failed. The adversary also restarts the agent and changes the leader's decisions.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ class Host:
 
 
 class World:
-    """A worker that is stepped manually, so that a test can delay any result."""
+    """A harness that advances a worker manually, so that a test can delay any result."""
 
     def __init__(self) -> None:
         self.leader = builders.Machine("a", "b")
@@ -89,7 +89,7 @@ class World:
         self.now_ms = 10_000
         self.leased_from_ms: int | None = None  # contents of the lease file
         self.jobs = 0
-        self.tag = 0  # number of the digest that every image tag currently resolves to
+        self.tag = 0  # identifies the digest that all image tags currently resolve to
         self.told: dict[TaskId, Task] = {}  # the tasks last sent to the worker
         self.is_told = False  # whether the worker has received the latest state
         self.old_answers: list[i.Input]
@@ -164,7 +164,7 @@ class World:
             assert self.now_ms < (self.lease_end_ms(task) or 0), "started without a lease"
 
     def check_image(self, start: do.Start) -> None:
-        """Assert that the task starts with the image digest agreed for its job version."""
+        """Assert that the task starts with the image digest recorded for its job version."""
         task = self.leader.state.tasks.get(start.launch.task_id)
         known_task = self.told.get(start.launch.task_id)
         is_unheard = known_task is not None and known_task.state is TaskState.LOST

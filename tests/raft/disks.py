@@ -47,8 +47,8 @@ class Disk:
     def restore_power(self) -> None:
         """Remount the disk with the data that survived. No file on it may be open."""
         _run("umount", str(self.path))
-        # Mount a copy of the image. Any container started in the meantime may still hold the old
-        # mount, and the kernel would then return the file system that was shut down.
+        # Mount a copy of the image, because a container that started in the meantime may still hold
+        # the old mount. Remounting the original would then return the shut-down file system.
         copy = self._image.with_suffix(".copy")
         _run("cp", "--sparse=always", str(self._image), str(copy))
         copy.rename(self._image)
@@ -82,7 +82,7 @@ def why_unavailable(directory: Path) -> str:
 
 @contextlib.contextmanager
 def directory_for_disks() -> Iterator[Path]:
-    """Yield a temporary directory for disks, and unmount them afterwards.
+    """Yield a temporary directory for disks, and unmount the disks afterwards.
 
     pytest's `tmp_path` is unsuitable because its cleanup fails on a disk that is still mounted.
     """

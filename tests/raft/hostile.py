@@ -1,6 +1,7 @@
 """A simulated attacker that sends malformed and forbidden data to the Raft port.
 
-The attacker connects both without credentials and as a node that is not a Raft member.
+Some connections have no credentials. Others use the credentials of a cluster node that is not a
+Raft member.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from cube.trust.adapters.tls import NodeTls, ca_only_context
 from tests.support.raft_tls import Authority
 
 CONNECTIONS_MAX = 40
-# Exceeds a member's limit on unauthenticated connections, so that some are evicted.
+# This exceeds a member's limit on unauthenticated connections, so the member has to evict some.
 HALF_OPEN_MAX = 300
 CONNECT_S_MAX = 20.0
 # The attacker closes a connection after this long if the member has not closed it.
@@ -34,7 +35,7 @@ Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Attack:
-    """A seeded attack that cycles through all kinds of hostile connections to `addresses`."""
+    """A reproducible random attack that makes every kind of hostile connection to `addresses`."""
 
     def __init__(
         self, addresses: list[str], cluster: str, directory: Path, authority: Authority | None
@@ -171,13 +172,13 @@ class Attack:
         await self._send(address, self.recorded)
 
     async def _foreign_client(self, address: str) -> None:
-        """Connect with a certificate from a different CA or, without TLS, as a different cluster."""
+        """Connect as a node of a different cluster, with a certificate from another CA if TLS is on."""
         context = self.stranger if self.member is not None else None
         hello = self.hello("127.0.0.1:9", address, "another")
         await self._send(address, hello + self.takeover() + self.legal_frame(), context=context)
 
     async def _member(self, address: str) -> None:
-        """Connect as a guest and send frames that only a leader or a voter may send."""
+        """Connect as a non-member node and send frames that only a leader or a voter may send."""
         sender = f"127.0.0.1:{self.random.randint(1, 9)}"
         frames = [self.legal_frame() for _ in range(FRAMES_PER_CONNECTION)]
         payload = self.hello(sender, address) + self.takeover() + b"".join(frames)
@@ -198,7 +199,7 @@ class Attack:
         await self._send(address, payload)
 
     async def _half_opened(self, address: str) -> None:
-        """Open a connection and leave it idle, either at once or in the middle of the TLS handshake."""
+        """Open a connection and leave it idle, either before or during the TLS handshake."""
         connection = await self._connect(address, None)
         if connection is None:
             return

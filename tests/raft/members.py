@@ -1,4 +1,7 @@
-"""Loads the Raft benchmark's member processes by path, because scripts/ is not a package."""
+"""Imports the Raft benchmark's code for running members as processes.
+
+The code is loaded by file path, because scripts/ is not a package.
+"""
 
 from __future__ import annotations
 

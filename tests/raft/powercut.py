@@ -1,7 +1,7 @@
 """Cuts the power to a Raft cluster under load and checks that no data was lost.
 
-Each member is a process with its own disk. The tests run each kind of power cut once;
-scripts/campaigns/powercut runs many.
+Each member is a process with its own disk. The tests run each kind of power cut once, and
+scripts/campaigns/powercut runs them repeatedly.
 
 The parent process records each acknowledged entry as soon as it is reported. Terms and votes are
 read from the members' status.

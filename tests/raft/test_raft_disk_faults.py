@@ -1,4 +1,4 @@
-"""Tests for Raft members whose disk is full or failing, or that are killed during a snapshot."""
+"""Tests for Raft members with a full or failing disk, and for crashes during a snapshot."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def node_of(cluster: RealCluster, number: int) -> RaftNode:
 def break_disk(
     monkeypatch: pytest.MonkeyPatch, directory: Path, code: int, call: str
 ) -> Callable[[], None]:
-    """Make `os.<call>` fail for files under `directory`, and return a function that undoes this."""
+    """Make `os.<call>` fail for files under `directory`. Return a function that removes the fault."""
     real = getattr(os, call)
     is_broken = True
 
@@ -64,7 +64,7 @@ def break_disk(
     ("code", "call"),
     [(errno.ENOSPC, "pwrite"), (errno.EIO, "pwrite"), (errno.EIO, "fdatasync")],
 )
-async def test_leader_with_failing_disk_steps_down_reports_the_fault_and_recovers(
+async def test_leader_steps_down_and_reports_fault_when_disk_fails_then_recovers(
     cluster: RealCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, call: str
 ) -> None:
     """Unmodified PySyncObj would crash with SIGBUS in this situation."""
@@ -160,7 +160,9 @@ def fill(path: Path) -> None:
 async def test_cluster_loses_no_entries_when_a_real_disk_fills_up(
     disk: Disk, tmp_path: Path
 ) -> None:
-    """The first of three member processes has its disk filled completely and then emptied."""
+    """Three members run as separate processes. The test fills the first member's disk and then
+    frees the space.
+    """
     processes = Processes(tmp_path, snapshot_every=100_000)
     processes.directory_of = lambda number: (disk.path if number == 0 else tmp_path) / str(number)
     try:
@@ -213,10 +215,12 @@ STEPS = ("before write", "after write", "after rename", "before trim", "after tr
 
 
 @pytest.mark.parametrize("step", STEPS)
-async def test_kill_at_any_step_of_a_snapshot_loses_no_entries(
+async def test_no_entries_are_lost_when_killed_at_any_point_during_a_snapshot(
     cluster: RealCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    """A kill is simulated by copying the data directory at that step and restarting from the copy."""
+    """The test simulates a kill by copying the data directory at each stage of the snapshot and
+    restarting from the copy.
+    """
     log = await cluster.found(1)
     wanted = [b"%d" % i for i in range(60)]
     for data in wanted:

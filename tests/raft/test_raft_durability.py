@@ -1,8 +1,8 @@
 """Tests that Cube's and PySyncObj's journals survive kills, power cuts and damaged files.
 
-Syncing is covered by test_raft_rules and test_raft_powercut. Full disks are covered by
-test_raft_disk_faults, for Cube's journal only, because PySyncObj's would kill the test process with
-SIGBUS.
+Syncing is covered by test_raft_rules and test_raft_powercut, and full disks by
+test_raft_disk_faults. Only Cube's journal is tested on a full disk, because PySyncObj's journal
+would crash the test process with SIGBUS.
 """
 
 from __future__ import annotations
@@ -93,8 +93,10 @@ def log(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Log]:
 
 
 @pytest.mark.parametrize("log", BOTH, indirect=True)
-def test_a_damaged_file_does_not_bring_back_an_older_term_or_vote(log: Log) -> None:
-    """PySyncObj keeps the term and vote in a separate file and resets to term 0 if it is unreadable."""
+def test_damaged_file_does_not_revert_the_term_or_vote(log: Log) -> None:
+    """PySyncObj keeps the term and vote in a separate file, and resets the term to 0 if that file
+    is unreadable.
+    """
     log.journal.setCurrentTerm(7, OTHER)
     log.close()
     path = log.path / "log.meta" if log.kind == "stock" else log.files[0]
@@ -128,7 +130,9 @@ def test_partially_written_entry_is_never_read_as_a_command(log: Log) -> None:
 def test_kill_during_log_compaction_keeps_the_remaining_entries(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """PySyncObj rewrites the journal in place; one such kill left only 999 of 4,000 entries."""
+    """PySyncObj rewrites the journal in place. Killing it during a rewrite once left only 999 of
+    4,000 entries.
+    """
     log.fill(400)
     wanted = log.entries[299:]
     calls = 0

@@ -1,7 +1,7 @@
 """Tests that attacks on the Raft port cause no crash, memory growth or leader change.
 
 Set CUBE_RAFT_HOSTILE=10000 to run the full attack, which takes minutes and needs an idle machine.
-Every push runs a shorter attack, with election timeouts suited to a busy machine.
+CI runs a shorter attack on every push, with election timeouts suited to a busy machine.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Tests for PySyncObj bugs that Cube's adapter fixes.
 
-Shared scenarios run against two implementations. `stock` is unmodified PySyncObj and must fail; the
-xfail is strict, so an upstream fix will be noticed. `ours` is Cube's adapter and must pass.
+Shared scenarios run against two implementations. `stock` is unmodified PySyncObj and is expected to
+fail. The xfail is strict, so the test will flag an upstream fix. `ours` is Cube's adapter and must
+pass.
 """
 
 from __future__ import annotations
@@ -91,7 +92,10 @@ class Bench:
         receive(Peer(sender), message)
 
     def append(self, *indexes: int, term: int = 1, commit_index: int = 1) -> None:
-        """Deliver an append_entries message with these indexes, following an entry of the same term."""
+        """Deliver an append_entries message that contains entries with the given indexes.
+
+        The message states that the preceding entry has the same term.
+        """
         previous = indexes[0] - 1
         self.receive(
             {
@@ -130,7 +134,8 @@ def ours(tmp_path: Path) -> Iterator[RaftNode]:
     )
     node.member.set_configuration(node.member.configuration)
     yield node
-    node.transport._links.clear()  # no link has connected, so there is no poller to unregister from
+    # the links never connected, so they do not need to be unregistered from a poller
+    node.transport._links.clear()
     node.close()
     node.member.close_pipe()
 
@@ -230,7 +235,8 @@ def test_follower_acknowledges_and_commits_only_entries_that_match_the_leader(
     bench = Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0))
     bench.append(2, 3, 4, 5)
     ours.replication._acks.clear()
-    # The new leader shares only entries 2 and 3 with this log, but has committed its own entry 5.
+    # The new leader has only entries 2 and 3 in common with this log, and has committed a different
+    # entry 5.
     bench.receive(
         {
             "type": "append_entries",
@@ -262,10 +268,12 @@ def test_a_committed_entry_is_never_truncated(ours: RaftNode) -> None:
 
 
 @pytest.mark.parametrize("previous", [1, 3, 4])
-def test_follower_rejects_a_leader_that_lost_already_compacted_entries(
+def test_follower_rejects_leader_whose_log_conflicts_with_compacted_entries(
     ours: RaftNode, previous: int
 ) -> None:
-    """Two of three voters were restored from older disks and have since committed different entries."""
+    """Two of the three voters were restored from old copies of their disks and have since committed
+    different entries.
+    """
     bench = Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0))
     bench.append(2, 3, 4, 5, commit_index=5)
     ours.journal.trim_to(4)
@@ -300,7 +308,7 @@ def test_follower_replies_only_after_flushing_its_journal(
     assert ours.journal.getVotedForNodeId() == OTHER
 
 
-def test_membership_change_waits_for_previous_change_and_leaders_first_entry(
+def test_membership_change_waits_until_previous_change_and_first_entry_are_committed(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Unmodified PySyncObj accepted four changes at once, before any of them was committed."""

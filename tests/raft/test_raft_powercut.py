@@ -1,7 +1,7 @@
-"""Tests that a power cut loses no acknowledged entry and reverts no term or vote.
+"""Tests that a power cut never loses an acknowledged entry or reverts a term or vote.
 
-The power is cut on a single node or on all nodes at once. Each kind of cut runs once here;
-scripts/campaigns/powercut runs any number of rounds.
+The power is cut on a single node or on all nodes at once. Each kind of cut runs once here. Use
+scripts/campaigns/powercut to run more rounds.
 """
 
 from __future__ import annotations

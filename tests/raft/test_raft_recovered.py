@@ -1,4 +1,4 @@
-"""Tests for a Raft member after disaster recovery, and its isolation from the old members."""
+"""Tests that a Raft member works after disaster recovery and is isolated from the old members."""
 
 from __future__ import annotations
 
@@ -38,14 +38,15 @@ async def test_recovered_member_becomes_sole_leader_and_keeps_its_log(tmp_path: 
     assert [voter.address for voter in status.voters] == [cluster.addresses[0]]
     assert (status.lineage, status.term > 1_000) == ("second", True)
     await log.propose(b"d", PROPOSE_MS)
-    # New members receive the lineage with their join grant, and can then become voters.
+    # New members receive the recovered cluster's lineage id when they join, and can then become
+    # voters.
     for number in (3, 4):
         cluster.lineages[number] = "second"
         joined = await cluster.start(number, (cluster.addresses[0],), joining=True)
         await log.add_voter(cluster.addresses[number], PROPOSE_MS)
         await until(lambda joined=joined: joined.status().role is RaftRole.VOTER)  # type: ignore[misc]
     assert await cluster.agree() == [b"a", b"b", b"c", b"d"]
-    # The lineage survives a restart.
+    # The lineage id survives a restart.
     await cluster.stop(3)
     cluster.lineages.clear()
     again = await cluster.start(3)
@@ -57,9 +58,9 @@ async def test_recovered_member_becomes_sole_leader_and_keeps_its_log(tmp_path: 
 async def test_recovered_member_and_old_majority_ignore_each_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The old members cannot be prevented from forming a second cluster.
+    """Nothing can prevent the old members from forming a second cluster.
 
-    The two sides keep connecting to each other, but must never exchange a vote, term or entry.
+    The two clusters keep connecting to each other, but must never exchange a vote, term or entry.
     """
     # otherwise both sides would have the same term
     monkeypatch.setattr(election, "wall_s", lambda: 0)
@@ -85,8 +86,8 @@ async def test_member_does_not_follow_a_majority_restored_from_older_disks(
 ) -> None:
     """The restored majority commits different entries at the same indexes.
 
-    The member that still has the original entries exits without changing them. The majority
-    continues, regardless of the earlier terms.
+    The member that still has the original entries must exit without changing them. The majority
+    keeps running, no matter which terms were used before the restore.
     """
     now_s = 1_000
     monkeypatch.setattr(election, "wall_s", lambda: now_s)

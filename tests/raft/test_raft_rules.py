@@ -1,6 +1,6 @@
-"""Tests for the rules that Cube's adapter adds to work around PySyncObj's faults.
+"""Tests for the safeguards that Cube's adapter adds to work around PySyncObj's bugs.
 
-The rules do not replace any part of the algorithm. Where possible, a test also shows that
+The safeguards do not replace any part of the Raft algorithm. Where possible, a test also shows that
 unmodified PySyncObj fails.
 """
 
@@ -51,8 +51,7 @@ __all__ = ["bench", "ours"]  # fixtures
 
 
 class OldRelease(pysyncobj.SyncObj):  # type: ignore[misc]
-    """An old release of a plain PySyncObj program. `NewRelease` is the same program with one more
-    method."""
+    """A program that uses PySyncObj directly. `NewRelease` is the same program with one more method."""
 
     def __init__(self) -> None:
         self.called: list[str] = []
@@ -79,7 +78,7 @@ def test_stock_library_entry_keeps_its_meaning_after_a_method_is_added() -> None
 
 
 def test_log_entry_contains_exactly_the_proposed_bytes(ours: RaftNode) -> None:
-    """The log has a single operation, and only the state machine interprets the bytes."""
+    """The log has only one entry type, and only the state machine interprets an entry's bytes."""
     bench = Bench(ours, lambda index: stamped(unstamped(b"anything %d" % index), 7))
     bench.append(2, 3, commit_index=3)
     ours.applier.apply_committed()
@@ -115,7 +114,9 @@ def test_stored_commit_index_beyond_the_end_of_the_log_is_ignored(tmp_path: Path
 
 
 @pytest.mark.parametrize("kind", [pytest.param("stock", marks=XFAIL_ON_STOCK), "ours"])
-def test_leader_without_replies_steps_down_within_two_seconds(kind: str, ours: RaftNode) -> None:
+def test_leader_steps_down_within_two_seconds_when_followers_stop_replying(
+    kind: str, ours: RaftNode
+) -> None:
     conf: Any = pysyncobj.SyncObjConf() if kind == "stock" else library_conf(RaftSettings())
     assert conf.leaderFallbackTimeout < 2.0
     if kind == "stock":
@@ -149,7 +150,10 @@ def test_stalled_follower_reads_pending_messages_before_starting_an_election(
 
 
 def settled_leader(ours: RaftNode) -> list[int]:
-    """Make the node a leader whose first entry is committed. Return an empty list for results."""
+    """Make the node a leader and commit its first entry.
+
+    Return an empty list in which the test can collect results.
+    """
     Bench(ours, lambda _index: NO_OP).lead(term=1, last_index=2)
     ours.member.no_op_index = 2
     ours.member.commit_to(2)
@@ -158,7 +162,9 @@ def settled_leader(ours: RaftNode) -> list[int]:
 
 
 def test_unreachable_node_is_not_added_as_a_voter(ours: RaftNode) -> None:
-    """PySyncObj appends the change immediately, after which two live voters are no longer a quorum."""
+    """PySyncObj applies the membership change immediately. If the new voter is unreachable, the two
+    live voters no longer form a quorum.
+    """
     reasons = settled_leader(ours)
     absent, deadline = "127.0.0.1:21", monotonic() + 60
     ours.membership.request(
@@ -183,7 +189,7 @@ def test_a_leader_does_not_remove_itself(ours: RaftNode) -> None:
 
 
 @pytest.mark.parametrize("kind", [pytest.param("stock", marks=XFAIL_ON_STOCK), "ours"])
-def test_no_command_is_long_enough_to_be_cut_into_chunks(kind: str) -> None:
+def test_largest_allowed_command_is_not_split_into_chunks(kind: str) -> None:
     conf: Any = pysyncobj.SyncObjConf() if kind == "stock" else library_conf(RaftSettings())
     longest = stamped(unstamped(bytes(ENTRY_BYTES_MAX)), 0)
     assert len(longest) < conf.appendEntriesBatchSizeBytes
@@ -193,7 +199,9 @@ def test_no_command_is_long_enough_to_be_cut_into_chunks(kind: str) -> None:
 def test_leader_counts_itself_towards_a_commit_only_after_syncing_the_entry(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One follower's acknowledgement makes a majority only once the leader has stored the entry."""
+    """The leader and one follower form a majority only after the leader has written the entry to
+    its own disk.
+    """
     bench.lead(term=1, last_index=5)
     member = bench.member
     bench.raft._SyncObj__raftMatchIndex[Peer(OTHER)] = 5
@@ -211,7 +219,9 @@ def test_leader_counts_itself_towards_a_commit_only_after_syncing_the_entry(
 
 
 def test_repeated_votes_from_one_voter_count_once(ours: RaftNode) -> None:
-    """PySyncObj counts replies, so a duplicate vote could elect a leader with two of five voters."""
+    """PySyncObj counts replies rather than voters, so a duplicate reply could elect a leader that
+    has only two of five votes.
+    """
     ours.member.set_configuration(
         ours.member.configuration.appended(9, frozenset({SELF, OTHER, THIRD, "h:4", "h:5"}))
     )
@@ -229,12 +239,13 @@ def test_repeated_votes_from_one_voter_count_once(ours: RaftNode) -> None:
     assert ours.member.is_leader
 
 
-def test_reply_meant_for_a_killed_process_is_ignored_after_restart(
+def test_restarted_member_ignores_replies_to_commands_sent_before_the_restart(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Replies can be late because the leader holds forwarded commands during a leadership transfer.
+    """Replies can be late because the leader delays forwarded commands during a leadership transfer.
 
-    In the meantime, the forwarding member may be killed, restart and forward new commands.
+    In the meantime, the forwarding member may be killed and restarted, and may then forward new
+    commands.
     """
     transport = SilentTransport()
     monkeypatch.setattr(ours.transport, "send", transport.send)
@@ -254,7 +265,9 @@ def test_reply_meant_for_a_killed_process_is_ignored_after_restart(
 def test_forwarded_command_fails_when_the_follower_abandons_the_leader(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Voting for another candidate also abandons the leader, whose replies are then ignored."""
+    """A follower also abandons its leader by voting for another candidate. It then ignores the old
+    leader's replies.
+    """
     monkeypatch.setattr(ours.transport, "send", SilentTransport().send)
     Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0)).append(2)
     settled: list[int] = []
@@ -267,7 +280,9 @@ def test_forwarded_command_fails_when_the_follower_abandons_the_leader(
 
 
 def test_no_entry_is_applied_after_a_snapshot_fails_to_load(ours: RaftNode) -> None:
-    """A newer snapshot also waits for the loader, and treats the loader's OSError as a disk fault."""
+    """Installing a newer snapshot also waits for the current load to finish. If that load raises
+    OSError, the error is treated as a disk fault.
+    """
 
     class Unreadable(io.BytesIO):
         def read(self, _size: int | None = -1) -> bytes:
@@ -283,7 +298,9 @@ def test_no_entry_is_applied_after_a_snapshot_fails_to_load(ours: RaftNode) -> N
 
 
 def test_non_member_cannot_depose_the_leader(ours: RaftNode) -> None:
-    """The guest tries a higher-term heartbeat, a fake leadership transfer and a term hint."""
+    """The non-member tries three messages: a heartbeat with a higher term, a fake leadership
+    transfer and a notification of a higher term.
+    """
     bench = Bench(ours, lambda _index: NO_OP)
     bench.append(2, term=1)
     assert ours.member.leader == Peer(OTHER)
@@ -302,8 +319,8 @@ def test_non_member_cannot_depose_the_leader(ours: RaftNode) -> None:
     }
     bench.receive(heartbeat, sender=guest)
     assert (ours.member.leader, ours.member.term) == (Peer(OTHER), 1)
-    # Once the leader is silent, the guest could be a real leader that this member does not know
-    # yet.
+    # Once the leader goes silent, the sender could be a legitimate new leader that this member does
+    # not know about yet.
     ours.member.heard_at = 0.0
     bench.receive(heartbeat, sender=guest)
     assert (ours.member.leader, ours.member.term) == (Peer(guest), 7)
@@ -329,7 +346,10 @@ def test_node_with_a_wiped_disk_is_rejected_at_its_old_address() -> None:
 
 
 def stock_leader() -> Bench:
-    """Return a stock PySyncObj leader of three members whose first entry is committed."""
+    """Return an unmodified PySyncObj node that leads a three-member cluster.
+
+    The leader's first entry is already committed.
+    """
     stock = Bench(StockCounter(), lambda _index: NO_OP)
     stock.lead(term=1, last_index=2)
     stock.member._SyncObj__raftCommitIndex = stock.member._SyncObj__raftLastApplied = 2
@@ -370,8 +390,8 @@ def test_stock_library_ignores_vote_requests_while_it_hears_from_the_leader() ->
 def test_non_member_that_contradicts_committed_entries_is_disconnected(ours: RaftNode) -> None:
     """A conflict with committed entries is fatal only if it comes from a voter.
 
-    A guest that is accepted as leader because there is no other must not be able to crash the
-    process.
+    A non-member may be accepted as leader when there is no other leader, but it must not be able to
+    crash the process.
     """
     bench = Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0))
     bench.append(2, 3, term=1, commit_index=3)

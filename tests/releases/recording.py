@@ -1,4 +1,4 @@
-"""Records a release's logs and resulting states, which later releases must reproduce."""
+"""Records Raft logs and the states that they produce, so later releases can be checked against them."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ HISTORIES = 1_000  # number of histories generated; about a tenth are kept
 
 
 class History(msgspec.Struct):
-    """A recorded log and the state that results from it, with bytes encoded in hexadecimal.
+    """A recorded log and the resulting state, with bytes encoded in hexadecimal.
 
-    Each entry is (index, term, time, command). `digest` is the state digest that a node of that
-    release reports, or empty if the release reported none.
+    Each entry is (index, term, time, command). `digest` is the state digest reported by the release
+    that made the recording. It is empty if that release had no digests.
     """
 
     entries: list[tuple[int, int, int, str]]

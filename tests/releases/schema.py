@@ -1,7 +1,7 @@
 """Describes and compares the data formats that different Cube versions must share.
 
-These are the log's commands, the state and the messages between nodes. Each release's schema is
-stored in this directory.
+These formats cover log commands, the cluster state and messages between nodes. Each release's
+schema is stored in this directory.
 """
 
 from __future__ import annotations
@@ -95,7 +95,10 @@ def _describe(kind: inspect.Type, schema: Schema, classes: dict[str, type]) -> s
 
 
 def _unique_name(cls: type, classes: dict[str, type]) -> str:
-    """Return the class's name, which must be unique because feature levels refer to types by name."""
+    """Return the class's name, which must be unique.
+
+    Feature levels refer to types by name.
+    """
     assert classes.setdefault(cls.__name__, cls) is cls, f"two are called {cls.__name__}"
     return cls.__name__
 
@@ -111,8 +114,8 @@ def _default(field: inspect.Field) -> str:
 def _value(value: object) -> str:
     """Format a default value as text.
 
-    Struct fields that have their default are omitted, so that adding a field does not change the
-    text.
+    Struct fields that are set to their defaults are omitted, so that adding a field does not change
+    the text.
     """
     if not isinstance(value, msgspec.Struct):
         return msgspec.json.encode(value, order="deterministic").decode()
@@ -128,8 +131,9 @@ def _value(value: object) -> str:
 def changes(old: Schema, new: Schema) -> tuple[dict[str, bool], list[str]]:
     """Compare two schemas and return (additions, incompatible changes).
 
-    The additions map each new name, spelled as in model.levels, to whether an older release can
-    ignore it. The incompatible changes are those that an older release would read differently.
+    The additions are a dict. Each key is a new name in the format that model.levels uses, and the
+    value is True if an older release can ignore the addition. A change is incompatible if an older
+    release would read the data differently.
     """
     added: dict[str, bool] = {}
     broken: list[str] = []
@@ -172,7 +176,7 @@ def changes(old: Schema, new: Schema) -> tuple[dict[str, bool], list[str]]:
 
 
 def _is_compatible(new: str, old: str) -> bool:
-    """Return True if the new field has the old field's default and accepts all of its types."""
+    """Return True if the new field keeps the old default and accepts all of the old types."""
     new_types, _, new_default = new.partition(" = ")
     old_types, _, old_default = old.partition(" = ")
     return new_default == old_default and set(old_types.split(" | ")) <= set(new_types.split(" | "))

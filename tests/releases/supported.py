@@ -1,7 +1,7 @@
-"""The releases that this version can share a cluster with and upgrade from.
+"""The earlier releases that this version supports in mixed clusters and upgrades.
 
-They are listed in `releases.json`, oldest first, and scripts/release adds to the list. Commits are
-recorded because a clone may lack tags.
+The releases are listed in `releases.json`, oldest first, and scripts/release adds to the list.
+Commit hashes are recorded because a clone may not have the tags.
 """
 
 from __future__ import annotations

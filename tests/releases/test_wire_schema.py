@@ -30,8 +30,9 @@ from tests.releases.supported import RELEASES, Release
 
 # These log fields do not affect the state, so nodes that ignore them lose only events.
 IGNORABLE_FIELDS = ("Command.notes",)
-# The messages of `[images] share`, whose route no longer exists. A node of 0.2.0 treats the error
-# response like a node that is down: it asks the next node, and finally fetches the image itself.
+# These messages belonged to the `[images] share` feature, whose route has been removed. A 0.2.0
+# node that calls the route gets an error and treats the peer as down. It tries the other nodes and
+# finally pulls the image itself.
 REMOVED_MESSAGES = ("FetchRequest", "Fetched", "Part")
 
 

@@ -1,4 +1,4 @@
-"""Attacks by an unauthenticated client that can only reach the agents' ports."""
+"""Attacks by an unauthenticated client whose only access is to the agents' network ports."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ INVALID_IDENTITIES = ("", "expired", "removed", "wrong secret", "another's secre
 IDLE_CONNECTIONS = FILES_MAX + 60
 BODIES = 600
 BODY_BYTES = 1 << 20
-# agent memory growth; without a limit, the request bodies alone would take 600 MiB
+# maximum growth of the agent's memory; buffering all request bodies would take 600 MiB
 GROWTH_MIB_MAX = 300
 
 
@@ -56,7 +56,7 @@ def every_route_under_every_identity(target: Target) -> str:
 
 
 def is_allowed(identity: str, role: str) -> bool:
-    """Return True if the identity `identity` may use a route that requires `role`."""
+    """Return True if `identity` may use a route that requires `role`."""
     if identity.startswith("node"):
         return role in ("open", "viewer", "node")
     return role != "node" and RANK[role] <= RANK.get(identity, 0)
@@ -182,7 +182,8 @@ def garbage_on_all_ports(target: Target) -> str:
 @attack("any account on the host", "read the join token from the process list")
 def tokens_in_process_list(target: Target) -> str:
     checked = 0
-    # Check only this cluster's tokens, because other tests put theirs on command lines on purpose.
+    # Check only this cluster's tokens, because other tests deliberately pass tokens on the command
+    # line.
     tokens = [target.cluster.token, *target.tokens.values()]
     assert all(tokens)
     for path in Path("/proc").glob("[0-9]*/cmdline"):

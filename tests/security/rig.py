@@ -22,13 +22,13 @@ NODES = 3
 FILES_MAX = 1_024  # the default open-file limit of a login session or a systemd service
 POLL_INTERVAL_S = 0.02
 REQUEST_TIMEOUT_S = 30.0
-# Use the host's Python, not the test environment's, so that other accounts can run it.
+# Use the host's Python rather than the test environment's, so that other users can run it.
 PYTHON = shutil.which("python3", path="/usr/bin:/usr/local/bin:/bin") or "python3"
 
 
 @dataclass
 class Target:
-    """The cluster under attack. `tokens` maps each holder to an API token (see `make_target`)."""
+    """The cluster under attack. `tokens` maps names to API tokens (see `make_target`)."""
 
     cluster: TestCluster
     tokens: dict[str, str] = field(default_factory=dict)
@@ -43,8 +43,9 @@ class Target:
         return self.cluster.directory
 
     def tls(self, holder: str = "") -> ssl.SSLContext:
-        """Return a TLS context that trusts the cluster's CA and presents node `holder`'s
-        certificate, if any.
+        """Return a TLS context that trusts the cluster's CA.
+
+        If `holder` names a node, the context presents that node's certificate.
         """
         context = ssl.create_default_context(cafile=self.nodes[0].directory / "ca.crt")
         context.check_hostname = False
@@ -67,7 +68,10 @@ class Target:
         node: Node | None = None,
         kind: str = "application/json",
     ) -> tuple[int, bytes]:
-        """Send a request with the token of `who` (none if empty) and return the status and body."""
+        """Send a request and return the response's status and body.
+
+        `who` is the name of the token to use. If it is empty, no token is sent.
+        """
         with contextlib.closing(self.connect(node or self.nodes[0])) as connection:
             data = None
             if body is not None:
@@ -135,7 +139,7 @@ class Target:
     # Cluster health during and after an attack
 
     def bring_back(self) -> None:
-        """Restart the agents that an attack killed or hung, so that the next test has a full cluster."""
+        """Restart any agent that an attack killed or froze, so that the next test has a full cluster."""
         for node in self.nodes:
             if node.process is not None and not (node.process.poll() is None and node.is_ready()):
                 node.kill()

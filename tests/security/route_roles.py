@@ -1,7 +1,7 @@
-"""An independent list of the role that each API route requires.
+"""The role that each API route requires, listed separately from the production code.
 
-A test fails if a route is missing here or requires a different role, which forces a review of every
-such change.
+A test fails if a route is missing from this list or requires a different role. This ensures that
+every change to a route's role is reviewed.
 """
 
 from __future__ import annotations

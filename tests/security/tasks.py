@@ -1,4 +1,4 @@
-"""Attacks by a process task that a deployer runs on a node whose agent is root."""
+"""Attacks from inside a process task, which a deployer submits to an agent running as root."""
 
 from __future__ import annotations
 
@@ -153,7 +153,7 @@ def root_by_default(target: Target) -> str:
             assert state == "completed", output
             assert "uid 0 " not in output, output
             result.append(output.strip())
-        else:  # no node allows root, so the task cannot be placed
+        else:  # no node allows tasks to run as root, so the task cannot be placed
             why = str(target.tell("viewer", "GET", f"/v1/jobs/{name}/why"))
             assert not target.said(name), target.said(name)
             assert "root" in why, why

@@ -25,7 +25,7 @@ pytestmark = [
 def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
     directory = tmp_path_factory.mktemp("target")
     for parent in (directory.parent, directory.parent.parent):
-        parent.chmod(0o755)  # tasks of other accounts must be able to traverse it
+        parent.chmod(0o755)  # tasks that run as other users must be able to traverse this directory
     made = make_target(directory)
     yield made
     made.cluster.stop()

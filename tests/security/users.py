@@ -10,7 +10,7 @@ import threading
 from tests.security.rig import REQUEST_TIMEOUT_S, Target
 from tests.security.table import attack
 
-# takes exponential time in a backtracking engine on a 36-character id
+# a backtracking regex engine takes exponential time to match this against a 36-character id
 CATASTROPHIC_REGEX = "^([0-9a-f-]+)+!$"
 CONCURRENT_REQUESTS = 12
 STREAMS = 300

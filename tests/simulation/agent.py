@@ -1,4 +1,4 @@
-"""A production node (cube.agent.node) on a simulated host."""
+"""Runs the production node code (cube.agent.node) on a simulated host."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ class SimulatedHost:
 
 
 class Agent:
-    """One run of a node's agent process.
+    """A node's agent process, from start to exit.
 
     `desk` handles requests from other nodes, and `view` is the cluster view that the API uses.
     """

@@ -64,7 +64,10 @@ class InProcessApi:
 
 
 def forget_apps() -> None:
-    """Clear aiohttp's cache of the last thousand apps, which keeps whole clusters in memory."""
+    """Clear aiohttp's cache of recently used applications.
+
+    The cache holds up to a thousand applications and would keep whole clusters in memory.
+    """
     web_app._cached_build_middleware.cache_clear()
 
 

@@ -25,7 +25,7 @@ from tests.simulation.watch import Watch
 
 T = TypeVar("T")
 HISTORY_KEPT = 200  # number of recent events kept for failure reports
-DIGEST_EVERY = 100  # log entries between two comparisons of the nodes' states
+DIGEST_EVERY = 100  # compare the nodes' states after this many log entries
 CLIENT_HOST = "world"  # the network location of simulated users
 RESTART_S = 1.0  # delay before the service manager restarts an agent that failed to start
 
@@ -35,7 +35,7 @@ class Failure(AssertionError):
 
 
 class _FailOnErrorHandler(logging.Handler):
-    """A log handler that fails the run when an agent logs a crashed loop or diverged state."""
+    """A log handler that fails the run if an agent logs that a loop crashed or its state diverged."""
 
     def __init__(self, fail: Callable[[str], None]) -> None:
         super().__init__(logging.ERROR)
@@ -150,7 +150,10 @@ class Cluster:
         self.network.changed()
 
     def _on_end(self, name: str, done: asyncio.Task[None]) -> None:
-        """Handle an agent's exit, which is allowed only after removal or with an unwritable disk."""
+        """Handle an agent's exit.
+
+        An agent may exit only if its node was removed or its disk is not writable.
+        """
         host, why = self.hosts[name], done.exception()
         if why is None and host.node_id in self.watch.state.trust.removed_nodes:
             self.main.call_soon(self.take_away, name)

@@ -1,4 +1,7 @@
-"""Checks that the cluster converges after faults: each desired task runs once, and no other runs."""
+"""Checks that the cluster converges after faults.
+
+Exactly one copy of each desired task must be running, and no other tasks may be running.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ RUN_MS_MAX = 180_000  # longest allowed cron run, including all its groups and a
 
 
 def unsettled(cluster: Cluster, users: Iterable[User]) -> list[str]:
-    """Return a description of each way in which the cluster has not yet converged."""
+    """Return the reasons why the cluster has not converged yet."""
     problems = [*_nodes(cluster), *_jobs(cluster, users)]
     return problems or [*_acknowledged(cluster, users), *_states(cluster)]
 
@@ -99,7 +102,10 @@ def _job(cluster: Cluster, job: Job, spec: JobSpec) -> Iterator[str]:
 
 
 def _tasks(cluster: Cluster, spec: JobSpec) -> Iterator[str]:
-    """Yield the names of the tasks that should run, by slot or, for per-node groups, by host."""
+    """Yield the names of the tasks that should be running.
+
+    Tasks are named after their slot, or after their host if the group runs on every node.
+    """
     for name, group in spec.groups.items():
         if spec.type in (JobType.SERVICE, JobType.SYSTEM):
             slots = cluster.hosts if spec.is_everywhere(group) else range(group.count)

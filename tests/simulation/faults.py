@@ -15,7 +15,7 @@ Fault = Callable[["Faults"], Awaitable[None]]
 
 
 class Faults:
-    """A fault injector. Each fault is a method that starts the fault, waits and undoes it."""
+    """A fault injector with one method per fault. Each method causes the fault, waits and repairs it."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -36,7 +36,7 @@ class Faults:
         await fault(self)
 
     def _healthy_hosts(self) -> list[str]:
-        """Return the hosts whose agent is running and that have no active fault."""
+        """Return the hosts that have a running agent and no active fault."""
         cluster = self.cluster
         return sorted(cluster.agents.keys() - cluster.busy - cluster.leaving)
 
@@ -45,7 +45,7 @@ class Faults:
         return self.dice.choice(free) if free else None
 
     def _leader(self) -> str | None:
-        """Return the leader's name, or None if there is no leader without an active fault."""
+        """Return the leader's name, or None if there is no leader or the leader has an active fault."""
         members = self.network.raft.members
         free = {f"{name}:7701": name for name in self._healthy_hosts()}
         return next(
@@ -62,7 +62,10 @@ class Faults:
         return set(self.dice.sample(names, self.dice.randint(1, len(names) - 1)))
 
     async def _sleep_for_duration(self, longest_s: float = 60.0) -> None:
-        """Sleep for a fault's duration. Most are short, because undetected faults matter too."""
+        """Sleep for the random duration of a fault.
+
+        Most durations are short, in order to also test faults that end before they are detected.
+        """
         await asyncio.sleep(longest_s * self.dice.random() ** 3 + 0.05)
 
     async def kill(self) -> None:
@@ -94,7 +97,10 @@ class Faults:
         self.cluster.busy.discard(name)
 
     async def crash(self) -> None:
-        """Crash a random task, or stop it from outside Cube, which must not count as completion."""
+        """Crash a random task, or stop it from outside Cube.
+
+        Cube must not treat an externally stopped task as completed.
+        """
         running = [
             (host, attempt.launch)
             for host in self.cluster.hosts.values()

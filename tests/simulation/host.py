@@ -1,4 +1,4 @@
-"""A simulated host, holding the state that exists whether or not its agent is running."""
+"""A simulated host. Its state persists whether or not its agent is running."""
 
 from __future__ import annotations
 
@@ -40,9 +40,9 @@ class HostClock:
 class Host:
     """A simulated machine with a disk, a clock and a task engine.
 
-    `engine` is the event loop for everything that runs without the agent. `lease_ms` is the content
-    of the lease file. `join` lists the addresses through which the agent joins; if it is empty, the
-    agent creates a cluster.
+    `engine` is the event loop for everything that runs independently of the agent. `lease_ms` is
+    the content of the lease file. `join` lists the addresses that the agent contacts to join a
+    cluster. If the list is empty, the agent creates a new cluster.
     """
 
     def __init__(self, name: str, time: Time, seed: str, join: tuple[str, ...]) -> None:
@@ -60,7 +60,10 @@ class Host:
         self.room_since_s = 0.0
 
     def fill_disk(self, *, is_full: bool) -> None:
-        """Fill or free the disk. A full disk still allows reads and overwriting the lease file."""
+        """Fill or free the disk.
+
+        While the disk is full, files can still be read and the lease file can be overwritten.
+        """
         if is_full != self.disk.is_broken:
             self.disk.is_broken = self.raft.is_full = is_full
             self.full_since_s = self.engine.time() if is_full else math.inf
@@ -86,7 +89,7 @@ class Host:
                 attempt.over.set()
 
     def lose_power(self) -> None:
-        """End all tasks, as a power cut would. Some of them report exit code 0."""
+        """Terminate all tasks, as a power cut would. Some tasks report exit code 0."""
         for node_id, task_id in list(self.tasks.attempts):
             code = self.dice.choice((None, 0, 137))
             self.tasks.end(

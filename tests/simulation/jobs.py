@@ -24,7 +24,7 @@ from cube.model.job import (
 from tests.support.builders import group, job
 
 TASKS_MAX = 4  # per group
-PORT = 8080  # a fixed host port, so only one such task fits on a host
+PORT = 8080  # a fixed host port, so each host can run only one task that uses it
 INTERVAL_MINUTES = {"* * * * *": 1, "*/2 * * * *": 2}  # minutes between two runs, by cron schedule
 FINITE_JOB_TYPES = (JobType.BATCH, JobType.CRON)
 TYPES = (JobType.SERVICE,) * 5 + (JobType.BATCH,) * 2 + (JobType.SYSTEM, JobType.CRON)
@@ -43,7 +43,7 @@ def make(rng: random.Random, name: str) -> JobSpec:
 
 
 def change(rng: random.Random, spec: JobSpec) -> JobSpec:
-    """Return a new version of the job that changes a group's tasks, or adds or removes a group."""
+    """Return a new version of the job in which a group is changed, added or removed."""
     groups = dict(spec.groups)
     if rng.random() < 0.2:
         if groups.pop("h", None) is None:

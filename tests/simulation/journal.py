@@ -11,8 +11,8 @@ BATCH_MAX = 64  # entries per message
 class Entry(NamedTuple):
     """A log entry.
 
-    `data` is None for a leader's first entry and for a membership change. `voters` is the
-    configuration from this entry on.
+    `data` is None for a leader's first entry and for a membership change. `voters` is the set of
+    voters that takes effect with this entry.
     """
 
     term: int
@@ -32,7 +32,7 @@ class Stored:
     base_term: int = 0
     snapshot: bytes | None = None
     snapshot_at: int = 0
-    voters: tuple[str, ...] = ()  # as of `base`
+    voters: tuple[str, ...] = ()  # the voters at index `base`
     committed: int = 0
     is_full: bool = False  # while the disk is full, the member neither sends nor receives messages
 
@@ -42,7 +42,7 @@ class Stored:
 
     @property
     def newest_voters(self) -> tuple[str, ...]:
-        """Return the latest voters, which take effect as soon as their entry is written."""
+        """Return the latest set of voters. A change takes effect as soon as its entry is written."""
         return self.entries[-1].voters if self.entries else self.voters
 
     def term_at(self, index: int) -> int:
@@ -66,7 +66,9 @@ class Stored:
 
 
 class Append(NamedTuple):
-    """A leader's message with the entries after index `before`, or a snapshot at that index."""
+    """A message from the leader that holds the entries after index `before`, or a snapshot at that
+    index.
+    """
 
     term: int
     leader: str

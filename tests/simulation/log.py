@@ -26,7 +26,7 @@ from tests.simulation.journal import Entry, Stored
 from tests.simulation.leader import serve
 from tests.simulation.raft import Member, Wire
 
-SNAPSHOT_EVERY = 400  # entries; a busy cluster takes a few snapshots per hour
+SNAPSHOT_EVERY = 400  # in log entries; a busy cluster takes a few snapshots per hour
 RESULTS_KEPT = 2_000
 NO_LEADER = "nobody"
 ANSWER_ENTRIES_MAX = 200
@@ -67,7 +67,7 @@ class RaftLog:
         self._wire = wire
         self._address = address
         self._is_running = False
-        # on a learner, the leader that its log source reported
+        # used only by learners: the leader, according to the member that they replicate from
         self._reported_leader: str | None = None
         self._status = self._compute_status()
         self._watchers: list[Callable[[LogStatus], None]] = []
@@ -142,7 +142,10 @@ class RaftLog:
             raise Unavailable(DISK_FULL)
 
     def _leader(self) -> str | None:
-        """Return the known leader, which is kept until it has been silent for an election timeout."""
+        """Return the last known leader.
+
+        A leader is forgotten once it has been silent for an election timeout.
+        """
         if not self._is_running:
             return None
         if self._address in self.member.voters:
@@ -380,7 +383,10 @@ class RaftLog:
 
     @contextlib.asynccontextmanager
     async def _change(self, timeout_ms: int) -> AsyncIterator[float]:
-        """Hold the lock for membership changes and yield the deadline. Requires a ready leader."""
+        """Hold the lock for membership changes and yield the deadline.
+
+        This member must be the leader and must have applied the first entry of its term.
+        """
         deadline_s = self.member.loop.time() + timeout_ms / 1000
         try:
             async with asyncio.timeout_at(deadline_s):

@@ -65,7 +65,10 @@ class Network:
         return delay_s
 
     def carry(self, source: str, target: str, act: Callable[[], None]) -> None:
-        """Call `act` in the target's agent after a delay, if the link is up at sending and arrival."""
+        """Call `act` in the target's agent after a network delay.
+
+        The call is dropped unless the link is up both when the message is sent and when it arrives.
+        """
         loop = self.loops.get(target)
         if loop is None or not self.joins(source, target):
             return
@@ -104,9 +107,10 @@ class Network:
         timeout_s: float,
         late: type[Unavailable | OutcomeUnknown] = Unavailable,
     ) -> T:
-        """Run `answer` in the agent at `address` and return its result or raise its exception.
+        """Run `answer` in the agent at `address`, and return its result or propagate its exception.
 
-        Raise `late` on timeout, and Unavailable immediately if no agent is running there.
+        Raise the exception `late` on timeout. Raise Unavailable immediately if no agent is running
+        at that address.
         """
         caller_loop = asyncio.get_running_loop()
         target = host_of(address)

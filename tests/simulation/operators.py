@@ -7,7 +7,9 @@ import asyncio
 from cube.model.lifecycle import NodeStatus
 from tests.simulation.users import User
 
-HOSTS = (3, 8)  # minimum and maximum; three hosts can run three tasks that need the same port
+# Minimum and maximum number of hosts. At least three are needed to run three tasks that use the
+# same port.
+HOSTS = (3, 8)
 POLL_INTERVAL_S = 2.0
 DRAIN_POLLS_MAX = 50  # after this many polls, a draining host is removed even if it still has tasks
 
@@ -44,13 +46,17 @@ class Operator(User):
             self.cluster.start(self.cluster.add_host())
 
     async def remove(self) -> None:
-        """Remove a host permanently: after a drain, after losing it, or without its knowledge."""
+        """Remove a host permanently.
+
+        The host is either drained first, lost without warning, or removed while its agent is down.
+        """
         cluster, names = self.cluster, self._removable_hosts()
         if not names:
             return
         name = self.dice.choice(names)
         how = self.dice.choice(("drained", "lost", "unaware"))
-        if how == "unaware":  # its tasks keep running, which is most dangerous for singletons
+        # the host's tasks keep running, which is most dangerous for singletons
+        if how == "unaware":
             name = max(names, key=self._singletons)
         cluster.counts[f"node: remove, {how}"] += 1
         cluster.leaving.add(name)
@@ -69,7 +75,10 @@ class Operator(User):
             cluster.start(name)  # the agent exits once it learns of its removal; see Cluster
 
     def _removable_hosts(self) -> list[str]:
-        """Return the hosts whose removal leaves a ready majority in every host's view of the voters."""
+        """Return the hosts that can be removed while leaving a majority of voters ready.
+
+        Hosts may disagree about the set of voters, so every host's version is checked.
+        """
         cluster, state = self.cluster, self.cluster.watch.state
         if len(cluster.hosts) <= HOSTS[0]:
             return []

@@ -1,7 +1,7 @@
 """Controls the agents' polling intervals during a simulation.
 
-In quiet periods polls find nothing, so the intervals are lengthened until a simulated hour costs
-about a second. This affects only how soon agents notice events.
+When the cluster is idle, polling finds no changes. The intervals are then lengthened so that
+simulating an hour takes about a second. This affects only how soon agents notice events.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from cube.worker import exec_audit, orphans, usage_history
 from cube.worker.core.settings import WorkerSettings
 from cube.worker.driver_facts import DriverFacts
 
-# Each row is (module, constant, value in busy periods, value in quiet periods).
+# Each row is (module, constant, value when the cluster is busy, value when it is idle).
 _INTERVALS: tuple[tuple[object, str, float, float], ...] = (
     (leader_loop, "TICK_MS", 500, 120_000),
     (voter_loop, "TICK_S", 1.0, 120.0),
@@ -44,13 +44,16 @@ _INTERVALS: tuple[tuple[object, str, float, float], ...] = (
     (state_digests, "PAUSE_S", 0.0, 0.0),
 )
 DRIVER_CHECK_INTERVAL_MS = 60_000  # interval between engine health checks
-LEASED_HEARTBEAT_S = 20.0  # heartbeat interval in quiet periods, if any task needs a lease
+LEASED_HEARTBEAT_S = 20.0  # heartbeat interval in idle periods, if any task needs a lease
 _GOSSIP = (("probe_ms", 120_000), ("sync_ms", 3_600_000))
-WAKE_UP_S = 125.0  # long enough for every loop to poll once after a quiet period
+WAKE_UP_S = 125.0  # long enough for every loop to poll once after an idle period
 
 
 class Pace:
-    """A switch between busy and quiet polling intervals. All agents share its `gossip` settings."""
+    """A switch between the polling intervals for busy and idle periods.
+
+    All agents share the gossip settings in `gossip`.
+    """
 
     def __init__(self) -> None:
         self.gossip = GossipSettings()
@@ -77,14 +80,14 @@ class Pace:
             force_setattr(self.gossip, name, value if is_quiet else getattr(self._usual, name))
 
     def rest(self, nodes: Collection[Node], *, is_leased: bool) -> None:
-        """Start a quiet period, and make leaders expect correspondingly infrequent heartbeats."""
+        """Start an idle period, and make leaders expect less frequent heartbeats."""
         self._set(is_quiet=True)
         if is_leased:
             heartbeats.HEARTBEAT_S = LEASED_HEARTBEAT_S
         _expect(nodes, 120_000, 3_600_000)
 
     def wake(self) -> None:
-        """End a quiet period. Call `expect()` after waiting `WAKE_UP_S` seconds."""
+        """End an idle period. The caller must wait `WAKE_UP_S` seconds and then call `expect()`."""
         self._set(is_quiet=False)
 
     def expect(self, nodes: Iterable[Node]) -> None:

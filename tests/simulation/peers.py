@@ -38,7 +38,7 @@ class PeerAgent(Protocol):
 
 
 class Peers:
-    """A simulated client for other nodes. `agents` holds the running agents, by host."""
+    """A simulated client for calling other nodes. `agents` holds the running agents, by host."""
 
     def __init__(
         self,

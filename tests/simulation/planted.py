@@ -1,7 +1,7 @@
-"""Deliberately planted bugs, used to check that the simulation detects them.
+"""Deliberately injected bugs, used to check that the simulation detects them.
 
-Each is a bug that Cube once had or that its design rules out. Each function plants one bug until
-the patch is undone.
+Cube either had each of these bugs in the past or is designed to prevent it. Each function injects
+one bug by patching Cube's code.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ def lease_not_waited_for(patch: pytest.MonkeyPatch) -> None:
 
 
 def interrupted_is_done(patch: pytest.MonkeyPatch) -> None:
-    """Judge a task that its host or engine interrupted by its exit code alone.
+    """Treat a task as complete based on its exit code, even if its host or engine interrupted it.
 
     A batch task that exits with 0 on SIGTERM is then never run again.
     """
@@ -63,7 +63,10 @@ def own_clock_counts_alone(patch: pytest.MonkeyPatch) -> None:
 
 
 def new_leader_knows_too_much(patch: pytest.MonkeyPatch) -> None:
-    """Make a new leader count silence from before its term, so that it marks healthy nodes down."""
+    """Make a new leader measure heartbeat timeouts from before its term began.
+
+    The leader then marks healthy nodes as down.
+    """
 
     def leader_since(one: Any, mono_ms: int, leader: Any = None) -> None:
         one._since_ms, one._leader = mono_ms - 60_000, leader
@@ -92,7 +95,7 @@ def old_state_is_obeyed(patch: pytest.MonkeyPatch) -> None:
 
 
 def nobody_wakes_the_parked(patch: pytest.MonkeyPatch) -> None:
-    """Never retry an unplaced task when a node comes back."""
+    """Skip retrying unplaced tasks when a node comes back up."""
     patch.setattr(Agenda, "_wake_for_nodes", lambda *_: None)
 
 
@@ -135,7 +138,7 @@ def retried_as_another(patch: pytest.MonkeyPatch) -> None:
 
 
 def results_go_with_their_node(patch: pytest.MonkeyPatch) -> None:
-    """Forget the batch tasks that completed on a removed node, so that they run again."""
+    """Forget which batch tasks completed on a removed node, so that those tasks run again."""
     patch.setattr(nodes, "_is_completed_work", lambda *_: False)
 
 
@@ -146,7 +149,7 @@ def removal_ends_a_lease(patch: pytest.MonkeyPatch) -> None:
 
 
 def each_version_starts_the_clock(patch: pytest.MonkeyPatch) -> None:
-    """Reset a cron job's schedule on each new version, so that a run that is due is skipped."""
+    """Reset a cron job's schedule on each new version, causing a due run to be skipped."""
     original = runs.sync_schedule
     patch.setattr(runs, "sync_schedule", lambda draft, _, job: original(draft, None, job))
 

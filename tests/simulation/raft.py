@@ -1,8 +1,8 @@
-"""A textbook Raft for the simulated cluster, with terms, votes and log truncation.
+"""A textbook Raft implementation for the simulated cluster, with terms, votes and log truncation.
 
-Heartbeats are not simulated: a member hears its leader as long as the link between them is up, and
-rechecks only when `Wire.changed` is called. Elections, appends and replies are real messages that
-take time and can be lost. A member persists its state before it sends a message.
+Heartbeats are not simulated. A member considers its leader alive as long as the link between them
+is up, and rechecks the link only when `Wire.changed` is called. Elections, appends and replies use
+messages that take time and can be lost. A member persists its state before it sends a message.
 
 Source: Ongaro, Consensus: Bridging Theory and Practice (2014), chapters 3, 4, 6 and 9.6 (pre-vote).
 """
@@ -18,7 +18,7 @@ from tests.simulation.journal import Append, Entry, Stored
 
 ELECTION_S = (0.6, 1.2)  # election timeout range, as in RaftSettings
 FALLBACK_S = 1.5  # a leader steps down after this long without a majority
-SNAPSHOT_TAIL = 50  # log entries kept before a snapshot's index
+SNAPSHOT_TAIL = 50  # number of log entries that are kept even though a snapshot covers them
 
 
 class Wire:
@@ -97,7 +97,7 @@ class Member:
 
     @property
     def is_ready(self) -> bool:
-        """Return True unless this member is a leader that has not yet applied its first entry."""
+        """Return False if this member is the leader but has not applied its first entry yet."""
         return self.applied >= (self.first_own if self.leads else 0)
 
     def is_joined(self, other: str) -> bool:
@@ -138,7 +138,7 @@ class Member:
         self.wire.changed()
 
     def stop(self) -> None:
-        """Disconnect the member from the wire, on shutdown or to simulate a crash."""
+        """Disconnect the member from the transport, on shutdown or to simulate a crash."""
         if self.wire.members.get(self.address) is self:
             del self.wire.members[self.address]
             self.wire.changed()
@@ -272,7 +272,7 @@ class Member:
             self._send(node)
 
     def _send(self, peer: str) -> None:
-        """Send the peer the entries that it lacks, keeping at most one message in flight."""
+        """Send the peer its missing entries, keeping at most one message in flight."""
         disk = self.disk
         before = self._next.get(peer, disk.last)
         has_all = self.match.get(peer) == disk.last
@@ -364,7 +364,7 @@ class Member:
         self._send(peer)
 
     def _commit(self) -> None:
-        """Commit the newest entry of the current term that a majority has stored."""
+        """Commit the newest entry that is from the current term and is stored on a majority."""
         disk = self.disk
         have = sorted(
             (

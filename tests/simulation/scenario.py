@@ -1,7 +1,7 @@
-"""The scenario that runs for each seed.
+"""The scenario that the simulation runs for each random seed.
 
-A cluster is formed and then goes through two rounds of use under faults, convergence and a quiet
-period.
+The scenario forms a cluster and then runs two rounds. In each round, users work while faults are
+injected, the cluster converges, and an idle period follows.
 """
 
 from __future__ import annotations
@@ -24,10 +24,11 @@ from tests.simulation.users import User
 
 SIZES = (3, 3, 3, 4, 5, 7)
 STORM_S = (60.0, 400.0)
-# Before all but the shortest quiet period, cron and leased jobs are stopped, because they would
-# dominate the run time.
+# Possible lengths of an idle period. Except for the shortest, cron jobs and jobs that need leases
+# are stopped first, because simulating them would dominate the run time.
 QUIET_S = (3_600.0, 36_000.0, 86_400.0, 259_200.0)
-# Time allowed after the last fault for a few minutes of backoff, a lease expiry and then a rollout.
+# Time allowed for convergence after the last fault. It covers a few minutes of backoff, a lease
+# expiry and a rollout.
 SETTLE_S = 600.0
 SETTLE_POLL_INTERVAL_S = 2.0
 
@@ -41,7 +42,7 @@ class RunResult(msgspec.Struct):
 
     seed: int
     nodes: int
-    storm_s: float = 0.0  # virtual time, like every duration here except cpu_s
+    storm_s: float = 0.0  # all durations except cpu_s are in virtual time
     quiet_s: float = 0.0
     settled_s: float = 0.0  # longest time from the last fault to convergence
     cpu_s: float = 0.0
@@ -57,7 +58,7 @@ class RunResult(msgspec.Struct):
 
 
 def play(seed: int, rounds: int = 2, *, rests: bool = True) -> RunResult:
-    """Run the scenario for `seed` deterministically. If `rests` is True, include quiet periods."""
+    """Run the scenario for `seed` deterministically. If `rests` is True, include idle periods."""
     rng = random.Random(f"scenario/{seed}")
     cluster = Cluster(seed, rng.choice(SIZES))
     result = RunResult(seed, len(cluster.hosts))
@@ -114,7 +115,10 @@ async def form(cluster: Cluster) -> None:
 async def _storm(
     users: Sequence[User], operator: Operator, faults: Faults, rng: random.Random
 ) -> None:
-    """Run users, the operator and faults for a while, then heal and wait for pending requests."""
+    """Simulate users, the operator and faults for a while.
+
+    Afterwards, repair all faults and wait for pending requests to finish.
+    """
     people = (*users, operator)
     for person in people:
         person.is_leaving = False

@@ -1,4 +1,4 @@
-"""Checks that every scheduled time of a cron job is handled exactly once."""
+"""Checks that every scheduled run of a cron job is handled exactly once."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from cube.model.ids import JobId
 from tests.simulation.jobs import INTERVAL_MINUTES
 
 MINUTE_MS = 60_000
-LATE_MS = 5_000  # maximum delay in handling a scheduled time while there is a leader
+LATE_MS = 5_000  # maximum delay before a due run is handled, as long as there is a leader
 
 
 class Schedules:
@@ -35,7 +35,8 @@ class Schedules:
             match entry.command.body:
                 case ApplyPlan() as plan:
                     self._check_decision(job, plan, was_ms, now_ms)
-                # after a time correction, a scheduled time may repeat unless it was very recent
+                # after the cluster time is set back, a run may be repeated unless it was very
+                # recent
                 case CorrectTime():
                     if self._last_ms.get(job.id, 0) - after.now_ms > period_ms(job):
                         del self._last_ms[job.id]

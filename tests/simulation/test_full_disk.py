@@ -1,8 +1,9 @@
 """Tests that a node with a full disk keeps its tasks but is given no new ones.
 
-Such a node cannot follow the log, so it would never learn of new tasks. Each scenario runs in its
-own process, because the coroutines of killed agents run their cleanup when they are garbage
-collected and would find no event loop.
+Such a node cannot follow the log, so it would never learn of new tasks.
+
+Each scenario runs in its own process. The coroutines of killed agents run their cleanup code when
+they are garbage collected, and that code would fail without an event loop.
 """
 
 from __future__ import annotations

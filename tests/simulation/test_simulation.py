@@ -14,9 +14,10 @@ from tests.simulation.planted import PLANTED
 
 SIMULATE = Path(__file__).parent.parent.parent / "scripts" / "campaigns" / "simulate"
 FAILED = 1
-SEEDS_MAX = 20  # most bugs need one seed, some half a dozen
+SEEDS_MAX = 20  # most bugs are found with the first seed, but some take about six
 BUSY_SEEDS = (3,)
-# Every seed that has ever failed, as arguments of scripts/campaigns/simulate. Never remove one.
+# Every seed that has ever caused a failure, written as arguments for scripts/campaigns/simulate.
+# Never remove an entry.
 FAILED_BEFORE = (
     # running `cube node rm` through a lagging node let two copies of a singleton run
     "--seed 70009",
@@ -24,9 +25,10 @@ FAILED_BEFORE = (
 
 
 def simulate(*arguments: object) -> tuple[int, dict[str, Any], str]:
-    """Return the exit code, summary and failure report of scripts/campaigns/simulate.
+    """Run scripts/campaigns/simulate and return its exit code, summary and failure report.
 
-    It runs in its own process, because planted bugs patch Cube and the hash seed must be fixed.
+    The script runs in a separate process, because planted bugs patch Cube and because the hash seed
+    must be fixed.
     """
     result = subprocess.run(
         [sys.executable, SIMULATE, *map(str, arguments)],

@@ -16,7 +16,8 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 Callback = Callable[..., object]
-if TYPE_CHECKING:  # BaseEventLoop satisfies the type checker for the methods that are never called
+# inheriting from BaseEventLoop keeps the type checker from complaining about unimplemented methods
+if TYPE_CHECKING:
     _EventLoop = asyncio.BaseEventLoop
 else:
     _EventLoop = asyncio.AbstractEventLoop
@@ -105,7 +106,7 @@ class Time:
 
 
 class _Task(asyncio.Task[Any]):
-    """A task hashed by its sequence number, so that sets of tasks have the same order in every run."""
+    """A task that is hashed by its sequence number, which makes set iteration order deterministic."""
 
     def __init__(self, number: int, coro: Coroutine[Any, Any, Any], **options: Any) -> None:
         self._number = number
@@ -132,8 +133,8 @@ class ProcessLoop(_EventLoop):
     def kill(self) -> None:
         """Stop the loop permanently.
 
-        Unfinished tasks are kept referenced, because garbage collection would run their cleanup at
-        an unpredictable time.
+        The loop keeps references to unfinished tasks, because garbage collection would run their
+        cleanup code at an unpredictable time.
         """
         self.is_killed = True
         self._unfinished = asyncio.all_tasks(self)

@@ -1,4 +1,7 @@
-"""Simulated users who submit, change, stop and delete jobs, retrying until the outcome is known."""
+"""Simulated users who submit, change, stop and delete jobs.
+
+Users retry each request until its outcome is known.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ class Acknowledged(msgspec.Struct, frozen=True):
 
 
 class User:
-    """A simulated user. `wanted` maps each job name to its desired spec, or None if it is stopped."""
+    """A simulated user. `wanted` maps each job name to its desired spec, or to None for a stopped job."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.cluster = cluster
@@ -80,7 +83,7 @@ class User:
             self.wanted[name] = self.specs[name]
 
     async def stop_busy(self) -> None:
-        """Stop the cron jobs and leased jobs, which would otherwise keep the leader busy."""
+        """Stop cron jobs and jobs that need leases, because they would keep the leader busy."""
         for name, spec in self.wanted.items():
             if (
                 spec is not None
@@ -120,7 +123,7 @@ class User:
     async def submit(self, spec: JobSpec) -> None:
         others = [one for name, one in self.specs.items() if name != spec.name]
         if jobs.ports(spec) + sum(map(jobs.ports, others)) > 1:
-            return  # more tasks might need the fixed port than there are hosts
+            return  # there might not be enough hosts for all the tasks that need the fixed port
         if await self.ask("POST", "/v1/jobs", render(spec)):
             self._want(spec)
             self.cluster.counts[f"job: submit {spec.type}"] += 1

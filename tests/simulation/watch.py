@@ -25,7 +25,9 @@ from tests.support.invariants import violations
 # A node that has been connected to the leader for this long must not be marked down.
 CONNECTED_GRACE_S = 15.0
 FULL_DISK_GRACE_S = 15.0  # a node whose disk has been full for this long must not get new tasks
-STATE_CHECK_EVERY = 10  # violations persist, and one check costs as much as applying ten entries
+# Check the state only every this many entries. A check costs as much as applying ten entries, and a
+# violation does not go away.
+STATE_CHECK_EVERY = 10
 # a new leader's time may be a minute off until it hears from other nodes (DOUBT_MS)
 TIME_OFF_MS_MAX = 62_000
 DOUBT_S = 60.0  # time allowed for the cluster time to be corrected
@@ -45,7 +47,8 @@ class Watch:
     ) -> None:
         self.state = ClusterState()
         self.checked = 0  # number of log entries checked
-        self.acted = 0  # number of entries that did more than remove finished tasks
+        # number of entries that changed something other than removing finished tasks
+        self.acted = 0
         self._hosts = hosts
         self._network = network
         self._note = note
@@ -58,11 +61,11 @@ class Watch:
         self._led_since_s = 0.0  # when the current leader's term began
 
     def feed(self, digest_every: int) -> StateFeed:
-        """Return a state feed for one node that passes new entries to this checker."""
+        """Return a state feed for one node. The feed passes new entries to this checker."""
         return _WatchedFeed(self, digest_every)
 
     def on_entry(self, before: ClusterState, entry: Entry, step: Step) -> None:
-        """Check an entry when the first node applies it."""
+        """Check an entry the first time that any node applies it."""
         self.state = after = step.state
         self.checked += 1
         self.acted += not _only_reaps(entry.command.body)
@@ -131,8 +134,8 @@ class Watch:
         healthy_s, now_s = self._network.connected_for_s(name, leader), self._network.now_s()
         host = self._hosts.get(name)
         if host is not None:
-            # A node with a full disk is kept alive only by gossip, which may suspect it during
-            # packet loss.
+            # When a node's disk is full, only gossip shows that the node is alive. Packet loss may
+            # then make the node suspect.
             healthy_s = 0.0 if host.disk.is_broken else min(healthy_s, now_s - host.room_since_s)
         if healthy_s > CONNECTED_GRACE_S:
             self._fail(
@@ -175,7 +178,7 @@ class Watch:
                     self._fail(f"{task.name} is given to {host.name}, whose disk is full")
 
     def _check_availability(self, state: ClusterState, job: Job, name: str) -> None:
-        """Check that a planned stop leaves as many serving tasks as the update policy promises."""
+        """Check that a planned stop leaves at least as many serving tasks as the update policy requires."""
         group = job.spec.groups[name]
         if job.spec.is_everywhere(group) or job.spec.type is not JobType.SERVICE:
             return

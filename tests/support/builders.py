@@ -30,7 +30,7 @@ TERM = 1
 
 
 def facts(name: str, **changes: Any) -> NodeFacts:
-    """Return the facts of a node, with minimal valid defaults for the fields not in `changes`."""
+    """Return a NodeFacts object, with minimal valid defaults for the fields not in `changes`."""
     values: dict[str, Any] = {
         "id": NodeId(f"id-{name}"),
         "name": name,
@@ -47,7 +47,7 @@ def facts(name: str, **changes: Any) -> NodeFacts:
 
 
 def node_facts(name: str, number: int, **changes: object) -> NodeFacts:
-    """Return the facts of a node with a realistic id and addresses."""
+    """Return a NodeFacts object with a realistic id and addresses."""
     values: dict[str, object] = {
         "id": NodeId(f"{number:08x}-0000-4000-8000-000000000000"),
         "advertise": f"10.0.0.{number}",
@@ -78,8 +78,8 @@ def job(name: str = "web", groups: dict[str, GroupSpec] | None = None, **changes
 def job_spec(name: str = "shop", type_: str = "service", **groups: dict[str, object]) -> JobSpec:
     """Return a job spec, parsed from job file syntax.
 
-    Each keyword argument names a group and overrides its defaults, which are one process with one
-    port.
+    Each keyword argument names a group and overrides that group's defaults. By default, a group
+    runs one process task with one port.
     """
     trees = groups or {"web": {}}
     common = {"driver": "process", "command": ["true"], "ports": {"http": {}}}
@@ -98,8 +98,8 @@ def commit(feed: StateFeed, body: c.Body, at_ms: int = 0) -> AppliedEntry:
 class Machine:
     """A cluster state machine that a test drives directly, one command at a time.
 
-    `published` holds the events so far. A node's loops can follow it in place of
-    cluster.state_feed.States.
+    `published` holds the events published so far. An instance can be passed to a node's loops in
+    place of cluster.state_feed.States.
     """
 
     def __init__(self, *nodes: str | NodeFacts, state: ClusterState | None = None) -> None:
@@ -206,9 +206,10 @@ class Machine:
         ]
 
     def report(self, task: Task | str, state: str, attempt: int = 0, **changes: Any) -> Task:
-        """Report a task's state and return the updated task, or its last version if it was removed.
+        """Report a task's state and return the updated task.
 
-        `task` may be a task or an id. An `attempt` of 0 means the current attempt.
+        If the report causes the task to be removed, return the task's last version. `task` may be a
+        task or an id. An `attempt` of 0 means the current attempt.
         """
         known = self.state.tasks[TaskId(task if isinstance(task, str) else task.id)]
         report = c.TaskReport(known.id, attempt or known.attempt, TaskState(state), **changes)
@@ -217,7 +218,10 @@ class Machine:
 
 
 class World(Machine):
-    """The state that FakeClusters share. Entries are one second apart; the default nodes are n1 and n2."""
+    """The cluster state shared by FakeCluster instances.
+
+    Log entries are timestamped one second apart. The default nodes are n1 and n2.
+    """
 
     def __init__(self, *nodes: NodeFacts) -> None:
         super().__init__(*(nodes or (node_facts("n1", 1), node_facts("n2", 2))))

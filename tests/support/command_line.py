@@ -40,7 +40,7 @@ class Done(NamedTuple):
 async def cube(
     api: Served, *args: str | Path, stdin: str | bytes = b"", cwd: Path = ROOT, **env: str
 ) -> Done:
-    """Run a `cube` command against the node `api`.
+    """Run a `cube` command against the API server `api`.
 
     `cube(api, "node ls")` is short for `cube(api, "node", "ls")`.
     """

@@ -20,11 +20,15 @@ CLUSTER = ClusterId("11111111-2222-4333-8444-555555555555")
 NAMES = ("n1", "n2", "n3")
 KEYS = NodeKeys(cluster_key=b"k" * 32, gossip_keys=(b"g" * 32,))
 TERM = 4
-LAST = 8  # index of the last entry, which submits job `late` and is not marked as committed
+# Index of the last log entry. That entry submits the job `late` and is not marked as committed.
+LAST = 8
 
 
 def make_data_dir(path: Path, voters: int = 3) -> Path:
-    """Create the data directory of a killed agent: node n1 of three, with jobs `shop` and `late`."""
+    """Create a data directory like the one that a killed agent leaves behind.
+
+    It belongs to node n1 of a three-node cluster and contains the jobs `shop` and `late`.
+    """
     path.mkdir(parents=True)
     nodes = [facts(name) for name in NAMES]
     record = NodeRecord(

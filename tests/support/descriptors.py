@@ -18,8 +18,8 @@ def no_descriptors(left: int = 0) -> Iterator[None]:
             held.callback(os.close, descriptor)
         limit = lowest[-1]
         held.pop_all().close()
-        # The kernel hands out the lowest descriptors first, so only those just closed are free
-        # below the limit.
+        # The kernel allocates the lowest free descriptor first, so the only free descriptors below
+        # the limit are the ones just closed.
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
         try:
             yield

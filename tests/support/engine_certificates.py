@@ -15,7 +15,8 @@ from cryptography.x509.oid import NameOID
 def make_certificates(directory: Path) -> None:
     """Write a CA and certificate/key pairs to `directory`, named as in Docker's documentation.
 
-    `ca` signs `server` for the engine and `cert` for clients. `other` is signed by an untrusted CA.
+    The CA (`ca`) signs the engine's certificate (`server`) and the client's certificate (`cert`).
+    The certificate `other` is signed by an untrusted CA.
     """
     issued: dict[str, tuple[x509.Certificate, ec.EllipticCurvePrivateKey]] = {}
     for name, issuer in (

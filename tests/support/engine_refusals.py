@@ -1,7 +1,8 @@
 """Container settings that every Docker engine rejects, regardless of its host.
 
-Each case is given as job file lines, which validation must reject, and as an engine API request.
-The API is used because Docker's CLI rewrites some of these settings before the engine sees them.
+Each case has two forms: job file lines that Cube's validation must reject, and the equivalent
+Docker Engine API request. The API is used because Docker's CLI rewrites some of these settings
+before the engine sees them.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ REFUSED: list[tuple[str, str, str, Body]] = [
     ('entrypoint = [""]', "entrypoint", "runs nothing", {"Entrypoint": [""]}),
 ]  # fmt: skip
 
-# Cases in the same format that the engine rejects only when the container starts.
+# The engine rejects these cases only when the container starts. The format is the same as above.
 REFUSED_AT_START: list[tuple[str, str, str, Body]] = [
     (f'docker.hostname = "{"a" * 65}"', "docker.hostname", "at most 64", {"Hostname": "a" * 65}),
     ('user = "2147483648"', "user", "2147483647", {"User": "2147483648"}),

@@ -7,7 +7,7 @@ import pwd
 import signal
 from collections.abc import Mapping
 
-# All other variables are dropped. PYTHONUNBUFFERED, for example, once hid a fault from CI.
+# All other variables are dropped. For example, PYTHONUNBUFFERED once hid a bug in CI.
 KEPT = frozenset({"PATH", "HOME", "TMPDIR", "SUDO_UID", "HYPOTHESIS_STORAGE_DIRECTORY"})
 KEPT_PREFIXES = ("CUBE_TEST_", "CUBE_RAFT_", "PYTEST_")
 # The test of scripts/build downloads packages, perhaps from a mirror or through a proxy.
@@ -18,13 +18,13 @@ FIXED = {
     "no_proxy": LOOPBACK,
     # The machine may run a real cluster and a real engine, which tests must not find.
     "CUBE_DATA_DIR": "/nonexistent",
-    "XDG_CONFIG_HOME": "/proc/nonexistent",  # not even root can create it
+    "XDG_CONFIG_HOME": "/proc/nonexistent",  # not even root can create this directory
     "DOCKER_HOST": "unix:///nonexistent/docker.sock",
 }
 
 
 def isolated(environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that tests and their child processes get."""
+    """Return the environment variables for tests and their child processes."""
     defaults = {"PATH": os.defpath, "HOME": _home()}
     kept = {
         name: value
@@ -37,21 +37,22 @@ def isolated(environment: Mapping[str, str]) -> dict[str, str]:
 def _home() -> str:
     try:
         return pwd.getpwuid(os.geteuid()).pw_dir
-    except KeyError:  # a container that runs under an arbitrary uid
+    except KeyError:  # this happens in a container whose uid has no passwd entry
         return "/nonexistent"
 
 
 def restore_signals() -> None:
-    """Undo what `nohup`, a shell's `&` or another parent did to this process's signals."""
+    """Reset the signal settings inherited from a parent such as `nohup` or a shell's `&`."""
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
-    for number in signal.valid_signals() - {signal.SIGPIPE, signal.SIGXFSZ}:  # Python ignores these
+    # Python itself ignores SIGPIPE and SIGXFSZ
+    for number in signal.valid_signals() - {signal.SIGPIPE, signal.SIGXFSZ}:
         if signal.getsignal(number) is signal.SIG_IGN:
             is_interrupt = number == signal.SIGINT
             signal.signal(number, signal.default_int_handler if is_interrupt else signal.SIG_DFL)
 
 
 def isolate_process() -> None:
-    """Reset the variables, signals and umask that this process inherited."""
+    """Reset the environment variables, signal settings and umask that this process inherited."""
     variables = isolated(os.environ)
     os.environ.clear()
     os.environ.update(variables)

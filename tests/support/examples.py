@@ -1,4 +1,4 @@
-"""Scales the number of generated examples per test, as set by each suite in tests/support/suites.py."""
+"""Scales the number of generated examples per test by a factor set in tests/support/suites.py."""
 
 from __future__ import annotations
 
@@ -9,5 +9,5 @@ EXAMPLES_MIN = 10
 
 
 def examples(count: int) -> int:
-    """Return `count`, a number of examples or seeds, scaled for the suite that is running."""
+    """Scale `count`, a number of examples or random seeds, for the suite that is running."""
     return max(min(count, EXAMPLES_MIN), round(count * SCALE))

@@ -1,6 +1,7 @@
-"""Worst-case request bodies that any viewer may send, each as expensive as its size allows.
+"""Worst-case request bodies that any user with the viewer role may send.
 
-Tests and a benchmark use them to measure how long one request can block a node.
+Each body is as expensive to process as the size limit allows. Tests and a benchmark use them to
+measure how long one request can block a node.
 """
 
 from __future__ import annotations
@@ -29,7 +30,10 @@ def _json(tree: object) -> Payload:
 
 
 def _job(**keys: object) -> Payload:
-    """Return a job with 64 groups that have these keys. Callable values get the group's number."""
+    """Return a job with 64 groups, each with the given keys.
+
+    A callable value is called with the group's number.
+    """
     common = {"driver": "process", "command": ["true"], "resources": {"cpu": 0, "memory": 0}}
     groups = {
         f"g{number}": common

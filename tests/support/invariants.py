@@ -1,4 +1,7 @@
-"""Invariants of every cluster state, derived from the model's documentation, not from `apply`."""
+"""Invariants that every cluster state must satisfy.
+
+They are derived from the model's documentation rather than from the code of `apply`.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ from cube.statemachine.handlers import deployments
 
 
 def violations(state: ClusterState) -> list[str]:
-    """Return a sorted description of each violated invariant, or an empty list if there is none."""
+    """Return a sorted list that describes the violated invariants."""
     problems = [
         *_tasks(state),
         *_indexes(state),
@@ -223,9 +226,10 @@ def _indexes(state: ClusterState) -> list[str]:
 
 
 def _capacity(state: ClusterState) -> list[str]:
-    """Check that reserved resources equal the sum over each node's unreleased tasks.
+    """Check that each node's reserved resources equal the total for its unreleased tasks.
 
-    Capacity is not checked, because a node that has shrunk may hold more than it has.
+    Reservations are not compared with capacity, because they may exceed it after a node's capacity
+    shrinks.
     """
     problems: list[str] = []
     sums: dict[NodeId, Resources] = {}
@@ -239,7 +243,10 @@ def _capacity(state: ClusterState) -> list[str]:
 
 
 def overcommitted(state: ClusterState) -> list[str]:
-    """List the nodes whose reservations exceed their capacity, which only shrinking may cause."""
+    """List the nodes whose reservations exceed their capacity.
+
+    This may happen only if a node's capacity has shrunk.
+    """
     return sorted(
         f"node {node.name} holds {state.reserved[node.id]} of {node.facts.capacity}"
         for node in state.nodes.values()

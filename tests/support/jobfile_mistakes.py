@@ -15,7 +15,8 @@ TRUE = 'driver = "process"\ncommand = ["true"]\n'
 CONSTRAINT = '{ attribute = "node.os", value = "x" }, '
 HEAD = 'name = "j"\ntype = "service"\n'
 
-# Each case is (file text, path of the only error, text that its problem or hint must contain).
+# Each case is (file text, path of the expected error, text expected in the error's message or
+# hint).
 ONE_ERROR = [
     # -- the file as a whole
     ("name = ", "(file)", "line 1, column 8"),

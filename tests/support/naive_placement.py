@@ -1,7 +1,8 @@
 """A slow, straightforward reference scheduler that scores every node for every task.
 
-It shares the filters and the formulas of cube.scheduler.score with the real scheduler, but none of
-its search code. The exactness property test and the benchmark compare against it.
+It uses the same filters and scoring formulas (cube.scheduler.score) as the real scheduler, but none
+of the search code. A property test and a benchmark compare the real scheduler's placements with
+those of this one.
 """
 
 from __future__ import annotations

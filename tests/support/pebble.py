@@ -129,7 +129,7 @@ class Pebble:
         return int(found[-1]) if found else 0
 
     def root(self) -> str:
-        """Return the root certificate of the CA that issues the server's certificates."""
+        """Return the root certificate of the CA with which Pebble issues certificates."""
         return self._get(f"{self._management}/roots/0")
 
     def status(self, serial: int) -> str:

@@ -1,7 +1,7 @@
-"""Ports for the servers and tasks that tests start.
+"""Allocates ports for the servers and tasks that tests start.
 
-Each pytest-xdist worker has its own share, so tests that run at the same time never get the same port. All
-ports are below the range that the kernel uses for outgoing connections.
+Each pytest-xdist worker has its own range, so concurrent tests never get the same port. All ports
+are below the range that the kernel uses for outgoing connections.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ def task_port_range() -> str:
 def _cycle_ports(ports: range) -> Iterator[int]:
     """Cycle through `ports` forever, starting at a random position.
 
-    A port is reused only after all others, because its user may take a while to start listening.
-    The random start avoids collisions with other test runs on the same machine.
+    A port is reused as late as possible, because the server that received it may take a while to
+    start listening. The random start avoids collisions with other test runs on the same machine.
     """
     start = secrets.randbelow(len(ports))
     while True:

@@ -86,7 +86,7 @@ async def put_manifest(
 async def push(
     client: Client, name: str, tag: str, pushed: Image, **extra_headers: str
 ) -> ClientResponse:
-    """Push an image with its blobs and child manifests, and return the response to its manifest."""
+    """Push an image with its blobs and child manifests. Return the response to the manifest upload."""
     for part in pushed.parts:
         found = await push(client, name, part.digest, part, **extra_headers)
         assert found.status == 201, await found.text()

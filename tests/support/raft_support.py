@@ -87,7 +87,8 @@ class DirectRemote(FakeRemote):
 class Cluster:
     """A cluster of numbered log members.
 
-    A stopped member keeps its persistent state. Learners follow any voter, as agents do.
+    A stopped member keeps its persistent state. As in a real agent, a learner may replicate from
+    any voter.
     """
 
     def __init__(self) -> None:
@@ -122,7 +123,7 @@ class Cluster:
         return log
 
     async def found(self, size: int) -> CompactingLog:
-        """Start `size` voters, numbered from 0, and return member 0, which is the leader."""
+        """Start `size` voters, numbered from 0, and return the leader (member 0)."""
         leader = await self.start(0)
         await until(lambda: leader.status().ready and leader.status().role is RaftRole.LEADER)
         for number in range(1, size):
@@ -228,7 +229,8 @@ class RealCluster(Cluster):
         self.authority = Authority() if has_tls else None
         self.roster = Roster()
         self.fatal: list[BaseException] = []
-        self.lineages: dict[int, str] = {}  # lineage for each member's first start
+        # the lineage id that each member uses on its first start
+        self.lineages: dict[int, str] = {}
         self.places: dict[int, str] = {}  # current addresses of members that have moved
         # addresses at which each member can be looked up
         self.known_places: dict[str, tuple[str, ...]] = {}

@@ -13,7 +13,10 @@ __all__ = ["Authority", "MemberTls", "Roster"]
 
 
 class Roster:
-    """The members' node ids and removals, which a real agent reads from the cluster state."""
+    """A record of the members' node ids and of the removed nodes.
+
+    A real agent reads this information from the cluster state.
+    """
 
     def __init__(self) -> None:
         self.ids: dict[str, NodeId] = {}

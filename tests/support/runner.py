@@ -1,7 +1,7 @@
-"""The program behind scripts/test: choose the tests, run pytest once, and clean up after it.
+"""Implements scripts/test, which selects the tests, runs pytest once and cleans up afterwards.
 
-Tests start agents and tasks that are designed to outlive their parent. This process is a subreaper (see
-prctl(2)), so all of them remain its descendants and can be ended, however pytest ends.
+Tests start agents and tasks that are designed to outlive their parent. This process is a subreaper
+(see prctl(2)), so they remain its descendants and it can kill them no matter how pytest exits.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from tests.support.suites import ALL, CAMPAIGNS, QUICK, TESTS, Suite
 ROOT = Path(__file__).resolve().parents[2]
 PR_SET_CHILD_SUBREAPER = 36
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
-# options whose value is not a path to run
+# the values of these options do not select tests to run, even if they are paths
 EXCLUDING = ("--ignore", "--ignore-glob", "--deselect", "-k", "-m")
 INTERRUPTED = 130
 WORKERS_MAX = 8  # each worker collects all tests, and may start a Docker Engine
@@ -39,7 +39,7 @@ POLL_S = 0.05
 
 
 def parse(arguments: Sequence[str]) -> tuple[Suite, list[str]]:
-    """Return the suite that the arguments select, and the arguments that are for pytest."""
+    """Return the suite that the arguments select, and the remaining arguments for pytest."""
     campaigns = "".join(f"\n  {name:<14}{item.summary}" for name, item in CAMPAIGNS.items())
     parser = argparse.ArgumentParser(
         prog="scripts/test",
@@ -68,7 +68,7 @@ def named_paths(arguments: Sequence[str]) -> list[Path]:
 
 
 def pytest_arguments(suite: Suite, given: Sequence[str], cores: int) -> list[str]:
-    """Return pytest's arguments. The user's come last, so that they take precedence."""
+    """Return the arguments for pytest. The user's arguments come last so that they take precedence."""
     paths = named_paths(given)
     arguments = [*suite.options, *given, *(() if paths else suite.paths)]
     if len(paths) == 1 and paths[0].suffix == ".py":  # use a single process, so that --pdb works
@@ -79,8 +79,8 @@ def pytest_arguments(suite: Suite, given: Sequence[str], cores: int) -> list[str
 
 def run_pytest(arguments: Sequence[str], environment: dict[str, str]) -> int:
     """Run pytest and return its exit code, or 130 if a stop signal interrupted it."""
-    # In its own session, pytest has no controlling terminal, as in CI, and gets each Ctrl-C only
-    # once.
+    # Run pytest in its own session, so that it has no controlling terminal (as in CI) and receives
+    # each Ctrl-C only once.
     pid = os.posix_spawn(
         sys.executable, [sys.executable, "-m", "pytest", *arguments], environment, setsid=True
     )
@@ -125,7 +125,7 @@ def kill_descendants() -> None:
 
 
 def remove_directory(directory: Path) -> None:
-    """Remove the run's directory, with the engines and mounts that tests left in it."""
+    """Remove the test run's directory, including any Docker engines and mounts left in it."""
     for marker in (*directory.glob("*/cube-test-engine"), *directory.glob("*/*/cube-test-engine")):
         stop = [sys.executable, f"{ROOT}/scripts/test-engine", "stop", str(marker.parent)]
         subprocess.run(stop, check=False, start_new_session=True)
@@ -143,7 +143,8 @@ def main() -> int:
     is_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     restore_signals()
     if is_nohup:
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # tests/conftest.py resets it for the tests
+        # tests/conftest.py restores the default handler for the tests
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     if os.geteuid() == 0:  # ip, nft and dockerd are in the sbin directories
         os.environ["PATH"] = f"{os.environ.get('PATH', os.defpath)}:/usr/sbin:/sbin"
@@ -152,7 +153,7 @@ def main() -> int:
     # Avoid $TMPDIR, which may be long: socket paths are limited to 107 bytes.
     directory = Path(tempfile.mkdtemp(prefix="cube-", dir="/tmp"))
     try:
-        directory.chmod(0o755)  # some tasks run as other accounts
+        directory.chmod(0o755)  # some tasks run as other users
         environment = {**suite.environment, **os.environ, "TMPDIR": str(directory)}
         environment["PYTHONHASHSEED"] = "0"
         options = [f"--basetemp={directory / 'p'}"]

@@ -23,7 +23,7 @@ class Suite:
     environment: Mapping[str, str] = field(default_factory=dict)
 
 
-# Files run in the order given. Slow ones come first so that the workers finish at about the same
+# Files run in the order given. Slow files come first so that the workers finish at about the same
 # time.
 QUICK = Suite(
     "the quick suite (about 3 minutes on two cores)",
@@ -78,11 +78,11 @@ CAMPAIGNS = {
     ),
 }
 
-# Flaky tests by pytest node id, with the reason. They still run and are reported, but cannot fail
-# the run.
+# Maps the pytest node id of each flaky test to the reason. These tests still run and are reported,
+# but their failures do not fail the run.
 QUARANTINED: dict[str, str] = {
     "tests/faults/test_network_between_tasks.py::"
-    "test_traffic_avoids_dead_host_which_can_rejoin_as_a_new_node": (
+    "test_traffic_avoids_dead_host_and_host_can_rejoin_as_new_node": (
         "gossip can suspect a restarted node again after it is ready, and the new task then goes elsewhere"
     ),
 }

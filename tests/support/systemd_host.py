@@ -3,8 +3,8 @@
 Each host sees this machine's files through a disposable overlay and uses a network namespace from
 tests.faults.networks. The hosts require root and Debian's systemd, and boot in about a second.
 
-Cube has the same path (`CUBE`) as on this machine. scripts/tools/systemd-hosts starts hosts for
-interactive use.
+The `cube` executable has the same path (`CUBE`) on each host as on this machine.
+scripts/tools/systemd-hosts starts hosts for interactive use.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tests.faults.networks import Hosts
 BOOT_TIMEOUT_S = 60.0  # generous, to allow for a busy machine
 COMMAND_TIMEOUT_S = 120.0
 CUBE = str(Path(sys.executable).with_name("cube"))
-# a tmpfs, because an overlay's upper directory cannot be inside its lower one
+# Use a tmpfs, because an overlay's upper directory cannot be inside its lower directory.
 LAYERS = Path("/dev/shm")
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 # Units that would affect this machine's shared kernel, or that only slow down booting.
@@ -109,16 +109,17 @@ class SystemdHost:
         until(self._has_booted, BOOT_TIMEOUT_S)
 
     def give_program_to_root(self) -> None:
-        """Make root the only account that can change Cube's files, as `cube agent install` requires.
+        """Make Cube's files writable only by root, as `cube agent install` requires.
 
-        The checkout may be anywhere and belong to any account. Only this host's layer changes.
+        The checkout may be anywhere and belong to any user. The changes affect only this host's
+        overlay.
         """
         trees = {Path(cube.__file__).parent, Path(sys.prefix)} - {Path(sys.base_prefix)}
         paths = {*trees, Path(CUBE), Path(sys.executable), Path(os.__file__)}
         paths |= {path for tree in trees for path in tree.rglob("*") if path.is_symlink()}
         paths |= {path.resolve() for path in paths}
         steps = {step for path in paths for step in (path, *path.parents)}
-        # Every changed file is copied to the layer, so only those that need it are touched.
+        # Change only the files that need it, because each changed file is copied into the overlay.
         repair = shlex.split(
             "! -uid 0 -exec chown -h 0 {} + , ! -type l ! -perm -1000 "
             "( -perm -002 -o -perm -020 ! -gid 0 ) -exec chmod go-w {} +"
@@ -142,7 +143,7 @@ class SystemdHost:
     def run(
         self, *args: str, code: int | None = 0, text: str = "", **env: str
     ) -> subprocess.CompletedProcess[str]:
-        """Run a command as root on the host and assert its exit code, unless `code` is None."""
+        """Run a command as root on the host. Assert that it exits with `code`, unless `code` is None."""
         result = subprocess.run(
             [*self.inside(), *args],
             capture_output=True,
@@ -210,7 +211,7 @@ def until(is_true: Callable[[], bool], timeout_s: float) -> None:
 
 
 def _cgroup2_root() -> Path:
-    """Return this machine's cgroup v2 mount point, under which each host gets a subtree."""
+    """Return this machine's cgroup v2 mount point. Each host gets a subtree below it."""
     for line in Path("/proc/mounts").read_text().splitlines():
         _, place, kind, *_ = line.split()
         if kind == "cgroup2":

@@ -11,7 +11,10 @@ _PART = re.compile(r"\x1b\[([?\d;]*)([A-Za-z])|([\r\n])|([^\x1b\r\n])")
 
 
 class Terminal:
-    """An emulated screen. `lines` includes the scrollback; the cursor stays in the last `rows` lines."""
+    """An emulated screen.
+
+    `lines` includes the scrollback. The cursor is always within the last `rows` lines.
+    """
 
     def __init__(self, columns: int = 80, rows: int = 24) -> None:
         self.columns, self.rows = columns, rows

@@ -1,7 +1,7 @@
 """Tests that the examples in the README, the docs and the command help are valid.
 
-tests/e2e/test_examples_run.py runs the examples. tests/documented/pages.py marks those that cannot
-be run.
+tests/e2e/test_examples_run.py runs the examples. tests/documented/pages.py marks the examples that
+cannot be run.
 """
 
 from __future__ import annotations
@@ -70,7 +70,9 @@ def test_every_example_file_in_the_docs_is_valid(page: Page) -> None:
 
 
 def test_every_command_has_examples_in_its_help() -> None:
-    """Examples live in cube/cli/examples.py. The most common use comes first, and each fits one line."""
+    """Examples are defined in cube/cli/examples.py. The most common use comes first, and each
+    example must fit on one line.
+    """
     all_commands = set(all_command_paths())
     missing = [f"cube {words}" for words in all_commands - set(EXAMPLES)]
     assert not missing, f"write examples for these in cube/cli/examples.py: {missing}"

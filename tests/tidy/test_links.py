@@ -12,8 +12,8 @@ import pytest
 from tests.tidy.test_tidy import ROOT, TEXT, shown
 
 PAGES = [path for path in TEXT if path.suffix == ".md"]
-# Pages of external specifications (Compose, OCI images and registries), and the per-package design
-# page.
+# These names refer to pages of external specifications (Compose, OCI images and registries) or to
+# the design page that each package has.
 EXEMPT_PAGES = {
     "12-interpolation.md", "13-merge.md", "14-include.md", "image-layout.md", "spec.md", "DESIGN.md",
 }  # fmt: skip
@@ -42,7 +42,10 @@ def test_every_link_in_the_docs_resolves(page: Path) -> None:
 
 
 def search_directories(file: Path) -> Iterator[Path]:
-    """Yield the directories to search for a page that `file` mentions: its ancestors and docs/."""
+    """Yield the directories in which to look for a page mentioned in `file`.
+
+    These are the file's ancestor directories and docs/.
+    """
     yield from (folder for folder in file.parents if folder.is_relative_to(ROOT))
     yield ROOT / "docs"
 

@@ -1,4 +1,4 @@
-"""Tests that the `Cube says` columns in the docs quote messages that exist in the code."""
+"""Tests that the messages quoted in the docs' `Cube says` table columns exist in the code."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def quotes(page: Path) -> list[str]:
 
 @functools.cache
 def texts() -> str:
-    """Return all string constants in Cube's source, with each literal part of an f-string separate."""
+    """Return all string constants in Cube's source. An f-string is split into its literal parts."""
     trees = (ast.parse(path.read_text()) for path in sorted((ROOT / "cube").rglob("*.py")))
     constants = (
         node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant)

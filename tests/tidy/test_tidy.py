@@ -14,7 +14,8 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 MODULE_LINES_MAX = 600
 FUNCTION_LINES_MAX = 70
-TEST_MODULE_LINES_MAX = 800  # tables and builders are long without being hard to read
+# test modules may be longer, because tables and builders add length but are easy to read
+TEST_MODULE_LINES_MAX = 800
 TEST_FUNCTION_LINES_MAX = 90
 DESIGN_WORDS_MAX = 700  # one page
 
@@ -110,7 +111,7 @@ def test_functions_stay_within_the_line_limit(paths: list[Path], lines_max: int)
 
 
 def needs_docstring(node: ast.AST) -> bool:
-    """Return True if the definition is public and neither its name nor its body is self-explanatory."""
+    """Return True if the definition is public and neither its name nor its body explains it."""
     if isinstance(node, ast.ClassDef):
         is_short = (node.end_lineno or 0) - node.lineno < SHORT_CLASS_LINES_MAX
         return not (node.name.startswith("_") or is_short or is_plain(node))
@@ -123,7 +124,7 @@ def needs_docstring(node: ast.AST) -> bool:
 
 
 def is_plain(node: ast.ClassDef) -> bool:
-    """Return True if the class has only fields or enum members, which describe themselves."""
+    """Return True if the class contains only fields or enum members, and so needs no docstring."""
     return all(isinstance(part, ast.AnnAssign | ast.Assign | ast.Pass) for part in node.body)
 
 
@@ -157,7 +158,7 @@ def test_nontrivial_public_classes_and_functions_have_docstrings() -> None:
         (r"\bTO" + r"DO\b(?!\(\w)", "write TO" + "DO(name): or do it"),
     ],
 )
-def test_no_file_contains_an_unowned_todo_marker(pattern: str, instead: str) -> None:
+def test_no_file_contains_a_todo_marker_without_an_owner(pattern: str, instead: str) -> None:
     found = [
         f"{shown(path)}:{number}"
         for path in TEXT
@@ -178,7 +179,7 @@ def test_no_file_contains_a_path_from_a_developers_machine() -> None:
     assert not found, f"make the path relative to the project, or an argument: {found}"
 
 
-def test_every_package_has_a_design_page_that_ends_with_its_decisions() -> None:
+def test_every_package_has_a_design_page_that_ends_with_a_decisions_section() -> None:
     packages = {
         path.parent
         for path in PRODUCT

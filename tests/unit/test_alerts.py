@@ -81,8 +81,8 @@ HEALTHY = {
 class Case(NamedTuple):
     """A scenario in which one alert must fire.
 
-    `changes` overrides series in `HEALTHY`, `at` is the time by which the alert fires, and `labels`
-    are its labels other than severity.
+    `changes` overrides series in `HEALTHY`. The alert must fire by the time `at`. `labels` lists
+    the alert's labels, except for severity.
     """
 
     changes: Mapping[str, str]
@@ -168,7 +168,10 @@ CASES = {
 
 
 def failover() -> Series:
-    """Return the metrics of a failover: leader n1 is down from minute 11 to 15 and n2 takes over."""
+    """Return the metrics for a failover.
+
+    The leader n1 is down from minute 11 to minute 15, and n2 takes over.
+    """
     found = {}
     for series, values in {**HEALTHY, **leader_series("n2")}.items():
         value = values.partition("x")[0]

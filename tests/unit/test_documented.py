@@ -177,6 +177,6 @@ def test_example_output_is_compared_ignoring_numbers(
     assert first_missing_line(tuple(shown.splitlines()), printed) == missing
 
 
-def test_not_run_marker_without_a_reason_is_reported() -> None:
+def test_marker_that_skips_an_example_without_a_reason_is_reported() -> None:
     page = parse_page("PAGE", "<!-- not run -->\n```sh\nfalse\n```")
     assert "write <!-- not run: REASON -->" in page.problems[0]

@@ -1,7 +1,8 @@
 """Tests for the shell header of the single-file executable.
 
-They cover its errors when it cannot unpack, and which unpacked copies it trusts. A shell script
-stands in for Python. The tests run with both this host's tools and busybox.
+The tests cover the errors that the header reports when unpacking fails, and the checks that it
+makes before trusting an unpacked copy. A shell script stands in for Python. Each test runs with
+this host's tools and with busybox.
 """
 
 from __future__ import annotations
@@ -151,7 +152,9 @@ def test_symlink_swapped_after_the_ownership_check_is_not_followed(
 def test_newline_in_directory_name_cannot_spoof_the_ownership_check(
     host: Host, tmp_path: Path
 ) -> None:
-    """The attacker hides a parent directory from `ls` and forges its line in a directory name."""
+    """The attacker hides a parent directory from `ls`, and embeds a forged line of `ls` output for
+    it in a directory name.
+    """
     parent = tmp_path / "shared"
     host.programs = parent / "a\nd 1 0 x\nd 1 0 y"
     (host.programs / host.name / "bin").mkdir(parents=True)

@@ -40,7 +40,7 @@ def test_flaky():
 def start(
     directory: Path, source: str, *options: str, launcher: tuple[str, ...] = ()
 ) -> subprocess.Popen[str]:
-    """Start the runner on a test file with this source, under the project's conftest.py."""
+    """Start the test runner on a file that contains `source`, using the project's conftest.py."""
     path = directory / "test_sample.py"
     path.write_text(source)
     project = ["-c", "pyproject.toml", "-p", "tests.conftest", "-p", "no:cacheprovider"]
@@ -69,7 +69,7 @@ def test_failed_test_fails_the_run_without_a_retry(tmp_path: Path) -> None:
     ("options", "code", "summary"),
     [((), 0, "1 passed, 1 skipped in "), (("--no-skips",), 1, "1 failed, 1 passed in ")],
 )
-def test_skipped_test_is_counted_or_fails_the_run_with_no_skips(
+def test_skipped_test_is_counted_and_fails_the_run_only_if_skips_are_forbidden(
     tmp_path: Path, options: tuple[str, ...], code: int, summary: str
 ) -> None:
     source = "import pytest\ndef test_a(): pass\ndef test_b(): pytest.skip('needs a unicorn')\n"
@@ -128,7 +128,7 @@ def test_suite_paths_exist_and_the_full_suite_covers_every_test_file() -> None:
         assert any(path.is_relative_to(ROOT / one) for one in ALL.paths), path
 
 
-def test_quarantine_is_small_and_gives_reasons() -> None:
+def test_list_of_quarantined_tests_is_short_and_gives_reasons() -> None:
     assert len(QUARANTINED) <= QUARANTINED_MAX
     for test, reason in QUARANTINED.items():
         file, *_, name = test.partition("[")[0].split("::")

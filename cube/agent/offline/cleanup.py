@@ -1,4 +1,7 @@
-"""Stop a node's tasks while its agent is down, for temporary clusters and hosts that leave."""
+"""Stop a node's tasks while its agent is down.
+
+This is used to tear down a temporary cluster and when a host leaves its cluster.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +84,10 @@ async def _stop_and_remove(driver: Driver, observation: Observation, grace_ms: i
 
 
 def remove_tasks(data_dir: Path) -> None:
-    """Delete all files of the node's process tasks, which must have exited. May raise OSError."""
+    """Delete all files of the node's process tasks. May raise OSError.
+
+    The tasks must already have exited.
+    """
     remove_tree(data_dir / TASKS_DIRECTORY)
 
 

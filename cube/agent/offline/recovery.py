@@ -1,8 +1,8 @@
 """Rebuild a cluster from one surviving node's data directory while no agent is running.
 
 This is used after a permanent loss of quorum and when restoring a saved state. The old cluster's
-other members are abandoned. Their nodes are removed in the new log, and the new lineage causes
-their Raft connections to be rejected.
+other members are abandoned. The new log records their removal, and their Raft connections are
+rejected because their log history no longer matches.
 """
 
 from __future__ import annotations
@@ -54,10 +54,10 @@ class UnconfirmedEntry(msgspec.Struct, frozen=True):
 
 
 class Findings(msgspec.Struct, frozen=True, kw_only=True):
-    """A summary of the state that a cluster recovered from a data directory would have.
+    """A preview of the cluster that would be recovered from a data directory.
 
-    Nodes and voters are listed by name. `commit_index` is the last value saved to disk, which may
-    be up to a second out of date. `is_finished` means that this node is already the only voter.
+    Nodes and voters are listed by name. `commit_index` is the last value saved to disk, and may be
+    up to a second out of date. `is_finished` means that this node is already the only voter.
     `is_begun` means that an earlier recovery was started and only needs to be completed.
     """
 
@@ -88,7 +88,7 @@ class NoDataDirectory(Exception):
 
 
 class Recovery:
-    """A data directory opened for recovery and locked so that no agent can start in it."""
+    """A data directory that is open for recovery. It is locked to prevent an agent from using it."""
 
     def __init__(self, data_dir: Path) -> None:
         """Lock and read the data directory.
@@ -166,7 +166,7 @@ class Recovery:
 def make_order(
     state: ClusterState, keep: NodeId | None, term: int, more: Sequence[Body] = ()
 ) -> Order:
-    """Build the recovery order that removes every node except `keep` in `term`.
+    """Build the recovery commands for `term`, which remove every node except `keep`.
 
     Tasks on the removed nodes are rescheduled, and those nodes' certificates are rejected. The
     commands in `more` are appended.
@@ -223,7 +223,7 @@ def _describe_entry(entry: LoggedEntry) -> str:
 
 
 def free_path(path: Path) -> Path:
-    """Return `path`, with the lowest numeric suffix that is needed to make it unused."""
+    """Return `path`, adding the lowest free numeric suffix if the path already exists."""
     found, number = path, 1
     while found.exists():
         number += 1

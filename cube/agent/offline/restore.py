@@ -69,7 +69,7 @@ class NotEmpty(Exception):
 
 
 class ManyClusters(Exception):
-    """Raised when a directory holds backups of several clusters, so the operator must choose."""
+    """Raised when a directory holds backups of several clusters. The operator must choose a backup."""
 
 
 class NoKeys(Exception):
@@ -100,10 +100,11 @@ def _load(file: BinaryIO, header: SavedHeader) -> Saved:
 def newest_saved(
     path: Path, keys: NodeKeys, on_skipped: Callable[[str, BadPacket], None]
 ) -> Saved | None:
-    """Return the newest complete backup in a directory that is signed with the current cluster key.
+    """Return the directory's newest complete backup that is signed with the current cluster key.
 
-    The other key of a rotation is not accepted, because a removed node may have it. `on_skipped` is
-    called for each file that fails verification. May raise ManyClusters, TooOld or OSError.
+    During a key rotation the second key is not accepted, because a removed node may have it.
+    `on_skipped` is called for each file that fails verification. May raise ManyClusters, TooOld or
+    OSError.
     """
     directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -113,9 +114,9 @@ def newest_saved(
         for backup in reversed(found):
             try:
                 with open_backup(directory, backup.name) as file:
-                    read_head(
-                        file
-                    )  # the file may have been replaced, so check against the signed header
+                    # the file may have been replaced since it was listed, so verify it against the
+                    # signed header
+                    read_head(file)
                     return _load(file, backup.header)
             except TooOld:
                 raise
@@ -153,10 +154,10 @@ def restore(
 
     All previous nodes are removed. Return the directory to which any existing contents were moved,
     or None. `names` are the host names that HTTPS clients will use for the node. If the process is
-    killed midway, no agent starts in the directory, and the restore can be repeated.
+    killed partway through, agents refuse to use the directory and the restore can be repeated.
 
     Raise NotEmpty if the directory has data, BadPacket for bad data or another cluster's keys,
-    Unavailable if an agent holds the directory, and OSError on I/O errors.
+    Unavailable if an agent has locked the directory, and OSError on I/O errors.
     """
     disk = FileDisk(data_dir)
     try:
@@ -220,8 +221,8 @@ def _move_aside(disk: FileDisk, data_dir: Path, entries: list[Path]) -> Path | N
     record = disk.read(RECORD)
     is_a_node = record not in (None, UNFINISHED)
     disk.replace(RECORD, UNFINISHED)
-    # Without a node record, a directory called `tasks` belongs to the user. Move it, or the agent
-    # would delete files in it.
+    # If there is no node record, a directory called `tasks` belongs to the user. Move it aside so
+    # that the agent does not delete its files.
     staying = (RECORD,) if record is None else (RECORD, TASKS_DIRECTORY)
     old = [
         path
@@ -288,8 +289,8 @@ def _make_raft(
 ) -> None:
     fresh = data_dir / f"{RAFT}.restoring"
     shutil.rmtree(fresh, ignore_errors=True)
-    # The old nodes are about to be removed. At an older level their volumes would be forgotten, and
-    # databases would start empty.
+    # The old nodes are about to be removed. At a lower feature level, the cluster would forget
+    # their volumes and databases would start empty.
     state = msgspec.structs.replace(state, level=max(state.level, KEPT_DATA))
     order = make_order(state, None, state.term + TERM_LEAP, more)
     slices = list(snapshot.dump_slices(state))

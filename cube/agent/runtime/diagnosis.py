@@ -16,12 +16,12 @@ from pathlib import Path
 from cube.agent.runtime.logs import TEXT
 from cube.ports.diagnosis import Diagnosis
 
-LINES_MAX = 1_000  # about 0.2 MB: hours of log on a healthy node, minutes on a failing one
+LINES_MAX = 1_000  # about 0.2 MB, which covers hours on a healthy node or minutes on a failing node
 LINE_CHARS_MAX = 4_000  # enough for an exception with its traceback
 
 
 class RecentLog(logging.Handler):
-    """A handler that keeps the most recent log lines as text, however the main log is configured."""
+    """A handler that keeps the most recent log lines as text, regardless of the main log's settings."""
 
     def __init__(self) -> None:
         super().__init__()

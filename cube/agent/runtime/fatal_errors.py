@@ -12,8 +12,8 @@ from cube.raft.replication import EntriesLost
 
 EXIT_FAILED = 1
 EXIT_USAGE = 2
-# Restarting does not help after these codes or EXIT_USAGE, so the systemd unit lists them in
-# RestartPreventExitStatus. The values are the closest matches in sysexits.h.
+# A restart does not help after these exit codes or after EXIT_USAGE, so the systemd unit lists them
+# all in RestartPreventExitStatus. The values are the closest matches in sysexits.h.
 EXIT_FOREIGN_DATA = 65  # EX_DATAERR: the data directory has files from another cluster
 EXIT_TOO_OLD = 76  # EX_PROTOCOL: the cluster uses features that this release lacks
 EXIT_REMOVED = 78  # EX_CONFIG
@@ -42,7 +42,7 @@ def removed(name: str, cluster: str, data_dir: str) -> Ended:
 
 
 def copied(place: str, data_dir: str, code: int = EXIT_FAILED) -> Ended:
-    """Return the error for a second agent that has this node's identity and would share its vote."""
+    """Return the error to raise when two agents have the same identity and would share one vote."""
     return Ended(
         f"the node of this data directory is running at {place}",
         "a copied data directory does not make a second node",

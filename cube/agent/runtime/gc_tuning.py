@@ -17,7 +17,7 @@ import gc
 import time
 from collections.abc import Callable
 
-# thread CPU time, because on a busy host every collection is slow in wall time
+# measured in thread CPU time, because on a busy host every collection is slow in wall-clock time
 SLOW_COLLECTION_S = 0.01
 # With CPython's defaults (700, 10, 10), the second generation would scan 7,000 objects at once and
 # a full collection 70,000. These thresholds reduce that to 3,000 and 11,000.
@@ -25,15 +25,15 @@ _THRESHOLDS = (700, 4, 4)
 _OLDEST = 2
 
 THAW_EVERY_S = 6 * 3600.0
-# Collecting this many objects takes 0.12 s of CPU time with 100,000 tasks. A longer pause could
-# make voters miss the leader's heartbeats.
+# Frozen objects are collected only if there are at most this many. With 100,000 tasks, that takes
+# 0.12 s of CPU time. A longer pause could make voters miss the leader's heartbeats.
 FROZEN_MAX = 250_000
 QUIET_S = 10.0
 QUIET_SHARE = 0.1  # the agent counts as idle below this fraction of one CPU
 
 
 def keep_collections_short(now: Callable[[], float] = time.thread_time) -> Callable[[], None]:
-    """Freeze all current objects, and from now on the survivors of each slow full collection.
+    """Freeze all current objects, then freeze the survivors of each slow full collection.
 
     Return a function that turns this behaviour off.
     """

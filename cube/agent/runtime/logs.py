@@ -54,7 +54,7 @@ class JsonFormatter(logging.Formatter):
 
 
 class TextFormatter(logging.Formatter):
-    """A formatter for human-readable lines, which appends the current request's trace id if any."""
+    """A formatter for human-readable lines. It appends the current request's trace id, if any."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802 - overrides Formatter
         request = REQUEST.get()

@@ -78,7 +78,7 @@ def changes(running: Config, loaded: Config) -> Changes:
 
 
 def adopted(running: Config, loaded: Config) -> Config:
-    """Return `running` updated with the values from `loaded` that need no restart."""
+    """Return a copy of `running` with the values from `loaded` that can be applied without a restart."""
     values = _flatten(loaded)
     for key in sorted(APPLIED):
         running = _replace_nested(running, key.split("."), values[key])
@@ -86,7 +86,7 @@ def adopted(running: Config, loaded: Config) -> Config:
 
 
 def _flatten(section: msgspec.Struct, prefix: str = "") -> dict[str, object]:
-    """Return every setting by its dotted key in the file.
+    """Return all settings, keyed by their dotted names in the configuration file.
 
     Flags that have no key in the file are omitted, because a reload cannot change them.
     """

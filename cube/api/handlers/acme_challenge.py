@@ -1,7 +1,7 @@
-"""Serve /.well-known/acme-challenge/, which an ACME CA fetches before it certifies a site's name.
+"""Serve /.well-known/acme-challenge/, which an ACME CA fetches before issuing a site's certificate.
 
-The cluster's proxy normally serves this path on port 80. If another program has that port, it can
-forward the path to this handler.
+The cluster's proxy normally serves this path on port 80. If another program is using that port, the
+program can forward the path to this handler.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Handlers for /v1/apps, which manage the names that applications own or were granted."""
+"""Handlers for /v1/apps, which manage the resource names that each application owns or may use."""
 
 from __future__ import annotations
 

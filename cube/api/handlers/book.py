@@ -1,7 +1,7 @@
-"""The /tasks, /nodes and /stats routes in the original book's format, so that its curl examples work.
+"""The /tasks, /nodes and /stats routes from the book that Cube is based on.
 
-A book task is a job with one task. Its ID is stored in the job's meta, and its state is one of five
-numbers.
+The routes use the book's format so that its curl examples work. A task in that format is a job with
+one task. Its ID is stored in the job's meta, and its state is one of five numbers.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ def _rows(state: ClusterState, job: Job) -> list[Json]:
 
 
 def _row(job: Job, row: Task | Unplaced | None) -> Json:
-    """Format one task in the book's format. `row` is None if the job has no tasks and wants none."""
+    """Format one task in the book's format. `row` is None if the job neither has nor needs any tasks."""
     found: Json = {
         "ID": job.spec.meta.get(BOOK_ID) or job.name,
         "Name": job.name,

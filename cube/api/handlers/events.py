@@ -29,7 +29,8 @@ from cube.ports.cluster import AppliedEvents
 TOPICS = ("cluster", "node", "job", "deployment", "task", "exec", "secret", "config", "audit")
 _CURSOR = re.compile(r"(\d{1,18})(?:\.(\d{1,10}))?")
 _END_OF_ENTRY = 1 << 40  # larger than the number of events in any entry
-_WRITE_BYTES = 64 * 1024  # write size, so that a plan with 10,000 placements is sent in pieces
+# maximum size of one write, so that a plan with 10,000 placements is sent in pieces
+_WRITE_BYTES = 64 * 1024
 
 Cursor = tuple[int, int]  # (entry index, number of the last event seen in that entry)
 
@@ -58,8 +59,9 @@ async def stream_events(call: Call) -> web.StreamResponse:
 def _read_cursor(call: Call, topics: frozenset[str], *, follows: bool) -> Cursor:
     """Return the cursor after which the stream starts.
 
-    Last-Event-ID takes precedence over `since`. Without either, start `tail` events before the end
-    of the buffer. `tail` defaults to 0 when following, and to the whole buffer otherwise.
+    Last-Event-ID takes precedence over `since`. If neither is given, the stream starts with the
+    last `tail` buffered events. `tail` defaults to 0 when following, and to the whole buffer
+    otherwise.
     """
     tail = query.integer(call.query, "tail", 0 if follows else _END_OF_ENTRY, 0)
     name, text = "Last-Event-ID", call.request.headers.get("Last-Event-ID", "")
@@ -116,7 +118,8 @@ async def _follow(
     await cluster.wait_index(cursor[0], settings.min_index_timeout_ms)
     while not client_is_gone(call) and is_still_authorised(call):
         index = cluster.state().index
-        await asyncio.sleep(0)  # events are published one loop iteration after their state
+        # events are published one event loop iteration after the state change that caused them
+        await asyncio.sleep(0)
         batch = cluster.events_since(*cursor)
         if batch is None:
             cursor = (index, _END_OF_ENTRY)

@@ -25,8 +25,8 @@ from cube.model.views.answers import Page
 from cube.model.views.images import ImageRemoved, ImageUserView, ImageView, RepositoryView
 
 _DIGEST_PART = re.compile(r"(?:sha256:)?[0-9a-f]{4,64}")
-HINT_TAGS_MAX = 10  # most tags listed in a hint
-WARNING_TAGS_MAX = 3  # most tags listed in a warning
+HINT_TAGS_MAX = 10  # maximum number of tags listed in a hint
+WARNING_TAGS_MAX = 3  # maximum number of tags listed in a warning
 
 
 class _User(msgspec.Struct):
@@ -61,7 +61,7 @@ def _sort_key(row: _Row) -> str:
 
 
 async def show_image(call: Call) -> Reply[RepositoryView]:
-    """Show a repository with all its images, or only the image that a tag or digest names."""
+    """Show a repository with all its images, or a single image selected by tag or digest."""
     repository, image = _find(call)
     users = await call.in_thread(lambda: _users(call.state))
     images = [image] if image else repository.versions()[::-1]
@@ -80,9 +80,9 @@ async def show_image(call: Call) -> Reply[RepositoryView]:
 
 
 def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
-    """Return a `path: message` warning for each image that the cluster stores only under other tags.
+    """Return a `path: message` warning for each image tag that is missing from a stored repository.
 
-    Such a tag is usually a mistake.
+    If the cluster stores the repository but not that tag, the tag is usually a mistake.
     """
     job = state.job_named(spec.name)
     before = {} if job is None else job.versions[-1].digests

@@ -55,8 +55,8 @@ class BeatBody(msgspec.Struct, frozen=True):
 class Noted(msgspec.Struct, frozen=True):
     """The acknowledgement of an internal request.
 
-    `index` lets the sender see how far behind it is. For `lease_index`, `clock_off_ms` and `state`,
-    see Peers.lease, Peers.clock_off_ms and Peers.judge_state.
+    `index` lets the sender see how far it lags behind. For `lease_index`, `clock_off_ms` and
+    `state`, see Peers.lease, Peers.clock_off_ms and Peers.judge_state respectively.
     """
 
     noted: bool
@@ -101,7 +101,10 @@ async def progress(call: Call) -> web.Response:
 
 
 async def heartbeat(call: Call) -> web.Response:
-    """Record a node's heartbeat on the leader, and return its lease, clock offset and state check."""
+    """Record a node's heartbeat on the leader.
+
+    The response holds the node's lease, its clock offset and the result of checking its state.
+    """
     body, _ = await read_json(call, BeatBody)
     check_own(call, body.node_id)
     if not call.api.peers.heartbeat(NodeId(body.node_id), body.log_index):
@@ -145,8 +148,8 @@ async def log(call: Call) -> web.Response:
 async def bootstrap(call: Call) -> web.Response:
     """Return this node's bootstrap status.
 
-    The status is encrypted for hosts that share the secret file. It is sent in plain form only to
-    the cluster's nodes, or if the cluster runs without tokens.
+    The status is encrypted for hosts that share the secret file. It is sent unencrypted only if the
+    caller is one of the cluster's nodes or the cluster does not use tokens.
     """
     nonce = call.query.get("nonce")
     if nonce is not None:
@@ -160,7 +163,7 @@ async def bootstrap(call: Call) -> web.Response:
 
 
 def _is_node(call: Call) -> bool:
-    """Return True if the caller is a node. Routes open to everyone have not checked this yet."""
+    """Return True if the caller is a node. Public routes do not authenticate the caller in advance."""
     try:
         return check_node(call.api.access, call.request) is not None
     except Problem:
@@ -178,7 +181,7 @@ async def enrol(call: Call) -> web.Response:
 
 
 async def cluster_key(call: Call) -> web.Response:
-    """Accept the next cluster key from a node that has it. Keys are pushed, never served on request."""
+    """Accept the next cluster key from another node. Keys are always pushed and cannot be requested."""
     body, _ = await read_json(call, KeyBody)
     call.api.peers.take_cluster_key(body.key)
     return call.json(Noted(True, call.api.cluster.state().index))
@@ -192,7 +195,7 @@ def check_own(call: Call, node_id: str) -> None:
 
 
 def _redirect_to_leader(call: Call, why: str) -> Problem:
-    """Return a 409 Problem with the leader's address if another node is the leader, or else a 503."""
+    """Return a 409 Problem with the leader's address, or a 503 if no other node is the leader."""
     leader = call.api.peers.leader_http()
     if leader is None or call.api.cluster.log_status().role is RaftRole.LEADER:
         return Problem("unavailable", why or "no leader")

@@ -1,7 +1,7 @@
 """Handlers for /v1/internal/blobs, through which nodes exchange images.
 
-If a file turns out to be damaged while it is being sent, the response is aborted. The receiver
-resumes from that offset with another node, and verifies the hash of the whole blob.
+If a file turns out to be damaged while it is being sent, the response is aborted. The receiver then
+fetches the rest from another node and verifies the hash of the whole blob.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The handler for /metrics, which exports state-derived and measured metrics as Prometheus text."""
+"""The handler for /metrics, which exports measurements and cluster state in Prometheus text format."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ from cube.ports.cluster import not_ready
 from cube.ports.log import RaftRole
 
 TEXT = "text/plain; version=0.0.4; charset=utf-8"
-# Explain pending tasks for at most this many jobs, since each takes milliseconds on a large
-# cluster.
+# Explain pending tasks for at most this many jobs, since each job takes several milliseconds on a
+# large cluster.
 EXPLAINED_MAX = 10
-# Report usage for at most this many local tasks. Each takes 1 to 2 ms, and Prometheus times out
-# after ten seconds.
+# Report usage for at most this many local tasks. Each task takes 1 to 2 ms, and Prometheus times
+# out after ten seconds.
 USAGE_TASKS_MAX = 500
 USAGE_TIMEOUT_S = 5.0
 
@@ -85,9 +85,10 @@ async def show_metrics(call: Call) -> web.Response:
 
 
 async def _task_usage(call: Call) -> dict[tuple[str, str], TaskStats]:
-    """Return the usage of this node's running tasks, omitting those whose driver is too slow.
+    """Return the resource usage of this node's running tasks, skipping any whose driver is too slow.
 
-    During a replacement two tasks may share a name, in which case the newer one is reported.
+    Two tasks may share a name while one replaces the other. In that case the newer task is
+    reported.
     """
     tasks = call.state.tasks_of_node(call.api.cluster.node_id())
     running = [task for task in tasks if task.state is TaskState.RUNNING]
@@ -125,7 +126,7 @@ async def _pending(call: Call, found: Sequence[tuple[Job, JobSummary]]) -> dict[
 
 
 def _reason(explanation: Explanation) -> str:
-    """Return the entry of PENDING_REASONS that blocks the task on the most nodes."""
+    """Return the reason in PENDING_REASONS that rules out the most nodes for the task."""
     match explanation.kind:
         case ExplanationKind.WAITING:
             return WAITING

@@ -14,7 +14,7 @@ from cube.model.views.nodes import NodeDebugView
 
 
 async def show_debug(call: Call) -> Reply[NodeDebugView]:
-    """Show a node's diagnostics for `cube debug bundle`. The log may name files and programs."""
+    """Show a node's diagnostics for `cube debug bundle`. The log may contain file and program names."""
     node = find_node(call.state, call.path("node"))
     if node.id != call.api.cluster.node_id():
         forwarding.check_not_forwarded(call, f"this is not node {node.id}")

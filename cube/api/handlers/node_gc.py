@@ -29,7 +29,9 @@ async def plan_gc(call: Call) -> Reply[GcPlanView]:
 
 
 async def run_gc(call: Call) -> Reply[GcDoneView]:
-    """Delete a node's unneeded images and old output. A repeated request handles what is left."""
+    """Delete a node's unneeded images and old output. Repeat the request to delete anything that
+    remains.
+    """
     _ = await read_empty_body(call)
     node = await call.find(find_node, call.path("node"))
     if not forwarding.is_here(call, node):

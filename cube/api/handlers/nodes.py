@@ -66,7 +66,10 @@ async def list_nodes(call: Call) -> Reply[Page[NodeView]] | Reply[list[TargetGro
 
 
 def _scrape_nodes(state: ClusterState) -> list[Node]:
-    """Return the nodes that have not left, including down nodes, whose failed scrapes are informative."""
+    """Return the nodes that have not left the cluster.
+
+    Nodes that are down are included, because a failed scrape is useful information.
+    """
     nodes = (node for node in state.nodes.values() if node.status is not NodeStatus.LEFT)
     return sorted(nodes, key=lambda node: node.name)
 
@@ -92,7 +95,7 @@ async def show_node(call: Call) -> Reply[NodeView]:
 
 
 async def remove_node(call: Call) -> Reply[NodeChanged]:
-    """Remove a node that is down from the cluster. With `compromised`, remove any node."""
+    """Remove a node from the cluster. The node must be down unless `compromised` is set."""
     data = await read_empty_body(call)
     compromised = query.flag(call.query, "compromised")
     node_ref = call.path("node")
@@ -117,9 +120,10 @@ async def remove_node(call: Call) -> Reply[NodeChanged]:
 
 
 async def _prepare_expulsion(call: Call, node: Node) -> None:
-    """Check that the cluster can continue without a compromised node, and move leadership away.
+    """Check that the cluster can continue without a compromised node, and move leadership off that node.
 
-    A running node loses its vote only after its removal, so the other voters must form a majority.
+    A running node remains a voter until it has been removed, so the other voters must form a
+    majority on their own.
     """
     cluster = call.api.cluster
     if node.id == cluster.node_id():
@@ -141,16 +145,16 @@ async def _prepare_expulsion(call: Call, node: Node) -> None:
             hint=f"start or add nodes; or disconnect {node.name} and use cube cluster recover",
         )
     if status.leader == node.facts.member:
-        # This only avoids an election. The other voters elect a new leader anyway once they reject
-        # this node.
+        # The transfer only avoids an election. If it fails, the other voters elect a new leader
+        # once they start rejecting this node.
         with contextlib.suppress(Unavailable, OutcomeUnknown):
             await cluster.transfer_leadership(None)
 
 
 def _check_removable(call: Call, node: Node) -> None:
-    """Raise Problem if the node's tasks still block its removal, before its vote is taken away.
+    """Raise Problem if the node's tasks block its removal. Call this before demoting the node.
 
-    This node may be behind, so `apply` makes the final decision.
+    The local state may be stale, so `apply` makes the final decision.
     """
     state = call.state
     if node.may_be_removed:
@@ -177,7 +181,7 @@ async def drain_node(call: Call) -> Reply[NodeChanged]:
 
 
 async def set_eligibility(call: Call) -> Reply[NodeChanged]:
-    """Cordon a node, so that it accepts no new tasks, or let it accept them again."""
+    """Cordon a node so that it accepts no new tasks, or uncordon it."""
     node = await call.find(find_node, call.path("node"))
     body, data = await read_json(call, EligibilityBody)
     return await _change(

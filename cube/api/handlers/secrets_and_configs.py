@@ -182,7 +182,7 @@ async def _store(
 
 
 def remove(kind: StoredKind) -> Answer:
-    """Return the DELETE handler, which removes all versions unless a job still needs them."""
+    """Return the DELETE handler, which removes all versions of a value unless a job still needs it."""
 
     async def answer(call: Call) -> Reply[StoredRemoved]:
         sent = await read_empty_body(call)
@@ -206,7 +206,7 @@ def _find(call: Call, kind: StoredKind) -> Stored:
 
 
 def _users(state: ClusterState) -> dict[str, list[str]]:
-    """Map each secret and config key to the sorted names of the jobs whose newest version uses it."""
+    """Map each secret and config to the sorted names of the jobs that use it in their newest version."""
     users: dict[str, list[str]] = {}
     for name in sorted(state.job_names):
         job = state.jobs[state.job_names[name]]

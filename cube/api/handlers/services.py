@@ -114,7 +114,10 @@ class _Services:
                 )
 
     def _dropped_groups(self) -> dict[str, GroupSpec]:
-        """Return the groups that the newest version dropped, which keep serving until it is healthy."""
+        """Return the groups that were removed in the job's newest version.
+
+        These groups keep serving until the new version is healthy.
+        """
         found = {}
         for name, tasks in self._live.items():
             spec = self._state.group_of(tasks[-1])
@@ -178,7 +181,7 @@ async def list_services(call: Call) -> Reply[Page[ServiceView]] | Reply[list[Tar
 
 
 def _http_sd(service: ServiceView, cluster: str) -> list[TargetGroup]:
-    """Return a service's Prometheus targets, one group per task so that each has its own labels."""
+    """Return a service's Prometheus targets. Each task gets its own target group and labels."""
     return [
         TargetGroup(
             (endpoint.address,),

@@ -34,7 +34,7 @@ class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RevokeBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A request to revoke tokens. `keep` lists the API token ids that stay valid besides the caller's."""
+    """A request to revoke tokens. The caller's token and the API token ids in `keep` stay valid."""
 
     keep: tuple[str, ...] = ()
 
@@ -102,7 +102,7 @@ async def remove_token(call: Call) -> Reply[TokenChanged]:
 
 
 async def revoke_tokens(call: Call) -> Reply[TokenChanged]:
-    """Remove all join tokens, and all API tokens except the caller's and the listed ones."""
+    """Remove all join tokens and API tokens, except the caller's token and the tokens listed in `keep`."""
     body, data = await read_json(call, RevokeBody)
     own = call.identity.token_id
     await call.catch_up()

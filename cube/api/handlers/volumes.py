@@ -72,8 +72,9 @@ def _view(state: ClusterState, volume: Volume) -> VolumeView:
 class RecoverBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A request to recover a lost volume.
 
-    Give either `node`, the node that now has the data, or `empty`. `lost_with` names the removed
-    node, and is required if volumes of this name were lost with several nodes.
+    Set either `node` or `empty`. `node` is the node that now has the data. `lost_with` names the
+    removed node that held the volume, and is required if several removed nodes held a volume with
+    this name.
     """
 
     name: str
@@ -83,7 +84,7 @@ class RecoverBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def recover_volume(call: Call) -> Reply[VolumeRecovered]:
-    """Recover a lost volume from the node that has its data, or as an empty one."""
+    """Recover a lost volume from the node that has its data, or recreate it empty."""
     body, data = await read_json(call, RecoverBody)
     if bool(body.node) == body.empty:
         raise invalid("node", "send either node or empty")
@@ -135,7 +136,8 @@ async def list_node_volumes(call: Call) -> Reply[NodeVolumes]:
 async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
     """Permanently delete a volume that no job uses, with all its contents."""
     _ = await read_empty_body(call)
-    # a forwarding node has already caught up, and this node's disk may be full
+    # the node that forwarded the request has already caught up, and this node may be unable to if
+    # its disk is full
     if not call.request.get(PASSED_ON):
         await call.catch_up()
     node, name = find_node(call.state, call.path("node")), call.path("name")
@@ -156,8 +158,8 @@ async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
         reply = await forwarding.ask(call, node, path, "DELETE", doing=f"remove volume {name}")
     is_recorded = any(volume.node_id == node.id for volume in records_named(call.state, name))
     if is_recorded and reply.status == HTTPStatus.OK and not call.request.get(PASSED_ON):
-        # Without a leader the record remains. Its only effect is to pin a later job of that name to
-        # this node.
+        # If there is no leader, the record is left behind. Its only effect is to pin a future job
+        # with the same name to this node.
         with contextlib.suppress(Unavailable, OutcomeUnknown):
             await call.api.cluster.propose(RelocateVolume(name, node.id), actor=call.actor)
     return reply

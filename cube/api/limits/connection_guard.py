@@ -1,7 +1,7 @@
 """Enforce a deadline for request headers on each API connection.
 
-The guard sits between the socket and aiohttp's handler, which limits idle time but not the time
-that a header takes to arrive.
+The guard sits between the socket and aiohttp's handler. aiohttp limits idle time, but does not
+limit how long a header takes to arrive.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from aiohttp import web
 
 from cube.api.limits.connection_limits import ConnectionLimits
 
-# Time from accept(), or from the first byte of a later request, to the end of the header. Including
-# the TLS handshake, this covers four trips between client and node.
+# Time allowed for receiving a request's header, counted from accept() or, for later requests, from
+# the first byte. With the TLS handshake, it must cover four trips between client and node.
 HEADER_TIMEOUT_S = 10.0
 
 

@@ -1,9 +1,9 @@
 """Decide which API connections to close when there are too many. This module uses no sockets or clocks.
 
 A connection is unauthenticated until one of its requests presents a valid token or node
-certificate, and then belongs to that caller. When a limit is exceeded, the oldest connection of the
-largest holder is closed instead of the new one. A legitimate client sends its request promptly, and
-could otherwise never connect while an attacker holds every slot.
+certificate. From then on it belongs to that caller. When a limit is exceeded, the new connection is
+kept, and the client with the most connections loses its oldest one. Otherwise an attacker who held
+every slot could keep out legitimate clients, which send their requests promptly.
 
 The drawback is that an attacker who opens 384 connections within the time of one handshake locks
 out other unauthenticated clients at the same address.
@@ -29,9 +29,9 @@ TIGHT_MAX = 16
 class Bounds(msgspec.Struct, frozen=True):
     """The limits on open connections.
 
-    `total` covers all connections, `strangers` the unauthenticated ones, and `per_address` the
-    unauthenticated ones from one address. `tight` replaces `total` while file descriptors are
-    scarce.
+    `total` limits all connections, and `strangers` limits unauthenticated connections.
+    `per_address` limits unauthenticated connections from one address. `tight` replaces `total`
+    while file descriptors are scarce.
     """
 
     total: int
@@ -43,8 +43,8 @@ class Bounds(msgspec.Struct, frozen=True):
 def bounds_of(files_max: int) -> Bounds:
     """Return connection limits that use at most half of the process's `files_max` descriptors.
 
-    One address may take three quarters of the unauthenticated slots, because a whole office may
-    share it.
+    One address may take three quarters of the unauthenticated slots, because a whole office may be
+    behind that address.
     """
     total = max(4, min(CONNECTIONS_MAX, files_max // 2))
     strangers = min(UNAUTHENTICATED_MAX, total // 2)
@@ -54,8 +54,8 @@ def bounds_of(files_max: int) -> Bounds:
 def address_key(address: str) -> str:
     """Return the key under which an address is counted.
 
-    All of loopback and each IPv6 /64 count as one address, because a single client may control
-    them.
+    The loopback range counts as one address, and so does each IPv6 /64, because a single client may
+    control a whole range.
     """
     try:
         found = ipaddress.ip_address(address.partition("%")[0])
@@ -78,7 +78,8 @@ class ConnectionLimits:
 
     def __init__(self, bounds: Bounds) -> None:
         self.bounds = bounds
-        self._held: dict[_Holder, dict[int, None]] = {}  # each holder's connections, oldest first
+        # the connections of each actor or address, oldest first
+        self._held: dict[_Holder, dict[int, None]] = {}
         self._holders: dict[int, _Holder] = {}
         self._idle: set[int] = set()
         self.strangers = 0
@@ -101,7 +102,8 @@ class ConnectionLimits:
         if len(self) <= (bounds.tight if is_tight else bounds.total):
             return None
         largest = self._largest_holding(strangers_only=False)
-        if len(largest) == 1:  # no holder has more than one connection, so keep the existing ones
+        # no client has more than one connection, so keep the existing connections
+        if len(largest) == 1:
             return number
         return next(
             (candidate for candidate in largest if candidate in self._idle), next(iter(largest))
@@ -114,7 +116,7 @@ class ConnectionLimits:
             self._put(number, (True, actor))
 
     def idle(self, number: int) -> None:
-        """Mark the connection as idle, which makes it the preferred one to close."""
+        """Mark the connection as idle. Idle connections are closed first."""
         if number in self._holders:
             self._idle.add(number)
 
@@ -141,7 +143,7 @@ class ConnectionLimits:
         self.strangers -= not holder[0]
 
     def _largest_holding(self, *, strangers_only: bool) -> dict[int, None]:
-        """Return the connections of the holder that has the most."""
+        """Return the connections of the actor or address that has the most connections."""
         held = self._held.items()
         return max(
             (connections for (known, _), connections in held if not (known and strangers_only)),

@@ -1,4 +1,4 @@
-"""Run requests' off-loop work one item at a time, with a bounded queue for each caller.
+"""Run the threaded work of requests one item at a time, with a bounded queue for each caller.
 
 Threads in one process share the GIL, so two concurrent items would each take twice as long and
 halve the event loop's share of the CPU.
@@ -16,9 +16,9 @@ from collections.abc import AsyncIterator
 
 from cube.api.errors import Problem
 
-READING_BYTES_MAX = (
-    2 << 20
-)  # queued input per caller: four jobs of the maximum size, or a thousand typical ones
+# limit on each caller's queued input; enough for four jobs of the maximum size or a thousand
+# typical jobs
+READING_BYTES_MAX = 2 << 20
 QUEUED_PLANS_MAX = 8  # queued plans, explanations and similar work per caller
 
 
@@ -32,7 +32,7 @@ class FairQueue:
 
     @contextlib.asynccontextmanager
     async def turn(self, caller: str, size: int = 1) -> AsyncIterator[None]:
-        """Wait for the caller's turn, and keep other work out for the duration of the block.
+        """Wait for the caller's turn, and prevent other work from running until the block exits.
 
         `size` has the same unit as `own_max`. Raise Problem immediately if the caller's queue is
         full.

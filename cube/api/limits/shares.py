@@ -1,7 +1,7 @@
 """Limit each user's share of a node's concurrent requests. This module does no I/O.
 
-Each kind of request has its own slots, so log followers cannot starve clients that wait for a
-deployment.
+Each kind of request has its own slots, so clients that follow logs cannot starve clients that wait
+for a deployment.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ class Lane(enum.StrEnum):
 # One token may use half of the slots. That is enough for a team and its pipelines, and leaves room
 # for others.
 TOKEN_SHARE_DIVISOR = 2
-# The last sixteenth is reserved for operators, so that they can revoke a token that is using up the
-# rest.
+# The last sixteenth of the slots is reserved for operators, so that they can revoke a token that is
+# using up the other slots.
 OPERATOR_RESERVE_DIVISOR = 16
 
 
@@ -44,9 +44,10 @@ class Shares:
         return self._taken[lane]
 
     def take(self, lane: Lane, token: str, *, is_operator: bool) -> str | None:
-        """Take a slot until give_back() and return None, or return the reason why none is available.
+        """Take a slot and return None, or return the reason why no slot is available.
 
-        `token` identifies the caller, and is empty if the cluster has no tokens.
+        Release the slot with give_back(). `token` identifies the caller, and is empty if the
+        cluster has no tokens.
         """
         places = self._places[lane]
         if not is_operator:

@@ -1,7 +1,7 @@
-"""The handler for /v1/jobs/{job}/logs, which merges the output of all of a job's tasks on any node.
+"""The handler for /v1/jobs/{job}/logs, which merges the output of a job's tasks from all nodes.
 
-The node that receives the request reads its own tasks, and sends one request to each other node for
-that node's tasks.
+The node that receives the request reads the output of its own tasks, and sends one request to each
+other node for the rest.
 """
 
 from __future__ import annotations
@@ -52,22 +52,23 @@ TASKS_MAX = 50  # tasks read concurrently on one node; each holds a thread or op
 LINES_MAX = 10_000  # limit on a numeric `tail`, whose lines are held in memory
 TAIL_DEFAULT = 100
 JSON_LINE_BYTES_MAX = 8 * LINE_BYTES_MAX  # a control character takes six bytes in JSON
-PATIENCE_S = 2.0  # how long a follower waits for a slow engine's past output
-# the wait when not following, where complete and ordered output matters more
+# how long a request that follows the logs waits for past output from a slow engine
+PATIENCE_S = 2.0
+# the timeout when not following; it is longer because complete, ordered output matters more
 HISTORY_TIMEOUT_S = 20.0
 # wait longer for other nodes, since they apply the same timeout themselves
 REMOTE_TIMEOUT_FACTOR = 1.25
-# for another node's first line; that node may be waiting for its state and its engine
+# timeout for the first line from another node, which may be waiting for its state or its engine
 ANSWER_S = 30.0
 _LINE = msgspec.json.Decoder(LogLine)
 _PROBLEM = msgspec.json.Decoder(ProblemView)
 
 
 class Wanted(msgspec.Struct, frozen=True):
-    """The selection of a job's output that a request asks for.
+    """The part of a job's output that a request selects.
 
-    `log.tail` limits the past lines of each task, and `total` those of all tasks together. A
-    `current_at_ms` of 0 includes outdated tasks.
+    `log.tail` limits the number of past lines per task, and `total` limits the number across all
+    tasks. If `current_at_ms` is 0, outdated tasks are included.
     """
 
     log: LogQuery
@@ -172,7 +173,9 @@ class _Output:
             yield newest.in_order()
 
     async def _watch_for_new_tasks(self) -> None:
-        """Read new tasks from the beginning, until the job is removed or the selection is done."""
+        """Read the output of new tasks from the start, until the job is removed or all selected
+        tasks end.
+        """
         log_query = msgspec.structs.replace(
             self._wanted.log, tail=None, since_ms=0, marks_past=False
         )
@@ -207,10 +210,10 @@ class _Output:
         return job is None or job.deleted
 
     def _look(self, log_query: LogQuery, *, is_first: bool = False) -> bool:
-        """Start reading any new sources. Return False if some must wait for a free slot.
+        """Start reading any new sources of output. Return False if a source must wait for a free slot.
 
-        Unfinished tasks have priority, followed by the newest tasks, which in a failing job are the
-        latest failures.
+        Unfinished tasks have priority, followed by the newest tasks. In a failing job, the newest
+        tasks are the latest failures.
         """
         state, sources = self._cluster.state(), self._sources
         ids = self._ids(state)

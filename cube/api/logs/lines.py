@@ -17,7 +17,8 @@ from cube.model.views.tasks import LogLine
 
 CUBE = "cube"  # the stream name for Cube's own notices about the output
 LINE_BYTES_MAX = 64 * 1024  # longer lines are split
-HELD_BYTES_MAX = 2 << 20  # memory for the newest past lines; about 10,000 typical lines
+# memory limit for the most recent past lines; holds about 10,000 typical lines
+HELD_BYTES_MAX = 2 << 20
 LINE_COST_BYTES = 200  # memory overhead of a line in addition to its text
 _ENCODER = msgspec.json.Encoder()
 _KEY = operator.itemgetter(0)
@@ -35,7 +36,10 @@ def gap_text(chunk: LogChunk) -> str:
 
 
 class Lines:
-    """An assembler of one task's chunks into lines, each timestamped by the chunk that starts it."""
+    """An assembler that turns one task's output chunks into lines.
+
+    Each line gets the timestamp of the chunk in which it starts.
+    """
 
     def __init__(self, task: str, task_id: str, node: str) -> None:
         self._task, self._task_id, self._node = task, task_id, node
@@ -76,7 +80,7 @@ class Lines:
 
 
 class TimeOrder:
-    """A merge of several sources by time, which keeps the order of each source's own lines."""
+    """A merger that orders lines from several sources by time, without reordering lines within a source."""
 
     def __init__(self) -> None:
         self._waiting: dict[str, list[tuple[str, LogLine]]] = {}  # lines with their sort keys
@@ -94,7 +98,10 @@ class TimeOrder:
         return source in self._waiting
 
     def take(self, unfinished: Iterable[str]) -> list[LogLine]:
-        """Remove and return the lines that no future line of an unfinished source can precede."""
+        """Remove and return the lines whose position in the merged order is final.
+
+        A position is final once no unfinished source can still produce an earlier line.
+        """
         limit = min((self._latest.get(source, "") for source in unfinished), default=None)
         found: list[tuple[str, LogLine]] = []
         for source, lines in list(self._waiting.items()):

@@ -1,7 +1,7 @@
 """Merge lines from several sources, with past lines in time order and new lines as they arrive.
 
 A source is a task or a whole node. If a source fails, one notice is emitted and reading resumes
-where it stopped.
+from the last position.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ LINES_PER_CHUNK = 500  # lines per chunk of the response
 RETRY_S, RETRY_S_MAX = 1.0, 15.0
 
 Source = Callable[[LogQuery], AsyncGenerator[Batch, None]]
-# a source's name, its lines and, for past lines, the event that lets the source continue
+# a source's name, its lines, and (for past lines only) the event that resumes the source
 _Entry = tuple[str, Batch, asyncio.Event | None]
 
 
 class MergedLines:
-    """A merger that reads each source in its own asyncio task, into one short queue.
+    """A merger that reads each source in its own asyncio task and feeds one short queue.
 
-    A slow consumer therefore slows down all sources. `tell` builds a notice line from a node's name
-    and a message.
+    Because the queue is short, a slow consumer slows down all sources. `tell` builds a notice line
+    from a node's name and a message.
     """
 
     def __init__(self, tell: Callable[[str, str], LogLine]) -> None:
@@ -80,9 +80,10 @@ class MergedLines:
             self._queue.put_nowait(("", [], None))
 
     async def past(self, timeout_s: float) -> AsyncGenerator[list[LogLine], None]:
-        """Yield the past lines of all sources in time order, holding one batch of each source.
+        """Yield the past lines of all sources in time order, buffering one batch per source.
 
-        A source that is silent for `timeout_s` is reported, and its lines arrive later.
+        If a source sends nothing for `timeout_s`, a notice is emitted and its lines are delivered
+        later.
         """
         order = TimeOrder()
         while self._behind:
@@ -91,7 +92,7 @@ class MergedLines:
                 yield lines
 
     async def _refill(self, order: TimeOrder, timeout_s: float) -> None:
-        """Wait until each source has either lines in `order` or no more past lines."""
+        """Wait until each source has added lines to `order` or has run out of past lines."""
         for name in [name for name in self._paused if not order.holds(name)]:
             self._paused.pop(name).set()
         awaited = {name for name in self._behind if not order.holds(name)}
@@ -117,7 +118,7 @@ class MergedLines:
             self._paused.popitem()[1].set()
 
     def stop_retrying(self) -> None:
-        """Give up each source at its next failure, so that the stream can end."""
+        """Stop retrying sources that fail, so that the stream can end."""
         self._retries = False
 
     async def next(self) -> list[LogLine] | None:
@@ -152,10 +153,10 @@ class MergedLines:
             await asyncio.wait(reading)
 
     async def _read(self, name: str, node: str, source: Source, log_query: LogQuery) -> None:
-        """Read a source into the queue, reconnecting after failures when following.
+        """Read a source into the queue. When following, reconnect after a failure.
 
-        A failure is reported only if the retry also fails. The second error is more informative,
-        and a restarted agent comes back quickly.
+        A failure is reported only if the retry also fails, because a restarted agent comes back
+        quickly and the second error is more informative.
         """
         position, pause_s, is_over, is_healthy = Place(), RETRY_S, False, False
         while not is_over:
@@ -186,7 +187,11 @@ class MergedLines:
         await (merged or self._is_live).wait()
 
     def _report_failure(self, name: str, node: str, text: str) -> None:
-        """Report a source's failure once until it recovers, and only once for all tasks of an engine."""
+        """Report a source's failure, unless the same failure has already been reported.
+
+        An engine failure is reported once for all of its tasks. A source that recovers can be
+        reported again.
+        """
         if name in self._failing:
             return
         if (node, text) not in self._failing.values():
@@ -195,7 +200,7 @@ class MergedLines:
 
 
 class Place:
-    """A source's read position, including the lines that it sent in its latest millisecond.
+    """A source's read position, including the lines that were read at its latest timestamp.
 
     A resumed source repeats those lines, so they must be filtered out.
     """

@@ -1,4 +1,4 @@
-"""Decide which tasks a job's log stream reads and when it is complete, without any I/O."""
+"""Decide which tasks a job's log stream reads and when the stream is complete. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -32,8 +32,9 @@ class Selection(msgspec.Struct, frozen=True):
     def outdated(self, tasks: Sequence[Task], at_ms: int) -> set[TaskId]:
         """Return the selected tasks that were no longer current at the cluster time `at_ms`.
 
-        A task is current until it completes, or until it has failed and is replaced. If no task is
-        current, or if a slot is selected, the newest task of each slot is current instead.
+        A task stops being current when it completes, or when it is replaced after a failure. If no
+        task is current, or if the filter selects a slot, the newest task of each slot counts as
+        current instead.
         """
         existing = [task for task in tasks if self.takes(task) and task.created_at_ms <= at_ms]
         existing.sort(key=lambda task: (task.created_at_ms, task.fence))

@@ -1,4 +1,4 @@
-"""The handler for /v1/tasks/{task}/logs, which fetches output from the task's node through any node."""
+"""The handler for /v1/tasks/{task}/logs. Any node can serve it by fetching from the task's node."""
 
 from __future__ import annotations
 
@@ -30,10 +30,11 @@ from cube.model.units import parse_duration_ms
 from cube.model.views.tasks import LogLine
 
 STREAMS = ("stdout", "stderr")
-TAIL_MAX = 1_000_000  # lines; more than a node keeps
+TAIL_MAX = 1_000_000  # in lines; this is more than a node ever keeps
 FORMATS = ("text", "json")
 TEXT, NDJSON = "text/plain; charset=utf-8", "application/x-ndjson"
-HEARTBEAT = b"\n"  # an empty line between JSON lines; the first one marks the end of past output
+# an empty line between JSON lines; the first empty line marks the end of past output
+HEARTBEAT = b"\n"
 _SECONDS = re.compile(r"\d{1,12}(\.\d{1,3})?")
 
 
@@ -135,7 +136,7 @@ async def _json(call: Call, task: Task, wanted: LogQuery) -> AsyncIterator[bytes
 
 
 async def read_lines(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator[Batch, None]:
-    """Yield batches of output lines of a task on this node. May raise DriverFailed."""
+    """Yield the output lines of a local task in batches. May raise DriverFailed."""
     lines = Lines(task.name, task.id, call.api.cluster.state().name_of_node(task.node_id))
     async with contextlib.aclosing(_chunks(call, task, wanted)) as chunks:
         async for chunk in chunks:
@@ -149,11 +150,11 @@ async def read_lines(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator
 async def _chunks(
     call: Call, task: Task, wanted: LogQuery
 ) -> AsyncGenerator[LogChunk | None, None]:
-    """Yield the output chunks of all of a task's attempts, and None when the driver runs dry.
+    """Yield the output chunks of all of a task's attempts, and None each time the driver's stream ends.
 
-    A driver follows only one attempt, so this function keeps following until the task has ended.
+    A driver follows only one attempt, so this function reopens the stream until the task has ended.
     """
-    # With tail=0, skip all past output, also when reading resumes.
+    # With tail=0, skip all past output, even when reading resumes.
     latest_ms = call.api.host_clock.now_ms() if wanted.tail == 0 else wanted.since_ms
     while True:
         last_progress = _progress_of(call, task)
@@ -190,12 +191,14 @@ async def _from_driver(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerat
 async def _past_then_live(
     call: Call, task: Task, wanted: LogQuery
 ) -> AsyncGenerator[LogChunk, None]:
-    """Yield all past output, END_OF_PAST and then new output.
+    """Yield all past output, then END_OF_PAST, then new output.
 
-    Drivers mark the end of past output only after a tail, and they limit the size of a tail.
+    Drivers mark the end of past output only if `tail` is given, and they limit how large `tail` can
+    be.
     """
     latest_ms = wanted.since_ms
-    sent: Counter[str] = Counter()  # bytes of each stream at `latest_ms`, which are read twice
+    # bytes already sent with the timestamp `latest_ms`, by stream; the live read repeats them
+    sent: Counter[str] = Counter()
     past = msgspec.structs.replace(wanted, follow=False)
     async with contextlib.aclosing(_from_driver(call, task, past)) as chunks:
         async for chunk in chunks:
@@ -217,13 +220,13 @@ TaskProgress = tuple[int, TaskState]
 
 
 def _progress_of(call: Call, task: Task) -> TaskProgress | None:
-    """Return the task's attempt and state as this node knows them, or None if it has ended."""
+    """Return the task's attempt and state as seen by this node, or None if the task has ended."""
     now = call.api.cluster.state().tasks.get(task.id)
     return None if now is None or now.ended else (now.attempt, now.state)
 
 
 async def _wait_for_more_output(call: Call, task: Task, last_progress: TaskProgress) -> None:
-    """Wait until the task ends or may have new output, because an attempt has started."""
+    """Wait until the task ends or starts an attempt that may produce new output."""
     while True:
         now = _progress_of(call, task)
         if (
@@ -253,9 +256,10 @@ class Gaps:
 
 
 class Stamps:
-    """A filter that prefixes each line with the time of the chunk that starts it.
+    """A filter that prefixes each line with the timestamp of the chunk in which the line starts.
 
-    Two streams never share a line. A line that the other stream interrupts continues on a new line.
+    Stdout and stderr never share a line. If one stream interrupts a line of the other, the
+    interrupted text continues on a new line.
     """
 
     def __init__(self) -> None:
@@ -297,9 +301,9 @@ async def _forward(
 async def read_remote(
     call: Call, node: Node, upstream: aiohttp.ClientResponse
 ) -> AsyncIterator[bytes]:
-    """Yield another node's response body. Raise Unavailable if it breaks off or the node goes down.
+    """Yield another node's response body. Raise Unavailable if it is cut off or the node goes down.
 
-    The node's status is polled because a host that vanishes never closes the connection.
+    The node's status is polled, because a host that vanishes never closes the connection.
     """
     poll_s = 5 * call.api.settings.stream_poll_ms / 1000
     while True:

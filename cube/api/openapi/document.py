@@ -167,7 +167,10 @@ def bodies_of(route: Route) -> dict[str, object]:
 
 
 def sentences_of(route: Route) -> tuple[str, str]:
-    """Split the handler's docstring into its first sentence and the rest. Raise TypeError if missing."""
+    """Split the handler's docstring into its first sentence and the rest.
+
+    Raise TypeError if the handler has no docstring.
+    """
     text = inspect.getdoc(route.answer)
     if not text:
         raise TypeError(

@@ -14,11 +14,11 @@ from cube.api.call import JSON, Answer, Call, Reply, Route
 
 
 def document_of(routes: Callable[[], Iterable[Route]]) -> Answer:
-    """Return the handler that serves the OpenAPI document for `routes`, including its own route."""
+    """Return the handler that serves the OpenAPI document for `routes` and for the handler's own route."""
 
     @functools.cache
     def encoded() -> tuple[bytes, bytes, str]:
-        """Return the document, its gzipped form and its ETag, which depend only on the release."""
+        """Return the document, its gzipped form and its ETag. All three are constant within a release."""
         from cube.api.openapi.document import document
 
         plain = msgspec.json.encode(document(routes()))

@@ -1,6 +1,7 @@
 """The description and schema of every path parameter, query parameter and header.
 
-A parameter whose meaning depends on the resource is prefixed with it, as in `logs.since`.
+If a parameter's meaning depends on the resource, its key starts with the resource name, as in
+`logs.since`.
 """
 
 from __future__ import annotations

@@ -31,8 +31,8 @@ _PYTHON_LITERAL = re.compile(r"\b(None|True|False)\b")
 REF = "#/components/schemas/"
 
 _SPARSE = {FromCommand.__name__}  # structs that omit fields with default values
-# Views use plain strings where the model has enums, so that clients of other releases can still
-# decode them.
+# Views use plain strings where the model uses enums, so that clients from other releases can still
+# decode the views.
 _ENUM_VALUES: Mapping[str, Iterable[str]] = {
     "DeploymentView.status": DeploymentStatus,
     "ExplanationView.kind": ExplanationKind,

@@ -1,12 +1,12 @@
-"""Blob downloads and uploads of the distribution API. Downloads come from this disk or another node.
+"""Blob downloads and uploads for the distribution API.
 
-Only a few chunks of a blob are in memory at a time, regardless of its size or a peer's speed. Blobs
-do not belong to a repository, so a layer that the cluster has is never uploaded again. The
-exception is an application's token, which can read only the blobs of its own images (see
-Call.may_read_blob).
+Downloads are served from the local disk or from another node. Only a few chunks of a blob are in
+memory at a time, regardless of the blob's size or the peer's speed.
 
-As a result, HEAD can find a blob in a repository that never contained it, which the specification
-allows.
+Blobs do not belong to a repository, so a layer that is already in the cluster is never uploaded
+again. As a result, HEAD can find a blob in a repository that never contained it. The specification
+allows this. Application tokens are an exception, because they can read only the blobs of their own
+images (see Call.may_read_blob).
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ from cube.ports.blobs import PIECE_BYTES, ClusterBlobs, FoundBlob
 from cube.sockets import enlarge_receive_buffer
 
 BYTES = "application/octet-stream"
-# Bytes per sendfile call; the caller's access is rechecked between calls. A client that reads less
-# than this within stream_write_ms (140 KB/s) is disconnected.
+# Bytes per sendfile call. The caller's access is rechecked between calls. A client is disconnected
+# if it reads less than this within stream_write_ms (that is, below 140 KB/s).
 SLICE_BYTES = 4 << 20
 _RANGE = re.compile(r"bytes=(\d{0,18})-(\d{0,18})")
 _CHUNK = re.compile(r"(\d{1,18})-(\d{1,18})")
@@ -98,7 +98,7 @@ def byte_range(header: str, size: int) -> tuple[int, int] | None:
 
 
 async def _open_for_sendfile(call: Call, found: FoundBlob) -> BinaryIO | None:
-    """Open the blob's file for sendfile, or return None if it is remote or the connection uses TLS."""
+    """Open the blob's file for sendfile. Return None if the blob is remote or the connection uses TLS."""
     transport = call.request.transport
     if not found.path or transport is None or transport.get_extra_info("sslcontext") is not None:
         return None
@@ -288,7 +288,7 @@ async def _finish(call: Call, upload: str, name: str, digest: str) -> web.Stream
 async def received(call: Call) -> AsyncIterator[bytes]:
     """Yield the request's body in chunks of PIECE_BYTES.
 
-    Raise Problem if the sender stalls or loses its access.
+    Raise Problem if the sender stalls or is no longer authorised.
     """
     content, timeout_s = call.request.content, call.api.settings.body_timeout_ms / 1000
     enlarge_receive_buffer(call.request.transport)

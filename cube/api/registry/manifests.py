@@ -1,9 +1,9 @@
 """The read side of the distribution API (opencontainers/distribution-spec v1.1).
 
-Names, tags and digests are in the state and their contents are behind ports.blobs, so any node can
-serve any image. A name that is not found is looked up again after a barrier, because the image may
-have just been pushed to another node. The drawback is that without a quorum, a wrong name takes
-five seconds to fail.
+Names, tags and digests are stored in the state, and blobs are read through ports.blobs, so any node
+can serve any image. If a name is not found, the node catches up with the log and tries again,
+because the image may have just been pushed to another node. The drawback is that without a quorum,
+a request for an unknown name takes five seconds to fail.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ from cube.model.images.repository import (
 from cube.ports.blobs import ClusterBlobs
 
 DIGEST = "Docker-Content-Digest"
-# Limit per response, with a link to the next page. Each referrer's manifest must be read, and may
-# have long annotations.
+# Maximum number of referrers per page. Pages are small because each referrer's manifest must be
+# read and may have long annotations.
 REFERRERS_MAX = 50
 REFERRERS_BYTES_MAX = MANIFEST_BYTES_MAX
 _COUNT = re.compile(r"\d{1,9}")
@@ -153,7 +153,10 @@ def unknown_manifest(call: Call, name: str, reference: str) -> Refusal:
 
 
 async def read_manifest(blobs: ClusterBlobs, blob: Blob) -> bytes:
-    """Read a whole manifest-sized blob. Raise `Refusal` if it is too large, or Unavailable."""
+    """Read a whole blob that is no larger than a manifest.
+
+    Raise `Refusal` if the blob is too large. May also raise Unavailable.
+    """
     if blob.size_bytes > MANIFEST_BYTES_MAX:
         raise Refusal("MANIFEST_INVALID", f"{blob.digest} is too large for a manifest")
     try:
@@ -233,7 +236,7 @@ async def list_referrers(call: Call) -> web.StreamResponse:
 async def _referrers(
     blobs: ClusterBlobs, images: Sequence[PushedImage], wanted: str
 ) -> tuple[list[_Referrer], int]:
-    """Return one page of referrers and the number of images examined for it.
+    """Return one page of referrers and the number of images that were examined to build the page.
 
     At least one image is examined if there are any, so that paging always advances.
     """

@@ -87,7 +87,7 @@ def _parsed(data: bytes, type_: str) -> Manifest:
 
 
 def _warning(secured: Secured) -> dict[str, str]:
-    """Return a Warning header, which tools show to users, if the image has too few copies.
+    """Return a Warning header if the image has too few copies. Client tools show it to the user.
 
     The text is reduced to ASCII without double quotes.
     """
@@ -103,8 +103,8 @@ class _Parts:
     def __init__(
         self, blobs: ClusterBlobs, may_read: Callable[[str], bool], *, allows_urls: bool
     ) -> None:
-        # For a layer with URLs, an engine uses its cached copy, even if that came from another
-        # image.
+        # Layers with URLs need permission, because an engine would use a cached copy of such a
+        # layer even if the copy came from another image.
         self._allows_urls = allows_urls
         self._may_read = may_read
         self._blobs = blobs

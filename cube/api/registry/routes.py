@@ -1,11 +1,11 @@
-"""The distribution API's routes, for the API port and for loopback, where engines pull without a login.
+"""The distribution API's routes, for the API port and for the loopback port.
 
-The `{name}` in a path may contain slashes.
+Engines pull from the loopback port without a login. The `{name}` in a path may contain slashes.
 
-On loopback, `GET /v2/` asks for a Bearer token even though reading needs none. An engine decides
-from this one response whether it will ever send credentials. After a 200 it could not push, and
-after a Basic challenge it would not pull without a login. The token that the engine then fetches is
-the user's own API token, or the string `anonymous`.
+On loopback, `GET /v2/` asks for a Bearer token even though reading does not require one. An engine
+decides from this single response whether it will ever send credentials. After a 200, the engine
+could not push. After a Basic challenge, it would not pull without a login. The Bearer token that
+the engine fetches is the user's own API token, or the string `anonymous`.
 """
 
 from __future__ import annotations
@@ -54,9 +54,9 @@ REGISTRY_ROUTES = (
 
 
 async def give_token(call: Call) -> web.StreamResponse:
-    """Return the caller's API token, or an anonymous token without a login (GET /v2/token).
+    """Return the caller's API token, or an anonymous token if the caller has not logged in.
 
-    This route exists only on loopback. See registry_errors.IS_LOCAL.
+    This route (GET /v2/token) exists only on loopback. See registry_errors.IS_LOCAL.
     """
     authorization = authorization_of(call.request)
     token = ANONYMOUS

@@ -24,8 +24,9 @@ V = TypeVar("V")
 Outer = TypeVar("Outer")
 
 EXEC = "GET /v1/tasks/{task}/exec"
-# All other routes are rejected. List a route only if it looks up its objects in `Call.state` before
-# it forwards the request or calls a driver, because other nodes do not filter forwarded reads.
+# All other routes are rejected. Other nodes do not filter forwarded reads. Therefore, add a route
+# here only if it looks up its objects in `Call.state` before forwarding the request or calling a
+# driver.
 _OPEN_TO_APPS = """
     GET /v1/status, GET /v1/events, GET /v1/services, GET /v1/services/{service}, GET /v1/cluster/settings,
     GET /v1/cluster/ca, POST /v1/sign-in/codes, GET /v1/nodes, GET /v1/nodes/{node}, GET /v1/volumes,
@@ -54,7 +55,7 @@ APP_ROUTES = frozenset(route.strip() for route in _OPEN_TO_APPS.split(","))
 
 
 def role_for_apps(method: str, path: str, role: Role) -> Role | None:
-    """Return the role that an application's token needs for a route, or None if the route is closed."""
+    """Return the role that an application token needs for a route, or None if such tokens cannot use it."""
     route = f"{method} {path}"
     if route not in APP_ROUTES:
         return None
@@ -62,9 +63,10 @@ def role_for_apps(method: str, path: str, role: Role) -> Role | None:
 
 
 def view_for(state: ClusterState, app: str) -> ClusterState:
-    """Return a copy of the state with only the application's own and granted objects, and the nodes.
+    """Return the part of the state that an application may see.
 
-    The result is built up from an empty state, so a new field stays hidden until it is added here.
+    That part consists of the nodes and the objects that the application owns or was granted. The
+    result is built up from an empty state, so a new field stays hidden until it is added here.
     """
     record = state.apps.get(app, App())
     owned, usable = set(record.owned), {*record.owned, *record.granted}

@@ -1,9 +1,9 @@
-"""Record every API write, including rejected ones, as an event with the topic `audit`.
+"""Record every API write, including rejected writes, as an event with the topic `audit`.
 
-A write that becomes a command carries its note into the log (see Call.propose). Rejections and
-writes that bypass the log go to `Api.note`, which limits their number. A note records the action
-and its target but never the body, because a job may contain passwords and an error message may
-quote them.
+If a write becomes a command, its audit note enters the log with that command (see Call.propose).
+Notes for rejected requests and for writes that bypass the log go to `Api.note`, which limits how
+many are recorded. A note records the action and its target. It never records the body, because a
+job may contain passwords and an error message may quote them.
 """
 
 from __future__ import annotations
@@ -21,9 +21,8 @@ from cube.model.security.audit import TEXT_CHARS_MAX, AuditNote
 from cube.model.sessions import one_line
 from cube.statemachine.handlers.audit import DONE, REFUSED, UNKNOWN
 
-# Audit actions by method and path; a test checks this table against the routes. An empty action
-# means that the request changes nothing, or is one step of an operation that another request
-# completes.
+# Audit actions by method and path. A test checks this table against the routes. An empty action
+# means that the request changes nothing, or that a later request completes the operation.
 ACTIONS: Mapping[tuple[str, str], str] = {
     ("POST", "/v1/raft/transfer"): "transfer leadership",
     ("POST", "/v1/raft/snapshot"): "save the state",
@@ -107,7 +106,7 @@ def path_of(request: web.Request) -> str:
 
 
 def note_of(request: web.Request, here: str) -> AuditNote:
-    """Return the audit note for a request to the node `here`. Its action is empty for a non-write."""
+    """Return the audit note for a request to the node `here`. The action is empty unless it is a write."""
     action = ACTIONS.get((request.method, path_of(request)), "")
     if not action:
         return AuditNote()

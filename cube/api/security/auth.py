@@ -32,9 +32,10 @@ from cube.model.security.trust import (
 )
 from cube.ports.trust import TicketSigner
 
-FORWARDED = "X-Cube-Forwarded"  # names the forwarding node, and prevents a second forward
-# The id of the token behind a request that a node forwards in its own name. It is used for load
-# accounting, never for authentication.
+# names the forwarding node, and prevents the request from being forwarded again
+FORWARDED = "X-Cube-Forwarded"
+# When a node forwards a request under its own identity, this header holds the id of the original
+# caller's token. It is used for load accounting, never for authentication.
 ASKED_BY = "X-Cube-Asked-By"
 HEADER_CHARS_MAX = 256  # limit for the Authorization header; a token has 78 characters
 CHALLENGE = {"WWW-Authenticate": 'Bearer realm="cube"'}
@@ -88,8 +89,8 @@ class Identity(msgspec.Struct, frozen=True):
     """The authenticated caller of a request.
 
     `actor` is the name recorded in the cluster's history. `token_id` is the token that grants
-    access, if any. `node_id` is the node that sent the request, either for itself or for a user at
-    `remote`.
+    access, if any. `node_id` is the node that sent the request, either on its own behalf or on
+    behalf of a user at the address `remote`.
     """
 
     kind: CallerKind
@@ -111,12 +112,13 @@ def _no_certificate(_request: web.BaseRequest) -> CertificateIdentity | None:
 class Access(msgspec.Struct, frozen=True, kw_only=True):
     """The API's access control settings.
 
-    `tokens` is False under --insecure, where callers are not authenticated. `hosts` are the
-    accepted host names in addition to loopback names and IP addresses. `node_of` returns the
-    identity in a client's certificate, or None if there is no certificate. `node_tls` is the TLS
-    context for calling other nodes, or None for plain HTTP, and `peer` returns the called node's
-    identity. `node_of` and `peer` raise BadPacket for an invalid certificate. `signer` signs and
-    verifies tickets.
+    `tokens` is False with --insecure, where callers are not authenticated. `hosts` lists the
+    accepted host names other than loopback names and IP addresses. `signer` signs and verifies
+    tickets.
+
+    `node_tls` is the TLS context for calling other nodes, or None for plain HTTP. `peer` returns
+    the identity of the node being called. `node_of` returns the identity in a client's certificate,
+    or None if there is no certificate. Both functions raise BadPacket for an invalid certificate.
     """
 
     tokens: bool = False
@@ -130,7 +132,7 @@ class Access(msgspec.Struct, frozen=True, kw_only=True):
 def identify(
     authorization: str | None, node: CertificateIdentity | None, trust: TrustState, now_ms: int
 ) -> Identity:
-    """Return the identity that a request proves, preferring a certificate over a token.
+    """Return the authenticated identity of a request. A certificate takes precedence over a token.
 
     An invalid token raises Problem (401) instead of being treated as an anonymous request.
     """
@@ -147,10 +149,10 @@ def identify(
 
 
 def authorization_of(request: web.BaseRequest) -> str | None:
-    """Return the request's credentials as an Authorization value, or None if it is anonymous.
+    """Return the request's credentials as an Authorization value, or None if the request is anonymous.
 
-    Registry clients send the token as the Basic password of any user. Without a login, they send
-    the anonymous token that this node issued.
+    Registry clients send the token as the Basic password, with any user name. Clients that have not
+    logged in send the anonymous token that this node issued.
     """
     header = request.headers.get("Authorization")
     if header is None:
@@ -247,7 +249,8 @@ def recheck_access(
 def authorise(identity: Identity, role: Role, app_role: Role | None = None) -> None:
     """Raise Problem (401 or 403) unless the identity may use a route that requires `role`.
 
-    An application's token needs `app_role` instead, and is rejected if that is None.
+    An application token needs `app_role` instead. If `app_role` is None, application tokens are
+    rejected.
     """
     if identity.app:
         if app_role is None:

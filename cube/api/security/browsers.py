@@ -1,11 +1,11 @@
 """Protect the API from other sites' pages, and read tokens from browsers' WebSocket requests.
 
-Only pages served by this node or by another node of the cluster may use the API. That lets the
-dashboard fail over to another node when its own node goes down.
+Only pages served by a node of this cluster may use the API. Accepting other nodes' pages lets the
+dashboard fail over when its own node goes down.
 
-Any IP address is accepted as the Host, because DNS rebinding cannot forge one. A node behind a
-forwarded port therefore needs no configuration. The drawback is that only Origin distinguishes
-pages on different ports of one address.
+Any IP address is accepted as the Host, because DNS rebinding cannot forge an IP address. A node
+behind a forwarded port therefore needs no configuration. The drawback is that only the Origin
+header distinguishes pages on different ports of the same address.
 """
 
 from __future__ import annotations
@@ -31,11 +31,12 @@ EXEC_PROTOCOL = "cube.exec"
 _TOKEN = "cube.token."
 _SCHEMES = {"http": 80, "https": 443}
 PORT_DIGITS_MAX = 5
-# Limit on a page's failover nodes. More would make the header too long for some proxies.
+# Maximum number of nodes that a page can fail over to. More would make the header too long for some
+# proxies.
 PAGE_NODES_MAX = 16
-# How long a dead node's pages stay trusted in a cluster without tokens. An open page can keep
-# working, but a process that takes over the node's port must not gain lasting access through a
-# browser.
+# How long a dead node's pages stay trusted in a cluster without tokens. The grace period lets an
+# open page keep working. It is limited so that a process that takes over the node's port cannot
+# gain lasting access through a browser.
 DEAD_NODE_ORIGIN_GRACE_MS = 3_600_000
 # Addresses that a Content-Security-Policy can list. Browsers ignore IPv6 addresses there.
 _NAMEABLE = re.compile(r"[a-zA-Z0-9.-]{1,253}:\d{1,5}")
@@ -133,7 +134,7 @@ class NodePages:
             and node.status not in (NodeStatus.DOWN, NodeStatus.LEFT)
             and _NAMEABLE.fullmatch(node.facts.http_address)
         ]
-        # Sample evenly, because nodes with adjacent names may be in the same room.
+        # Sample evenly, because nodes with similar names may be in the same server room.
         return tuple(found[:: max(1, math.ceil(len(found) / PAGE_NODES_MAX))])
 
 
@@ -164,14 +165,14 @@ def check_browser(
     hosts: frozenset[str],
     is_nodes_page: Callable[[str], bool] = lambda _: False,
 ) -> str:
-    """Raise Problem if a page of another site sent the request from a user's browser.
+    """Raise Problem if another site's page sent the request from a user's browser.
 
     Return the Origin if the page belongs to another node, or "" otherwise.
 
-    A page of evil.example can reach a loopback port by resolving its own name to 127.0.0.1, but the
-    Host header then still says evil.example (421). It can also send an ordinary cross-site request,
-    which Origin or Sec-Fetch-Site reveals (403). Other programs send neither header and are not
-    affected.
+    A page from evil.example can reach a loopback port by resolving its own name to 127.0.0.1, but
+    the Host header then still says evil.example (421). The page can also send an ordinary
+    cross-site request, which is detected through Origin or Sec-Fetch-Site (403). Clients other than
+    browsers send neither header and are not affected.
     """
     host = headers.get("Host")
     is_single = len(headers.getall("Host", ())) == 1
@@ -189,7 +190,7 @@ def check_browser(
             return origin
         raise Problem("foreign_origin", f"pages of {origin[:100]!r} may not use this API")
     if headers.get("Sec-Fetch-Site") in ("cross-site", "same-site") and (
-        headers.get("Sec-Fetch-Mode") != "navigate"  # a link to the dashboard is fine
+        headers.get("Sec-Fetch-Mode") != "navigate"  # following a link to the dashboard is allowed
     ):
         raise Problem("foreign_origin", "pages of other sites may not use this API")
     return ""
@@ -214,9 +215,9 @@ def is_own_host(header: str, hosts: frozenset[str]) -> bool:
 
 
 def _host_and_port(authority: str) -> tuple[str, str] | None:
-    """Split an authority into a lowercase host without brackets and a port, which may be "".
+    """Split an authority into its host and port, or return None if it is malformed.
 
-    Return None if the authority is malformed.
+    The host is lowercased and has no brackets. The port may be "".
     """
     text = authority.strip().lower()
     if text.startswith("["):

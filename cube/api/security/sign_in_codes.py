@@ -1,9 +1,9 @@
 """One-time codes that sign a browser in.
 
-`cube ui` requests a code with its token, and the page that it opens exchanges the code for that
-token. The code is passed in the URL's fragment, which browsers never send, so it appears in no log.
-It stays in the browser's history, but works only once and only for `CODE_LIFETIME_MS`. Codes are kept in
-this node's memory, so no other node can redeem them.
+`cube ui` uses its token to request a code, and opens a page that exchanges the code for that token.
+The code is passed in the URL's fragment. Browsers never send the fragment, so the code does not
+appear in any log. The code does stay in the browser's history, but it works only once and expires
+after `CODE_LIFETIME_MS`. Codes are kept in this node's memory, so no other node can redeem them.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ class SignInCodes:
 
     def make(self, token: str, now_ms: int) -> str:
         if len(self._waiting) >= CODES_MAX:
-            # Drop the oldest code of the token that has the most codes, so that a flood displaces
-            # only its own.
+            # Drop the oldest code of the token that has the most codes, so that a token that floods
+            # the table evicts only its own codes.
             counts = Counter(pending.token for pending in self._waiting.values())
             del self._waiting[max(self._waiting, key=lambda key: counts[self._waiting[key].token])]
         code = secrets.token_urlsafe(32)

@@ -5,14 +5,14 @@ valid only for one request to one node. A compromised node therefore receives on
 to itself, and can sign only for users who have sent it their tokens. If nodes simply vouched for
 users, a compromised node could impersonate any user.
 
-A ticket is valid for `TICKET_LIFETIME_MS`, the maximum allowed clock skew. Only its creator can
-use it, so a
-shorter lifetime would gain nothing. The path is signed but the body is not, because the token's
-holder could sign another body anyway. Signing takes 0.1 ms and verifying 0.15 ms. A token from an
-older release gets its key on first use, which requires a quorum.
+A ticket is valid for `TICKET_LIFETIME_MS`, the maximum allowed clock skew. Only the node that
+created a ticket can use it, so a shorter lifetime would gain nothing. The path is signed but the
+body is not, because a node that has the token could sign another body anyway. Signing takes 0.1 ms
+and verifying takes 0.15 ms. For a token from an older release, the verification key is stored on
+first use, which requires a quorum.
 
-Tickets do not protect against root on a node, who has the cluster key and can create a token. Such
-an attack leaves a trace in the log, and ends when the CA is replaced.
+Tickets do not protect against an attacker with root access to a node, who has the cluster key and
+can create a token. Such an attack leaves a trace in the log, and ends when the CA is replaced.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from cube.model.ids import NodeId
 from cube.ports.trust import TicketSigner
 
 TICKET = "X-Cube-Ticket"  # HTTP header name
-TICKET_CHARS_MAX = 4_096  # a path with the longest names takes a third of this
+TICKET_CHARS_MAX = 4_096  # a ticket for the longest possible path takes a third of this
 # The maximum clock skew between two nodes. A shorter lifetime would gain nothing, because only a
 # ticket's creator can use it, and only with its target node.
 TICKET_LIFETIME_MS = 300_000

@@ -1,1 +1,3 @@
-"""The CLI's commands, one module each. Helpers such as `node_drain` are next to their command."""
+"""The CLI's commands, with one module per command. Helper modules are next to the command that uses
+them.
+"""

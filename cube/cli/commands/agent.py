@@ -82,12 +82,12 @@ agent.add_command(uninstall)
 
 @contextlib.contextmanager
 def _quick_loading() -> Iterator[None]:
-    """Speed up the agent's imports by about a quarter. They dominate its restart time.
+    """Speed up the agent's imports by about a quarter, since imports dominate its restart time.
 
-    Garbage collection is disabled, because everything that is imported stays alive. The system's CA
-    certificates are hidden, so that aiohttp does not load them for a default context that Cube
-    never uses. An agent trusts only its cluster's CA, and that default context would now trust no
-    certificate at all.
+    Garbage collection is disabled, because imported objects are never freed. The system's CA
+    certificates are hidden, so that aiohttp does not load them into its default TLS context. That
+    context then trusts no certificates, but Cube never uses it, because an agent trusts only its
+    cluster's CA.
     """
     names = ("SSL_CERT_FILE", "SSL_CERT_DIR")
     before = {name: os.environ.get(name) for name in names}

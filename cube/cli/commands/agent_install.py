@@ -1,6 +1,6 @@
 """The `cube agent install` and `cube agent uninstall` commands.
 
-They are implemented in cube.cli.install, which `cube agent` itself does not import.
+They are implemented in cube.cli.install, a package that is not imported when the agent runs.
 """
 
 from __future__ import annotations

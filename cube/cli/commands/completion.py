@@ -1,4 +1,4 @@
-"""The `cube completion` command, which prints shell completion scripts and answers their queries."""
+"""The `cube completion` command, which prints shell completion scripts and supplies their candidates."""
 
 from __future__ import annotations
 
@@ -19,7 +19,8 @@ INSTALL = {
     "fish": "cube completion fish > ~/.config/fish/completions/cube.fish",
 }
 
-# Candidates come from the cluster, so they must never be evaluated, as `compgen -W` would do.
+# Candidates come from the cluster and must never be evaluated, so avoid `compgen -W`, which
+# evaluates them.
 _BASH = r"""
 _cube() {
   local kind="" line
@@ -153,7 +154,7 @@ def split(line: str) -> tuple[list[str], str, str]:
 
 
 def _for_bash(values: list[str], cut: int, quote: str) -> list[str]:
-    """Trim the first `cut` characters from each candidate, and escape it for bash.
+    """Trim the first `cut` characters from each candidate, and escape the rest for bash.
 
     bash treats `=` and `:` as word breaks and replaces only the text after them. It inserts
     candidates verbatim.
@@ -164,6 +165,6 @@ def _for_bash(values: list[str], cut: int, quote: str) -> list[str]:
 
 
 def script(shell: str) -> str:
-    """Return the shell's completion script, headed by a comment on how to install it."""
+    """Return the shell's completion script, starting with a comment that explains how to install it."""
     head = "#compdef cube\n" if shell == "zsh" else ""
     return f"{head}# To install: {INSTALL[shell]}{_SCRIPTS[shell].rstrip()}"

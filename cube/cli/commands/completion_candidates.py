@@ -26,7 +26,7 @@ from cube.client.contexts import Contexts
 TIMEOUT_S = 0.3  # short, because the user is waiting at the prompt
 # overrides the timeout, in seconds, for a distant cluster
 TIMEOUT_VARIABLE = "CUBE_COMPLETION_TIMEOUT"
-NAMES_MAX = 200  # a longer list is useless; typing another letter narrows it
+NAMES_MAX = 200  # a longer list is not useful, and the user can narrow it by typing another letter
 
 # Completion candidates, as (value, description) pairs.
 Candidates = list[tuple[str, str]]
@@ -35,8 +35,8 @@ Candidates = list[tuple[str, str]]
 class Answer(msgspec.Struct, frozen=True):
     """The result of a completion query.
 
-    `kind` is `names`, `open` if the word continues after the candidate, or `files` to complete
-    local files.
+    `kind` is `names` for complete words, `open` if the word continues after the candidate, or
+    `files` if the shell should complete local file names.
     """
 
     kind: str

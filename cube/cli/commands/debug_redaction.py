@@ -75,8 +75,8 @@ _PATTERNS = tuple(
         ),
     )
 )
-# Messages quote task output after the name of a check and after an exit code. Other messages quote
-# and may truncate those messages, so the whole rest of the text is hidden.
+# Messages quote task output after the name of a check or after an exit code. The quotation may be
+# truncated when one message is embedded in another, so all text after that point is hidden.
 _QUOTE = (
     r"(\bcheck [^\s:]+: |\bexit code -?\d+: |(?:exited with code|killed by signal) \d+ (?=\()"
     r"|\[FATAL tini[^\]]*\] )"
@@ -84,7 +84,8 @@ _QUOTE = (
 _QUOTED_IN_MESSAGE, _QUOTED_IN_LOG = re.compile(_QUOTE + ".*", re.DOTALL), re.compile(_QUOTE + ".*")
 # Shorter hidden values are not removed from other text, because `sh` and `-c` appear everywhere.
 SECRET_CHARS_MIN = 6
-# Plain words, numbers and paths reveal nothing alone, and hiding them would erase half of a log.
+# Plain words, numbers and paths reveal nothing by themselves, and hiding them would erase half of a
+# log.
 _HARMLESS = re.compile(r"[a-z]{1,11}|[\d.:]+|(/[\w.-]{1,24})+/?")
 
 
@@ -151,7 +152,7 @@ class Redactor:
         return HIDDEN
 
     def text(self, text: str) -> str:
-        """Return `text` with likely secrets, and all values hidden in specs, redacted."""
+        """Return `text` with likely secrets redacted, including every value that was hidden in a spec."""
         for pattern, replacement in _PATTERNS:
             text = pattern.sub(replacement, text)
         for value in sorted(self._hidden, key=len, reverse=True):

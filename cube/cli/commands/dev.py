@@ -50,8 +50,8 @@ PORT_FIRST = 7700
 # A node uses three ports (HTTP, Raft, gossip). A step of ten makes it easy to see which node owns a
 # port.
 PORT_STEP = 10
-# Offset of the port that is bound to reserve a block, so that concurrent runs of `cube dev` get
-# different blocks.
+# Offset of the port that is bound to reserve a block of ports. The reservation gives concurrent
+# runs of `cube dev` different blocks.
 PORT_CLAIM = 9
 PORT_BLOCKS = 50  # number of port blocks to try if the first one is in use
 NODES_MAX = 9  # more agents would only compete for the same few cores
@@ -95,7 +95,7 @@ class DevCluster:
     agents: list[DevAgent] = field(default_factory=list)
     claim: socket.socket | None = None  # socket that reserves the cluster's port block
     is_complete: bool = False
-    is_known_here: bool = False  # whether commands without an address reach this cluster
+    is_known_here: bool = False  # whether commands reach this cluster when no address is given
     is_ending: bool = False
 
     def interrupt(self, _signal: int, _frame: FrameType | None) -> None:
@@ -107,7 +107,9 @@ class DevCluster:
         raise KeyboardInterrupt
 
     def client(self) -> Client:
-        """Return a client for the agents that still run, since the user may have killed some."""
+        """Return a client for the agents that are still running, since the user may have killed
+        some of them.
+        """
         alive = [agent.url for agent in self.agents if agent.is_running]
         return Client(alive or [self.agents[0].url])
 
@@ -125,9 +127,10 @@ def dev(settings: Settings, nodes: int, job: str | None, keep: bool) -> int:
     first = _first_job(job)
     clean_up_abandoned_clusters()
     cluster = DevCluster(Path(tempfile.mkdtemp(prefix=PREFIX)))
-    cluster.directory.chmod(0o711)  # Tasks must traverse this directory to reach their own.
+    # Tasks must be able to traverse this directory to reach their own directories.
+    cluster.directory.chmod(0o711)
     hold(cluster.directory)
-    # A script that runs a command with `&` starts it with SIGINT ignored.
+    # SIGINT is ignored by default in a command that a script starts with `&`.
     for number in STOP_SIGNALS:
         signal.signal(number, cluster.interrupt)
     code = 0
@@ -203,7 +206,7 @@ def _start(cluster: DevCluster, nodes: int) -> None:
 
 
 def _claim_ports(nodes: int) -> tuple[int, socket.socket]:
-    """Reserve the first free block of ports and return its base port and reserving socket."""
+    """Reserve the first free block of ports. Return its base port and the socket that reserves it."""
     for block in range(PORT_BLOCKS):
         base = PORT_FIRST + 100 * block
         claim = socket.socket(socket.AF_INET, socket.SOCK_STREAM)

@@ -1,6 +1,6 @@
 """Clean up after a `cube dev` process that was killed.
 
-Its agents and tasks keep running by design, so the next `cube dev` stops them.
+The agents and tasks of that process keep running by design, so the next `cube dev` stops them.
 """
 
 from __future__ import annotations
@@ -46,8 +46,7 @@ def clean_up_abandoned_clusters() -> None:
 def remove(directory: Path) -> None:
     """Delete a dev cluster's directory.
 
-    Directories that tasks could write to are removed first, using a method that is safe against
-    tampering.
+    Directories that tasks could write to are removed first, using a tamper-proof method.
     """
     from cube.agent.offline.cleanup import remove_tasks
 
@@ -58,7 +57,7 @@ def remove(directory: Path) -> None:
 
 
 def _take_abandoned(directory: Path) -> int | None:
-    """Lock an abandoned directory of this user and return the descriptor, or else None.
+    """Lock the directory if it is abandoned and belongs to this user. Return the descriptor, or None.
 
     A directory without a lock file was kept on purpose and is not considered abandoned.
     """

@@ -60,7 +60,7 @@ def events(
         state = str(data.get("state") or data.get("status") or "")
         reason = str(data.get("message") or str(data.get("reason") or "").replace("_", " "))
         actor = str(data.get("actor") or "")
-        # a user or a user's program, rather than Cube itself
+        # the actor is a user or a user's program rather than Cube itself
         if actor.startswith("token:") and actor not in reason:
             actor = actor_name(str(data.get("by") or ""), actor)
             reason = f"{reason}, by {actor}" if reason else f"by {actor}"
@@ -71,7 +71,7 @@ def events(
             reason = f"on {data['node']}"
         if kind in ("health", "desired"):
             state = str(data.get(kind) or state)
-        # For these kinds, the new value describes the event best.
+        # These kinds of event are best described by their new value.
         if kind in ("", "state", "status", "health", "desired"):
             kind, state = state or kind, ""
         happened = f"{clean(kind):<{KIND_CHARS}}"

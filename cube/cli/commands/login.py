@@ -52,7 +52,8 @@ def login(settings: Settings, host: str, expected: str | None, yes: bool) -> Non
             FORBIDDEN, f"{found.address} has no CA: it speaks plain HTTP", "nothing was sent to it"
         )
     elif (settings.token or os.environ.get("CUBE_TOKEN")) and not parse_address(host).scheme:
-        # A man in the middle could fake plain HTTP, and the next command would send it the token.
+        # A man in the middle could pose as a plain HTTP server, and the next command would send the
+        # token to it.
         raise CommandError(
             FORBIDDEN,
             f"{found.address} speaks plain HTTP, and there is an API token",
@@ -161,8 +162,8 @@ def _choose_context_name(
 ) -> str:
     """Choose a name for the context.
 
-    Use `name` if given, else the cluster's name, else the host name if another cluster's context
-    already has that name.
+    Use `name` if it is given, and otherwise the cluster's name. If another cluster's context
+    already has the cluster's name, use the host name instead.
     """
     if name is not None:
         if not NAME.fullmatch(name):

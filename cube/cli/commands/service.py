@@ -88,8 +88,8 @@ def _row(ports: Sequence[ServiceView], *, wide: bool) -> list[str]:
 class NameQuery(NamedTuple):
     """A parsed service name.
 
-    `word` is `tasks`, a slot number, or empty for the service's own address. An empty `job` means
-    the job of the task that does the lookup. `port` is 0 if no port was given.
+    `word` is `tasks`, a slot number, or empty for the service's own address. If `job` is empty, the
+    name is relative to the job of the task that looks it up. `port` is 0 if no port was given.
     """
 
     word: str
@@ -180,7 +180,7 @@ def _resolve(client: Client, found: ServiceView, query: NameQuery) -> None:
 
 
 def _explain(found: ServiceView, job: str, services: Sequence[ServiceView]) -> None:
-    """Print the service's health and which tasks can resolve its name.
+    """Print the service's health, and explain which tasks can resolve its name.
 
     `job` is the job named in the query, if any.
     """

@@ -109,8 +109,7 @@ def _healthy_or_completed(
 ) -> str:
     """Return a group's count of completed or healthy tasks, formatted for the status table.
 
-    Return a dash if neither the job nor its image has health checks, because health is unknown
-    then.
+    Return a dash if health is unknown because neither the job nor its image has health checks.
     """
     if job.type in ("batch", "cron"):
         return str(counts.completed)

@@ -36,7 +36,7 @@ def ui(settings: Settings, is_printed: bool) -> None:
     """
     client = settings.client
     code = _sign_in_code(settings, client)
-    address = client.address  # only the agent that issued the code knows it
+    address = client.address  # only the agent that issued the code can redeem it
     page = f"{address}/ui/"
     url = f"{page}#{FRAGMENT}={code.code}" if code.code else page
     if settings.output == "json":
@@ -94,7 +94,7 @@ POLL_INTERVAL_S = 0.1
 
 
 def find_browser(env: Mapping[str, str]) -> list[str] | None:
-    """Return the command that opens a URL, or None if the user could not see a browser."""
+    """Return the command that opens a URL, or None if a browser would not be visible to the user."""
     for text in env.get("BROWSER", "").split(os.pathsep):
         parts = [word for word in shlex.split(text) if word != "%s"]
         if parts and shutil.which(parts[0]):
@@ -109,11 +109,11 @@ def find_browser(env: Mapping[str, str]) -> list[str] | None:
 
 
 def open_browser(browser: Sequence[str], url: str) -> bool:
-    """Open `url` in a browser and return True if the browser requested it.
+    """Open `url` in a browser, and return True if the browser requested the page.
 
     Any user of a host can read the arguments of all processes, and a browser keeps its first URL in
-    its arguments while it runs. The browser is therefore given a loopback URL that redirects to
-    `url`.
+    its arguments while it runs. To keep `url` private, the browser is given a loopback URL that
+    redirects to `url`.
     """
     with _Redirect(url) as redirect:
         threading.Thread(target=redirect.serve_forever, args=(0.05,), daemon=True).start()

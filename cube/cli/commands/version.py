@@ -1,4 +1,4 @@
-"""The `cube version` command. It does not import the client, so that it starts quickly."""
+"""The `cube version` command. To start quickly, this module does not import the API client."""
 
 from __future__ import annotations
 

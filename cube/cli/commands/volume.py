@@ -63,9 +63,9 @@ def volume_ls(settings: Settings) -> None:
 
 
 def unowned_volumes(client: Client, nodes: list[NodeView]) -> list[tuple[NodeView, str]]:
-    """Return the volumes on the nodes' disks that belong to no slot, once per host.
+    """Return the volumes on the nodes' disks that do not belong to any slot.
 
-    Print a note for each node that cannot list its volumes.
+    Each volume is listed once per host. Print a note for each node that cannot list its volumes.
     """
     found: dict[tuple[str, str], NodeView] = {}
     for node in nodes:
@@ -137,7 +137,7 @@ def _node_with_volume(client: Client, name: str) -> str:
         what = f"volume {name} was lost with node {owned[0].node_name}"
         raise CommandError(NOT_FOUND, what, hint=f"cube volume recover {name} --empty")
     if owned:
-        return owned[0].node_name  # the node will explain why it cannot be removed
+        return owned[0].node_name  # the node will explain why the volume cannot be removed
     raise CommandError(NOT_FOUND, f"there is no volume {name}", hint="cube volume ls")
 
 
@@ -209,7 +209,9 @@ def _find_lost(volumes: list[VolumeView], name: str, lost_with: str) -> VolumeVi
 
 
 def _check_data_is_on(client: Client, node: str, names: tuple[str, ...]) -> None:
-    """Raise CommandError if the node lacks a volume, because Docker would create an empty one."""
+    """Raise CommandError if a volume is missing from the node, since Docker would create an empty
+    volume.
+    """
     # host directories cannot be listed
     wanted = [name for name in names if not name.startswith("/")]
     present = {item.name for item in client.node_volumes(node).items} if wanted else set()

@@ -1,8 +1,9 @@
 """Pack local files into a streamed tar archive, and safely unpack such an archive.
 
-Archives come from tasks and are untrusted. No member may escape the destination or pass through a
-link, and only files, directories and links that stay inside are created. Links that point outside
-are skipped and reported. The user can still copy their targets by name.
+Archives come from tasks and are untrusted. No member may escape the destination or be written
+through a link. Only files, directories and links to targets inside the destination are created.
+Links that point outside are skipped and reported. The user can still copy the target of such a link
+by naming it.
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ import msgspec
 from cube.model.sessions import FileOwner, one_line
 
 READ_BYTES = 256 * 1024
-# Limits on the headers before a file (name, attributes and links), which tarfile holds in memory.
+# Limits on the headers that precede a file (name, attributes and links), because tarfile holds them
+# in memory.
 HEADER_BYTES_MAX = 64 * 1024  # the maximum size of a Linux extended attribute
 GLOBAL_HEADERS_MAX = 64  # pax headers that apply to all following files
 LINKS_REPORTED_MAX = 5
-NAME_CHARS_MAX = 200  # length limit for a file name from a task in a message
+NAME_CHARS_MAX = 200  # length limit for a task's file name when it is quoted in a message
 PARTIAL_SUFFIX = ".cube-part"  # suffix of a partially written file
 
 
@@ -101,9 +103,9 @@ def pack(source: Path, name: str, out: IO[bytes], owner: FileOwner | None = None
 class Destination(msgspec.Struct, frozen=True):
     """The destination of an unpacked archive.
 
-    The archive's top level becomes `name` in `directory`, or `directory` itself if `name` is empty.
-    If `has_top` is True, every member's path starts with the top-level name. Otherwise the archive
-    holds a directory's contents.
+    The archive's top level is unpacked as `name` in `directory`, or into `directory` itself if
+    `name` is empty. If `has_top` is True, every member's path starts with the top-level name.
+    Otherwise the archive holds a directory's contents.
     """
 
     directory: Path
@@ -125,7 +127,8 @@ def unpack(archive: IO[bytes], directory: Path, name: str, *, has_top: bool = Tr
             for member in tar:
                 if len(tar.pax_headers) > GLOBAL_HEADERS_MAX:
                     raise ArchiveRefused(f"more than {GLOBAL_HEADERS_MAX} headers for all files")
-                tar.members.clear()  # type: ignore[attr-defined]  # or it remembers them all
+                # otherwise tarfile keeps every member in memory
+                tar.members.clear()  # type: ignore[attr-defined]
                 _unpack_member(tar, member, destination, counts)
         # Drain the trailing padding, or the sender would get a broken pipe.
         while archive.read(READ_BYTES):
@@ -138,7 +141,8 @@ def rejecting_malformed_archives() -> Iterator[None]:
     try:
         yield
     except (tarfile.TarError, ValueError, OverflowError, RecursionError) as error:
-        # The last three come from invalid times, names or numbers, and from deeply nested headers.
+        # ValueError and OverflowError come from invalid times, names or numbers. RecursionError
+        # comes from deeply nested headers.
         raise ArchiveRefused(f"the archive is incomplete: {error}") from None
 
 

@@ -55,9 +55,8 @@ def read_compose(
     files: dict[str, bytes | None] = {}
     mounted: dict[str, LocalFiles | None] = {}
     try:
-        for _ in range(
-            FILES_MAX + 3
-        ):  # one round for .env, then at least one more file, or all mounts, per round
+        # one round reads .env; each later round reads at least one more file or all of the mounts
+        for _ in range(FILES_MAX + 3):
             surroundings = Surroundings(
                 directory=str(directory),
                 home=str(Path.home()),
@@ -85,16 +84,17 @@ def read_compose(
 
 
 def _check_directory(files: Sequence[str]) -> None:
-    """Reject a symlink that would give a later file a base directory outside its own tree.
+    """Reject a symlink that would give a later compose file a base directory outside its own tree.
 
-    Each file is compared separately, so that a distant file does not widen the tree of the others.
+    Each file is checked separately, so that a file in a distant directory does not enlarge the tree
+    that is allowed for the other files.
     """
     base = directory_of(files[0])
     for file in files[1:]:
         if real_path(directory_of(file)) == real_path(base):
             continue
         common = Path(os.path.commonpath([_written_directory(files[0]), _written_directory(file)]))
-        # A link to an ancestor must not widen the tree either.
+        # A symlink to an ancestor directory must not enlarge the allowed tree either.
         trees = [one for one in (common, *common.parents) if _is_within(one, common)]
         for tree in trees:
             if not _is_within(base, tree):
@@ -114,7 +114,7 @@ def _is_within(path: Path, directory: Path) -> bool:
 
 
 def with_existing_volumes(client: Client, composed: Composed) -> Composed:
-    """Return the job with its legacy volume names wherever the cluster already uses them."""
+    """Return the job, using the legacy name for each volume that already exists under that name."""
     if not composed.former_volumes:
         return composed
     from cube.cli.files.volumes import volume_names
@@ -146,7 +146,7 @@ def _read(gate: ReadGate, directory: Path, path: str) -> bytes | None:
         raise CommandError(USAGE, f"cannot read {path!r}: {error}") from None
 
 
-# The compose key for each group key of a job file. Other keys keep their names under `x-cube`.
+# Maps each group key of a job file to its compose key. Other keys keep their names under `x-cube`.
 _KEYS = {
     "resources.memory_max": "deploy.resources.limits.memory",
     "resources.memory": "deploy.resources.reservations.memory",
@@ -182,7 +182,7 @@ _GROUP_PATH = re.compile(r"\bgroups\.([a-z0-9-]+)(?:\.([a-z_]+(?:[.\[][A-Za-z0-9
 
 
 def advice_translator(job: JobView) -> Callable[[str], str]:
-    """Return a function that rewrites advice in the terms of the job's original file format."""
+    """Return a function that rewrites advice to use the keys of the job's original file format."""
     if job.format != "compose":
         return str
     groups = job.spec.get("groups")

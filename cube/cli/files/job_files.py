@@ -153,9 +153,9 @@ def resolve_job_files(
 
 
 def default_compose_command(verb: str) -> str:
-    """Return a command that uses the default compose files of the current directory.
+    """Return a command that uses the default compose files in the current directory.
 
-    The files are found as Docker Compose finds them. Return "" if there are none.
+    The files are located in the same way as in Docker Compose. Return "" if there are none.
     """
     for name in _COMPOSE_NAMES:
         if Path(name).is_file():
@@ -209,7 +209,7 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
 def read_spec(files: JobFiles) -> JobSpec:
     """Parse the files into a job spec, or raise CommandError.
 
-    Ignored keys, and values that would have to be stored, are reported on stderr.
+    Report on stderr any ignored keys and any secrets or configs that would have to be stored.
     """
     from cube.jobfile.read import parse_json, parse_toml
     from cube.model.diagnostics.warnings import warnings

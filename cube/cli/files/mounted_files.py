@@ -1,4 +1,4 @@
-"""Read the local files that a compose file mounts, up to the limits for uploading them."""
+"""Read the local files that a compose file mounts, within the upload limits."""
 
 from __future__ import annotations
 

@@ -23,10 +23,11 @@ _WORKTREE = re.compile(r"gitdir: (.+)")
 
 
 def directory_of(file: str) -> Path:
-    """Return the directory of a file, or the current one for `-`, without resolving symlinks.
+    """Return a file's directory without resolving symlinks, or the current directory for `-`.
 
-    Docker Compose takes a project's name, `.env` and paths from the directory of the link. Like the
-    shell, it also trusts $PWD if that refers to the current directory.
+    If the file is a symlink, Docker Compose takes the project's name, `.env` and paths from the
+    directory that contains the link. Like the shell, Compose also trusts $PWD if it refers to the
+    current directory.
     """
     cwd, logical = Path.cwd(), Path(os.environ.get("PWD", ""))
     with contextlib.suppress(OSError):
@@ -45,8 +46,8 @@ def origin_of(file: str, *, is_compose: bool = False) -> str:
     """Return the origin of the job in `file`.
 
     A Git repository is identified by the path of its remote, regardless of the local directory
-    name. Other directories are identified by their own path. A job on standard input has no
-    directory, except that a compose file uses the current one.
+    name. Other directories are identified by their own path. A job file read from standard input
+    has no directory, but a compose file read that way uses the current directory.
     """
     if file == "-" and not is_compose:
         return files_of("")

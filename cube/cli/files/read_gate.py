@@ -1,4 +1,4 @@
-"""Restrict which of the user's files a project may read, since its author may be untrusted."""
+"""Restrict which of the user's files a project may read, since the project's author may be untrusted."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _TOKEN_VARIABLES = ("CUBE_TOKEN", "CUBE_JOIN_TOKEN", "CUBE_AUTH_JOIN_TOKEN")
 
 
 def _remember(context: click.Context, _: click.Parameter, paths: tuple[str, ...]) -> None:
-    if "" in paths:  # an unset "$VARIABLE" must not allow the current directory
+    if "" in paths:  # an unset "$VARIABLE" must not grant access to the current directory
         raise click.BadParameter("the path is empty")
     context.meta[_ALLOWED] = paths
 
@@ -80,7 +80,9 @@ class ReadGate:
         ]
 
     def check(self, path: Path) -> None:
-        """Raise CommandError if `path` exists and the project may not read everything below it."""
+        """Raise CommandError if `path` exists and the project is not allowed to read all of its
+        contents.
+        """
         if os.path.exists(path):
             self._check(real_path(path), "read")
 

@@ -54,7 +54,7 @@ def _differs(client: Client, one: ValueToStore) -> bool | None:
 
 
 def overwritten(job: str, values: Sequence[PendingValue]) -> list[str]:
-    """Return a warning for each stored value that would be replaced but is not the job's own."""
+    """Return a warning for each secret or config that would be replaced but does not belong to the job."""
     found = []
     for value, stored, is_changed in values:
         if stored is None or not is_changed:
@@ -106,7 +106,7 @@ def plan_to_store(values: Sequence[PendingValue]) -> tuple[str, ...]:
 
 
 def print_store_commands(to_store: Sequence[ValueToStore], words: str) -> None:
-    """Print the commands that store the secrets and configs which a job file cannot contain.
+    """Print the commands for storing secrets and configs, since a job file cannot contain their values.
 
     `words` holds the command-line arguments that select the compose files.
     """

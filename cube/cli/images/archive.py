@@ -1,8 +1,8 @@
 """Push images from a `docker save` or skopeo archive to the cluster, without a Docker Engine.
 
 Two formats are supported. The legacy format has manifest.json and uncompressed layers. The OCI
-image layout has blobs that are sent unchanged. Sources: moby's image specification v1.2, "Combined
-Image JSON + Filesystem Changeset Format"; opencontainers/image-spec, image-layout.md.
+image layout has blobs, which are sent unchanged. Sources: moby's image specification v1.2,
+"Combined Image JSON + Filesystem Changeset Format"; opencontainers/image-spec, image-layout.md.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from cube.model.images.manifests import DOCKER_IMAGE, INDEXES, MANIFEST_BYTES_MA
 from cube.model.images.repository import BLOB_DIGEST, BLOBS_MAX, digest_of
 
 MEMBERS_MAX = 5 * BLOBS_MAX  # the legacy format has four members per layer
-GZIP_LEVEL = 3  # twice as fast as level 6, and 5 % larger
+GZIP_LEVEL = 3  # twice as fast as level 6, with 5% larger output
 DEPTH_MAX = 3  # maximum nesting of image indexes
 _GZIP, _ZSTD = b"\x1f\x8b", b"\x28\xb5\x2f\xfd"
 _DOCKER = "application/vnd.docker."
@@ -278,7 +278,7 @@ def _strip_hub_prefix(name: str) -> str:
 
 
 def send_archive(settings: Settings, file: str, names: Sequence[str]) -> str:
-    """Push the named images of an archive, or all of them, and return the first image's name.
+    """Push the named images in an archive, or all images if none are named. Return the first name.
 
     May raise CommandError, ApiProblem or NoAgent.
     """
@@ -325,7 +325,7 @@ def _send(settings: Settings, archive: IO[bytes], what: str, names: Sequence[str
 
 
 def _select_images(saved: SavedImages, names: Sequence[str]) -> dict[str, Descriptor]:
-    """Select the images to push. An archive's only image may be pushed under any name."""
+    """Select the images to push. If the archive has only one image, it may be pushed under any name."""
     available = saved.images
     if len(names) == 1 and len({id(image) for image in available.values()}) == 1:
         return {names[0]: next(iter(available.values()))}

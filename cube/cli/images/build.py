@@ -23,8 +23,8 @@ from cube.model.images.repository import split_own
 
 # Attestations contain the build time, so every build would get a new digest and replace all tasks.
 _REPRODUCIBLE_ENV = {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1"}
-# Git would obey the configuration of a repository hidden in the build context, which can run
-# programs. It would also fetch private repositories with the user's credentials.
+# A repository hidden in the build context could use its Git configuration to run programs. Git
+# would also fetch private repositories with the user's credentials.
 _WITHOUT_GIT = {"BUILDX_GIT_INFO": "0", "BUILDX_GIT_LABELS": "0", "GIT_ALLOW_PROTOCOL": "none"}
 
 

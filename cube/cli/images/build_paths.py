@@ -82,7 +82,7 @@ def _check_links(store: Path) -> None:
 
 
 def _links(store: Path) -> Iterator[Path]:
-    """Yield the links below a directory. Raise CommandError if a part of it cannot be examined."""
+    """Yield the links below a directory. Raise CommandError if any part of the tree cannot be examined."""
     pending = [store] if os.path.isdir(store) else []
     try:
         while pending:

@@ -1,6 +1,6 @@
 """Wrappers around the local `docker` command.
 
-Running the command means that the user's contexts, DOCKER_HOST and logins apply, and that podman's
+Because the command is used, the user's contexts, DOCKER_HOST and logins all apply. podman's
 `docker` shim works too.
 """
 
@@ -17,7 +17,8 @@ from cube.cli.exits import FAILED, NOT_FOUND, CommandError
 from cube.model.units import listed
 
 IMAGES_SHOWN = 5
-UNTAG_TIMEOUT_S = 10.0  # timeout for removing a temporary tag, which stays if the engine hangs
+# timeout for removing a temporary tag; the tag is left behind if the engine hangs
+UNTAG_TIMEOUT_S = 10.0
 _NO_DOCKER = "there is no `docker` command on this machine"
 _NO_IMAGE = ("no such image", "no such object", "image not known")
 

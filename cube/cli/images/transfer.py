@@ -1,4 +1,4 @@
-"""Helpers shared by all ways of pushing an image: naming, permission checks and progress."""
+"""Helpers for naming, permission checks and progress, shared by all methods of pushing an image."""
 
 from __future__ import annotations
 
@@ -74,7 +74,10 @@ def print_push_summary(image: str, passed: Passed) -> None:
 
 
 class Progress:
-    """A progress display for a push, with one updating line on a terminal or else a line per layer."""
+    """A progress display for a push.
+
+    On a terminal it updates a single line. Otherwise it prints one line per layer.
+    """
 
     def __init__(self, image: str, layers: int = 0) -> None:
         self._image, self._layers, self._total_bytes = image, layers, 0

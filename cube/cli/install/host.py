@@ -58,7 +58,7 @@ def sudo_prefix() -> str:
 
 
 def find_program() -> str:
-    """Return the absolute path of the `cube` executable, which is the file that upgrades replace."""
+    """Return the absolute path of the `cube` executable. Upgrades replace this file."""
     invoked, sibling = Path(sys.argv[0]), Path(sys.executable).with_name("cube")
     path = os.environ.get(PROGRAM) or (
         str(invoked) if invoked.name == "cube" and invoked.exists() else ""
@@ -76,7 +76,7 @@ def find_program() -> str:
 
 
 def read_config(text: str) -> Config:
-    """Parse a configuration as a root agent would. Raise CommandError listing all errors."""
+    """Parse a configuration as an agent running as root would. Raise CommandError with all errors."""
     with _reporting_config_errors():
         config = build(toml_tree(text.encode()), {}, {})
     if config.node.data_dir:
@@ -137,7 +137,7 @@ def _lock_holder(inode: int) -> str:
 
 
 def groups_of(user: str) -> tuple[str, ...]:
-    """Return the service user's supplementary groups, which is the docker group if it exists."""
+    """Return the service user's supplementary groups. The only one is the docker group, if it exists."""
     with contextlib.suppress(KeyError):
         return (grp.getgrnam(ENGINE_GROUP).gr_name,) if user else ()
     return ()

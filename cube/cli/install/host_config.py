@@ -61,15 +61,15 @@ def _parsed(text: str) -> dict[str, Any]:
 
 def template() -> str:
     """Return a configuration file that has every key commented out."""
-    # In a checkout this file is a symlink, so that the wheel and the single-file build include it
-    # too.
+    # The file is inside the package so that the wheel and the single-file build include it. In a
+    # checkout it is a symlink.
     text = Path(cube.__file__).with_name("cluster.example.toml").read_text()
     text = text[text.index("\n[") :]
     return _HEAD + re.sub(r"^(?=[a-z_]+ *=)", "# ", text, flags=re.MULTILINE)
 
 
 def changed(text: str, values: Mapping[str, object], path: str) -> str:
-    """Return the TOML text with `values` applied, keyed by dotted names like `bind.advertise`.
+    """Return the TOML text with `values` applied. Their keys are dotted names like `bind.advertise`.
 
     A value of None removes the line. Raise CommandError if a key cannot be changed by editing a
     single line.

@@ -21,8 +21,8 @@ _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE
 def token_to_join(token: str, join: Sequence[str], data_dir: Path) -> str:
     """Return the join token to store, prompting for it on a terminal if `token` is empty.
 
-    Return "" if the host already belongs to that cluster or is not joining one. Raise CommandError
-    if the host belongs to another cluster or no token is available.
+    Return "" if the host is not joining a cluster or is already a member of the requested cluster.
+    Raise CommandError if the host belongs to another cluster or no token is available.
     """
     if not token:
         if not join or (data_dir / CA_FILE).exists() or Path(TOKEN_FILE).exists():

@@ -1,4 +1,4 @@
-"""Checks that a root service does not depend on files that another account can replace."""
+"""Check that a service running as root does not depend on files that other users can replace."""
 
 from __future__ import annotations
 
@@ -39,14 +39,14 @@ def check_root_only(program: str, config: Path, *, is_one_file: bool) -> None:
 def check_data_directory(data_dir: Path, user: str, config: Path) -> None:
     """Raise CommandError unless the service can have exclusive use of the data directory.
 
-    An empty `user` means root. Root either writes to the directory or, at each start, makes `user`
-    the owner of everything in it.
+    An empty `user` means root. This check matters because root either writes to the directory or,
+    on each start, changes the owner of all its contents to `user`.
     """
     directory = Path("/", data_dir)  # a service's working directory is /
     what = f"refusing to use {directory} as the data directory"
     default_dir_hint = "--data-dir /var/lib/cube"
-    # Check each parent separately so that sticky directories fail too, because another account
-    # could create the entry first.
+    # Check each parent separately, so that sticky directories are rejected too. In a sticky
+    # directory, another user could create the data directory first.
     parents = (replaceable_part(parent, set()) for parent in reversed(directory.parents))
     if weak := next(filter(None, parents), None):
         why = f"an account other than root can change {weak}, and could become root that way"

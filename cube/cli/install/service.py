@@ -46,11 +46,11 @@ from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.units import plural
 from cube.network.adapters.linux.tools import attempt
 
-# An agent starts in a second and joins in a few more, but waits indefinitely for an unreachable
-# cluster.
+# An agent takes a second to start and a few more to join. It waits indefinitely if the cluster is
+# unreachable, so a timeout is needed.
 READY_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.2
-STOP_TIMEOUT_MS = 10_000  # grace period for stopped tasks, equal to the default stop_timeout
+STOP_TIMEOUT_MS = 10_000  # time that tasks get to shut down, equal to the default stop_timeout
 
 
 def install(
@@ -136,7 +136,7 @@ def _remove_join_token() -> None:
 def _start(before: systemd.Service, *, has_changed: bool) -> str:
     """Start or restart the service as needed, and return the agent's status once it is ready.
 
-    On failure, raise CommandError with the end of the agent's log.
+    On failure, raise a CommandError that includes the last lines of the agent's log.
     """
     if has_changed:
         systemd.call("daemon-reload")
@@ -211,7 +211,8 @@ def uninstall(*, stop_tasks: bool) -> None:
     if is_installed:
         text = _read(UNIT)
         _back_up_custom_unit(text)
-        # After SIGTERM, the cluster would expect the agent to return and would wait for it.
+        # Stop the agent with SIGINT. After SIGTERM, the cluster would wait for the agent to
+        # restart.
         write(UNIT, text.replace("\nKillMode=", "\nKillSignal=SIGINT\nKillMode="), 0o644)
         systemd.call("daemon-reload")
         systemd.call("disable", "--quiet", "--now", NAME)
@@ -235,7 +236,7 @@ def uninstall(*, stop_tasks: bool) -> None:
 
 
 def _leftovers() -> list[str]:
-    """Describe what stays on this host besides the node's state and configuration."""
+    """Describe what uninstalling leaves on this host, apart from node state and configuration."""
     found = ["images that tasks used, including the cluster's own (docker image ls)"]
     found.append(f"{find_program()} (the program)")
     if PROGRAM in os.environ:

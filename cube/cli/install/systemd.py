@@ -57,7 +57,7 @@ def service_status() -> Service:
 
 
 def log_since(cursor: str) -> str:
-    """Return the last lines that the agent logged after a cursor from `journal_end`."""
+    """Return the agent's last log lines written after a cursor from `journal_end`."""
     after = [f"--after-cursor={cursor}"] if cursor else []
     arguments = ("--output=cat", "--no-pager", "--quiet", *after)
     text = _run("journalctl", f"--unit={NAME}", *arguments).stdout
@@ -94,7 +94,8 @@ BOOTED = Path(paths.SYSTEMD_BOOTED_DIR)
 def start_command(data_dir: str, given: str = "", booted: Path = BOOTED) -> str:
     """Return the command that starts an agent with `data_dir` and the extra options in `given`.
 
-    If the directory is the service's default data directory, the command installs the service.
+    If `data_dir` is the service's default data directory, return the command that installs the
+    service instead.
     """
     is_service_dir = os.path.abspath(data_dir) == default_data_dir({}, is_root=True)
     if is_service_dir and booted.is_dir() and not {"--insecure", "--config"} & set(given.split()):

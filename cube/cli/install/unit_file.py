@@ -14,9 +14,9 @@ CONFIG = "/etc/cube/cube.toml"
 _PLAIN = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789/._+-")
 
 # These settings allow only what the agent and its networking tools need. Child processes inherit
-# them, so they are not used on nodes that run process tasks. Such tasks may do anything that they
-# could do without Cube (mount, trace, sandbox, run 32-bit programs), and their mounts must be
-# visible to the host.
+# them, so they are not used on nodes that run process tasks. Process tasks must be able to do
+# everything that they could do without Cube (mount, trace, sandbox, run 32-bit programs), and their
+# mounts must be visible to the host.
 _CONFINING = f"""\
 Environment={CONFINED}=1
 NoNewPrivileges=yes
@@ -31,10 +31,10 @@ SystemCallArchitectures=native
 SystemCallFilter=~@clock @cpu-emulation @module @mount @obsolete @raw-io @reboot @swap
 SystemCallErrorNumber=EPERM
 """
-# NET_ADMIN and NET_RAW are for ip, nft, iptables and WireGuard. SYS_PTRACE finds the program that
-# holds a port. SYS_RESOURCE raises the open-file limit and lowers the OOM score. SYS_ADMIN is for
-# network namespaces, used by the path probe and container filters. The rest are for managing the
-# files and processes of tasks.
+# NET_ADMIN and NET_RAW are for ip, nft, iptables and WireGuard. SYS_PTRACE is for finding the
+# program that is using a port. SYS_RESOURCE is for raising the open-file limit and lowering the OOM
+# score. SYS_ADMIN is for network namespaces, which the path probe and container filters use. The
+# rest are for managing the files and processes of tasks.
 _AS_ROOT = (
     "CapabilityBoundingSet=CAP_NET_ADMIN CAP_NET_RAW CAP_NET_BIND_SERVICE CAP_CHOWN CAP_FOWNER "
     "CAP_DAC_OVERRIDE CAP_DAC_READ_SEARCH CAP_SETUID CAP_SETGID CAP_KILL CAP_SYS_PTRACE "

@@ -13,7 +13,8 @@ from cube.model.views.jobs import DeploymentView
 from cube.model.views.tasks import TaskView
 
 LINES_MAX = 10  # number of final output lines shown for a task
-LINE_CHARS_MAX = 300  # A stack trace in one JSON line must not push everything else off the screen.
+# Truncate long lines, such as a stack trace logged as JSON, so that they do not fill the screen.
+LINE_CHARS_MAX = 300
 _TROUBLES_MAX = 10
 
 
@@ -32,7 +33,7 @@ def _describe_task(task: TaskView) -> str:
 
 
 def message_of(found: DeploymentView) -> str:
-    """Return a deployment's message without the rollback note that its status already implies."""
+    """Return a deployment's message without the rollback note, which would repeat the status."""
     return clean(found.message.removesuffix(f"; rolled back to v{found.from_version}"))
 
 
@@ -46,9 +47,9 @@ def why_failed(client: Client, found: DeploymentView, tasks: Sequence[TaskView])
 
 
 def last_output(client: Client, tasks: Sequence[TaskView], version: int) -> str:
-    """Return the last output of the version's most recently failed task, headed by its name.
+    """Return the name and last output lines of the version's most recently failed task.
 
-    If no task has failed, use one that is not serving. Return "" if there is no such output.
+    If no task has failed, use a task that is not serving. Return "" if there is no output.
     """
     task = _culprit([task for task in tasks if task.version == version])
     if task is None:
@@ -56,7 +57,8 @@ def last_output(client: Client, tasks: Sequence[TaskView], version: int) -> str:
     try:
         output = b"".join(client.logs(task.id, tail=LINES_MAX))
     except ClientError:
-        # The node is unresponsive or has deleted the output. The error is still useful without it.
+        # The node is unresponsive or has deleted the output. The error is still useful without the
+        # output.
         return ""
     lines = output.decode(errors="replace").removesuffix("\n").split("\n")[-LINES_MAX:]
     if lines == [""]:

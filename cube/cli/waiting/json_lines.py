@@ -39,7 +39,10 @@ class _Change(msgspec.Struct, frozen=True, kw_only=True, tag="change", tag_field
 
 
 class _Task(msgspec.Struct, frozen=True, kw_only=True, tag="task", tag_field="event"):
-    """An output line for a task whose state or node has changed. `node` is empty until it is placed."""
+    """An output line for a task whose state or node has changed.
+
+    `node` is empty until the task is placed.
+    """
 
     at: str
     job: str
@@ -122,7 +125,7 @@ class JsonReport:
         self._end(result, OK, message, addresses=tuple(addresses))
 
     def failed(self, error: BaseException, *, has_address: bool) -> None:
-        """Print the outcome line for the error that ended the command. Unexpected errors get none."""
+        """Print the outcome line for the error that ended the command, unless it was unexpected."""
         command_error = to_command_error(error, has_address=has_address)
         if command_error is None:
             # click raises Abort on Ctrl-C or end of input at a prompt.

@@ -22,7 +22,7 @@ from cube.model.views.tasks import TaskView
 BAR_WIDTH = 10
 TASKS_MAX = 12  # With more tasks than this, show one row per group instead of one per task.
 TROUBLES_MAX = 3  # maximum number of failing tasks listed below the group rows
-# This many tasks of a group with the same state and node are combined into one line.
+# If at least this many tasks in a group have the same state and node, they are shown on one line.
 _COMBINE_MIN = 4
 _ROWS_RESERVED = 2  # terminal rows reserved for the summary and the cursor
 _STATE_CHARS = 9  # width reserved for the state, next to the name, node and bar
@@ -58,7 +58,7 @@ class Display:
         """
 
     def tell(self, text: str) -> None:
-        """Show what the command is currently waiting for. An empty text means no message."""
+        """Show what the command is currently waiting for. Pass "" if there is no message."""
 
     def pause(self) -> None:
         """Prepare the display for other output to be printed."""
@@ -103,7 +103,7 @@ class Lines(Display):
         return found
 
     def tell(self, text: str) -> None:
-        """Print the text, unless it is the same as the previous one."""
+        """Print the text, unless it repeats the previous message."""
         if text and text != self._status_text:
             self._status_text = text
             note(f"  {text}")
@@ -169,7 +169,7 @@ class Bars(Display):
     def _summary(self, tasks: Sequence[TaskView], behind: Container[str]) -> str:
         finished = [task for task in tasks if _done(task, behind) == BAR_WIDTH]
         word = max((display_state(task) for task in finished), default="running")
-        # outdated tasks are running too, so "running" would mislead
+        # Outdated tasks are running too, so "running" would be misleading.
         if any(task.id in behind for task in tasks):
             word = "done"
         text = self._status_text or f"{len(finished)} of {len(tasks)} {word}"

@@ -1,12 +1,12 @@
 """Wait for a job to match its spec, and show the progress of its tasks.
 
-The API is polled ten times a second instead of following events. Polling cannot miss anything and
-has no stream to resume, at the cost of some requests while a user watches.
+This module polls the API ten times a second instead of following events. Polling costs some extra
+requests while a user is watching, but it cannot miss a change and there is no stream to resume.
 
-A service that crashes after half a second looks healthy until then, so `cube run` waits at least
-`min_healthy` (10 s) unless `--detach` is given. A deployment that succeeded earlier (`cube start`,
-or the same file submitted again) says nothing about tasks that started since. Those tasks are
-watched here instead, using their start times and the local clock.
+A service that crashes after half a second looks healthy at first, so `cube run` waits at least
+`min_healthy` (10 s) unless `--detach` is given. After `cube start`, or when the same file is
+submitted again, the deployment has already succeeded and does not check newly started tasks. This
+module checks those tasks itself, using their start times and the local clock.
 """
 
 from __future__ import annotations
@@ -42,21 +42,21 @@ from cube.scheduler.advice import start_failure_advice
 POLL_S = 0.1
 EXPLAIN_AFTER_S = 5.0  # Placement is usually immediate, so explain the delay after this long.
 NO_PROGRESS_S = 300.0  # give up if no task makes progress for this long
-# The leader decides a deployment at its deadline. This long after the deadline, assume that it
-# cannot.
+# The leader settles a deployment's outcome by its deadline. If there is still no outcome this long
+# after the deadline, assume that the leader is unable to decide.
 DECISION_GRACE_S = 60.0
 # Delay the failure notice, so that a failure that ends the deployment is not reported twice.
 _FAILING_AFTER_S = 1.0
 
 
 class Watch:
-    """A wait for one version of a job to become healthy or complete.
+    """A watcher that waits for one version of a job to become healthy or to complete.
 
-    If `timeout_s` is None, the wait lasts as long as there is progress. If `deployment` is given,
-    the wait ends with that deployment. If `is_new` is False, the version existed before and its
+    If `timeout_s` is None, it waits as long as the tasks make progress. If `deployment` is given,
+    it stops when that deployment ends. If `is_new` is False, the version already existed, and its
     earlier failures are ignored.
 
-    After the wait, `awaits_promotion` is True if healthy canaries are waiting for a user to promote
+    Afterwards, `awaits_promotion` is True if healthy canaries are waiting for a user to promote
     them, and `summary` describes the running tasks.
     """
 
@@ -77,7 +77,8 @@ class Watch:
         self._deployment = deployment
         self._was_open = False  # whether the deployment was ever seen in progress
         self._is_open = self._replaces = False  # the deployment's state at the last poll
-        self._due_at: str | None = None  # when the leader fails the deployment without progress
+        # time at which the leader fails the deployment unless it makes progress
+        self._due_at: str | None = None
         self._is_new = is_new
         self._ended_before: set[str] = set()  # ids of tasks that ended before the wait began
         self._serving_since: dict[tuple[str, int], float] = {}  # keyed by (task id, attempt)
@@ -145,7 +146,8 @@ class Watch:
             return self.awaits_promotion
         if job.status in ("stopping", "stopped"):
             return False  # the caller reports that the job is stopped
-        # The task that failed the deployment may have exited after the tasks were listed.
+        # List the tasks again, because the task that caused the failure may have exited since the
+        # last poll.
         self._all_tasks = self._client.tasks(self._job)
         if found.status == "failed":
             newest = self._client.deployment(found.job)
@@ -183,8 +185,8 @@ class Watch:
     def _is_steady(self, job: JobView, tasks: Sequence[TaskView]) -> bool:
         """Return True if all tasks are placed and have been healthy for `min_healthy`.
 
-        A deployment that has just succeeded has already checked this. An older deployment says
-        nothing about tasks that started later (`cube start`), so those are timed here.
+        A deployment that has just succeeded has already checked this. An older deployment has not
+        checked tasks that started later (after `cube start`), so this method times them.
         """
         if any(task.node_id is None for task in tasks):
             return False
@@ -211,7 +213,7 @@ class Watch:
         self._display.tell(message if is_up else "")
 
     def _report_rollback(self, found: DeploymentView) -> None:
-        """Announce the rollback once, and save its cause while the failed tasks still exist."""
+        """Announce the rollback once, and record its cause before the failed tasks are removed."""
         if self._rolling_back is not None:
             return
         self._rolling_back = why_failed(self._client, found, self._all_tasks)
@@ -245,7 +247,7 @@ class Watch:
         return "\n".join(part for part in (trouble(tasks), output) if part)
 
     def _current(self, job: JobView, tasks: Sequence[TaskView]) -> list[TaskView]:
-        """Return the newest task of each wanted slot, plus surplus tasks that have yet to stop."""
+        """Return the newest task of each desired slot, plus surplus tasks that have not stopped yet."""
         newest: dict[str, TaskView] = {}
         for task in tasks:
             is_done_batch = job.type == "batch" and task.state in ENDED
@@ -281,7 +283,8 @@ class Watch:
         if self._timeout_s is not None and at - self._started_at > self._timeout_s:
             raise self._timed_out(unplaced, tasks)
         stall_limit_s = NO_PROGRESS_S
-        if self._is_open:  # The leader judges a running deployment by its own deadline.
+        # While a deployment is running, the leader enforces the deployment's own deadline.
+        if self._is_open:
             stall_limit_s = (
                 update_s(job, "deadline") + update_s(job, "min_healthy") + DECISION_GRACE_S
             )
@@ -303,7 +306,7 @@ class Watch:
     def _check_images(self) -> None:
         """Raise CommandError if no node could pull the image, since waiting will not help.
 
-        An update is allowed to continue, because it ends in a rollback.
+        Do not raise during an update, because the update will be rolled back.
         """
         rejected = [
             task for task in self._newly_failed(("rejected",)) if task.reason in IMAGE_ERRORS
@@ -313,7 +316,7 @@ class Watch:
             raise CommandError(FAILED, what, trouble(rejected[-1:]), self._hint(rejected[-1:], ""))
 
     def _report_failing(self, job: JobView, tasks: Sequence[TaskView], at: float) -> None:
-        """Report once that tasks are failing while Cube keeps retrying them."""
+        """Report, only once, that tasks are failing and Cube is retrying them."""
         failed = self._newly_failed(("failed",))
         is_reported = self._reported_failing or self._rolling_back is not None
         if is_reported or all(never_restarts(job, task.group) for task in failed):
@@ -345,7 +348,7 @@ class Watch:
         )
 
     def _poll_unplaced_slots(self, tasks: Sequence[TaskView], at: float) -> int:
-        """Return the number of slots whose old task serves while the new one cannot be placed.
+        """Return the number of slots with a serving task whose replacement cannot be placed.
 
         This happens with start-first updates, or if no other node meets new constraints. Only the
         `why` endpoint reports such slots.
@@ -371,10 +374,10 @@ class Watch:
         print_explanations(found, lambda line: note(self.advice(line)))
 
     def _hint(self, tasks: Sequence[TaskView], logs: str) -> str:
-        """Return the hint for a failure.
+        """Return the hint to show after a failure.
 
-        If the last failed task could not be started, it has no logs, so the hint says how to fix
-        it.
+        A task that could not be started has no logs. If that was the last failure, the hint
+        explains how to fix the cause instead.
         """
         failed = [task for task in tasks if task.state in ("failed", "rejected")]
         last = max(failed, key=lambda task: task.finished_at or "", default=None)
@@ -398,7 +401,10 @@ def _rank(task: TaskView) -> tuple[bool, str]:
 
 
 def _uptime_s(task: TaskView) -> float:
-    """Return the seconds since the task started, comparing its node's clock with the cluster's."""
+    """Return the task's uptime in seconds.
+
+    This compares a start time from the node's clock with the cluster's current time.
+    """
     if task.started_at is None:
         return 0.0
     return max(0.0, (now() - datetime.datetime.fromisoformat(task.started_at)).total_seconds())

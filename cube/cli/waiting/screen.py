@@ -1,8 +1,9 @@
 """A block of lines at the bottom of a terminal that is redrawn in place.
 
-Each frame is a single write that starts and ends with the cursor below the last line, so the
-terminal needs no repair however the program ends. If the terminal becomes narrower, part of the old
-frame remains, because guessing what to clear could erase other programs' output.
+Each frame is a single write that starts and ends with the cursor below the last line. The terminal
+is therefore left in a usable state no matter how the program exits. If the terminal becomes
+narrower, part of the old frame remains, because guessing what to clear could erase other programs'
+output.
 """
 
 from __future__ import annotations
@@ -55,9 +56,9 @@ class Screen:
     def _up(self) -> str:
         """Return the escape sequence that moves the cursor to the first drawn line.
 
-        If the terminal became narrower and rewrapped the lines, part of the old frame stays above.
-        Counting those rows would be a guess that could erase other output, because some terminals
-        do not rewrap and tmux reports size changes late.
+        If the terminal became narrower and rewrapped the lines, part of the old frame stays above
+        the cursor. The extra rows cannot be counted reliably, because some terminals do not rewrap
+        and tmux reports size changes late. A wrong count could erase other output.
         """
         return f"\r\x1b[{len(self._lines)}A" if self._lines else "\r"
 

@@ -1,7 +1,7 @@
-"""An implementation of ports.backups.Backups in a directory, usually on another disk or host.
+"""An implementation of ports.backups.Backups that stores backups in a directory.
 
-All directory access runs on a daemon thread, one operation at a time, so that a hung file server
-blocks neither the agent nor its shutdown.
+The directory is usually on another disk or host. All access to it runs on a daemon thread, one
+operation at a time, so that a hung file server blocks neither the agent nor its shutdown.
 
 Other accounts and hosts may write to the directory. Therefore no symlink is followed, only regular
 files are opened, and a file counts as a backup only if it is complete and signed with the cluster
@@ -98,7 +98,7 @@ class BackupFiles:
         timeout_message = f"{self._directory} is not responding; check its disk or file server"
         if self._working is not None and not self._working.done():
             raise Unavailable(timeout_message)
-        self._working = done  # type: ignore[assignment]  # only done() is called on it
+        self._working = done  # type: ignore[assignment]  # only its done() method is used
         threading.Thread(target=run, name="cube-backup", daemon=True).start()
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
@@ -125,7 +125,7 @@ class BackupFiles:
     def _find(self, directory: int, key: bytes) -> list[Backup]:
         found: dict[
             str, Backup
-        ] = {}  # keyed by MAC, so that copies of one backup do not push others out of `keep`
+        ] = {}  # keyed by MAC, so that copies of a backup count only once towards `keep`
         verified = set()
         for backup in list_backups(directory, key, lambda _name, _error: None):
             with contextlib.suppress(BadPacket), open_backup(directory, backup.name) as file:
@@ -160,7 +160,8 @@ class BackupFiles:
                 with open(file.fileno(), "rb", closefd=False) as written:
                     written.seek(0)
                     _verify(written, header)
-            if name in os.listdir(directory):  # another cluster's backup from the same second
+            # Another cluster has written a backup in the same second.
+            if name in os.listdir(directory):
                 raise FileExistsError(errno.EEXIST, f"{name} exists")
             os.rename(partial, name, src_dir_fd=directory, dst_dir_fd=directory)
         except BadPacket as error:
@@ -275,8 +276,8 @@ def read_head(file: BinaryIO) -> SavedHeader:
 def read_state(file: BinaryIO, header: SavedHeader) -> Iterator[bytes]:
     """Yield the state that follows the header, in chunks.
 
-    Raise BadPacket at the start if the size differs from the header's, and at the end if the digest
-    does. May also raise OSError.
+    Raise BadPacket if the size or the digest does not match the header. The size is checked before
+    the first chunk, and the digest after the last. May also raise OSError.
     """
     size = os.fstat(file.fileno()).st_size - file.tell()
     if size != header.size:
@@ -297,7 +298,7 @@ def _verify(file: BinaryIO, header: SavedHeader) -> None:
 
 
 def _remove_partial_files(directory: int, node: str) -> None:
-    """Remove the partial files left behind by a killed agent of this node."""
+    """Remove the partial files that this node's agent left behind when it was killed."""
     pattern = re.compile(rf"\.{PREFIX}{re.escape(node)}(\.[0-9a-f]{{16}})?\.partial")
     for name in filter(pattern.fullmatch, os.listdir(directory)):
         with contextlib.suppress(OSError):

@@ -21,20 +21,21 @@ from cube.tls import explain_date_error
 
 HEARTBEAT_TIMEOUT_S = 0.9  # shorter than the one-second interval, so that heartbeats never pile up
 JOIN_TIMEOUT_S = 5.0
-# short, because a user is waiting for a list that is useful even without progress data
+# short, because a user is waiting for a listing and the progress data is optional
 PROGRESS_TIMEOUT_S = 2.0
 VOTE_TIMEOUT_S = 20.0  # A membership change must wait for earlier changes and for its own commit.
-LOG_LATE_S = 1.0  # grace period after the agreed wait, before another voter is tried
+# extra time allowed beyond the requested long-poll wait before another voter is tried
+LOG_LATE_S = 1.0
 # allows for a large response over a slow link, as long as data keeps arriving
 LOG_TRANSFER_S = 30.0
-# A state with a million tasks is fully encoded before its first byte is sent.
+# The whole state, which may have a million tasks, is encoded before the first byte is sent.
 STATE_IDLE_TIMEOUT_S = 60.0
 STATE_TRANSFER_S = 600.0
 ANSWER_BYTES_MAX = 1 << 20
 STATE_BYTES_MAX = 1 << 30  # enough for a million tasks
 
 _T = TypeVar("_T")
-# msgspec does not wrap the last two, which it raises for invalid UTF-8 and for deep nesting.
+# msgspec raises the last two exceptions unwrapped, for invalid UTF-8 and deep nesting respectively.
 _UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
@@ -45,7 +46,7 @@ class _HeartbeatReply(msgspec.Struct, frozen=True):
 
 
 class _TimedOut(Unavailable):
-    """Raised when a request got no response in time, so that the outcome of a write is unknown."""
+    """Raised when a request times out. For a write, this means that the outcome is unknown."""
 
 
 class HttpPeers:

@@ -1,8 +1,8 @@
-"""The Datagrams port on asyncio, with UDP for packets and TCP on the same port for exchanges.
+"""An asyncio implementation of the Datagrams port.
 
-An exchange uses one connection. The request and the response are each prefixed with a 4-byte
-big-endian length, and then the connection is closed. The caller encrypts the payloads, and this
-module never inspects them.
+Packets use UDP. Request-response exchanges use TCP on the same port number, with one connection per
+exchange. The request and the response are each prefixed with a 4-byte big-endian length. The caller
+encrypts the payloads, and this module never inspects them.
 """
 
 from __future__ import annotations
@@ -25,15 +25,17 @@ log = logging.getLogger(__name__)
 
 LENGTH_BYTES = 4
 ACCEPT_TIMEOUT_S = (
-    5.0  # time limit for serving an exchange, so that a silent peer cannot hold a slot
+    5.0  # time limit for serving an exchange, so that a silent peer cannot tie up a connection slot
 )
 ANSWERING_MAX = 32  # concurrent incoming exchanges; bounds memory to this × EXCHANGE_BYTES_MAX
-ANSWERING_LOW_FDS_MAX = 8  # lower limit while the process is short of file descriptors
+# reduced limit that applies while the process is short of file descriptors
+ANSWERING_LOW_FDS_MAX = 8
 BACKLOG = 100
 UNSENT_BYTES_MAX = 256 * 1024  # send buffer limit; further datagrams are dropped, which UDP allows
 NAMES_MAX = 1_024  # size of the DNS cache
 NAME_TTL_S = 60.0  # lifetime of a DNS cache entry
-PORT_ATTEMPTS = 20  # with port 0, attempts to find a port that is free for both UDP and TCP
+# if port 0 is requested, the number of attempts to find a port that is free for both UDP and TCP
+PORT_ATTEMPTS = 20
 
 OnPacket = Callable[[str, bytes], None]
 OnExchange = Callable[[str, bytes], Awaitable[bytes]]

@@ -2,11 +2,12 @@
 
 The leader receives each node's wall clock in heartbeats and compares the clocks using its own
 monotonic clock. A clock's *epoch* is the time that it showed when the monotonic clock was at 0.
-Cluster time advances with the monotonic clock as long as it remains a median of the clocks.
-Otherwise it jumps to the nearest median. One wrong clock in three therefore changes nothing, and if
-two clocks diverge, the one that was right stays right.
+Cluster time advances with the monotonic clock as long as cluster time is a median of the nodes'
+clocks. Otherwise it jumps to the nearest median. As a result, one wrong clock out of three has no
+effect. If there are two clocks and one of them jumps, cluster time keeps following the other.
 
-A delayed heartbeat makes its clock appear slow, so the largest of the last few epochs is used.
+A delayed heartbeat makes the sender's clock appear slow, so the largest of the last few epochs is
+used.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from cube.model.cluster import TIME_OFF_MS
 from cube.model.ids import NodeId
 from cube.model.units import format_duration
 
-SAMPLES_MAX = 8  # samples per node, enough for one of them to have had minimal delay
-SILENT_MS_MAX = 5_000  # the clock of a node that has been silent for longer is ignored
+SAMPLES_MAX = 8  # samples per node, enough that at least one should have arrived with minimal delay
+SILENT_MS_MAX = 5_000  # a node's clock is ignored if the node has been silent for longer than this
 NAMED_MAX = 5  # maximum number of nodes named in a warning
 
 
@@ -41,11 +42,12 @@ class Clocks:
         self._readings[node_id] = (now_ms, epochs)
 
     def agree(self, now_ms: int, nodes: int, last_ms: int | None = None) -> bool:
-        """Update `epoch_ms` if most of the cluster's `nodes` have reported, and return True if so.
+        """Update `epoch_ms` and return True if most of `nodes` have reported their clocks.
 
         `last_ms` is the time of the last event, and is given if no cluster time has been
-        established yet. Of two differing clocks, the earlier one is then trusted unless it is
-        before `last_ms`. At worst, scheduled work is late, and no lease expires early.
+        established yet. In that case, if two clocks differ, the earlier clock is trusted unless it
+        is before `last_ms`. At worst this delays scheduled work. It never makes a lease expire
+        early.
         """
         self._readings = {
             node_id: (at_ms, epochs)

@@ -1,9 +1,9 @@
 """Pure logic that chooses which voter a learner follows (docs/architecture.md#who-votes).
 
-Each learner ranks the voters by rendezvous hashing, so that learners are spread evenly and only
-those of a dead voter have to move. The leader is ranked last because it has other work. A source
-that fails or falls behind is skipped with exponential backoff and retried later. If all sources are
-backed off, the one whose backoff ends first is chosen. No source is excluded permanently.
+Each learner ranks the voters by rendezvous hashing. This spreads the learners evenly, and when a
+voter dies, only its own learners have to switch. The leader is ranked last because it has other
+work. A source that fails or falls behind is retried with exponential backoff. If all sources are in
+backoff, the source whose backoff ends first is chosen. No source is excluded permanently.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ import msgspec
 # The backoff for a failed source starts at the minimum and doubles up to the maximum.
 PENALTY_MS_MIN = 500
 PENALTY_MS_MAX = 30_000
-# If all sources are backed off, retry one of them this long after the last failure.
+# If all sources are in backoff, retry one of them this long after the last failure.
 RETRY_MS = 1_000
 # A voter that has lost its leader normally finds a new one within this time, so it is worth
 # waiting.
 STALE_MS = 2_500
-# Minimum delay between requests while no local caller is waiting. A busy log then arrives in larger
-# batches, which costs the voter less.
+# Minimum delay between requests while no local caller is waiting. Under load, entries then arrive
+# in larger batches, which is cheaper for the voter.
 PACE_MS = 20
 # Maximum number of sources tracked. The least recently used, such as former voters, are forgotten
 # first.
@@ -33,8 +33,8 @@ REMEMBERED_MAX = 64
 class Source(msgspec.Struct, frozen=True):
     """A node from which the log can be fetched, identified by its HTTP address.
 
-    `is_alive` is True unless gossip suspects the node. A node that is not known to be a voter is
-    tried only if no voter responds, since it may have become one.
+    `is_alive` is True unless gossip suspects that the node has failed. If no known voter responds,
+    other nodes are tried too, because they may have become voters.
     """
 
     address: str
@@ -91,8 +91,9 @@ class Sources:
     ) -> Choice | None:
         """Return the next source to contact, or None if there is none.
 
-        `is_awaited` is True if a local caller is waiting for new entries. `keep` names a source to
-        stay with even if a better one exists, because a snapshot from it is partly downloaded.
+        `is_awaited` is True if a local caller is waiting for new entries. `keep` names a source
+        from which a snapshot is partly downloaded. That source is chosen even if a better one
+        exists.
         """
         known = {source.address: source for source in sources}
         if self._hint is not None:
@@ -120,7 +121,7 @@ class Sources:
         return 0 if record is None else record.free_at_ms
 
     def on_result(self, address: str, result: Result, now_ms: int) -> None:
-        """Record the result of a request. A stale source is backed off only if it stays stale."""
+        """Record the result of a request. A stale source enters backoff only if it remains stale."""
         record = self._records.pop(address, None) or _Record()
         self._records[address] = record
         while len(self._records) > REMEMBERED_MAX:
@@ -142,7 +143,7 @@ class Sources:
         record.free_at_ms = now_ms + record.penalty_ms
 
     def on_redirect(self, address: str, leader: str, now_ms: int) -> None:
-        """Record that `address` is not a voter, and add the leader that it named as a source."""
+        """Record that `address` is not a voter, and add the leader from its redirect to the sources."""
         self.on_result(address, Result.FAILED, now_ms)
         if leader != address:
             self._hint = leader

@@ -1,23 +1,25 @@
-"""Pure logic that decides which nodes should be voters, one safe step at a time.
+"""Pure logic that decides which nodes should be voters, one safe membership change at a time.
 
-See docs/architecture.md#who-votes. The leader calls it again after each committed step, so a crash
-between two steps needs no special recovery.
+See docs/architecture.md#who-votes. The leader runs this logic again after each committed change, so
+a crash between two changes needs no special recovery.
 
 The target is the largest odd number ≤ min(registered nodes, raft.voters). A node that is merely
 down still counts, so a failure never lowers the target. The goal is to have that many voters, all
 registered and live. The invariant is that live voters form a majority of all voters after every
-step.
+change.
 
 A voter is *live* if it has responded to this leader recently, and *dead* if it has been silent for
 dead_voter_grace. In between, no action is taken. A learner is *ready* if it is registered, live and
-caught up according to its heartbeats. The leader sends it the remaining entries, and counts its
-vote only once it has them all.
+caught up according to its heartbeats. The leader sends a ready learner the remaining entries, and
+counts its vote only once it has received all of them.
 
-A dead voter is removed only if a ready learner can replace it, or if three live voters remain and
-the removal lets the cluster survive one more failure. Removal comes before addition. That way the
-replacement can die without harm until it is a voter, and the same live voters decide before and
-after. An odd number of voters grows only when two learners are ready, because an even number
-tolerates no more failures than the odd number below it and should be temporary.
+A dead voter is removed in two cases: if a ready learner can replace it, or if three live voters
+remain and the removal lets the cluster survive one more failure. The dead voter is removed before
+its replacement is added. That way, the replacement can fail without harm until it is a voter, and
+the same live voters form the quorum before and after the removal.
+
+If the number of voters is odd, voters are added only when two learners are ready. An even number
+tolerates no more failures than the odd number below it, so it should be temporary.
 
 Finally, a leader transfers leadership if its node is *resting*, meaning that it is draining or
 cordoned, has a wrong clock, or cannot perform a leader's duties.
@@ -31,14 +33,15 @@ import msgspec
 
 from cube.model.units import format_duration
 
-# Voters answer every heartbeat. This equals the time that a leader stays in office without
-# responses.
+# Voters answer every heartbeat. This is also how long a leader waits for responses before it steps
+# down.
 LIVE_MS = 1_500
 # Learners send a heartbeat every second, so this tolerates one lost heartbeat.
 LEARNER_LIVE_MS = 3_000
 # A voter this many entries behind (one or two messages) still counts as caught up.
 LAG_ENTRIES_MAX = 100
-# the same limit for learners, which report their position only once a second
+# the equivalent limit for learners, which is higher because they report their position only once a
+# second
 LEARNER_LAG_MAX = 1_000
 ONE_VOTER = "only one voter: the cluster cannot survive its loss; run at least three nodes"
 # A dead voter may be removed without a replacement if this many live voters remain.
@@ -49,8 +52,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     """A node that is a voter, is registered, or both.
 
     `is_registered` is False if the node was removed or has left. `silent_ms` is the time since this
-    leader last heard from the node, or since it took office. `lag` is the number of log entries
-    that the node lacks, or None if it has not been heard from yet.
+    leader last heard from the node, or since the leader was elected. `lag` is the number of log
+    entries that the node lacks, or None if the node has not responded yet.
     """
 
     address: str
@@ -68,8 +71,8 @@ class LeaderView(msgspec.Struct, frozen=True, kw_only=True):
     """The leader's view of the cluster.
 
     `members` is keyed by address and contains every voter, including the leader.
-    `has_tried_handover` is True if this leader has already tried in this term to transfer
-    leadership because it is resting.
+    `has_tried_handover` is True if this leader is resting (see `Member.is_resting`) and has already
+    tried to transfer leadership in this term.
     """
 
     leader: str
@@ -98,7 +101,7 @@ class AddVoter(msgspec.Struct, frozen=True):
 
 
 class RemoveVoter(msgspec.Struct, frozen=True):
-    """A step that removes a voter, which is never the leader."""
+    """A membership change that removes a voter other than the leader."""
 
     address: str
     why: str
@@ -113,7 +116,7 @@ Step = AddVoter | RemoveVoter | TransferLeadership
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """The next step, or None if no step is needed or possible.
+    """A decision about the next membership change, which is None if none is needed or possible.
 
     `why` is an explanation for users, and is empty if the voters are healthy.
     """
@@ -135,7 +138,7 @@ def has_quorum(view: LeaderView, voters: frozenset[str]) -> bool:
 def _is_quorum_lost(view: LeaderView) -> bool:
     """Return True if at least half of the voters have had time to respond but have not.
 
-    A leader that has just taken office has not heard from any voter yet.
+    Voters need that time because a newly elected leader has not heard from any of them yet.
     """
     late = sum(
         address != view.leader and view.members[address].silent_ms >= LIVE_MS
@@ -145,7 +148,7 @@ def _is_quorum_lost(view: LeaderView) -> bool:
 
 
 def decide(view: LeaderView) -> Decision:
-    """Return the next membership step.
+    """Return the next membership change.
 
     `seen.voters` must be committed, since only one change may be in progress at a time.
     """
@@ -165,7 +168,7 @@ def decide(view: LeaderView) -> Decision:
 
 
 def may_remove(view: LeaderView, address: str) -> str | None:
-    """Return the reason why an operator cannot remove this voter now, or None if they can."""
+    """Return the reason why this voter cannot be removed now, or None if removal is allowed."""
     if address not in view.voters:
         return None
     name = view.members[address].name
@@ -199,7 +202,8 @@ def may_transfer(view: LeaderView, address: str | None) -> str | None:
 def choose_successor(view: LeaderView) -> str | None:
     """Return the voter that should succeed this leader, or None if no voter is caught up.
 
-    Voters that are not resting are preferred, and then those with the least lag.
+    Prefer voters that are not resting (see `Member.is_resting`), and among those, the voter with
+    the least lag.
     """
     successors = _successors(view)
     return successors[0].address if successors else None
@@ -229,7 +233,10 @@ def _ready_learners(view: LeaderView) -> list[Member]:
 
 
 def _replace_departed_leader(view: LeaderView, ready: list[Member]) -> Step | None:
-    """Return the step that replaces a leader which has left, since a leader never removes itself."""
+    """Return the step that replaces a leader whose node has left the cluster.
+
+    This is a special case because a leader never removes itself.
+    """
     if view.members[view.leader].is_registered:
         return None
     why = f"{view.members[view.leader].name} leaves the cluster"
@@ -244,10 +251,10 @@ def _replace_departed_leader(view: LeaderView, ready: list[Member]) -> Step | No
 
 
 def _replace_resting_leader(view: LeaderView) -> Step | None:
-    """Return a step that transfers leadership from a resting leader to a voter that is not resting.
+    """Return a step that transfers leadership away from a resting leader.
 
-    This rule prevents endless transfers. It is tried only once per term, because commands are
-    blocked during a transfer.
+    See `Member.is_resting`. The successor must not be resting too, which prevents endless
+    transfers. A transfer is tried only once per term, because it blocks commands.
     """
     if not view.members[view.leader].is_resting or view.has_tried_handover:
         return None

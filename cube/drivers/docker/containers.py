@@ -37,9 +37,10 @@ from cube.model.launch import Launch, Observation, RunState
 log = logging.getLogger(__name__)
 
 CONFLICT = 409
-NAME_TRIES = 20  # 2 s in total; creating a container takes a tenth of that
+NAME_TRIES = 20  # the retries take 2 s in total, ten times as long as creating a container
 NAME_RETRY_S = 0.1
-# Exit codes of the container's init (tini) when it cannot execute the command, as in a shell.
+# Exit codes of the container's init (tini) when it cannot execute the command. Shells use the same
+# codes.
 NOT_EXECUTED = (126, 127)
 INIT_FATAL = "[FATAL tini"
 INIT_LINES = 5
@@ -137,13 +138,13 @@ def listing(client: Client, marks: NodeLabels, task_id: TaskId | None = None) ->
 
 
 def _restore_name(client: Client, marks: NodeLabels, listed: Raw) -> Raw:
-    """Restore a renamed task container's name, and return its updated listing item.
+    """Restore the name of a renamed task container, and return its updated listing item.
 
-    Containers are found by name. A renamed container's task would otherwise appear to be gone, and
-    a second container would start alongside the first.
+    Containers are found by name. If the name were not restored, the task would appear to be gone,
+    and a second container would start alongside the first.
     """
     labels = listed.get("Labels") or {}
-    # a user who copies Cube's labels is unlikely to include this one
+    # a user who copies Cube's labels is unlikely to copy this label
     has_all_labels = LABEL_BOOT in labels
     if not marks.are_on(labels) or not has_all_labels or marks.found(listed) is not None:
         return listed
@@ -185,7 +186,7 @@ def start(
 
 
 def _create(client: Client, marks: NodeLabels, launch: Launch, config: Raw) -> tuple[str, str]:
-    """Create the attempt's container, or reuse one with its name. Return its id and status."""
+    """Create the attempt's container unless it already exists. Return its id and status."""
     name = container_name(launch.task_id, launch.attempt)
     for _ in range(NAME_TRIES):
         try:
@@ -231,7 +232,7 @@ def _earlier_attempts(client: Client, marks: NodeLabels, launch: Launch) -> list
 
 
 def _retire(client: Client, older: list[Found]) -> None:
-    """Delete older attempts, except the newest, which is renamed and kept for its logs."""
+    """Delete the containers of earlier attempts, but rename and keep the latest for its logs."""
     newest = max(
         (container.attempt for container in older if not container.is_unstarted), default=0
     )
@@ -243,7 +244,7 @@ def _retire(client: Client, older: list[Found]) -> None:
 
 
 def _start_created(client: Client, container_id: str, launch: Launch) -> None:
-    """Start a created container. Delete it on failure, so that it cannot block a later start."""
+    """Start a created container. If that fails, delete the container so that it cannot block a retry."""
     try:
         networks.join(client, container_id, launch)
         client.start(container_id)
@@ -256,10 +257,11 @@ def _start_created(client: Client, container_id: str, launch: Launch) -> None:
 
 
 def delete(client: Client, container_id: str, *, force: bool = False) -> None:
-    """Remove a container and its anonymous volumes, if it exists.
+    """Remove a container, if it exists, along with its anonymous volumes.
 
-    The engine rejects removing a running container unless `force` is set. Use `force` for
-    containers kept for their logs, which run only if they were restarted manually.
+    The engine refuses to remove a running container unless `force` is set. Use `force` for
+    containers that are kept for their logs. Such a container is running only if it was restarted
+    manually.
     """
     try:
         client.remove_container(container_id, v=True, force=force)
@@ -310,10 +312,10 @@ def discard_unstarted(client: Client, inspected: Raw) -> None:
 
 
 def recover(client: Client, marks: NodeLabels, one: Found) -> tuple[Observation, Raw | None]:
-    """Return the current observation and inspect data for a listed container.
+    """Return the current observation and the `docker inspect` data for a listed container.
 
-    A container that was created but never started is removed. No start of the task may be in
-    progress.
+    A container that was created but never started is removed. Do not call this while the task is
+    being started.
     """
     inspected = find(client, marks, one.task_id, one.attempt)
     if inspected is None:
@@ -326,7 +328,7 @@ def recover(client: Client, marks: NodeLabels, one: Found) -> tuple[Observation,
 
 
 def kept(client: Client, marks: NodeLabels) -> list[TaskId]:
-    """Return the tasks whose only remaining containers are those kept for their logs."""
+    """Return the tasks whose remaining containers are all kept only for their logs."""
     found = listing(client, marks)
     live = {container.task_id for container in found if not container.is_kept}
     return sorted({container.task_id for container in found} - live)
@@ -340,7 +342,7 @@ def remove_kept(client: Client, marks: NodeLabels) -> None:
 
 
 def remove(client: Client, marks: NodeLabels, task_id: TaskId, *, keep_logs: bool) -> None:
-    """Remove the task's containers, or with `keep_logs`, rename them and keep their logs."""
+    """Remove the task's containers. With `keep_logs`, rename them instead to preserve their logs."""
     found = listing(client, marks, task_id)
     for container in found:
         if container.is_running and not container.is_kept:

@@ -60,10 +60,11 @@ __all__ = ["DockerDriver", "DockerSettings"]
 
 log = logging.getLogger(__name__)
 
-PENDING_MAX = 1_000  # unhandled events; beyond this, all containers are rescanned instead
-CONCURRENT_INSPECTS = 4  # in recover(); leaves half of the engine's threads for other calls
+PENDING_MAX = 1_000  # maximum unhandled events; beyond this, all containers are rescanned instead
+CONCURRENT_INSPECTS = 4  # used in recover(); leaves half of the engine's threads for other calls
 INSPECT_RETRY_S = 1.0  # delay after a failed inspection
-# Delay before an unused network is removed. By then, a job's next version has its tasks on it.
+# Delay before an unused network is removed. This gives the tasks of a job's next version time to
+# join the network.
 SWEEP_DELAY_S = 60.0
 # a user is waiting, possibly through another node with a 30 s timeout
 LIST_IMAGES_TIMEOUT_MS = 20_000
@@ -109,11 +110,11 @@ class DockerDriver:
         self._sweeping: asyncio.Task[None] | None = None
         self._must_sweep = False
         self._on_change: Callable[[Observation], None] = lambda _: None
-        # The last state that start(), recover() or on_change reported for each attempt that has not
-        # been removed.
+        # The last reported state of each attempt, whether it came from start(), recover() or
+        # on_change. Removed attempts are dropped.
         self._reported: dict[Identity, Standing] = {}
-        # The highest attempt that has a container, by task. It is complete once `_is_listed` is
-        # set, because only this driver creates the containers.
+        # For each task, the highest attempt that has a container. The map is complete once
+        # `_is_listed` is set, because only this driver creates the containers.
         self._attempts: dict[TaskId, int] = {}
         self._is_listed = False
         self._starting: set[Identity] = set()
@@ -192,10 +193,10 @@ class DockerDriver:
         return seen
 
     async def _inspect_all(self, found: list[Found]) -> list[Observation]:
-        """Inspect the listed containers, and return observations of those that still exist.
+        """Inspect the listed containers, and return observations for the ones that still exist.
 
-        Each inspection has its own deadline, so that many containers are not mistaken for a slow
-        engine.
+        Each inspection has its own deadline. With a shared deadline, a large number of containers
+        would look like a slow engine.
         """
         semaphore = asyncio.Semaphore(CONCURRENT_INSPECTS)
         leftovers: list[Prepared] = []  # execs left behind by an agent that was killed
@@ -204,7 +205,8 @@ class DockerDriver:
             seen, inspected = containers.recover(client, self._marks, one)
             if inspected is not None and seen.state is RunState.RUNNING:
                 leftovers.extend(left_over(client, inspected, self._engine.commands))
-                if self._identities is not None:  # the previous agent may not have done this
+                # the previous agent may not have confined this container
+                if self._identities is not None:
                     mesh.confine(self._identities, inspected)
             return seen
 
@@ -231,7 +233,7 @@ class DockerDriver:
     async def _kill_leftover_execs(self, leftovers: list[Prepared]) -> None:
         """Kill leftover execs in the background, so that task supervision is not delayed.
 
-        Any that are missed are found again later.
+        Execs that are missed now will be found again later.
         """
         for leftover in leftovers:
             log.warning(
@@ -256,7 +258,7 @@ class DockerDriver:
         digest = await self._images.ensure(launch)
         if launch.volume_claims:  # after the pull, so that a bad image leaves no volume behind
             await self._engine.call(partial(volumes.claim, marks=self._marks, launch=launch))
-        # last, because an unused network could be removed during a long pull
+        # Do this last, because an unused network could be removed during a long pull.
         if network_names(launch):
             await self._engine.call(partial(networks.make, launch=launch))
         return digest
@@ -331,9 +333,9 @@ class DockerDriver:
         return False
 
     async def _make_mesh(self, make: Callable[[Client], None]) -> None:
-        """Create the mesh network once for all tasks that need it at the same time.
+        """Create the mesh network, sharing a single creation among concurrent callers.
 
-        A concurrent attempt would mistake the half-created network for a broken one.
+        A second concurrent creation would mistake the half-created network for a broken one.
         """
         generation = self._meshes_made
         async with self._making_mesh:
@@ -491,7 +493,7 @@ class DockerDriver:
         """Rescan after the event stream has connected, because earlier events may have been missed."""
         self._is_listening.set()
         self._ends.on_connect()
-        self._images.forget_all()  # it may be a different engine with different images
+        self._images.forget_all()  # this may be a different engine with different images
         self._rescan_soon()
 
     def _rescan_soon(self) -> None:
@@ -513,7 +515,7 @@ class DockerDriver:
             self._revived.end(task_id, container_id)
 
     async def _observe(self) -> None:
-        """Report the current state to on_change after each event and each reconnection."""
+        """Call on_change with the current state after each event and each reconnection."""
         while True:
             await self._wakeup.wait()
             self._wakeup.clear()
@@ -567,7 +569,7 @@ class DockerDriver:
             return
         if observation.state is RunState.GONE:
             if self._reported.pop(identity, None) is None:
-                return  # it was created, failed to start and was removed again
+                return  # the container was created, failed to start and was removed
         else:
             self._reported[identity] = standing_of(observation)
         self._on_change(observation)

@@ -28,8 +28,8 @@ log = logging.getLogger(__name__)
 IDLE_TIMEOUT_S = 60.0
 BACKOFF_FIRST_S = 0.1
 BACKOFF_MAX_S = 5.0
-# Delay between an OOM kill and the inspection of its container. A server that restarts its workers
-# may lose them many times a second.
+# Delay between an OOM kill and the inspection of its container. This limits inspections when a
+# server restarts its workers and they are killed many times a second.
 OOM_LOOK_S = 5.0
 
 Identity = tuple[TaskId, int]
@@ -76,7 +76,11 @@ class EventStream:
         await asyncio.wait({self._listener})
 
     async def _listen(self) -> None:
-        """Read events until cancelled. Callbacks are scheduled, so that they cannot end this task."""
+        """Read events until cancelled.
+
+        Callbacks are scheduled rather than called directly, so that an exception in a callback
+        cannot end this task.
+        """
         backoff_s = BACKOFF_FIRST_S
         while True:
             client: Client | None = None
@@ -121,7 +125,7 @@ class EventStream:
         return params
 
     def _read(self, line: bytes) -> None:
-        """Dispatch one event. Skip malformed lines, since the next rescan catches what they report."""
+        """Dispatch one event. Skip malformed lines, since the next rescan finds any missed change."""
         try:
             event = json.loads(line)
             attributes, action = event["Actor"]["Attributes"], event["Action"].partition(":")[0]
@@ -156,7 +160,7 @@ class EventStream:
 
 
 def report_if_crashed(task: asyncio.Task[None]) -> None:
-    """Report an exception in a background task, which should end only by cancellation."""
+    """Report an exception in a background task that is supposed to run until it is cancelled."""
     if not task.cancelled() and (error := task.exception()) is not None:
         task.get_loop().call_exception_handler(
             {"message": f"the {task.get_name()} stopped", "exception": error, "task": task}

@@ -1,8 +1,8 @@
 """Run commands inside a task's container (exec).
 
-The engine cannot kill an exec. At the deadline, its processes are killed from the host, or failing
-that, with `kill` inside the container. Execs left behind by a killed agent are recognized by their
-detach keys, and the next agent kills them.
+The engine cannot kill an exec. At the deadline, the exec's processes are killed from the host or,
+failing that, with `kill` inside the container. If an agent is killed, the next agent recognizes the
+leftover execs by their detach keys and kills them.
 """
 
 from __future__ import annotations
@@ -38,8 +38,8 @@ OUTPUT_BYTES_MAX = 4096  # output kept in an ExecResult
 ANSWER_S = 30.0  # time allowed for the engine to start the exec
 KILL_S = 5.0  # time allowed for the engine to report the pid to kill
 KILL_LOOK_S = 0.1
-TREE_MAX = 1_000  # processes scanned; more than a task's default limit
-# polling for a process to stop, which takes microseconds of CPU time
+TREE_MAX = 1_000  # maximum processes scanned; higher than a task's default process limit
+# Polling for a process to stop. Stopping takes only microseconds of CPU time.
 STOP_POLLS, STOP_POLL_S = 100, 0.005
 
 
@@ -135,7 +135,7 @@ async def kill_exec(engine: Engine, prepared: Prepared) -> None:
             if pidfd is None or await _pid_of(engine, prepared) != pid:
                 return
             try:
-                # once stopped, it cannot exit by itself
+                # a stopped process cannot exit on its own
                 signal.pidfd_send_signal(pidfd, signal.SIGSTOP)
                 await asyncio.to_thread(kill_tree, pid)
             except PermissionError:
@@ -161,9 +161,10 @@ def _open_pidfd(pid: int) -> Iterator[int | None]:
 
 
 def left_over(client: Client, inspected: Raw, known: Set[str]) -> list[Prepared]:
-    """Return the container's running execs that a killed agent left behind. Blocks.
+    """Return the container's running execs that a killed agent left behind.
 
-    These carry the agent's marker but are not in `known`. Manually started execs are ignored.
+    These execs have the agent's detach keys but are not in `known`. Manually started execs are
+    ignored. This function blocks.
     """
     leftovers = []
     for exec_id in inspected.get("ExecIDs") or ():
@@ -208,7 +209,8 @@ async def _pid_of(engine: Engine, prepared: Prepared) -> int:
 def _is_in(pid: int, container_id: str) -> bool:
     """Return True if the local process with this pid belongs to the container.
 
-    It may not, if the engine is on another host or in another pid namespace.
+    The pid may refer to an unrelated process if the engine is on another host or in another pid
+    namespace.
     """
     try:
         return pid > 1 and container_id in Path(f"/proc/{pid}/cgroup").read_text()

@@ -34,11 +34,13 @@ from cube.model.launch import Observation, RunState
 OUTSIDE = "it was stopped outside Cube"
 ENGINE = "its engine was stopped"
 
-# Longest time between a signal and an exit that is attributed to it. Users give programs minutes to
-# shut down. A program that runs longer has ignored the signal, and its later exit is its own.
+# An exit is attributed to a signal only if it follows within this time. The limit is long because
+# users may give programs minutes to shut down. A program that keeps running for longer has ignored
+# the signal.
 SIGNAL_TO_EXIT_NS_MAX = 600 * 10**9
-# These signals usually ask a program to do something other than exit. Some images use one as their
-# stop signal, and an engine that shuts down waits 15 s for its containers.
+# These signals usually ask a program to do something other than exit, so they get a shorter time
+# limit. The limit must still exceed the 15 s that an engine waits at shutdown, because some images
+# use one of these as their stop signal.
 CONTROL_SIGNALS = frozenset({signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2})
 CONTROL_SIGNAL_TO_EXIT_NS_MAX = 20 * 10**9
 ENGINE_EVENTS_KEPT = 256  # events that an engine keeps; the oldest are dropped first
@@ -47,11 +49,11 @@ EXIT_EVENT_WAIT_S = 1.0  # an inspection may show an exit milliseconds before it
 
 
 class End(msgspec.Struct):
-    """The engine's events for a task's newest attempt, reduced to how the attempt ended."""
+    """A summary of how a task's newest attempt ended, built from the engine's events."""
 
     attempt: int
     sent: int = 0  # signals sent by this agent
-    asked: int = 0  # this agent's signals that have no engine event yet
+    asked: int = 0  # signals sent by this agent that have no engine event yet
     signal: int = 0  # last signal sent from outside this agent
     signalled_ns: int = 0
     by_others: bool | None = None  # None until the attempt has exited
@@ -91,14 +93,15 @@ class EventHistory(msgspec.Struct, frozen=True):
 
     at_ms: int  # time of the query, by the engine's clock
     events: list[Raw]
-    begins_ns: int | None  # time of its oldest event of any kind, or None
+    begins_ns: int | None  # time of the oldest event of any kind, or None
     is_full: bool  # older events have been dropped
-    # Containers outlive the engine (live-restore), which later detects any that exited meanwhile.
+    # True with live-restore, where containers outlive the engine. After restarting, the engine
+    # detects the containers that exited in the meantime.
     leaves_containers: bool
 
 
 class ExitTracker:
-    """A tracker of why one node's containers exited. Use it from a single event loop."""
+    """A tracker that records why a node's containers exited. Use it from a single event loop."""
 
     def __init__(self, engine: Callable[[], Engine], now_ms: Callable[[], int]) -> None:
         self._engine, self._now_ms = engine, now_ms
@@ -126,13 +129,14 @@ class ExitTracker:
 
     @contextlib.contextmanager
     def asked(self, task_id: TaskId, attempt: int) -> Iterator[None]:
-        """Record that this agent signals the attempt, so the exit is not seen as an interruption."""
+        """Record that this agent is signalling the attempt, so that the exit is not blamed on others."""
         end = self._record_for(task_id, attempt)
         end.sent += 1
         end.asked += self._listens_since_ms is not None
         try:
             yield
-        except BaseException:  # undo, or the next outside signal would be mistaken for this one
+        # Undo the record, or the next external signal would be mistaken for this agent's signal.
+        except BaseException:
             end.sent -= 1
             end.asked = max(0, end.asked - 1)
             raise
@@ -150,7 +154,11 @@ class ExitTracker:
     async def ask(
         self, task_id: TaskId, attempt: int, look: Callable[[Client], Observation]
     ) -> Observation:
-        """Inspect the attempt with `look`. If the engine is down, return its known exit, if any."""
+        """Inspect the attempt by calling `look`.
+
+        If the engine is down, return the exit recorded from its events, or raise DriverFailed if
+        there is none.
+        """
         try:
             return await self._engine().call(look)
         except DriverFailed:
@@ -166,7 +174,7 @@ class ExitTracker:
             )
 
     async def judge(self, seen: Observation) -> Observation:
-        """Return the observation with the cause of any outside interruption filled in.
+        """Return the observation with the cause of any external interruption filled in.
 
         On input, `interrupted` is set only if the host has been rebooted.
         """
@@ -179,7 +187,7 @@ class ExitTracker:
         return msgspec.structs.replace(seen, interrupted=await self._exit_cause(seen))
 
     async def _exit_cause(self, observation: Observation) -> str:
-        """Return the outside cause of an exit, or "" if the task or this agent caused it.
+        """Return the external cause of an exit, or "" if the task or this agent caused the exit.
 
         Raise DriverFailed if the engine cannot be queried.
         """
@@ -214,7 +222,8 @@ class ExitTracker:
     async def _history_since(self, observation: Observation) -> EventHistory:
         """Return an event history that covers the attempt's exit.
 
-        One query serves all earlier exits, of which there may be hundreds after a reboot.
+        The result of one query is reused for all earlier exits, because there may be hundreds after
+        a reboot.
         """
         async with self._history_lock:
             if self._history is None or self._history.at_ms <= observation.finished_at_ms:
@@ -250,7 +259,7 @@ def read_history(client: Client) -> EventHistory:
 
 
 def exit_cause_from_history(history: EventHistory, observation: Observation, sent: int = 0) -> str:
-    """Return the outside cause of an exit that was missed, or "" if the task exited by itself.
+    """Return the external cause of a missed exit, or "" if the task exited by itself.
 
     `sent` is the number of signals that this agent sent.
     """

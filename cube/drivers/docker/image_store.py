@@ -1,4 +1,4 @@
-"""Blocking functions that list an engine's images, find their users and remove them."""
+"""Blocking functions that list and remove images, and find the containers that use them."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def ids_by_name(client: Client) -> tuple[set[str], dict[str, str]]:
 
 
 def name_by_digest(client: Client, digest: str) -> str:
-    """Return a name of the image with this digest in any repository, or "" if it is absent."""
+    """Return a name for the image with this digest, from any repository, or "" if there is none."""
     listed: list[Mapping[str, Any]] = client.images()
     names = (name for image in listed for name in names_of(image) if name.endswith(f"@{digest}"))
     return min(names, default="")
@@ -75,8 +75,9 @@ def names_of(image: Mapping[str, Any]) -> tuple[str, ...]:
 def remove_image(client: Client, image_id: str, names: Collection[str]) -> bool:
     """Remove an image one name at a time, without force. See cube.ports.images.ImageStore.
 
-    Without force, the engine keeps an image that a container uses or that a user has tagged. It
-    would still remove the other names first, so check beforehand that the image is unused.
+    Without force, the engine keeps an image that a container uses or that a user has tagged.
+    However, the image's other names would already have been removed by then, so check first that
+    the image is unused.
     """
     found = next((image for image in images(client) if image.id == image_id), None)
     if found is None:

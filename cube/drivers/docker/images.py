@@ -4,14 +4,14 @@ Images stored in the cluster are pulled by digest from this node's own registry,
 that the pull gives them. They are not tagged with the job's image name, because a user could move
 that tag manually.
 
-The pull policy `missing` uses a local image if there is one. `always` resolves the tag at the
+The pull policy `missing` uses a local image if there is one. `always` looks up the tag in the
 registry, unless a digest is given. `never` does not pull. Resolved tags are not cached, because
 other clients can retag images at any time.
 
-An image on the engine may have been pulled with another login, or built locally. An application's
-job may therefore use an image from an external registry only after that registry has granted access
-to the job's own login. A tag under PROOFS records this, so that restarts do not need the registry.
-Kubernetes does the same (KEP-2535).
+An image on the engine may have been pulled with another login, or built locally. A job that belongs
+to an application may therefore use an image from an external registry only after that registry has
+granted access to the job's own login. The grant is recorded as a tag under PROOFS, so that restarts
+do not need the registry. Kubernetes does the same (KEP-2535).
 """
 
 from __future__ import annotations
@@ -51,16 +51,18 @@ from cube.model.security.apps import NODE_IMAGES
 log = logging.getLogger(__name__)
 
 PULLS_MAX = 3  # concurrent pulls; matches the engine's default for layers
-# the engine reports progress constantly, so this much silence is a hang
+# the engine reports progress constantly, so a silence this long means that the pull hangs
 PULL_IDLE_TIMEOUT_S = 120.0
 KNOWN_MAX = 1_000  # cached image names; saves a request per start for pinned images
 # a user is waiting for the tag lookup; registries answer within a second
 TAG_LOOKUP_TIMEOUT_S = 10.0
 MISSING = "image_missing"  # error code for an image that is neither local nor in its registry
 POLICIES = ("missing", "always", "never")
-# For each pull policy, the policies used to resolve a tag whose pinned digest no longer exists.
+# If a pinned digest no longer exists, the tag is resolved instead. This maps each pull policy to
+# the policies to try, in order.
 _FALLBACK_POLICIES = {"missing": ("always", "never"), "always": ("always",), "never": ("never",)}
-PROOFS = "cube.invalid"  # no pull can create such a name (RFC 2606)
+# a reserved domain (RFC 2606), so no pull can create an image with this name
+PROOFS = "cube.invalid"
 DIGEST_LINE = b'"status":"Digest: '  # marks the digest in a pull's progress output
 
 
@@ -121,8 +123,8 @@ class Images:
     async def ensure(self, launch: Launch) -> str:
         """Pull the launch's image if its policy requires it, and return the image's digest.
 
-        The digest is empty if the image never came from a registry. It differs from the launch's
-        digest if that one is no longer available. Raise DriverFailed on failure. Cancelling the
+        The result is empty if the image never came from a registry. It differs from the launch's
+        digest if that digest is no longer available. Raise DriverFailed on failure. Cancelling the
         call aborts the pull.
         """
         try:
@@ -152,7 +154,7 @@ class Images:
         raise failure
 
     async def _ensure_permitted(self, launch: Launch) -> str:
-        """Call _ensure, after an application's job has proved that it may use the image."""
+        """Call _ensure(). For a job in an application, first verify that it may use the image."""
         image, policy = launch.image, launch.docker.pull
         digest = launch.image_digest or digest_in(image)
         # The state machine has already authorized access to the cluster's own images.
@@ -166,7 +168,8 @@ class Images:
                 if await self._find(pinned(image, known)):
                     return known
         granted_digest = await self._prove_access(launch, reference)
-        # Other jobs use the node's tags, so pull by digest, which neither creates nor moves a tag.
+        # Pull by digest, which neither creates nor moves a tag, because other jobs use the node's
+        # tags.
         await self._ensure(msgspec.structs.replace(launch, image_digest=granted_digest))
         if found := await self._find(pinned(image, granted_digest)):
             await self._tag(found.name, _proof(launch.app, granted_digest))
@@ -175,7 +178,7 @@ class Images:
         return granted_digest
 
     async def _proved_digests(self, app: str, name: str) -> list[str]:
-        """Return the digests of the named image that the application has proved access to."""
+        """Return the named image's digests for which the application has proved access."""
         inspected = await self._engine.call(partial(image_store.inspect, reference=name))
         names = image_store.names_of(inspected or {})
         digests = (f"sha256:{entry.rpartition(':')[2]}" for entry in names)
@@ -248,10 +251,11 @@ class Images:
         return digest
 
     async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
-        """Resolve an image name to a digest at its registry. See cube.ports.images.ImageStore.
+        """Resolve an image name to a digest using its registry. See cube.ports.images.ImageStore.
 
-        The engine makes the request, because it has the proxies and certificates and knows which
-        registries need no TLS. With `is_anonymous`, the host's login is not used.
+        The request goes through the engine, because the engine has the proxy settings and
+        certificates and knows which registries need no TLS. With `is_anonymous`, the host's login
+        is not used.
         """
         registry, _ = docker.auth.resolve_repository_name(
             docker.utils.parse_repository_tag(image)[0]
@@ -272,7 +276,7 @@ class Images:
         return await self._engine.call(ask)
 
     def _source_of(self, image: str, digest: str) -> str:
-        """Return the image's repository in this node's registry, or "" if the cluster lacks it."""
+        """Return the image's repository in this node's registry, or "" if it is not stored there."""
         repository = self._registry.repository_of(image, digest) if digest else ""
         return f"{self._registry.address()}/{repository}" if repository else ""
 
@@ -383,12 +387,12 @@ def _by_tag(launch: Launch, policy: str) -> Launch:
 
 
 def _proof(app: str, digest: str) -> str:
-    """Return the tag that records that the application may use the image with this digest."""
+    """Return the tag that proves the application's access to the image with this digest."""
     return f"{PROOFS}/{app}:{digest.partition(':')[2]}"
 
 
 def _tag_record(app: str, image: str) -> str:
-    """Return the tag that records which image this name last resolved to for the application."""
+    """Return the tag that points to the image to which the application last resolved this name."""
     return f"{PROOFS}/{app}:tag-{hashlib.sha256(canonical(image).encode()).hexdigest()}"
 
 
@@ -413,7 +417,7 @@ async def _run_pull(engine: Engine, pull: Pull) -> str:
     """Pull the image, and return the digest that the engine reports, or "" if it reports none.
 
     Cancelling the call closes the connection, which makes the engine abort the pull. No login is
-    sent to this node's own registry, which any process on the host may read.
+    sent to this node's own registry, because any process on the host may read from that registry.
     """
     try:
         repository, tag = docker.utils.parse_repository_tag(pull.repository)

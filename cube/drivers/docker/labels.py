@@ -36,7 +36,8 @@ EXIT_UNKNOWN = 255
 HOST = "its host was rebooted"
 
 REASON_CHARS_MAX = 200
-NETWORK_NAME_CHARS = 40  # readable part of a network's name; the digest makes it unique
+# length of the readable part of a network's name; the digest makes the name unique
+NETWORK_NAME_CHARS = 40
 _TIME = re.compile(r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{1,9}))?(Z|[+-]\d\d:\d\d)")
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
@@ -44,7 +45,10 @@ Raw = Mapping[str, Any]  # JSON from the engine
 
 
 def container_name(task_id: TaskId, attempt: int) -> str:
-    """Return an attempt's container name. Names are unique, so an attempt starts only once."""
+    """Return an attempt's container name.
+
+    The engine enforces unique names, which prevents an attempt from starting twice.
+    """
     return f"{NAME_PREFIX}{task_id}-{attempt}"
 
 
@@ -69,7 +73,7 @@ def network_names(launch: Launch) -> tuple[str, ...]:
 
 
 def network_digest(cluster_id: ClusterId, network: str) -> str:
-    """Hash a network name with the cluster id, so clusters that share an engine never collide."""
+    """Hash a network name with the cluster id, so that names never collide on a shared engine."""
     return hashlib.blake2b(f"{cluster_id}/{network}".encode(), digest_size=5).hexdigest()
 
 
@@ -180,7 +184,10 @@ def gone(task_id: TaskId, attempt: int) -> Observation:
 
 
 def observe(inspected: Raw, task_id: TaskId, attempt: int) -> Observation:
-    """Convert GET /containers/X/json to an Observation. A never-started container is GONE."""
+    """Convert a response from GET /containers/X/json to an Observation.
+
+    A container that was never started is reported as GONE.
+    """
     state = inspected["State"]
     status = state["Status"]
     if status in _RUNNING:
@@ -211,8 +218,8 @@ def observe(inspected: Raw, task_id: TaskId, attempt: int) -> Observation:
         oom_killed=oom_killed,
         reason="oom_killed" if oom_killed else state.get("Error", "")[:REASON_CHARS_MAX],
         started_at_ms=started_at_ms,
-        # The engine timestamps a start only when it learns of it, by which time a short task may
-        # have exited.
+        # The engine records the start time with a delay, so a short task may appear to exit before
+        # it starts.
         finished_at_ms=max(started_at_ms, time_ms(state["FinishedAt"])),
     )
 

@@ -16,8 +16,9 @@ from docker.credentials.errors import StoreError
 
 from cube.model.errors import DriverFailed
 
-# A credential helper is a third-party program that may be missing, fail or return anything. The SDK
-# warns about a missing helper, and that warning is raised if warnings are errors.
+# A credential helper is a third-party program that may be missing, fail or return anything. If the
+# helper is missing, the SDK issues a warning, which becomes an exception when warnings are treated
+# as errors.
 _HELPER_FAILED = (
     docker.errors.DockerException,
     StoreError,
@@ -28,7 +29,8 @@ _HELPER_FAILED = (
     UserWarning,
 )
 LOGIN_FORMAT_HINT = "write USER:PASSWORD, or the content of a docker config.json with auths"
-HOST_LOOKUPS_MAX = 64  # concurrent lookups, including those whose credential helper hangs
+# maximum concurrent lookups, including lookups that are stuck in a credential helper
+HOST_LOOKUPS_MAX = 64
 _host_lookups = threading.Semaphore(HOST_LOOKUPS_MAX)
 
 
@@ -64,7 +66,7 @@ async def look_up_header(registry: str, login: str) -> dict[str, str]:
     def look_up() -> None:
         try:
             found = header_for(registry, "")
-        except Exception as error:  # noqa: BLE001  # raised in the caller
+        except Exception as error:  # noqa: BLE001  # re-raised in the caller
             _host_lookups.release()
             header.set_exception(error)
         else:

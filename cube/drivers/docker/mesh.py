@@ -24,17 +24,17 @@ from cube.model.storage.stored_values import StoredKind, StoredRef
 log = logging.getLogger(__name__)
 
 RESOLV_CONF = "/etc/resolv.conf"
-# With no search domains, each lookup is a single query. A lost query is retried, because the agent
-# may be restarting, and the next node then answers it.
+# With no search domains, each lookup is a single query. A query may be lost while the agent
+# restarts. It is then retried, and the next node answers it.
 RESOLVER_OPTIONS = "ndots:0 timeout:2 attempts:3"
 CONFLICT = 409
 
 
 def make(client: Client, launch: Launch, network: LaunchNetwork) -> None:
-    """Create the engine's network on `network.parent`, replacing any unused existing one.
+    """Create the Docker network on `network.parent`. If it exists but is unused, recreate it.
 
-    An existing network is unusable once it has lost its parent interface, as happens after a reboot
-    when the engine starts before the interface exists.
+    An existing network is unusable once it has lost its parent interface. This happens after a
+    reboot if the engine starts before the interface exists.
     """
     try:
         client.remove_network(network.parent)
@@ -43,7 +43,7 @@ def make(client: Client, launch: Launch, network: LaunchNetwork) -> None:
     except docker.errors.APIError as error:
         if "has active endpoints" not in str(error.explanation).lower():
             raise
-        return  # another task has already recreated it and is using it
+        return  # another task has already recreated the network and is using it
     pool = IPAMPool(subnet=f"{network.gateway.rpartition('.')[0]}.0/24", gateway=network.gateway)
     try:
         client.create_network(
@@ -88,7 +88,10 @@ class Identities(Protocol):
 
 
 def endpoint(network: LaunchNetwork, mac_address: str) -> dict[str, object]:
-    """Return the task's addresses for the create request. Engines before 25 ignore this MacAddress."""
+    """Return the task's addresses for the create request.
+
+    Engine versions before 25 ignore the MacAddress given here.
+    """
     hardware = {"MacAddress": mac_address} if mac_address else {}
     return {network.parent: {"IPAMConfig": {"IPv4Address": network.address}, **hardware}}
 

@@ -1,8 +1,8 @@
 """Engine-local networks on which tasks find each other when there is no cross-host network.
 
-Each network corresponds to one network name in one cluster, and all agents that share the engine
-share it. It is created when a task needs it and removed when no container uses it. A removal may
-race with a start, so a start that finds its network missing creates it again.
+Each network corresponds to one network name in one cluster, and is shared by all agents that use
+the engine. It is created when a task needs it and removed when no container uses it. Removal may
+race with a task's start, in which case the start recreates the network.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ log = logging.getLogger(__name__)
 RANGE = ipaddress.IPv4Network("10.176.0.0/12")
 SUBNET_BITS = 22  # a Linux bridge has at most 1024 ports
 SUBNET_TRIES = 16  # other clients may claim a subnet concurrently
-NAME_TRIES = 20  # 2 s in total; creating a network takes a tenth of that
+NAME_TRIES = 20  # the retries take 2 s in total, ten times as long as creating a network
 NAME_RETRY_S = 0.1
 _BRIDGE_NAME = "com.docker.network.bridge.name"
 _MTU = "com.docker.network.driver.mtu"
@@ -46,7 +46,7 @@ Subnet = ipaddress.IPv4Network
 
 
 def make(client: Client, launch: Launch) -> None:
-    """Create the task's networks if they are missing, even while other agents do the same."""
+    """Create the task's missing networks. Other agents may safely do the same concurrently."""
     assert launch.network is not None
     for name, network_name in zip(network_names(launch), launch.network.networks, strict=True):
         if not _exists(client, name):
@@ -61,7 +61,8 @@ def _exists(client: Client, name: str) -> bool:
 def _make(client: Client, cluster_id: ClusterId, name: str, network_name: str) -> None:
     digest = network_digest(cluster_id, network_name)
     existing = client.networks()
-    # Network names need not be unique, but bridge names must be, which prevents duplicates.
+    # The engine allows duplicate network names. Bridge names must be unique, so setting one
+    # prevents duplicates.
     options = {_BRIDGE_NAME: f"cbr-{digest}"} | _mtu(existing)
     labels = {LABEL_CLUSTER: cluster_id, LABEL_NETWORK: network_name}
     for subnet in subnets(existing, int(digest, 16)):
@@ -139,7 +140,7 @@ def _engine_subnets(existing: Sequence[Raw]) -> Iterator[Subnet]:
 def routes(path: Path) -> Iterator[Subnet]:
     """Yield this host's routed subnets, except for the default route.
 
-    The engine does not check for conflicts when it is given a subnet. For an engine on another
+    The engine does not check an explicitly given subnet for conflicts. If the engine is on another
     host, the result is irrelevant but harmless.
     """
     try:
@@ -156,7 +157,8 @@ def routes(path: Path) -> Iterator[Subnet]:
 def join(client: Client, container_id: str, launch: Launch) -> None:
     """Connect a created container to its remaining networks.
 
-    It was created on its first network only, because older engines accept just one.
+    The container was created with only its first network, because older engines accept just one
+    network.
     """
     for name in network_names(launch)[1:]:
         assert launch.network is not None
@@ -165,13 +167,13 @@ def join(client: Client, container_id: str, launch: Launch) -> None:
                 container_id, name, aliases=list(launch.network.names)
             )
         except docker.errors.APIError as error:
-            # An earlier agent connected the container before it was killed.
+            # A previous agent connected the container and was then killed.
             if "already exists in network" not in str(error.explanation).lower():
                 raise
 
 
 def sweep(client: Client, cluster_id: ClusterId) -> int:
-    """Remove the cluster's unused networks, whichever agent created them. Return the count."""
+    """Remove the cluster's unused networks, no matter which agent created them. Return the count."""
     label = f"{LABEL_CLUSTER}={cluster_id}"
     used = {
         name

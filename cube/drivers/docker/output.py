@@ -20,13 +20,16 @@ from cube.model.ids import TaskId
 from cube.model.launch import END_OF_PAST, LogChunk
 
 TAIL_BYTES_MAX = 8 << 20  # memory limit for finding the last lines; older lines are dropped
-READ_TIMEOUT_S = 30.0  # when not following, the engine has all output available
+READ_TIMEOUT_S = 30.0  # applies when not following, since all output is then available immediately
 STAMP_BYTES = 30  # "2006-01-02T15:04:05.000000000Z", then a space
 STAMP_MS_BYTES = 23  # prefix of the timestamp up to the millisecond
 
 
 class LogRequest(msgspec.Struct, frozen=True):
-    """Options for reading logs. `since_ns` 0 reads from the start, and `tail` None reads all."""
+    """Options for reading logs.
+
+    If `since_ns` is 0, reading starts at the beginning. If `tail` is None, all lines are read.
+    """
 
     streams: tuple[str, ...]
     tail: int | None = None

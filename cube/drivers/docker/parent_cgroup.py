@@ -1,10 +1,10 @@
 """Manage the parent cgroup of this host's containers, on cgroup v2.
 
-The kernel weighs a cgroup only against its siblings, and protects its memory only up to its
-parent's protection. Containers therefore get a top-level parent with the sum of their reservations,
-on the same scale as the parent of process tasks. The two parents are separate because systemd owns
-the cgroups below a slice. This follows the kubelet's `kubepods.slice`. No error in this module can
-fail a task.
+The kernel weighs a cgroup only against its siblings, and limits a cgroup's memory protection to
+that of its parent. Containers therefore get a top-level parent cgroup with the sum of their
+reservations. Process tasks have a parent that uses the same scale. The two parents are separate
+because systemd owns the cgroups below a slice. This design follows the kubelet's `kubepods.slice`.
+Errors in this module never cause a task to fail.
 """
 
 from __future__ import annotations
@@ -45,7 +45,10 @@ _CONTAINER_ID = re.compile(r"[0-9a-f]{64}")
 
 
 def parent_for(facts: Mapping[str, str], hostname: str) -> str:
-    """Return CgroupParent for an engine, or "" unless it runs as root on this host's cgroup v2."""
+    """Return the CgroupParent value for an engine.
+
+    Return "" unless the engine runs as root on this host and uses cgroup v2.
+    """
     if facts["cgroup"] != "2" or facts["userns"] == "rootless" or facts["hostname"] != hostname:
         return ""
     return _PARENTS.get(facts["cgroup_driver"], "")
@@ -70,9 +73,10 @@ def start_below(parent: str, config: Raw, start: Callable[[Raw], Observation]) -
 
 
 class ParentGroup:
-    """The parent cgroup, with a weight and memory protection that match its containers' total.
+    """The containers' parent cgroup, whose weight and memory protection are the sum of theirs.
 
-    The members are read from the kernel, so agents that share an engine compute the same sum.
+    The list of containers is read from the kernel, so agents that share an engine compute the same
+    sum.
     """
 
     def __init__(
@@ -144,7 +148,8 @@ class ParentGroup:
 
     def _apply(self, total: Resources, cgroup_driver: str) -> None:
         if cgroup_driver == "systemd":
-            # At each reload, systemd overwrites values that were written to its groups directly.
+            # On each reload, systemd overwrites any values that were written directly to its
+            # cgroups.
             values = (f"CPUWeight={weight(total.cpu_milli)}", f"MemoryLow={total.memory_bytes}")
             subprocess.run(
                 ["systemctl", "set-property", "--runtime", CONTAINERS_GROUP, *values],

@@ -15,7 +15,10 @@ log = logging.getLogger(__name__)
 
 
 def reap(client: Client, cluster_id: ClusterId, removed: Set[NodeId]) -> int:
-    """Delete all containers of the removed nodes, even those kept for logs. Return the count."""
+    """Delete all containers of the removed nodes and return the count.
+
+    This includes containers that were kept for their logs.
+    """
     wanted = [f"{LABEL_CLUSTER}={cluster_id}", LABEL_NODE]
     count = 0
     for item in client.containers(all=True, filters={"label": wanted}):

@@ -23,12 +23,16 @@ MEMORY_BYTES_MIN = 6 << 20  # the engine's minimum, which also applies to reserv
 
 _NO_NEW_PRIVILEGES = "no-new-privileges"
 # Log drivers that store files locally and accept size limits. Any other driver is the operator's
-# choice and is left alone. The engine keeps a bounded local copy for those, which logs() reads.
+# choice and is left alone. With other drivers, logs() reads the size-limited local copy that the
+# engine keeps.
 _BOUNDED_LOGS = frozenset({"json-file", "local"})
 
 
 def check_allowed(launch: Launch, allow: tuple[str, ...]) -> None:
-    """Raise DriverFailed("not_allowed"), listing all requested privileges that this node denies."""
+    """Raise DriverFailed("not_allowed") if the launch requests privileges that this node denies.
+
+    The error lists all of the denied privileges.
+    """
     check_paths(launch.working_dir)
     check_paths(*(mount.target for mount in launch.mounts), *(file.target for file in launch.files))
     missing = allowed.missing_privileges(
@@ -42,7 +46,8 @@ def check_allowed(launch: Launch, allow: tuple[str, ...]) -> None:
 def check_paths(*paths: str) -> None:
     """Raise DriverFailed if any of the paths belongs to the kernel.
 
-    New jobs are checked on submission. This also covers images, and jobs from older releases.
+    New jobs are already checked on submission. This check also covers paths set by images, and jobs
+    submitted under older releases.
     """
     for path in paths:
         if allowed.is_proc_path(path):
@@ -93,7 +98,7 @@ def container_config(
 def _networking(launch: Launch, mac_address: str) -> dict[str, object]:
     """Return the endpoint config for the task's first network.
 
-    Before API 1.44, the engine accepts only one. networks.join adds the others.
+    Before API 1.44, the engine accepts only one network at creation. networks.join adds the others.
     """
     if launch.network is None:
         return {}
@@ -158,7 +163,7 @@ def _host_config(
             for mount in (*launch.mounts, *launch.own_mounts)
             if not (mount.exec or mount.create)
         ],
-        # Mounts cannot express the exec option before engine 27.
+        # The Mounts field does not support the exec option before engine 27.
         "Tmpfs": {mount.target: _tmpfs(mount) for mount in launch.mounts if mount.exec},
         # With Binds, every engine version creates a missing directory.
         "Binds": [_bind(mount) for mount in launch.mounts if mount.create],
@@ -197,8 +202,8 @@ def _limits(launch: Launch) -> dict[str, object]:
         shares = launch.cpu_milli * CPU_SHARES_PER_CORE // 1000
         limits["CpuShares"] = min(max(CPU_SHARES_MIN, shares), CPU_SHARES_MAX)
     if launch.cpu_max_milli:
-        # Avoid NanoCpus, which the engine rejects above the host's core count. A quota that large
-        # simply has no effect.
+        # Avoid NanoCpus, because the engine rejects values above the host's core count. An equally
+        # large quota simply has no effect.
         limits["CpuPeriod"] = CPU_PERIOD_US
         limits["CpuQuota"] = max(CPU_QUOTA_US_MIN, launch.cpu_max_milli * CPU_PERIOD_US // 1000)
     if launch.memory_bytes >= MEMORY_BYTES_MIN:

@@ -24,7 +24,10 @@ CALL_TIMEOUT_MS = 30_000  # the grace period plus slack for a busy engine
 
 
 class RevivedContainers:
-    """Background tasks that stop manually restarted containers. Use from a single event loop."""
+    """A helper that stops manually restarted containers in the background.
+
+    Use it from a single event loop.
+    """
 
     def __init__(self, engine: Callable[[], Engine]) -> None:
         self._engine = engine
@@ -41,7 +44,7 @@ class RevivedContainers:
             await self._engine().call(
                 partial(_stop, task_id, container_id), timeout_ms=CALL_TIMEOUT_MS
             )
-        except DriverFailed as failure:  # the next rescan will find it again
+        except DriverFailed as failure:  # the next rescan will find the container again
             log.info("docker_revived_left container=%s code=%s", container_id[:12], failure.code)
         finally:
             del self._stopping[container_id]

@@ -79,7 +79,7 @@ async def open_session(
 
 
 async def _abort_exec(engine: Engine, prepared: Prepared, connection: Connection) -> None:
-    """Close the connection and kill the exec, which the engine may still start or have started."""
+    """Close the connection and kill the exec, which may have started or may be about to start."""
     await connection.close()
     await kill_exec(engine, prepared)
     engine.commands.discard(prepared.exec_id)
@@ -117,8 +117,8 @@ class DockerSession:
     async def _never_started(self) -> bool:
         """Return True if the command never started.
 
-        Output that looks like an engine error may come from the command itself. A command that
-        prints immediately does so before the engine knows its pid, so poll for the pid.
+        Output that looks like an engine error may come from the command itself. A command can print
+        before the engine knows its pid, so poll until the pid appears.
         """
         try:
             for _ in range(PID_POLLS):
@@ -188,7 +188,7 @@ class DockerSession:
             try:
                 inspected_exec = await self._inspect()
             except DriverFailed:
-                return None  # the container is gone, and the engine's record of the exec with it
+                return None  # the container is gone, and so is the engine's record of the exec
             if not inspected_exec["Running"]:
                 code: int | None = inspected_exec["ExitCode"]
                 return code

@@ -21,7 +21,7 @@ KILL_WAIT_MS = 30_000  # SIGKILL is immediate, except for processes in uninterru
 
 
 class ContainerStopper:
-    """A helper that stops containers and waits for them to exit. Use from a single event loop."""
+    """A helper that stops containers and waits for them to exit. Use it from a single event loop."""
 
     def __init__(
         self,
@@ -34,7 +34,7 @@ class ContainerStopper:
         self._waiting: dict[tuple[TaskId, int], set[asyncio.Event]] = {}
 
     def on_event(self, task_id: TaskId, attempt: int) -> None:
-        """Wake the callers that are waiting for this attempt, because the engine reported a change."""
+        """Wake the callers that are waiting for this attempt. Called when the engine reports a change."""
         for event in self._waiting.get((task_id, attempt), ()):
             event.set()
 

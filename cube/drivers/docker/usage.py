@@ -11,7 +11,7 @@ from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.model.ids import TaskId
 from cube.model.launch import TaskStats
 
-KNOWN_MAX = 1_000  # cached containers, about 1 MB
+KNOWN_MAX = 1_000  # maximum number of cached containers, about 1 MB in total
 ONE_SHOT_API = (1, 41)  # older engines wait two seconds for a second sample
 
 

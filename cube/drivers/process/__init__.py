@@ -1,4 +1,4 @@
-"""The process driver, which runs plain processes with limits that outlive the agent.
+"""The process driver, which runs tasks as plain processes.
 
-See DESIGN.md.
+The processes and their resource limits outlive the agent. See DESIGN.md.
 """

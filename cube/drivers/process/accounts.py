@@ -1,9 +1,11 @@
 """Allocate a separate user id for each task when the agent runs as root.
 
-The id is not used by any account or process on this host, or by a task of any of its agents.
+An id is allocated only if no account, process or task on this host uses it, including the tasks of
+other agents.
 
-CLAIMS holds one symlink per allocated id, which points to the task's `work` directory. A claim is
-valid for as long as that directory exists, so ids need no explicit release and no running agent.
+The CLAIMS directory holds one symlink per allocated id. Each symlink points to the task's `work`
+directory and is valid for as long as that directory exists. Ids are therefore released implicitly,
+even if no agent is running.
 """
 
 from __future__ import annotations
@@ -19,7 +21,8 @@ from pathlib import Path
 from cube.drivers.process.failures import transient
 from cube.model.network.ingress import PROXY_UID
 
-# Shared by all agents on this host. It is on disk, like the files that the tasks own.
+# Shared by all agents on this host. The claims are kept on disk, so that they last as long as the
+# files that the tasks own.
 CLAIMS = "/var/lib/cube-accounts"
 # Symlink to the most recently allocated id, so that ids are reused as late as possible.
 _LAST = "last"
@@ -57,7 +60,10 @@ class Accounts:
         )
 
     def tidy(self, number: int) -> None:
-        """Remove the id's claim if its directory is gone. A stale claim would not block the id."""
+        """Remove the id's claim if its directory is gone.
+
+        This is only cleanup, since a stale claim does not prevent the id from being reused.
+        """
         if number in self:
             with self._locked(), contextlib.suppress(FileNotFoundError):
                 if not os.path.exists(self._claims / str(number)):

@@ -42,9 +42,11 @@ from cube.ports.clock import Clock
 
 LOG = logging.getLogger(__name__)
 
-ORPHAN_ROUNDS = 100  # rounds of killing the processes that a dead supervisor left
+ORPHAN_ROUNDS = 100  # maximum rounds of killing the processes left behind by a dead supervisor
 ORPHAN_ROUND_MS = 10
-QUIET_ROUNDS = 3  # a single scan of /proc can miss processes that fork during it
+# Number of consecutive scans of /proc that must find no processes. A single scan can miss a process
+# that is forking.
+QUIET_ROUNDS = 3
 
 DISK_EXCEEDED = "disk_exceeded"  # exit reason for an attempt that exceeded its disk limit
 REBOOTED = "host_rebooted"
@@ -84,7 +86,7 @@ class Attempts:
         self._directory = directory
         self._clock = clock
         self._boot_id = boot_id()
-        # includes verdicts that could not be written to a full disk
+        # includes verdicts that could not be saved because the disk was full
         self._verdicts: dict[Identity, Verdict] = {}
         self.cgroups = cgroups
         self.accounts = accounts  # user ids for tasks when the agent is root
@@ -184,7 +186,7 @@ class Attempts:
         return usage(directories, pids, limit_bytes, self._clock.now_ms())
 
     def _session(self, run: Run | None) -> int:
-        """Return the command's session id, or 0 once it has exited and the id may be reused."""
+        """Return the command's session id, or 0 if the command has exited and the id may be reused."""
         return run.pid if run is not None and start_time(run.pid) == run.start_time else 0
 
     def kill_round(self, identity: Identity, attempt: Attempt | None) -> bool:
@@ -218,7 +220,7 @@ class Attempts:
         return known
 
     def judge(self, identity: Identity, reason: str, message: str) -> None:
-        """Record the reason to report when the attempt exits.
+        """Record the reason that will be reported when the attempt exits.
 
         If the disk is full, the reason is kept only in memory and is lost when the agent restarts.
         """
@@ -262,7 +264,10 @@ class Attempts:
         self.cgroups.remove(group_name(identity))
 
     def forget_task(self, task_id: TaskId, *, keep_logs: bool) -> None:
-        """Delete a task's files, except its logs if `keep_logs` is set. All attempts must be over."""
+        """Delete a task's files, keeping its logs if `keep_logs` is set.
+
+        All of the task's attempts must have finished.
+        """
         paths = self.paths(task_id)
         for number in paths.numbers():
             self._forget_ended((task_id, number))

@@ -1,9 +1,9 @@
 """Enforce resource limits with cgroup v1 or v2, if this host's cgroups are writable.
 
 A task's cgroups are `<hierarchy>/<parent>/<node id>/<task id>.<attempt>`. The path identifies the
-owner, so cgroups left over after a crash can be found and safely removed. This module is the
-agent's side, which detects the hierarchies and applies a launch's limits. Joining, killing and
-removing are in host.py, which the supervisors use.
+owner, so cgroups left over after a crash can be found and safely removed. This module runs in the
+agent. It detects the hierarchies and applies a launch's limits. Supervisors use host.py to join,
+kill and remove cgroups.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ PERIOD_US = 100_000  # the kernel's default for both versions
 QUOTA_MIN_US = 1000  # the kernel's minimum
 SHARES_MIN, SHARES_MAX = 2, 262_144
 WEIGHT_MIN, WEIGHT_MAX = 1, 10_000
-WEIGHT_PER_CORE = 100  # the default weight of a cgroup, and thus of all system services together
+# a cgroup's default weight, which is also the combined weight of all system services
+WEIGHT_PER_CORE = 100
 
 
 class Cgroups:
@@ -33,8 +34,8 @@ class Cgroups:
 
     If `version` is "none", tasks get no cgroups and `reason` explains why.
 
-    Invariant: `homes` are existing, writable directories. There is one on cgroup v2, and one for
-    each of `controllers` on cgroup v1.
+    Invariant: `homes` are existing, writable directories. Cgroup v2 has a single directory, and
+    cgroup v1 has one for each of `controllers`.
     """
 
     def __init__(
@@ -86,11 +87,12 @@ class Cgroups:
         return created
 
     def update_parents(self) -> None:
-        """Set the node's and Cube's parent cgroups to their tasks' total weight and memory.low.
+        """Set the weight and memory.low of the parent cgroups to the totals of their tasks.
 
-        On cgroup v2, a cgroup is weighed only against its siblings, and its memory is protected
-        only as far as its parents' is. A failure leaves the old values until the next change, and
-        does not stop any task.
+        This updates both the node's cgroup and Cube's top-level cgroup. On cgroup v2, a cgroup is
+        weighed only against its siblings, and its memory protection is limited to that of its
+        ancestors. A failure leaves the old values in place until the next change, and does not stop
+        any task.
         """
         if self.version != "2":
             return
@@ -126,7 +128,7 @@ class Cgroups:
 
 
 def none(reason: str) -> Cgroups:
-    """Return a Cgroups that enforces no limits, with the reason why."""
+    """Return a Cgroups object that enforces no limits and records the reason."""
     return Cgroups("none", {}, (), reason)
 
 
@@ -191,7 +193,8 @@ def _settings_v1(launch: Launch) -> list[tuple[str, str, bool]]:
 
 
 def _settings_v2(launch: Launch) -> list[tuple[str, str, bool]]:
-    # Set the weight even without a reservation, because the default equals a whole core.
+    # Set the weight even without a reservation, because the default weight corresponds to a whole
+    # core.
     wanted = [("cpu.weight", str(weight(launch.cpu_milli)), False)]
     if launch.cpu_max_milli:
         wanted.append(("cpu.max", f"{quota_us(launch.cpu_max_milli)} {PERIOD_US}", False))
@@ -211,7 +214,10 @@ def shares(cpu_milli: int) -> int:
 
 
 def weight(cpu_milli: int) -> int:
-    """Return the cgroup v2 weight for a reservation. As on v1, one core gets the default."""
+    """Return the cgroup v2 weight for a reservation.
+
+    As in cgroup v1, a reservation of one core gets the default weight.
+    """
     return min(max(round(cpu_milli * WEIGHT_PER_CORE / 1000), WEIGHT_MIN), WEIGHT_MAX)
 
 

@@ -32,7 +32,10 @@ OOM_SCORE_ADJ_OF_TASKS = b"0"
 
 
 def become(order: Order) -> tuple[str, str, bool]:
-    """Execute the order's command. On failure, return (code, message, is_transient)."""
+    """Replace this process with the command in `order`.
+
+    On failure, return (code, message, is_transient).
+    """
     argv, cwd = order["argv"], first(order, "cwd")
     env = dict(e.partition(b"=")[::2] for e in order.get("env", []))
     for number in (signal.SIGPIPE, signal.SIGXFSZ, *ENDING):
@@ -64,7 +67,7 @@ def become(order: Order) -> tuple[str, str, bool]:
         return "working_dir_missing", failure, False
     if (
         first(order, "mode") != "supervise"
-    ):  # for execs; switching users cleared the parent-death signal
+    ):  # Execs must set the parent-death signal again, because switching users cleared it.
         prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     return execute(argv, env)
 
@@ -96,7 +99,10 @@ def set_limit(limit: bytes) -> str:
 
 
 def execute(argv: list[bytes], env: dict[bytes, bytes]) -> tuple[str, str, bool]:
-    """Execute the command, searching PATH like a shell. Return only on failure, like become()."""
+    """Execute the command, searching PATH as a shell would.
+
+    This function returns only on failure, with the same result as become().
+    """
     name = os.fsdecode(argv[0])
     folders = [b""] if b"/" in argv[0] else env.get(b"PATH", os.defpath.encode()).split(b":")
     denied, absent = "", f"no {name} in PATH ({os.fsdecode(b':'.join(folders))})"
@@ -113,7 +119,7 @@ def execute(argv: list[bytes], env: dict[bytes, bytes]) -> tuple[str, str, bool]
                 absent = f"{name} does not exist"
         except PermissionError:
             if folder and not os.path.exists(path):
-                continue  # this user may not search this PATH directory
+                continue  # this user lacks permission to search this PATH directory
             denied = f"{os.fsdecode(path)} is not executable; check the permissions of its path"
         except OSError as error:
             is_transient = error.errno in (errno.ENOMEM, errno.EAGAIN, errno.EMFILE, errno.ENFILE)
@@ -137,7 +143,10 @@ def become_beside(order: Order) -> None:
 
 
 def prctl(option: int, value: int) -> None:
-    """Call prctl(2), ignoring errors. Without it, daemons can be found only by cgroup."""
+    """Call prctl(2), ignoring errors.
+
+    If the call fails, daemonized processes can be found only through their cgroup.
+    """
     with ignoring(OSError, AttributeError):
         ctypes.CDLL(None).prctl(option, value, 0, 0, 0)
 
@@ -145,8 +154,9 @@ def prctl(option: int, value: int) -> None:
 def leave_keyring() -> None:
     """Join a new session keyring, so that the task cannot read the agent's keys.
 
-    A process that inherits a session keyring can read its file system keys and tickets, even after
-    switching users. Errors are ignored, because a container may forbid the call.
+    A process that inherits a session keyring can read the file system keys and tickets in that
+    keyring, even after switching users. Errors are ignored, because a container may forbid the
+    call.
     """
     number = KEYCTL.get(os.uname().machine)
     if number is not None:
@@ -155,6 +165,6 @@ def leave_keyring() -> None:
 
 
 def set_oom_score_adj(value: bytes) -> None:
-    """Set this process's OOM score, ignoring errors, because only root may lower it."""
+    """Set this process's OOM score. Errors are ignored, because only root may lower the score."""
     with ignoring(OSError):
         write_file("/proc/self/oom_score_adj", value)

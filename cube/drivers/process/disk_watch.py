@@ -1,8 +1,8 @@
 """Measure the disk usage of each task's directory, and stop tasks that exceed their limit.
 
-The agent does this instead of the supervisors, because a directory walk is the most expensive
-operation done for a task. A node runs one walk at a time, and waits a long time before it walks the
-same task's directory again.
+This is done by the agent rather than by the supervisors, because scanning a directory is the most
+expensive operation performed for a task. A node runs one scan at a time, and waits a long time
+before it scans the same directory again.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ LOG = logging.getLogger(__name__)
 
 BLOCK_BYTES = 512  # unit of st_blocks, regardless of the file system's block size
 ENTRIES_MAX = 1_000_000  # per scan; further entries are not counted
-IDLE_RATIO = 20  # wait this many times a scan's duration before the next: at most 5% of a core
+# The pause after a scan is this multiple of its duration, which caps CPU use at 5% of a core.
+IDLE_RATIO = 20
 
 
 class Quota(msgspec.Struct, frozen=True):
@@ -39,9 +40,9 @@ class Quota(msgspec.Struct, frozen=True):
 class DiskWatch:
     """A loop that enforces the disk limits of running attempts.
 
-    `running` returns the running attempts. `quota_of` may raise OSError, or DriverFailed if the
-    attempt has just exited. `end` is called with each attempt that is over its limit, and its
-    usage. If `end` raises DriverFailed, it is called again after the next scan.
+    `running` returns the running attempts. `quota_of` may raise OSError, and raises DriverFailed if
+    the attempt has just exited. `end` is called with the attempt and its usage whenever an attempt
+    exceeds its limit. If `end` raises DriverFailed, it is called again after the next scan.
     """
 
     def __init__(

@@ -62,13 +62,13 @@ from cube.ports.session import Session
 LOG = logging.getLogger(__name__)
 
 START_TIMEOUT_MS = 20_000  # a supervisor normally needs 20 ms, but much longer on a swapping host
-KILL_WAIT_MS = 15_000  # a process that outlives SIGKILL this long is stuck in the kernel
+KILL_WAIT_MS = 15_000  # a process that survives SIGKILL for this long is stuck in the kernel
 KILL_ROUND_MS = 20  # interval between checks for surviving processes
 POLL_MS = 20  # polling interval for a supervisor that an earlier agent started
-EXIT_READ_RETRY_MS = 1000  # interval between tries to read an attempt's exit record
+EXIT_READ_RETRY_MS = 1000  # interval between retries when reading an attempt's exit record
 FINISH_WAIT_MS = 2000  # time for a supervisor to exit after writing its last record
 FOLLOW_POLL_MS = 100  # interval between checks for new output
-QUIET_POLL_MS = 500  # for quiet tasks; following 40 tasks once took a fifth of a core
+QUIET_POLL_MS = 500  # slower polling for tasks without recent output, to save CPU
 READ_BYTES = 256 * 1024  # output read per call
 STATUS_BYTES = 64  # enough for a supervisor's one-word status
 
@@ -94,7 +94,7 @@ class ProcessDriver:
     ) -> None:
         """Create the driver.
 
-        `lease_file` is where the agent writes leases for tasks that need one, by default next to
+        `lease_file` is the file in which the agent records task leases. By default, it is next to
         `directory`. `files` stores secrets and configs.
         """
         assert SAFE_ID.fullmatch(node_id), node_id
@@ -162,7 +162,8 @@ class ProcessDriver:
         """Create the driver's directories and cgroups. Return an error message, or "" on success."""
         try:
             self._directory.mkdir(parents=True, exist_ok=True)
-            self._directory.chmod(0o711)  # other users' tasks must traverse it to reach work/
+            # tasks that run as other users must traverse this directory to reach work/
+            self._directory.chmod(0o711)
             if os.geteuid() == ROOT:
                 if os.lstat(self._directory).st_uid != ROOT:
                     return f"{self._directory} must belong to root"
@@ -213,7 +214,7 @@ class ProcessDriver:
         return await asyncio.to_thread(self._attempts.kept)
 
     async def _sweep(self, known: set[Identity]) -> None:
-        """Kill the processes in this node's cgroups that have no known attempt, and remove them."""
+        """Remove this node's cgroups that belong to no known attempt, killing their processes first."""
         for name in list(self._attempts.cgroups.leftovers()):
             task_id, _, number = name.rpartition(".")
             if not SAFE_ID.fullmatch(task_id) or not number.isdigit():
@@ -253,7 +254,7 @@ class ProcessDriver:
         return observation
 
     async def _earlier_start(self, identity: Identity) -> Observation | None:
-        """Return the result of an earlier start of this attempt, or None to start it again."""
+        """Return the result of an earlier start of this attempt, or None if it should be started again."""
         if (await self.inspect(*identity)).state is RunState.GONE:
             return None
         try:
@@ -312,8 +313,8 @@ class ProcessDriver:
         finally:
             os.close(read_fd)
         if status != b"running":
-            # Wait on this supervisor's own watch. The attempt's watch may by now belong to another
-            # supervisor that is still running.
+            # Wait on the watch for this particular supervisor. By now, the attempt's watch may
+            # belong to another supervisor that is still running.
             await _wait_for_exit(own)
             self._watch_claimed(identity)
         if self._attempts.look(identity) is None:
@@ -372,7 +373,7 @@ class ProcessDriver:
         self._on_change(Observation(task_id=task_id, attempt=attempt, state=RunState.RUNNING))
 
     async def _read_exit(self, identity: Identity) -> Observation:
-        """Inspect an exited attempt, retrying until it works, since nothing else reports the exit."""
+        """Inspect an exited attempt, retrying on errors because nothing else reports the exit."""
         while True:
             try:
                 return await self.inspect(*identity)
@@ -385,7 +386,8 @@ class ProcessDriver:
         identity = (task_id, attempt)
         known = self._attempts.look(identity)
         if known is not None and known.exit is None and self._watch_claimed(identity) is None:
-            known = self._attempts.look(identity)  # it may have exited since the first read
+            # the attempt may have exited since the first read
+            known = self._attempts.look(identity)
             if known is not None and known.exit is None:
                 known = await self._attempts.conclude(identity, known)
         return self._attempts.observation(identity, known)
@@ -470,7 +472,7 @@ class ProcessDriver:
                 if (await self.inspect(task_id, number)).state is RunState.RUNNING:
                     raise transient("still_running", f"attempt {number} of {task_id} runs")
                 await self._finished((task_id, number))
-            self._files.remove(task_id)  # before its user id can be given to another task
+            self._files.remove(task_id)  # remove the files before the task's user id can be reused
             await asyncio.to_thread(self._attempts.forget_task, task_id, keep_logs=keep_logs)
 
     # -- logs, exec and stats ----------------------------------------------------------------------
@@ -552,7 +554,7 @@ class ProcessDriver:
             session.kill()
 
     async def _order_of(self, identity: Identity) -> Order:
-        """Return the order that started the running attempt, read from its supervisor's memory."""
+        """Return the command specification of a running attempt, read from its supervisor's memory."""
         observation = await self.inspect(*identity)
         known = self._attempts.look(identity)
         if observation.state is RunState.RUNNING and known is not None and known.claim is not None:
@@ -570,12 +572,12 @@ class ProcessDriver:
         raise permanent("not_running", f"attempt {identity[1]} of {identity[0]} does not run")
 
     async def give_up(self) -> None:
-        """Remove this node's cgroups when it is retired. All of its tasks must have exited."""
+        """Remove this node's cgroups when the node is retired. All of its tasks must have exited."""
         await asyncio.to_thread(self._attempts.cgroups.remove_homes)
 
     @host_errors
     async def reap(self, removed: Set[NodeId]) -> int:
-        """Kill removed nodes' tasks in any data directory on this host. See cube.ports.reaper.Reaper."""
+        """Kill the tasks that removed nodes left on this host. See cube.ports.reaper.Reaper."""
         known = {node_id for node_id in removed if SAFE_ID.fullmatch(node_id)} - {self._mark[1]}
         ended = await asyncio.to_thread(reap, self._mark[0], known, self._attempts.cgroups)
         self._files.reap(known)

@@ -10,13 +10,14 @@ from cube.drivers.process.processes import ProcessWatch, drain_pipe, read_pipe
 from cube.drivers.process.spawning import spawn
 from cube.model.launch import ExecResult
 
-OUTPUT_BYTES = 4096  # output kept, for both streams together
+OUTPUT_BYTES = 4096  # maximum output kept, for stdout and stderr combined
 
 
 async def run_beside(order: bytes, timeout_ms: int, label: str) -> ExecResult:
-    """Run the order's command until it exits, and kill it at the deadline.
+    """Run the command in `order` until it exits, or kill it at the deadline.
 
-    Background processes that it leaves behind are not waited for. They are killed with the task.
+    This does not wait for background processes that the command leaves behind. They are killed
+    along with the task.
     """
     read_fd, write_fd = os.pipe()
     try:

@@ -25,7 +25,7 @@ def transient(code: str, message: str) -> DriverFailed:
 
 
 def refused(error: OSError) -> DriverFailed:
-    """Convert an OS error, such as a full disk or no free descriptors, to a transient failure."""
+    """Convert an OS error, such as a full disk or too many open files, to a transient failure."""
     return transient("host_refused", f"{error.filename or 'the host'}: {error.strerror}")
 
 

@@ -12,8 +12,10 @@ import time
 
 from cube.drivers.process.wire import READ_BYTES, ignoring, write_file
 
-EMPTY_SCANS_REQUIRED = 3  # a process's environment reads as empty during an exec
-SCAN_INTERVAL_S = 0.02  # the quiet scans together must outlast an exec on a busy host
+# One empty scan is not enough, because a process's environment reads as empty during an exec.
+EMPTY_SCANS_REQUIRED = 3
+# On a busy host, the required empty scans must together take longer than an exec.
+SCAN_INTERVAL_S = 0.02
 SCANS_MAX = 200  # a process that survives 4 s of SIGKILL is stuck in the kernel
 
 
@@ -79,8 +81,9 @@ def cgroup_pids(directories: list[str]) -> set[int]:
 def task_pids(supervisor: int, session: int, directories: list[str]) -> set[int]:
     """Return the pids of all live processes of a task, except its supervisor.
 
-    These are the processes in its cgroups, the descendants of its supervisor (which adopts
-    daemonized processes), and the members of the command's session (0 for none).
+    These include the processes in the task's cgroups, the supervisor's descendants and the members
+    of the command's session. The supervisor adopts daemonized processes. `session` is 0 if there is
+    no session.
     """
     stats = all_stats()
     found = {p for p in cgroup_pids(directories) if p in stats}
@@ -97,9 +100,9 @@ def task_pids(supervisor: int, session: int, directories: list[str]) -> set[int]
 def marked_pids(task_id: str) -> set[int]:
     """Return the pids of live processes that have this task's id in their environment.
 
-    This is the only way to find processes that are outside the task's cgroups and not below a
-    supervisor. A single scan may miss a process during a fork or exec, so a caller that kills must
-    repeat until several scans find nothing.
+    This is the only way to find processes that are neither in the task's cgroups nor descendants of
+    a supervisor. A scan may miss a process during a fork or exec. To kill them all, the caller must
+    repeat the scan until it finds nothing several times in a row.
     """
     marker = f"CUBE_TASK_ID={task_id}"
     found = set()
@@ -124,7 +127,7 @@ def kill_marked(task_id: str) -> None:
 def kill_round(pids: set[int], directories: list[str]) -> None:
     """Send SIGKILL to the processes, then prevent further forks in the cgroups.
 
-    The order matters. A command whose fork fails could otherwise exit with its own code before
+    In the opposite order, a failed fork could make the command exit with its own exit code before
     SIGKILL arrives.
     """
     for pid in pids:

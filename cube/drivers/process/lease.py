@@ -1,8 +1,8 @@
 """The node's lease file, which records when the last acknowledged heartbeat was sent.
 
-The agent writes the file. Supervisors of tasks that need a lease read it, so that those tasks stop
-even if the agent is dead. The next agent reads it too. The file has a fixed length and is
-overwritten in place, so writes succeed on a full disk.
+The agent writes the file and reads it back after a restart. If a task requires a lease, its
+supervisor also reads the file, so the task is stopped even if the agent is dead. The file has a
+fixed length and is overwritten in place, so writes succeed on a full disk.
 
 Supervisors import this module, so it uses only the standard library (see supervisor.py).
 """
@@ -16,9 +16,9 @@ from cube.drivers.process.wire import Order, first, write_file
 
 FILE = "lease"  # in the data directory
 _DIGITS = 20  # width of the timestamp, in milliseconds since boot
-# A live agent stops the task itself when the lease expires. The supervisor assumes that the agent
-# is dead only after this long, or half of stop_timeout if that is shorter. The delay protects
-# commands that react badly to a second signal.
+# When the lease expires, a live agent stops the task itself. The supervisor waits this long (at
+# most half of stop_timeout) before assuming that the agent is dead. The delay protects commands
+# that react badly to a second signal.
 AGENT_GRACE_MS = 1000
 KILL_RETRY_MS = 50  # interval for repeating SIGKILL until the task exits
 
@@ -29,7 +29,10 @@ def write_lease(path: str, sent_ms: int) -> None:
 
 
 def read_lease(path: str) -> int | None:
-    """Return the lease time on the monotonic clock, or None if unreadable or from another boot."""
+    """Return the lease time on the monotonic clock.
+
+    Return None if the file is unreadable or was written before the last reboot.
+    """
     boot, _, sent = read_text(path).partition("\n")[0].partition(" ")
     if boot != boot_id() or len(sent) != _DIGITS or not sent.isdigit():
         return None

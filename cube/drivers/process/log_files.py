@@ -19,15 +19,16 @@ from cube.drivers.process.output import INDEX_BYTES, segment_numbers, segment_pa
 from cube.model.launch import LogChunk
 
 CHUNK_BYTES = 64 * 1024  # maximum size of a LogChunk
-TAIL_BYTES_MAX = 8 << 20  # data searched for the last lines; older lines are dropped
-TAIL_PIECES_MAX = 65_536  # also limits the tail, since frequent small writes make many pieces
+TAIL_BYTES_MAX = 8 << 20  # how much output is searched for the last lines; older lines are dropped
+# A second limit for the tail, because frequent small writes create many pieces.
+TAIL_PIECES_MAX = 65_536
 STREAMS = ("stdout", "stderr")
 
 
 class Piece(msgspec.Struct, frozen=True):
-    """A range of one segment that was written within the same 10 ms.
+    """A byte range of one log segment, written within a single 10 ms interval.
 
-    `dropped_bytes` is the amount of output that was lost just before it.
+    `dropped_bytes` is the amount of output that was lost just before this range.
     """
 
     at_ms: int
@@ -44,7 +45,8 @@ class StreamReader:
     def __init__(self, directory: Path, stream: str) -> None:
         self._directory, self._stream = str(directory), stream
         self._segment = self._offset = self._entries = self._at_ms = 0
-        self._largest = 0  # largest segment seen, used to estimate the size of missed ones
+        # size of the largest segment seen, used to estimate the size of missed segments
+        self._largest = 0
         self._dropped = 0
 
     def new_pieces(self) -> Iterator[Piece]:
@@ -80,7 +82,7 @@ class StreamReader:
     def _segment_pieces(self) -> Iterator[Piece]:
         path = segment_path(self._directory, self._stream, self._segment)
         try:
-            # read the size first, so that the index covers all of it
+            # Read the size before the index, so that the index covers every byte up to that size.
             size = os.stat(path + ".log").st_size
             with open(path + ".idx", "rb") as index:
                 index.seek(self._entries * INDEX_BYTES)
@@ -108,8 +110,8 @@ class StreamReader:
 class LogReader:
     """An incremental reader of one task's output.
 
-    Memory use is bounded regardless of the amount of output. Pieces are discovered as they are
-    read, and a tail considers at most TAIL_BYTES_MAX.
+    Memory use is bounded regardless of the amount of output. The files are scanned lazily, and a
+    request for the last lines searches at most TAIL_BYTES_MAX bytes.
     """
 
     def __init__(
@@ -125,7 +127,8 @@ class LogReader:
         self._files_lock = threading.Lock()
         self._upcoming = self._scan()
         self._waiting: list[Piece] = []  # pieces of the tail, in reverse order
-        self._cut = b""  # the wanted part of the tail's first piece, if it is cut
+        # the remainder of the tail's first piece, if the tail starts in the middle of that piece
+        self._cut = b""
         if tail is not None:
             self._waiting = _tail_pieces(self._upcoming)
             self._keep_last(tail)

@@ -1,4 +1,4 @@
-"""Poll for OOM kills in tasks that keep running, which nothing else reports."""
+"""Poll for OOM kills that a task survives, since these would otherwise go unreported."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ class MemoryWatch:
             await self.look()
 
     async def look(self) -> None:
-        """Check every running attempt once, which reads one small file for each."""
+        """Check every running attempt once, reading one small file per attempt."""
         groups = {identity: self._directories(identity) for identity in self._running()}
         before, self._counts = self._counts, await asyncio.to_thread(_count, groups)
         for identity, count in self._counts.items():

@@ -1,4 +1,7 @@
-"""Convert a Launch to a supervisor's order, in which all lookups and decisions are made."""
+"""Convert a Launch to a launch order, the instructions that a supervisor executes.
+
+All lookups and decisions are made here, not in the supervisor.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from cube.model.launch import Launch
 from cube.model.parsing import signals
 
 INHERITED = ("PATH", "HOME", "LANG")  # the only variables inherited from the agent
-# The fields of a task's order that also apply to its execs.
+# The fields of a task's launch order that also apply to exec commands run in the task.
 EXEC_FIELDS = (
     "dir",
     "cwd",
@@ -35,7 +38,7 @@ Fields = list[tuple[str, bytes]]
 
 
 def check(launch: Launch, settings: ProcessSettings) -> None:
-    """Raise DriverFailed if the launch requests something that a process cannot have."""
+    """Raise DriverFailed if the launch is invalid or not supported by the process driver."""
     if not SAFE_ID.fullmatch(launch.task_id) or launch.attempt < 1:
         raise permanent("bad_id", f"not a task's identity: {launch.task_id!r}.{launch.attempt}")
     argv = launch.entrypoint + launch.command
@@ -79,7 +82,7 @@ def order_fields(
     lease_file: Path,
     stop_signal: int,
 ) -> Fields:
-    """Return the fields of a supervisor's order. beside_order reuses some of them for execs."""
+    """Return the fields of a launch order. beside_order() reuses some of them for exec commands."""
     fields: Fields = [
         ("mode", b"supervise"),
         ("cluster_id", launch.cluster_id.encode()),
@@ -134,7 +137,10 @@ def rlimit_name(name: str) -> str:
 
 
 def rlimit(limit: Ulimit) -> bytes:
-    """Encode a limit as its resource number, soft and hard values, and name for error messages."""
+    """Encode a resource limit as its number, soft value, hard value and name.
+
+    The name is used in error messages.
+    """
     number = getattr(resource, rlimit_name(limit.name))
     return f"{number} {limit.soft} {limit.hard} {limit.name}".encode()
 
@@ -145,9 +151,9 @@ def beside_order(
     mode: str = "beside",
     more: Sequence[tuple[str, bytes]] = (),
 ) -> bytes:
-    """Return an order that runs `argv` in the same context as the task of `order`.
+    """Return a launch order that runs `argv` in the context of the task that `order` describes.
 
-    An environment variable in `more` overrides the task's.
+    Environment variables in `more` override those of the task.
     """
     inherited = [(key, value) for key in EXEC_FIELDS for value in order.get(key, [])]
     argv_fields = [("argv", os.fsencode(argument)) for argument in argv]

@@ -11,7 +11,8 @@ import os
 from cube.drivers.process.wire import ignoring
 
 INDEX_BYTES = 16  # per entry: offset and ms since the epoch, 8 bytes each, big-endian
-INDEX_INTERVAL_MS = 10  # with finer steps, a chatty task could write more index than text
+# with a shorter interval, a chatty task's index could grow larger than its output
+INDEX_INTERVAL_MS = 10
 INDEX_SHARE = 8  # a segment rotates when its index reaches 1/8 of the segment size
 
 
@@ -32,10 +33,10 @@ def segment_numbers(directory: str, stream: str) -> list[int]:
 
 
 class StreamFiles:
-    """The rotating log files of one stream, continued from where the last attempt stopped.
+    """The rotating log files of one stream. Each attempt appends to the previous attempt's files.
 
-    Invariant: there are at most `segments` files of at most `segment_bytes` each. Output that
-    cannot be written is dropped, so a full disk never fails the task.
+    There are at most `segments` files of at most `segment_bytes` each. Output that cannot be
+    written is dropped, so a full disk never causes the task to fail.
     """
 
     def __init__(self, directory: str, stream: str, segment_bytes: int, segments: int) -> None:

@@ -18,7 +18,8 @@ from cube.model.ids import TaskId
 def open_pidfd(pid: int, started: int) -> int | None:
     """Return a pidfd for this exact process, or None if it is gone or a zombie.
 
-    Raise OSError if descriptors or memory run out, so that a live process is not mistaken for dead.
+    Running out of descriptors or memory raises OSError instead of returning None, because the
+    process may still be alive.
     """
     try:
         fd = os.pidfd_open(pid)
@@ -106,7 +107,7 @@ def orphans(pid: int, started: int, task_id: TaskId) -> set[int]:
 class ProcessWatch:
     """A watcher that sets `over` and calls `on_end` when a process exits.
 
-    It also reaps the process if that is a child of this process.
+    If the watched process is a child of the current process, it is also reaped.
     """
 
     def __init__(self, pidfd: int, on_end: Callable[[], None]) -> None:

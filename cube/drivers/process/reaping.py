@@ -1,11 +1,11 @@
 """Kill the processes of nodes that were removed from the cluster.
 
-The data directory of a removed node is unknown. Its processes are found through their supervisors,
-each of which keeps its launch order in memory, and through its cgroups.
+The data directory of a removed node is unknown, so the node's processes are found through their
+supervisors and cgroups. Each supervisor keeps its launch order in memory.
 
-An order is trusted only if the process runs as the agent's user and in the agent's pid namespace,
-because any other process could forge one to get processes killed. Only the ids in an order are
-used, and only to find the cgroups of the node that it names.
+A launch order is trusted only if its process runs as the agent's user and in the agent's pid
+namespace. Any other process could forge an order to get processes killed. Only the ids are read
+from an order, and they are used only to find that node's cgroups.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ LOG = logging.getLogger(__name__)
 
 ORDER_LINK = "/memfd:cube-order"  # link target of a supervisor's descriptor 0 in /proc
 ORDER_BYTES_MAX = 8 << 20  # above the kernel's limit for argv plus environment
-KILL_ROUNDS = 250  # × 20 ms; a process that survives 5 s of SIGKILL is stuck in the kernel
+# Each round takes 20 ms. A process that survives 5 s of SIGKILL is stuck in the kernel.
+KILL_ROUNDS = 250
 KILL_INTERVAL_S = 0.02
 
 
@@ -85,10 +86,10 @@ def _find_live_attempts(cluster_id: ClusterId, removed: Set[NodeId]) -> Iterator
 
 
 def _read_order(pid: int) -> Order | None:
-    """Return the launch order of a supervisor, or None if the process is not a trusted one.
+    """Return a supervisor's launch order, or None if the process is not a trusted supervisor.
 
-    Processes in containers are ignored: if the agent runs as root, a container's root user has the
-    same uid.
+    Processes in containers are ignored, because a container's root user has the same uid as an
+    agent that runs as root.
     """
     link = f"/proc/{pid}/fd/0"
     try:
@@ -116,9 +117,10 @@ def _read_order(pid: int) -> Order | None:
 
 
 def _has_only_agent_uid(pid: int) -> bool:
-    """Return True if all uids of the process, including the real one, are the agent's.
+    """Return True if all uids of the process, including the real uid, equal the agent's uid.
 
-    A setuid-root program inherits its descriptors from an unprivileged caller.
+    The real uid matters because a setuid-root program inherits its descriptors from an unprivileged
+    caller.
     """
     for line in read_text(f"/proc/{pid}/status").splitlines():
         if line.startswith("Uid:"):

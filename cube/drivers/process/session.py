@@ -124,8 +124,8 @@ class ProcessSession:
     async def _wait_readable(self) -> None:
         """Wait until output may be available or the process has exited.
 
-        Descriptors are watched only during the wait, so unread output cannot keep waking the event
-        loop.
+        Descriptors are watched only during the wait. Otherwise, unread output would keep waking the
+        event loop.
         """
         self._readable.clear()
         if self._watch.over.is_set():

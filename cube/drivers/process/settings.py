@@ -26,7 +26,8 @@ class ProcessSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     log_segment_bytes: int = 10 * 1024 * 1024
     log_segments: int = 2
     cgroup_root: str = CGROUP_ROOT
-    cgroup_parent: str = CGROUP_PARENT  # parent cgroup below each hierarchy's root
+    # parent of the tasks' cgroups, relative to the root of each hierarchy
+    cgroup_parent: str = CGROUP_PARENT
     allow: tuple[str, ...] = ()  # values from cube.model.security.privileges.PROCESS_ALLOW_WORDS
     users: tuple[str, ...] = USERS_DEFAULT  # users that tasks may request if the agent runs as root
     user: str = ""  # default user of tasks; if empty, each task gets its own account
@@ -34,7 +35,8 @@ class ProcessSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     accounts: tuple[int, int] = account_range(ACCOUNTS_DEFAULT)
     claims: str = CLAIMS  # directory where the agents on a host reserve per-task uids
     closed: str = ""  # reason for rejecting new tasks; empty if they are accepted
-    files_max: int = 0  # default soft limit on open files; 0 inherits the agent's
+    # default soft limit on open files; 0 means that tasks inherit the agent's limit
+    files_max: int = 0
     disk_look_ms: int = 10_000  # minimum interval between checks of a task's disk usage
     # Interval between checks for OOM-killed processes.
     memory_look_ms: int = 5_000

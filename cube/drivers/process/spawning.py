@@ -22,9 +22,9 @@ SIGNALS_TO_RESET = tuple(sorted(signal.valid_signals() - {signal.SIGKILL, signal
 def spawn(order: bytes, out: int, err: int, label: str, stdin: int | None = None) -> int:
     """Spawn a supervisor in a new POSIX session and return its pid.
 
-    The caller must reap the child with a ProcessWatch. The child inherits only the order
-    (descriptor 0), `out`, `err` and `stdin` (descriptor 3). `label` appears in the host's process
-    list.
+    The caller must reap the child with a ProcessWatch. The child inherits only four descriptors:
+    the launch order (0), `out` (1), `err` (2) and `stdin` (3). `label` appears in the host's
+    process list.
     """
     order_fd = os.memfd_create("cube-order")
     stdin_actions = [] if stdin is None else [(os.POSIX_SPAWN_DUP2, stdin, STDIN_FD)]
@@ -38,7 +38,8 @@ def spawn(order: bytes, out: int, err: int, label: str, stdin: int | None = None
                 (os.POSIX_SPAWN_DUP2, order_fd, 0),
                 (os.POSIX_SPAWN_DUP2, out, 1),
                 (os.POSIX_SPAWN_DUP2, err, 2),
-                *stdin_actions,  # last, as it may overwrite a source descriptor above
+                # must come last, because it may overwrite a descriptor that is duplicated above
+                *stdin_actions,
             ],
             setsid=True,
             setsigmask=(),

@@ -30,10 +30,10 @@ TRAVERSE, TRAVERSE_BY_OTHERS = 0o011, 0o001  # execute bits: traverse a director
 
 
 def allow_traversal(directory: Path) -> None:
-    """Let task users traverse the data directory to reach their own directories.
+    """Let the tasks' users traverse the data directory to reach their own directories.
 
-    Its other contents are protected by their own modes. Directories above it are not changed,
-    and only cause a warning.
+    Everything else in the data directory is protected by its own file mode. Parent directories are
+    never changed; if they block access, a warning is logged.
     """
     above = directory.parent
     above.chmod(stat.S_IMODE(above.stat().st_mode) | TRAVERSE)
@@ -53,7 +53,7 @@ def prepare_attempt(
     settings: ProcessSettings,
     lease_file: Path,
 ) -> bytes:
-    """Create the attempt's directories and cgroups, and return the supervisor's packed order."""
+    """Create the attempt's directories and cgroups, and return the encoded launch order."""
     paths = attempts.paths(launch.task_id)
     attempt_dir = paths.attempt(launch.attempt)
     if attempts.was_over_disk(launch.task_id) and paths.work.exists():
@@ -119,7 +119,10 @@ def _make_owner(work: Path, user: User) -> None:
 
 
 def spawn_supervisor(attempts: Attempts, launch: Launch, order: bytes, status_fd: int) -> int:
-    """Spawn the attempt's supervisor and return its pid. It reports its status on `status_fd`."""
+    """Spawn the attempt's supervisor and return its pid.
+
+    The supervisor reports its status on `status_fd`.
+    """
     path = attempts.paths(launch.task_id).attempt(launch.attempt) / "supervisor.log"
     log_fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     try:

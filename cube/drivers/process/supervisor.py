@@ -1,18 +1,19 @@
 """The supervisor, a process that runs one attempt of a task and can outlive the agent.
 
 The supervisor runs outside the task's resource limits. It claims the attempt (only one supervisor
-can), starts the command, writes its output to size-limited files and waits for it to exit. It then
-kills any leftover processes, records the result and exits. The agent detects the exit through a
-pidfd.
+can), starts the command, writes the command's output to size-limited files and waits for the
+command to exit. It then kills any leftover processes, records the result and exits. The agent
+detects the exit through a pidfd.
 
-It is run with `python -I -S -c BOOTSTRAP`. Every task has one, so it imports only small parts of
-the standard library (avoiding json, re, enum and contextlib cuts private memory from 5 MB to 3 MB)
-and the sibling modules command, host, lease, output and wire. To survive an agent upgrade, it
-imports everything at startup and uses versioned formats.
+The supervisor is run with `python -I -S -c BOOTSTRAP`. Because every task has its own supervisor,
+imports are limited to small parts of the standard library and the sibling modules command, host,
+lease, output and wire. Avoiding json, re, enum and contextlib cuts private memory from 5 MB to 3
+MB. To survive an agent upgrade, the supervisor imports everything at startup and uses versioned
+formats.
 
-Descriptor 0 is a memfd with the launch order. It stays open because the agent reads the environment
-back from it, and secrets must not touch the disk. Descriptor 1 is the pipe on which the agent waits
-for the start. Descriptor 2 is the supervisor's own error log.
+Descriptor 0 is a memfd that contains the launch order. It stays open because the agent reads the
+environment back from it, and secrets must not touch the disk. Descriptor 1 is a pipe on which the
+agent waits for the command to start. Descriptor 2 is the supervisor's own error log.
 """
 
 from __future__ import annotations
@@ -64,7 +65,8 @@ BOOTSTRAP = (
     "import sys; sys.path.insert(0, sys.argv[1]); "
     "from cube.drivers.process.supervisor import main; main()"
 )
-KILL_ROUNDS = 200  # × 1–50 ms; a process that survives 10 s of SIGKILL is stuck in the kernel
+# Each round takes 1–50 ms. A process that survives 10 s of SIGKILL is stuck in the kernel.
+KILL_ROUNDS = 200
 DRAIN_READS_MAX = 64  # 4 MiB in total; an unprivileged user's pipe holds at most 1 MiB
 RECORD_BYTES = 4096  # one disk block; JSON allows trailing spaces as padding
 MESSAGE_CHARS_MAX = 500  # each character takes at most six bytes when escaped
@@ -74,9 +76,9 @@ PR_SET_CHILD_SUBREAPER = 36
 SHUTDOWN_MS = 100_000
 
 
-# The OOM killer should pick the task, not the supervisor that reports its exit. The kubelet uses
-# the same value for a pod's sandbox. Only root can set it. The task's own score is in its launch
-# order (see cube/host/oom_score.py).
+# The OOM killer should pick the task, not the supervisor, which has to report the task's exit. The
+# kubelet uses the same value for a pod's sandbox. Only root can set this value. The task's own
+# score is in its launch order (see cube/host/oom_score.py).
 OOM_SCORE_ADJ = b"-998"
 
 
@@ -96,7 +98,8 @@ class Supervisor:
 
     def run(self) -> None:
         prctl(PR_SET_CHILD_SUBREAPER, 1)
-        set_oom_score_adj(OOM_SCORE_ADJ_OF_TASKS)  # fallback, to avoid inheriting the agent's score
+        # Fallback in case the next call fails, so that the agent's score is not inherited.
+        set_oom_score_adj(OOM_SCORE_ADJ_OF_TASKS)
         set_oom_score_adj(OOM_SCORE_ADJ)
         for number in ENDING:
             signal.signal(number, signal.SIG_IGN)  # never exit before the command does
@@ -123,7 +126,7 @@ class Supervisor:
         self._last_sigterm_ms = monotonic_ms()
 
     def _interruption(self) -> str:
-        """Describe the outside event that is stopping the command, or return "" if there is none."""
+        """Describe the external event that is stopping the command, or return "" if there is none."""
         if self._lease is not None and self._lease.is_stopping:
             return "its node had no contact with a leader"
         is_shut_down = monotonic_ms() - self._last_sigterm_ms < SHUTDOWN_MS
@@ -154,8 +157,8 @@ class Supervisor:
     def _start(self) -> tuple[str, str, bool] | None:
         """Start the command. Return None on success, or (code, message, is_transient) on failure.
 
-        The child is recorded on disk before it can do anything: it blocks on a gate pipe, and exits
-        if the supervisor dies before opening the gate.
+        The child blocks on a pipe until the supervisor has recorded it on disk. If the supervisor
+        dies before then, the child exits.
         """
         outs = [os.pipe(), os.pipe()]
         gate, errors = os.pipe(), os.pipe()
@@ -182,7 +185,8 @@ class Supervisor:
         except OSError as error:
             os.close(gate[1])
             return "limits_not_set", f"cannot join a control group: {error.strerror}", True
-        # Wait for the child's setsid(), because readers of run.json signal the session by that pid.
+        # Wait for the child to call setsid(), because readers of run.json use the child's pid as
+        # the session id when sending signals.
         os.read(errors[0], 1)
         try:
             self._record_run()
@@ -267,7 +271,10 @@ class Supervisor:
         return None if self._lease is None else self._lease.due_ms(monotonic_ms())
 
     def _enforce_lease(self) -> None:
-        """Stop the task if its required lease has expired, even if no agent is running."""
+        """Stop the task if it requires a lease and the lease has expired.
+
+        This works even if no agent is running.
+        """
         if self._lease is None:
             return
         action = self._lease.look(monotonic_ms())
@@ -349,7 +356,7 @@ class Supervisor:
         message: str = "",
         is_transient: bool = False,
     ) -> None:
-        """Write the exit record into preallocated space, so a full disk cannot lose the exit code."""
+        """Write the exit record into preallocated space, so that it can be saved on a full disk."""
         record = to_json(
             {
                 "version": VERSION,
@@ -393,7 +400,7 @@ def close_from(lowest: int) -> None:
 
 
 def main() -> None:
-    """Execute the order on descriptor 0. In attached mode, this never returns."""
+    """Execute the launch order read from descriptor 0. In attached mode, this never returns."""
     order = unpack(read_all(0))
     mode = first(order, "mode")
     close_from(STDIN_FD + (mode == "attached"))

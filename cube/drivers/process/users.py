@@ -36,10 +36,11 @@ class User(msgspec.Struct, frozen=True):
 
 
 def user_of(launch: Launch, settings: ProcessSettings) -> User | None:
-    """Return the user that the job, or else the node configuration, specifies for the task.
+    """Return the user that the task should run as.
 
-    The accepted forms are `name`, `uid`, `name:group` and `uid:gid`. Return None if no user is
-    specified or it is the agent's own. Raise DriverFailed if the user is unknown or not allowed.
+    The job's setting takes precedence over the node configuration. The accepted forms are `name`,
+    `uid`, `name:group` and `uid:gid`. Return None if no user is specified or if it is the agent's
+    own user. Raise DriverFailed if the user is unknown or not allowed.
     """
     requested = launch.user or settings.user
     if not requested:
@@ -62,18 +63,18 @@ def user_of(launch: Launch, settings: ProcessSettings) -> User | None:
 
 
 def own_user(work: Path, accounts: Accounts) -> User:
-    """Return the dedicated account of the task that owns the existing directory `work`.
+    """Return the dedicated account of the task whose working directory is `work`.
 
-    May raise DriverFailed or OSError.
+    The directory must exist. May raise DriverFailed or OSError.
     """
     number = accounts.of(work)
     return User(number, number, (), str(work), is_own=True)
 
 
 def _missing_privileges(requested: str, user: User, settings: ProcessSettings) -> tuple[str, ...]:
-    """Return the privileges that running as `user` requires but this node does not allow."""
+    """Return the privileges that are needed to run as `user` but are not allowed on this node."""
     allowed = settings.words
-    if ROOT in (user.uid, user.gid):  # root under any name
+    if ROOT in (user.uid, user.gid):  # also catches accounts that are root under another name
         return missing_privileges(PROCESS_ALLOW_WORDS, ",".join(allowed))
     if missing := missing_privileges(required_process_privileges(requested), ",".join(allowed)):
         return missing

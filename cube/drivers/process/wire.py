@@ -28,7 +28,10 @@ class ignoring:  # noqa: N801 - replaces contextlib.suppress, whose import takes
 
 
 def pack(fields: list[tuple[str, bytes]]) -> bytes:
-    """Encode `key=value` fields, each terminated by NUL, which argv and environments cannot hold."""
+    """Encode `key=value` fields, terminating each with NUL.
+
+    NUL is a safe terminator, because it cannot occur in arguments or environment variables.
+    """
     return b"".join(key.encode() + b"=" + value + b"\0" for key, value in fields)
 
 
@@ -54,7 +57,11 @@ def read_all(fd: int) -> bytes:
 
 
 def to_json(record: dict[str, str | int | bool | None]) -> bytes:
-    """Encode a flat object as JSON. Non-ASCII text is backslash-escaped, as only humans read it."""
+    """Encode a flat object as JSON.
+
+    Non-ASCII text is backslash-escaped. This is acceptable because such text is only shown to
+    users.
+    """
     return b"{" + b",".join(quote(k) + b":" + _value(v) for k, v in record.items()) + b"}"
 
 

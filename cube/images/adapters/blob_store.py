@@ -26,7 +26,8 @@ from cube.ports.blob_parts import DiskFailed
 from cube.ports.blobs import PIECE_BYTES
 
 THREADS = 4  # more threads would not make the disk faster
-# Sync after this many bytes. An fsync of the Raft log then waits for at most twice this much data.
+# Sync after this many bytes. An fsync of the Raft log then has to wait for at most twice this
+# amount to be flushed.
 UNSYNCED_BYTES = 32 << 20
 RECHECK_BYTES_PER_S = 32 << 20  # rate limit for re-verifying stored blobs
 ARRIVING, DAMAGED = "arriving", "damaged"  # subdirectories of the blob directory
@@ -161,8 +162,8 @@ class FileBlobs:
     async def reader(self, digest: str) -> FileReader | None:
         """Open a blob for reading, or return None if it is missing or corrupt.
 
-        A file that has changed since it was verified is hashed first. Files from before the agent
-        started are not, because that would delay the caller by seconds.
+        A file that has changed since it was verified is hashed first. Files that predate the
+        agent's start are not hashed, because that would delay the caller by several seconds.
         """
         found = await self._open_known(digest)
         if found is None:
@@ -327,7 +328,10 @@ class FileReader:
         return piece
 
     def _read(self, first: int, count: int) -> tuple[bytes, bool | None]:
-        """Read a chunk. Also return whether the digest matches, or None until that is known."""
+        """Read a chunk, and return it with a flag that shows whether the digest matches.
+
+        The flag is None until the result is known.
+        """
         piece = os.pread(self._fd, count, first)
         if self._stat_fingerprint is None or first != self._hashed_bytes:
             return piece, None

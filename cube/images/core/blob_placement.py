@@ -1,11 +1,11 @@
 """Decide which nodes store each blob and where a node downloads it from.
 
-This module is pure; images/blob_keeper acts on its decisions. Blob locations are not recorded. They
-follow from rendezvous hashing over the nodes with free space, so moving a copy needs no commit. A
-copy is removed only after two holders confirm theirs, and a node that is down remains a holder for
-ten minutes.
+This module is pure; images/blob_keeper acts on its decisions. The nodes that should store a blob
+are called its holders. They are not recorded but computed by rendezvous hashing over the nodes with
+free space, so moving a copy needs no Raft commit. A copy is removed only after two holders confirm
+that they have the blob. A node that is down remains a holder for ten minutes.
 
-Nodes that want the same blob form a chain (see Spread), so each sends it about once.
+Nodes that want the same blob form a chain (see Spread), so each node sends it about once.
 """
 
 from __future__ import annotations
@@ -24,10 +24,12 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.units import plural
 
 COPIES = 2  # enough to survive the loss of any one machine
-# A node stays a holder during a shorter outage, because a restart does not justify moving
+# A node that is down for less than this remains a holder, because a restart does not justify moving
 # gigabytes.
 DOWN_FOR_MS = 600_000
-UNNEEDED_MS = 86_400_000  # a push may still be running; 10 GB takes hours over a slow link
+# Unreferenced blobs are kept this long, because their push may still be running. Pushing 10 GB over
+# a slow link takes hours.
+UNNEEDED_MS = 86_400_000
 UNNEEDED_DISK_FULL_MS = 3_600_000  # retention of unreferenced blobs when the disk is full
 CACHED_MS = 3_600_000  # how long a surplus copy is kept after its last use
 # retention of a surplus copy on a full disk; a reader may still resume
@@ -40,7 +42,8 @@ NAMED_MAX = 3  # maximum number of nodes named in a warning
 class DiskSpaceGauge:
     """A gauge that decides whether a disk can accept more images.
 
-    The disk counts as full above `percent`, and until usage drops CLEAR_PERCENT points below that.
+    The disk becomes full when its usage exceeds `percent`. It stays full until usage drops
+    CLEAR_PERCENT percentage points below that threshold.
     """
 
     def __init__(self, percent: int) -> None:
@@ -50,8 +53,9 @@ class DiskSpaceGauge:
     def step(self, room: DiskRoom | None, coming_bytes: int = 0) -> str:
         """Return the reason why the disk cannot accept images, or "" if it can.
 
-        `coming_bytes` is the missing part of the node's share. A full disk stays full until that
-        fits too, or it would soon fill up and give away what it had just fetched.
+        `coming_bytes` is the size of the blobs that this node should store but does not have yet. A
+        disk counts as full until those blobs fit too. Otherwise it would soon fill up again and
+        hand off the blobs it had just fetched.
         """
         reason = ""
         if room is not None and self._percent < NEVER_PERCENT and room.total_bytes:
@@ -106,7 +110,10 @@ def _weight(digest: str, node: NodeId) -> tuple[bytes, NodeId]:
 
 
 def is_holder(me: NodeId, digest: str, nodes: Collection[NodeId]) -> bool:
-    """Return True if `me` holds the blob. This agrees with ranked(), but usually exits early."""
+    """Return True if node `me` is one of the blob's holders.
+
+    The result matches ranked(), but this function can usually return early.
+    """
     if me not in nodes:
         return False
     own_weight, before = _weight(digest, me), 0
@@ -118,7 +125,10 @@ def is_holder(me: NodeId, digest: str, nodes: Collection[NodeId]) -> bool:
 
 
 def lacking_bytes(wanted: Mapping[str, int], here: Mapping[str, int], others: int) -> int:
-    """Estimate how many bytes of its share a node is missing, given `others` other holders."""
+    """Estimate the size of the blobs that a node should store but does not have.
+
+    `others` is the number of other nodes that can store blobs.
+    """
     return max(
         0, sum(wanted.values()) * min(COPIES, others + 1) // (others + 1) - sum(here.values())
     )
@@ -137,8 +147,9 @@ def needed(repositories: Mapping[str, Repository]) -> dict[str, int]:
 class Upkeep(msgspec.Struct, frozen=True):
     """A node's blob maintenance plan.
 
-    `fetch` lists the missing blobs that it should hold, and `drop` the unreferenced ones. `leave`
-    lists copies that it can delete once their holders have them.
+    `fetch` lists the blobs that the node should store but does not have. `drop` lists unreferenced
+    blobs. `leave` lists surplus copies, which the node can delete once the holders have those
+    blobs.
     """
 
     fetch: tuple[Blob, ...] = ()
@@ -147,9 +158,9 @@ class Upkeep(msgspec.Struct, frozen=True):
 
 
 def share_of(me: NodeId, wanted: Iterable[str], nodes: Sequence[NodeId]) -> frozenset[str]:
-    """Return the digests that this node should hold. This takes about 10 ms per thousand.
+    """Return the digests of the blobs that this node should store.
 
-    `nodes` is the result of places().
+    `nodes` is the result of places(). The call takes about 10 ms per thousand blobs.
     """
     return frozenset(digest for digest in wanted if is_holder(me, digest, nodes))
 
@@ -184,9 +195,9 @@ def upkeep(
 class Spread:
     """A plan for distributing one blob to many nodes, coordinated by a node that has the blob.
 
-    The node that has sent the blob least often sends it next, even if it is still receiving it.
-    Each node therefore sends it about once, and distribution takes little longer than a single
-    transfer.
+    The next source is the node that has sent the blob the fewest times, even if that node is still
+    downloading it. Each node therefore sends the blob about once, and the whole distribution takes
+    only slightly longer than a single transfer.
     """
 
     def __init__(self) -> None:
@@ -198,7 +209,8 @@ class Spread:
     def choose(self, asker: NodeId, have: Collection[NodeId], avoid: Set[NodeId]) -> NodeId | None:
         """Assign a source to `asker` and return it, or return None if there is no candidate.
 
-        `have` lists the nodes with a complete copy, and `avoid` those that failed to send it.
+        `have` lists the nodes with a complete copy. `avoid` lists the nodes that failed to send the
+        blob.
         """
         former = self._source.pop(asker, None)
         if former is not None and former in avoid:
@@ -217,7 +229,7 @@ class Spread:
         return chosen
 
     def _downstream(self, asker: NodeId) -> set[NodeId]:
-        """Return `asker` and the nodes downstream of it, none of which can serve as its source."""
+        """Return `asker` and the nodes downstream of it. These nodes cannot be the source for `asker`."""
         receivers: dict[NodeId, list[NodeId]] = {}
         for node, source in self._source.items():
             receivers.setdefault(source, []).append(node)

@@ -8,8 +8,8 @@ CLEAR_PERCENT = 125  # percentage of the minimum free space; prevents flapping n
 class LowSpaceDetector:
     """A low-disk-space detector for one file system.
 
-    Space is low below `free_min_bytes`, and until 25% more than that is free. A minimum of 0
-    disables the check.
+    Space becomes low when less than `free_min_bytes` is free. It stays low until the free space is
+    25% above that minimum. A minimum of 0 disables the check.
     """
 
     def __init__(self, free_min_bytes: int) -> None:

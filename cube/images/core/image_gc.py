@@ -1,12 +1,11 @@
 """Decide which of this node's images may be removed.
 
-This module is pure; images/image_gc_loop acts on its decisions. Only images that Cube pulled are
-removed, and only if they have no names besides those that Cube gave them. When in doubt, an image
-counts as in use.
+This module is pure; images/image_gc_loop acts on its decisions. An image is removed only if Cube
+pulled it and assigned all of its names. When in doubt, an image counts as in use.
 
-Usage is sampled once a minute and stamped with the wall clock, so it stays valid across agent
-restarts. Manually pulling an image that Cube already pulled does not protect it; use `docker tag`
-for that.
+Usage is sampled once a minute. Timestamps use the wall clock, so they stay valid across agent
+restarts. To protect an image that Cube pulled, use `docker tag`; pulling it again manually has no
+effect.
 """
 
 from __future__ import annotations
@@ -28,8 +27,8 @@ NEVER_PERCENT = 100  # a threshold that disk usage can never exceed
 class ImageSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The `[gc]` settings for images.
 
-    Images unused for `unused_for_ms` are removed while disk usage exceeds `disk_percent` or free
-    space is close to `free_min_bytes`.
+    An image can be removed once it has been unused for `unused_for_ms`. Removal happens only while
+    disk usage exceeds `disk_percent` or free space is close to `free_min_bytes`.
     """
 
     unused_for_ms: int = 86_400_000
@@ -77,11 +76,12 @@ class ImageMemory:
     def look(
         self, seen: Sequence[ImageSeen], wanted: Set[str], asked_at_ms: int, now_ms: int
     ) -> list[ImageVerdict]:
-        """Return a verdict for each of the engine's images, removable and longest unused first.
+        """Return a verdict for each of the engine's images.
 
-        `seen` is the image list that was requested at `asked_at_ms`. `wanted` has the canonical
-        names and digests that this host's tasks refer to, including finished tasks in the history.
-        Images that have disappeared are no longer tracked, even if they come back.
+        Removable images come first, starting with the least recently used. `seen` is the image list
+        that was requested at `asked_at_ms`. `wanted` has the canonical names and digests that this
+        host's tasks refer to, including finished tasks in the history. Images that have disappeared
+        are no longer tracked, even if they come back.
         """
         here = {one.id for one in seen}
         for record in self.records:
@@ -95,7 +95,7 @@ class ImageMemory:
         names = _references(image.names)
         users = image.users or sorted(names & wanted)
         if record is not None:
-            # Clamp the time, so that setting the clock back cannot keep an image forever.
+            # Clamp the timestamp, or an image could be kept forever after the clock is set back.
             used_at_ms = now_ms if users else min(record.used_at_ms, now_ms)
             record = self._records[image.id] = msgspec.structs.replace(
                 record, used_at_ms=used_at_ms, pulled_at_ms=min(record.pulled_at_ms, now_ms)
@@ -147,8 +147,8 @@ class ImageMemory:
 def _references(names: Sequence[str]) -> set[str]:
     """Return the canonical names and bare digests by which a task may refer to an image.
 
-    Digests are needed because an image from the cluster's registry has a different name locally
-    than in the job.
+    Digests are needed because the local name of an image from the cluster's registry differs from
+    its name in the job.
     """
     return {canonical(name) for name in names} | ({digest_in(name) for name in names} - {""})
 
@@ -156,7 +156,8 @@ def _references(names: Sequence[str]) -> set[str]:
 def _foreign_name(names: Sequence[str], ours: Sequence[str]) -> str:
     """Return an image name that Cube did not assign, or "" if there is none.
 
-    Digest references in a repository that Cube pulled from are a side effect of the pull.
+    Digest references are ignored if Cube pulled from the same repository, because the pull itself
+    creates them.
     """
     repositories = {_normalized_repository(name) for name in ours}
     for name in names:

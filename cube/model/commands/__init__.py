@@ -1,7 +1,7 @@
 """The commands that can be appended to the log. cube.statemachine has one function for each.
 
-Ids and random seeds are part of the command. Times come from the log entry, which the leader
-stamps.
+Ids and random seeds are part of the command. Times come from the log entry, which is timestamped by
+the leader.
 """
 
 from __future__ import annotations
@@ -200,9 +200,9 @@ Body = (
 class Command(msgspec.Struct, frozen=True, array_like=True):
     """A request to change the state, applied at most once per id.
 
-    A repeated id gets the first outcome, or a KEY_REUSED rejection if the body's digest differs.
-    `notes` become events but do not affect the state, so builds that do not know them can ignore
-    them.
+    A command with a repeated id gets the original outcome. If its body has a different digest, it
+    is rejected with KEY_REUSED. `notes` become events but do not affect the state, so older
+    releases can safely ignore them.
     """
 
     id: CommandId

@@ -47,16 +47,16 @@ class RaiseLevel(msgspec.Struct, frozen=True, tag="level"):
 
 
 class StartRebalance(msgspec.Struct, frozen=True, tag="rebalance"):
-    """A command to start rebalancing, which moves a few tasks at a time while moves are worthwhile."""
+    """A command to start rebalancing, which moves a few tasks at a time for as long as that helps."""
 
 
 class CorrectTime(msgspec.Struct, frozen=True, tag="time"):
-    """A correction for cluster time that was `ahead_ms` ahead of most nodes' clocks.
+    """A command to correct cluster time that was `ahead_ms` ahead of most nodes' clocks.
 
-    Cluster time is reset to the entry's timestamp, along with all times recorded while it was
-    wrong. `decided` lists cron jobs whose last due time will recur and must not run again. A
-    negative `ahead_ms` means that time jumped forward; deadlines are then extended by that amount,
-    because no progress was possible meanwhile.
+    Cluster time is reset to the entry's timestamp, and so are all times recorded while the clock
+    was wrong. `decided` lists the cron jobs whose last due time will come around again; they must
+    not run a second time. A negative `ahead_ms` means that time jumped forward. Deadlines are then
+    extended by that amount, because no progress was possible during the jump.
     """
 
     term: int
@@ -65,13 +65,16 @@ class CorrectTime(msgspec.Struct, frozen=True, tag="time"):
 
 
 class RegisterNode(msgspec.Struct, frozen=True, tag="register"):
-    """A node's report of its facts, sent when it joins, when it starts and when they change."""
+    """A node's report of its facts, sent when the node joins or starts and when the facts change."""
 
     facts: NodeFacts
 
 
 class SetNodeStatus(msgspec.Struct, frozen=True, tag="node_status"):
-    """The leader's change to a node's status. `down` marks the node's unfinished tasks as lost."""
+    """The leader's command to change a node's status.
+
+    Setting the status to `down` marks the node's unfinished tasks as lost.
+    """
 
     term: int
     node_id: NodeId

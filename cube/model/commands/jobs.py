@@ -14,13 +14,13 @@ class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
 
     - `new_id`: the job's id if it is created.
     - `expected_version`: the required current version; 0 for a new job, None for any.
-    - `specs_bytes_max`: the new ClusterState limit; 0 in commands from older builds.
+    - `specs_bytes_max`: the new ClusterState limit; 0 in commands from older releases.
     - `format`, `origin`, `edits`: see JobVersion.
-    - `may_restore_groups`: restore removed groups if this version fails; False in older builds.
+    - `may_restore_groups`: restore removed groups if this version fails; False in older releases.
     - `same_images`: images that keep their current digests even if their tags have moved.
-    - `tags`: current registry digests of the newest version's images, where looked up.
+    - `tags`: current registry digests of the newest version's images, if they were looked up.
 
-    The defaults ensure that an older build's log replays to the same state.
+    The defaults ensure that replaying a log from an older release produces the same state.
     """
 
     spec: JobSpec
@@ -46,8 +46,8 @@ class ScaleJob(msgspec.Struct, frozen=True, tag="scale"):
 class RestartJob(msgspec.Struct, frozen=True, tag="restart_job"):
     """A command to replace a job's containers without changing its spec, or to rerun a batch job.
 
-    With `asks_anew`, image tags are resolved again. It is False in commands from older builds,
-    which kept the digests of the cluster's own images.
+    If `asks_anew` is True, image tags are resolved again. The field is False in commands from older
+    releases, which kept the digests of images in the cluster's own registry.
     """
 
     job: str
@@ -58,7 +58,8 @@ class RestartJob(msgspec.Struct, frozen=True, tag="restart_job"):
 class RollBackJob(msgspec.Struct, frozen=True, tag="roll_back_job"):
     """A command to create a new job version with the spec of an older one.
 
-    If `version` is None, the last healthy earlier version is used, or else the previous version.
+    If `version` is None, the most recent earlier version that was healthy is used. If there is no
+    such version, the previous version is used.
     """
 
     job: str
@@ -99,10 +100,11 @@ class RestartTask(msgspec.Struct, frozen=True, tag="restart_task"):
 
 
 class NoteExec(msgspec.Struct, frozen=True, kw_only=True, tag="note_exec"):
-    """An audit record that the actor ran `program` in a task, with `arguments` arguments.
+    """An audit record of an exec command that ran `program` in a task.
 
-    `more` is the number of exec commands since the last record that were only counted. If `program`
-    is empty, only that count is reported. `begun_at_ms` uses the node's clock.
+    `arguments` is the number of arguments. `more` is the number of exec commands since the last
+    record that were counted but not recorded individually. If `program` is empty, only that count
+    is reported. `begun_at_ms` uses the node's clock.
     """
 
     task_id: TaskId

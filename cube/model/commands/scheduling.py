@@ -16,10 +16,10 @@ REPORTS_MAX = 1_000  # per ReportTasks command
 class GroupPlacement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The placement of some of a group's slots on nodes.
 
-    `slots[i]` goes to `plan.nodes[node_at[i]]` with the host ports `ports[i]`, which are ordered by
-    port name. If `replaces` is given, `replaces[i]` is the live task that the new one takes over
-    from (start-first); otherwise the slot must be empty. With `counts_on`, a rejected task neither
-    counts as a failure nor resets the failure streak (Task.reschedules).
+    `slots[i]` is placed on `plan.nodes[node_at[i]]` with the host ports `ports[i]`, which are
+    ordered by port name. If `replaces` is given, the new task takes over from the live task
+    `replaces[i]` (start-first). Otherwise the slot must be empty. With `counts_on`, a rejected task
+    neither counts as a failure nor resets the count of consecutive failures (Task.reschedules).
     """
 
     job_id: JobId
@@ -39,12 +39,12 @@ class PlannedStop(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RunStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The handling of a cron job's due times after `after_ms`, up to `scheduled_at_ms`.
+    """A decision about a cron job's due times, from just after `after_ms` to `scheduled_at_ms`.
 
-    The last due time starts a run, or is skipped if `starts` is False. The `missed` earlier ones
-    get no run; the latest of them is `missed_at_ms`. When the step is applied, the job must still
-    be at `version`, no time after `after_ms` may have been handled, and `overlap` must allow the
-    run.
+    The last due time starts a run, or is skipped if `starts` is False. `missed` counts the earlier
+    due times, which get no run, and `missed_at_ms` is the latest of them. The decision is applied
+    only if the job is still at `version`, no due time after `after_ms` has been handled, and
+    `overlap` allows the run.
     """
 
     job_id: JobId
@@ -98,7 +98,8 @@ class TaskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A node's status report for one of its tasks.
 
     `released` means that nothing of the task remains on the node. `image_checked` means that
-    `health` comes from the image's own health check, which only the node can detect.
+    `health` comes from a health check built into the image. Only the node knows whether the image
+    has such a check.
     """
 
     task_id: TaskId
@@ -117,9 +118,10 @@ class TaskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ReportTasks(msgspec.Struct, frozen=True, tag="report"):
-    """A batch of reports from the node that runs the tasks.
+    """A batch of task reports from the node that runs the tasks.
 
-    Reports about unknown tasks or other nodes' tasks, and invalid state transitions, are ignored.
+    A report is ignored if its task is unknown or belongs to another node, or if the state
+    transition is invalid.
     """
 
     node_id: NodeId

@@ -12,9 +12,9 @@ from cube.model.storage.stored_values import StoredKind
 class StoreVersion(msgspec.Struct, frozen=True, tag="store"):
     """A command to store a new version of a secret or config.
 
-    For a secret, `data` is sealed and equal values have equal `fingerprint`s. `size_bytes` is the
-    size of the plain value. `expected_version` works as in SubmitJob. The job named `except_job` is
-    not redeployed, because it is about to be submitted and gets the value then.
+    For a secret, `data` is encrypted, and equal values have the same `fingerprint`. `size_bytes` is
+    the size of the plaintext. `expected_version` works as in SubmitJob. The job named `except_job`
+    is not redeployed, because it is about to be submitted and will get the new value at that point.
     """
 
     kind: StoredKind
@@ -37,7 +37,7 @@ class RemoveStored(msgspec.Struct, frozen=True, tag="unstore"):
 
 
 class OwnSecret(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A sealed secret for Cube's internal use. See StoreVersion."""
+    """An encrypted secret for Cube's internal use. See StoreVersion."""
 
     name: str
     data: bytes
@@ -51,9 +51,9 @@ class OwnSecret(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class AdvanceCertificate(msgspec.Struct, frozen=True, tag="cert"):
     """The leader's update on the progress of obtaining a site's certificate.
 
-    `secrets` can hold a new cert/NAME, the ACME account and the pending order. `challenges` are
-    (token, response) pairs to add. When the order ends, its secret and all challenges are removed.
-    The command is rejected if a user has set cert/NAME.
+    `secrets` can contain a new cert/NAME secret, the ACME account and the pending ACME order.
+    `challenges` are (token, response) pairs to add. When the order ends, its secret and all
+    challenges are removed. The command is rejected if a user has set cert/NAME.
     """
 
     term: int
@@ -72,8 +72,9 @@ class ForgetCertificates(msgspec.Struct, frozen=True, tag="cert_forget"):
 class PushImage(msgspec.Struct, frozen=True, tag="image"):
     """A command to record an image whose blobs are all stored on nodes.
 
-    With an empty tag, the image is known only by its digest. Its time and actor come from the log
-    entry. `keep` is how many images the repository retains besides those that jobs or tags need.
+    If the tag is empty, the image is known only by its digest. The time of the push and the actor
+    come from the log entry. `keep` is the number of images that the repository retains in addition
+    to those needed by jobs or tags.
     """
 
     repository: str

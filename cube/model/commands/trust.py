@@ -49,7 +49,10 @@ class CreateJoinToken(msgspec.Struct, frozen=True, tag="join_token_create"):
 
 
 class UseJoinToken(msgspec.Struct, frozen=True, tag="join_token_use"):
-    """A node's use of a join token to get a certificate. Repeated use by one node counts once."""
+    """A record that a node used a join token to get a certificate.
+
+    Repeated use by the same node counts only once.
+    """
 
     hash: bytes
     node_id: NodeId
@@ -75,7 +78,10 @@ class CreateToken(msgspec.Struct, frozen=True, tag="token_create"):
 
 
 class KeepTokenKey(msgspec.Struct, frozen=True, tag="token_keep_key"):
-    """A command to store the key of a token that predates token keys, when the key is first needed."""
+    """A command to store the key of an API token that was created before tokens had keys.
+
+    The command is sent when the key is first needed.
+    """
 
     id: str
     key: bytes
@@ -86,15 +92,15 @@ class RemoveToken(msgspec.Struct, frozen=True, tag="token_remove"):
 
 
 class InstallGossipKey(msgspec.Struct, frozen=True, tag="key_install"):
-    """The first step of a gossip key rotation, after which nodes accept the key but do not use it."""
+    """The first step of a gossip key rotation. Nodes start accepting the new key but do not use it."""
 
     key: GossipKey
 
 
 class UseGossipKey(msgspec.Struct, frozen=True, tag="key_use"):
-    """The second step of a gossip key rotation, in which all nodes start sealing with the key.
+    """The second step of a gossip key rotation. All nodes start encrypting with the new key.
 
-    It is proposed once every live node has the key.
+    The command is proposed once every live node has the key.
     """
 
     id: str
@@ -110,11 +116,12 @@ class RemoveGossipKey(msgspec.Struct, frozen=True, tag="key_remove"):
 
 
 class BeginCaRotation(msgspec.Struct, frozen=True, tag="ca_begin"):
-    """A command to start rotating to a new CA and to the cluster key that seals `ca_key_sealed`.
+    """A command to start rotating to a new CA and a new cluster key.
 
-    From then on, new nodes cannot join with the old CA or an earlier join token. `replaces` is the
-    key id of an unfinished rotation whose new key was lost; if it is empty, no rotation may be in
-    progress.
+    `ca_key_sealed` is encrypted with the new cluster key. Once the rotation has started, new nodes
+    cannot join with the old CA or an earlier join token. `replaces` is the key id of an unfinished
+    rotation whose new key was lost. If `replaces` is empty, the command is valid only when no
+    rotation is in progress.
     """
 
     ca_certificate_pem: str

@@ -7,12 +7,12 @@ from typing import assert_never
 from cube.model.job import CheckSpec, CheckType, DriverName
 from cube.model.task import TaskPort
 
-DESCRIPTION_CHARS_MAX = 80  # enough of a path or command to find it in the job file
+DESCRIPTION_CHARS_MAX = 80  # long enough for users to find the path or command in the job file
 _SHELLS = frozenset({"sh", "/bin/sh", "bash", "/bin/bash"})
 
 
 def target_of(port: TaskPort, driver: str) -> int:
-    """Return the port number as the task's program sees it, which is the one users know."""
+    """Return the port number that the task's program listens on, since users know that number."""
     return port.target if port.target and driver != DriverName.PROCESS else port.host
 
 

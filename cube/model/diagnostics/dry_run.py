@@ -46,9 +46,9 @@ class Move(msgspec.Struct, frozen=True):
 class JobEffect(msgspec.Struct, frozen=True):
     """The predicted effect of a command on one job.
 
-    `groups` has the groups with changes or unplaced slots. `moves` is sorted by group and slot.
-    `displaced` counts the slots that had a task and end up unplaced. `fails` is the reason why the
-    rollout would fail, if any; the other fields ignore the resulting rollback.
+    `groups` contains the groups with changes or unplaced slots. `moves` is sorted by group and
+    slot. `displaced` counts the slots that had a task and end up unplaced. If the rollout would
+    fail, `fails` gives the reason. The other fields ignore the resulting rollback.
     """
 
     job: str

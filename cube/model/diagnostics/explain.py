@@ -38,17 +38,19 @@ class ExplanationKind(enum.StrEnum):
     FLAPPING = "flapping"  # the task is running but has failed recently
     MEMORY = "memory"  # the task is running, but some of its processes were OOM-killed
     STOPPED = "stopped"  # stopped on request
-    NETWORK = "network"  # running but unreachable from other tasks; has no slots
+    # the tasks are running but unreachable from other tasks; the explanation lists no slots
+    NETWORK = "network"
     CERTIFICATE = "certificate"  # a site's certificate is overdue
-    # The job is in its desired state, but only because its newest version failed. Has no slots.
+    # The job is in its desired state, but only because its newest version failed and was rolled
+    # back. The explanation lists no slots.
     ROLLED_BACK = "rolled_back"
 
 
 class Reason(msgspec.Struct, frozen=True):
     """One cause of a problem, with human-readable `need` and `have` values.
 
-    `code` is an Obstacle for a node, the driver's error code for a task, or another code such as
-    depends_on, backoff, avoided or volume.
+    For a node, `code` is an Obstacle. For a task, it is the driver's error code. Other codes
+    include depends_on, backoff, avoided and volume.
     """
 
     code: str

@@ -23,8 +23,8 @@ class ImageVerdict(msgspec.Struct, frozen=True, kw_only=True):
 class OutputVerdict(msgspec.Struct, frozen=True, kw_only=True):
     """The decision on whether the leftovers of a finished task can be removed.
 
-    They are removable once the cluster has forgotten the task. Until then, `keep` gives the reason
-    to keep them and `name` is the task's name.
+    The leftovers can be removed once the task is no longer in the cluster state. Until then, `keep`
+    gives the reason to keep them and `name` is the task's name.
     """
 
     driver: str
@@ -42,11 +42,11 @@ class DiskRoom(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Waste(msgspec.Struct, frozen=True, kw_only=True):
-    """All images and task leftovers on a node, each with a verdict.
+    """All images and task leftovers on a node, each with a decision on whether it can be removed.
 
-    `path` is the image directory, and `room` is None if it is on another machine. The node removes
-    images automatically while less than `room_wanted_bytes` is free. `problems` has messages about
-    anything that could not be inspected.
+    `path` is the image directory. `room` is None if that directory is on another machine. The node
+    removes images automatically while less than `room_wanted_bytes` is free. `problems` has
+    messages about anything that could not be inspected.
     """
 
     images: tuple[ImageVerdict, ...] = ()

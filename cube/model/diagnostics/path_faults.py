@@ -16,7 +16,10 @@ WARNINGS_MAX = 3
 
 
 class PathFault(msgspec.Struct, frozen=True):
-    """A node whose tasks are cut off from the network. `remedy` starts with the node to fix."""
+    """A node whose tasks are cut off from the network.
+
+    The `remedy` text begins by naming the node that needs fixing.
+    """
 
     node: Node
     summary: str
@@ -24,16 +27,17 @@ class PathFault(msgspec.Struct, frozen=True):
 
 
 def answers_probes(state: ClusterState, node: Node) -> bool:
-    """Return True if the node should answer probes, so that a missing reply indicates a fault."""
+    """Return True if the node is expected to answer probes, so a missing reply indicates a fault."""
     is_up = node.status is NodeStatus.READY and not node.restarting_until_ms
     return is_up and node.facts.mesh.path is not None and in_mesh(state.settings, node)
 
 
 def path_faults(state: ClusterState) -> list[PathFault]:
-    """Return the nodes that are most likely at fault, the likeliest first.
+    """Return the nodes that are probably at fault, most likely first.
 
-    Both ends report a broken path. It is attributed to the end whose own resolver fails, else to the end
-    with a suspicious firewall, else to the end with more broken paths.
+    The nodes at both ends of a broken path report it. The fault is attributed to the node whose own
+    resolver fails. Failing that, it is attributed to the node with a suspicious firewall, and
+    finally to the node with more broken paths.
     """
     nodes = {node.number: node for node in state.nodes.values() if answers_probes(state, node)}
     reports = {number: node.facts.mesh.path or PathReport() for number, node in nodes.items()}

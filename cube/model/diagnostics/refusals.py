@@ -1,11 +1,12 @@
-"""Classify the drivers' start error codes by whether they are transient and what fixes them."""
+"""Classify the errors that drivers report when starting a task, by cause and by remedy."""
 
 from __future__ import annotations
 
 PORT_TAKEN = "port_taken"
 
-# Known transient errors. The start is retried indefinitely with backoff and does not count as a
-# failure. All other errors do count, so that a task that can never start is not retried forever.
+# Known transient errors. The start is retried indefinitely with backoff, and the error does not
+# count as a task failure. All other errors do count. Otherwise, a task that can never start would
+# be retried forever.
 TRANSIENT = frozenset(
     {
         PORT_TAKEN,

@@ -1,4 +1,4 @@
-"""The limitations of an agent without root, shown at startup so that they come as no surprise."""
+"""The limitations of an agent that does not run as root, which are shown at startup."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Warn about job settings that are valid but that this release does not fully honour.
+"""Warn about job settings that are valid but not fully supported by this release.
 
 Each warning names the setting's path, so nothing is ignored silently. There is one table row per
 key; delete the row once the key is fully supported.
@@ -13,7 +13,7 @@ from cube.model.parsing.tree_reader import join
 from cube.model.storage.volumes import shared_by
 from cube.model.units import listed
 
-# Only the top-level domains commonly used for APIs, because almost any word is one nowadays.
+# Almost any word is a top-level domain nowadays, so only those commonly used for APIs are listed.
 _TOP_LEVEL_DOMAINS = frozenset(
     {"ai", "app", "cloud", "co", "com", "dev", "edu", "gov", "info", "io", "me", "net", "org", "sh"}
 )
@@ -73,7 +73,7 @@ def _hidden_domains(spec: JobSpec) -> list[str]:
 
 
 def _unshared_volumes(spec: JobSpec) -> list[str]:
-    """Warn if several groups mount the same unshared volume, and so may get separate copies."""
+    """Warn if several groups mount the same unshared volume, since they may get separate copies."""
     found: list[str] = []
     first: dict[str, str] = {}
     for name, group in spec.groups.items():

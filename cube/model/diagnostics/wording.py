@@ -1,8 +1,8 @@
-"""Reword messages that are stored in the replicated state before they are displayed.
+"""Reword messages from the replicated state for display.
 
-The messages that `apply` writes (rejections, and messages of tasks, runs and deployments) are data,
-and agents of different releases must write identical bytes. The stored text therefore never
-changes.
+`apply` writes rejection messages and the messages of tasks, runs and deployments. These are part of
+the state, so agents of different releases must write identical bytes. The stored text therefore
+never changes.
 """
 
 from __future__ import annotations

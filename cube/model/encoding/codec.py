@@ -29,7 +29,8 @@ def encode(value: object) -> bytes:
 def encode_map_head(length: int) -> bytes:
     """Return the version byte and header for a map or struct with `length` fields.
 
-    Follow it with the names and values from encode_part() to encode a large value incrementally.
+    To encode a large value incrementally, follow this header with the names and values, each
+    encoded with encode_part().
     """
     return bytes((FORMAT_VERSION,)) + struct.pack(">BH", 0xDE, length)
 

@@ -1,7 +1,8 @@
 """A canonical form of model values that is the same in every release.
 
-Fields are identified by name, and those at their default are omitted. A release with an additional,
-unused field therefore computes the same digests, and the same sizes for decisions in apply.
+Fields are identified by name, and fields with their default value are omitted. Adding an unused
+field in a new release therefore changes neither the digests nor the sizes on which apply() bases
+its decisions.
 """
 
 from __future__ import annotations

@@ -111,7 +111,10 @@ def encode_head(header: SavedHeader) -> bytes:
 
 
 def head_bytes(prefix: bytes) -> int:
-    """Return the length of the file's head, given its first PREFIX_BYTES. May raise BadPacket."""
+    """Return the file offset at which the state starts. May raise BadPacket.
+
+    The offset is computed from the first PREFIX_BYTES bytes of the file.
+    """
     if len(prefix) < PREFIX_BYTES or prefix[: len(MAGIC)] != MAGIC:
         raise BadPacket("not a saved state of this release")
     _, _, length = _PREFIX.unpack_from(prefix)

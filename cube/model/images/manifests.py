@@ -27,8 +27,9 @@ _CONFIGS = frozenset(
 _SCHEMA_1 = re.compile(r"application/vnd\.docker\.distribution\.manifest\.v1\+(json|prettyjws)")
 _PLATFORM = re.compile(r"[a-z0-9][a-z0-9._-]{0,31}(/[a-z0-9][a-z0-9._-]{0,31}){1,2}")
 _UNKNOWN = "unknown/unknown"  # the platform of attestations, which are listed alongside the images
-MANIFEST_BYTES_MAX = 4 << 20  # the minimum that the distribution specification requires
-SIZE_BYTES_MAX = 1 << 50  # anything larger is an error or an attack; sums cannot overflow
+MANIFEST_BYTES_MAX = 4 << 20  # the smallest size limit that the distribution specification allows
+# Anything larger is an error or an attack. The limit also keeps sums of sizes from overflowing.
+SIZE_BYTES_MAX = 1 << 50
 
 
 class Platform(msgspec.Struct, frozen=True):
@@ -45,7 +46,10 @@ class Platform(msgspec.Struct, frozen=True):
 
 
 class Descriptor(msgspec.Struct, frozen=True, rename="camel"):
-    """A reference to a blob or manifest. If `urls` is set, it may be available only at those URLs."""
+    """A reference to a blob or manifest.
+
+    If `urls` is set, the content may be available only at those URLs.
+    """
 
     digest: str
     size: int
@@ -61,9 +65,9 @@ class Descriptor(msgspec.Struct, frozen=True, rename="camel"):
 class Manifest(msgspec.Struct, frozen=True):
     """A parsed image manifest or index.
 
-    An index has `manifests`; an image has `blobs`, its configuration and layers without duplicates.
-    `subject` is the digest that it refers to, such as the image that it signs. `artifact_type` is
-    the type shown in referrers lists.
+    An index has `manifests`. An image has `blobs`, which lists its configuration and layers without
+    duplicates. `subject` is the digest of another manifest that this one refers to; for a
+    signature, that is the signed image. `artifact_type` is the type shown in referrers lists.
     """
 
     media_type: str

@@ -71,8 +71,9 @@ def repository(canonical_name: str) -> str:
 class ImageSeen(msgspec.Struct, frozen=True, kw_only=True):
     """An image as listed by a container engine.
 
-    `names` are its tags and digests in the engine's format. `users` are all containers that use it,
-    including stopped and non-Cube ones. `is_base` means that other images are built on it.
+    `names` lists the image's tags and digests in the engine's format. `users` lists all containers
+    that use the image, including stopped and non-Cube containers. `is_base` means that other images
+    are built on this image.
     """
 
     id: str

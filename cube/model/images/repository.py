@@ -23,7 +23,8 @@ IMAGES_MAX = 1_000  # per repository, whether or not jobs use them
 TAGS_MAX = 1_000  # per repository; the oldest tags are evicted
 REFERRERS_MAX = 500  # signatures and similar artifacts per repository; the oldest are evicted
 BLOBS_MAX = 2_000  # per image; enough for 20 platforms with 100 layers each
-BLOBS_IN_ALL_MAX = 200_000  # across all images; this adds 15 MB to each state snapshot
+# across all images; at this limit, blobs add 15 MB to each state snapshot
+BLOBS_IN_ALL_MAX = 200_000
 MEDIA_TYPE_CHARS_MAX = 255  # RFC 6838 allows 127 characters each for type and subtype
 PLATFORMS_MAX = 100  # per image
 PLATFORM_CHARS_MAX = 100
@@ -39,9 +40,10 @@ class Blob(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class PushedImage(msgspec.Struct, frozen=True, kw_only=True):
     """An image that was pushed to the cluster, identified by its manifest's `digest`.
 
-    `blobs` lists all of its blobs including the manifest, deduplicated and sorted by digest.
-    `platforms` has entries such as linux/amd64, if known. `subject` is the digest of an image that
-    this one refers to, for example as its signature. Writer: apply.
+    `blobs` lists all of the image's blobs including the manifest, deduplicated and sorted by
+    digest. `platforms` has entries such as linux/amd64, if known. `subject` is the digest of
+    another image that this one refers to; for a signature, that is the signed image. Only apply()
+    writes this record.
     """
 
     digest: str
@@ -133,7 +135,10 @@ def short(digest: str) -> str:
 
 
 def split(image: str) -> tuple[str, str]:
-    """Split an image into its name and its digest or tag, which is empty if it has neither."""
+    """Split an image reference into its name and its digest or tag.
+
+    The second part is empty if the reference has neither.
+    """
     name, _, digest = image.partition("@")
     head, slash, last = name.rpartition("/")
     last, _, tag = last.partition(":")
@@ -143,7 +148,8 @@ def split(image: str) -> tuple[str, str]:
 def split_own(image: str) -> tuple[str, str] | None:
     """Return the (repository, digest or tag) that `image` would have in the cluster's registry.
 
-    Return None if it can only be an external image, as with an explicit `docker.io/` prefix.
+    Return None if `image` can only be external, for example if it has an explicit `docker.io/`
+    prefix.
     """
     name, reference = split(image)
     if name.startswith((f"{DEFAULT_REGISTRY}/", f"index.{DEFAULT_REGISTRY}/")):

@@ -1,8 +1,9 @@
 """Compute addresses on the task network from the cluster's range. See docs/network.md.
 
-The range is a /14, such as 10.212.0.0/14. Its first half has one /24 per node number, in which `.0`
-is for the path probe, `.1` is the gateway and `.2` to `.254` are for tasks. The third quarter has
-one address per service, that is, per group of each job. The last quarter is unused.
+The range is a /14, such as 10.212.0.0/14. Its first half has one /24 per node number. In each /24,
+`.0` is for the path probe, `.1` is the gateway and `.2` to `.254` are for tasks. The third quarter
+of the range has one address per service (a service is one group of a job). The last quarter is
+unused.
 """
 
 from __future__ import annotations
@@ -24,14 +25,14 @@ GATEWAY_NUMBER = 1
 DOMAIN = "cube"  # DNS suffix for names between tasks, as in db.shop.cube
 ALIASES_MAX = 16  # per group
 NETWORKS_MAX = 16  # per group
-UNREACHABLE_MAX = 8  # nodes per PathReport
-PORTS_TAKEN_MAX = 64  # port conflicts that one node reports
+UNREACHABLE_MAX = 8  # maximum number of nodes in a PathReport
+PORTS_TAKEN_MAX = 64  # maximum number of port conflicts that a node reports
 
 
 class MeshKind(enum.StrEnum):
     """How a node takes part in the task network.
 
-    With `engine`, its tasks use the local engine's networks and cannot reach other nodes.
+    With `engine`, the node's tasks use the local engine's networks and cannot reach other nodes.
     """
 
     KERNEL = "kernel"
@@ -72,9 +73,9 @@ class PathReport(msgspec.Struct, frozen=True):
 class Mesh(msgspec.Struct, frozen=True):
     """A node's self-reported status in the task network.
 
-    `public_key` is its WireGuard key in base64. `ports_taken` has the port_key of up to
-    PORTS_TAKEN_MAX published ports that this node cannot serve because another program uses them.
-    `port_users` names those programs, in the same order.
+    `public_key` is the node's WireGuard key in base64. `ports_taken` lists the published ports that
+    the node cannot serve because other programs use them. It has at most PORTS_TAKEN_MAX entries,
+    each a port_key. `port_users` names those programs, in the same order.
     """
 
     kind: MeshKind = MeshKind.NONE
@@ -139,7 +140,10 @@ def services_network(range_: str) -> str:
 
 
 def first_service_number(job: str, group: str) -> int:
-    """Return the first service number to try, hashed so that a job usually keeps its address."""
+    """Return the first service number to try.
+
+    The number is derived from a hash, so a job usually gets the same address each time.
+    """
     return zlib.crc32(f"{job}/{group}".encode()) % SERVICE_NUMBER_MAX + 1
 
 
@@ -150,5 +154,8 @@ def _address_at(range_: str, offset: int) -> str:
 
 @functools.lru_cache(maxsize=len(RANGES))
 def _base_address(range_: str) -> int:
-    """Return the range's first address as an integer, cached because one plan needs thousands."""
+    """Return the range's first address as an integer.
+
+    The result is cached, because a single plan can compute thousands of addresses.
+    """
     return int(ipaddress.IPv4Address(range_.partition("/")[0]))

@@ -15,7 +15,7 @@ CHALLENGE_LIFETIME_MS = 600_000  # much longer than a CA needs to validate a cha
 CHALLENGES_MAX = 16  # orders run one at a time and have one or two challenges each
 TOKEN_CHARS_MAX = 256
 ANSWER_CHARS_MAX = 512
-CERTIFICATES_MAX = 1_000  # host names; same as the limit on secrets
+CERTIFICATES_MAX = 1_000  # maximum number of host names; same as the limit on secrets
 NAME_CHARS_MAX = 253
 CA_CHARS_MAX = 32_768  # enough for a few certificates
 
@@ -56,7 +56,8 @@ class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
     from_ms: int = 0
     until_ms: int = 0
     authority: str = ""
-    thefts: int = 0  # counts key thefts, so that orders started before a theft are rejected
+    # number of times the key was stolen; used to reject orders that started before a theft
+    thefts: int = 0
 
 
 class Challenge(msgspec.Struct, frozen=True):

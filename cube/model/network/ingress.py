@@ -26,7 +26,7 @@ HTTP_PORT, HTTPS_PORT = 80, 443
 # Directories in the proxy's container for the agent's read-only files and for the admin socket (see
 # sites.adapters.caddy).
 DIRECTORY, ADMIN_DIRECTORY = "/run/cube", "/run/cube-admin"
-PROXY_UID = 69_999  # above human and systemd accounts, below the accounts of process tasks
+PROXY_UID = 69_999  # above the uids of human and systemd accounts, and below those of process tasks
 CONFIG_FILE, SOCKET = "caddy.json", "admin.sock"
 CHALLENGES = "challenges"  # subdirectory with one answer file per pending ACME challenge
 
@@ -41,13 +41,14 @@ class IngressSettings(msgspec.Struct, frozen=True):
         """Return the image reference to use in the proxy's job.
 
         A name without a slash always resolves to Docker Hub, even if an image of that name was
-        pushed to the cluster, because the proxy holds the sites' private keys.
+        pushed to the cluster. This keeps a pushed image from gaining access to the sites' private
+        keys, which the proxy holds.
         """
         return self.image if "/" in self.image else f"{DEFAULT_REGISTRY}/library/{self.image}"
 
 
 class SiteName(NamedTuple):
-    """A site's host and path. The path is empty, or has a leading slash and no trailing one."""
+    """A site's host and path. The path is either empty or has a leading but no trailing slash."""
 
     host: str
     path: str
@@ -63,7 +64,10 @@ def site_name(text: str) -> SiteName:
 
 
 def sites_of(spec: JobSpec) -> dict[SiteName, str]:
-    """Map each site to the group that serves it. The first group by name wins a conflict."""
+    """Map each site to the group that serves it.
+
+    If several groups claim a site, the group whose name sorts first wins.
+    """
     groups_by_site: dict[SiteName, str] = {}
     for name in sorted(spec.groups):
         for text in spec.groups[name].ingress:
@@ -74,7 +78,8 @@ def sites_of(spec: JobSpec) -> dict[SiteName, str]:
 def site_port(group: GroupSpec) -> str:
     """Return the name of the port that serves the group's sites.
 
-    This is `http` or the only TCP port. Return an empty string if there is no such port.
+    This is the port named `http`, or else the group's only TCP port. Return an empty string if
+    there is no such port.
     """
     ports = [name for name, port in group.ports.items() if port.protocol is Protocol.TCP]
     if "http" in ports:
@@ -104,9 +109,10 @@ def ingress_job(image: str) -> JobSpec:
 
 
 def is_private_port(group: GroupSpec, name: str) -> bool:
-    """Return whether the host port that Cube picks for this port is meant for health checks only.
+    """Return True if the host port that Cube assigns to this port is only for health checks.
 
-    Clients of a site or a published port must not find a second way in, around HTTPS or a firewall rule.
+    Otherwise, clients of a site or a published port could use the host port to bypass HTTPS or a
+    firewall rule.
     """
     port = group.ports.get(name)
     if port is None or port.host or port.address:

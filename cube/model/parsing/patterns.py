@@ -1,7 +1,7 @@
 """Evaluate the regular expressions of `matches` constraints with RE2, which runs in linear time.
 
-This is the only module that evaluates user-supplied patterns. Python's `re` can take years on
-thirty characters and blocks all threads while it runs.
+This is the only module that evaluates user-supplied patterns. Python's `re` can take years to match
+a 30-character string, and blocks all threads while it runs.
 """
 
 from __future__ import annotations
@@ -14,7 +14,8 @@ VALUE_CHARS_MAX = 256  # attribute values are truncated to this; names and label
 # Memory limit for one compiled pattern. It allows about 600 instructions; typical patterns have 5
 # to 100. Matching a node id then takes up to 0.3 ms, compared to 5 ms with RE2's default of 8 MiB.
 PATTERN_BYTES_MAX = 8 << 10
-STEPS_MAX = 500  # total per job, since the leader matches 300 nodes on its event loop
+# Total pattern size per job. The leader matches the patterns against 300 nodes on its event loop.
+STEPS_MAX = 500
 PATTERN_CACHE_SIZE = 1024  # compiled patterns
 # each pattern is matched once per value, however often the scheduler runs
 MATCH_CACHE_SIZE = 16_384
@@ -40,7 +41,10 @@ def found_in(pattern: str, value: str) -> bool:
 
 
 def pattern_error(pattern: str) -> str:
-    """Return why the pattern is invalid, as the predicate of a sentence, or an empty string."""
+    """Return the reason why the pattern is invalid, or an empty string if it is valid.
+
+    The reason is worded to follow the subject of a sentence.
+    """
     compiled = _compiled(pattern)
     return compiled if isinstance(compiled, str) else ""
 

@@ -1,8 +1,9 @@
-"""Read and validate a parsed TOML or JSON tree, collecting all errors. The reads define the schema.
+"""Read and validate a parsed TOML or JSON tree, collecting all errors.
 
-A Table wraps one dict. Each read registers its key, so close() knows all valid keys and can suggest
-one for a misspelled key. A failed read records an error and returns the default. Callers continue,
-and check ok() before comparing two values, so that one mistake causes only one error.
+There is no separate schema. A Table wraps one dict and remembers each key that is read. close()
+therefore knows all valid keys and can suggest a correction for a misspelled key. A failed read
+records an error and returns the default, so the caller can continue. Callers check ok() before
+comparing two values, so that one mistake causes only one error.
 """
 
 from __future__ import annotations
@@ -23,8 +24,10 @@ ERRORS_MAX = 200  # per file, so that the response to a malicious file stays sma
 INTEGER_MAX = (1 << 63) - 1  # the largest integer that the codec and all engines support
 NUMBER_END = 10**INT_DIGITS_MAX - 1  # tree_text clamps larger numbers to this value
 LINE_CHARS_MAX = 4096  # default length limit for a string
-NAME_HINTS_MAX = 8  # errors per file that get a hint about a misspelled user-defined name
-# equals the limit on groups per job; longer lists are searched only near the name
+# maximum number of errors per file that get a "did you mean" hint for a user-defined name
+NAME_HINTS_MAX = 8
+# Equal to the limit on groups per job. In longer lists, only the name's alphabetical neighbours are
+# searched.
 NAME_SEARCH_WINDOW = 64
 KEY_CHARS_SHOWN = 80
 VALUE_CHARS_SHOWN = 40
@@ -48,8 +51,8 @@ class Errors:
     def near(self, name: str, names: Iterable[str], prefix: str = "") -> str:
         """Return a "did you mean" hint for a user-defined name, or an empty string.
 
-        Only the first NEAR_MAX calls search, because a search among long, similar names takes 0.1
-        s.
+        Only the first NAME_HINTS_MAX calls search for a hint, because a search among long, similar
+        names takes 0.1 s.
         """
         self._hint_count += 1
         return (
@@ -137,7 +140,10 @@ def as_text(value: object) -> str | None:
 
 
 class Table:
-    """A reader for one table of the tree. A non-table value is an error and reads as empty."""
+    """A reader for one table of the tree.
+
+    If the value is not a table, an error is recorded and the value is treated as an empty table.
+    """
 
     def __init__(self, errors: Errors, path: str, tree: object) -> None:
         self.errors = errors
@@ -169,7 +175,7 @@ class Table:
         return self._tree.get(key) is not None
 
     def ok(self, *keys: str) -> bool:
-        """Return True if none of the keys has an error, so that their values can be compared."""
+        """Return True if none of the keys has an error, in which case their values can be compared."""
         return self._failed.isdisjoint(keys)
 
     def error(self, key: str, problem: str, hint: str = "") -> None:
@@ -213,7 +219,10 @@ class Table:
         accepted: str = "",
         chars_max: int = LINE_CHARS_MAX,
     ) -> str:
-        """Read a single line of text that matches `pattern`. `accepted` describes it for errors."""
+        """Read a single line of text that matches `pattern`.
+
+        `accepted` describes the valid values in error messages.
+        """
         value = self.raw(key)
         if value is None:
             if required:

@@ -1,7 +1,7 @@
 """Parse TOML and JSON bytes into plain dicts and lists, raising only BadConfig on failure.
 
 The standard parsers assume trusted files, but this input comes from the network. This module
-therefore limits its size, nesting depth and number of digits.
+therefore limits the input's size, nesting depth and number of digits.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from cube.model.errors import BadConfig, ConfigError
 FILE = "(file)"  # the path of an error that concerns the file as a whole
 # twice the limit on an encoded spec, to allow for comments and whitespace
 TEXT_BYTES_MAX = 512 * 1024
-KEY_PARTS_MAX = 32  # tomllib is quadratic in the parts of a dotted key (8,000 parts take 0.6 s)
+# tomllib takes quadratic time in the number of parts of a dotted key (8,000 parts take 0.6 s)
+KEY_PARTS_MAX = 32
 # These limits bound tomllib's run time: up to 25 µs per dot, 10 µs per value or line, and 1 µs per
 # digit (while blocking other threads). The largest valid job stays below them.
 DOTS_MAX = 20_000
@@ -26,9 +27,9 @@ INT_DIGITS_MAX = 40  # every quantity fits in 19 digits; Python rejects integers
 PROBLEM_CHARS_MAX = 300
 
 # Matches a TOML string or comment, even an unterminated one. Removing the matches leaves only the
-# structure. Each alternative always succeeds after its opening character, because a late failure
-# would backtrack and restart at the next quote. With backtracking, half a megabyte of `\"` took
-# hours.
+# document's structure. Every alternative must succeed once its opening character has matched.
+# Otherwise the search would backtrack and restart at the next quote, which took hours on half a
+# megabyte of `\"`.
 _TOML_OPAQUE = re.compile(
     r'"""(?:[^"\\]|\\.|"(?!""))*(?:"{3,5})?'
     r"|'''(?:[^']|'(?!''))*(?:'{3,5})?"
@@ -81,8 +82,9 @@ def _check_structure(text: str) -> None:
 def json_tree(data: bytes) -> object:
     """Parse a JSON document. Raise BadConfig with the line and column of a syntax error.
 
-    Objects with duplicate keys are returned as RepeatedKeys, and NaN and infinities as floats. The
-    code that reads the tree rejects them, because it knows their path.
+    Objects with duplicate keys are returned as RepeatedKeys, and NaN and infinities as floats.
+    These values are rejected later, when the tree is read, so that the error can include their
+    path.
     """
     text = decoded(data)
     try:
@@ -123,7 +125,7 @@ def _object(pairs: list[tuple[str, object]]) -> dict[str, object]:
 
 
 def limited_int(digits: str) -> int:
-    """Parse an integer, clamping one with too many digits to a value outside every valid range."""
+    """Parse an integer. If it has too many digits, return a value outside every valid range."""
     if len(digits) > INT_DIGITS_MAX:  # keep the sign
         digits = ("-" if digits.startswith("-") else "") + "9" * INT_DIGITS_MAX
     return int(digits)

@@ -1,7 +1,7 @@
-"""List the external resources that a job spec refers to, as cube.model.security.apps names.
+"""List the external resources that a job spec refers to, as `KIND=VALUE` names (see apps.py).
 
-tests/unit/statemachine/test_apps.py fails if a new spec field is neither read here nor listed there
-as harmless.
+Every new spec field must either be handled here or be listed as harmless in
+tests/unit/statemachine/test_apps.py. Otherwise that test fails.
 """
 
 from __future__ import annotations
@@ -19,8 +19,9 @@ from cube.model.security.privileges import required_privileges
 from cube.model.storage.stored_values import refs_of
 
 PRIORITY_MAX = 50  # the default; a higher priority preempts the tasks of other jobs
-# These registries need no grant. Nodes trust a registry's answer that a job may pull an image, so a
-# registry run by the application could unlock any image cached on a node.
+# Applications can use these registries without a grant. Other registries need one, because nodes
+# trust a registry when it says that a job may pull an image. An application that ran its own
+# registry could therefore gain access to any image cached on a node.
 PUBLIC_REGISTRIES = frozenset(
     {
         DEFAULT_REGISTRY,
@@ -35,13 +36,14 @@ PUBLIC_REGISTRIES = frozenset(
         "registry.k8s.io",
     }
 )
-_IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{1,64}")  # Docker accepts an id prefix of even one digit
+# Docker accepts an id prefix as short as one digit
+_IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{1,64}")
 
 
 def names_in(spec: JobSpec) -> list[str]:
     """Return the names that the spec refers to, sorted.
 
-    The result includes the job's own name, and every image that could be one of the cluster's.
+    The result includes the job's own name, and every image that could be in the cluster's registry.
     """
     names = {NameKind.JOB.of(spec.name)}
     names.update(NameKind(ref.kind.value).of(ref.name) for ref in refs_of(spec))
@@ -56,9 +58,10 @@ def names_in(spec: JobSpec) -> list[str]:
 
 
 def image_aliases(spec: JobSpec) -> list[str]:
-    """Return all names that a Docker Engine treats as equal to the spec's images, sorted.
+    """Return all names that a Docker Engine treats as equivalent to the spec's images, sorted.
 
-    An image that was built on a node as `web` is also `library/web` and `docker.io/web` there.
+    For example, an image built on a node as `web` is also known on that node as `library/web` and
+    `docker.io/web`.
     """
     names: set[str] = set()
     for image in filter(None, (group.image for group in spec.groups.values())):
@@ -100,7 +103,7 @@ def _image_names(image: str) -> Iterator[str]:
     if is_registry and host not in PUBLIC_REGISTRIES:
         yield NameKind.REGISTRY.of(host)
     elif _IMAGE_ID.fullmatch(image):
-        yield NODE_IMAGES  # an id selects any image that the engine has
+        yield NODE_IMAGES  # an image id can select any image that the engine has
     own = split_own(image) if image else None
     if own is not None:
         yield NameKind.IMAGE.of(own[0])

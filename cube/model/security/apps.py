@@ -1,8 +1,9 @@
-"""Applications: which names belong to which application, and what each has been granted.
+"""Applications, the names they own and the names they have been granted.
 
-A name is written `KIND=VALUE`, such as `secret=smtp`, in the state, in the API and on the command line.
-Ownership belongs to the name and outlives the object. So the volumes, events and logs of a removed job
-do not pass to another application that picks the same name.
+A name is written `KIND=VALUE`, such as `secret=smtp`, in the state, in the API and on the command
+line. An application owns the name itself, even after the named object is removed. Another
+application therefore cannot obtain a removed job's volumes, events and logs by picking the same
+name.
 """
 
 from __future__ import annotations
@@ -15,11 +16,12 @@ import msgspec
 from cube.model.security.privileges import ALLOW_WORDS
 
 APPS_MAX = 500
-# applies to owned and granted names separately; all are in every snapshot
+# separate limits for owned and for granted names; all names are stored in every snapshot
 NAMES_PER_APP_MAX = 1_000
 VALUE_CHARS_MAX = 300  # enough for a host name with a short path
 APP_ACCEPTED = "up to 40 lower-case letters, digits and hyphens, and not cube or cube-…"
-# Values of `allow=` that only applications need. Nodes allow these features for all other jobs.
+# Values of `allow=` that only applications need. Jobs outside an application can always use these
+# features.
 APP_ALLOW_WORDS = ("bridge", "labels", "priority", "process")
 _APP = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
 _PORT = re.compile(r"[1-9][0-9]{0,4}(/udp)?")
@@ -75,11 +77,12 @@ class ChangeApp(msgspec.Struct, frozen=True, tag="app"):
 
 
 class App(msgspec.Struct, frozen=True):
-    """An application's owned names, which it may change, and granted names, which it may only use.
+    """The names that an application owns or has been granted.
 
-    All tuples are sorted. `claimed` lists the owned volumes that were taken at first use instead of
-    being assigned. A node may hold older data under such a name, which the state knows nothing
-    about.
+    An application may change objects whose names it owns, but may only use objects whose names it
+    was granted. All tuples are sorted. `claimed` lists the owned volumes that were claimed on first
+    use instead of being assigned. A node may still have older data under such a name, and the
+    cluster state has no record of that data.
     """
 
     owned: tuple[str, ...] = ()
@@ -104,20 +107,20 @@ def split_name(name: str) -> tuple[NameKind, str]:
 
 
 def is_app(app: str) -> bool:
-    """Return whether an application can have this name. Cube's own jobs begin with `cube-`."""
+    """Return True if this is a valid application name. The `cube-` prefix is for Cube's own jobs."""
     return _APP.fullmatch(app) is not None and app.partition("-")[0] != "cube"
 
 
 def has_prefix(app: str, name: str) -> bool:
-    """Return whether the name's value is the application's name, or begins with it and a separator."""
+    """Return True if the value equals the application's name or starts with it plus a separator."""
     kind, value = split_name(name)
-    # Cube's own secrets, such as cert/HOST, have a slash.
+    # The names of Cube's own secrets, such as cert/HOST, contain a slash.
     separators = "_.-/" if kind is NameKind.IMAGE else "_.-"
     return value == app or value.startswith(tuple(app + separator for separator in separators))
 
 
 def name_error(name: str, action: AppAction) -> str:
-    """Return why the action cannot take this name, or an empty string."""
+    """Return the reason why the name is invalid for this action, or an empty string."""
     kinds = OWNABLE if action in (AppAction.ASSIGN, AppAction.RELEASE) else tuple(NameKind)
     kind, _, value = name.partition("=")
     if kind not in kinds or not re.fullmatch(rf"[!-~]{{1,{VALUE_CHARS_MAX}}}", value):

@@ -9,16 +9,18 @@ from __future__ import annotations
 
 import msgspec
 
-TEXT_CHARS_MAX = 200  # per field, because the log and every node's memory hold the notes
+# per field; limited because notes are kept in the log and in every node's memory
+TEXT_CHARS_MAX = 200
 
 
 class AuditNote(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A readable record of an `action` on a `target`, free of env values, secrets and tokens.
+    """A readable record of an `action` on a `target`.
 
-    `node_id` is the node that received the request. `request_id` also appears in the API response
-    and in log lines. `outcome` is done, refused or unknown; if it is empty, the outcome and actor
-    are those of the command that carries the note. `more` counts further writes by the same actor
-    that were not recorded individually. A note without an `action` reports only that count.
+    A note never contains environment values, secrets or tokens. `node_id` is the node that received
+    the request. `request_id` also appears in the API response and in log lines. `outcome` is done,
+    refused or unknown. If `outcome` is empty, the outcome and actor are those of the command that
+    carries the note. `more` counts further writes by the same actor that were not recorded
+    individually. A note without an `action` reports only that count.
     """
 
     action: str = ""

@@ -10,7 +10,8 @@ import msgspec
 from cube.model.ids import NodeId
 
 JOIN_TOKENS_MAX = 100  # per cluster; by default a token is valid for one hour and one host
-JOIN_USES_MAX = 250  # the state stores a node id per use; larger rollouts need "any"
+# The state stores one node id per use. To add more nodes, use a token with unlimited uses ("any").
+JOIN_USES_MAX = 250
 JOIN_LIFETIME_MS = 3_600_000  # the default; enough time to set up the next host
 
 # description of a permanent token
@@ -45,7 +46,7 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def is_used_up(self) -> bool:
-        """Return True if the token now admits only nodes that have already used it."""
+        """Return True if the token has no uses left. Nodes that already used it are still admitted."""
         return self.uses is not None and len(self.used_by) >= self.uses
 
     def refusal(self, node_id: NodeId, now_ms: int) -> str:
@@ -61,8 +62,8 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, kw_only=True):
 def join_command(address: str, token: str, *, is_service: bool = False) -> str:
     """Return the shell command that joins a new host to the cluster.
 
-    The token is passed in the environment, because every user on a host can see the arguments of a
-    running agent.
+    The token is passed in the environment, because command-line arguments are visible to every user
+    on the host.
     """
     return f"CUBE_JOIN_TOKEN={token} cube agent {'install ' if is_service else ''}--join {address}"
 

@@ -2,7 +2,7 @@
 
 An operator enables each privilege by listing it in `[drivers.docker] allow` or `[drivers.process]
 allow`. The driver rejects tasks that need other privileges. The node publishes the list in the
-driver's ALLOW attribute, so that the scheduler does not place such tasks there.
+driver's ALLOW attribute, so that the scheduler does not place such tasks on the node.
 """
 
 from __future__ import annotations
@@ -20,17 +20,20 @@ ALLOW_WORDS = (
     "gpus",
     "host_namespaces",  # the host's PID, IPC, UTS, cgroup or user namespace
     "host_network",
-    "network",  # a named network, or another container's (which also needs host_network)
+    # a named network, or another container's network (the latter also needs host_network)
+    "network",
     "privileged",
     "security_opt",
     "sysctls",  # kernel parameters not in HARMLESS_SYSCTLS
     "volumes",  # volumes not created by this cluster; only the engine can identify them
 )
-# lets a root agent run tasks as user or group root, and therefore as any account
+# Lets an agent that runs as root start tasks as the root user or group. Such tasks can switch to
+# any account.
 PROCESS_ALLOW_WORDS = ("root",)
 AS_USER = "user:"  # prefix that marks an account from [drivers.process] users in a privilege list
 ANY_USER = "*"  # in `users`, matches any account except root
-USERS_DEFAULT: tuple[str, ...] = ()  # excludes even `nobody`, whose uid many containers use
+# empty by default; even `nobody` is excluded, because many containers use its uid
+USERS_DEFAULT: tuple[str, ...] = ()
 NOBODY = 65_534  # uid of `nobody` on nearly all hosts
 # The uids that a root agent assigns to tasks without a `user`. The range avoids human accounts (up
 # to 60000 on Debian, Ubuntu and Fedora), systemd's accounts (DynamicUser ends at 65519, containers
@@ -142,7 +145,7 @@ def is_named_network(mode: str) -> bool:
 
 
 def _is_partner_network(mode: str) -> bool:
-    """Return True if the mode shares the network of another group, which is checked separately."""
+    """Return True if the mode shares another group's network. That case is checked separately."""
     return mode.startswith(f"{PARTNER_MODE}:")
 
 
@@ -181,9 +184,10 @@ def account_range(text: str) -> tuple[int, int]:
 
 
 def required_process_privileges(user: str) -> tuple[str, ...]:
-    """Return the privileges needed to run a process as `user`, judging by the string alone.
+    """Return the privileges needed to run a process as `user`, without looking up the account.
 
-    The result is PROCESS_ALLOW_WORDS for root, and otherwise an entry for the account.
+    For root, the result is PROCESS_ALLOW_WORDS. For any other user, it is a `user:` entry for that
+    account.
     """
     if not user:
         return ()
@@ -205,7 +209,8 @@ def allowed_process_privileges(
 def missing_privileges(requested: Collection[str], allowed: str | None) -> tuple[str, ...]:
     """Return the requested privileges that are missing from a driver's ALLOW attribute.
 
-    `allowed` is None for an agent of an older release, in which case nothing is reported missing.
+    `allowed` is None if the agent runs an older release. In that case, no privileges are reported
+    as missing.
     """
     if allowed is None or not requested:
         return ()
@@ -219,7 +224,8 @@ def _is_allowed(privilege: str, granted: Collection[str]) -> bool:
     if not privilege.startswith(AS_USER):
         return False
     account = privilege.partition(":")[2].partition(":")[0]
-    # Ignore the group in `user:group`. Only the driver can verify that the account belongs to it.
+    # Ignore the group in `user:group`. Only the driver can verify that the account is a member of
+    # the group.
     return any(
         entry in granted for entry in (AS_USER + account, AS_USER + ANY_USER, *PROCESS_ALLOW_WORDS)
     )
@@ -237,7 +243,7 @@ def denial_message(privileges: Sequence[str], driver: str = "docker") -> str:
 
 
 def allow_setting(privileges: Sequence[str], driver: str) -> tuple[str, str]:
-    """Return the node configuration key that allows these privileges, and their quoted values."""
+    """Return the node configuration key and the quoted values that would allow these privileges."""
     users = [
         privilege.removeprefix(AS_USER) for privilege in privileges if privilege.startswith(AS_USER)
     ]

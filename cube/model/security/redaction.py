@@ -9,16 +9,17 @@ from collections.abc import Iterable, Iterator
 from urllib.parse import quote
 
 HIDDEN = "(hidden)"
-VALUE_CHARS_MIN = 4  # shorter values, such as "1", occur in every text
-FRAGMENT_CHARS = 8  # any fragment of a secret with this length is also hidden
+VALUE_CHARS_MIN = 4  # shorter values, such as "1", would match almost any text
+FRAGMENT_CHARS = 8  # fragments of a secret are also hidden if they are at least this long
 CUT_CHARS_MIN = 200  # drivers and checks never truncate text to less than this
 
 
 def hide_values(text: str, values: Iterable[bytes]) -> str:
-    """Return the text with secret values, their lines and their longer fragments hidden.
+    """Return the text with the secret values hidden.
 
-    Whitespace is ignored, because drivers change it. If the text may have been truncated, a
-    secret's prefix at the end of the text is also hidden.
+    Individual lines and long fragments of a secret are hidden too. Whitespace is ignored when
+    matching, because drivers change it. If the text may have been truncated, a secret's prefix at
+    the end of the text is also hidden.
     """
     positions = [at for at, char in enumerate(text) if not char.isspace()]
     dense = "".join(text[at] for at in positions)
@@ -40,7 +41,7 @@ def _forms(value: bytes) -> set[str]:
 
 
 def _matches(dense: str, form: str, *, may_be_cut: bool) -> Iterator[tuple[int, int]]:
-    """Yield the ranges of `dense`, a text without whitespace, that come from `form`."""
+    """Yield the ranges of `dense` that match `form` or part of it. `dense` has no whitespace."""
     whole = "".join(form.split())
     if len(whole) < VALUE_CHARS_MIN:
         return

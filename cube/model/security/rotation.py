@@ -1,8 +1,8 @@
 """Replicated state for the phased rotation of the cluster's CA and cluster key.
 
 This includes which keys and certificates each node has. The state holds everything that a new
-leader needs to continue, except the new cluster key. That key is never logged, because a removed
-node may have both a copy of the log and the old key.
+leader needs to continue, except the new cluster key. That key is never written to the Raft log,
+because a removed node may have both a copy of the log and the old key.
 """
 
 from __future__ import annotations
@@ -19,18 +19,21 @@ KEY_ID_BYTES = 4
 
 
 class RotationPhase(enum.StrEnum):
-    """A phase of a CA rotation. It starts once all registered nodes complete the previous one."""
+    """A phase of a CA rotation.
+
+    Each phase starts once all registered nodes have completed the previous phase.
+    """
 
     SPREAD = "spread"  # nodes receive the new cluster key and trust both CAs
-    RESEAL = "reseal"  # nodes seal with the new key, and all secrets are resealed
+    RESEAL = "reseal"  # nodes encrypt with the new key, and all secrets are re-encrypted
     CERTIFY = "certify"  # nodes present a certificate from the new CA
 
 
 class ResealedValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A secret's value, sealed again with the new cluster key.
+    """A secret's value, re-encrypted with the new cluster key.
 
-    `was` is the fingerprint expected in the state. If this version has a different value by then,
-    it is left unchanged.
+    `was` is the fingerprint that the stored version is expected to have. If the fingerprint differs
+    when the command is applied, the version is left unchanged.
     """
 
     name: str
@@ -43,7 +46,7 @@ class ResealedValue(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class CaRotation(msgspec.Struct, frozen=True, kw_only=True):
     """A CA rotation in progress.
 
-    `ca_key_sealed` is sealed with the new cluster key, whose id is `cluster_key_id`. `actor` and
+    `ca_key_sealed` is encrypted with the new cluster key, whose id is `cluster_key_id`. `actor` and
     `reason` record who requested the rotation and why.
     """
 
@@ -65,9 +68,9 @@ class CaRotation(msgspec.Struct, frozen=True, kw_only=True):
 class NodeKeyFacts(msgspec.Struct, frozen=True, kw_only=True):
     """The non-secret facts that a node reports about its keys.
 
-    `certificate_key` is a hash of its certificate's public key, which never changes. `ca` is the
-    ca_id() of the certificate's issuer. `cluster_keys` lists the ids of its cluster keys, starting
-    with the one used for sealing.
+    `certificate_key` is a hash of the public key in the node's certificate; this key never changes.
+    `ca` is the ca_id() of the certificate's issuer. `cluster_keys` lists the ids of the node's
+    cluster keys, starting with the key used for encryption.
     """
 
     certificate_key: str = ""

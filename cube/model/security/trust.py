@@ -1,8 +1,8 @@
 """Value types for keys, tokens and certificates. Encryption and signing live in cube.trust.
 
-Secrets are held as bytes in structs whose repr hides them. The log contains only hashes (of tokens)
-or values sealed with the cluster key (the CA's key and the gossip keys). The cluster key itself is
-never logged.
+Secrets are held as bytes in structs whose repr hides them. The Raft log contains only hashes of
+tokens and sealed keys (the CA's key and the gossip keys). A sealed value is encrypted with the
+cluster key. The cluster key itself is never written to the log.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SHARED_SECRET_CHARS_MIN = 32  # [cluster] secret_file must resist offline guessi
 SHARED_SECRET_CHARS_MAX = 1_024
 JOIN_SECRET_BYTES = 16  # 128 bits cannot be guessed through a rate-limited endpoint
 HASH_BYTES = 32  # SHA-256
-TOKEN_KEY_BYTES = 32  # Ed25519 key that verifies an API token's tickets
+TOKEN_KEY_BYTES = 32  # size of the Ed25519 key that verifies tickets signed with an API token
 TOKEN_ID_CHARS = 8  # hex digits; the id identifies a token but is not secret
 TOKENS_MAX = 1_000  # per cluster; tokens are issued to people and pipelines, not tasks
 GOSSIP_KEYS_MAX = 4  # covers the current key, the next key and the key being retired
@@ -35,8 +35,9 @@ SEALED_BYTES_MAX = 4_096  # for a sealed key; a P-256 key needs a tenth of this
 NODE_CERTIFICATE_MS = 90 * 86_400_000
 CA_CERTIFICATE_DAYS = 20 * 365
 BACKDATE_MS = 3_600_000  # more than the expected clock skew
-# The issuer's clock may be ahead and the verifier's clock behind. Do not increase this, because
-# some systems reject certificates that are valid for more than 825 days.
+# Certificates are backdated by this much, because the issuer's clock may be ahead and the
+# verifier's clock behind. Do not increase this value, because some systems reject certificates that
+# are valid for more than 825 days.
 VALID_BEFORE_ISSUE_MS = 365 * 86_400_000
 
 _JOIN_TOKEN = re.compile(r"CUBE-1-([0-9a-f]{64})-([0-9a-f]{32})")
@@ -53,7 +54,10 @@ class TokenRole(enum.StrEnum):
 
 
 class NodeRole(enum.StrEnum):
-    """The role stated in a certificate. Every agent is a node; only Raft tracks who is a voter."""
+    """The role stated in a certificate.
+
+    Every agent has the node role. Only Raft tracks which nodes are voters.
+    """
 
     NODE = "node"
 
@@ -115,7 +119,7 @@ class TrustState(msgspec.Struct, frozen=True, kw_only=True):
     join_tokens: tuple[JoinTokenRecord, ...] = ()  # non-permanent tokens, oldest first
     cluster_key_id: str = ""  # id of the current sealing key; empty for the cluster's first key
     rotation: CaRotation | None = None  # CA and cluster key rotation in progress
-    # previous CA; a holder of its key may still present certificates from it
+    # the previous CA; anyone who has its key may still present certificates signed by it
     former_ca_pem: str = ""
 
     def __repr__(self) -> str:
@@ -130,7 +134,10 @@ class TrustState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def admits_nodes(self) -> bool:
-        """Return False while some node might not yet trust the CA that must certify new nodes."""
+        """Return True if new nodes can join.
+
+        During a CA rotation, new nodes cannot join until all existing nodes trust the new CA.
+        """
         return self.rotation is None or self.rotation.phase is RotationPhase.CERTIFY
 
     @property
@@ -141,7 +148,10 @@ class TrustState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def outgoing_ca_pem(self) -> str:
-        """Return the CA that no longer certifies new nodes, or an empty string if there is none."""
+        """Return the CA that is being retired, or an empty string if there is none.
+
+        This CA no longer signs certificates for new nodes.
+        """
         return self.former_ca_pem if self.rotation is None else self.ca_certificate_pem
 
     def is_removed(self, node_id: NodeId) -> bool:
@@ -201,22 +211,25 @@ class NodeCertificate(msgspec.Struct, frozen=True, kw_only=True):
     not_after_ms: int
 
     def renew_at_ms(self) -> int:
-        """Return the midpoint of the certificate's life, which leaves time to notice failed renewals."""
+        """Return the time to renew the certificate, which is halfway through its lifetime.
+
+        This leaves time to notice failed renewals.
+        """
         return self.not_after_ms - NODE_CERTIFICATE_MS // 2
 
     def is_issued_in_future(self, now_ms: int) -> bool:
-        """Return True if the certificate was issued by a clock that was ahead.
+        """Return True if the issuer's clock was ahead when the certificate was issued.
 
-        Such a certificate may not be valid yet, and it expires too late.
+        Such a certificate may not be valid yet, and it expires later than it should.
         """
         return now_ms < self.not_after_ms - NODE_CERTIFICATE_MS - BACKDATE_MS
 
 
 class JoinToken(msgspec.Struct, frozen=True):
-    """The token that an operator copies to a new host so that it can join.
+    """The token that an operator copies to a new host so that the host can join the cluster.
 
-    `fingerprint` is the hex SHA-256 of the CA's DER encoding, and is verified before `secret` is
-    sent.
+    `fingerprint` is the hex SHA-256 of the CA's DER encoding. The new host verifies the fingerprint
+    before sending `secret`.
     """
 
     fingerprint: str

@@ -1,13 +1,13 @@
 """Secrets and configs that are copied into a volume, where the task may change them.
 
-This is how a writable `./dir` or `./file` of a compose file reaches a node. The copy goes into the
-volume that is mounted at `copy_to`. If that is the file's own target, the volume holds only that
-file.
+This is how a writable `./dir` or `./file` mount in a Compose file reaches a node. The copy is
+written to the volume that is mounted at `copy_to`. If `copy_to` is the file's own target, the
+volume holds only that file.
 
 Before each start, the driver does a three-way comparison of the job's file, the file in the volume,
-and the *base*, which is the content that it last copied. `cube run` does the same to prompt about
-conflicts. A manifest in the volume holds the digests of the bases. Tasks can modify the manifest,
-so it is untrusted.
+and the *base*. The base is the content that the driver last copied. `cube run` does the same
+comparison so that it can ask the user about conflicts. A manifest in the volume holds the digests
+of the bases. Tasks can modify the manifest, so it is untrusted.
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ import msgspec
 from cube.model.job import MOUNTS_MAX, MountSpec, MountType
 from cube.model.storage.volumes import plain_path
 
-# A single file is bind-mounted by its host path. A task that mounted the same volume as a directory
-# could replace the file with a link to any host path, so volume names with this suffix are
-# reserved.
+# Volume names with this suffix are reserved for single files, which are bind-mounted by their host
+# path. If a task could mount such a volume as a directory, it could replace the file with a link to
+# any host path.
 FILE_VOLUME_SUFFIX = ".cube-file"
 SINGLE_FILE = "file"  # name of the only file in a single-file volume
 # Single-file volumes are also mounted read-only under this path, so that `docker volume prune` sees
@@ -37,12 +37,16 @@ FILE_BYTES_MAX = 4 << 20  # a file that has grown beyond this is never replaced
 class CopyStep(enum.Enum):
     KEEP = "keep"
     WRITE = "write"
-    CONFLICT = "conflict"  # write, and keep the task's version under another name
+    CONFLICT = "conflict"  # write the job's file, and keep the task's version under another name
     DELETE = "delete"
 
 
 def copy_step(base: object, present: object, wanted: object) -> CopyStep:
-    """Decide what to do with one file. Each argument identifies contents, or is None for no file."""
+    """Decide what to do with one file.
+
+    Each argument identifies the contents of one version of the file, or is None if that version
+    does not exist.
+    """
     if wanted in (base, present):
         return CopyStep.KEEP
     if wanted is None:
@@ -63,7 +67,7 @@ def is_file_volume(mount: MountSpec) -> bool:
 
 
 def name_in(volume: MountSpec, target: str) -> str:
-    """Return the path, relative to the volume, of the copy that the task sees at `target`."""
+    """Return the volume-relative path of the file that the task sees at `target`."""
     if is_file_volume(volume):
         return SINGLE_FILE
     return plain_path(target).removeprefix(f"{plain_path(volume.target)}/")
@@ -86,7 +90,7 @@ def backup_name(name: str, digest: str) -> str:
 
 
 def parse_manifest(data: bytes | None) -> dict[str, str]:
-    """Return the manifest's digests by file name, dropping names that escape the volume."""
+    """Return the manifest's digests by file name, ignoring names that point outside the volume."""
     try:
         digests = msgspec.json.decode(data or b"{}", type=dict[str, str])
     except (msgspec.MsgspecError, ValueError):

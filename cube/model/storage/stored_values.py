@@ -1,7 +1,7 @@
 """Secrets and configs, which users store in the cluster and jobs reference by name.
 
-Each value is an immutable version. A secret's value is sealed with the cluster key before it enters
-a command.
+Each value is stored as an immutable version. A secret's value is encrypted with the cluster key
+before it is put in a command.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class StoredRef(msgspec.Struct, frozen=True, order=True):
 
     @property
     def key(self) -> str:
-        """Return the `KIND/NAME` key used in maps. It is unambiguous because kinds have no slash."""
+        """Return the `KIND/NAME` key used in maps. It is unambiguous because a kind never has a slash."""
         return f"{self.kind.value}/{self.name}"
 
     def __str__(self) -> str:
@@ -56,7 +56,10 @@ KIND_OF_MOUNT = {MountType.SECRET: StoredKind.SECRET, MountType.CONFIG: StoredKi
 
 
 def refs_in_tasks(group: GroupSpec) -> Iterator[StoredRef]:
-    """Yield the secrets and configs that the group's tasks start with, in order and with repeats."""
+    """Yield the secrets and configs that are given to the group's tasks, in order.
+
+    Duplicates are not removed.
+    """
     for value in group.env.values():
         if isinstance(value, SecretRef):
             yield StoredRef(StoredKind.SECRET, value.secret)
@@ -67,9 +70,10 @@ def refs_in_tasks(group: GroupSpec) -> Iterator[StoredRef]:
 
 
 def refs_of(spec: JobSpec) -> dict[StoredRef, bool]:
-    """Return the secrets and configs that the job uses, sorted.
+    """Return the secrets and configs that the job uses, as a sorted mapping.
 
-    Each maps to True if tasks are started with it, and to False if it is only a registry login.
+    The value is True if the item is given to tasks, and False if it is used only as a registry
+    login.
     """
     refs: dict[StoredRef, bool] = {}
     for group in spec.groups.values():
@@ -82,11 +86,15 @@ def refs_of(spec: JobSpec) -> dict[StoredRef, bool]:
 
 SECRET_BYTES_MAX = 64 << 10
 SEALED_BYTES_MAX = SECRET_BYTES_MAX + 64  # includes the encryption envelope
-CONFIG_BYTES_MAX = 512 << 10  # half the size limit of a log entry; dashboards reach 100 KiB
+# half the size limit of a log entry; dashboard definitions can reach 100 KiB
+CONFIG_BYTES_MAX = 512 << 10
 NAMES_MAX = 1_000  # per kind and cluster
-STORE_BYTES_MAX = 16 << 20  # total of all versions, which are part of every snapshot
+# total size of all versions; limited because every snapshot contains them
+STORE_BYTES_MAX = 16 << 20
 VERSIONS_KEPT = 5  # newest versions to keep, in addition to those used by job versions
-JOBS_MAX_EACH = 1_000  # jobs per secret or config; one log entry creates a new version of each
+# Maximum number of jobs that use one secret or config. When the value changes, a single log entry
+# creates a new version of each job.
+JOBS_MAX_EACH = 1_000
 FINGERPRINT_BYTES = 32
 MANUAL, FROM_FILES = "manual", "files"  # set by `cube secret set`, or with a job's files
 
@@ -94,9 +102,10 @@ MANUAL, FROM_FILES = "manual", "files"  # set by `cube secret set`, or with a jo
 class StoredVersion(msgspec.Struct, frozen=True, kw_only=True):
     """One immutable version of a secret or config.
 
-    `data` is the value, sealed in the case of a secret. A secret's `fingerprint` is equal for equal
-    values under one name, and reveals nothing without the cluster key. It is empty for configs.
-    `former_fingerprint` uses the previous cluster key, while some nodes may still use that key.
+    `data` is the value, which is encrypted for a secret. Versions of the same secret have the same
+    `fingerprint` if their values are equal. The fingerprint reveals nothing without the cluster
+    key, and is empty for configs. `former_fingerprint` is computed with the previous cluster key,
+    and is kept while some nodes may still use that key.
 
     `is_ordered` means that Cube created the version and may replace it; Cube never replaces a
     user's value. `origin` is `MANUAL` or FROM_FILES, or empty for a version stored by an older
@@ -121,8 +130,8 @@ class StoredVersion(msgspec.Struct, frozen=True, kw_only=True):
 class Stored(msgspec.Struct, frozen=True, kw_only=True):
     """A secret or config with its versions, written by the manager.
 
-    `versions` is ascending and never empty. The version numbers of a removed name are not reused
-    while a job version still refers to one.
+    `versions` is in ascending order and never empty. After a secret or config is removed, its
+    version numbers are not reused as long as a job version refers to any of them.
     """
 
     kind: StoredKind

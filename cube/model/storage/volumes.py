@@ -53,9 +53,10 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class RelocateVolume(msgspec.Struct, frozen=True, tag="relocate_volume"):
-    """A command that moves the record of a lost or retired volume from `node_id` to `to`.
+    """A command that moves the record of a lost or retired volume to another node.
 
-    If `to` is empty, the volume is forgotten, and the next task that mounts it gets an empty one.
+    The record moves from the node `node_id` to the node `to`. If `to` is empty, the record is
+    deleted, and the next task that mounts the volume gets an empty volume.
     """
 
     name: str
@@ -103,7 +104,10 @@ _COMMON_HOST_PATHS = re.compile(r"/|/(dev|proc|sys)(/.*)?|/.*\.sock")
 
 
 def plain_path(path: str) -> str:
-    """Normalise an absolute path, so that `//srv/./data/` becomes `/srv/data`. Keep other names."""
+    """Normalise an absolute path, so that `//srv/./data/` becomes `/srv/data`.
+
+    A name that is not an absolute path is returned unchanged.
+    """
     if not path.startswith("/"):
         return path
     return "/" + "/".join(part for part in path.split("/") if part not in ("", "."))
@@ -118,9 +122,9 @@ def shared_by(group: GroupSpec) -> tuple[str, ...]:
 
 
 def shared_with(spec: JobSpec, group: GroupSpec) -> list[str]:
-    """Return the shared volumes that must be on one node with those of the group, including its own.
+    """Return the group's shared volumes and all others that must be on the same node.
 
-    If one group mounts A and B, and another mounts B and C, all three must be together.
+    If one group mounts A and B, and another mounts B and C, all three must be on one node.
     """
     volumes = dict.fromkeys(shared_by(group))
     others = [

@@ -40,8 +40,8 @@ class JoinTokenView(msgspec.Struct, frozen=True, kw_only=True):
     """A join token without its secret.
 
     `status` is valid, expired or used_up. `uses` is null if any number of nodes may join. `used_by`
-    lists the nodes that used the token, oldest first, by name, or by id if they are not in the
-    cluster.
+    lists the names of the nodes that used the token, oldest first. A node that is not in the
+    cluster is listed by its id.
     """
 
     id: str
@@ -74,9 +74,10 @@ class JoinTokenMade(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SignInCode(msgspec.Struct, frozen=True):
-    """A code that signs in one browser at the issuing node within `expires_in` seconds.
+    """A code that lets one browser sign in to the node that issued it.
 
-    `code` is empty if the cluster does not require tokens.
+    The code is valid for `expires_in` seconds. `code` is empty if the cluster does not require
+    tokens.
     """
 
     code: str

@@ -18,7 +18,10 @@ class Page(msgspec.Struct, Generic[Item], frozen=True):
 
 
 class ProblemError(msgspec.Struct, frozen=True):
-    """One of several errors in a request. `path` is `pointer` in the notation of job files."""
+    """One of several errors in a request.
+
+    `pointer` locates the error, and `path` gives the same location in job file notation.
+    """
 
     pointer: str
     detail: str
@@ -27,7 +30,7 @@ class ProblemError(msgspec.Struct, frozen=True):
 
 
 class ProblemView(msgspec.Struct, frozen=True, kw_only=True):
-    """An RFC 9457 error response. `leader` and `candidates` appear only for the relevant codes."""
+    """An RFC 9457 error response. Only some error codes include `leader` and `candidates`."""
 
     type: str
     title: str

@@ -6,7 +6,7 @@ import msgspec
 
 
 class AppView(msgspec.Struct, frozen=True):
-    """An application with the names that it owns and those that it was granted, as KIND=NAME."""
+    """An application, with the names that it owns or was granted, each written as KIND=NAME."""
 
     name: str
     owned: tuple[str, ...]

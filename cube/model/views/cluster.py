@@ -12,7 +12,7 @@ class NodeIdentity(msgspec.Struct, frozen=True):
 
 
 class LeaderView(msgspec.Struct, frozen=True):
-    """The current leader. `id` is null while its address belongs to no registered node."""
+    """The current leader. `id` is null until a node with the leader's address has registered."""
 
     id: str | None
     name: str
@@ -80,10 +80,10 @@ class KeyRotation(msgspec.Struct, frozen=True):
 class RaftMemberView(msgspec.Struct, frozen=True, kw_only=True):
     """A Raft member, whose `role` is leader, voter or learner.
 
-    `lag` is the number of log entries that it lacks, and `caught_up` is true if it is close enough
-    to lead or vote. `silent_s` is the time since its last response. These three fields come from
-    the leader, so they are null if no leader is known or the leader has not yet heard from this
-    member.
+    `lag` is the number of log entries that the member lacks. `caught_up` is true if the lag is
+    small enough for the member to lead or vote. `silent_s` is the time since its last response.
+    These three fields come from the leader, so they are null if no leader is known or the leader
+    has not yet heard from this member.
     """
 
     id: str | None
@@ -124,12 +124,13 @@ class GossipMemberView(msgspec.Struct, frozen=True, kw_only=True):
 class SettingsView(msgspec.Struct, frozen=True):
     """Cluster-wide settings.
 
-    `policy` is the default for groups that set none. The `finished_*` fields control which ended
-    tasks are kept (model.cluster.ClusterSettings), with durations in text form. `network` enables
-    the network between tasks, and `network_range` is empty until it has first been enabled.
-    `network_transport` is wireguard or plain (model.network.addressing.Transport). `ingress_image`
-    is the image of the proxy that serves sites. The other `ingress_*` fields configure site
-    certificates (model.network.certificates.CertificateSettings).
+    `policy` is the default for groups that do not set a policy. The `finished_*` fields control
+    which ended tasks are kept (see model.cluster.ClusterSettings); their durations are strings.
+    `network` enables the network between tasks. `network_range` is empty if that network has never
+    been enabled. `network_transport` is wireguard or plain (see
+    model.network.addressing.Transport). `ingress_image` is the image of the proxy that serves
+    sites. The other `ingress_*` fields configure site certificates (see
+    model.network.certificates.CertificateSettings).
     """
 
     policy: str
@@ -160,8 +161,9 @@ class SettingsChanged(msgspec.Struct, frozen=True):
 class RebalanceMoveView(msgspec.Struct, frozen=True):
     """A task move that would improve the cluster's balance.
 
-    `crowding` is the decrease in the sum of the squared counts of the group's tasks per zone or
-    node. `use` is the decrease in the sum of the squared CPU and memory shares.
+    Imbalance is measured as a sum of squares. `crowding` is how much the move reduces that sum for
+    the number of the group's tasks per zone or node. `use` is how much it reduces that sum for the
+    shares of CPU and memory in use.
     """
 
     task: str
@@ -199,10 +201,10 @@ class WaitedFor(msgspec.Struct, frozen=True):
 class CaView(msgspec.Struct, frozen=True, kw_only=True):
     """The CA that identifies this cluster's nodes, and the progress of its rotation.
 
-    `certificates` holds the trusted certificates as PEM, newest first. `phase` is spread, reseal or
-    certify during a rotation, and otherwise empty. `waiting` lists the nodes that have not
-    completed the phase, `secrets` counts the values still sealed with the old key, and `nodes`
-    lists all nodes that receive the new keys.
+    `certificates` holds the trusted certificates as PEM, newest first. `phase` is `spread`,
+    `reseal` or `certify` during a rotation, and is empty otherwise. `waiting` lists the nodes that
+    have not completed the phase. `secrets` counts the values that are still encrypted with the old
+    key. `nodes` lists all nodes that receive the new keys.
     """
 
     id: str

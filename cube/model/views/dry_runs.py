@@ -16,7 +16,7 @@ class ChangeView(msgspec.Struct, frozen=True):
 
 
 class GroupEffectView(msgspec.Struct, frozen=True):
-    """The number of a group's slots affected in each way. Each slot is counted at most once.
+    """Counts of a group's slots by how a change affects them. No slot is counted twice.
 
     See cube.model.diagnostics.dry_run.GroupEffect.
     """
@@ -68,9 +68,9 @@ class JobPlanView(msgspec.Struct, frozen=True, kw_only=True):
     """The predicted result of submitting a job.
 
     `version` is the job's current version, or 0 for a new job. `changed` is true if submitting
-    would create a version or start a stopped job. `others` lists other affected jobs. `fails`
-    explains why the rollout would eventually fail and what would happen then, or is empty. `cut`
-    explains why the prediction is incomplete, or is empty.
+    would create a version or start a stopped job. `others` lists other affected jobs. If the
+    rollout would eventually fail, `fails` explains why and what would happen next. If the
+    prediction is incomplete, `cut` explains why.
     """
 
     name: str

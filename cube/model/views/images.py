@@ -20,8 +20,8 @@ class ImageUserView(msgspec.Struct, frozen=True, kw_only=True):
 class ImageView(msgspec.Struct, frozen=True, kw_only=True):
     """An image in a repository.
 
-    `size_bytes` is the total of its blobs, some of which other images may share. `nodes` names the
-    nodes that store all its blobs, or is null if that is unknown.
+    `size_bytes` is the total size of the image's blobs, including blobs shared with other images.
+    `nodes` lists the nodes that store all of the blobs, or is null if they are unknown.
     """
 
     repository: str
@@ -55,7 +55,7 @@ class ImageRemoved(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class TagsView(msgspec.Struct, frozen=True):
-    """The current registry digest of each of a job's image tags, or why the lookup failed."""
+    """The registry's current digest for each of a job's image tags, or the error from the lookup."""
 
     job: str
     digests: dict[str, str] = {}

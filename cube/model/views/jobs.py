@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-# A job in the structure of a job file. cube.jobfile.keys defines its keys.
+# A job with the same structure as a job file. cube.jobfile.keys defines its keys.
 JobTree = Annotated[
     dict[str, object], msgspec.Meta(extra_json_schema={"$ref": "#/components/schemas/Job"})
 ]
@@ -15,10 +15,11 @@ JobTree = Annotated[
 class GroupCounts(msgspec.Struct, frozen=True):
     """The number of a group's slots in each status. See cube.api.slots.
 
-    Counting slots keeps a start-first rollout from counting twice. A `pending` slot is wanted but
-    not running, completed or failed. In a `failed` slot, the newest task failed and has not been
-    replaced. A `completed` slot is a finished batch slot. `out_of_memory` counts running slots in
-    which the kernel has killed processes within the last hour.
+    Slots are counted instead of tasks, because a slot can have two tasks during a start-first
+    rollout. A `pending` slot needs a task but is not running, completed or failed. In a `failed`
+    slot, the newest task failed and has not been replaced. A `completed` slot is a finished batch
+    slot. `out_of_memory` counts running slots in which the kernel has killed processes within the
+    last hour.
     """
 
     count: int
@@ -33,9 +34,9 @@ class GroupCounts(msgspec.Struct, frozen=True):
 class RunView(msgspec.Struct, frozen=True, kw_only=True):
     """A run of a cron job.
 
-    If `run` is null, the entry stands for `count` consecutive scheduled times without a run, the
-    latest at `scheduled_at`. `completed` and `failed` count the run's tasks when it finished.
-    `trigger` is `schedule` or `hand`.
+    If `run` is null, the entry represents `count` consecutive scheduled times at which no run
+    started, and `scheduled_at` is the last of those times. `completed` and `failed` are the task
+    counts at the end of the run. `trigger` is `schedule`, or `hand` for a manual run.
     """
 
     run: int | None
@@ -96,10 +97,10 @@ class JobValid(msgspec.Struct, frozen=True, kw_only=True):
 class JobVersionView(msgspec.Struct, frozen=True):
     """One version of a job.
 
-    `stable` is true if the version was healthy at full count, which makes it a rollback target.
-    `uses` maps `secret/NAME` and `config/NAME` to the version used, where 0 means the newest at the
-    time of use. `reason` explains a version that was created automatically. `by` is the description
-    of the actor's token.
+    `stable` is true if all of the version's tasks were healthy, which makes it a rollback target.
+    `uses` maps each `secret/NAME` and `config/NAME` to the version used, where 0 means the newest
+    at the time of use. If the version was created automatically, `reason` explains why. `by` is the
+    description of the submitter's token.
     """
 
     version: int
@@ -116,9 +117,9 @@ class JobVersionView(msgspec.Struct, frozen=True):
 class DeploymentGroupView(msgspec.Struct, frozen=True, kw_only=True):
     """A group's progress in a deployment, counted in slots.
 
-    `placed` slots have a task of this version, and `healthy` counts those that are serving. In
-    `unhealthy` slots, that task has failed or is failing its checks. `promoted` is false while the
-    deployment waits for canaries or for manual promotion.
+    `placed` counts the slots that have a task of this version. Of these slots, `healthy` counts
+    those whose task is serving, and `unhealthy` counts those whose task has failed or is failing
+    its checks. `promoted` is false while the deployment waits for canaries or for manual promotion.
     """
 
     desired: int

@@ -8,8 +8,8 @@ import msgspec
 class GcImageView(msgspec.Struct, frozen=True, kw_only=True):
     """An image on a node.
 
-    `size_bytes` includes data shared with other images. `keep` is the reason for keeping the image,
-    or null if it can be or has been removed.
+    `size_bytes` includes data shared with other images. `keep` is the reason for keeping the image.
+    It is null if the image is removable or has been removed.
     """
 
     id: str
@@ -20,7 +20,7 @@ class GcImageView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GcOutputView(msgspec.Struct, frozen=True, kw_only=True):
-    """The data left by a finished task. `task` is its name, or null if no longer known."""
+    """The data left by a finished task. `task` is the task's name, or null if no longer known."""
 
     driver: str
     task_id: str
@@ -32,8 +32,8 @@ class GcOutputView(msgspec.Struct, frozen=True, kw_only=True):
 class GcDiskView(msgspec.Struct, frozen=True, kw_only=True):
     """The disk that holds a node's images.
 
-    The node removes images automatically while less than `wanted_free_bytes` is free. Null disables
-    this.
+    The node removes images automatically while free space is below `wanted_free_bytes`. If that
+    field is null, automatic removal is disabled.
     """
 
     path: str

@@ -73,7 +73,10 @@ class NodeChanged(msgspec.Struct, frozen=True):
 
 
 class NodeStatsView(msgspec.Struct, frozen=True, kw_only=True):
-    """Statistics of all tasks running on a node. `failed` gives the error for each task without data."""
+    """Statistics of all tasks running on a node.
+
+    `failed` gives the error for each task whose statistics could not be read.
+    """
 
     id: str
     name: str
@@ -82,10 +85,10 @@ class NodeStatsView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeDebugView(msgspec.Struct, frozen=True, kw_only=True):
-    """One node's view of the cluster for a bug report, since nodes may disagree during failures.
+    """One node's view of the cluster, for a bug report.
 
-    `status`, `raft` and `metrics` are the responses of /v1/status, /v1/raft and /metrics. `log`
-    holds the last lines of the agent's log.
+    Nodes may disagree during failures. `status`, `raft` and `metrics` are the responses from
+    /v1/status, /v1/raft and /metrics. `log` holds the last lines of the agent's log.
     """
 
     id: str

@@ -6,7 +6,7 @@ import msgspec
 
 
 class EndpointView(msgspec.Struct, frozen=True):
-    """A task that serves a service. `address` is HOST:PORT, or only HOST if there is no port."""
+    """A task that backs a service. `address` is HOST:PORT, or only HOST if there is no port."""
 
     task_id: str
     task: str
@@ -33,9 +33,9 @@ class AnswerView(msgspec.Struct, frozen=True):
     """An address at which a port can be reached from outside the cluster.
 
     `url` is http://HOST:PORT/, or HOST:PORT if the port is not meant for browsers. If
-    `is_everywhere` is true, all nodes except those in `missing` serve the port. Otherwise only
-    `node` does, which is empty if all nodes share one host. `is_local` means that only programs on
-    that host can connect.
+    `is_everywhere` is true, all nodes except those in `missing` serve the port. Otherwise only the
+    node named in `node` serves it. `node` is empty if all nodes share one host. `is_local` means
+    that only programs on that host can connect.
     """
 
     url: str
@@ -46,12 +46,13 @@ class AnswerView(msgspec.Struct, frozen=True):
 
 
 class ServiceView(msgspec.Struct, frozen=True):
-    """A service and the tasks that currently serve it.
+    """A service and the tasks that currently back it.
 
-    `name` is job.group.port, or job.group for a group without ports that is reached by name. `vip`
-    is the service's address in the task network, or empty, and `target` is its port there.
-    `published` is its port on every node, or 0. `healthy` of the group's `count` tasks are serving.
-    `names` lists its names within the job, and only tasks in one of `networks` can resolve it.
+    `name` is job.group.port, or job.group for a group that has no ports and is reached by name.
+    `vip` is the service's address in the task network, if it has one, and `target` is the port at
+    that address. `published` is the port opened on every node, or 0. `count` is the group's task
+    count, and `healthy` is the number of tasks that are serving. `names` lists the service's names
+    within the job. Only tasks in one of `networks` can resolve these names.
     """
 
     name: str

@@ -15,9 +15,9 @@ class StoredVersionView(msgspec.Struct, frozen=True):
 class StoredView(msgspec.Struct, frozen=True, kw_only=True):
     """A secret or config without its value.
 
-    `size` is the newest version's size in bytes. `used_by` lists the jobs whose newest version uses
-    it. `origin` says how the newest version was set: `manual`, `files` (with a job's compose file),
-    or empty if unknown.
+    `size` is the size of its newest version in bytes. `used_by` lists the jobs that currently use
+    it. `origin` is `manual` if the newest version was set manually, `files` if it came with a job's
+    compose file, and empty if unknown.
     """
 
     name: str

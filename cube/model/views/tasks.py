@@ -6,7 +6,10 @@ import msgspec
 
 
 class TaskPortView(msgspec.Struct, frozen=True):
-    """A task's port. `address` is the only address it is bound to, or null for the task's own."""
+    """A task's port.
+
+    `address` is the only address to which the port is bound. Null means the task's own address.
+    """
 
     host: int
     target: int
@@ -25,8 +28,8 @@ class HistoryView(msgspec.Struct, frozen=True):
 class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     """A task, or a slot that has not been placed.
 
-    An unplaced slot has its name as `id`, state pending, attempt 0 and no node. Lists of tasks omit
-    `checks`.
+    For an unplaced slot, `id` is the slot's name, the state is pending, the attempt is 0 and there
+    is no node. Task lists omit `checks`.
     """
 
     id: str
@@ -110,9 +113,9 @@ class PastStatsView(msgspec.Struct, frozen=True, kw_only=True):
 class TaskStatsView(msgspec.Struct, frozen=True, kw_only=True):
     """A running task's current resource usage, and its totals since the attempt started.
 
-    `at_ms` is the node's clock and distinguishes samples. A value is null if the driver cannot
-    measure it. `earlier` holds the samples of the last ten minutes, oldest first, and is omitted
-    from responses about many tasks.
+    `at_ms` is the time of the sample on the node's clock. A value is null if the driver cannot
+    measure it. `earlier` holds the samples from the last ten minutes, oldest first. It is omitted
+    from responses that cover many tasks.
     """
 
     id: str

@@ -44,8 +44,8 @@ class VolumeRemoved(msgspec.Struct, frozen=True, kw_only=True):
 class VolumeRecovered(msgspec.Struct, frozen=True, kw_only=True):
     """The result of recovering a lost volume.
 
-    `node` now holds the data, or is null if the volume starts empty. `jobs` were waiting for the
-    volume.
+    `node` is the node that now holds the data, or null if the volume starts empty. `jobs` lists the
+    jobs that were waiting for the volume.
     """
 
     name: str

@@ -31,7 +31,7 @@ class ExplanationView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WhyView(msgspec.Struct, frozen=True):
-    """The explanations for a job's status. There are none if all tasks are in the desired state."""
+    """The explanations for a job's status. The list is empty if all tasks are in the desired state."""
 
     job: str
     status: str

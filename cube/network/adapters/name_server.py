@@ -26,7 +26,10 @@ _log = logging.getLogger(__name__)
 
 
 class AsyncNameServer:
-    """A DNS server and client. `dropped` counts queries dropped under load, which clients retry."""
+    """A DNS server and client.
+
+    `dropped` counts the queries dropped under load. Clients retry these queries.
+    """
 
     def __init__(self, port: int = PORT, resolv_conf: Path = RESOLV_CONF) -> None:
         self._port = port
@@ -170,7 +173,10 @@ class _QueryProtocol(asyncio.DatagramProtocol):
 
 
 class _Reply(asyncio.DatagramProtocol):
-    """A protocol that takes the first reply with the query's id. Others are late or forged."""
+    """A protocol that accepts the first reply with the query's id.
+
+    Any other reply is either late or forged.
+    """
 
     def __init__(self, packet: bytes) -> None:
         self._id = packet[:2]
@@ -186,7 +192,7 @@ class _Reply(asyncio.DatagramProtocol):
 
 
 async def _query_udp(server: str, packet: bytes) -> bytes:
-    """Send a UDP query from a fresh port, which an attacker must guess to forge the reply."""
+    """Send a UDP query from a new port, so that an attacker must guess the port to forge a reply."""
     transport, reply = await asyncio.get_running_loop().create_datagram_endpoint(
         lambda: _Reply(packet), remote_addr=(server, PORT)
     )

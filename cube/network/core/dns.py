@@ -1,7 +1,7 @@
-"""Parse DNS queries and build replies, as far as Cube's resolver needs (RFC 1035, RFC 6891).
+"""Parse DNS queries and build replies (RFC 1035, RFC 6891).
 
-This module does not resolve names. Packets come from untrusted containers, so any input must be
-either parsed or rejected.
+This module covers only the parts of DNS that Cube's resolver needs, and does not resolve names.
+Packets come from untrusted containers, so any input must be either parsed or rejected.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ HEADER_BYTES = 12
 NAME_BYTES_MAX = 255
 LABEL_BYTES_MAX = 63  # a larger value is a compression pointer, which a question cannot contain
 UDP_BYTES = 512  # reply size limit for clients without EDNS
-# The largest UDP reply, regardless of the client's limit. It crosses any tunnel unfragmented (RFC
-# 9715).
+# Maximum size of a UDP reply, regardless of the client's limit. A reply of this size passes through
+# any tunnel unfragmented (RFC 9715).
 UDP_BYTES_MAX = 1232
 TCP_BYTES_MAX = 65_535
 ADDITIONAL_MAX = 8  # additional records per query; typically an EDNS record and perhaps a signature

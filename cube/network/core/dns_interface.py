@@ -12,14 +12,17 @@ Answer = Callable[[bytes, str, bool], Awaitable[bytes | None]]
 
 class NameServer(Protocol):
     async def listen(self, address: str, answer: Answer) -> None:
-        """Answer UDP and TCP queries on this address, instead of on any previous address.
+        """Start answering UDP and TCP queries on this address, and stop on any previous address.
 
         Raise Unavailable if the address cannot be bound.
         """
         ...
 
     async def ask(self, server: str, packet: bytes, *, is_tcp: bool) -> bytes:
-        """Send the packet to a server and return its reply, or raise Unavailable within seconds."""
+        """Send the packet to a server and return the reply.
+
+        Raise Unavailable if no reply arrives within a few seconds.
+        """
         ...
 
     def upstreams(self) -> tuple[str, ...]:

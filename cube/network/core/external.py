@@ -58,8 +58,8 @@ class ExternalAddress(msgspec.Struct, frozen=True):
     """An externally reachable address of a group's port.
 
     If `is_everywhere` is true, all nodes except those in `missing` serve the port. Otherwise only
-    `node` does, which is empty if all nodes share one host. `is_local` means that only programs on
-    that host can connect.
+    the node named in `node` serves it. `node` is empty if all nodes share one host. `is_local`
+    means that only programs on that host can connect.
     """
 
     group: str
@@ -76,7 +76,7 @@ def external_addresses(
 ) -> tuple[ExternalAddress, ...]:
     """Return the job's external addresses, sorted by group and port.
 
-    If any node's address would work, the address of the node `preferred_node` is preferred.
+    If a port is reachable on every node, the address of `preferred_node` is used where possible.
     """
     ready = sorted(
         [node for node in state.nodes.values() if node.status is NodeStatus.READY],

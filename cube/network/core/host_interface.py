@@ -1,4 +1,4 @@
-"""Interfaces to one node's part of the task network.
+"""Protocols for managing one node's part of the task network.
 
 tests/network runs the same contract tests against the fake and the real implementation.
 """
@@ -41,14 +41,15 @@ class Network(Protocol):
 
 
 class PathProbe(Protocol):
-    """An endpoint that sends like a task of this node, and answers the probes of other nodes."""
+    """An endpoint that sends probes as if it were a local task, and answers other nodes' probes."""
 
     interface: str  # the prefix of this node's interface names
 
     async def send(self, network: NodeNetwork, numbers: Collection[int]) -> None:
-        """Probe these nodes, where this node's own number stands for its resolver.
+        """Send a probe to each of the given node numbers.
 
-        Raise Unavailable if the probes cannot be sent.
+        This node's own number stands for the local resolver. Raise Unavailable if the probes cannot
+        be sent.
         """
         ...
 
@@ -57,7 +58,7 @@ class PathProbe(Protocol):
         ...
 
     async def suspected_firewall(self) -> Firewall:
-        """Return the host firewall that may be dropping packets, or raise Unavailable."""
+        """Return the host firewall that may be dropping packets. Raise Unavailable on failure."""
         ...
 
     def close(self) -> None: ...

@@ -1,13 +1,14 @@
 """Plan one job's part of the task network, from the point of view of one node.
 
-A port's number on the service address is its `target`, else `host`, else `publish`. If none is set,
-each task has its own number, which SRV records provide. `by_port` covers processes, containers that
-predate the network, and tasks of a version that listens on another port. It takes precedence over
-`endpoints`.
+On the service address, a port's number is the first of `target`, `host` and `publish` that is set.
+If none is set, each task has its own number, which SRV records provide. `by_port` covers processes,
+containers started before the network was enabled, and tasks whose version listens on another port.
+It takes precedence over `endpoints`.
 
-Load is spread evenly without hashing. Endpoints are ordered by task id and rotated by the node's
-number times the number of leftover slots. Summed over all nodes, slot counts of tasks then differ
-by at most one.
+Load is spread evenly without hashing. Each node fills a fixed number of load-balancing slots with
+the endpoints, ordered by task id. When the slots do not divide evenly, the order is rotated by the
+node's number times the remainder. Across all nodes, any two tasks' slot counts then differ by at
+most one.
 
 Each group with sites shares a separate network with the proxies, so these groups stay isolated from
 each other.
@@ -44,7 +45,10 @@ _HEALTHY, _WANTED, _LEAVING = range(3)
 
 
 class MeshNode(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """A node in the task network, as seen by the planning node. `prefix` starts its task addresses."""
+    """A node in the task network, as seen by the planning node.
+
+    `prefix` is the common prefix of the addresses of the node's tasks.
+    """
 
     number: int
     gateway: str
@@ -57,8 +61,8 @@ class MeshNode(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 class JobPart(msgspec.Struct, frozen=True, gc=False):
     """One job's part of a NodeNetwork.
 
-    `nodes` holds the nodes that run the job's tasks, and a change to any of them invalidates the
-    part. `published` is keyed by port_key.
+    `nodes` holds the nodes that run the job's tasks. If any of these nodes changes, the part must
+    be recomputed. `published` is keyed by port_key.
     """
 
     nodes: frozenset[NodeId]
@@ -90,9 +94,9 @@ def part_of(
     places: dict[NodeId, MeshNode],
     extra_networks: tuple[str, ...] = (),
 ) -> JobPart:
-    """Plan the network for `family`, which is a job followed by its runs.
+    """Plan the network for `family`, which holds a job followed by its cron runs.
 
-    `extra_networks` lists extra networks that all of the job's groups join.
+    All of the job's groups also join the networks in `extra_networks`.
     """
     job = family[0]
     by_group: dict[str, list[Task]] = {name: [] for name in sorted(job.spec.groups)}
@@ -132,14 +136,17 @@ def names_of(job: Job, groups: Iterable[str]) -> dict[str, tuple[str, ...]]:
 
 
 def ingress_network(job: str, group: str) -> str:
-    """Return the name of the group's private network with the proxies, which users cannot join."""
+    """Return the name of the private network between the group and the proxies.
+
+    Users cannot join this network.
+    """
     return f"{job}.{group}/{INGRESS_JOB}"
 
 
 def replaced_spec(job: Job) -> JobSpec:
-    """Return the spec that still serves during a rollout, or the newest spec if there is none.
+    """Return the spec that a rollout is replacing, or the newest spec if there is no such spec.
 
-    Groups that the newest version drops keep serving until that version is healthy.
+    Groups that were removed in the newest version keep serving until that version is healthy.
     """
     newest = job.deployment
     if newest is None or newest.status is DeploymentStatus.SUCCESSFUL:
@@ -153,7 +160,7 @@ def networks_of(job: Job, group: GroupSpec) -> tuple[str, ...]:
 
 
 def preferred_backends(backends: list[_Backend]) -> list[_Backend]:
-    """Return the backends on unsuspected nodes, or all backends if there are none."""
+    """Return the backends whose nodes gossip does not suspect, or all backends if none qualify."""
     trusted = [backend for backend in backends if backend.place.is_trusted]
     return trusted or backends
 
@@ -229,8 +236,9 @@ class _JobPartBuilder:
         for port in task.ports:
             host_port = HostPort(port.protocol, port.host, Endpoint(address, port.target))
             if port.address:
-                # Tasks have no IPv6, so a port at ::1 is served at the IPv4 address of localhost.
-                # Release 0.2.0 accepted a trailing bracket, which is a syntax error in the rules.
+                # Tasks have no IPv6, so a port at ::1 is served at 127.0.0.1. Release 0.2.0
+                # accepted addresses with a trailing bracket, which would be a syntax error in the
+                # rules.
                 at = "127.0.0.1" if ":" in port.address else port.address.removesuffix("]")
                 self._loopback_ports.append(msgspec.structs.replace(host_port, address=at))
             else:
@@ -286,8 +294,8 @@ class _JobPartBuilder:
     def _publish(self, group: GroupSpec, backends: list[_Backend], *, is_leaving: bool) -> None:
         """Add the group's published ports.
 
-        `is_leaving` means that the job's newest version drops the group. Until its tasks stop, they
-        serve alongside those of the group that now owns the port.
+        `is_leaving` means that the group was removed in the job's newest version. Until its tasks
+        stop, they serve alongside the tasks of the group that now owns the port.
         """
         near = [
             backend for backend in backends if backend.place.is_near and backend.place.is_trusted
@@ -306,7 +314,7 @@ class _JobPartBuilder:
                     self._published[key] = PublishedPort(port.protocol, port.publish, endpoints)
 
     def _rotate(self, endpoints: list[Endpoint]) -> tuple[Endpoint, ...]:
-        """Rotate the endpoints by node, so that leftover slots even out across the cluster."""
+        """Rotate the endpoints by node number, so that load is spread evenly across the cluster."""
         count = len(endpoints)
         first = self._node_number * (slot_count(count) % count) % count if count else 0
         return (*endpoints[first:], *endpoints[:first])
@@ -326,7 +334,7 @@ class _JobPartBuilder:
 
 
 def _backends_with_port(backends: list[_Backend], name: str) -> list[tuple[_Backend, TaskPort]]:
-    """Return each backend that exposes the named port to other hosts, paired with that port.
+    """Return a (backend, port) pair for each backend that exposes the named port to other hosts.
 
     Tasks of an older version may lack the port, and a port that the engine bound to loopback is
     reachable only on its host.

@@ -79,7 +79,7 @@ class NameTable:
         self._range = (_address_to_int(network.range.partition("/")[0]) or 0) >> _RANGE_BITS
         self._entries: dict[tuple[JobId, str], _Entry] = {}
         self._own: dict[JobId, dict[str, _Entry]] = {}
-        # the first of two jobs with one name wins; the other is deleted
+        # if two jobs share a name, the first is used, because the second has been deleted
         self._jobs: dict[str, JobId] = {}
         self._by_address: dict[str, _Entry] = {}
         for service in network.services:
@@ -177,7 +177,7 @@ class _Records(msgspec.Struct, frozen=True, gc=False):
     is_there: bool = True  # False if the service exists but this slot or port does not
 
     def of_kind(self, kind: int) -> Sequence[bytes]:
-        """Return the records of a type, or none for an unsupported type such as AAAA.
+        """Return the records of this type, or no records for an unsupported type such as AAAA.
 
         An error reply would make musl ignore the name's other records.
         """
@@ -191,7 +191,7 @@ class _Records(msgspec.Struct, frozen=True, gc=False):
 
 
 def _lookup(get: Callable[[str], _Entry | None], name: str) -> _Records | None:
-    """Look up a service name with `get`, allowing for a `tasks`, slot or SRV prefix."""
+    """Look up a service name using `get`. The name may have a `tasks`, slot or SRV prefix."""
     entry = get(name)
     if entry is not None:
         return _Records(entry.networks, entry.addresses)

@@ -1,8 +1,8 @@
 """Derive one node's task network configuration from the cluster's state, without any I/O.
 
-Backends are not stored. A task is a backend if it is serving and should keep running; tasks on a
-node that is down are lost and do not serve. The names, networks and ports in a job file apply to
-all of a group's tasks at once, regardless of their version.
+Backends are computed, not stored. A task is a backend if it is serving and should keep running.
+Tasks on a node that is down count as lost, so they are not backends. The names, networks and ports
+in a job file apply to all of a group's tasks at once, regardless of each task's version.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Planner:
     def plan(
         self, state: ClusterState, suspects: frozenset[NodeId] = _NO_SUSPECTS
     ) -> NodeNetwork | None:
-        """Return the node's plan, which is the identical object if nothing relevant has changed."""
+        """Return the node's plan. If nothing relevant has changed, return the same object as before."""
         inputs = (state.settings.network, state.nodes, state.jobs, state.tasks, suspects)
         if are_same(self._last_inputs, inputs):
             return self._last
@@ -207,7 +207,7 @@ def ingress_networks(jobs: immutables.Map[JobId, Job]) -> tuple[str, ...]:
 
 
 def families(jobs: immutables.Map[JobId, Job]) -> list[tuple[Job, ...]]:
-    """Return each job grouped with its cron runs, which users think of as one job.
+    """Return each job together with its cron runs, since users think of them as a single job.
 
     The result is sorted by name. A live job precedes a deleted job with the same name.
     """

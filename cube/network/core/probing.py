@@ -11,7 +11,10 @@ MISSES_MIN = 3  # consecutive unanswered rounds before a path is reported
 
 
 def next_targets(peers: Sequence[int], misses: Mapping[int, int], turn: int) -> set[int]:
-    """Return the node numbers to probe: those that missed the last round, plus a rotating few."""
+    """Return the numbers of the nodes to probe.
+
+    These are the nodes that did not reply in the last round, plus a few others in rotation.
+    """
     retries = [number for number in peers if number in misses][:UNREACHABLE_MAX]
     first = turn * PEERS_PER_ROUND
     count = min(PEERS_PER_ROUND, len(peers))
@@ -21,7 +24,7 @@ def next_targets(peers: Sequence[int], misses: Mapping[int, int], turn: int) -> 
 def count_misses(
     misses: Mapping[int, int], probed: Collection[int], answered: Collection[int]
 ) -> dict[int, int]:
-    """Return the consecutive misses of each node after one more round."""
+    """Return each node's count of consecutive unanswered probes, updated for the latest round."""
     return {number: misses.get(number, 0) + 1 for number in probed if number not in answered}
 
 

@@ -22,13 +22,13 @@ NODES_CHECKED_MAX = 16  # checking a few is enough, since nodes outside the netw
 
 
 class ServiceClient(msgspec.Struct, frozen=True):
-    """A task that needs a service's address. `networks` is None if it uses the host's network."""
+    """A task that needs a service's address. `networks` is None if the task uses host networking."""
 
     networks: tuple[str, ...] | None
 
 
 def client_of(group: GroupSpec, job: str, groups: Mapping[str, GroupSpec]) -> ServiceClient:
-    """Describe a task of this group as a service client. `groups` holds all of the job's groups."""
+    """Return the ServiceClient for a task of this group. `groups` holds all of the job's groups."""
     group = groups.get(group.partner, group)  # the group shares its partner's network
     is_on_host = group.driver is DriverName.PROCESS or group.docker.network_mode == "host"
     return ServiceClient(None if is_on_host else group.networks or (job,))
@@ -92,14 +92,17 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
 
 
 def engine_name(service: NamedPort) -> str:
-    """Return the service's name on an engine's networks, which is the same as in the task network."""
+    """Return the service's name on the container engine's networks.
+
+    The service has the same name in the task network.
+    """
     return f"{service.group}.{service.job}"
 
 
 def _on_host(state: ClusterState, node: Node, service: NamedPort) -> tuple[str, int] | NoAddress:
-    """Return the service's host port, the only option without a task network.
+    """Return the service's host port, which is the only option without a task network.
 
-    That address is stable only if all nodes are on this host.
+    The resulting address is stable only if all nodes are on this host.
     """
     service_name = f"{service.job}.{service.group}"
     members = [member for member in state.nodes.values() if member.status is not NodeStatus.LEFT]

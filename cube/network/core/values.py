@@ -1,7 +1,8 @@
 """Value types that describe one node's complete task network configuration.
 
-`cube.network.core.plan` derives it from the cluster's state, and `cube.network.core.host_interface`
-applies it. It mentions no specific interface, rule or program.
+`cube.network.core.plan` derives the configuration from the cluster's state, and
+`cube.network.core.host_interface` applies it. The types do not refer to any specific interface,
+rule or program.
 """
 
 from __future__ import annotations
@@ -42,7 +43,10 @@ class Endpoint(msgspec.Struct, frozen=True, order=True, gc=False):
 
 
 class PortEndpoints(msgspec.Struct, frozen=True):
-    """A service port whose tasks listen on other ports. Without endpoints, clients are rejected."""
+    """A service port that maps to different port numbers on the service's tasks.
+
+    If there are no endpoints, connections are rejected.
+    """
 
     protocol: Protocol
     port: int
@@ -63,12 +67,12 @@ class ServicePort(msgspec.Struct, frozen=True):
 
 
 class Service(msgspec.Struct, frozen=True):
-    """A group that clients reach at a single address, which is empty if none was free.
+    """A group that clients reach at a single address.
 
-    `names` starts with the group's own name. `endpoints` lists its healthy containers; if there are
-    none, clients are rejected immediately. `by_port` takes precedence for ports that its processes
-    have, and lists all tasks with the port. Both are in the order in which this node passes them to
-    slots().
+    `address` is empty if no address was free. `names` starts with the group's own name. `endpoints`
+    lists the group's healthy containers; if there are none, connections are rejected immediately.
+    `by_port` takes precedence for any port that a process task uses, and lists all tasks with that
+    port. `endpoints` and `by_port` are in the order in which this node passes them to slots().
     """
 
     job_id: JobId
@@ -121,7 +125,10 @@ class TaskAddress(msgspec.Struct, frozen=True):
 
 
 class DnsClient(msgspec.Struct, frozen=True):
-    """The job, group and networks of a task that has an address. A group's tasks share one instance."""
+    """The job, group and networks of a task that has an address.
+
+    All tasks of a group share one instance.
+    """
 
     job_id: JobId  # Service.job_id
     group: str
@@ -131,8 +138,7 @@ class DnsClient(msgspec.Struct, frozen=True):
 class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
     """A node's complete network plan, in a stable order so that equal states give equal plans.
 
-    `clients` maps the address of every task in the cluster to its identity, until the task is
-    released.
+    `clients` maps the address of every unreleased task in the cluster to that task's DnsClient.
     """
 
     range: str
@@ -144,7 +150,8 @@ class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
     services: tuple[Service, ...] = ()
     published: tuple[PublishedPort, ...] = ()
     host_ports: tuple[HostPort, ...] = ()
-    # Advertise addresses of nodes outside this network, whose proxies need the private host ports.
+    # Advertise addresses of the nodes outside this network. Proxies on these nodes need access to
+    # the private host ports.
     outside_nodes: tuple[str, ...] = ()
     loopback_ports: tuple[HostPort, ...] = ()  # reachable only by programs on this host
     # Host ports of this node's processes, which tasks on all nodes may reach at the gateway's
@@ -157,10 +164,10 @@ class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def slots(endpoints: tuple[Endpoint, ...]) -> tuple[Endpoint, ...]:
-    """Assign an endpoint to each slot of a map from which the kernel picks at random.
+    """Assign an endpoint to each slot of a load-balancing map.
 
-    Slot counts per endpoint differ by at most one. There are 12 slots, or 240 for more than 12
-    endpoints. Endpoints beyond the first 240 get no slot.
+    The kernel picks a slot at random. Slot counts per endpoint differ by at most one. There are 12
+    slots, or 240 if there are more than 12 endpoints. Endpoints beyond the first 240 get no slot.
     """
     count = len(endpoints)
     if not count:

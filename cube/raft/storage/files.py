@@ -1,8 +1,8 @@
 """File checksums and positional writes.
 
 New files use CRC-32C, which processors support in hardware: a 2 KB record takes 0.5 µs instead of
-2.5 µs. Files from before 0.2.0 use CRC-32. They remain readable, because 0.2.0 leaves them on disk
-until its next snapshot and compaction. Only this module imports google_crc32c.
+2.5 µs. Files from before release 0.2.0 use CRC-32. They must remain readable, because 0.2.0 leaves
+them on disk until its next snapshot and compaction. Only this module imports google_crc32c.
 """
 
 from __future__ import annotations

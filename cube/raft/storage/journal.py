@@ -1,15 +1,15 @@
 """The on-disk Raft log: entries, term, vote and commit index in append-only segments.
 
-The Raft library's journal never syncs. It loses entries if killed during compaction, mistakes a
+PySyncObj's own journal never syncs. It loses entries if killed during compaction, mistakes a
 damaged record for a command, forgets the vote when a second file is unreadable, crashes on a full
-disk, never shrinks, and trusts a commit index beyond its last entry. This journal appends batches
-of checksummed records (records.py), starts a new segment when one is full, and deletes segments
-covered by a snapshot.
+disk, never shrinks, and trusts a commit index beyond its last entry. This replacement appends
+batches of checksummed records (records.py), starts a new segment when the current segment is full,
+and deletes segments covered by a snapshot.
 
 Nothing reaches the disk before sync(), and the caller syncs before acknowledging anything. A failed
 sync sets `fault` and calls `on_fault`. All records since the last successful sync stay in memory,
-and retry() writes them to a new segment. A failed file is never synced again, because the kernel
-drops the pages it could not write and reports success the next time.
+and retry() writes them to a new segment. A file is never synced again after a failure, because the
+kernel drops the pages it could not write and reports success the next time.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ logger = logging.getLogger(__name__)
 
 # Small enough that compaction frees space soon, and large enough that new files are rare.
 SEGMENT_BYTES = 8 << 20
-# Zeros preallocated after the records, so that most syncs change no metadata and take half the
-# time.
+# Bytes of zeros preallocated after the records. With preallocation, most syncs change no metadata
+# and take half as long.
 ALLOCATE_BYTES = 256 << 10
-# A full disk is considered usable again once this many bytes fit.
+# A full disk is considered usable again once this many bytes can be written.
 RESUME_BYTES = 1 << 20
 _SUFFIX = ".log"
 _HINT = (
@@ -53,11 +53,11 @@ class _Segment(msgspec.Struct):
 
 
 class FileJournal:
-    """A directory-backed implementation of the Raft library's journal interface.
+    """A directory-backed implementation of PySyncObj's journal interface.
 
     That interface uses camelCase names and list positions. The journal always has at least one
-    entry, and indexes are consecutive. The first entry is never sent, because only its term is
-    needed: it is either entry 1 of a new log or covered by the snapshot.
+    entry, and indexes are consecutive. The first entry is either entry 1 of a new log or covered by
+    the snapshot. Only its term is needed, so it is never sent to peers.
     """
 
     def __init__(self, directory: Path, *, fsync: bool, segment_bytes: int = SEGMENT_BYTES) -> None:
@@ -121,9 +121,9 @@ class FileJournal:
         return self._commit_index
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:  # noqa: N802, N803
-        """Store the term and vote, and sync at once because the library sends votes right after.
+        """Store the term and vote, and sync them immediately.
 
-        Set `fault` if the sync fails.
+        PySyncObj sends its vote right after this call. Set `fault` if the sync fails.
         """
         if (term, votedForNodeId) != (self._term, self._vote):
             assert term >= self._term, "the term never goes back"
@@ -193,7 +193,10 @@ class FileJournal:
         return self._entries
 
     def entries_from(self, index: int, count_max: int, bytes_max: int) -> list[Entry]:
-        """Return entries from `index` on, up to the given limits but at least one if any exist."""
+        """Return entries starting at `index`, within the given limits.
+
+        At least one entry is returned if any exist.
+        """
         position = index - self.first_index
         assert position >= 0
         found: list[Entry] = []
@@ -347,7 +350,8 @@ class FileJournal:
     def _drop_oldest(self) -> None:
         """Delete the oldest segment.
 
-        Deleting in this order leaves no gap if a power failure undoes the latest deletions.
+        Deleting oldest first ensures that there is no gap if a power failure undoes the latest
+        deletions.
         """
         segment = self._segments.pop(0)
         try:
@@ -415,8 +419,8 @@ class FileJournal:
     def _reopen(self, data: bytes, head: records.SegmentHead, tail: records.Tail) -> None:
         """Prepare the newest segment for appending, and rewrite its last batch.
 
-        A killed process may have left that batch only in the page cache. If its sync failed, the
-        kernel wrongly considers the batch written.
+        A killed process may have left that batch only in the page cache. If that process's sync
+        failed, the kernel wrongly considers the batch written.
         """
         self.torn_bytes = tail.torn_bytes
         self._salt, self._offset = head.salt, tail.end
@@ -430,8 +434,8 @@ class FileJournal:
             os.fsync(self._fd)
         self._is_closed = False
         if not head.is_appendable:
-            # Leave the new segment to sync(), which never raises, because a full disk must not
-            # prevent startup.
+            # A full disk must not prevent startup, so let sync() create the new segment. sync()
+            # never raises.
             self._needs_segment = True
             self._buffer.append(self._hard_state_record())
             self.sync()

@@ -4,14 +4,14 @@ A segment is a header followed by batches. Each sync writes one batch: a marker 
 A marker is written only after everything before it was synced, so markers distinguish two kinds of
 damage:
 
-- After the last intact marker, anything may be missing because the power failed during the sync.
-  These records were never acknowledged, so the whole batch is dropped.
+- After the last intact marker, data may be missing if the power failed during the sync. These
+  records were never acknowledged, so the whole batch is dropped.
 - Before an intact marker, everything was on disk and may have been acknowledged. Damage there is an
   error.
 
-A marker contains its own offset and the segment's random salt, so neither a command nor an older
-file can contain a valid one. When the log is idle, an empty batch is written to confirm the last
-records.
+A marker contains its own offset and the segment's random salt, so data from a command or an older
+file cannot be mistaken for a marker. When the log is idle, an empty batch is written to confirm the
+last records.
 
 This is format version 3. Version 2, which uses CRC-32 instead of CRC-32C, is still readable.
 """
@@ -73,8 +73,8 @@ class Damage(Exception):
 class Tail(msgspec.Struct, frozen=True):
     """The end of a segment's valid data.
 
-    `end` is where the complete batches end, `last_batch` is where the last of them starts, and
-    `torn_bytes` is the size of a torn batch after it.
+    `end` is the offset at which the complete batches end. `last_batch` is the offset of the last
+    complete batch. `torn_bytes` is the size of any partly written batch that follows.
     """
 
     end: int
@@ -110,11 +110,11 @@ def encode_batch(salt: int, offset: int, records: Iterable[bytes]) -> bytes:
 
 
 def read_records(data: bytes, salt: int, limit: int | None) -> Iterator[Record | Tail]:
-    """Yield the records of a segment's complete batches, followed by its Tail.
+    """Yield the records of a segment's complete batches, followed by the segment's Tail.
 
     `data` is the whole file and must have a valid header. `limit` is the valid length recorded by
-    the next segment, if any; everything up to it must be intact, or Damage is raised. A batch is
-    either read entirely or not at all.
+    the next segment, if any. Raise Damage unless everything up to `limit` is intact. A batch is
+    read either entirely or not at all.
     """
     checksum = _CHECKSUMS[data[: len(MAGIC)]]
     offset, last_batch = SEGMENT_HEAD_BYTES, 0

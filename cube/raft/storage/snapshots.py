@@ -1,12 +1,11 @@
 """Write, send and receive the Raft snapshot file.
 
-A snapshot stores the index and term of its last entry and the voters at that point, so it forms a
-unit with the journal that follows it. A new snapshot replaces the old one by a rename, and only
-then is the journal trimmed. A crash may therefore leave more of the journal than needed, but never
-less.
+A snapshot stores the index and term of its last entry and the voters at that point. The journal
+continues from there. A new snapshot is renamed over the old snapshot, and only then is the journal
+trimmed. A crash may therefore leave more of the journal than needed, but never less.
 
-The Raft library's serializer is not used because it relies on pickle, mistakes a partly received
-file for a complete one, and lets a slow local snapshot overwrite a newer received one.
+PySyncObj's serializer is not used. It relies on pickle, mistakes a partly received file for a
+complete file, and lets a slow local snapshot overwrite a newer snapshot received from a peer.
 """
 
 from __future__ import annotations
@@ -96,9 +95,9 @@ class SnapshotStore:
         return self.header.index if self.header is not None else 0
 
     def load(self) -> bytes | None:
-        """Load `header` and return the replica's bytes, or None if there is no snapshot.
+        """Load `header` and return the serialised state, or None if there is no snapshot.
 
-        Raise BadPacket if the file is damaged, because the journal is useless without it.
+        Raise BadPacket if the file is damaged, because the journal is useless without the snapshot.
         """
         if not self._path.exists():
             return None
@@ -106,7 +105,7 @@ class SnapshotStore:
         return data
 
     def open_data(self) -> BinaryIO:
-        """Open the current snapshot, positioned at the replica's bytes.
+        """Open the current snapshot, positioned at the start of the serialised state.
 
         The file stays readable even if the snapshot is replaced. May raise OSError.
         """
@@ -173,7 +172,7 @@ class SnapshotStore:
     # -- sending a snapshot ------------------------------------------------------------------------
 
     def next_chunk(self, receiver: str) -> tuple[bytes, int, bool] | None:
-        """Return the next (bytes, offset, is_last) for `receiver`, or None without a snapshot.
+        """Return the next (bytes, offset, is_last) for `receiver`, or None if there is no snapshot.
 
         May raise OSError.
         """
@@ -287,8 +286,8 @@ class _OpenSnapshot(msgspec.Struct):
 class SnapshotPieces:
     """A reader that serves the snapshot to learners in pieces.
 
-    It is called from other threads, one call at a time. A file stays open while a learner keeps
-    reading it, so a slow learner gets the whole file even if it is replaced.
+    Other threads call its methods, one call at a time. A file stays open while a learner keeps
+    reading it, so a slow learner gets the whole file even if the snapshot is replaced.
     """
 
     def __init__(self, path: Path) -> None:
@@ -336,7 +335,7 @@ class SnapshotPieces:
 
 
 def _read_header(fd: int, path: Path) -> SnapshotHeader:
-    """Read a snapshot's header without verifying the checksum, which the receiver does."""
+    """Read a snapshot's header. Verifying the checksum is left to the receiver."""
     raw = os.pread(fd, len(MAGIC) + _HEAD.size, 0)
     if len(raw) < len(MAGIC) + _HEAD.size or raw[: len(MAGIC)] not in _CHECKSUMS:
         raise BadPacket(f"{path} is not a snapshot of this version or the one before it")

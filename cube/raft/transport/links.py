@@ -46,7 +46,8 @@ DIAL_TIMEOUT_S = 2.0
 # Polling interval while a host name is being resolved.
 NAME_RETRY_S = 0.02
 HANDSHAKE_TIMEOUT_S = 3.0
-# A shorter-lived connection was probably rejected by the peer, so the redial delay keeps growing.
+# A connection that closes sooner than this was probably rejected by the peer, so the redial delay
+# keeps growing.
 STABLE_CONNECTION_S = 1.0
 # Time allowed for the handshake and the hello message after accept().
 HELLO_DEADLINE_S = 3.0
@@ -119,7 +120,7 @@ class Link:
         """Return the next address to dial.
 
         All known addresses are tried in turn, because any of them may be stale. The handshake or
-        the hello message shows whether the right peer is there.
+        the hello message shows whether the right peer answered.
         """
         peer = self.peer.id
         places = dict.fromkeys(
@@ -135,7 +136,7 @@ class Link:
             self.close()
 
     def send(self, frame: bytes) -> bool:
-        """Send `frame` by the next flush() at the latest. Return False if it was certainly not sent."""
+        """Send `frame` now or on the next flush(). Return False if it certainly will not be sent."""
         if not self.is_up:
             return False
         assert self.stream is not None
@@ -268,7 +269,7 @@ class Link:
     def _expect_silence(self) -> None:
         """Close the connection if it has reached EOF or has data to read.
 
-        Members never send on this connection, so the peer has either disconnected or is not a
+        The connection is one-way, so readability means that the peer has disconnected or is not a
         member.
         """
         assert self.stream is not None
@@ -291,8 +292,8 @@ class Link:
 class Inbound:
     """An incoming connection, which is unauthenticated until its hello message is accepted.
 
-    After that, it delivers the messages of `peer`. `node_id` comes from the peer's certificate, as
-    in Link.
+    Once authenticated, the connection delivers messages from `peer`. `node_id` comes from the
+    peer's certificate, as in Link.
     """
 
     def __init__(self, owner: Owner, sock: socket.socket) -> None:

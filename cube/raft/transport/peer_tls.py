@@ -16,13 +16,14 @@ from cube.model.ids import NodeId
 class PeerTls(Protocol):
     """A provider of TLS contexts and peer identities for the Raft transport.
 
-    The Raft thread calls these methods whenever two members connect, and in recheck_peers(), so
-    they must not block. Other threads may replace the underlying values but must never mutate them.
+    These methods must not block, because the Raft thread calls them whenever two members connect
+    and during recheck_peers(). Other threads may replace the underlying values but must never
+    mutate them.
 
     Never modify a context after returning it: OpenSSL crashes if the Raft thread creates a
-    connection from it at the same time. To change the certificate, return a new context, which new
-    connections will use. Contexts must allow only TLS 1.3, require certificates and issue no
-    session tickets (this is asserted).
+    connection from the context at the same time. To change the certificate, return a new context,
+    which new connections will use. Contexts must allow only TLS 1.3, require certificates and issue
+    no session tickets. An assertion checks these settings.
     """
 
     @property

@@ -73,9 +73,9 @@ def is_wildcard_address(address: str) -> bool:
 def original_address(member: str) -> str:
     """Return the original address contained in a member's name.
 
-    A member keeps its first address as its name even after it moves, so a move does not change the
-    voters and needs no quorum. A suffix after # distinguishes it from an earlier member with the
-    same address.
+    A member keeps its first address as its name even after it moves. A move therefore does not
+    change the voters and needs no quorum. A suffix after # distinguishes the member from an earlier
+    member with the same address.
     """
     return member.partition("#")[0]
 
@@ -95,7 +95,7 @@ class Resolver:
     def find(self, address: str) -> ResolvedAddress | None:
         """Return the resolved address of "host:port", or None while the lookup is pending.
 
-        After None, call again soon. Raise OSError if the lookup fails.
+        If the result is None, call again soon. Raise OSError if the lookup fails.
         """
         host, port = split_address(address)
         try:

@@ -16,9 +16,9 @@ RECEIVE_BYTES = 256 << 10
 # Read limit for unauthenticated clients: enough for one handshake step or a hello message.
 UNAUTHENTICATED_RECEIVE_BYTES = 16 << 10
 _GATHER_MAX = 64  # buffers per sendmsg, well under IOV_MAX
-# Bytes encrypted or decrypted at a time. Short frames are merged up to this size, which saves
-# records and calls. If the socket is full, at most this much encrypted data is queued. OpenSSL
-# never releases memory, so a connection holds about 90 KiB.
+# Bytes encrypted or decrypted at a time. Short frames are merged up to this size, which reduces the
+# number of TLS records and calls. If the socket is full, at most this much encrypted data is
+# queued. OpenSSL never shrinks its buffers, so each connection uses about 90 KiB.
 _CHUNK_BYTES = 64 << 10
 _RECORD_BYTES = 16 << 10  # maximum size of a TLS record
 # This much unsent data means that the peer keeps requesting new keys without reading the replies.
@@ -114,8 +114,8 @@ class TlsStream:
     def shake(self) -> bool:
         """Advance the TLS handshake and return True when it is complete.
 
-        A client completes before the server has checked its certificate. May raise OSError,
-        including ssl.SSLError.
+        On the client, the handshake completes before the server has checked the client's
+        certificate. May raise OSError, including ssl.SSLError.
         """
         self.is_begun = True
         data = self._wire._recv(UNAUTHENTICATED_RECEIVE_BYTES)

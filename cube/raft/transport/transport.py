@@ -1,18 +1,19 @@
-"""The TCP transport between Raft members, which runs on the Raft library's poller and thread.
+"""The TCP transport between Raft members, which runs on PySyncObj's poller and thread.
 
 Every voter dials every other voter, and a learner dials the leader. A member sends on the
-connection that it dialled and receives on the one that the peer dialled, so two members that dial
-simultaneously need not agree on a connection. A peer that is not a known voter, such as a learner
-or a new leader, is a guest: this member replies by dialling back.
+connection that it dialled and receives on the connection that the peer dialled. Two members that
+dial simultaneously therefore need not agree on a connection. A peer that is not a known voter, such
+as a learner or a new leader, is called a guest. This member replies to a guest by dialling back.
 
-With TLS, both ends present certificates. The peer's first message, the hello, must name the node in
-its certificate, and that node must be the one known at its address. Without TLS, any process on
-this host can impersonate a member, so the transport listens and dials on loopback only.
+With TLS, both ends present certificates. The peer's first message, the hello, must name the same
+node as the peer's certificate. That node must also be the node registered at the peer's address.
+Without TLS, any process on this host can impersonate a member, so the transport listens and dials
+on loopback only.
 
-The library's own transport unpickles data from any client, obeys utility commands, accepts frames
-of any length, and closes its listener permanently when descriptors run out. Here, unauthenticated
-clients cost little: their number is limited (the oldest is evicted), their frames are short, and
-their handshakes get only a share of each loop iteration.
+PySyncObj's own transport unpickles data from any client, obeys utility commands, accepts frames of
+any length, and closes its listener permanently when descriptors run out. In this transport,
+unauthenticated clients cost little: their number is limited (the oldest is evicted), their frames
+are short, and their handshakes get only a share of each loop iteration.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ logger = logging.getLogger(__name__)
 # Enough for all learners that forward proposals, plus a few members not known here as voters.
 GUESTS_MAX = LEARNERS_MAX + 8
 # Limit on accepted connections that have not sent a hello. If half of them are in a handshake, they
-# use about 10 MiB. A member that is evicted because of this limit dials again.
+# use about 10 MiB. If this limit causes a real member to be evicted, the member dials again.
 UNAUTHENTICATED_MAX = 256
 # The kernel queues this many additional connections, in order of arrival.
 BACKLOG = 256
@@ -55,7 +56,8 @@ ACCEPTS_PER_TURN_MAX = 16
 # A handshake takes one or two milliseconds. Once this budget is spent, the remaining handshakes
 # wait for the next loop iteration, so that they do not delay messages and heartbeats.
 HANDSHAKE_BUDGET_PER_TURN_S = 0.005
-# Lower limit on unauthenticated connections while the process is short of file descriptors.
+# A reduced limit on unauthenticated connections, used while the process is short of file
+# descriptors.
 UNAUTHENTICATED_LOW_FDS_MAX = 16
 
 
@@ -181,8 +183,8 @@ class PeerTransport:
     def mute(self) -> None:
         """Stop sending and receiving messages.
 
-        Used after a disk failure, when any message could make a promise that this member cannot
-        keep.
+        This is used after a disk failure, because the member can no longer persist its votes and
+        acknowledgements.
         """
         self.is_mute = True
 
@@ -196,7 +198,7 @@ class PeerTransport:
                 link.close()
 
     def part(self, peer: Peer) -> None:
-        """Demote `peer` to a guest, which gets replies while connected but is no longer dialled."""
+        """Demote `peer` to a guest. A guest gets replies while connected but is not otherwise dialled."""
         link = self._links.get(peer.id)
         if link is not None and peer.id in self._inbound:
             link.is_guest = True
@@ -215,7 +217,8 @@ class PeerTransport:
     def _is_still_admitted(self, one: Inbound | Link) -> bool:
         """Return True if the connection's peer would still be admitted.
 
-        Its certificate, or the node at its address, may have changed since it connected.
+        Since the peer connected, its certificate or the node registered at its address may have
+        changed.
         """
         if self.tls is None or one.node_id is None:
             return True
@@ -266,7 +269,7 @@ class PeerTransport:
         return peer.id in self._inbound
 
     def dials(self, peer: Peer) -> bool:
-        """Return True if `peer` was added with add() and not released with part() or drop() since."""
+        """Return True if `peer` was added with add() and has not since been passed to part() or drop()."""
         link = self._links.get(peer.id)
         return link is not None and not link.is_guest
 
@@ -310,7 +313,7 @@ class PeerTransport:
     # -- called by the connections -----------------------------------------------------------------
 
     def shake(self, stream: TlsStream) -> bool:
-        """Advance a handshake. Return False while it waits for the peer or the next loop iteration.
+        """Advance a handshake. Return False if it must wait for the peer or the next loop iteration.
 
         May raise OSError.
         """
@@ -415,7 +418,7 @@ class PeerTransport:
         allowed = UNAUTHENTICATED_LOW_FDS_MAX if is_reserved(sock.fileno()) else UNAUTHENTICATED_MAX
         while len(self._unauthenticated) >= allowed:
             # Members send their hello immediately, so the oldest unauthenticated client is probably
-            # not one.
+            # not a member.
             next(iter(self._unauthenticated)).close()
         self._unauthenticated[Inbound(self, sock)] = None
         return True

@@ -1,8 +1,9 @@
-"""Encode and validate messages between members, as length-prefixed msgpack without pickle.
+"""Encode and validate the messages that Raft members exchange.
 
-The Raft library produces and consumes plain dicts. Only the messages described here are accepted,
-and every field must have the right type and range; anything else raises BadPacket. Unknown fields
-are dropped, so that a newer release can add fields. An unknown message type closes the connection.
+Messages use length-prefixed msgpack, never pickle. PySyncObj produces and consumes plain dicts.
+Only the messages described here are accepted, and every field must have the right type and range;
+anything else raises BadPacket. Unknown fields are dropped, so that a newer release can add fields.
+An unknown message type closes the connection.
 """
 
 from __future__ import annotations
@@ -150,7 +151,7 @@ def _check_append_entries(message: Message) -> None:
 
 
 def _check_command(command: bytes) -> None:
-    """Validate a command, because everything in the journal must be readable at the next start."""
+    """Validate a command, so that the journal never stores an entry that is unreadable at startup."""
     kind = kind_of(command)
     if kind == KIND_DATA:
         check_data(command)

@@ -1,6 +1,6 @@
 """Choose nodes for a whole group at once with vectorised operations.
 
-See place.py for why the result equals a task-by-task choice.
+place.py explains why the result is the same as when nodes are chosen one task at a time.
 """
 
 from __future__ import annotations
@@ -77,8 +77,8 @@ def _best_of(
 def by_zones(mirror: Mirror, scores: NodeScores, wanted: int) -> list[int] | None:
     """Return the rows chosen under spread_over in order, or None if the heap is needed.
 
-    Each pick raises its zone's load by one, so the overall order is a merge of per-zone lists
-    sorted by (load, key). The same holds for nested zones.
+    Each choice raises its zone's load by one. The overall order is therefore a merge of the
+    per-zone lists, sorted by (load, key). The same is true for nested zones.
     """
     names = scores.request.spec.placement.spread_over
     zones = mirror.zones(names)
@@ -122,7 +122,8 @@ def _by_levels(
         if not bool(((taken == levels) & (room > levels)).any()):
             order = np.argsort(flat[chosen], kind="stable")
             return rows[at[order]], flat[chosen[order]]
-        if len(chosen) == wanted:  # a row whose first key was not chosen will never be chosen
+        # if a node was not chosen for its first task, it cannot be chosen for later tasks
+        if len(chosen) == wanted:
             keep = taken > 0
             rows, keys, room = rows[keep], keys[keep], room[keep]
         levels = min(int(room.max()), levels * 4)
@@ -160,8 +161,9 @@ def _level_keys(
             lambda: (power(share(used[0], wide[0])), power(share(used[1], wide[1]))),
             grown,
         )
-    # Points and rank come from the first key. Unlike in the heap, points are not clipped here. That
-    # would only matter at POINTS_MAX, which takes 10,000 tasks of one group on one node.
+    # Points and rank come from the key of the node's first task. Unlike the heap algorithm, this
+    # code does not clip points. Clipping matters only at POINTS_MAX, which would require 10,000
+    # tasks of one group on one node.
     first = scores.combined[rows] - scan.cost[rows]
     rank = keys & (score.NODES_MAX - 1)
     points = first[:, None] + (level * scores.step << score.COST_BITS)
@@ -176,8 +178,9 @@ def _level_keys(
 def _one_each_is_best(keys: Ints, step: int) -> bool:
     """Return True if placing one task on each of these nodes is the best choice.
 
-    That holds if the worst of the sorted first keys is below the best node's second key. A second
-    task on a node adds `step` points, and points outweigh cost and rank.
+    `keys` holds the sorted keys for each node's first task. The choice is best if even the worst of
+    these keys beats a second task on the best node. A second task adds `step` points, and points
+    outweigh cost and rank.
     """
     bits = score.COST_BITS + score.RANK_BITS
     return step > 0 and int(keys[-1]) < ((int(keys[0]) >> bits) + step) << bits

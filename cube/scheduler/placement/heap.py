@@ -1,7 +1,7 @@
-"""Choose nodes task by task, using a heap of used nodes and a sorted list of unused ones per zone.
+"""Choose nodes one task at a time.
 
-This handles the cases that the vectorised algorithm cannot: many zones, shared or exhausted ports,
-and binpack with zones.
+Each zone has a heap of used nodes and a sorted list of unused nodes. This handles the cases that
+the vectorised algorithm cannot: many zones, shared or exhausted ports, and binpack with zones.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class Rescore:
         self._first: dict[int, tuple[int, int, int]] = {}
 
     def after_one_more(self, row: int) -> int | None:
-        """Count one more task on the node and return its new key, or None if the node is full."""
+        """Add one task to the node's count and return the node's new key, or None if the node is full."""
         scores, mirror = self._scores, self._mirror
         taken = self._taken[row] = self._taken.get(row, 0) + 1
         if row not in self._first:
@@ -143,7 +143,8 @@ class Zones:
         """Pop and return the zone of the best node. Call `settle` to queue the zone again."""
         while self._heap:
             load, head, zone = heapq.heappop(self._heap)
-            # A queued zone's load only grows, so a stale entry comes up too early, never too late.
+            # A queued zone's load can only grow, so a stale entry may be popped too early but never
+            # too late.
             if self._load(zone) == load:
                 return zone
             heapq.heappush(self._heap, (self._load(zone), head, zone))

@@ -1,8 +1,8 @@
 """A columnar cache of the nodes in the cluster state, for vectorised scans.
 
 Row i is the i-th node in id order, so row numbers and ranks depend only on the state. This module
-is imported only when a node first plans, because it imports numpy and an idle agent should stay
-small.
+imports numpy. To keep an idle agent's memory use low, the module is not imported until the node
+computes its first plan.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ from cube.scheduler.filters import NodeSelector
 from cube.scheduler.placement.vector import Bools, Demand, Floats, Ints, policy_cost, power, share
 from cube.scheduler.ports import PortAllocator
 
-MASKS_MAX = 1024  # one byte per node each: 10 MB at 10,000 nodes
-SCANS_MAX = 64  # 24 bytes per node each: 15 MB at 10,000 nodes
-ZONES_MAX = 64  # cached attribute sets; 8 bytes per node each
+MASKS_MAX = 1024  # each mask uses 1 byte per node, for a total of 10 MB at 10,000 nodes
+SCANS_MAX = 64  # each scan uses 24 bytes per node, for a total of 15 MB at 10,000 nodes
+ZONES_MAX = 64  # maximum cached attribute sets; each uses 8 bytes per node
 # greater than any packed (points, cost) value
 NO_PLACE = (1 << (score.POINT_BITS - 1 + score.COST_BITS)) - 1
 _RELOAD_SHARE = 4  # if more than 1/4 of the rows changed, costs are recomputed on demand
@@ -61,7 +61,7 @@ def _set_amounts(column: Ints, at: Ints, values: list[Resources]) -> None:
 class Mirror:
     """The nodes of the last state passed to `sync`, as numpy columns.
 
-    Resources allocated with `take` since then count as used.
+    Resources allocated with `take` since the last sync count as used.
     """
 
     def __init__(self) -> None:
@@ -69,7 +69,7 @@ class Mirror:
         self.nodes: list[Node] = []
         self.ports = PortAllocator()
         self.compared = 0  # running total of value-to-condition comparisons
-        self.grew = True  # some node may now fit a task that fitted nowhere before
+        self.grew = True  # True if a task that previously fit nowhere may now fit on some node
         self._state: ClusterState | None = None
         self._nodes_seen: immutables.Map[NodeId, Node] = immutables.Map()
         self._index: dict[NodeId, int] = {}
@@ -130,8 +130,8 @@ class Mirror:
     def note(self, before: ClusterState, after: ClusterState, events: Sequence[Event]) -> None:
         """Record a state change to speed up the next sync. See Scheduler.note.
 
-        Without a node event, both states have the same nodes even if apply built a new map.
-        Reservations change only on nodes that had task events.
+        If there is no node event, `before` and `after` have the same nodes, even if the state
+        machine built a new map. Reservations change only on nodes that had task events.
         """
         if self._nodes_seen is before.nodes and not any(isinstance(e, NodeEvent) for e in events):
             self._nodes_seen = after.nodes
@@ -186,8 +186,8 @@ class Mirror:
             if old.facts is not node.facts or old.labels != node.labels or old.name != node.name:
                 moved = True
         if moved:
-            # Facts change only when an agent starts and labels only manually, which is rare enough
-            # to rebuild.
+            # Node facts change only when an agent starts, and labels change only manually. Both are
+            # rare, so a full rebuild is acceptable.
             self._clear_caches()
             self._index_names_and_addresses()
             self.grew = True
@@ -208,7 +208,7 @@ class Mirror:
         return rows
 
     def _fill(self, rows: list[int] | range, changed: list[int] | range) -> None:
-        """Reload the resource usage of `rows`, and the capacity of its subset `changed`."""
+        """Reload the resource usage of `rows`, and also the capacity of the rows in `changed`."""
         if not rows:
             return
         at = np.fromiter(rows, dtype=np.int64, count=len(rows))
@@ -332,7 +332,7 @@ class Mirror:
                 share(np.full(len(self.ids), demand.need.memory_bytes), self.capacity[1])
             )
             # Scale marginal costs by the largest cost that an empty node would have, so that small
-            # tasks get the same resolution as large ones.
+            # and large tasks are scored with the same precision.
             grown = (cpu - 1.0) + (memory - 1.0)
             most = float(grown.max()) if len(grown) else 0.0
             unit = score.MARGINAL_UNITS / most if most > 0.0 else 0.0
@@ -405,7 +405,10 @@ class Mirror:
         return found
 
     def affinity_points(self, group: GroupSpec) -> Ints | None:
-        """Return each node's negated sum of matching affinity weights, or None without affinities."""
+        """Return the negated sum of each node's matching affinity weights.
+
+        Return None if there are no affinities.
+        """
         affinities = group.placement.affinities
         if not affinities:
             return None

@@ -1,4 +1,4 @@
-"""Score the nodes for one request by adding its preferences and obstacles to the scan's costs."""
+"""Score the nodes for one request, combining the scan's costs with the request's preferences and limits."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ from cube.scheduler.work import PlacementRequest
 class NodeScores(msgspec.Struct, frozen=True):
     """The node scores for one placement request.
 
-    `combined` packs each node's points and cost into one integer, or is NO_PLACE if the task does
-    not fit. `limit` is the number of further tasks that max_per_node allows on each node, or None
-    without a limit.
+    `combined` packs each node's points and cost into one integer, which is NO_PLACE if the task
+    does not fit. `limit` is the number of further tasks that max_per_node allows on each node, or
+    None if there is no limit.
     """
 
     request: PlacementRequest
@@ -28,7 +28,7 @@ class NodeScores(msgspec.Struct, frozen=True):
     scan: Scan
     on_node: Mapping[NodeId, int]
     combined: Ints
-    step: int  # points that each task adds for the next task on the same node
+    step: int  # points added to a node's score for each task placed on it
     limit: Ints | None
     one_each: bool  # static host ports allow only one task per node address
 
@@ -98,7 +98,10 @@ def ranks_of(mirror: Mirror, scores: NodeScores, rows: Ints) -> Ints:
 
 
 def task_capacity(mirror: Mirror, scores: NodeScores, rows: Ints, most: int) -> Ints:
-    """Return how many tasks each row can take, capped at `most`. Every row must fit at least one."""
+    """Return how many tasks each row can take, capped at `most`.
+
+    Every row must have capacity for at least one task.
+    """
     if scores.one_each:
         return np.ones(len(rows), dtype=np.int64)
     capacity = np.full(len(rows), most, dtype=np.int64)

@@ -1,14 +1,14 @@
 """Choose nodes for the tasks of one group with a single scan.
 
 The result is the same as if every node were scored for every task. Placing a task changes only the
-chosen node's key, so k tasks go to at most k nodes, all among the k best unused ones. The rest of
-the scan is never needed again.
+chosen node's sort key, so k tasks go to at most k nodes, all of them among the k best unused nodes.
+The rest of the scan is never needed again.
 
-- If keys never decrease as a node fills (spread, epvm, greedy), the greedy choice is the k smallest
-  (node, level) pairs, because it merges each node's sorted list of keys.
+- With spread, epvm and greedy, keys never decrease as a node fills. Choosing greedily then merges
+  the nodes' sorted lists of keys, so the result is the k smallest (node, level) pairs.
 - With binpack, keys decrease. The best node stays best until it is full, so nodes are filled in
   order.
-- Zones and shared ports use a heap of used nodes alongside the sorted unused ones.
+- Zones and shared ports need a heap of used nodes in addition to the sorted list of unused nodes.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ NEVER_MS = 1 << 62  # expiry time for a node exclusion that never expires
 
 
 class Placer:
-    """A placer that handles requests in sequence and records each placement in the mirror."""
+    """The component that places requests in sequence and records each placement in the mirror."""
 
     def __init__(self, mirror: Mirror, default: PlacementPolicy, seed: str) -> None:
         self._mirror = mirror
@@ -63,7 +63,7 @@ class Placer:
         )
 
     def place(self, request: PlacementRequest, most: int) -> Picks:
-        """Place as many of the request's first `most` slots as fit, and record them in the mirror."""
+        """Place up to `most` of the request's slots, in order, and record the placements in the mirror."""
         if not request.failing_nodes:
             return self._place(request, most)
         closed = {**request.avoid, **dict.fromkeys(request.failing_nodes, NEVER_MS)}
@@ -148,10 +148,10 @@ class Placer:
     def _with_ports(
         self, request: PlacementRequest, rows: list[int], assigned_ports: list[tuple[int, ...]]
     ) -> list[int] | None:
-        """Assign ports for `rows`, append them to `assigned_ports` and return `rows`.
+        """Assign ports for `rows`, append the ports to `assigned_ports` and return `rows`.
 
-        If ports run out, undo the assignments and return None. The choice then depends on ports and
-        needs the heap algorithm.
+        If ports run out, undo the assignments and return None. The choice of nodes then depends on
+        ports and needs the heap algorithm.
         """
         for at, row in enumerate(rows):
             hosts = self._mirror.ports.give(self._mirror.nodes[row], request.spec)

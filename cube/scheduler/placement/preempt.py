@@ -1,15 +1,15 @@
 """Choose lower-priority tasks to preempt for tasks that fit nowhere.
 
-This module only decides; it stops nothing. A request of priority p may displace tasks of jobs with
-priority p − `PRIORITY_GAP_MIN` or lower. The best node is the one that needs the fewest victims, then the
-lowest-priority ones, then the youngest. Every group keeps at least count − update.parallelism
-serving tasks, except in batch jobs. System tasks are never preempted, because they cannot move to
-another node.
+This module only makes decisions and does not stop any task. A request of priority p may displace
+tasks of jobs with priority p − `PRIORITY_GAP_MIN` or lower. The node that needs the fewest victims
+is preferred. Ties go to the node with the lowest-priority victims, then to the node with the
+youngest victims. Every group keeps at least count − update.parallelism serving tasks, except in
+batch jobs. System tasks are never preempted, because they cannot move to another node.
 
 The freed capacity is reserved: until all victims on a node have stopped, no task of lower priority
-than the preemptor is placed there. Otherwise, the victims' own replacements would take it piece by
-piece. Each victim's desired_reason names its preemptor, so the reservations can be derived from the
-state.
+than the preemptor is placed there. Otherwise, the victims' own replacements would take the capacity
+as it became free. Each victim's desired_reason names its preemptor, so the reservations can be
+derived from the state.
 """
 
 from __future__ import annotations
@@ -32,13 +32,14 @@ PRIORITY_GAP_MIN = 10  # minimum priority difference for preemption (as in Nomad
 VICTIMS_MAX = 8  # per placed task; more victims are not worth the disruption
 PER_PLAN_MAX = 64  # victims per plan, so that a faulty plan cannot empty the cluster
 EXAMINED_MAX = 20_000  # tasks examined per plan, which takes about 20 ms
-COMBINATIONS_MAX = 2_000  # combinations tried per node before settling for a good enough one
-HELD_UNTIL_MS = 1 << 62  # a reservation never expires by time
+# combinations of victims tried per node before settling for an approximate answer
+COMBINATIONS_MAX = 2_000
+HELD_UNTIL_MS = 1 << 62  # reservations have no time limit
 RETRY_MS = 1_000  # delay before continuing an incomplete search
 
 
 class Reservation(msgspec.Struct, frozen=True):
-    """A node's reservation for one group, which bars other groups of equal or lower priority."""
+    """A reservation of a node for one group. It excludes other groups of equal or lower priority."""
 
     job_id: JobId
     group: str
@@ -72,7 +73,7 @@ def reservations(state: ClusterState) -> dict[NodeId, Reservation]:
 def avoid_reserved_nodes(
     request: PlacementRequest, reserved: Mapping[NodeId, Reservation]
 ) -> PlacementRequest:
-    """Return the request, changed to avoid the nodes that are reserved for other groups."""
+    """Return a copy of the request that avoids the nodes reserved for other groups."""
     closed = [node_id for node_id, reservation in reserved.items() if reservation.bars(request)]
     if not closed:
         return request
@@ -125,8 +126,8 @@ class Preemption:
     def choose_victims(self, request: PlacementRequest, slots: int) -> list[Task]:
         """Return the tasks to preempt so that as many of the slots as possible can be placed.
 
-        Return none while the group's previous victims are still stopping, because the capacity that
-        they free is tried first.
+        Return no tasks while the group's previous victims are still stopping, because the capacity
+        that those victims free may be enough.
         """
         name = f"{request.job.name}.{request.group}"
         found: list[Task] = []
@@ -217,7 +218,7 @@ class Preemption:
     def _candidates(self, request: PlacementRequest, node_id: NodeId) -> list[Task]:
         """Return the node's preemptible tasks, lowest priority first and then youngest first.
 
-        Tasks of groups that cannot spare any are excluded.
+        A group's tasks are excluded if the group cannot afford to lose another task.
         """
         ids = self._state.tasks_by_node.get(node_id, ())
         self._examined += len(ids)
@@ -304,7 +305,7 @@ class Preemption:
 
 
 def _useful(tasks: Sequence[Task], count: int) -> list[Task]:
-    """Return the tasks, keeping at most `count` of each group and size."""
+    """Return the tasks, keeping at most `count` for each combination of group and size."""
     counts: dict[tuple[JobId, str, Resources], int] = {}
     found: list[Task] = []
     for task in tasks:
@@ -316,7 +317,7 @@ def _useful(tasks: Sequence[Task], count: int) -> list[Task]:
 
 
 def _shortfall(need: Resources, free: Resources) -> Resources:
-    """Return the shortfall of `free` against `need`, ignoring resources that are not requested."""
+    """Return how far `free` falls short of `need`, ignoring resources that are not requested."""
     return Resources(
         max(0, need.cpu_milli - free.cpu_milli) if need.cpu_milli else 0,
         max(0, need.memory_bytes - free.memory_bytes) if need.memory_bytes else 0,
@@ -345,7 +346,7 @@ def _upper_bound(tasks: Sequence[Task], count: int) -> Resources:
 
 
 def _weight(task: Task, shortfall: Resources) -> float:
-    """Return the fraction of each missing resource that the task would free, summed."""
+    """Return the sum, over all missing resources, of the fraction that the task would free."""
     pairs = (
         (task.resources.cpu_milli, shortfall.cpu_milli),
         (task.resources.memory_bytes, shortfall.memory_bytes),
@@ -355,9 +356,10 @@ def _weight(task: Task, shortfall: Resources) -> float:
 
 
 def allowance(state: ClusterState, job_id: JobId, group: str) -> int | None:
-    """Return how many of the group's tasks may be preempted while count − parallelism still serve.
+    """Return how many of the group's tasks may be preempted.
 
-    Return None (no limit) for batch jobs, and 0 for groups that run everywhere.
+    At least count − parallelism tasks must keep serving. Return None (no limit) for batch jobs, and
+    0 for groups that run on every node.
     """
     job = state.jobs[job_id]
     spec = job.spec.groups.get(group)

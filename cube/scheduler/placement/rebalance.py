@@ -1,13 +1,14 @@
 """Choose running tasks to move in order to balance the cluster.
 
-This module only decides; it moves nothing. A move is a start-first replacement: the new task serves
-before the old one stops. Only services are moved, and only if two of their tasks can run side by
-side and their placement policy spreads tasks.
+This module only decides; it moves nothing. A move is a start-first replacement: the new task starts
+serving before the old task stops. A service's tasks are moved only if two of them can run side by
+side and the placement policy spreads tasks. Other job types are never moved.
 
 Rebalancing terminates because every move lowers the same measure and the number of placements is
-finite. The measure compares zone crowding first, then node crowding (both are sums of a group's
-squared task counts), then uneven utilisation (the sum of cpu² + memory² over all nodes, as
-fractions of capacity). Moves that gain too little or go against the task's affinities are skipped.
+finite. The measure compares zone crowding first, then node crowding, then uneven utilisation.
+Crowding is the sum of a group's squared task counts. Uneven utilisation is the sum of cpu² +
+memory² over all nodes, as fractions of capacity. A move is skipped if it gains too little or
+conflicts with the task's affinities.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class Move(msgspec.Struct, frozen=True):
 
 
 class _Group(msgspec.Struct):
-    """A settled group and the locations of its tasks."""
+    """A group whose tasks are all up to date and serving, with the locations of those tasks."""
 
     job: Job
     name: str
@@ -83,7 +84,8 @@ class Balance:
         self._sorted: list[Node] | None = None
         self._use_of: dict[NodeId, float] = {}
         self.under_way = 0
-        self.restless = False  # some movable group is not settled
+        # True if a movable group has tasks that are missing, outdated or not serving
+        self.restless = False
         self._groups = list(self._settled_groups())
 
     def _settled_groups(self) -> Iterator[_Group]:
@@ -97,7 +99,7 @@ class Balance:
             self.under_way += sum(_count_moves(found) for found in tasks.values())
             deployment = job.deployment
             is_rolling = deployment is not None and deployment.is_open
-            # moving these groups would restart the groups that share their network
+            # Moving one of these groups would restart the other groups that share its network.
             followed = {spec.partner for spec in job.spec.groups.values()}
             for name, spec in sorted(job.spec.groups.items()):
                 found = tasks.get(name, [])
@@ -125,9 +127,9 @@ class Balance:
         return next(one for one in self._groups if move.task.id in one.tasks)
 
     def take(self, move: Move, *, finally_: bool = False) -> None:
-        """Apply a move to the model as in progress, which excludes its group from further moves.
+        """Record the move as in progress, and exclude its group from further moves.
 
-        If `finally_` is True, apply the move as completed instead.
+        If `finally_` is True, record the move as completed instead.
         """
         group = self._group_of(move)
         source = group.at[move.task.id]
@@ -154,7 +156,7 @@ class Balance:
             return None
         zones = _Zones(self._state, group)
         tasks.sort(key=lambda task: self._fullness(group, zones, task))
-        # tasks on the same node gain equally, so the first is enough
+        # Moving any task off a given node has the same gain, so consider only the first.
         sources: dict[NodeId, Task] = {}
         for task in tasks:
             sources.setdefault(group.at[task.id], task)
@@ -170,7 +172,7 @@ class Balance:
         return found
 
     def _targets(self, group: _Group, zones: _Zones) -> list[Node]:
-        """Return the candidate target nodes, those with the fewest tasks of this group first."""
+        """Return the candidate target nodes, sorted by how many of the group's tasks they run."""
         closed = failing_nodes(group.job, group.spec, list(group.tasks.values()), self._now_ms)
         nodes = self._by_use()
         if not group.spec.placement.spread_over:
@@ -262,7 +264,7 @@ class Balance:
 
 
 class _Zones:
-    """A group's task counts in its spread_over zones, outermost zone first."""
+    """A group's task count in each of its `spread_over` zones, outermost zone first."""
 
     def __init__(self, state: ClusterState, group: _Group) -> None:
         self._names = group.spec.placement.spread_over
@@ -283,7 +285,10 @@ class _Zones:
         return tuple([self._counts.get(zone, 0) for zone in self._zones(node_id)])
 
     def gain(self, source: NodeId, target: NodeId) -> list[int]:
-        """Return the reduction in crowding at each zone level, or 0 where both nodes share a zone."""
+        """Return the reduction in crowding at each zone level.
+
+        The reduction is 0 at levels where both nodes are in the same zone.
+        """
         return [
             0
             if source_zone == target_zone
@@ -333,9 +338,10 @@ def _affinity_score(spec: GroupSpec, node: Node) -> int:
 
 
 def _next_moves(balance: Balance) -> list[Move]:
-    """Return the moves to start now, keeping to one per group and `CONCURRENT_MOVES_MAX` in the cluster.
+    """Return the moves to start now.
 
-    All groups are evaluated once. Those with the greatest gain are evaluated again just before
+    At most one move per group, and `CONCURRENT_MOVES_MAX` in the cluster, may be in progress. All
+    groups are evaluated once. The groups with the greatest gain are evaluated again just before
     their move is chosen.
     """
     found: list[Move] = []

@@ -54,8 +54,8 @@ def policy_cost(
 ) -> Ints:
     """Compute score.cost for an array.
 
-    `powers` returns the power values of the current usage; `growth` holds those of the requested
-    resources.
+    `powers` returns score.power of the current utilisation. `growth` is score.power of the
+    utilisation that the task would add.
     """
     shape = used[0].shape
 

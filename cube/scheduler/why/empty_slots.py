@@ -1,4 +1,4 @@
-"""Explain, for `cube why`, what keeps slots without a live task empty."""
+"""Explain why slots have no live task, for the `cube why` command."""
 
 from __future__ import annotations
 
@@ -144,7 +144,7 @@ def on_each_node(view: GroupView) -> list[NodeExplanation]:
 
 
 def no_suitable_node(view: GroupView) -> Iterator[Explanation]:
-    """Yield an explanation if a group that runs everywhere has no suitable node."""
+    """Yield an explanation if a group should run on every node but no node is suitable."""
     if not view.job.spec.is_everywhere(view.group):
         return
     if any(filters.suits(view.group, node) for node in view.state.nodes.values()):
@@ -276,7 +276,7 @@ def _backing_off(view: GroupView, slots: Sequence[int], left: str) -> Iterator[E
 
 
 def _given_up(view: GroupView, slots: Sequence[int]) -> Iterator[Explanation]:
-    """Explain slots that stay empty because attempts ran out or they were stopped on request."""
+    """Explain slots that stay empty because their attempts ran out or a user stopped their task."""
     last = {number: view.slots[number].ended[-1] for number in slots}
     stopped = [n for n in slots if last[n].stop_reason is StopReason.TASK_STOPPED]
     failed = [n for n in slots if n not in stopped]

@@ -1,9 +1,9 @@
 """Build the explanations for `cube why`: every cause per slot and every obstacle per node.
 
-This works on any node from its local state, without the mirror or numpy. It calls reconcile and the
-filters, so it always agrees with them. cube.manager.suggestions finds remedies by simulating
-changes. The details are in empty_slots (slots without a task), running_tasks (slots with a task)
-and network (unreachable tasks).
+Any node can do this from its local state, without the scheduler's node mirror or numpy. The module
+calls reconcile and the placement filters, so it always agrees with the scheduler.
+cube.manager.suggestions finds remedies by simulating changes. The details are in empty_slots (slots
+without a task), running_tasks (slots with a task) and network (unreachable tasks).
 """
 
 from __future__ import annotations
@@ -95,7 +95,7 @@ def _explain_group(view: GroupView, work: JobWork) -> Iterator[Explanation]:
 
 
 def _avoided(view: GroupView) -> list[Reason]:
-    """Return the nodes that the group avoids, as reasons to add to each of its explanations."""
+    """Return one reason for each node that the group avoids, for use in the group's explanations."""
     if view.job.spec.is_everywhere(view.group):
         return []
     found = []
@@ -108,7 +108,7 @@ def _avoided(view: GroupView) -> list[Reason]:
 
 
 def _rolled_back(job: Job, now_ms: int, tasks: Sequence[Task]) -> Iterator[Explanation]:
-    """Explain the failed version that was rolled back, until another version is submitted."""
+    """Explain why a version failed and was rolled back, unless a newer version has been submitted."""
     newest = job.deployment
     if newest is None or not newest.rolls_back:
         return
@@ -118,7 +118,8 @@ def _rolled_back(job: Job, now_ms: int, tasks: Sequence[Task]) -> Iterator[Expla
     )
     if failed is None:
         return
-    # Apply writes messages such as `shop.web.0 failed: exited with code 1; version 2 is back`.
+    # The state machine writes messages such as `shop.web.0 failed: exited with code 1; version 2 is
+    # back`.
     cause = failed.message.removesuffix(f"; version {newest.from_version} is back")
     task, separator, detail = cause.partition(" failed: ")
     if separator and task.startswith(f"{job.name}."):
@@ -138,7 +139,7 @@ def _rolled_back(job: Job, now_ms: int, tasks: Sequence[Task]) -> Iterator[Expla
 
 
 def _version_hints(job: Job, version: int, tasks: Sequence[Task]) -> tuple[str, ...]:
-    """Return hints for diagnosing a failed version: its logs, unless it never ran."""
+    """Return hints for diagnosing a failed version. Suggest reading its logs only if it ran."""
     for task in tasks:
         failure = current_failure(task) if task.version == version else None
         if failure is not None and is_job_error(failure.code):

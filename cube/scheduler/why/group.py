@@ -1,4 +1,4 @@
-"""A view of one group of a job, shared by the parts of `cube why`."""
+"""A view of one group of a job, shared by the modules that implement `cube why`."""
 
 from __future__ import annotations
 
@@ -15,12 +15,15 @@ from cube.scheduler.restart import up_to_date
 from cube.scheduler.slots import Slot, slots_of
 
 LAST = -1  # special version number; see GroupView.ended
-FAILURES_MAX = 5  # most recent failures shown per explanation
+FAILURES_MAX = 5  # maximum number of recent failures shown per explanation
 _NO_SLOT = Slot()
 
 
 class GroupView:
-    """A group's slots, with helpers for common queries. `tasks` holds all of its retained tasks."""
+    """A group's slots, with helpers for common queries.
+
+    `tasks` holds all of the group's tasks that are still in the cluster state.
+    """
 
     def __init__(
         self, state: ClusterState, now_ms: int, job: Job, name: str, tasks: Sequence[Task]
@@ -44,7 +47,10 @@ class GroupView:
         hints: Sequence[str] = (),
         since_ms: int | None = None,
     ) -> Explanation:
-        """Build an Explanation for these slots. `since_ms` defaults to when they became empty."""
+        """Build an Explanation for these slots.
+
+        `since_ms` defaults to the time when the slots became empty.
+        """
         return Explanation(
             self.job.name,
             self.name,
@@ -74,10 +80,10 @@ class GroupView:
         return f"{self.job.name}.{self.name}.{slots[0] if slots else 0}"
 
     def ended(self, number: int, version: int = 0) -> list[Task]:
-        """Return the slot's finished tasks of one version, oldest first.
+        """Return the slot's finished tasks that belong to the given version, oldest first.
 
-        Version 0 means the desired version. LAST means the version of the newest finished task,
-        which may be an older version that a rollout keeps.
+        Version 0 means the desired version. LAST means the version of the newest finished task.
+        During a rollout, that may be an older version.
         """
         ended = self.slots.get(number, _NO_SLOT).ended
         if version == LAST and ended:

@@ -1,4 +1,4 @@
-"""Explain, for `cube why`, why running tasks are unreachable by port or by name."""
+"""Explain why running tasks are unreachable by port or by name, for the `cube why` command."""
 
 from __future__ import annotations
 
@@ -66,7 +66,10 @@ def _ports(
 def _unresolvable_names(
     state: ClusterState, job: Job, name: str, group: GroupSpec
 ) -> Iterator[Explanation]:
-    """Explain names of other jobs' groups that this group uses but shares no network with."""
+    """Explain host names that the group uses but cannot resolve.
+
+    These names refer to groups of other jobs with which this group shares no network.
+    """
     if not state.settings.network.enabled:
         return
     own_networks = set(group.networks or (job.name,))
@@ -93,7 +96,7 @@ def _unresolvable_names(
 def _outside_network(
     state: ClusterState, job: Job, name: str, group: GroupSpec, tasks: list[Task]
 ) -> Iterator[Explanation]:
-    """Explain tasks on nodes that are not in the task network while other nodes are."""
+    """Explain tasks on nodes that are outside the task network, if other nodes are in it."""
     if group.driver is not DriverName.DOCKER or group.docker.network_mode:
         return
     if not any(in_mesh(state.settings, node) for node in state.nodes.values()):

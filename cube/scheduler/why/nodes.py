@@ -45,7 +45,7 @@ def on_restarting_nodes(view: GroupView) -> Iterator[Explanation]:
 
 
 def _unresponsive_drivers(state: ClusterState) -> Iterator[tuple[Node, DriverInfo, list[Task]]]:
-    """Yield each unresponsive driver with its node and the tasks last seen running on it."""
+    """Yield each unresponsive driver with its node and the tasks that it last reported as running."""
     for node in state.nodes.values():
         if node.status is not NodeStatus.READY:
             continue  # already reported as a node problem

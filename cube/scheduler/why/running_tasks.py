@@ -1,4 +1,4 @@
-"""Explain, for `cube why`, tasks that are not serving yet, have failed recently or are outdated."""
+"""Explain tasks that are not serving yet, failed recently or are outdated, for `cube why`."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TASKS_MAX = 5  # maximum number of tasks listed individually
 
 
 def not_serving(view: GroupView) -> Iterator[Explanation]:
-    """Explain live tasks that are not running and healthy, grouping those with the same summary."""
+    """Explain live tasks that are not running or not healthy. Combine identical summaries."""
     grouped: dict[tuple[ExplanationKind, str], list[Task]] = {}
     for number, slot in sorted(view.slots.items()):
         if not view.has_slot(number) or slot.serves():
@@ -84,7 +84,7 @@ def _summarise_task(view: GroupView, task: Task) -> tuple[ExplanationKind, str]:
             if task_reason_of(task.reason) is TaskReason.CHECK_FAILING:
                 text += f": {task.message}"
                 if failure is not None and task.message in failure.message:
-                    last = ""  # the last failure was the same, so do not repeat it
+                    last = ""  # the previous failure had the same cause, so do not mention it twice
             return kind, text + last
         case TaskState.PENDING:
             if failure is None:
@@ -169,7 +169,7 @@ def outdated(view: GroupView, work: JobWork) -> Iterator[Explanation]:
 
 
 def _why_not_yet(view: GroupView, held: list[Task]) -> tuple[str, list[str]]:
-    """Return a summary of why outdated tasks are not replaced yet, and hints for unblocking them."""
+    """Return why outdated tasks have not been replaced yet, with hints for unblocking the rollout."""
     deployment, count = view.job.deployment, task_count(held)
     runs = "runs" if len(held) == 1 else "run"
     name = "" if deployment is None else deployment_id(view.job.name, deployment.version)
@@ -190,11 +190,14 @@ def _why_not_yet(view: GroupView, held: list[Task]) -> tuple[str, list[str]]:
     return f"{count} still {runs} an older version; replacing {parallelism} at a time", []
 
 
-# Tasks whose processes the kernel kills for lack of memory
+# Out-of-memory kills
 
 
 def short_of_memory(state: ClusterState, job: Job) -> Iterator[Explanation]:
-    """Explain out-of-memory kills by group and memory limit, which may differ between versions."""
+    """Explain out-of-memory kills, grouped by task group and memory limit.
+
+    The limit may differ between versions of a job.
+    """
     grouped: dict[tuple[str, int], list[Task]] = {}
     for task in state.tasks_of_job(job.id):
         if task.oom_kills and task.live and task.state is TaskState.RUNNING:

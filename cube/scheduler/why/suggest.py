@@ -1,8 +1,8 @@
-"""Find single changes that might let unplaced tasks be placed, for `cube why` to try.
+"""Find single changes that might allow unplaced tasks to be placed, for `cube why` to try.
 
-Each candidate is a command that a user or operator could give, derived from the obstacles that the
-filters report on each node. Whether it really works is checked elsewhere, by running the whole
-scheduler on a fork of the state (cube.manager.suggestions).
+Each candidate is a command that a user or operator could run. Candidates are derived from the
+obstacles that the filters report on each node. cube.manager.suggestions then checks whether a
+candidate really works, by running the whole scheduler on a copy of the state.
 """
 
 from __future__ import annotations
@@ -43,10 +43,10 @@ UNDO, JOB, LABEL, OTHERS, REPAIR, ADD = range(6)
 
 
 class Remedy(msgspec.Struct, frozen=True):
-    """A candidate change that may let the tasks be placed.
+    """A candidate change that may allow the tasks to be placed.
 
-    `told` describes the change as a command or a line of the job file. Remedies with a smaller
-    `size` come first; its first number is the kind of change.
+    `told` describes the change as a command or a line of the job file. Remedies are sorted by
+    `size`, smallest first. The first element of `size` is the kind of change.
     """
 
     body: c.Body
@@ -81,7 +81,7 @@ def candidates(state: ClusterState, now_ms: int, request: PlacementRequest) -> l
 
 
 def _is_rejected_everywhere(state: ClusterState, request: PlacementRequest) -> bool:
-    """Return True if each slot's newest task failed because of the job, such as a bad image."""
+    """Return True if each slot's newest task failed due to an error in the job, such as a bad image."""
     newest: dict[int, Task] = {}
     for task in state.tasks_of_job(request.job.id):
         if task.group == request.group:
@@ -120,7 +120,7 @@ class _Search:
         nodes = [obstacles.node for obstacles in self.seen if obstacles.codes == {code}]
         return sorted(nodes, key=lambda node: (-self._fit(node), node.name))
 
-    # Nodes that accept no tasks
+    # Nodes that do not accept tasks
 
     def uncordon(self) -> Iterator[Remedy]:
         for node in self.only(Obstacle.INELIGIBLE)[:PER_KIND_MAX]:
@@ -182,7 +182,7 @@ class _Search:
         yield Remedy(c.SubmitJob(spec, self.job.id), f"in the job file: {description}", (JOB, size))
 
     def smaller(self) -> Iterator[Remedy]:
-        """Yield remedies that reduce the reservation to what the best nodes can fit.
+        """Yield remedies that reduce the resource reservation until it fits on the best nodes.
 
         The remedy's size is the reduction in parts per thousand.
         """
@@ -237,14 +237,17 @@ class _Search:
         return low
 
     def _least_share(self, one: _Obstacles) -> int:
-        """Return how much of its scarcest resource the node can provide, in parts per thousand."""
+        """Return the fraction of the task's request that the node can provide, in parts per thousand.
+
+        The fraction is that of the scarcest resource.
+        """
         free, need = self.state.free(one.node), self.group.resources
         return min(
             max(0, _amount(free, kind)) * 1000 // max(1, _amount(need, kind)) for kind in one.codes
         )
 
     def constraints(self) -> Iterator[Remedy]:
-        """Yield remedies that remove one constraint or extend it by one value."""
+        """Yield remedies that remove one constraint or allow one more value in a constraint."""
         placement, homes = self.group.placement, self._current_nodes()
         for number, constraint in enumerate(placement.constraints):
             rest = placement.constraints[:number] + placement.constraints[number + 1 :]
@@ -277,7 +280,7 @@ class _Search:
             yield from self._change(without, description, 300)
 
     def _current_nodes(self) -> set[NodeId]:
-        """Return the nodes that run live tasks of these slots but no longer suit them."""
+        """Return the nodes that run live tasks of these slots but are no longer suitable."""
         slots, tasks = set(self.request.slots), self.state.tasks_of_job(self.job.id)
         return {
             t.node_id for t in tasks if t.group == self.request.group and t.slot in slots and t.live
@@ -290,7 +293,8 @@ class _Search:
     def labels(self) -> Iterator[Remedy]:
         """Yield remedies for nodes that lack only one label.
 
-        Nodes that already run these slots come first, because the label was probably removed there.
+        Nodes that already run these slots come first, because the label was probably removed from
+        them.
         """
         homes = self._current_nodes()
         lacking = {node.id: node for node in self.only(Obstacle.CONSTRAINT)}
@@ -328,7 +332,7 @@ class _Search:
                 return
 
     def ports(self) -> Iterator[Remedy]:
-        """Yield remedies that use another port, stop the port's holder or widen the port range."""
+        """Yield remedies that change the port, stop the job that uses it, or widen the port range."""
         for name, port in sorted(self.group.ports.items()):
             if port.host and any(Obstacle.PORT in obstacles.codes for obstacles in self.seen):
                 given = {**self.group.ports, name: msgspec.structs.replace(port, host=0)}
@@ -363,7 +367,7 @@ class _Search:
     # Changes to other jobs, and adding nodes
 
     def others(self) -> Iterator[Remedy]:
-        """Yield remedies that scale down another group by just enough tasks.
+        """Yield remedies that scale down another group just enough to free the required capacity.
 
         The remedy's size is the number of tasks removed.
         """
@@ -398,7 +402,10 @@ class _Search:
         yield from found
 
     def _slots_to_remove(self, job: Job, group: str, crowded: set[NodeId]) -> int:
-        """Return how many of the group's last slots must be removed, or 0 if even all are not enough."""
+        """Return how many of another group's slots must be removed for the requested tasks to fit.
+
+        The highest slots are removed first. Return 0 if removing all of them would not be enough.
+        """
         free: dict[NodeId, Resources] = {}
         gone = fit = 0
         tasks = [t for t in self.state.tasks_of_job(job.id) if t.group == group and t.live]
@@ -418,8 +425,8 @@ class _Search:
     def another_node(self) -> Iterator[Remedy]:
         """Yield a remedy that adds a node.
 
-        The node is sized for as many tasks as the largest existing node could hold, and at most for
-        all of them, to avoid suggesting unrealistic hardware.
+        To avoid suggesting unrealistic hardware, the node is sized for no more tasks than the
+        largest existing node could hold. It is also no larger than needed for all the tasks.
         """
         group = self.group
         largest = max(

@@ -56,7 +56,8 @@ class CaddyProxy:
         self._root = data_dir.absolute() / "proxy"
         self._config = self._root / "config"
         self._socket = self._root / "admin" / SOCKET
-        # Earlier releases mounted this directory writable. No file in it is ever opened.
+        # Earlier releases mounted this directory as writable, so the agent never opens any file in
+        # it.
         self._old_directory = data_dir.absolute() / "ingress"
         # A non-root agent can connect only to a socket owned by its own account.
         uid, gid = (os.geteuid(), os.getegid()) if os.geteuid() else (PROXY_UID, PROXY_UID)
@@ -75,7 +76,8 @@ class CaddyProxy:
             if self.is_outdated() or not (self._config / CONFIG_FILE).exists():
                 self._write(CONFIG_FILE, document)
             if self.is_outdated():
-                # Renaming touches nothing inside, however large or deep the tree is.
+                # Renaming does not touch the directory's contents, however large or deep the tree
+                # is.
                 retired = self._root / f"{_RETIRED}{self._old_directory.lstat().st_ino}"
                 self._old_directory.rename(retired)
         except OSError as error:
@@ -126,7 +128,7 @@ class CaddyProxy:
         return ""
 
     def _remove_retired(self) -> None:
-        """Remove the directories of earlier releases, because they contain private keys."""
+        """Remove proxy directories left by earlier releases, because they contain private keys."""
         try:
             for name in (*os.listdir(self._root), *unfinished_removals(self._root)):
                 if name.startswith(_RETIRED):

@@ -1,9 +1,9 @@
-"""Read user-provided site certificates, and create the cluster's own untrusted ones.
+"""Read user-provided site certificates, and create default ones that browsers do not trust.
 
-The cluster's site certificates are not signed by the node CA, because `cube` treats any holder of a
-certificate from that CA as a cluster node, and a site's key is exposed to a container. Their CA is
-derived from the cluster key instead. Every node therefore creates identical certificates, with
-nothing to agree on or store.
+The default certificates are not signed by the node CA. That would be unsafe, because a site's key
+is exposed to a container, and `cube` treats any holder of a certificate from the node CA as a
+cluster node. Their CA is derived from the cluster key instead. Every node therefore creates
+identical certificates, without any coordination or storage.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from cube.trust.adapters.authority import usage
 CACHE_SIZE = 1_024  # size of the cache of generated certificates
 NAMED_MAX = 3  # maximum host names listed in an error message
 _DAY_MS = 86_400_000
-# A new certificate is created every month and is valid for three more. It is backdated by a month
-# to allow for slow clocks.
+# A new certificate is created every month and is valid for three more months. It is backdated by a
+# month to allow for slow clocks.
 PERIOD_MS, PERIODS = 30 * _DAY_MS, 4
-# a fixed start (2025) keeps the CA identical everywhere
+# a fixed start date (2025) keeps the CA identical on all nodes
 CA_FROM_MS, CA_YEARS = 1_735_689_600_000, 50
 # The order of the P-256 group.
 _ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
@@ -133,7 +133,7 @@ def read(pem: bytes, host: str) -> Certificate:
 
 
 def _key_pem(key: PrivateKeyTypes) -> str:
-    """Re-encode the key, so that no text from a user's file, such as a PEM header, is passed on."""
+    """Re-encode the key to strip any other text from the user's file, such as PEM headers."""
     return key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,

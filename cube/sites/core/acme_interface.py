@@ -21,8 +21,8 @@ class CertificateOrder(msgspec.Struct, frozen=True, kw_only=True, tag="order"):
     account_key: str = ""
     order_url: str = ""
     certificate_key: str = ""
-    # The key of an account to deactivate first, because a thief could use its authorizations to get
-    # certificates.
+    # The key of a compromised account to deactivate before ordering. An attacker could otherwise
+    # use the account's authorizations to get certificates.
     stolen_account_key: str = ""
 
     def __repr__(self) -> str:
@@ -71,7 +71,7 @@ class OrderStore(Protocol):
     """Storage for the intermediate data of an order.
 
     Each method returns once the cluster has committed the data, so that another leader can resume
-    the order. On failure it raises Unavailable, which aborts the order.
+    the order. On failure, the methods raise Unavailable, which aborts the order.
     """
 
     async def keep_account(self, key_pem: str) -> None: ...
@@ -116,7 +116,7 @@ class NameChecker(Protocol):
     async def look(self, name: str, token: str, answer: str) -> NameCheckResult:
         """Fetch the challenge from each of the name's addresses, as an authority would.
 
-        Never raises, and returns within `NAME_CHECK_TIMEOUT_S`.
+        This method never raises an exception, and it returns within `NAME_CHECK_TIMEOUT_S`.
         """
         ...
 

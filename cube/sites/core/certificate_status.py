@@ -56,7 +56,7 @@ def _date(at_ms: int) -> str:
 
 
 def explain_certificates(state: ClusterState, now_ms: int, job: Job) -> list[Explanation]:
-    """Explain each of the job's host names whose certificate is delayed, ordered by group."""
+    """Explain why certificates for the job's host names are delayed, ordered by group."""
     found = []
     for group, spec in sorted(job.spec.groups.items()):
         for name in names_of(spec):

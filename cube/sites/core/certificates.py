@@ -1,7 +1,7 @@
 """Pure functions that choose the next certificate to order and track each order's state.
 
-Only one order runs at a time. Orders use up the authority's rate limits, so a name must point to
-this cluster before its order starts, and a failed order backs off.
+Only one order runs at a time. Orders count against the authority's rate limits. An order therefore
+starts only if the host name points to this cluster, and a failed order is retried with backoff.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from cube.model.storage.stored_values import CERT, Stored, StoredKind, StoredRef
 
 RETRY_MS, RETRY_MS_MAX = 3_600_000, 86_400_000  # backoff after a rejection; doubles each time
 RETRY_AFTER_MS_MAX = 7 * 86_400_000  # cap on the retry delay that an authority can request
-# Bounds on the interval between checks of a name that does not point here. The interval is a
-# quarter of the time spent waiting so far.
+# Bounds on the interval between checks of a host name that does not point to this cluster. The
+# interval is a quarter of the time spent waiting so far.
 CHECK_INTERVAL_MS_MIN, CHECK_INTERVAL_MS_MAX = 5_000, 600_000
 # A name that is unreachable from this host may work from the internet, so order anyway after this
 # long.
 UNANSWERED_MS = 600_000
-ORDERING_MS_MAX = 3_600_000  # an order that takes longer fails, so that others can proceed
+ORDERING_MS_MAX = 3_600_000  # an order fails after this long, so that other orders can proceed
 
 
 class OrderNext(msgspec.Struct, frozen=True):
@@ -45,7 +45,7 @@ class ForgetNames(msgspec.Struct, frozen=True):
 
 
 class SleepUntil(msgspec.Struct, frozen=True):
-    """A decision to wait until `at_ms`, or until the state changes if that is None."""
+    """A decision to wait until `at_ms`. If `at_ms` is None, the wait lasts until the state changes."""
 
     at_ms: int | None
 
@@ -58,8 +58,8 @@ def decide(
 ) -> Decision:
     """Return the next action: order a certificate, forget unused names, or wait.
 
-    `names` is the sorted list of all names that need a certificate. `checked_at_ms` records when this
-    leader last checked each name or tried to order for it.
+    `names` is the sorted list of all host names that need a certificate. `checked_at_ms` records
+    when this leader last checked each name or tried to order a certificate for it.
     """
     obsolete = _obsolete_names(state, names, now_ms)
     if obsolete:
@@ -91,9 +91,9 @@ def _is_busy(due: list[tuple[bool, bool, int, str]]) -> bool:
 
 
 def _obsolete_names(state: ClusterState, names: Sequence[str], now_ms: int) -> tuple[str, ...]:
-    """Return the names that no job uses and whose certificates have expired.
+    """Return the unused host names whose certificates have expired.
 
-    Valid certificates are kept, so that a job that is recreated can reuse its certificate.
+    Valid certificates are kept so that a recreated job can reuse its certificate.
     """
     wanted = set(names)
     return tuple(
@@ -112,7 +112,8 @@ def _due_ms(
     now_ms: int,
     checked_at_ms: int | None,
 ) -> int:
-    if one is None:  # if the name was already checked, the cluster rejected its record
+    # If the name was already checked but has no record, the cluster must have rejected the record.
+    if one is None:
         return 0 if checked_at_ms is None else checked_at_ms + CHECK_INTERVAL_MS_MAX
     if one.stage in (CertificateStage.WAITING, CertificateStage.ORDERING):
         return 0 if checked_at_ms is None else checked_at_ms + pause_ms(now_ms - one.since_ms)
@@ -137,15 +138,16 @@ def secret_of(state: ClusterState, name: str) -> Stored | None:
 
 
 def may_order(one: SiteCertificate, now_ms: int, *, leads_here: bool, is_answered: bool) -> bool:
-    """Return True if an order may start for a waiting name.
+    """Return True if an order may start for a host name that is in the waiting stage.
 
-    If the name stays unreachable from this host for long enough, the authority is left to decide.
+    If the name stays unreachable from this host for long enough, the order starts anyway and the
+    authority decides.
     """
     return leads_here or (not is_answered and now_ms - one.since_ms >= UNANSWERED_MS)
 
 
 def waiting(one: SiteCertificate | None, name: str, message: str, now_ms: int) -> SiteCertificate:
-    """Return the record in the waiting stage. If it is already waiting, `since_ms` is kept."""
+    """Return the record moved to the waiting stage. Keep `since_ms` if it was already waiting."""
     known = one or _new(name)
     is_new = known.stage is not CertificateStage.WAITING or not known.since_ms
     return msgspec.structs.replace(
@@ -166,7 +168,7 @@ def ordering(one: SiteCertificate | None, name: str, now_ms: int) -> SiteCertifi
 
 
 def disturbed(one: SiteCertificate, message: str, now_ms: int) -> SiteCertificate:
-    """Return the record after a transient error. The order fails once it has taken too long."""
+    """Return the updated record after a transient error. Fail the order if it has taken too long."""
     if now_ms - one.since_ms >= ORDERING_MS_MAX:
         return failed(one, message, 0, now_ms)
     return msgspec.structs.replace(one, message=message)
@@ -174,7 +176,7 @@ def disturbed(one: SiteCertificate, message: str, now_ms: int) -> SiteCertificat
 
 def failed(one: SiteCertificate, message: str, retry_after_ms: int, now_ms: int) -> SiteCertificate:
     """Return the record after a failed order. `retry_after_ms` is the authority's requested delay."""
-    doublings = min(one.failures, 16)  # already far beyond the maximum delay
+    doublings = min(one.failures, 16)  # 16 doublings already far exceed the maximum delay
     wait_ms = max(min(RETRY_MS << doublings, RETRY_MS_MAX), min(retry_after_ms, RETRY_AFTER_MS_MAX))
     return msgspec.structs.replace(
         one,
@@ -189,7 +191,7 @@ def failed(one: SiteCertificate, message: str, retry_after_ms: int, now_ms: int)
 def valid(
     one: SiteCertificate, from_ms: int, until_ms: int, settings: CertificateSettings, now_ms: int
 ) -> SiteCertificate:
-    """Return the record of a certificate that was just issued, without the earlier failures."""
+    """Return the record for a newly issued certificate, with earlier failures cleared."""
     return SiteCertificate(
         name=one.name,
         stage=CertificateStage.VALID,

@@ -1,4 +1,4 @@
-"""Find the host names that need a public certificate: those of all jobs' sites."""
+"""Find the site host names that need a public certificate, across all jobs."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def certified_names(jobs: immutables.Map[JobId, Job]) -> tuple[str, ...]:
 
 
 def names_of(group: GroupSpec) -> tuple[str, ...]:
-    """Return the group's site host names, excluding IP addresses, which cannot be certified."""
+    """Return the host names of the group's sites. IP addresses cannot be certified and are omitted."""
     hosts = {site.partition("/")[0].lower() for site in group.ingress}
     return tuple(sorted(host for host in hosts if not _is_address(host)))
 

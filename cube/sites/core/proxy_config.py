@@ -72,7 +72,7 @@ def challenges_of(state: ClusterState) -> Mapping[str, str]:
 
 
 class SitePlanner:
-    """A cached view of one node's sites, which returns the same object until they change."""
+    """A cached view of one node's sites. It returns the same object until the sites change."""
 
     def __init__(self, node_id: NodeId) -> None:
         self._node_id = node_id
@@ -118,8 +118,8 @@ def _sites(
         replaced = replaced_spec(job)
         old = "" if replaced is job.spec else sites_of(replaced).get(site, "")
         if old and old not in job.spec.groups and _serving(state, job, old):
-            # The old group serves until the new group's tasks are healthy. Both then serve until
-            # the old tasks stop.
+            # The old group serves the site until the new group's tasks are healthy. Both groups
+            # then serve it until the old tasks stop.
             found = found if _serving(state, job, group) else ()
             found += upstreams(state, node, job, old, replaced.groups[old])
         yield Site(site.host, site.path, job.name, group, found)
@@ -135,8 +135,8 @@ def upstreams(
 ) -> tuple[str, ...]:
     """Return the addresses at which this node's proxy reaches the group.
 
-    That is the service's address. If there is none, or each task has its own port, it is the
-    addresses of the healthy tasks.
+    Normally this is just the service's address. If the service has no address, or each task has its
+    own port, return the addresses of the healthy tasks instead.
     """
     port_name = site_port(group)
     port = group.ports.get(port_name)
@@ -189,7 +189,7 @@ def document(sites: Sequence[Site], certificates: Mapping[str, Certificate]) -> 
         "admin": {
             "listen": f"unix/{ADMIN_DIRECTORY}/{SOCKET}",
             "origins": [ADMIN_HOST],
-            "config": {"persist": False},  # the agent persists it
+            "config": {"persist": False},  # the agent saves the configuration itself
         },
         "apps": {
             "http": {"servers": servers},
@@ -247,7 +247,8 @@ def _route(site: Site) -> dict[str, object]:
         "handler": "reverse_proxy",
         "upstreams": [{"dial": address} for address in site.upstreams],
         "load_balancing": {"try_duration": TRY_FOR, "try_interval": TRY_EVERY},
-        # A kept-alive connection would stay with its task, even one that is about to stop.
+        # A keep-alive connection would keep sending requests to the same task, even if that task is
+        # about to stop.
         "transport": {
             "protocol": "http",
             "dial_timeout": DIAL_TIMEOUT,

@@ -25,11 +25,14 @@ class SiteProxy(Protocol):
         ...
 
     def is_outdated(self) -> bool:
-        """Return True if the last proxy was started by a release that gave it a writable directory."""
+        """Return True if the last proxy was started by an older release, with a writable directory."""
         ...
 
     def answer(self, challenges: Mapping[str, str]) -> None:
-        """Serve these ACME challenge responses by token, and drop all others. May raise Unavailable."""
+        """Replace the served ACME challenge responses with these, keyed by token.
+
+        May raise Unavailable.
+        """
         ...
 
     def mark(self) -> object:
@@ -46,7 +49,7 @@ class SiteProxy(Protocol):
 
 
 class SiteCertificates(Protocol):
-    """Creates the cluster's own certificates for sites, and checks those that users upload."""
+    """A service that creates the cluster's own site certificates and validates uploaded ones."""
 
     def make(self, key: bytes, host: str, now_ms: int) -> Certificate:
         """Create a certificate for `host`, signed by a CA derived from `key`.

@@ -23,16 +23,17 @@ from cube.model.proxy_trust import is_trusted
 from cube.sites.core.proxy_config import owners
 
 ACTOR = "leader"  # the actor recorded for versions that the leader submits automatically
-# Delay after the last site is removed, so that proxies survive a job being deleted and resubmitted.
+# How long to keep the proxies after the last site is removed, in case its job is resubmitted.
 IDLE_MS = 60_000
 
 
 def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | DeleteJob | None:
     """Return the command that the leader should propose for the proxy job, if any.
 
-    `idle_ms` is how long there have been no sites. An operator's changes to the job are kept, even
-    when the last site is removed. A deployer's changes from before feature level 4 are replaced. An
-    unmodified job follows the image in the settings and is deleted with the last site.
+    `idle_ms` is the time since the last site was removed. Changes that an operator made to the job
+    are kept, even when the last site is removed. Changes that a deployer made before feature level
+    4 are overwritten. An unmodified job uses the image in the cluster settings and is deleted after
+    the last site is removed.
     """
     job, image = state.job_named(INGRESS_JOB), state.settings.ingress.source
     if job is not None and not is_trusted(state, job, job.versions[-1]):
@@ -56,7 +57,10 @@ def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | D
 
 
 def _replacement(job: Job, image: str, new_id: JobId) -> SubmitJob | DeleteJob | None:
-    """Return the command that replaces a proxy job that nodes do not trust with the sites' keys."""
+    """Return the command that replaces an untrusted proxy job.
+
+    Nodes do not give the sites' private keys to such a job.
+    """
     if job.spec.type is not JobType.SYSTEM:
         return DeleteJob(INGRESS_JOB)  # a job cannot change its type
     if job.stopped or job.spec == ingress_job(image):
@@ -71,7 +75,7 @@ def is_unmodified(job: Job) -> bool:
 
 
 def explain_sites(state: ClusterState, job_name: str) -> list[Explanation]:
-    """Explain, by group, why the job's sites are not served. Empty if no problem is known."""
+    """Explain why the job's sites are not served, by group. Return nothing if no problem is known."""
     job = state.job_named(job_name)
     if job is None or job.stopped:
         return []

@@ -1,12 +1,14 @@
 """Enforce the ownership rules of applications.
 
-An application's token may change only names that the application owns. An application's job may
-refer only to names that the application owns or was granted, regardless of who submits it. An
-unused name that starts with the application's name is assigned to the application on first use.
+An application's token may modify only resources whose names the application owns. An application's
+job may refer only to names that the application owns or was granted, regardless of who submits the
+job. If an unused name starts with the application's name, the application becomes its owner on
+first use.
 
-`admit` runs before a command and `check_job` after it. Both may record new owners in the draft,
-which is discarded if the command is rejected. Cron runs, automatic rollbacks and new secret values
-need no command from the application, so they check `revoked` or `is_withheld`.
+`admit` runs before a command, and `check_job` runs after it. Both may record new owners in the
+draft, which is discarded if the command is rejected. Cron runs, automatic rollbacks and new secret
+values take effect without a command from the application, so their handlers call `revoked` or
+`is_withheld` instead.
 """
 
 from __future__ import annotations
@@ -43,15 +45,15 @@ from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 
 NAMED_MAX = 5  # maximum number of names listed in a message
-# These commands start a job's tasks, so its spec must be permitted. Stopping or deleting a job is
-# always allowed.
+# These commands start a job's tasks, so the job's spec must pass the ownership checks. Stopping or
+# deleting a job is always allowed.
 _Starting = c.ScaleJob | c.RestartJob | c.RollBackJob | c.StartJob | c.TriggerJob
 
 
 def admit(draft: Draft, body: c.Body) -> Rejected | None:
     """Reject a command that the actor's token is not allowed to issue."""
     kind, _, token_id = draft.actor.partition(":")
-    # Records of what has already happened must reach the log even if the token is gone.
+    # Commands that only record past actions must reach the log even if the token has been removed.
     if draft.level < OWNERSHIP or kind != "token" or isinstance(body, c.NoteExec | c.Noop):
         return None
     token = draft.trust.tokens.get(token_id)
@@ -85,22 +87,22 @@ def shown_job(draft: Draft, name: str) -> str:
 
 
 def is_granted(draft: Draft, job: str, name: str) -> bool:
-    """Return True if the job belongs to an application that may use the name."""
+    """Return True if the job belongs to an application that is allowed to use the name."""
     app = owner_of(draft.apps, NameKind.JOB.of(job))
     return bool(app) and draft.apps[app].may_use(name)
 
 
 def is_withheld(draft: Draft, job: str, name: str) -> bool:
-    """Return True if the job belongs to an application that may not use the name."""
+    """Return True if the job belongs to an application that is not allowed to use the name."""
     app = owner_of(draft.apps, NameKind.JOB.of(job))
     return bool(app) and not draft.apps[app].may_use(name)
 
 
 def revoked(draft: Draft, spec: JobSpec | None) -> str:
-    """Return why a previously accepted spec may no longer be started, or "" if it may.
+    """Return why a previously accepted spec is no longer allowed to start, or "" if it is allowed.
 
-    Images are ignored, because a version keeps its digests and a push must not stop other
-    applications' jobs.
+    Images are ignored, because a version keeps its pinned digests, and pushing an image must not
+    stop other applications' jobs.
     """
     app = "" if spec is None else owner_of(draft.apps, NameKind.JOB.of(spec.name))
     if spec is None or not app:
@@ -118,7 +120,7 @@ def _not_granted(app: str, names: list[str]) -> str:
 
 
 def not_owned(app: str, name: str) -> str:
-    """Return the error for a name that the application does not own, without naming the owner."""
+    """Return the error for a name that the application does not own. The owner is not revealed."""
     return (
         f"{name} does not belong to application {app}; use a free name that begins with {app}-, "
         f"or ask an operator to run `cube app assign {app} {name}`"
@@ -126,7 +128,7 @@ def not_owned(app: str, name: str) -> str:
 
 
 def _changed_names(draft: Draft, body: c.Body, app: str) -> list[str] | None:
-    """Return the names that a command changes, or None if applications may not issue it."""
+    """Return the names that a command modifies, or None if applications may not issue the command."""
     if isinstance(body, _Starting | c.SteerDeployment | c.StopJob | c.DeleteJob):
         return [NameKind.JOB.of(body.job)]
     match body:
@@ -150,7 +152,7 @@ def _changed_names(draft: Draft, body: c.Body, app: str) -> list[str] | None:
 
 
 def check_job(draft: Draft, body: c.Body) -> Rejected | None:
-    """Reject a command that leaves a job with a spec that its application may not use."""
+    """Reject a command if the resulting job spec uses names that its application may not use."""
     if isinstance(body, c.StoreVersion) and body.except_job:
         # The files of a job are stored before the job is submitted.
         name = NameKind(body.kind.value).of(body.name)
@@ -169,9 +171,9 @@ def check_job(draft: Draft, body: c.Body) -> Rejected | None:
 
 
 def _check_spec(draft: Draft, job: JobSpec, *, is_assigned: bool = False) -> Rejected | None:
-    """Reject names that the job may not use.
+    """Reject the spec if it contains names that the job is not allowed to use.
 
-    If `is_assigned`, the job is being assigned to the application together with its volumes.
+    `is_assigned` is True if the job and its volumes are being assigned to the application.
     """
     app = owner_of(draft.apps, NameKind.JOB.of(job.name))
     names = [name for name in names_in(job) if not _is_public_image(draft, name)]
@@ -188,7 +190,8 @@ def _check_spec(draft: Draft, job: JobSpec, *, is_assigned: bool = False) -> Rej
 def _images_by_other_names(draft: Draft, app: App, job: JobSpec) -> list[str]:
     """Return the cluster repositories that the job's images could resolve to on a node."""
     names = [name for name in image_aliases(job) if not _is_public_image(draft, name)]
-    # A node searches all of its images for a digest, regardless of the name in front of it.
+    # A node looks up a digest among all of its images and ignores the repository name before the
+    # digest.
     for digest in sorted({digest_in(group.image) for group in job.groups.values()} - {""}):
         holders = [
             NameKind.IMAGE.of(item.name)
@@ -219,10 +222,10 @@ def _check_unowned(draft: Draft, job: JobSpec, names: list[str]) -> Rejected | N
 
 
 def _check_lookalike(draft: Draft, job: str, name: str) -> Rejected | None:
-    """Reject a name that looks like the job's own but belongs to a different application.
+    """Reject a name that appears to belong to the job but is owned by a different application.
 
-    For example, volume `eu_data` of the project `shop` and volume `data` of `shop_eu` have the same
-    name.
+    For example, volume `eu_data` of the project `shop` has the same full name as volume `data` of
+    the project `shop_eu`.
     """
     if split_name(name)[0] is NameKind.JOB or not has_prefix(job, name.replace("_", "-")):
         return None
@@ -259,7 +262,7 @@ def free_names(state: ClusterState, app: str, names: Iterable[str], job: str = "
 
 
 def _is_reserved_for(state: ClusterState, app: str, name: str) -> bool:
-    """Return True if `app` is the longest application name that is a prefix of the name."""
+    """Return True if `app` is the longest application name with which the name starts."""
     kind, value = split_name(name)
     if kind not in OWNABLE or not has_prefix(app, name) or name_error(name, AppAction.ASSIGN):
         return False
@@ -294,7 +297,7 @@ def _put(draft: Draft, app: str, record: App) -> Rejected | None:
 
 
 def register(draft: Draft, app: str, role: TokenRole) -> Rejected | None:
-    """Record a new token's application, which reserves all names that start with its name."""
+    """Record a new token's application, and reserve all names that have its name as a prefix."""
     if role is TokenRole.OPERATOR:
         return Rejected(
             RejectReason.INVALID,

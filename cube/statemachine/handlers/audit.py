@@ -1,4 +1,7 @@
-"""Derive the events of the `audit` topic from a command's notes. They are not part of the state."""
+"""Derive the events of the `audit` topic from a command's audit notes.
+
+These events are not part of the state.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,8 @@ DONE, REFUSED, UNKNOWN = "done", "refused", "unknown"
 def audit_events(state: ClusterState, command: Command, outcome: Outcome) -> Iterator[AuditEvent]:
     """Yield an audit event for each of the command's notes.
 
-    `state` must be the state before the command, which may have removed the caller's own token.
+    `state` must be the state from before the command, because the command may have removed the
+    caller's own token.
     """
     for note in command.notes:
         verdict, reason = note.outcome, note.reason
@@ -48,7 +52,7 @@ def audit_events(state: ClusterState, command: Command, outcome: Outcome) -> Ite
 
 
 def _name_of(state: ClusterState, target: str) -> str:
-    """Return the name of a node or task given by id, or `target` unchanged."""
+    """Return the name of the node or task whose id is `target`, or else `target` itself."""
     found = state.nodes.get(NodeId(target)) or state.tasks.get(TaskId(target))
     return target if found is None else found.name
 

@@ -79,7 +79,7 @@ def _validate(draft: Draft, body: c.AdvanceCertificate) -> Rejected | None:
 
 
 def _store_challenges(draft: Draft, challenges: tuple[tuple[str, str], ...]) -> None:
-    """Store new challenges, then drop the expired ones and the oldest ones beyond the limit."""
+    """Store new challenges and drop expired ones. Drop the oldest if there are too many."""
     until_ms = draft.now_ms + CHALLENGE_LIFETIME_MS
     for token, answer in challenges:
         draft.challenges[token] = Challenge(token, answer, until_ms)

@@ -1,9 +1,10 @@
 """Detect depends_on cycles that span several jobs.
 
-The parser detects cycles within a job, but only the state knows the other jobs. Accepted jobs have
-no cycles, so a new cycle must pass through the submitted job. A missing job depends on nothing, so
-the job that would close a cycle is the one rejected. A job with more than 50,000 transitive
-dependencies is also rejected, because such a search blocked the Raft thread for a second.
+The parser detects cycles within a job, but it has no access to the other jobs. Accepted jobs have
+no cycles, so a new cycle must pass through the submitted job. A job that does not exist yet has no
+dependencies, so only the submission that completes a cycle is rejected. A job with more than 50,000
+transitive dependencies is also rejected, because searching such a graph once blocked the Raft
+thread for a second.
 """
 
 from __future__ import annotations
@@ -13,15 +14,15 @@ from cube.model.outcome import Rejected, RejectReason
 from cube.statemachine.draft import Draft
 
 PATH_SHOWN_MAX = 12  # maximum number of groups shown for a cycle
-# Limit on the direct and indirect dependency edges of a job's groups. It takes the Raft thread
-# about 30 ms.
+# Limit on the direct and indirect dependency edges of a job's groups. Searching this many edges
+# takes the Raft thread about 30 ms.
 DEPENDENCIES_MAX = 50_000
 
 _GroupRef = tuple[str, str]  # job, group
 
 
 def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
-    """Reject a spec that would close a dependency cycle, or return None if it is acceptable."""
+    """Return a rejection if the spec would create a dependency cycle, or None otherwise."""
     if not any(
         _is_external(spec, name) for group in spec.groups.values() for name in group.depends_on
     ):
@@ -54,8 +55,8 @@ class _Walk:
     """A depth-first search over the dependencies of a job's groups.
 
     `is_too_long` is set if the search hit its limit. The limit does not apply to commands from
-    earlier builds (see ClusterState.specs_bytes_max), because their logs must replay to the same
-    state.
+    older releases (see ClusterState.specs_bytes_max), because replaying their logs must produce the
+    same state as before.
     """
 
     def __init__(self, draft: Draft, spec: JobSpec) -> None:

@@ -1,11 +1,13 @@
 """Start deployments, and apply the leader's verdicts and users' actions to them.
 
-Each new version of a service or system job starts a deployment and supersedes any open one. The
-leader's verdicts arrive with its plans and apply only while the job is still at that version. A
-rollback is a new version with the old spec and its generation, so that version's tasks keep
-running. A restart is the same spec with a new generation.
+Each new version of a service or system job starts a deployment and supersedes any deployment in
+progress. The leader's verdicts are part of its plans. A verdict is ignored if the job's version has
+changed since. A rollback creates a new version with the old version's spec and generation, so tasks
+of the old version keep running. A restart creates a version with the same spec and a new
+generation.
 
-The newest ten versions are kept, plus any that tasks use and the rollback target.
+The ten newest versions are kept, along with the rollback target and any version that a task still
+uses.
 """
 
 from __future__ import annotations
@@ -37,11 +39,11 @@ def add_version(
     rolls_back: int = 0,
     may_restore_groups: bool = False,
 ) -> Job:
-    """Return the job, no longer stopped, with `wanted` as its newest version. It is not stored yet.
+    """Return a copy of the job with `wanted` as its newest version. The copy is not stored yet.
 
-    A deployment is started if the job's type has deployments. Versions that tasks use and the
-    rollback target are kept in addition to the newest ones. Only the pinned digests in `wanted` are
-    carried over.
+    A stopped job is started again, and a deployment begins if the job's type supports deployments.
+    In addition to the newest versions, the job keeps the rollback target and any version that a
+    task still uses. Only the pinned digests in `wanted` are carried over.
     """
     job = _settle(draft, job)
     from_version = last_stable(job)
@@ -90,11 +92,11 @@ def _trim_to_size_limit(
 
 
 def _settle(draft: Draft, job: Job) -> Job:
-    """Mark the running deployment as successful if it serves at full count when it is superseded.
+    """Mark a superseded deployment as successful if all of its tasks are serving.
 
-    The version becomes a rollback target even before min_healthy has passed, because the user who
-    submits the next version has seen it serve. Unpromoted canaries do not qualify, even if there
-    are as many as the group has tasks.
+    Its version becomes a rollback target even if min_healthy has not passed, because the user who
+    submits the next version has seen it working. Unpromoted canaries do not qualify, even if their
+    number equals the group's task count.
     """
     deployment = job.deployment
     if deployment is None or deployment.status is not DeploymentStatus.RUNNING:
@@ -109,7 +111,8 @@ def _settle(draft: Draft, job: Job) -> Job:
     }
     wanted: set[tuple[str, int]] = set()
     for name, group in job.spec.groups.items():
-        if group.everywhere:  # every slot in which it runs, and at least one
+        # the group must serve in every slot that it runs in, and in at least one slot
+        if group.everywhere:
             slots = {task.slot for task in live if task.group == name} or {0}
         else:
             slots = set(range(group.count))
@@ -121,7 +124,7 @@ def _settle(draft: Draft, job: Job) -> Job:
 
 
 def last_stable(job: Job) -> int:
-    """Return the newest retained version that was healthy at full count, or 0 if there is none."""
+    """Return the newest retained version whose tasks were all healthy, or 0 if there is none."""
     return max([item.version for item in job.versions if item.stable], default=0)
 
 
@@ -132,7 +135,10 @@ def begin(
     rolls_back: int = 0,
     may_restore_groups: bool = False,
 ) -> Job:
-    """Return the job with a new deployment of its newest version, superseding any open one."""
+    """Return the job with a new deployment of its newest version.
+
+    Any deployment in progress is superseded.
+    """
     if job.spec.type not in (JobType.SERVICE, JobType.SYSTEM):
         return job
     job = close(draft, job, f"superseded by version {job.version}")
@@ -153,8 +159,8 @@ def begin(
 def _replaces(job: Job, from_version: int, may_restore_groups: bool) -> bool:
     """Return True if the newest version replaces any tasks of `from_version`.
 
-    If `may_restore_groups`, a renamed group also counts as replaced. A version that adds nothing
-    new cannot fail.
+    If `may_restore_groups` is True, a renamed group also counts as replaced. A version that adds
+    nothing new cannot fail.
     """
     base = job.spec_of(from_version)
     assert base is not None, "it is among the versions"
@@ -168,7 +174,7 @@ def _replaces(job: Job, from_version: int, may_restore_groups: bool) -> bool:
 
 
 def close(draft: Draft, job: Job, message: str) -> Job:
-    """Return the job with its newest deployment marked as failed, if that was still open."""
+    """Return the job with its newest deployment marked as failed, if it was still in progress."""
     newest = job.deployments[-1] if job.deployments else None
     if newest is None or not newest.is_open:
         return job
@@ -176,7 +182,7 @@ def close(draft: Draft, job: Job, message: str) -> Job:
 
 
 def reopen(draft: Draft, job: Job) -> Job:
-    """Resume the deployment that was ended by stopping the job, now that the job starts again."""
+    """Resume the deployment that was interrupted when the job was stopped."""
     newest = job.deployment
     if newest is None or newest.status is not DeploymentStatus.FAILED:
         return job
@@ -224,7 +230,10 @@ def step(draft: Draft, item: DeploymentStep) -> bool:
 
 
 def _succeeded(draft: Draft, job: Job, deployment: Deployment) -> Job:
-    """Mark the deployment's version as stable, and any deployment it reverts as rolled back."""
+    """Mark the deployment's version as stable.
+
+    If this deployment reverts an earlier one, mark the earlier one as rolled back.
+    """
     versions = tuple(
         msgspec.structs.replace(item, stable=True) if item.version == deployment.version else item
         for item in job.versions
@@ -301,7 +310,7 @@ def _promote(draft: Draft, job: Job, deployment: Deployment, name: str) -> Outco
     for group in groups:
         count = job.spec.groups[group].canaries
         slots = list(range(count))
-        if job.spec.groups[group].everywhere:  # the canaries are the lowest slots in use
+        if job.spec.groups[group].everywhere:  # the canaries are the lowest-numbered slots in use
             slots = sorted({task.slot for task in live if task.group == group})[:count]
             count = len(slots)
         healthy = sum((group, slot) in serving for slot in slots)

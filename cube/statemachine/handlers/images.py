@@ -1,12 +1,12 @@
 """Pin each version of a job to the image digests that it runs.
 
-A tag can be moved to another image at any time. A version therefore keeps the first digest that a
-node reports for the tag, on every node, in every slot and after every restart. A new version
-resolves the tag again, except for groups whose tasks keep running.
+A tag can be moved to another image at any time. A version therefore records the first digest that a
+node reports for the tag. That digest is then used on every node, in every slot and after every
+restart. A new version resolves the tag again, except for groups whose tasks keep running.
 
 An image in the cluster's own registry is pinned when the job is submitted, before any node runs it.
-Later changes to the job keep that pin, except for a restart. An external image is also pinned on
-submission if its registry was queried and has a different digest than the job runs.
+Later changes to the job, other than a restart, keep that pin. An external image is also pinned on
+submission if its registry was queried and returned a digest that differs from the running one.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def looked_up(draft: Draft, pinned: Mapping[str, str]) -> tuple[str, ...]:
 
 
 def record(draft: Draft, task: Task) -> None:
-    """Record the task's image digest in each compatible job version that has no digest yet."""
+    """Record the task's image digest in each compatible job version that does not have a digest yet."""
     job = draft.job(task.job_id)
     if job is None or not is_digest(task.image_digest):
         return

@@ -67,7 +67,7 @@ def create(draft: Draft, body: c.CreateJoinToken) -> Outcome:
 
 
 def use(draft: Draft, body: c.UseJoinToken) -> Outcome:
-    """Record that a node used the join token, which entitles the node to a certificate."""
+    """Record that a node used the join token and is therefore entitled to a certificate."""
     trust = draft.trust
     token = next((one for one in trust.all_join_tokens() if one.hash == body.hash), None)
     if token is None:
@@ -117,7 +117,10 @@ def rotate(draft: Draft, body: c.RotateJoinToken) -> Outcome:
 
 
 def _pruned(tokens: tuple[JoinTokenRecord, ...], now_ms: int) -> tuple[JoinTokenRecord, ...]:
-    """Return the unexpired tokens. At the limit, also drop the oldest token that is used up."""
+    """Return the unexpired tokens.
+
+    If their number has reached the limit, also drop the oldest token that has no uses left.
+    """
     remaining = tuple(token for token in tokens if not token.is_expired(now_ms))
     if len(remaining) < JOIN_TOKENS_MAX:
         return remaining

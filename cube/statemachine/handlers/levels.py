@@ -12,9 +12,9 @@ from cube.statemachine.draft import Draft
 
 
 def rise(draft: Draft, body: c.RaiseLevel) -> Outcome:
-    """Raise the feature level, unless it is held or a node does not support it.
+    """Raise the feature level, unless upgrades are on hold or a node does not support the level.
 
-    The nodes are checked in log order, so a node that registers later must support the new level.
+    The check follows log order, so any node that registers later must support the new level.
     """
     if body.level <= draft.level:
         return Done(changed=False)

@@ -95,7 +95,7 @@ def task_number(draft: Draft, node: Node, group: GroupSpec, ordinal: int) -> int
 def has_address(draft: Draft, node: Node, group: GroupSpec) -> bool:
     """Return True if the group's tasks get their own network address on this node.
 
-    Only containers without a custom network mode get one, and only on nodes in the mesh.
+    Only containers without a custom network mode get an address, and only on nodes in the mesh.
     """
     return (
         in_mesh(draft.settings, node)
@@ -105,10 +105,10 @@ def has_address(draft: Draft, node: Node, group: GroupSpec) -> bool:
 
 
 def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
-    """Return a rejection if a fixed host port of the job is unavailable, otherwise None.
+    """Return a rejection if a fixed host port of the job is unavailable, or None otherwise.
 
-    A port is unavailable if another job publishes it. A job also cannot publish a port that an
-    agent uses or that is a host port of another job.
+    A port is unavailable if another job publishes it. In addition, a job cannot publish an agent's
+    port or another job's host port.
     """
     own_job = draft.job_named(spec.name)
     wanted = tuple(_fixed_ports(spec))

@@ -15,9 +15,9 @@ from cube.statemachine.draft import Draft
 def change_address(draft: Draft, node: Node, address: str) -> None:
     """Move the node's tasks to `address`.
 
-    A task stays at the old address if another task holds one of its ports at the new address. The
-    exception is when that other task's node has also moved: if two nodes swap addresses, so do
-    their tasks.
+    A task stays at the old address if another task is using one of its ports at the new address.
+    This does not apply if the other task's node has also moved: when two nodes swap addresses, so
+    do their tasks.
     """
     for task in draft.tasks_of_node(node.id):
         if task.released or task.address == address:
@@ -36,7 +36,7 @@ def change_address(draft: Draft, node: Node, address: str) -> None:
 
 
 def _port_holders(draft: Draft, task: Task, address: str) -> set[TaskId]:
-    """Return the ids of the tasks that hold any of this task's host ports at `address`."""
+    """Return the ids of the tasks that use any of this task's host ports at `address`."""
     keys = [port_key(port.host, port.protocol) for port in task.ports]
     return {id_ for key in keys if (id_ := draft.port_holder(address, key)) is not None}
 

@@ -81,7 +81,7 @@ def register(draft: Draft, body: c.RegisterNode) -> Outcome:
 
 
 def _has_duplicate_member_name(draft: Draft, facts: NodeFacts) -> bool:
-    """Return True if another node has the same Raft member name, and so would share its vote.
+    """Return True if another node has the same Raft member name. The two nodes would share a vote.
 
     Only nodes that have changed address are checked, because duplicates cannot arise otherwise.
     """
@@ -141,7 +141,7 @@ def set_status(draft: Draft, body: c.SetNodeStatus) -> Outcome:
 
 
 def announce_restart(draft: Draft, body: AnnounceRestart) -> Outcome:
-    """Mark the node as restarting, so that it neither gains nor loses tasks.
+    """Mark the node as restarting, so that no tasks are placed on it or moved off it.
 
     This lasts until the node registers again or the announced time runs out.
     """
@@ -151,7 +151,7 @@ def announce_restart(draft: Draft, body: AnnounceRestart) -> Outcome:
     if not 0 < body.within_ms <= AWAY_MS_MAX:
         return Rejected(RejectReason.INVALID, f"{body.within_ms} ms is no time for a restart")
     if node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
-        return Done(changed=False)  # its tasks are already lost
+        return Done(changed=False)  # the node's tasks are already marked as lost
     draft.put_node(
         msgspec.structs.replace(
             node,
@@ -196,7 +196,7 @@ def configure_node(draft: Draft, body: c.SetEligibility | c.SetDrain | c.SetLabe
 
 
 def _is_completed_work(draft: Draft, task: Task) -> bool:
-    """Return True if the task is completed work that would run again without its record."""
+    """Return True if the task has completed and would be run again if its record were removed."""
     job = draft.job(task.job_id)
     if task.state is not TaskState.COMPLETED or job is None or job.deleted:
         return False
@@ -205,7 +205,10 @@ def _is_completed_work(draft: Draft, task: Task) -> bool:
 
 
 def remove(draft: Draft, body: c.RemoveNode) -> Outcome:
-    """Remove the node and the records of its tasks, except for completed work. Its volumes are lost."""
+    """Remove the node and its task records, except for completed tasks that must not run again.
+
+    The node's volumes are lost.
+    """
     node = draft.node(body.node_id)
     if node is None:
         return _missing(body.node_id)

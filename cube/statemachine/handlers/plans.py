@@ -89,8 +89,8 @@ def _malformed(plan: c.ApplyPlan) -> str:
 def _has_changed(draft: Draft, seen_index: int, task: Task, reason: str) -> bool:
     """Return True if the planned stop of the task is based on outdated state.
 
-    This is the case if the job has changed or the node is no longer draining. The next plan decides
-    again.
+    This is the case if the job has changed or the node is no longer draining. The next plan makes
+    the decision again.
     """
     if not seen_index:
         return False
@@ -116,7 +116,7 @@ def _update(draft: Draft, id_: TaskId, version: int) -> None:
     if not job.same_container(task.group, task.version, version):
         return
     health, health_at_ms = task.health, task.health_at_ms
-    # Without checks in the spec, the image's own health check applies, and it keeps running.
+    # If the spec has no checks, the image's own health check applies, and that check keeps running.
     if not new_group.checks:
         health = Health.NONE if old_group.checks else health
     elif health is Health.NONE:
@@ -128,7 +128,7 @@ def _update(draft: Draft, id_: TaskId, version: int) -> None:
 
 
 class _GroupPlacer:
-    """A helper that applies one group's placements in order, reading its slots only once."""
+    """A helper that applies one group's placements in order and reads the group's slots only once."""
 
     def __init__(self, draft: Draft, plan: c.ApplyPlan, placement: c.GroupPlacement) -> None:
         self._draft = draft
@@ -163,9 +163,9 @@ class _GroupPlacer:
         return len(self._placed), refused
 
     def _group(self, job: Job | None) -> GroupSpec | None:
-        """Return the group's spec in the placement's version, or None if it cannot be placed.
+        """Return the group's spec in the placement's version, or None if the group cannot be placed.
 
-        The version must be the job's current one, or the one that a deployment would roll back to.
+        The version must be either the job's current version or its deployment's rollback target.
         """
         version = self._placement.version
         if job is None or job.stopped or job.deleted:
@@ -254,7 +254,7 @@ class _GroupPlacer:
 
 
 def _reschedules(before: list[Task], counts_on: bool) -> int:
-    """Return how many tasks in a row have most recently failed in the slot.
+    """Return the number of consecutive failures among the slot's most recent tasks.
 
     See GroupPlacement for `counts_on`.
     """

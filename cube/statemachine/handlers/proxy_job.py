@@ -1,4 +1,4 @@
-"""Reserve the proxy's job for operators: its tasks have the private keys of all sites."""
+"""Allow only operators to change the proxy job, whose tasks have the private keys of all sites."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def refusal(draft: Draft, body: c.Body) -> Rejected | None:
 
 
 def _is_for_certificates(name: str) -> bool:
-    # A certificate covers every job under its host name, and tokens are not tied to a job.
+    # A certificate covers every job that uses its host name, and tokens are not tied to a job.
     return name.startswith(CERT) or name in (ACCOUNT, ORDER)
 
 
@@ -51,16 +51,16 @@ def _affects_proxy(draft: Draft, body: c.Body) -> bool:
 
 
 def _images(draft: Draft, job: Job | None) -> set[str]:
-    """Return the images that the proxy runs, can be rolled back to, or will be created with."""
+    """Return the proxy's current image, its rollback images, and the image for a new proxy job."""
     versions = () if job is None else job.versions
     used = {group.image for version in versions for group in version.spec.groups.values()}
     return used | {draft.settings.ingress.source}
 
 
 def approve(draft: Draft, body: c.Body) -> Rejected | None:
-    """Mark the new version of the proxy's job as approved, or reject its untrusted image.
+    """Approve the new version of the proxy job, or reject the version if its image is untrusted.
 
-    The approval keeps the version trusted after the token that submitted it is removed.
+    The approval keeps the version trusted even if the token that submitted it is later removed.
     """
     if draft.level < OWNERSHIP or not isinstance(body, c.SubmitJob | c.RestartJob | c.RollBackJob):
         return None

@@ -1,8 +1,8 @@
 """Handlers for the cluster's own image registry.
 
 The state only lists the images; their data is stored on nodes. An image used by any retained job
-version is kept, because a rollback could need it. Each push to a repository prunes the other images
-down to the newest few.
+version is kept, because a rollback could need it. Of the other images in a repository, each push
+keeps only the newest few.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def _validation_error(body: c.PushImage) -> str:
 
 
 def _tagged(repository: Repository, tag: str, digest: str) -> Repository:
-    """Return the repository with the tag set, dropping the oldest tags over the limit.
+    """Return the repository with the tag set. Drop the oldest tags if there are too many.
 
     The limit matters because an unchanged image may get a new tag for every commit.
     """
@@ -117,13 +117,14 @@ def _over_limits(draft: Draft, after: Repository) -> str:
 
 
 def _without_old(draft: Draft, repository: Repository, keep: int) -> Repository:
-    """Return the repository without unused images that are older than the newest `keep`.
+    """Return the repository with unused images removed, except for the newest `keep` images.
 
     Tagged images are pruned too.
     """
     versions, digests = repository.versions(), {one.digest for one in repository.images}
     referrers = [one for one in repository.images if one.subject in digests]
-    # Each platform of a version counts as an image, so keep fewer versions if there are many.
+    # Each platform of a version counts as an image, so keep fewer versions if they have many
+    # platforms.
     keep = min(keep, IMAGES_MAX * len(versions) // len(repository.images))
     if len(versions) <= keep and len(referrers) <= REFERRERS_MAX:
         return repository
@@ -220,7 +221,10 @@ def _names(repository: Repository, image: PushedImage) -> list[str]:
 def _without_images(
     repository: Repository, removed: list[PushedImage], needed: Collection[str]
 ) -> Repository:
-    """Return the repository without these images, their tags, unshared parts and referrers."""
+    """Return the repository with these images removed.
+
+    Their tags, their referrers and any parts that no other image uses are removed too.
+    """
     digests = {one.digest for one in removed}
     digests |= {
         one.digest

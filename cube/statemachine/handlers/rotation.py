@@ -2,7 +2,7 @@
 
 The phases are described in cube.model.security.rotation. Whether a phase is complete depends only
 on the state. The leader checks this before it proposes the next phase, and the handler checks it
-again, so no phase starts while a registered node is behind.
+again. As a result, no phase starts until every registered node has completed the previous phase.
 """
 
 from __future__ import annotations
@@ -125,16 +125,18 @@ def objection(
     is_issued_by: Callable[[str], bool],
     trusted_cas: Callable[[], Iterable[str]],
 ) -> str:
-    """Return why a peer's certificate for this node is not valid, or an empty string if it is.
+    """Return why a peer's certificate for this node is not valid, or "" if it is valid.
 
-    `is_issued_by` tells whether a given CA issued the peer's certificate. `trusted_cas` returns the
-    CAs that this node's TLS accepts now, which after a restart may be newer than its state.
+    `is_issued_by` returns True if a given CA issued the peer's certificate. `trusted_cas` returns
+    the CAs that this node currently accepts for TLS. After a restart, they may be newer than the
+    CAs in the node's state.
 
     An attacker who once had the CA's key can forge a certificate for any node. To pose as a
-    registered node, the attacker also needs that node's key; to pose as a new node, the CA that
-    certifies new nodes. Honest nodes pass even if the local state is stale: node keys never change,
-    and a node that is not registered here joined later than all known nodes, so its CA is newer
-    too.
+    registered node, the attacker also needs that node's key. To pose as a new node, the attacker
+    needs the CA that currently certifies new nodes.
+
+    Legitimate nodes pass even if the local state is stale. Node keys never change. A node that is
+    missing from the local state joined later than all known nodes, so its CA is newer too.
     """
     node = state.nodes.get(node_id)
     if node is not None:
@@ -265,7 +267,8 @@ def _end_phase(draft: Draft, body: c.EndRotationPhase) -> Outcome:
         change_trust(draft, f"ca_rotation_{following}", rotation=after)
         return Done()
     _forget_fingerprints(draft)
-    # Not done earlier, because the new site keys must be sealed with the new cluster key.
+    # This cannot be done earlier, because the new site keys must be sealed with the new cluster
+    # key.
     if rotation.compromised:
         _expose_site_keys(draft)
     change_trust(
@@ -297,7 +300,7 @@ def _expose_site_keys(draft: Draft) -> None:
 
 
 def _forget_fingerprints(draft: Draft) -> None:
-    """Drop the old fingerprints, which would let a holder of the old cluster key guess values."""
+    """Drop the old fingerprints, because they would help anyone with the old key to guess secrets."""
     for stored in draft.every_stored():
         if any(version.former_fingerprint for version in stored.versions):
             versions = (

@@ -1,8 +1,8 @@
 """Start, stop, finish and delete the runs of cron jobs.
 
-A run is started by the leader's plan or manually. `Job.cron.after_ms` ensures that each due time is
-handled once: a step carries the value that it was based on, and is ignored if that value has since
-changed.
+A run is started manually or by the leader's plan. `Job.cron.after_ms` ensures that each scheduled
+time is handled only once. Each RunStep in a plan carries the value that it was based on, and is
+ignored if that value has since changed.
 
 A run is a batch Job that has a `parent` and is not in `job_names`. Its id is the parent's id plus a
 number that is never reused. Stopping or deleting the parent also stops or deletes its runs.
@@ -36,9 +36,9 @@ from cube.statemachine.handlers.tasks import want
 
 
 def sync_schedule(draft: Draft, before: Job | None, job: Job) -> Job:
-    """Return `job` with its schedule counting from now if it is new, changed or was stopped.
+    """Return `job` with its schedule starting now, if the job is new, has changed or was stopped.
 
-    `before` is the job being replaced. Due times that have already passed get no run.
+    `before` is the job being replaced. No runs are started for scheduled times in the past.
     """
     if job.spec.type is not JobType.CRON:
         return job
@@ -86,7 +86,10 @@ def overlap_refusal(cron: CronState, overlap: Overlap) -> str:
 
 
 def step(draft: Draft, body: c.RunStep) -> None:
-    """Start or skip a run that is due, unless the job changed or the time was already handled."""
+    """Start or skip a run that is due.
+
+    Do nothing if the job has changed or the scheduled time was already handled.
+    """
     job = draft.job(body.job_id)
     if (
         job is None
@@ -192,7 +195,7 @@ def _start_run(
 def _with_history_entry(
     cron: CronState, version: int, status: RunStatus, at_ms: int, count: int, message: str
 ) -> CronState:
-    """Record skipped or missed due times in the history. Consecutive ones share an entry."""
+    """Record skipped or missed runs in the history. Consecutive runs share one entry."""
     last = cron.runs[-1] if cron.runs else None
     runs = cron.runs
     if last is not None and last.status is status:
@@ -231,7 +234,7 @@ def _stop_active(draft: Draft, cron: CronState, message: str, reason: str) -> Cr
 
 
 def _stop_run(draft: Draft, child: Job, kind: str, reason: str) -> None:
-    """Stop the run's unfinished tasks, including lost ones because they may come back."""
+    """Stop the run's unfinished tasks. This includes lost tasks, because they may come back."""
     draft.put_job(msgspec.structs.replace(child, stopped=True), kind)
     for task in draft.tasks_of_job(child.id):
         if not task.ended or task.state is TaskState.LOST:
@@ -282,8 +285,8 @@ def _put(draft: Draft, job: Job, cron: CronState, kind: str) -> None:
 def _surplus(cron: CronState) -> list[Run]:
     """Return the history entries to drop.
 
-    The newest RUNS_KEPT finished runs are kept, and at most as many entries for due times without a
-    run.
+    The newest RUNS_KEPT finished runs are kept, along with up to RUNS_KEPT entries for skipped or
+    missed runs.
     """
     finished = [run for run in cron.runs if not run.active]
     runs = [at for at, run in enumerate(finished) if run.job_id]

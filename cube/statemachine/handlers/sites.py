@@ -15,7 +15,7 @@ from cube.statemachine.handlers.deployments import last_stable
 
 
 def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
-    """Return a rejection if a site that the job adds belongs to another job, running or not."""
+    """Return a rejection if the job adds a site that belongs to another job, even a stopped one."""
     wanted = sites_of(spec)
     own_job = draft.job_named(spec.name)
     new = wanted.keys() - (sites_of(own_job.spec).keys() if own_job is not None else frozenset())
@@ -45,7 +45,7 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
 
 
 def _owner(draft: Draft, host: str) -> Job | None:
-    """Return the job that has the bare host name, or else the oldest job with a path below it."""
+    """Return the job that uses the host name without a path, or else the oldest job that uses it."""
     users = [
         (bool(site.path), job.created_at_ms, job.id, job)
         for job in draft.jobs_in_order()

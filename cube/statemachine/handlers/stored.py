@@ -1,9 +1,9 @@
 """Store versions of secrets and configs, and track which ones each job version uses.
 
 `JobVersion.uses` maps each key to a version. Version 0 means that the value is looked up when
-needed. This applies to registry logins and to everything that a cron job names, because its runs
-record their own versions. A job version keeps its values whatever is stored later, so a rollback
-restores them too.
+needed. It is used for registry logins, and for all secrets and configs of a cron job, because each
+run records its own versions. Storing a new value never changes an existing job version, so a
+rollback restores the old values too.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ LISTED_MAX = 20  # maximum number of jobs listed in an outcome
 _ROLLED = (JobType.SERVICE, JobType.SYSTEM)
 
 
-# Use by jobs
+# References from jobs
 
 
 def uses_of(draft: Draft, spec: JobSpec) -> dict[str, int]:
@@ -85,7 +85,7 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
 
 
 def lost(draft: Draft, uses: dict[str, int]) -> str:
-    """Describe the first used secret or config that was removed, or return an empty string."""
+    """Describe the first referenced secret or config that has been removed, or return "" if none."""
     for key, version in sorted(uses.items()):
         stored = draft.stored(key)
         if stored is None or (version and stored.at(version) is None):
@@ -93,13 +93,13 @@ def lost(draft: Draft, uses: dict[str, int]) -> str:
     return ""
 
 
-# Setting
+# Storing values
 
 
 def store(draft: Draft, body: c.StoreVersion) -> Outcome:
     """Store the value as the newest version, and redeploy the services that use it.
 
-    Each such service, except `except_job`, gets a new job version and a deployment that gives the
+    Each such service, except `except_job`, gets a new job version and a deployment that records the
     reason. Storing the same value again changes nothing.
     """
     error = _validation_error(body)
@@ -116,7 +116,8 @@ def store(draft: Draft, body: c.StoreVersion) -> Outcome:
         return Rejected(RejectReason.CONFLICT, f"{ref} {at}{wanted}")
     origin = "" if draft.level < KEPT_DATA else FROM_FILES if body.except_job else MANUAL
     if existing is not None and _is_same(existing.newest, body):
-        # The job's files now contain the value that was set manually.
+        # The value was set manually, but the job's files now contain the same value, so update its
+        # origin.
         if origin == FROM_FILES != existing.newest.origin:
             newest = msgspec.structs.replace(existing.newest, origin=origin)
             draft.put_stored(
@@ -177,7 +178,7 @@ def _is_same(newest: StoredVersion, body: c.StoreVersion) -> bool:
 def _highest_used_version(using: list[Job], key: str) -> int:
     """Return the highest version of the secret or config that any job version refers to.
 
-    Numbering continues from there, so that an old job version never gets a different value by
+    New versions are numbered above it, so that an old job version never gets a different value by
     mistake.
     """
     numbers = [entry.uses.get(key, 0) for job in using for entry in job.versions]
@@ -262,8 +263,7 @@ def remove(draft: Draft, body: c.RemoveStored) -> Outcome:
 def users_of(draft: Draft, key: str) -> list[str]:
     """Return the sorted names of the jobs that need the secret or config.
 
-    A job needs it for its running tasks, its newest version or the version that it would roll back
-    to.
+    A job needs the value if its running tasks, its newest version or its rollback target use it.
     """
     return sorted({job.name for job in draft.jobs_using(key) if _needs(draft, job, key)})
 
@@ -292,7 +292,7 @@ def _announce(draft: Draft, ref: StoredRef, kind: str, version: int) -> None:
 def store_managed_secret(draft: Draft, body: c.OwnSecret) -> Rejected | None:
     """Store a secret that Cube manages itself, replacing all of its older versions.
 
-    Return None on success, otherwise the rejection.
+    Return None on success, or a rejection on failure.
     """
     ref = StoredRef(StoredKind.SECRET, body.name)
     existing = draft.stored(ref.key)

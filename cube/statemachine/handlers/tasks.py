@@ -1,8 +1,8 @@
 """Handlers for the task reports that nodes send and for commands on single tasks.
 
-A node that is down never has an unfinished task. If it reports one, the node becomes suspect, and
-the leader can declare it down again. A task's `fence` is the index of the log entry that placed it,
-so later tasks of a slot have higher fences.
+A node that is down never has an unfinished task. If such a node reports an unfinished task, the
+node becomes suspect, and the leader can declare it down again. A task's `fence` is the index of the
+log entry that placed the task, so later tasks of a slot have higher fences.
 """
 
 from __future__ import annotations
@@ -39,9 +39,10 @@ _ENDED_LATE = {
 
 
 def want(draft: Draft, task: Task, desired: Desired, reason: str) -> bool:
-    """Advance the task's desired state to `desired`, and return True if that changed it.
+    """Advance the task's desired state to `desired`, and return True if the task changed.
 
-    Nothing changes if the desired state is already that far along or the task has been released.
+    Nothing changes if the desired state is already at or past `desired`, or if the task has been
+    released.
     """
     further_desired = further(task.desired, desired)
     if further_desired is task.desired or task.released:
@@ -167,7 +168,7 @@ def lose(draft: Draft, task: Task, reason: str) -> None:
 def enter(
     draft: Draft, task: Task, state: TaskState, *, reason: str, message: str, attempt: int = 0
 ) -> Task:
-    """Return the task in `state` (and `attempt`, if given), with the change in its history."""
+    """Return the task moved to `state` (and `attempt`, if given), with a new history entry."""
     attempt = attempt or task.attempt
     entry = HistoryEntry(state, draft.now_ms, attempt, reason, message)
     return msgspec.structs.replace(
@@ -201,8 +202,9 @@ def report(draft: Draft, body: c.ReportTasks) -> Outcome:
 def _revive(draft: Draft, node_id: NodeId) -> None:
     """Mark a down node as suspect, because it has reported a running task.
 
-    The leader then decides the node's real status. It can only declare the node down, and the task
-    lost again, if the node is not already down.
+    The leader then decides the node's real status. This is necessary because the leader can mark
+    the task as lost again only by declaring the node down, which has no effect on a node that is
+    already down.
     """
     node = draft.node(node_id)
     if node is not None and node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
@@ -231,7 +233,7 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
         if item.state not in ENDED:
             _revive(draft, task.node_id)
         elif task.desired is not Desired.RUN and reason in ("", task.reason):
-            # The node only repeats the reason that it read from the state: that the task was lost.
+            # The node is only echoing the "lost" reason that it read from the state.
             reason = task.desired_reason
             message = _ENDED_LATE.get(reason, "ended when its node was back")
     after = task

@@ -1,10 +1,10 @@
 """Handle CorrectTime, which repairs the state after cluster time has jumped ahead.
 
-Cluster time follows the newest timestamp, so a clock that was hours ahead would leave it in the
-future. This module rewrites the state as if the clock had been right. Timestamps since the jump
-move back as far as cluster time does, keeping their order and spacing; older ones stay. The jump is
-found as a gap of that length between timestamps. Without such a gap, the clock was wrong from the
-start and all timestamps move.
+Cluster time follows the newest timestamp, so a clock that was hours ahead would leave cluster time
+in the future. This module rewrites the state as if the clock had been right. Timestamps recorded
+after the jump move back by the same amount as cluster time, keeping their order and spacing. Older
+timestamps are unchanged. The jump is located by searching the timestamps for a gap of that size. If
+there is no such gap, the clock was wrong from the start and all timestamps move.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ _EXPIRING = (JoinTokenRecord, TokenRecord)
 
 
 def corrected(state: ClusterState, entry: c.Entry, body: c.CorrectTime) -> ClusterState:
-    """Return the state at the entry's time, moving timestamps back if the state is far ahead."""
+    """Return the state as of the entry's time. Move its timestamps back if they are far ahead."""
     ahead_ms = state.now_ms - entry.at_ms
     if body.term != entry.term or ahead_ms <= TIME_OFF_MS:
         passed = msgspec.structs.replace(state, now_ms=max(state.now_ms, entry.at_ms))
@@ -89,7 +89,8 @@ def corrected(state: ClusterState, entry: c.Entry, body: c.CorrectTime) -> Clust
             jobs[job_id] = msgspec.structs.replace(job, cron=cron)
     tasks, ids = shift.map(state.tasks), state.tasks_by_job.mutate()
     moved = {task.job_id for id_, task in tasks.items() if task is not state.tasks[id_]}
-    # Readers assume that an identical id collection means unchanged tasks, so make a new one.
+    # Readers assume that a job's tasks are unchanged if its id collection is the same object, so
+    # create a new collection.
     for job_id in moved:
         ids[job_id] = state.tasks_by_job[job_id].again()
     trust = shift.of(state.trust)
@@ -153,7 +154,7 @@ def _schedule(before: CronState, after: CronState, now_ms: int, *, is_decided: b
     """Return a cron job's state after cluster time has moved back.
 
     A schedule that was counting from a future time counts from now instead. If `is_decided` is
-    true, it keeps that time, so that a due time that comes around again gets no second run.
+    True, the future time is kept, so that the job does not run twice for the same scheduled time.
     """
     if not is_decided and before.after_ms > now_ms:
         return msgspec.structs.replace(after, after_ms=now_ms)
@@ -167,7 +168,7 @@ def _schedule(before: CronState, after: CronState, now_ms: int, *, is_decided: b
 
 
 class _TimeShift:
-    """A helper that moves timestamps later than the clock jump back, preserving their order."""
+    """A helper that shifts back the timestamps recorded after a clock jump, preserving their order."""
 
     def __init__(self, state: ClusterState, ahead_ms: int) -> None:
         self._ahead_ms = ahead_ms
@@ -223,7 +224,7 @@ class _TimeShift:
 
 
 def _parts(state: ClusterState) -> Iterator[Iterable[Any]]:
-    """Yield the collections that contain timestamps, each with values of a single type."""
+    """Yield the collections that contain timestamps. All values in a collection have the same type."""
     yield (state.trust,)
     yield chain.from_iterable(inner.values() for inner in state.volumes.values())
     yield state.nodes.values()

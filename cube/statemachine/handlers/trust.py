@@ -132,7 +132,7 @@ def keep_token_key(draft: Draft, body: c.KeepTokenKey) -> Outcome:
 
 
 def remove_tokens(draft: Draft, body: c.RemoveToken | RevokeTokens) -> Outcome:
-    """Remove a single API token, or all API tokens and join tokens except the listed ones."""
+    """Remove one API token, or remove all API and join tokens except those listed."""
     if isinstance(body, c.RemoveToken):
         return _remove_token(draft, body)
     before, keep = draft.trust, set(body.keep)
@@ -153,7 +153,7 @@ def remove_tokens(draft: Draft, body: c.RemoveToken | RevokeTokens) -> Outcome:
 def _remove_token(draft: Draft, body: c.RemoveToken) -> Outcome:
     if body.id not in draft.trust.tokens:
         return Rejected(RejectReason.NOT_FOUND, "there is no such token")
-    # Announce first, so that the event can still name a caller who removes their own token.
+    # Emit the event first, so that it can still name a caller who removes their own token.
     announce(draft, "token_removed", body.id)
     tokens = {id_: token for id_, token in draft.trust.tokens.items() if id_ != body.id}
     draft.trust = msgspec.structs.replace(draft.trust, tokens=tokens)
@@ -218,10 +218,10 @@ def _remove_gossip_key(draft: Draft, body: c.RemoveGossipKey) -> Outcome:
 
 
 def ban(draft: Draft, node_id: NodeId) -> None:
-    """Add the node to the removed nodes, whose certificates are rejected.
+    """Add the node to the list of removed nodes, whose certificates are rejected.
 
-    Entries are dropped once their certificates must have expired, and the oldest ones when the list
-    is full.
+    An entry is dropped once the node's certificate is certain to have expired. If the list is full,
+    the oldest entries are dropped.
     """
     expired_ms = draft.now_ms - NODE_CERTIFICATE_MS - BACKDATE_MS
     removed_nodes = [(id_, at) for id_, at in draft.trust.removed_nodes.items() if at > expired_ms]

@@ -1,8 +1,8 @@
-"""Track where volumes are stored, so that a slot's tasks only run on that node.
+"""Track which node stores each volume, so that a slot's tasks run only on that node.
 
 A volume belongs to the node where its first task is placed. cube.model.storage.volumes describes
-how the record outlives the job and the node. Below feature level KEPT_DATA the record is dropped
-instead. The data itself is never touched.
+how a volume's record outlives the job and the node. Below feature level KEPT_DATA, the record is
+dropped instead. The volume's data is never touched.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def is_on_other_node(draft: Draft, job: Job, records: Records, at: NodeId) -> bo
 
 
 def assign_to_node(draft: Draft, job: Job, records: Records, at: NodeId) -> None:
-    """Assign the volumes that have no node yet to the node `at`."""
+    """Assign all unassigned volumes to the node `at`."""
     for name, slot, source in records:
         if draft.volume(job.volumes_id, name, slot, source) is None:
             draft.put_volume(
@@ -59,7 +59,8 @@ def assign_to_node(draft: Draft, job: Job, records: Records, at: NodeId) -> None
 def sticky(job: Job, name: str, group: GroupSpec, slot: int) -> Records:
     """Return the volume records that tie the slot to a node.
 
-    A group that runs everywhere has none, because it has a task and separate volumes on every node.
+    A group that runs on every node has no such records, because each node has its own task and its
+    own volumes.
     """
     return () if job.spec.is_everywhere(group) else records_of(name, slot, group)
 
@@ -67,8 +68,8 @@ def sticky(job: Job, name: str, group: GroupSpec, slot: int) -> Records:
 def follow_spec(draft: Draft, job: Job) -> None:
     """Update the job's volume records to match its versions.
 
-    The newest version inherits the locations of volumes that the job has under another group, or
-    had earlier. Records that no retained version or run of the job uses are retired.
+    The newest version inherits the location of any volume that the job used earlier or uses in
+    another group. A record is retired if none of the job's retained versions or runs uses it.
     """
     if draft.level >= KEPT_DATA:
         _inherit(draft, job)
@@ -84,7 +85,7 @@ def follow_spec(draft: Draft, job: Job) -> None:
 
 
 def _inherit(draft: Draft, job: Job) -> None:
-    """Give each slot that has no record for a volume the volume's previous location."""
+    """Fill in each slot's missing volume records from the volumes' previous locations."""
     mounted = {
         (name, source)
         for name, group in job.spec.groups.items()
@@ -98,7 +99,8 @@ def _inherit(draft: Draft, job: Job) -> None:
     orphans = [record for record in own if (record.group, record.name) not in mounted]
     for name, source in sorted(mounted):
         earlier = [record for record in (*orphans, *retired) if record.name == source]
-        # A group's own records come first: two groups may each have had a volume of this name.
+        # Prefer the group's own records, because two groups may each have had a volume with this
+        # name.
         for record in [record for record in earlier if record.group == name] or earlier:
             if not record.is_for_all:
                 _copy_record(draft, job, record, name, record.slot)
@@ -117,7 +119,7 @@ def _copy_record(draft: Draft, job: Job, volume: Volume, group: str, slot: int) 
 
 
 def retire(draft: Draft, volumes: Iterable[Volume]) -> None:
-    """File the volume records under their job's name, so that a later job can find them."""
+    """Store the volume records under their job's name, so that a later job can find them."""
     kept = []
     for volume in volumes:
         draft.drop_volume(volume)
@@ -138,7 +140,7 @@ def _every_record(draft: Draft) -> Iterator[Volume]:
 
 
 def mark_volumes_lost(draft: Draft, node: Node) -> None:
-    """Mark the volumes of a removed node as lost, so that their slots wait."""
+    """Mark the volumes of a removed node as lost, so that their slots are not placed elsewhere."""
     for volume in _every_record(draft):
         if volume.node_id != node.id:
             continue
@@ -174,11 +176,11 @@ def relocate(draft: Draft, body: RelocateVolume) -> Outcome:
 
 
 def moved_volumes(job: Job, spec: JobSpec, stable: int) -> Rejected | None:
-    """Reject a spec that switches a group with a volume between `count` and `everywhere`.
+    """Reject a spec that switches between `count` and `everywhere` for a group that has a volume.
 
-    With a count, a volume is on the node recorded for its slot; with `everywhere`, each node has
-    its own. The data would not be found after a switch. The spec is compared with the newest
-    version and with `stable`, the version that a failed deployment rolls back to.
+    With `count`, a volume is on the node recorded for its slot. With `everywhere`, each node has
+    its own volume. Tasks would therefore not find their data after a switch. The spec is compared
+    with both the newest version and `stable`, the rollback target of a failed deployment.
     """
     for older in (job.spec, job.spec_of(stable)):
         for name, group in spec.groups.items():

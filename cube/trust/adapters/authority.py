@@ -33,14 +33,15 @@ from cube.model.security.trust import (
 from cube.trust.adapters import tickets
 
 NAMES_MAX = 16  # maximum number of host names and addresses in a certificate
-PEER_CACHE_SIZE = 1_024  # cached peer certificates; every request on a connection needs one
+# number of cached peer certificates; every request needs its peer's certificate
+PEER_CACHE_SIZE = 1_024
 _DAY_MS = 86_400_000
 # start of 2026; a clock that shows an earlier time has not been set
 _RELEASED_MS = 1_767_225_600_000
 
 
 def make_key() -> str:
-    """Return a new private key as unencrypted PEM. Store it with mode 0600, or sealed."""
+    """Return a new private key as unencrypted PEM. Callers must encrypt it or store it with mode 0600."""
     key = ec.generate_private_key(ec.SECP256R1())
     return key.private_bytes(
         serialization.Encoding.PEM,
@@ -52,9 +53,9 @@ def make_key() -> str:
 def make_ca(cluster_id: ClusterId, key_pem: str, now_ms: int) -> str:
     """Return a self-signed CA certificate that lasts 20 years and cannot sign other CAs.
 
-    It is valid from 1970, and correcting a wrong clock later never makes it expired or not yet
-    valid. Each CA of a cluster has a different name, so that a peer that trusts two of them finds
-    the right one.
+    The certificate is valid from 1970, and stays valid even if it was created with a wrong clock
+    that is later corrected. Each CA of a cluster has a different name, so that a peer that trusts
+    two CAs can pick the right one.
     """
     key = _key(key_pem)
     subject_key = x509.SubjectKeyIdentifier.from_public_key(key.public_key())
@@ -188,7 +189,7 @@ def is_issued_by(certificate_der: bytes, ca_pem: str) -> bool:
 
 
 def certificate_facts(certificate_pem: str, ca_pems: Sequence[str]) -> NodeKeyFacts:
-    """Return the key hash of a node's certificate and which of the CAs issued it.
+    """Return the key hash of a node's certificate, and the CA that issued the certificate.
 
     Raise BadPacket if the certificate is invalid.
     """
@@ -206,7 +207,7 @@ def _key_hash(certificate: x509.Certificate) -> str:
 
 
 def identity_of(uris: Sequence[str]) -> CertificateIdentity:
-    """Return the node named by a certificate's URIs. Raise BadPacket unless there is just one."""
+    """Return the node named in a certificate's URIs. Raise BadPacket unless exactly one is named."""
     if len(uris) != 1:
         raise BadPacket(f"a certificate with {len(uris)} names of nodes")
     try:
@@ -267,7 +268,7 @@ def _certificate_builder(
 
 
 def usage(*, is_ca: bool) -> x509.KeyUsage:
-    """Return the key usage extension: certificate signing for a CA, otherwise authentication."""
+    """Return the key usage extension: certificate signing for CAs and authentication for others."""
     return x509.KeyUsage(
         digital_signature=not is_ca,
         content_commitment=False,

@@ -1,4 +1,7 @@
-"""Encrypt secrets for the Raft log with the cluster key, which is never in the log itself."""
+"""Encrypt secrets with the cluster key before they are written to the Raft log.
+
+The cluster key itself is never stored in the log.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ TAG_BYTES = 16
 
 
 def seal_envelope(cluster_key: bytes, purpose: str, secret: bytes) -> bytes:
-    """Encrypt a secret, so that open_envelope() needs the same key and purpose to read it.
+    """Encrypt a secret. open_envelope() needs the same key and purpose to decrypt it.
 
     The envelope records the key's id (see cube.model.security.rotation.sealed_with).
     """

@@ -33,7 +33,8 @@ REPLAY_STATE_FILE = "gossip-heard"  # file in the data directory
 NONCE_BYTES = 12
 TAG_BYTES = 16
 SENDER_BYTES_MAX = SEAL_BYTES_MAX - 6 - NONCE_BYTES - 16 - TAG_BYTES  # must fit a 36-character UUID
-CIPHERS_MAX = 8_192  # cached derived keys, enough for every sender under two gossip keys
+# number of cached derived keys; enough for all senders while two gossip keys are in use
+CIPHERS_MAX = 8_192
 
 log = logging.getLogger(__name__)
 
@@ -54,7 +55,7 @@ _REPLAY_STATE_DECODER = msgspec.msgpack.Decoder(Heard)
 class AesSeal:
     """A cipher for gossip packets that rejects replays. Only the gossip loop may use it.
 
-    The received sequence numbers are saved on `disk`, so that replays are also rejected after a
+    The received sequence numbers are saved to `disk`, so that replays are also rejected after a
     restart.
     """
 
@@ -69,7 +70,8 @@ class AesSeal:
     ) -> None:
         """Start a new epoch for this node and save it to disk.
 
-        The first of `keys` encrypts, and all of them decrypt. Raise Unavailable if the write fails.
+        The first key in `keys` is used for encryption, and all keys are accepted for decryption.
+        Raise Unavailable if the write fails.
         """
         self._cluster = cluster_id.encode()
         self._me = node_id.encode()
@@ -141,8 +143,8 @@ class AesSeal:
 
     def _check_replay(self, sender: str, epoch: int, number: int) -> None:
         if self._replay.take(sender, epoch, number):
-            # The sender has just restarted and may reject sequence numbers that it could have seen
-            # before.
+            # The sender has just restarted and may reject any sequence number that it could have
+            # seen before, so skip ahead.
             self._numbering.jump()
         if self._replay.must_save(sender):
             try:
@@ -188,7 +190,7 @@ def _read(disk: Disk) -> Heard:
         return Heard(0, {})
     try:
         return codec.decode(data, _REPLAY_STATE_DECODER)
-    # At worst, old packets are accepted once more, which is no reason not to start.
+    # At worst, old packets are accepted once more. That is not serious enough to prevent startup.
     except BadPacket as error:
         log.warning("gossip_heard_damaged file=%s cause=%s", REPLAY_STATE_FILE, error)
         return Heard(0, {})

@@ -29,18 +29,19 @@ class HttpJoin:
     """An HTTPS client for the requests that a host makes while joining a cluster.
 
     Each call opens its own session, because calls are rare and need different TLS settings. The
-    cluster's CA only certifies nodes, so any server that a ca_only_context accepts is a node.
+    cluster's CA issues certificates only to nodes, so any server accepted by a ca_only_context is a
+    node.
     """
 
     def __init__(self, *, is_insecure: bool = False) -> None:
-        """Create a client. With `is_insecure`, use plain HTTP, which is meant for loopback."""
+        """Create a client. If `is_insecure` is True, use plain HTTP (intended for loopback only)."""
         self._scheme = "http" if is_insecure else "https"
 
     async def bootstrap(self, address: str, shared: bytes, nonce: str) -> BootstrapView:
         """Return the bootstrap view of the node at `address`.
 
-        The response proves that the node has the same shared secret and is answering this nonce.
-        Raise Unavailable otherwise.
+        Raise Unavailable unless the response matches this request's nonce and proves that the node
+        has the same shared secret.
         """
         path = f"{BOOTSTRAP_PATH}?nonce={nonce}"
         status, body = await self._call("GET", address, path, b"", unverified_context())

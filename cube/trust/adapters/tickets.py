@@ -1,7 +1,7 @@
 """Sign tickets with Ed25519 keys derived from an API token's secret.
 
-The token's holder signs. Any node can verify the signature with the public key from the log, but
-cannot forge one.
+The token's holder signs a ticket. Any node can verify the signature with the public key from the
+log, but cannot forge a signature.
 """
 
 from __future__ import annotations

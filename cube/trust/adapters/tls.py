@@ -1,8 +1,8 @@
 """Mutual TLS 1.3 between nodes, which are identified by certificates from the cluster's CA.
 
-Python's ssl module can only load keys from files, so they are stored in the node's data directory
-with mode 0600. After renew(), new connections use the new certificate and open connections are
-unaffected.
+Python's ssl module can only load keys from files, so the keys are stored in the node's data
+directory with mode 0600. After renew(), new connections use the new certificate and open
+connections are unaffected.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ Objection = Callable[[NodeId, str, bytes], str]
 class NodeTls:
     """A node's TLS contexts, which last for the life of the process.
 
-    They exist from startup, but only work once the node has a certificate.
+    The contexts are created at startup, but only work once the node has a certificate.
     """
 
     def __init__(
@@ -87,8 +87,8 @@ class NodeTls:
     def use_temporary_certificate(self, certificate: str, key: str) -> None:
         """Serve the API with a temporary certificate from these files until open() is called.
 
-        The certificate proves nothing, but lets clients that skip verification learn why the node
-        is not ready. Raise Unavailable if the files cannot be used.
+        The certificate proves nothing, but clients that skip verification can connect and learn why
+        the node is not ready. Raise Unavailable if the files cannot be used.
         """
         context = _api_context()
         try:
@@ -133,7 +133,8 @@ class NodeTls:
         """
         if self._cluster_id is None:
             raise BadPacket("this node belongs to no cluster yet")
-        # The first call returns nothing for an unverified certificate, unlike the binary form.
+        # Without binary_form, getpeercert() returns nothing for an unverified certificate. With it,
+        # the certificate is always returned.
         certificate_der = connection.getpeercert() and connection.getpeercert(binary_form=True)
         if not certificate_der:
             raise BadPacket("a peer without a certificate")
@@ -147,7 +148,7 @@ class NodeTls:
 
 
 def ca_only_context(ca_pem: str) -> ssl.SSLContext:
-    """Return a context for a joining node, which has no certificate and trusts only this CA."""
+    """Return a context for a joining node. The context trusts only this CA and has no certificate."""
     context = _context(ssl.PROTOCOL_TLS_CLIENT)
     try:
         context.load_verify_locations(cadata=ca_pem)
@@ -169,7 +170,7 @@ def unverified_context() -> ssl.SSLContext:
 
 
 def _api_context() -> ssl.SSLContext:
-    """Return the API's server context. Client certificates are optional, but are verified."""
+    """Return the API's server context. Client certificates are optional, but verified if present."""
     context = _context(ssl.PROTOCOL_TLS_SERVER)
     context.verify_mode = ssl.CERT_OPTIONAL
     return context

@@ -1,7 +1,7 @@
 """Choose the node that creates a new cluster, and generate the cluster's CA and tokens.
 
-With bootstrap_expect, each node permanently vouches for one node, and announces its choice only
-after saving it.
+With bootstrap_expect, each node nominates ("vouches for") one node to create the cluster. The
+choice is permanent, and is announced only after it has been saved.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Vouch(msgspec.Struct, frozen=True):
 
 
 class Create(msgspec.Struct, frozen=True):
-    """The decision to create the cluster, because all expected nodes vouch for this node."""
+    """The decision to create the cluster, because all expected nodes have nominated this node."""
 
 
 class JoinThrough(msgspec.Struct, frozen=True):
@@ -73,11 +73,11 @@ def bootstrap_step(
     vouches_for: NodeId | None,
     views: Sequence[tuple[str, BootstrapView | None]],
 ) -> Wait | Vouch | Create | JoinThrough:
-    """Return the next safe step for one of `expect` nodes started with the same join list.
+    """Return this node's next safe action when `expect` nodes start with the same join list.
 
-    At most one node is ever vouched for by all: each node vouches once, for the lowest id, after it
-    has seen all nodes. `views` has one entry per address in the list, with None for an unreachable
-    node.
+    Each node waits until it has seen all nodes, and then nominates the node with the lowest id. A
+    nomination never changes, so at most one node is ever nominated by all nodes. `views` has one
+    entry per address in the list, with None for an unreachable node.
     """
     for address, view in views:
         if view is not None and view.cluster_id is not None:
@@ -125,7 +125,7 @@ class NewTrust(msgspec.Struct, frozen=True):
 
 
 def make_api_token(random_bytes: RandomBytes) -> ApiToken:
-    """Return a new random API token, whose id and hash can be passed to CreateToken."""
+    """Return a new random API token. Its id and hash can be passed to CreateToken."""
     return ApiToken(random_bytes(TOKEN_ID_CHARS // 2).hex(), random_bytes(KEY_BYTES))
 
 
@@ -147,8 +147,8 @@ def make_trust(
 
     The files are the node's key, the CA, the node's certificate (written last), the operator's
     token and the pending log command. Calling this again after a crash regenerates everything. That
-    is safe because nothing leaves the host until the node's record names the cluster. If
-    `join_secret` is None, a random secret that expires is used.
+    is safe because nothing leaves the host until the cluster's id is saved in the node's record. If
+    `join_secret` is None, a random secret with a limited lifetime is used.
     """
     ca_key = authority.make_key()
     ca_pem = authority.make_ca(cluster_id, ca_key, now_ms)

@@ -43,7 +43,8 @@ CA_KEY_PURPOSE = "ca-key"  # purpose string of the envelope that holds the CA's 
 NAMES_MAX = 8  # maximum number of names and addresses per host
 RETRY_S = 0.5  # initial retry delay; doubles up to RETRY_MAX_S
 RETRY_MAX_S = 5.0
-# Check often: if the clock is set back, the node is unreachable until its certificate is renewed.
+# Check frequently, because if the clock is set back, the node is unreachable until its certificate
+# is renewed.
 RENEW_CHECK_INTERVAL_S = 10.0
 RENEW_RETRY_S = 60.0  # delay after a failed renewal; renewal starts 45 days before expiry
 _NODE_ID = re.compile(r"[A-Za-z0-9-]{1,50}")  # the id must fit into a gossip packet's header
@@ -54,8 +55,8 @@ _log = logging.getLogger(__name__)
 class EnrolDesk:
     """The service that issues certificates to joining nodes.
 
-    Any node can sign, because the CA's key is in the state, sealed with the cluster key that all
-    nodes have.
+    Any node can sign certificates. The CA's key is stored in the state, encrypted with the cluster
+    key, which all nodes have.
     """
 
     def __init__(
@@ -192,7 +193,7 @@ class Enrolment:
         self._on_obstacle = on_obstacle
 
     def is_done(self, token: JoinToken | None) -> bool:
-        """Return True if the node has a certificate from the CA that the join token names.
+        """Return True if the node has a certificate from the CA identified by the join token.
 
         The certificate is saved last, so its presence means that the other files exist too.
         """
@@ -214,7 +215,7 @@ class Enrolment:
         """Request a certificate, retrying until it is granted or permanently rejected.
 
         Return None once the node's key, the CA, the cluster's keys and the certificate are in the
-        data directory. Otherwise return the rejection. Without a token, any server that answers is
+        data directory. Otherwise return the rejection. Without a token, any server that responds is
         trusted.
         """
         pause_s = RETRY_S
@@ -232,11 +233,14 @@ class Enrolment:
     async def _try_address(
         self, address: str, token: JoinToken | None, node_id: NodeId, names: tuple[str, ...]
     ) -> EnrolRefusal | None:
-        """Try to enrol through one address. Return None once all files are saved, or a rejection."""
+        """Try to enrol through one address. Return None on success, or a rejection on failure.
+
+        On success, all files have been saved.
+        """
         try:
             ca_pem = await self._remote.ca(address)
             if token is not None and not self._matches_token(ca_pem, token):
-                # This address alone may be wrong or intercepted, so try the next one.
+                # It may be only this address that is wrong or intercepted, so try the next one.
                 return _not_ready(
                     f"{address} does not belong to the join token's cluster; the token was not sent"
                 )
@@ -263,7 +267,7 @@ class Enrolment:
         return None
 
     def _key(self) -> str:
-        """Return the node's private key, creating and saving it before it is first certified."""
+        """Return the node's private key. If there is none yet, create and save it first."""
         saved_key = self._disk.read(KEY)
         if saved_key is not None:
             return saved_key.decode("ascii", "replace")
@@ -306,7 +310,7 @@ class Renewal:
             await asyncio.sleep(sleep_s)
 
     async def _check(self) -> float:
-        """Renew the certificate if it is due, and return the seconds until the next check."""
+        """Renew the certificate if necessary, and return the number of seconds until the next check."""
         now_ms, retry_s = self._clock.now_ms(), RENEW_RETRY_S
         try:
             certificate = self._present()
@@ -314,8 +318,8 @@ class Renewal:
                 certificate, now_ms
             )
             if now_ms >= certificate.not_after_ms:
-                # The node is cut off, so retry soon: the keys needed for signing may still be
-                # loading.
+                # The certificate has expired and the node is unreachable, so retry soon. The keys
+                # needed for signing may still be loading.
                 retry_s = RENEW_CHECK_INTERVAL_S
             if not is_due and self._fits():
                 return min(RENEW_CHECK_INTERVAL_S, (certificate.renew_at_ms() - now_ms) / 1000 + 1)
@@ -331,7 +335,8 @@ class Renewal:
         """Return True if the certificate should be renewed because it is dated in the future.
 
         If this node's own clock is behind, a new certificate would look expired to all other nodes.
-        Keeping one that they accept lets the node ask them for the time.
+        In that case the node keeps its current certificate, so that it can still ask the other
+        nodes for the time.
         """
         is_accepted = certificate.not_before_ms <= now_ms
         return certificate.is_issued_in_future(now_ms) and (self._is_sure() or not is_accepted)

@@ -17,10 +17,10 @@ from cube.trust.joining.record import NodeRecord, Records
 BOOTSTRAP_POLL_INTERVAL_S = 0.3
 RETRY_S = 0.5  # initial delay between join attempts; doubles up to RETRY_MAX_S
 RETRY_MAX_S = 5.0
-# timeout for querying this node's previous address, where usually nothing answers
+# timeout for querying this node's previous address, which usually does not respond
 TWIN_TIMEOUT_S = 2.0
 SEARCH_INTERVAL_S = 1.0  # interval between searches for members that may have changed address
-REDIRECTS_MAX = 5  # redirects towards the leader that one attempt follows
+REDIRECTS_MAX = 5  # maximum number of redirects to the leader per join attempt
 
 _log = logging.getLogger(__name__)
 
@@ -30,7 +30,7 @@ async def find_others(
     ask: Callable[[str], Awaitable[BootstrapView]],
     meet: Callable[[Sequence[str]], None],
 ) -> None:
-    """Keep searching for other members, for a node that cannot reach any that it knows.
+    """Search for other members when this node cannot reach any of the members that it knows.
 
     The members may all have changed address. The nodes at `addresses` are asked for their gossip
     address, and gossip then finds the rest. Runs until cancelled.
@@ -115,7 +115,7 @@ class Joiner:
             await asyncio.sleep(BOOTSTRAP_POLL_INTERVAL_S)
 
     async def has_twin(self, address: str) -> bool:
-        """Return True if a different agent with this node's id answers at `address`."""
+        """Return True if a different agent with this node's id responds at `address`."""
         try:
             async with asyncio.timeout(TWIN_TIMEOUT_S):
                 view = await self._remote.bootstrap(address)
@@ -131,7 +131,7 @@ class Joiner:
             return None
 
     async def join(self, addresses: Sequence[str], *, insecure: bool = False) -> NodeRecord:
-        """Request to join until the cluster accepts, then save and return the node's record.
+        """Send join requests until the cluster accepts one, then save and return the node's record.
 
         This never creates a cluster.
         """

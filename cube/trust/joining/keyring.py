@@ -17,9 +17,11 @@ from cube.ports.cluster import MemberView
 from cube.ports.disk import Disk
 
 KEYS = "keys.json"  # file in the data directory, mode 0600
-# poll interval during a key rotation; member statistics are no fresher than this
+# poll interval during a key rotation; member statistics are not updated more often than this
 ROTATION_POLL_INTERVAL_S = 2.0
-OFFERS_MAX = 4  # candidate keys kept when several operators start a rotation at once; only one wins
+# maximum number of candidate keys kept when operators start rotations concurrently; only one key is
+# used
+OFFERS_MAX = 4
 GOSSIP_PURPOSE = "gossip-key"  # purpose string of the envelopes that hold gossip keys in the log
 
 _log = logging.getLogger(__name__)
@@ -32,16 +34,16 @@ SealEnvelope = Callable[[bytes, str, bytes], bytes]  # arguments: cluster key, p
 class Keyring:
     """This node's keys, kept in sync with their file.
 
-    The keys are saved before the node's record names a cluster, so every member of a cluster has
-    keys.
+    The keys are saved before the cluster's id is written to the node's record, so every member of a
+    cluster has keys.
     """
 
     def __init__(self, disk: Disk) -> None:
         """Load the keys from their file. Raise BadPacket if the file is damaged."""
         self._disk = disk
         self.now: NodeKeys | None = None
-        # Candidate cluster keys, generated here or received from another node. The one that the
-        # state names as the next cluster key is kept.
+        # Candidate cluster keys, generated on this node or received from another node. Only the key
+        # that the state selects as the next cluster key is kept.
         self.offered: tuple[bytes, ...] = ()
         data = disk.read(KEYS)
         if data is not None:
@@ -84,7 +86,7 @@ class Keyring:
 def open_sealed(
     keys: NodeKeys, open_envelope: OpenEnvelope, purpose: str, envelope: bytes
 ) -> bytes:
-    """Decrypt an envelope with any of the node's cluster keys. Raise BadPacket if none fits."""
+    """Decrypt an envelope with any of the node's cluster keys. Raise BadPacket if no key matches."""
     *others, last = reversed(keys.cluster_keys)
     for key in others:
         with contextlib.suppress(BadPacket):
@@ -93,7 +95,10 @@ def open_sealed(
 
 
 def first_gossip_key(keys: NodeKeys, seal_envelope: SealEnvelope) -> GossipKey:
-    """Return the founding node's gossip key, sealed for the log so that it can be rotated."""
+    """Return the first node's gossip key, encrypted for storage in the log.
+
+    Storing the key in the log allows it to be rotated.
+    """
     secret = keys.gossip_keys[0]
     return GossipKey(key_id(secret), seal_envelope(keys.cluster_key, GOSSIP_PURPOSE, secret))
 
@@ -121,7 +126,7 @@ def rotation_step(
 
     A step is safe once all live members have applied the previous one. `applied` holds the applied
     index of each live member. Progress is kept in the state, so a new leader continues where the
-    last one stopped.
+    previous leader stopped.
     """
     keys = trust.gossip_keys
     if len(keys) < 2 or any(index < trust.gossip_changed_index for index in applied):
@@ -143,9 +148,9 @@ async def rotate_keys(
         trust = states.state.trust
         if len(trust.gossip_keys) < 2 or not leads():
             continue
-        # Wait for suspect members and for those that have not reported an applied index. Do not
-        # wait for dead, removed or unknown members: with a stolen key, they could delay the
-        # rotation forever.
+        # Wait for suspect members and for members that have not reported an applied index. Do not
+        # wait for dead, removed or unknown members, because an attacker with a stolen key could use
+        # them to delay the rotation forever.
         nodes = states.state.nodes
         waited_for = [
             m for m in members() if m.state in ("alive", "suspect") and m.node_id in nodes

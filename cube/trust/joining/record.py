@@ -1,7 +1,7 @@
-"""The node's record: its identity and membership, available before it has the cluster's log.
+"""The node's record, which stores its identity and membership independently of the cluster's log.
 
-The record is saved before it is reported or acted on, so a crash never creates two clusters or two
-identities for one node.
+The record is available before the node has the log. It is saved before it is reported or acted on,
+so a crash never creates two clusters or two identities for one node.
 """
 
 from __future__ import annotations
@@ -19,9 +19,10 @@ RECORD = NODE_RECORD_FILE
 class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """A node's identity and membership, as stored in its data directory.
 
-    `cluster_id` is None until the node is in a cluster. `created` is true if this node created the
-    cluster. `lineage` identifies the history of the cluster that it joined (see LogStatus).
-    `raft_address` is the node's current address; its Raft member name never changes.
+    `cluster_id` is None until the node is in a cluster. `created` is True if this node created the
+    cluster. `lineage` identifies the log history of the cluster that the node joined (see
+    LogStatus). `raft_address` is the node's current address. The node's Raft member name stays the
+    same when the address changes.
     """
 
     node_id: NodeId

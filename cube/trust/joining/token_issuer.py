@@ -24,7 +24,7 @@ from cube.trust.joining.keyring import GOSSIP_PURPOSE, Keyring, RandomBytes, Sea
 
 
 class KeyringTokenIssuer:
-    """A generator of secrets that uses the node's keyring.
+    """A generator of secrets, backed by the node's keyring.
 
     A request repeated with the same idempotency key must get the same secret on any node. Such
     secrets are therefore derived from the cluster key, which all nodes have.
@@ -55,7 +55,7 @@ class KeyringTokenIssuer:
 
     def api_token(self, seed: str | None) -> ApiToken:
         candidates = [self._api_token(seed, key) for key in self._keyring.known.cluster_keys]
-        # The cluster key may have been rotated between two tries of the same request.
+        # The cluster key may have been rotated between the original request and its retry.
         known = self._state().trust.tokens
         return next((token for token in candidates if token.id in known), candidates[0])
 

@@ -1,4 +1,4 @@
-"""Reserve the host ports that the kernel forwards to tasks, so that no program listens there."""
+"""Reserve the host ports that the kernel forwards to tasks, so that no other program binds them."""
 
 from __future__ import annotations
 
@@ -25,15 +25,18 @@ class HeldPorts:
 
     The ports are freed when this process exits, and the next agent reserves them again.
 
-    The agent serves DNS on `names_port` at an address that only tasks can reach. That port is
-    therefore not reserved on all addresses, only on those where other programs would listen,
-    including the host's `address`.
+    The agent serves DNS on `names_port` at an address that only tasks can reach. That port
+    therefore cannot be reserved on all addresses. It is reserved only on the addresses where other
+    programs would listen, including the host's `address`.
     """
 
     def __init__(
         self, address: str = "", names_port: int = NAMES_PORT, tunnel_ports: tuple[int, ...] = ()
     ) -> None:
-        """Treat the UDP `tunnel_ports` as taken even while free, as tunnels may be created later."""
+        """Create an empty set of reservations.
+
+        The UDP `tunnel_ports` always count as taken, because tunnels may be created later.
+        """
         self._tunnel_ports = {(Protocol.UDP, port) for port in tunnel_ports}
         self._held: dict[Port, list[socket.socket]] = {}
         self._at_loopback: Mapping[Port, frozenset[str]] = {}
@@ -45,7 +48,7 @@ class HeldPorts:
     def hold(
         self, wanted: frozenset[Port], at_loopback: Mapping[Port, frozenset[str]] | None = None
     ) -> frozenset[Port]:
-        """Reserve exactly the wanted ports, and return those that could not be reserved.
+        """Reserve the wanted ports and release all others. Return the ports that could not be reserved.
 
         See cube.network.network_loop.PortHolder.
         """
@@ -63,7 +66,7 @@ class HeldPorts:
             return False
         if (protocol, port) not in self._held:
             return port_free(host, port, protocol)
-        # A reservation at loopback addresses proves nothing about the other addresses.
+        # A port that is reserved on loopback addresses may still be in use on other addresses.
         held_at = tuple(self._at_loopback.get((protocol, port), ()))
         return not held_at or not port_users.is_used_outside(
             port, protocol, held_at, connections=False, host=host
@@ -97,7 +100,8 @@ class HeldPorts:
             addresses = list(dict.fromkeys(self._at))
         held: list[socket.socket] = []
         for address in addresses:
-            # Do not set SO_REUSEADDR, or another program that sets it could bind and listen too.
+            # Do not set SO_REUSEADDR. Otherwise another program with that option could bind the
+            # port and listen on it.
             held.append(socket.socket(socket.AF_INET, kind))
             try:
                 held[-1].bind((address, port[1]))

@@ -14,8 +14,8 @@ def port_free(host: str, port: int, protocol: Protocol) -> bool:
     """Return True if a task could bind the port right now. The port is not reserved.
 
     If `host` is not a local address (because of NAT), test the wildcard address instead. Raise
-    DriverFailed if the test fails temporarily, and OSError if it can never succeed, such as
-    PermissionError for a port below 1024 without root.
+    DriverFailed if the test fails temporarily. Raise OSError if it can never succeed; for example,
+    binding a port below 1024 without root raises PermissionError.
     """
     kind = socket.SOCK_STREAM if protocol is Protocol.TCP else socket.SOCK_DGRAM
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -39,8 +39,8 @@ def port_free(host: str, port: int, protocol: Protocol) -> bool:
 def _bind(family: int, kind: int, address: str, port: int) -> None:
     with socket.socket(family, kind) as probe:
         if kind == socket.SOCK_STREAM:
-            # Ignore lingering connections of the previous owner. A listener still makes the test
-            # fail.
+            # Ignore lingering connections from the port's previous owner. The test still fails if a
+            # socket is listening.
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         probe.bind((address, port))
         if kind == socket.SOCK_STREAM:

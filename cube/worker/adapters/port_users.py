@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from cube.drivers.process.host import read_text
 from cube.model.job import Protocol
 
-# open files to scan (about 0.2 s); on a host with more, the program is not named
+# maximum number of open files to scan (about 0.2 s); beyond that, the program is not identified
 SCANNED_FILES_MAX = 100_000
 NAME_CHARS_MAX = 100
 _TASK = "CUBE_TASK_NAME="
@@ -21,8 +21,8 @@ _TIME_WAIT = "06"  # TIME_WAIT: the connection no longer belongs to any process
 def user_of(host: str, port: int, protocol: Protocol) -> str:
     """Describe the program that uses the port, or return an empty string if none is found.
 
-    Examples are `nginx (pid 812)`, `task shop.web.0 (pid 90)` and, if this process lacks permission
-    to see more, `a program of www-data`.
+    Examples are `nginx (pid 812)` and `task shop.web.0 (pid 90)`. If this process lacks permission
+    to see the details, the result is like `a program of www-data`.
     """
     owners = {inode: uid for inode, uid, _ in _sockets(host, port, protocol)}
     if not owners:
@@ -86,7 +86,7 @@ def _address(text: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
 def _pid_of(sockets: set[str]) -> int:
     """Return the lowest pid that has one of the sockets open, or 0 if none is found.
 
-    For a server with worker processes, this is normally their parent.
+    For a server with worker processes, this is normally the parent process.
     """
     scanned = 0
     for pid in sorted(int(name) for name in os.listdir("/proc") if name.isdigit()):
@@ -102,7 +102,7 @@ def _pid_of(sockets: set[str]) -> int:
 
 
 def _name_of(pid: int) -> str:
-    """Return the name of the process's task (in any cluster), or else of its program."""
+    """Return the name of the Cube task (of any cluster) that owns the process, or the program name."""
     for entry in read_text(f"/proc/{pid}/environ").split("\0"):
         if entry.startswith(_TASK):
             return f"task {_printable(entry.removeprefix(_TASK))}"

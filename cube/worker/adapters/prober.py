@@ -9,7 +9,8 @@ from cube.host.descriptors import is_resource_exhaustion
 from cube.model.units import format_duration
 from cube.ports.prober import RESPONSE_BYTES_MAX, Probed
 
-LINE_BYTES_MAX = 8 * 1024  # limit for a status line or header; a longer one fails the check
+# maximum length of a status line or header; a longer line fails the check
+LINE_BYTES_MAX = 8 * 1024
 READ_BYTES = 16 * 1024
 
 
@@ -37,7 +38,7 @@ class SocketProber:
                 self._open().get(url, allow_redirects=False) as response,
             ):
                 read = 0
-                # Read the body, up to a limit, to notice a server that aborts its response.
+                # Read the body, up to a limit, to detect a server that aborts its response.
                 while read < RESPONSE_BYTES_MAX:
                     chunk = await response.content.read(READ_BYTES)
                     if not chunk:
@@ -64,9 +65,9 @@ class SocketProber:
     def _open(self) -> aiohttp.ClientSession:
         if self._session is None:
             self._session = aiohttp.ClientSession(
-                # force_close is set because a reused connection would not show whether new ones
-                # work. limit is 0 so that a hanging check cannot block others; the worker limits
-                # the number of checks.
+                # force_close is set because a reused connection would not show whether the task
+                # accepts new connections. limit is 0 so that a hanging check cannot block others;
+                # the worker limits the number of checks.
                 connector=aiohttp.TCPConnector(force_close=True, limit=0, use_dns_cache=False),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 auto_decompress=False,

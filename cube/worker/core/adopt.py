@@ -1,4 +1,4 @@
-"""Match the containers and processes on the host to the wanted tasks, at boot and on resync."""
+"""Match the host's containers and processes to the node's assigned tasks, at boot and on resync."""
 
 from __future__ import annotations
 
@@ -17,14 +17,17 @@ from cube.worker.core.local_task import LocalTask, Phase, view_of
 from cube.worker.core.restart import restart_times
 from cube.worker.core.step import StepContext
 
-# Fallback spec for a task whose real one is unknown. The task is stopped with the signal that its
-# container was created with.
+# Fallback spec for a task whose real spec is unknown. Such a task is stopped with the stop signal
+# configured in its container.
 _FALLBACK_GROUP = GroupSpec(stop_signal="")
 _NEVER_RAN = frozenset({TaskState.SCHEDULED, TaskState.PREPARING, TaskState.STARTING})
 
 
 def local_of(wanted: AssignedTask) -> LocalTask:
-    """Return the local record for a newly assigned task, which is held until it is adopted."""
+    """Return the local record for a newly assigned task.
+
+    The worker takes no action on the task (phase HELD) until adopt() is called.
+    """
     group = wanted.group or _FALLBACK_GROUP
     view = view_of(wanted.task, group)
     return LocalTask(
@@ -43,7 +46,7 @@ def local_of(wanted: AssignedTask) -> LocalTask:
 
 
 def stray_of(driver: str, found: Sequence[Observation]) -> LocalTask:
-    """Return a record that cleans up a Cube container or process unknown to the state."""
+    """Return a record for cleaning up a Cube container or process that is not in the cluster state."""
     first = found[0]
     view = TaskReport(first.task_id, first.attempt, TaskState.RUNNING)
     stray = LocalTask(
@@ -79,7 +82,7 @@ def clear(local: LocalTask, found: Sequence[Observation]) -> None:
 def adopt(
     local: LocalTask, found: Sequence[Observation], leader_now_ms: int, step: StepContext
 ) -> None:
-    """Set the held task's phase from the containers or processes found on the host.
+    """Set the initial phase of a task, based on the containers or processes found on the host.
 
     A running attempt that is still wanted is left untouched, with the same attempt number and
     handle.
@@ -99,7 +102,7 @@ def adopt(
     if subject is not None and subject.attempt >= local.attempt:
         local.attempt = subject.attempt
         on_running(local, subject, adopted_checks(local.group, task.health, step.now_ms))
-        # OOM kills that the state no longer counts happened long ago.
+        # If the driver counts more OOM kills than the state, the extra kills happened long ago.
         if subject.attempt == task.attempt:
             local.kills.before = max(0, subject.oom_kills - task.oom_kills)
         apply_observation(local, subject, step)
@@ -140,7 +143,10 @@ def _adopt_missing(local: LocalTask, task: Task, leader_now_ms: int, step: StepC
 
 
 def compare(local: LocalTask, found: Sequence[Observation]) -> None:
-    """Compare the task's record with a driver listing, which may be slightly stale, on resync."""
+    """Compare the task's record with the driver's listing during a resync.
+
+    The listing may be slightly stale.
+    """
     if local.phase is Phase.HELD:
         return
     for observation in found:

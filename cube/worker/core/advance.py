@@ -31,7 +31,7 @@ from cube.worker.core.step import StepContext
 # Task.reason while a task cannot start because it has no lease.
 NO_LEASE = TaskReason.NO_LEASE
 
-# Task.reason while a task waits for the container whose network it shares.
+# Task.reason while a task waits for the container that provides its network.
 NO_PARTNER = TaskReason.NO_PARTNER
 
 
@@ -50,7 +50,7 @@ def advance(local: LocalTask, step: StepContext) -> None:
 
 
 def _advance_once(local: LocalTask, step: StepContext) -> bool:
-    """Take one step, and return True if the phase changed so that another step may follow."""
+    """Advance the task once. Return True if its phase changed and it may be able to advance again."""
     if local.phase is Phase.HELD:
         return False
     if local.operation:
@@ -88,7 +88,7 @@ def _advance_once(local: LocalTask, step: StepContext) -> bool:
 
 
 def _should_restart(local: LocalTask) -> bool:
-    """Return True if a restart was requested and the current attempt does not satisfy it."""
+    """Return True if a restart was requested and the current attempt predates the request."""
     if local.task is None or local.leftovers or not local.is_wanted:
         return False
     after = local.task.restart_after
@@ -99,7 +99,7 @@ def _should_restart(local: LocalTask) -> bool:
 
 
 def _has_other_partner(local: LocalTask) -> bool:
-    """Return True if the container whose network the task shares has been replaced.
+    """Return True if the container that provides the task's network has been replaced.
 
     The task would never notice this by itself.
     """
@@ -132,7 +132,9 @@ def _run_phase(local: LocalTask, step: StepContext) -> bool:
         case Phase.FAILING | Phase.STOPPING:
             step.give(local, functools.partial(_stop, local, local.attempt, step))
         case Phase.REMOVING if _is_evidence(local):
-            pass  # Wait: this runs again once the state shows that the task has ended.
+            # Do nothing for now. This code runs again once the cluster state shows that the task
+            # has ended.
+            pass
         case Phase.REMOVING:
             keep_logs = local.task is not None
             local.logs_removed = not keep_logs
@@ -147,10 +149,10 @@ def _run_phase(local: LocalTask, step: StepContext) -> bool:
 
 
 def _is_evidence(local: LocalTask) -> bool:
-    """Return True if the task's container or process is the only record of how it ended.
+    """Return True if the task's container or process is the only record of the task's result.
 
-    If it were removed and the agent died before the state knew the result, a completed batch task
-    would run again.
+    It must not be removed yet. If the agent then died before reporting the result, a completed
+    batch task would run again.
     """
     task = local.task
     if task is None or not local.is_wanted or local.end is None:
@@ -159,11 +161,12 @@ def _is_evidence(local: LocalTask) -> bool:
 
 
 def on_prepared(local: LocalTask) -> bool:
-    """Start a prepared task if its image is the one that the job version uses on all nodes.
+    """Start a prepared task if its image matches the image pinned for its job version.
 
-    That is the first image that any node reported. Return True if there is more to do.
+    The pinned image is the first one that any node reported. Return True if there is more to do.
     """
-    # For a lost task that has not started, the state accepts no report before the start itself.
+    # If a task was marked as lost before it started, the cluster accepts no reports for it until it
+    # has started.
     cannot_report = (
         local.task is not None and local.task.state is TaskState.LOST and not local.digest
     )
@@ -175,7 +178,8 @@ def on_prepared(local: LocalTask) -> bool:
         _report_progress(local, TaskState.STARTING)
         return True
     if local.digest:
-        # Another node reported a different digest for the tag first, so prepare that one.
+        # Another node was first to report a digest for this tag, and that digest differs. Prepare
+        # that image instead.
         local.prepared = None
         return True
     if local.view.image_digest != local.prepared:
@@ -254,7 +258,7 @@ def _stop(local: LocalTask, attempt: int, step: StepContext, token: int) -> Stop
 def _probe(local: LocalTask, check: CheckState, step: StepContext) -> None:
     """Issue a health check against the task's own address and port.
 
-    A host name from a job file never reaches the prober.
+    Host names from a job file are never passed to the prober.
     """
     assert local.task is not None
     spec = check.spec

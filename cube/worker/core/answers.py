@@ -1,13 +1,13 @@
 """Update a task from the results of its instructions and health checks.
 
 If the first attempt fails for a reason specific to this node (model.diagnostics.refusals.OF_NODE),
-the task becomes `rejected`, because another node may succeed. Any other error is a failed attempt,
-and the restart policy decides what happens next.
+the task becomes `rejected`, because another node may succeed. Any other error counts as a failed
+attempt, and the restart policy decides what happens next.
 
-Preparing a task returns its image's digest, which is reported. The attempt starts once the state
-has a digest for the job version. If a faster node reported a different digest, that image is
-prepared instead. A tag that moves during a deployment therefore cannot give two nodes different
-images. This costs the first tasks one report, about 30 ms.
+After preparing a task, the worker reports the image's digest. The attempt starts once the cluster
+state has a digest for the job version. If a faster node reported a different digest, that image is
+prepared instead. All nodes therefore run the same image, even if the tag is moved during a
+deployment. Waiting for the report delays a version's first tasks by about 30 ms.
 """
 
 from __future__ import annotations
@@ -70,8 +70,8 @@ def on_done(
             why = local.view.message
             _note_exit(local, observation)
             if local.is_wanted and local.end is not None and local.view.state not in ENDED:
-                # The task lost its lease. Its container stays until the state knows that it has
-                # ended.
+                # The task lost its lease. Its container is kept until the cluster state shows that
+                # the task has ended.
                 local.say(local.end, reason=local.view.reason, message=why)
             local.enter(Phase.REMOVING)
         case Phase.REMOVING:
@@ -82,14 +82,14 @@ def on_done(
 
 
 def on_running(local: LocalTask, observation: Observation, checks: dict[str, CheckState]) -> None:
-    """Record that the attempt has started. For an adopted task, `checks` has earlier results."""
+    """Record that the attempt has started. For an adopted task, `checks` holds the earlier results."""
     local.enter(Phase.RUNNING)
     local.checks = checks
     local.had_partner = observation.partner
     local.kills = Kills()
     local.may_run = local.is_touched = local.was_started = True
-    # Reports are merged, so this may be the first one that can give the restart's reason for the
-    # history.
+    # Reports are merged, so this may be the first report that can add the restart's reason to the
+    # task's history.
     reason, message = "", ""
     if local.view.reason in NO_FAILURES:
         reason, message = local.view.reason, local.view.message
@@ -122,7 +122,7 @@ def apply_observation(local: LocalTask, observation: Observation, step: StepCont
 
 
 def _apply_image_health(local: LocalTask, observation: Observation) -> None:
-    """Update the task's health from the engine's result for the image's own health check."""
+    """Update the task's health from the result of the image's built-in health check."""
     if observation.health is Health.NONE:
         if local.checks:
             local.checks = {}
@@ -174,13 +174,14 @@ def _on_start_failed(local: LocalTask, failure: InstructionFailed, step: StepCon
         return
     local.is_cancelling = False
     if not failure.transient and local.tries == 0:
-        # Only on the first try, because an earlier try may have started the task after all.
+        # This is certain only on the first try. On a retry, an earlier try may have started the
+        # task despite its error.
         local.may_run = False
     if not local.is_wanted:
         return
     settings = step.settings
-    # For a task that has run here before, an engine outage uses up no attempts. The task is
-    # rejected if the outage lasts too long.
+    # If the task has run on this node before, an engine outage does not count as a failed attempt.
+    # The task is rejected if the outage lasts too long.
     waits = failure.code == "engine_down" and local.attempt > 1
     tries_max = settings.engine_retries_max if waits else settings.start_retries_max
     if failure.transient and local.tries < tries_max:
@@ -198,8 +199,9 @@ def _on_start_failed(local: LocalTask, failure: InstructionFailed, step: StepCon
 def _should_try_other_node(local: LocalTask, failure: InstructionFailed) -> bool:
     """Return True if the start failure should reject the task so that another node can try.
 
-    If the task replaces one that failed or that all nodes rejected (see scheduler.restart), the
-    failure counts as a failed attempt instead, unless its code is in PASSING.
+    The rule differs for a replacement of a task that failed or was rejected by all nodes (see
+    scheduler.restart). There, the failure counts as a failed attempt instead, unless its code is in
+    TRANSIENT.
     """
     is_second_try = local.task is not None and local.task.placed_reason == StopReason.FAILED
     may_do_better = failure.transient or failure.code in NODE_ERRORS
@@ -230,7 +232,7 @@ def on_probe(local: LocalTask, check: CheckState, result: ProbeResult, step: Ste
 
 
 def _on_unhealthy(local: LocalTask, check: CheckState) -> None:
-    """Restart the running attempt if the check that just became unhealthy requires it."""
+    """Restart the running attempt if the failing check is configured to trigger a restart."""
     if check.spec.on_failure is OnCheckFailure.RESTART and local.is_wanted:
         local.cause = Cause(UNHEALTHY, f"check {check.spec.name}: {check.message}")
         local.kill = False

@@ -1,13 +1,13 @@
 """Handle the end of attempts and tasks: requested stops, exits and final failures.
 
 A task that exits by itself is reported first, and cleaned up once the state shows that it has
-ended. A task that is stopped on request is stopped, removed and then reported once, with
-`released`.
+ended. A task that is stopped on request is stopped, removed and then reported once, with `released`
+set.
 
-An attempt that was ended from outside (Observation.interrupted, or it has vanished) does not count
-as a failure. Another attempt follows after a second, whatever the restart policy says. A requested
-restart (Task.restart_after) is not a failure either. The request is in the state, so an agent that
-dies in between carries it out exactly once when it returns.
+An attempt does not count as a failure if it was terminated externally (Observation.interrupted) or
+has disappeared. Another attempt follows after a second, regardless of the restart policy. A
+requested restart (Task.restart_after) is not a failure either. The request is stored in the cluster
+state, so it is carried out exactly once even if the agent dies and restarts in the meantime.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ from cube.worker.core.local_task import Cause, LocalTask, Phase, first_health
 from cube.worker.core.restart import Final, after_end
 from cube.worker.core.step import StepContext
 
-# What shells and the container's init mean by these exit codes. Programs may use them differently.
+# The meaning of these exit codes in shells and in the container's init process. Other programs may
+# use them differently.
 _SHELL_CODES = {126: "a command that cannot be executed?", 127: "command not found?"}
 STOPPED = "stopped"
 SIGNAL_EXIT_BASE = 128  # a process killed by signal N has exit code 128 + N
@@ -48,9 +49,9 @@ def shutdown_delay_ms(local: LocalTask) -> int:
 
 
 def _is_planned(reason: StopReason) -> bool:
-    """Return True if a stop for this reason waits for clients that just looked the task up.
+    """Return True if a stop for this reason is delayed for clients that just resolved the task.
 
-    `cube stop`, removing a job and stopping a lost task do not wait.
+    There is no delay for `cube stop`, for removing a job or for stopping a lost task.
     """
     match reason:
         case (
@@ -86,7 +87,7 @@ def _is_planned(reason: StopReason) -> bool:
 
 
 def stop_on_request(local: LocalTask, step: StepContext) -> None:
-    """Start stopping a task that is no longer wanted, skipping the phases it does not need."""
+    """Begin stopping a task that is no longer wanted. Skip any unnecessary phases."""
     is_serving = local.phase is Phase.RUNNING
     local.end = TaskState.COMPLETED
     local.cause = None
@@ -105,7 +106,8 @@ def stop_on_request(local: LocalTask, step: StepContext) -> None:
 def lose_lease(local: LocalTask) -> None:
     """Stop a task whose lease has expired, and mark it as failed once it has exited.
 
-    No leader has acknowledged this node for so long that another task may soon replace this one.
+    The node's heartbeats have gone unacknowledged for so long that the leader may soon replace the
+    task.
     """
     local.end = TaskState.FAILED
     local.cause = None
@@ -148,7 +150,7 @@ def finish(
 
 
 def fail_attempt(local: LocalTask, cause: Cause, step: StepContext, *, kill: bool) -> None:
-    """End the attempt with this cause, first stopping it if it may still be running."""
+    """End the attempt with the given cause. If the attempt may still be running, stop it first."""
     if local.may_run:
         local.cause = cause
         local.kill = kill
@@ -245,7 +247,8 @@ def cause_of(observation: Observation, memory_max_bytes: int = 0) -> Cause:
     if observation.oom_killed:
         limit = f" (memory_max is {format_size(memory_max_bytes)})"
         where = f"out of memory{limit}" if memory_max_bytes else "the node is out of memory"
-        # Any other exit code means that only child processes were killed, perhaps long ago.
+        # Any other exit code means that the OOM killer only killed child processes, perhaps long
+        # ago.
         is_main_process = code in (None, SIGNAL_EXIT_BASE + signal.SIGKILL)
         what = (
             "killed"

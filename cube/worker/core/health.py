@@ -1,12 +1,14 @@
 """Schedule health checks and evaluate their results against thresholds and grace periods.
 
-Until its first success, and for at most max(start_period, interval), a check runs every half second
-and failures do not count. A ready task is therefore detected within half a second, and a slow one
-is judged as if it had been checked at its normal interval. A check that could not be run counts as
+Each check starts with a grace period, which lasts until its first success but at most
+max(start_period, interval). During that period, the check runs every half second and failures do
+not count. A task that becomes ready is therefore detected within half a second, and a slow task
+fails no sooner than it would at the normal interval. A check that could not be run counts as
 neither success nor failure.
 
-The Docker engine runs an image's own health check. It only counts for groups without checks, and
-only for services, because a batch task often runs a different program from a server's image.
+An image's built-in health check is run by the Docker engine. It applies only to services that
+define no checks of their own. It does not apply to batch tasks, because they often use a server's
+image to run a different program.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from cube.model.job import (
 from cube.model.lifecycle import Health
 from cube.model.reasons import IMAGE_CHECK
 
-BY_ENGINE = -1  # CheckState.token of an image's own health check, which the engine runs
+BY_ENGINE = -1  # CheckState.token for an image's built-in health check, which the engine runs
 
 
 class CheckState(msgspec.Struct):
@@ -43,7 +45,7 @@ class CheckState(msgspec.Struct):
 
     @property
     def is_failing(self) -> bool:
-        """Return True if the check is unhealthy, or is failing before it has ever been healthy."""
+        """Return True if the check is unhealthy, or has failed and has never been healthy."""
         if self.status is Health.UNKNOWN:
             return self.failures > 0
         return self.status is Health.UNHEALTHY
@@ -123,9 +125,9 @@ def changed_checks(
 
 
 def uses_image_check(group: GroupSpec, job_type: JobType) -> bool:
-    """Return True if the image's own health check applies to the group's tasks.
+    """Return True if the image's built-in health check applies to the group's tasks.
 
-    That check is written for the image's server, so it does not apply to tasks that run to
+    Such a check is written for the server in the image, so it does not apply to tasks that run to
     completion.
     """
     runs_to_completion = group.one_shot or job_type not in (JobType.SERVICE, JobType.SYSTEM)

@@ -24,10 +24,10 @@ class AssignedTask(msgspec.Struct, frozen=True):
 
 
 class Assignments(msgspec.Struct, frozen=True, kw_only=True):
-    """All tasks that the state at `index` assigns to this node, sorted by id.
+    """All tasks that the cluster state at `index` assigns to this node, sorted by id.
 
-    `leader_now_ms` is the state's time. If `complete` is False, this replica may be far behind and
-    must not be acted on.
+    `leader_now_ms` is the cluster time in that state. If `complete` is False, this node's replica
+    may be far behind, and the worker must not act on the assignments.
     """
 
     tasks: tuple[AssignedTask, ...]
@@ -38,7 +38,7 @@ class Assignments(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Recovered(msgspec.Struct, frozen=True):
-    """The result of Recover, which lists all of this node's attempts that the driver has."""
+    """The result of Recover: all of this node's attempts that the driver knows about."""
 
     token: int
     observations: tuple[Observation, ...]
@@ -54,8 +54,8 @@ class Observed(msgspec.Struct, frozen=True):
 class InstructionDone(msgspec.Struct, frozen=True):
     """The result of a successful instruction.
 
-    Results of Prepare and Remove have no observation; all others do. `digest` is that of the
-    prepared image, or empty if it has none.
+    All results include an observation, except those of Prepare and Remove. `digest` identifies the
+    prepared image, and is empty if the image has no digest.
     """
 
     token: int
@@ -78,7 +78,7 @@ class InstructionFailed(msgspec.Struct, frozen=True):
 class ProbeResult(msgspec.Struct, frozen=True):
     """The result of a health check.
 
-    `is_healthy` is None if the check could not be run, which is not the task's fault.
+    `is_healthy` is None if the check could not be run for reasons unrelated to the task.
     """
 
     token: int
@@ -97,7 +97,7 @@ class Reported(msgspec.Struct, frozen=True):
 
 
 class ReportFailed(msgspec.Struct, frozen=True):
-    """A notice that sending task reports failed. They may still have been committed."""
+    """A notice that sending task reports failed. The reports may have been committed anyway."""
 
     token: int
     message: str
@@ -106,7 +106,7 @@ class ReportFailed(msgspec.Struct, frozen=True):
 class Leased(msgspec.Struct, frozen=True):
     """A notice that a leader acknowledged the heartbeat sent at `sent_ms` (monotonic time).
 
-    The latest Assignments before this input includes everything that was committed when the leader
+    The preceding Assignments input reflects everything that had been committed when the leader
     received the heartbeat.
     """
 

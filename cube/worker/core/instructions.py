@@ -39,8 +39,8 @@ class Prepare(msgspec.Struct, frozen=True):
 class Start(msgspec.Struct, frozen=True):
     """An instruction to start an attempt.
 
-    With `test_ports`, it fails with port_taken unless every host port is free. The flag is only set
-    if the attempt cannot be running yet.
+    If `test_ports` is True, the start fails with port_taken unless every host port is free. The
+    flag is set only if the attempt is certainly not running yet.
     """
 
     token: int
@@ -109,8 +109,8 @@ class Cancel(msgspec.Struct, frozen=True):
 class Probe(msgspec.Struct, frozen=True):
     """An instruction to run a health check once. It is answered by ProbeResult.
 
-    `address` and `port` are the task's own, and `port` is 0 for an exec check. `target` is the port
-    inside the task, which is the number that users know.
+    `address` and `port` are where the task can be reached; `port` is 0 for an exec check. `target`
+    is the port inside the task. Users know the port by that number.
     """
 
     token: int
@@ -127,9 +127,9 @@ class Probe(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """An instruction to propose task reports to the cluster, answered by Reported or ReportFailed.
+    """An instruction to propose task reports to the cluster.
 
-    Only one is in progress at a time.
+    It is answered by Reported or ReportFailed. Only one Report is in progress at a time.
     """
 
     token: int

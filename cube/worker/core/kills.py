@@ -1,7 +1,7 @@
 """Count the OOM kills inside a running attempt, and limit how often they are reported.
 
-A server whose worker processes keep being killed stays `running` with no restarts. Only this count
-shows that something is wrong.
+If a server's worker processes keep being killed, the task still shows as `running` with no
+restarts. The kill count is then the only sign of a problem.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Kills(msgspec.Struct):
             self.seen, self.last_ms = count, now_ms
 
     def current(self, said: int, now_ms: int) -> int:
-        """Return the count to report now, given that `said` was reported last."""
+        """Return the count to report now. `said` is the count that was last reported."""
         if self.seen > self.before and now_ms >= self.last_ms + QUIET_PERIOD_MS:
             self.before, self.told = self.seen, 0
         count = self.seen - self.before

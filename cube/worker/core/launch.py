@@ -1,4 +1,4 @@
-"""Build the Launch that a driver receives from a placed task and its group's spec."""
+"""Convert a placed task and its group's spec into a Launch for the driver."""
 
 from __future__ import annotations
 
@@ -109,7 +109,10 @@ def build_launch(
 
 
 def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
-    """Return the launch with the application restrictions that only its node can enforce."""
+    """Return the launch with the application's restrictions added, for the node to enforce.
+
+    These restrictions cannot be enforced anywhere else.
+    """
     app = owner_of(apps, NameKind.JOB.of(launch.job))
     volumes = [mount.source for mount in launch.mounts if mount.type is MountType.VOLUME]
     claims = {
@@ -118,7 +121,9 @@ def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
         for owner, record in apps.items()
         if NameKind.VOLUME.of(volume) in record.claimed
     }
-    if app:  # Releasing a claimed name must not let a waiting task mount the older data.
+    # If the application gives up its claim to a volume name, a waiting task must still be unable to
+    # mount the volume's older data.
+    if app:
         claims |= {one: app for one in volumes if not apps[app].may_use(NameKind.VOLUME.of(one))}
     must_prove_access = bool(app) and not apps[app].may_use(NODE_IMAGES)
     return msgspec.structs.replace(
@@ -156,7 +161,7 @@ def _files(group: GroupSpec, uses: Mapping[str, int]) -> tuple[LaunchFile, ...]:
 
 
 def _login_from(group: GroupSpec) -> LaunchValue | None:
-    """Return a reference to the newest registry secret, since an old password may not work."""
+    """Return a reference to the newest registry secret, since an old password may no longer work."""
     name = group.docker.registry_secret
     return LaunchValue(StoredRef(StoredKind.SECRET, name), 0) if name else None
 
@@ -193,9 +198,9 @@ def launch_network(task: Task, group: GroupSpec) -> LaunchNetwork | None:
 def launch_ports(task: Task, group: GroupSpec, advertise: str) -> tuple[LaunchPort, ...]:
     """Return the task's ports as the driver should bind them.
 
-    A process listens on its host port. A container listens on the target port, where 0 means the
-    host port. A host port that is also the published port is bound on all addresses, like other
-    published ports.
+    A process listens on its host port. A container listens on the target port, or on the host
+    port's number if the target is 0. If a host port is also the published port, it is bound on all
+    addresses, like other published ports.
     """
     is_process = task.driver == DriverName.PROCESS
     published = {name: port.publish for name, port in group.ports.items() if port.publish}

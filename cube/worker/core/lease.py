@@ -1,10 +1,10 @@
 """The lease that limits how long this node may run tasks with on_partition = "stop".
 
-This includes at_most_one groups. The node counts its lease from when it sent the last acknowledged
-heartbeat, on its own clock. The leader counts from when it received the heartbeat, and waits longer
-(see scheduler/singleton.py). When the lease expires, the task gets its stop signal, and SIGKILL
-follows after `stop_timeout`. The task must be gone by then, so a stop that starts late gets a
-shorter timeout.
+This includes at_most_one groups. The node measures the lease on its own clock, starting when it
+sent the last acknowledged heartbeat. The leader starts counting when it received that heartbeat,
+and waits longer (see scheduler/singleton.py). When the lease expires, the task gets its stop
+signal, and SIGKILL follows after `stop_timeout`. The task must have exited by that deadline, so a
+stop that begins late gets a shorter timeout.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ class Lease:
     """This node's lease for running tasks that must stop during a network partition.
 
     `from_ms` is None if no leader is known to have acknowledged the node since the host booted. In
-    that case no such task is started, and the lease of those found running counts from `boot_ms`.
+    that case, no task that needs a lease is started. For tasks that are already running, the lease
+    starts at `boot_ms`.
     """
 
     def __init__(self, from_ms: int | None) -> None:
@@ -45,7 +46,7 @@ class Lease:
         return end_ms is not None and now_ms >= end_ms
 
     def must_stop(self, local: LocalTask, now_ms: int) -> bool:
-        """Return True if the task may be running, is still wanted and its lease has expired."""
+        """Return True if the lease has expired for a task that is still wanted and may be running."""
         if not (local.is_wanted and local.may_run and local.phase in _MAY_BE_RUNNING):
             return False
         return self.is_over(local, now_ms)

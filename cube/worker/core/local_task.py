@@ -18,10 +18,10 @@ from cube.worker.core.kills import Kills
 
 
 class Phase(enum.Enum):
-    """The stage of the worker's handling of a task.
+    """The stage that a task has reached in the worker.
 
-    Every phase except HELD and DONE has one instruction. It is issued when no other is in progress
-    and `due_ms` has passed, and its result leads to the next phase.
+    Every phase except HELD and DONE has one instruction. That instruction is issued once `due_ms`
+    has passed and no other instruction is in progress. Its result leads to the next phase.
 
         HELD → WAITING → PREPARING → STARTING → RUNNING → WITHDRAWING → STOPPING → REMOVING → DONE
                   ↑                     │          │                       ↑          ↑
@@ -32,7 +32,8 @@ class Phase(enum.Enum):
     WAITING = "waiting"  # waiting for due_ms before starting an attempt
     PREPARING = "preparing"
     STARTING = "starting"
-    RUNNING = "running"  # inspected after a hint from the driver
+    # the attempt is running; it is inspected whenever the driver signals a change
+    RUNNING = "running"
     FAILING = "failing"  # the attempt has failed (see `cause`) and is being stopped or killed
     WITHDRAWING = "withdrawing"  # waiting for the shutdown_delay of a planned stop
     STOPPING = "stopping"
@@ -59,9 +60,9 @@ class Cause(msgspec.Struct, frozen=True):
 class LocalTask:
     """The worker's mutable record of one task. Only Worker.step may change it.
 
-    Apart from probes, at most one instruction is in progress; `operation` is its token, or 0.
-    `may_run` is False only if `attempt` is certainly not running. `told` is the last acknowledged
-    report, or initially the task as found in the state.
+    Apart from probes, at most one instruction is in progress. `operation` is that instruction's
+    token, or 0. `may_run` is False only if `attempt` is certainly not running. `told` is the last
+    acknowledged report; initially, it reflects the task's record in the cluster state.
     """
 
     id: TaskId
@@ -81,7 +82,8 @@ class LocalTask:
     tries: int = 0  # consecutive failures of the current phase's instruction
     may_run: bool = False
     is_touched: bool = False  # whether the driver may have something to clean up
-    was_started: bool = False  # whether this attempt got a Start, and so may hold its own ports
+    # whether Start was issued for this attempt, which may therefore be using its ports already
+    was_started: bool = False
     is_hinted: bool = False
     kill: bool = False  # whether to kill the task without sending its stop signal first
     logs_removed: bool = False
@@ -92,21 +94,21 @@ class LocalTask:
     # other attempts that are running and must be stopped
     leftovers: list[int] = field(default_factory=list)
     digest: str = ""  # image digest that the state records for this job version
-    partner: str = ""  # current container whose network the task should share, if any
-    had_partner: str = ""  # container whose network this attempt was started in
+    partner: str = ""  # the container that should currently provide the task's network, if any
+    had_partner: str = ""  # the container that provided the network when this attempt started
     asked: str = ""  # digest requested by the last Prepare; empty for the tag's current image
     prepared: str | None = None  # digest returned by the last Prepare; None if not prepared
     # restart times, for the restart policy's window
     restarts_ms: list[int] = field(default_factory=list)
     checks: dict[str, CheckState] = field(default_factory=dict)
-    # Whether to ignore the image's own health check. This is set for an attempt started by an older
-    # release, which kept tasks in service whatever that check reported.
+    # Whether to ignore the image's built-in health check. This is set for attempts started by an
+    # older release, which kept tasks in service regardless of that check's result.
     is_deaf: bool = False
     kills: Kills = field(default_factory=Kills)  # OOM kills in the running attempt
     armed_ms: int | None = None  # due time of the task's earliest timer
     # times of the reports sent in the last minute
     reports_ms: list[int] = field(default_factory=list)
-    told_index: int = 0  # log index from which the state includes `told`
+    told_index: int = 0  # first log index at which the cluster state reflects `told`
     again_ms: int = 0
     again_tries: int = 0
 
@@ -116,7 +118,9 @@ class LocalTask:
 
     @property
     def is_stopping_quietly(self) -> bool:
-        """Return True if the task was lost and replaced, so that only its final state is reported."""
+        """Return True if the task was lost and replaced. Only the final state of such a task is
+        reported.
+        """
         return (
             self.task is not None
             and self.task.state is TaskState.LOST
@@ -149,7 +153,7 @@ class LocalTask:
         )
 
     def next_due_ms(self, lease_due_ms: int | None = None) -> int | None:
-        """Return when the task next needs attention if no input arrives first, or None."""
+        """Return when the task is next due for processing without new input, or None if never."""
         due = [
             check.due_ms
             for check in (self.checks.values() if self.phase is Phase.RUNNING else ())

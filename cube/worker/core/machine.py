@@ -1,8 +1,9 @@
 """The state machine that runs a node's tasks. It turns inputs into instructions, without I/O.
 
-The cluster state says which tasks this node should run (Assignments), and the drivers report what
-exists (Recovered, Inspect). Nothing is started or stopped until both are known. If either falls
-silent, nothing changes, so a control plane outage never affects a healthy task.
+The cluster state determines which tasks this node should run (Assignments), and the drivers report
+which tasks exist (Recovered, Inspect). Nothing is started or stopped until both are known. If
+either source stops sending updates, nothing changes, so a control plane outage never affects a
+healthy task.
 
 The structure follows dask's worker_state_machine.py, and the per-task steps follow swarmkit's
 agent/exec.
@@ -108,7 +109,7 @@ class Worker:
 
     @property
     def wants_lease(self) -> bool:
-        """Return True if any task here may only run while a leader acknowledges this node."""
+        """Return True if any task on this node needs a lease from the leader in order to run."""
         return any(
             local.group.is_leased and local.phase is not Phase.DONE
             for local in self._tasks.values()
@@ -145,7 +146,7 @@ class Worker:
 
     def _on_leased(self, sent_ms: int) -> None:
         lease = self._context.lease
-        # Until the first lease, the leases of adopted tasks were counted from boot.
+        # Until the first lease arrived, the leases of adopted tasks were measured from boot time.
         is_first = lease.from_ms is None
         lease.extend(sent_ms)
         for local in self._tasks.values():
@@ -189,10 +190,10 @@ class Worker:
             local.due_ms = self._context.now_ms + self._settings.driver_patience_ms
 
     def _handle_missing_driver(self, local: LocalTask, task: Task) -> None:
-        """Handle a task whose driver this node does not have, or no longer has.
+        """Handle a task whose driver is not available on this node.
 
-        The task counts as ended as soon as it should stop. Its real end cannot be observed, and
-        another task may be waiting for it.
+        The task counts as ended as soon as it is supposed to stop. Its actual exit cannot be
+        observed, and another task may be waiting for it.
         """
         message = f"this node has no {local.driver} driver"
         has_ended = task.ended and task.state is not TaskState.LOST
@@ -232,8 +233,8 @@ class Worker:
     def _recover_drivers(self) -> None:
         """Send Recover to each driver that is due.
 
-        This waits until the state is known, so that a driver's listing is acted on while it is
-        fresh.
+        Nothing is sent until the cluster state is known, so that a driver's listing can be acted on
+        while it is still fresh.
         """
         if self._index < 0:
             return
@@ -356,8 +357,9 @@ class Worker:
     def _handle_held(self, local: LocalTask) -> None:
         """Handle a task whose driver has not reported yet.
 
-        A new task is rejected after a timeout. A task that is no longer in the state is dropped; if
-        it is found later, it is cleaned up as a stray.
+        A new task is rejected after a timeout. A task that is no longer in the cluster state is
+        dropped. If its container or process is found later, that is cleaned up like any other
+        unknown task.
         """
         if local.task is None:
             local.phase = Phase.DONE

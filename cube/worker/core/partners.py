@@ -1,8 +1,8 @@
-"""Support for tasks that share the network of another task of their job (GroupSpec.partner).
+"""Support for tasks that share the network of another task in the same job (GroupSpec.partner).
 
-Such a task starts once its partner runs on the same node, inside the partner container's network.
-If the partner gets a new container, the task is restarted because its network is gone. This does
-not count as a failure.
+Such a task starts once its partner is running on the same node, and joins the network of the
+partner's container. If the partner gets a new container, the task loses its network and is
+restarted. This does not count as a failure.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from cube.worker.core.local_task import LocalTask, Phase
 
 
 def is_partner(other: LocalTask, follower: LocalTask) -> bool:
-    """Return True if `other` is in the slot whose network `follower` should share."""
+    """Return True if `other` is in the slot that should provide the network for `follower`."""
     follower_task, other_task = follower.task, other.task
     if (
         follower_task is None
@@ -27,9 +27,9 @@ def is_partner(other: LocalTask, follower: LocalTask) -> bool:
 
 
 def partner_now(tasks: Iterable[LocalTask], follower: LocalTask) -> str:
-    """Return the handle of the running container whose network `follower` should share.
+    """Return the handle of the running container that should provide the network for `follower`.
 
-    Return the newest one if there are several, and an empty string if there is none.
+    Return the newest container if there are several, and an empty string if there is none.
     """
     running = [
         (other.task.fence, other.view.handle)

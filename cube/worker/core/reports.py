@@ -26,9 +26,9 @@ LOOP_RESTARTS = 2  # in-place restarts within the policy's window that count as 
 
 
 class ReportQueue:
-    """A queue of task reports, with one batch in flight and the others merged while waiting.
+    """A queue of task reports. One batch is in flight at a time, and waiting reports are merged.
 
-    If a task changes faster than it may be reported, only its latest status is sent.
+    If a task changes faster than the rate limit allows, only its latest status is sent.
     """
 
     def __init__(self, settings: WorkerSettings) -> None:
@@ -42,7 +42,7 @@ class ReportQueue:
         self._only_crash_loops = False  # whether all due reports are for tasks in crash loops
 
     def mark(self, task_id: TaskId) -> None:
-        """Mark the task for checking, because its local status or its state may have changed."""
+        """Mark the task for checking, because its local status or its cluster record may have changed."""
         self._dirty[task_id] = None
 
     def collect(
@@ -136,7 +136,7 @@ class ReportQueue:
 
 
 def _needs_report(local: LocalTask, state_index: int) -> bool:
-    """Return True if the state differs from the task's status and would accept a report."""
+    """Return True if the task's status differs from the cluster state and a report would be accepted."""
     task = local.task
     if task is None or task.released:
         return False
@@ -155,7 +155,7 @@ def _shorten(local: LocalTask) -> None:
 
 
 def shows(task: Task, view: TaskReport) -> bool:
-    """Return True if the state already shows the parts of the report that matter to others.
+    """Return True if the cluster state already reflects the significant fields of the report.
 
     Reason and message are not compared here; the caller compares them with the last report.
     """
@@ -172,10 +172,11 @@ def shows(task: Task, view: TaskReport) -> bool:
 
 
 def _is_valid_transition(task: Task, local: LocalTask, state_index: int) -> bool:
-    """Return True if the task's report is a valid transition.
+    """Return True if the task's report is a valid state transition.
 
-    The transition starts from the state, or from the last report if that is not visible yet. A
-    rejection that is too late to be valid is changed into a failure.
+    The starting point is the task's record in the cluster state, or the last report if the record
+    does not reflect it yet. If it is too late to reject the task, the rejection is changed into a
+    failure.
     """
     state, attempt = task.state, task.attempt
     last_report = local.told
@@ -210,10 +211,10 @@ def _is_real_end(state: TaskState) -> bool:
 
 
 def _in_crash_loop(local: LocalTask, now_ms: int) -> bool:
-    """Return True if the task is in a crash loop, so that its reports can wait for a batch.
+    """Return True if the task is in a crash loop. Reports for such tasks are delayed and batched.
 
-    The first failures are reported at once. A task that has run for a minute without changes is not
-    in a loop.
+    The first failures are reported immediately. A task that has run for a minute without changes is
+    not in a crash loop.
     """
     if local.task is None or not local.is_wanted or local.view.state is TaskState.COMPLETED:
         return False
@@ -223,9 +224,9 @@ def _in_crash_loop(local: LocalTask, now_ms: int) -> bool:
 
 
 def _earliest_send_ms(local: LocalTask, settings: WorkerSettings, now_ms: int) -> int:
-    """Return the earliest time to send the task's report.
+    """Return the earliest time at which the task's report may be sent.
 
-    This is now, unless the report is a repeat or the task has hit its rate limit.
+    A report may be sent immediately, unless it is a repeat or the task has hit its rate limit.
     """
     if local.view == local.told:
         return local.again_ms

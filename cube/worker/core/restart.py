@@ -1,8 +1,8 @@
 """Decide whether and when to restart a task on this node after an attempt ends.
 
-After the agent restarts, earlier task restarts are read from the task's history. The history has 20
-entries, so a policy that allows more than about six attempts per window is then enforced less
-strictly.
+After the agent restarts, it reads earlier task restarts from the task's history. The history holds
+only 20 entries, or about six attempts. A policy that allows more attempts per window is therefore
+enforced less strictly after an agent restart.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from cube.model.task import Task
 
 # Add up to a tenth of the delay as jitter, to avoid a thundering herd after an outage.
 JITTER_PART = 10
-DELAY_MS_MIN = 100  # a policy without delay must not become a busy loop
+DELAY_MS_MIN = 100  # minimum delay, so that a policy with zero delay does not cause a busy loop
 
 
 class RestartAfter(msgspec.Struct, frozen=True):
@@ -27,7 +27,7 @@ class RestartAfter(msgspec.Struct, frozen=True):
 
 
 class Final(msgspec.Struct, frozen=True):
-    """The decision not to restart a task. `exhausted` means that it ran out of restarts."""
+    """The decision not to restart a task. `exhausted` is True if the task has no restarts left."""
 
     state: TaskState
     exhausted: bool = False
@@ -43,8 +43,8 @@ def after_end(
 ) -> RestartAfter | Final:
     """Decide whether to restart a task whose attempt ended without being asked to stop.
 
-    `is_success` means that it ran and exited with code 0. `recent_restarts` counts the restarts
-    within the policy's window.
+    `is_success` is True if the attempt ran and exited with code 0. `recent_restarts` is the number
+    of restarts within the policy's window.
     """
     if is_success:
         runs_to_completion = job_type in (JobType.BATCH, JobType.CRON)

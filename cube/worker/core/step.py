@@ -1,4 +1,4 @@
-"""Collect the instructions of one worker step, and track the results still awaited."""
+"""Collect the instructions issued during Worker.step, and track their pending results."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class StepContext:
         return self._last_token
 
     def give(self, local: LocalTask, make: Callable[[int], DriverInstruction]) -> None:
-        """Issue an instruction as the task's only operation in progress."""
+        """Issue an instruction and record it as the task's current operation."""
         assert not local.operation, f"{local.id} has {local.operation} under way"
         local.operation = self.token()
         self.operations[local.operation] = local.id

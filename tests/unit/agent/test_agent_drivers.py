@@ -1,4 +1,4 @@
-"""Tests for which drivers an agent enables, and for the notices that it prints at startup."""
+"""Tests for the drivers that an agent enables and the notices that it prints at startup."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def config(data_dir: Path, enabled: str, *, insecure: bool) -> Config:
 def test_process_driver_is_enabled_only_explicitly_or_in_insecure_mode(
     tmp_path: Path, enabled: str, insecure: bool, is_there: bool
 ) -> None:
-    """The process driver is opt-in for any account, because the agent's account can read the node's
-    keys.
+    """The process driver is opt-in no matter which user runs the agent, because that user can read
+    the node's keys.
     """
     agent_config = config(tmp_path, enabled, insecure=insecure)
     drivers = make_drivers(
@@ -38,10 +38,10 @@ def test_process_driver_is_enabled_only_explicitly_or_in_insecure_mode(
     assert ("process" in drivers) is is_there
 
 
-async def test_process_driver_keeps_existing_tasks_but_accepts_no_new_ones_on_auto(
+async def test_process_driver_set_to_auto_keeps_existing_tasks_but_rejects_new_ones(
     tmp_path: Path,
 ) -> None:
-    """Earlier releases enabled the process driver by default, so its tasks may still exist."""
+    """Earlier releases enabled the process driver by default, so process tasks may still exist."""
     (tmp_path / "tasks/t/attempts/1").mkdir(parents=True)
     for enabled, is_healthy in (("auto", False), ("on", True)):
         agent_config = config(tmp_path, enabled, insecure=False)
@@ -64,7 +64,7 @@ async def test_process_driver_keeps_existing_tasks_but_accepts_no_new_ones_on_au
     )
 
 
-async def test_confined_agent_service_accepts_no_process_tasks(
+async def test_agent_in_sandboxed_systemd_service_rejects_process_tasks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Process tasks would inherit the restrictions of the agent's systemd service."""

@@ -24,7 +24,7 @@ from tests.support.raft_support import RealCluster
     [(EntriesLost(), EXIT_REMOVED, "cube cluster recover --data-dir /data\n"),
      (AssertionError("a bug"), EXIT_CODE_BUG, "")],
 )  # fmt: skip
-def test_agent_with_entries_that_the_majority_lost_exits_with_recovery_advice(
+def test_agent_exits_with_recovery_advice_when_majority_has_lost_committed_entries(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
     error: BaseException,
@@ -56,7 +56,7 @@ async def test_full_disk_at_startup_gives_a_readable_error(
 @pytest.mark.parametrize(
     ("number", "told"), [(10, "has expired, or this host's clock"), (9, "not valid yet"), (20, "")]
 )
-def test_expired_or_not_yet_valid_certificate_error_mentions_the_clock(
+def test_certificate_validity_period_error_suggests_checking_the_clock(
     number: int, told: str
 ) -> None:
     error = ssl.SSLCertVerificationError()

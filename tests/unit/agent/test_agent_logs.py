@@ -88,10 +88,11 @@ def test_json_log_record_keeps_the_exception_on_the_same_line() -> None:
 
 
 def test_text_log_outside_the_journal_has_timestamps_and_no_priority_prefix() -> None:
+    # JOURNAL_STREAM refers to a different stream, such as stdout or a stream of the parent process
     for args in (
         (),
         ("elsewhere",),
-    ):  # JOURNAL_STREAM refers to another stream, such as stdout or a parent process's
+    ):
         first, *rest = logged_lines(*args)
         assert first[:2] == "20"
         assert first.endswith(" WARNING cube.x suspect node=n2")
@@ -105,7 +106,7 @@ def test_log_in_the_journal_has_priority_prefixes_and_no_timestamps() -> None:
     ]  # fmt: skip
 
 
-def test_json_log_writes_one_object_per_line_including_the_fatal_error() -> None:
+def test_json_log_writes_one_object_per_line_even_for_a_fatal_error() -> None:
     for args, prefix in ((("json",), ""), (("json", "journal"), "<")):
         first, last = logged_lines(*args)
         assert first.startswith(prefix)

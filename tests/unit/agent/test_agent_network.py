@@ -1,4 +1,4 @@
-"""Tests for when a node joins the task network, and for a new cluster's address range."""
+"""Tests for joining the task network and for choosing a new cluster's address range."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ REACHABLE = {"bind": {"advertise": "10.0.0.1"}}
         ({"drivers": {"docker": {"host": "unix:///nowhere/docker.sock"}}}, {}, MeshKind.NONE),
     ],
 )
-def test_node_skips_host_network_setup_when_disabled_or_without_a_usable_engine(
+def test_host_network_setup_is_skipped_if_disabled_or_no_engine_is_usable(
     tree: dict[str, object], flags: dict[str, object], kind: MeshKind
 ) -> None:
     found = mesh_if_unsupported(build(REACHABLE | tree, {}, flags), {}, lambda: False)

@@ -29,7 +29,8 @@ def test_agent_exits_when_another_agent_registers_with_its_node_id() -> None:
             commit(feed, body)
             return Proposed(NodeRegistered(HERE.id, "n1"), feed.state.index)
 
-        commit(feed, c.RegisterNode(BEFORE))  # the node's own earlier address is not a duplicate
+        # a registration with the node's own previous address does not indicate a duplicate
+        commit(feed, c.RegisterNode(BEFORE))
         begin = asyncio.Event()
         registration = Registration(
             facts=lambda: HERE,

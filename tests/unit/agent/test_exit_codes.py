@@ -1,4 +1,4 @@
-"""Tests for the exit codes that signal that restarting the agent will not help."""
+"""Tests for the exit codes that an agent uses when a restart would not help."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cube.model.ids import ClusterId
 from cube.raft.log import EXIT_CODE_BUG
 
 
-def test_command_from_a_newer_release_raises_too_old() -> None:
+def test_command_from_a_newer_release_raises_too_old_error() -> None:
     with pytest.raises(TooOld, match="too old for its cluster"):
         StateFeed().apply(1, 1, 0, b"\x01what is this")
 
@@ -49,7 +49,7 @@ def test_agent_exits_when_a_log_entry_cannot_be_applied(
     assert capsys.readouterr().err.startswith(told)
 
 
-def test_data_from_another_cluster_causes_a_final_exit_code() -> None:
+def test_agent_exits_with_non_retryable_code_when_data_is_from_another_cluster() -> None:
     check_cluster(ClusterId("a"), "a")
     with pytest.raises(fatal_errors.Ended) as ended:
         check_cluster(ClusterId("a"), "b")
@@ -61,7 +61,7 @@ def test_data_from_another_cluster_causes_a_final_exit_code() -> None:
     ("flags", "is_final"),
     [({"http": 0}, True), ({"advertise": "192.0.2.9"}, False)],
 )
-def test_missing_host_address_is_retryable_but_invalid_config_is_final(
+def test_missing_host_address_is_retryable_but_invalid_config_is_not(
     flags: dict[str, object], is_final: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "environ", {})

@@ -32,8 +32,8 @@ class Clock:
 def _own_garbage_only() -> None:
     """Collect the garbage that other tests left frozen, and freeze the remaining objects.
 
-    Other tests freeze objects through cube.cluster.state_feed, and these tests must not be blamed
-    for that garbage. Freezing the rest keeps each collection fast.
+    Other tests freeze objects through cube.cluster.state_feed, and their garbage must not affect
+    the results here. Freezing the remaining objects keeps each collection fast.
     """
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ResourceWarning)
@@ -92,7 +92,7 @@ def test_frozen_garbage_cycles_are_collected_unless_too_many_objects_are_frozen(
     clock: Clock, monkeypatch: pytest.MonkeyPatch, frozen_max: int, left: int
 ) -> None:
     clock.step_s = 2 * SLOW_COLLECTION_S
-    # needed because virtual seconds pass in no real time
+    # needed because virtual time advances while almost no real time passes
     monkeypatch.setattr(gc_tuning, "QUIET_SHARE", 10.0)
     monkeypatch.setattr(gc_tuning, "FROZEN_MAX", frozen_max)
 

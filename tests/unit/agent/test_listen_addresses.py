@@ -53,7 +53,8 @@ def place(home: str = "", expect: int = 0, **flags: Any) -> tuple[str, str]:
         ({"advertise": "beta", "join": ["alpha"]}, "10.0.0.2", "beta"),
         ({"advertise": "203.0.113.9", "bind": "0.0.0.0"}, "0.0.0.0", "203.0.113.9"),  # NAT
         ({"advertise": "203.0.113.9", "bind": "10.0.0.2"}, "10.0.0.2", "203.0.113.9"),
-        # A node that has joined keeps its address when flags are omitted, and needs no DNS.
+        # A node that has already joined keeps its address if the flags are omitted, without a DNS
+        # lookup.
         ({"home": "10.0.0.2"}, "10.0.0.2", "10.0.0.2"),
         ({"home": "10.0.0.2", "join": ["nobody"]}, "10.0.0.2", "10.0.0.2"),
         ({"home": "10.0.0.2", "bind": "0.0.0.0"}, "0.0.0.0", "10.0.0.2"),
@@ -71,7 +72,7 @@ def place(home: str = "", expect: int = 0, **flags: Any) -> tuple[str, str]:
         ({"expect": 2, "join": ["10.0.0.1", "10.0.0.2"]}, "10.0.0.2", "10.0.0.2"),
     ],
 )
-def test_bind_and_advertise_addresses_are_derived_from_flags_and_host(
+def test_bind_and_advertise_addresses_are_derived_from_flags_and_host_addresses(
     flags: dict[str, Any], listens_at: str, reached_at: str
 ) -> None:
     assert place(**flags) == (listens_at, reached_at)

@@ -45,7 +45,7 @@ ME = NodeId("id-n1")
 
 
 class FakePropose:
-    """A fake Propose that returns or raises the given answers, and then always succeeds."""
+    """A fake Propose that returns or raises each of the given results in turn, and succeeds after that."""
 
     def __init__(self, *answers: Outcome | Exception) -> None:
         self.answers = list(answers)
@@ -214,7 +214,7 @@ def leases(wanted: list[bool], given: list[tuple[int, int]], here: int | None = 
     )
 
 
-def test_lease_starts_when_its_heartbeat_was_sent() -> None:
+def test_lease_is_measured_from_the_time_the_heartbeat_was_sent() -> None:
     given: list[tuple[int, int]] = []
     wanted = [False]
 
@@ -298,7 +298,7 @@ def test_leader_grants_itself_a_lease_only_when_its_leadership_is_confirmed(
     run_virtual(main())
 
 
-async def test_lease_is_written_to_disk_before_use_but_still_granted_if_the_write_fails(
+async def test_lease_is_saved_before_use_and_still_granted_if_saving_fails(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     order: list[object] = []
@@ -390,7 +390,7 @@ def test_extra_gossip_metadata_fields_from_a_newer_release_are_ignored() -> None
     [("alive", "", "n2", True), ("alive", "b", "n2", True), ("alive", "a", "n2", False),
      ("dead", "", "n2", False), ("alive", "", "", False)],
 )  # fmt: skip
-def test_live_nodes_of_a_different_lineage_are_reported(
+def test_live_nodes_with_a_different_cluster_lineage_are_reported(
     state: str, lineage: str, name: str, is_told: bool
 ) -> None:
     member = MemberView(

@@ -1,4 +1,7 @@
-"""Tests for node-to-node requests and the API's view of its node, using an in-memory log."""
+"""Tests for node-to-node requests and for the cluster view that the API uses.
+
+The tests use an in-memory log.
+"""
 
 from __future__ import annotations
 
@@ -133,7 +136,7 @@ async def unavailable_message(call: Any) -> str:
     return str(caught.value)
 
 
-def test_leader_grants_a_join_with_cluster_id_voters_and_gossip_seeds() -> None:
+def test_leader_answers_join_request_with_cluster_id_voters_and_gossip_seeds() -> None:
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")
         assert "starting" in await unavailable_message(node.desk.join(request("n2")))
@@ -219,7 +222,8 @@ def test_log_request_from_a_removed_node_is_rejected_with_the_reason() -> None:
         assert "was removed from this cluster" in await unavailable_message(
             node.desk.log(returning)
         )
-        # The requester's log is ahead, so this node may simply not have seen its registration yet.
+        # The requester's log is ahead, so this node may not have seen the requester's registration
+        # yet.
         await node.desk.log(log_request("n2", was_member=True, index=99))
         await node.proposer.propose(c.RegisterNode(facts("n2")))
         await node.desk.log(returning)
@@ -234,7 +238,9 @@ def test_log_request_from_a_removed_node_is_rejected_with_the_reason() -> None:
 
 
 def test_node_rejects_a_log_request_from_itself() -> None:
-    """A lagging node may redirect a removed ex-leader to itself, which must not confirm its membership."""
+    """A lagging node may redirect a removed former leader to the former leader's own address. The
+    resulting request must not be taken as proof that the node is still a member.
+    """
 
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")
@@ -249,7 +255,7 @@ def test_node_rejects_a_log_request_from_itself() -> None:
 
 
 def test_join_is_rejected_when_the_raft_address_belongs_to_another_node() -> None:
-    """A voter that lost its disk must not rejoin at its old address, because it has forgotten the
+    """A voter that lost its disk must not rejoin at its old address, because it no longer has the
     entries that it acknowledged.
     """
 
@@ -273,7 +279,9 @@ def test_join_is_rejected_when_the_raft_address_belongs_to_another_node() -> Non
 
 
 def test_raft_address_can_be_reused_after_its_node_has_moved() -> None:
-    """The moved node keeps the old address as its Raft name, so the new node gets a different name."""
+    """The node that moved keeps its old address as its Raft member name, so the new node must get a
+    different member name.
+    """
 
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")
@@ -289,7 +297,7 @@ def test_raft_address_can_be_reused_after_its_node_has_moved() -> None:
     run_virtual(main())
 
 
-def test_follower_rejects_a_join_and_knows_the_leaders_address() -> None:
+def test_follower_rejects_join_request_and_provides_the_leaders_address() -> None:
     async def main() -> None:
         cluster = FakeLogCluster()
         first, second = Node(cluster, "n1", ("n2",)), Node(cluster, "n2")
@@ -339,7 +347,7 @@ def test_cluster_view_reports_why_the_node_has_not_joined_yet() -> None:
     run_virtual(main())
 
 
-def test_warnings_report_a_single_voter_a_disk_fault_and_unresponsive_nodes() -> None:
+def test_node_warns_about_single_voter_disk_fault_and_unresponsive_nodes() -> None:
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")
         await node.start()

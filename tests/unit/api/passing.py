@@ -1,6 +1,7 @@
 """Helpers for testing requests that one node forwards to another, with tokens enabled.
 
-The forwarding header stands in for a connection authenticated with that node's certificate.
+The tests use a header to simulate a connection authenticated with the forwarding node's
+certificate.
 """
 
 from __future__ import annotations

@@ -84,8 +84,8 @@ NO_ROOM = Explanation(
     START_MS,
 )
 
-# The steps run in order, and the first call of each operation becomes its example. A function step
-# acts as a node or the leader would.
+# The steps run in order, and the first call to each API operation becomes that operation's example.
+# Steps that are functions simulate an action by a node or the leader.
 STORY: list[Any] = [
     ("GET", "/v1/livez"), ("GET", "/v1/readyz"), ("GET", "/v1/status"), ("GET", "/v1/gossip?limit=1"),
     ("GET", "/v1/raft"), ("GET", "/v1/nodes?limit=1"), ("GET", "/v1/nodes/n1"),
@@ -172,7 +172,7 @@ def with_volume_on(api: Served, node: str) -> None:
 
 
 def with_volumes(api: Served) -> None:
-    """Add a volume that the cron run's task uses, an unused volume, and garbage to collect."""
+    """Add a volume used by the cron run's task, an unused volume and some garbage to collect."""
     state = api.world.state
     child = next(job for job in state.jobs.values() if job.parent)
     placement = c.GroupPlacement(child.id, child.version, "dump", (0,), (0,), ((),))
@@ -209,9 +209,10 @@ def operation(method: str, path: str) -> str:
 
 
 async def tell(*, is_behind: bool = False) -> dict[str, Any]:
-    """Run all steps and return each operation's request body, status and response, as in examples.json.
+    """Run all steps and return each operation's request body, status and response.
 
-    If `is_behind` is True, the node handles every write with a stale copy of the initial state.
+    The result has the same format as examples.json. If `is_behind` is True, the node handles every
+    write with a stale copy of the initial state.
     """
     facts = [
         node_facts(
@@ -283,7 +284,7 @@ DECODERS: dict[str, Any] = {
 
 
 def mask_random_values(answer: Any) -> Any:
-    """Replace the values that derive from random keys with fixed placeholders."""
+    """Replace values derived from random keys with fixed placeholders."""
     if isinstance(answer, dict):
         if "certificates" in answer:
             answer |= {"id": "9f2c61d07a3be458", "certificates": "-----BEGIN CERTIFICATE-----\n…"}

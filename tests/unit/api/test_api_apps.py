@@ -19,7 +19,7 @@ CLOSED_TO_APPS = """GET /metrics, GET /v1/rebalance, GET /v1/nodes/{node}/stats,
     GET /nodes, GET /stats, DELETE /v2/{name}/blobs/{digest}"""
 
 
-def test_every_viewer_and_deployer_route_is_open_or_closed_to_app_tokens() -> None:
+def test_every_viewer_and_deployer_route_explicitly_allows_or_denies_app_tokens() -> None:
     routes = {f"{r.method} {r.path}" for r in ROUTES if r.role in (Role.VIEWER, Role.DEPLOYER)}
     assert routes - APP_ROUTES == {one.strip() for one in CLOSED_TO_APPS.split(",")}
     assert APP_ROUTES - routes == {"GET /v1/tasks/{task}/exec"}

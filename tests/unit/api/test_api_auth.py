@@ -31,10 +31,11 @@ from tests.fakes.served import Served, served
 from tests.support.builders import TERM, job_spec
 
 SECRET = b"s" * 32
-NODE_HEADER = "X-Test-Node"  # simulates a connection authenticated with that node's certificate
+# simulates a connection authenticated with the certificate of the named node
+NODE_HEADER = "X-Test-Node"
 REMOVED = "removed-node"
 
-# The headers that each identity sends, and the route roles that it may use.
+# The headers that each identity sends, and the roles whose routes the identity may use.
 IDS = {"viewer": "0000000a", "deployer": "0000000b", "operator": "0000000c", "expired": "0000000d"}
 READS = {Role.OPEN, Role.VIEWER}
 ALLOWED_ROLES = {
@@ -50,8 +51,8 @@ ALLOWED_ROLES = {
     "garbage": {Role.OPEN},
     "removed node": {Role.OPEN},
     "another cluster's node": {Role.OPEN},
-    # A node acts for a user only with a ticket (see test_request_forwarding.py); a token gives it no extra
-    # rights.
+    # A node needs a forwarding ticket to act for a user (see test_request_forwarding.py). Sending
+    # the user's token gives the node no extra rights.
     "node for an operator": READS | {Role.NODE},
     "node for a viewer": READS | {Role.NODE},
     "node with a token of its own": READS | {Role.NODE},
@@ -113,7 +114,7 @@ async def guarded() -> AsyncIterator[Served]:
 
 
 @pytest.mark.parametrize("who", sorted(ALLOWED_ROLES))
-async def test_each_identity_can_use_exactly_the_routes_of_its_role(
+async def test_each_identity_can_use_exactly_the_routes_that_its_role_allows(
     guarded: Served, who: str
 ) -> None:
     wrong: list[str] = []
@@ -219,7 +220,7 @@ async def test_api_without_tokens_is_open_except_to_cross_site_browser_requests(
 
 
 @pytest.mark.parametrize("method", ["GET", "POST", "DELETE", "PUT"])
-async def test_foreign_host_header_is_rejected_even_for_unknown_routes(method: str) -> None:
+async def test_unrecognised_host_header_is_rejected_even_for_unknown_routes(method: str) -> None:
     async with (
         served() as found,
         found.client.request(method, "/nothing", headers={"Host": "evil.example"}) as response,
@@ -238,7 +239,7 @@ OWN_HOSTS = frozenset({"n1.internal"})
         "[fe80::1]:7700", "n1.internal", "N1.Internal:7700",
     ],
 )  # fmt: skip
-def test_localhost_ip_addresses_and_own_names_are_accepted_as_host(host: str) -> None:
+def test_host_header_may_be_localhost_an_ip_address_or_a_name_of_the_node(host: str) -> None:
     assert is_own_host(host, OWN_HOSTS)
     check_browser(CIMultiDict({"Host": host, "Origin": f"http://{host}"}), OWN_HOSTS)
 
@@ -252,7 +253,7 @@ def test_localhost_ip_addresses_and_own_names_are_accepted_as_host(host: str) ->
         "n1.internal.evil.example", "[localhost]", "127.1", "2130706433",
     ],
 )  # fmt: skip
-def test_foreign_or_malformed_host_header_is_rejected_with_421(host: str) -> None:
+def test_unrecognised_or_malformed_host_header_is_rejected_with_421(host: str) -> None:
     assert not is_own_host(host, OWN_HOSTS)
     with pytest.raises(Problem) as found:
         check_browser(CIMultiDict({"Host": host}), OWN_HOSTS)
@@ -297,8 +298,8 @@ def test_missing_host_header_is_allowed_but_duplicate_is_rejected() -> None:
 
 
 def test_peer_routes_require_the_node_role_except_for_enrolment() -> None:
-    """Only the three routes needed to become a node are open. Every other role has a matching
-    caller kind.
+    """The only unauthenticated peer routes are the three that a host needs to join the cluster. The
+    test also checks that every role except `open` has a CallerKind of the same name.
     """
     assert {str(role) for role in Role} - {"open"} <= {str(kind) for kind in CallerKind}
     peers = [route for route in ROUTES if route.kind is Kind.PEER]

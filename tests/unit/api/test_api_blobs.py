@@ -46,7 +46,7 @@ async def test_corrupt_blob_aborts_the_download_and_is_discarded(tmp_path: Path)
     async with blob_world(tmp_path, 2) as world:
         first, second = world.nodes
         digest = await first.upload(data)
-        # replicate now, so that no background copy reads it later
+        # replicate the blob now, so that background replication does not read it later
         await first.blobs.secure([Blob(digest, len(data))])
         first.path(digest).write_bytes(b"y" * len(data))
         await first.store.open()

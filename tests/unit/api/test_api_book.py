@@ -80,7 +80,7 @@ async def test_book_api_lists_and_stops_tasks_of_regular_jobs() -> None:
         assert api.world.state.tasks[first.id].desired.value == "stop"
 
 
-async def test_book_api_rejects_invalid_tasks_using_the_books_field_names() -> None:
+async def test_book_api_errors_for_invalid_tasks_use_the_books_field_names() -> None:
     async with served() as api:
         api.world.submit(job_spec("taken"))
         for task, status, word in (
@@ -142,7 +142,7 @@ async def test_leader_handles_join_heartbeat_and_bootstrap_requests() -> None:
         await api.problem("POST", "/v1/internal/heartbeat", 422, json={"node": "n9"})
 
 
-async def test_follower_names_the_leader_in_its_error_when_it_knows_the_leader() -> None:
+async def test_follower_error_includes_the_leader_if_known() -> None:
     async with served() as api:
         api.cluster.leader, api.peers.leads = "n2", False
         for path, body in (

@@ -62,7 +62,7 @@ async def call(api: Served, method: str, path: str, status: int, body: Any = Non
         return await response.json(), response.headers["X-Cube-CA"].split(",")
 
 
-async def test_ca_rotation_starts_once_and_lists_the_nodes_it_waits_for(api: Served) -> None:
+async def test_ca_rotation_is_started_only_once_and_lists_pending_nodes(api: Served) -> None:
     before, ids = await call(api, "GET", "/v1/cluster/ca", 200)
     assert (before["phase"], ids) == ("", [before["id"]])
     begun, _ = await call(api, "POST", "/v1/cluster/rotate-ca", 202, {"reason": "theft"})
@@ -116,7 +116,7 @@ async def test_token_cannot_be_recomputed_from_the_log_and_the_cluster_key(api: 
 
 
 @pytest.mark.parametrize("level", [OWNERSHIP - 1, OWNERSHIP])
-async def test_revoking_with_keep_tokens_removes_only_the_token_stored_on_a_node(
+async def test_revoking_with_keep_tokens_option_removes_only_the_token_stored_on_a_node(
     api: Served, level: int
 ) -> None:
     stored = create_token(TokenRole.OPERATOR, id_="0000000f")
@@ -130,7 +130,7 @@ async def test_revoking_with_keep_tokens_removes_only_the_token_stored_on_a_node
 
 
 @pytest.mark.parametrize("place", ["context", "data directory", "stolen data directory"])
-async def test_new_token_replaces_the_saved_token_except_on_a_stolen_node(
+async def test_new_token_replaces_the_saved_token_except_on_a_compromised_node(
     api: Served,
     place: str,
     tmp_path: Path,
@@ -141,7 +141,7 @@ async def test_new_token_replaces_the_saved_token_except_on_a_stolen_node(
     ca = api.world.state.trust.ca_certificate_pem
     for name in ("XDG_CONFIG_HOME", "CUBE_DATA_DIR"):
         monkeypatch.setenv(name, str(tmp_path))
-    # The CLI sends a token that it found on disk only over TLS, which this test API does not use.
+    # The CLI sends a saved token only over TLS, and this test server does not use TLS.
     monkeypatch.setattr(
         Settings,
         "another_client",

@@ -1,4 +1,7 @@
-"""Tests for how the API identifies callers, which the dashboard uses to offer only allowed actions."""
+"""Tests for how the API identifies callers.
+
+The dashboard uses the caller's identity to show only the permitted actions.
+"""
 
 from __future__ import annotations
 

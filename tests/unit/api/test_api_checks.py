@@ -27,7 +27,7 @@ UP = {
 }  # fmt: skip
 
 
-async def test_any_node_returns_a_tasks_checks_with_their_latest_results() -> None:
+async def test_health_checks_and_latest_results_can_be_read_through_any_node() -> None:
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec(web=CHECKS), "n2")
         result = CheckAnswer(True, "200 OK in 4ms", START_MS)
@@ -55,7 +55,7 @@ async def test_task_on_an_unreachable_node_is_returned_without_check_results() -
         assert found["checks"][0] == silent
 
 
-async def test_task_on_an_older_release_is_returned_without_check_results() -> None:
+async def test_task_on_node_with_older_release_is_returned_without_check_results() -> None:
     async def reply(_: web.Request) -> web.Response:
         return web.json_response({"state": "running"})
 

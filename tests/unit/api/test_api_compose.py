@@ -46,7 +46,7 @@ async def test_validating_or_planning_a_compose_file_does_not_change_the_state()
 
 
 @pytest.mark.parametrize("path", ["/v1/jobs", "/v1/jobs/validate", "/v1/jobs/plan"])
-async def test_errors_have_pointers_into_the_compose_file(path: str) -> None:
+async def test_validation_errors_point_to_their_location_in_the_compose_file(path: str) -> None:
     text = b"""
 name: shop
 services:

@@ -70,7 +70,7 @@ async def test_latest_filter_lists_only_the_newest_deployment_of_each_job() -> N
         await api.problem("GET", "/v1/deployments?latest=yes", 400)
 
 
-async def test_deployment_can_be_paused_resumed_and_failed() -> None:
+async def test_deployment_can_be_paused_resumed_and_marked_as_failed() -> None:
     async with served() as api:
         api.world.running(job_spec(web={"count": 2}))
         settle(api.world, 1, DeploymentStatus.SUCCESSFUL)

@@ -92,7 +92,8 @@ async def test_exec_command_blocks_when_the_client_does_not_read_its_output() ->
             while written != session.written_bytes:  # wait until the command stops writing
                 written = session.written_bytes
                 await asyncio.sleep(0.3)
-            # No more output is buffered than the sockets of the three hops can hold.
+            # Buffered output is limited to what fits in the socket buffers of the three
+            # connections.
             assert written < 64 << 20
             assert (await socket.receive()).type is WSMsgType.TEXT
             assert (await socket.receive()).data[:2] == b"\x01x"
@@ -188,7 +189,7 @@ async def test_exec_on_a_missing_or_stopped_task_fails_before_the_websocket_upgr
             await api.problem("GET", f"/v1/tasks/{name}/exec", status, headers=headers)
 
 
-async def test_exec_reports_the_drivers_reason_for_rejecting_it() -> None:
+async def test_exec_rejected_by_the_driver_reports_the_drivers_reason() -> None:
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec(), "n2")
         for code, shown in (
@@ -201,7 +202,7 @@ async def test_exec_reports_the_drivers_reason_for_rejecting_it() -> None:
             assert (received["problem"]["code"], received["problem"]["detail"]) == (shown, "no")
 
 
-async def test_exec_on_an_unreachable_node_names_the_node_before_the_websocket_upgrade() -> None:
+async def test_exec_on_unreachable_node_fails_before_websocket_upgrade_and_names_node() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec(), "n2")
         headers = {"Upgrade": "websocket"}
@@ -231,7 +232,7 @@ def test_malformed_problem_header_is_ignored(text: str) -> None:
     assert decode_problem_header(text) is None
 
 
-async def test_exec_requires_an_operator_whose_identity_reaches_the_remote_node() -> None:
+async def test_exec_requires_operator_role_and_forwards_caller_identity_to_remote_node() -> None:
     world = World()
     access = forwarding_access()
     async with (

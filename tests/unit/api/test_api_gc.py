@@ -106,7 +106,7 @@ async def test_gc_request_for_another_node_is_forwarded_to_it() -> None:
         assert (one.node_gc.asked, len(two.node_gc.asked)) == ([], 1)
 
 
-async def test_node_gc_plan_command_lists_removed_and_kept_items() -> None:
+async def test_node_gc_command_with_plan_flag_lists_items_to_remove_and_keep() -> None:
     async with served() as api:
         down = api.world.state.node_names["n2"]
         api.world.do(c.SetNodeStatus(TERM, down, NodeStatus.DOWN, "gone"))
@@ -178,7 +178,7 @@ async def test_node_gc_command_explains_mistyped_arguments() -> None:
         assert api.node_gc.asked == []
 
 
-async def test_node_show_suggests_gc_when_disk_space_is_low() -> None:
+async def test_node_show_command_suggests_gc_when_disk_space_is_low() -> None:
     async with served() as api:
         assert "node gc" not in (await cube(api, "node show n1"))[2]
         known = api.world.state.nodes[api.cluster.node_id()].facts
@@ -188,7 +188,7 @@ async def test_node_show_suggests_gc_when_disk_space_is_low() -> None:
         assert (code, "next: cube node gc n1 --plan" in err) == (0, True)
 
 
-async def test_malformed_idempotency_key_is_rejected_even_where_it_is_unused() -> None:
+async def test_malformed_idempotency_key_is_rejected_even_by_routes_that_ignore_it() -> None:
     async with served() as api:
         for path in ("/v1/nodes/n1/gc", "/v1/jobs/shop/stop"):
             headers = {"Idempotency-Key": "two words"}

@@ -31,7 +31,7 @@ def push(world: Machine, digest: str, tag: str = "1", name: str = "shop/web", *p
 
 
 def with_shop(*, running: bool = True) -> World:
-    """Return a cluster in which tag shop/web:1 was pushed twice and the job runs the first image."""
+    """Return a cluster in which two images were pushed as shop/web:1 and a job runs the first."""
     world = World()
     push(world, ONE)
     spec = job_spec("shop", web=WEB)
@@ -153,7 +153,7 @@ async def test_plan_replaces_only_the_group_whose_image_was_pushed_again() -> No
         assert (await plan("?edit=1&image=shop/web:1"))["changes"] == found["changes"]
 
 
-async def test_editing_a_job_keeps_its_image_digest_unless_the_image_is_named() -> None:
+async def test_editing_a_job_keeps_its_image_digest_unless_image_parameter_is_given() -> None:
     async with served(with_shop()) as api:
         tree: Json = render(job_spec("shop", web={**WEB, "count": 3}))
 

@@ -1,4 +1,8 @@
-"""Tests for cross-origin rules: a dashboard may fail over to other nodes; foreign pages may not."""
+"""Tests for the API's cross-origin rules.
+
+A dashboard served by one node may fail over to other nodes. Pages from any other origin are
+rejected.
+"""
 
 from __future__ import annotations
 
@@ -97,8 +101,8 @@ def test_origin_is_trusted_only_while_a_node_has_that_address() -> None:
     origin, other = "http://127.0.0.1:7702", world.state.node_names["n2"]
     guarded = pages(world, later_ms=DEAD_NODE_ORIGIN_GRACE_MS)
     world.do(c.SetNodeStatus(TERM, other, NodeStatus.DOWN))
-    # Failover means trusting a dead node's origin. Another program may later listen there, so
-    # without tokens that trust must expire.
+    # Failover requires trusting the origin of a dead node. Another program may later listen at that
+    # address, so the trust must expire if tokens are disabled.
     assert guarded.has(origin) and pages(world, tokens=False).has(origin)
     assert not pages(world, tokens=False, later_ms=DEAD_NODE_ORIGIN_GRACE_MS).has(origin)
     world.do(c.RemoveNode(other))
@@ -131,7 +135,7 @@ async def test_content_security_policy_allows_connections_to_other_nodes() -> No
         assert "Access-Control-Allow-Origin" not in response.headers
 
 
-def test_security_policy_of_a_large_cluster_lists_an_even_sample_of_nodes() -> None:
+def test_content_security_policy_of_large_cluster_lists_evenly_spaced_nodes() -> None:
     world = World(*(node_facts(f"n{number:03}", number) for number in range(1, 201)))
     found = pages(world).others(world.state.node_names["n001"])
     assert 8 <= len(found) <= PAGE_NODES_MAX

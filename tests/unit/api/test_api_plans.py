@@ -67,7 +67,7 @@ async def test_plan_counts_each_kind_of_change_separately() -> None:
     async with served(world) as api:
         found = await planned(api, render(job_spec("shop", "service", **after)))
         zero = {"create": 0, "stop": 0, "update_in_place": 0, "replace": 0, "unplaced": 0}
-        # `old` keeps running, because the version cannot become healthy without `new`
+        # `old` keeps running, because the new job version is not healthy until `new` is running
         assert found["groups"] == {
             "web": zero | {"create": 1, "replace": 2},
             "db": zero | {"stop": 1, "update_in_place": 1},

@@ -213,7 +213,7 @@ async def test_ambiguous_id_prefix_is_rejected_with_a_list_of_candidates() -> No
         assert node["name"] == "n2"
 
 
-async def test_deleted_job_is_unlisted_at_once_but_its_tasks_stay_until_removed() -> None:
+async def test_deleted_job_is_hidden_immediately_but_its_tasks_are_listed_until_removed() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
         async with api.client.delete("/v1/jobs/shop") as response:
@@ -271,7 +271,7 @@ async def test_service_lists_only_healthy_endpoints() -> None:
         await api.problem("GET", "/v1/services/shop.web.htp", 404)
 
 
-async def test_consistent_reads_go_through_a_barrier() -> None:
+async def test_consistent_read_waits_for_a_raft_read_barrier() -> None:
     async with served() as api:
         await api.get("/v1/jobs?consistent=0")
         assert api.cluster.barriers == 0
@@ -298,7 +298,7 @@ async def test_blocking_query_returns_when_the_state_changes() -> None:
         assert [job["name"] for job in found["items"]] == ["shop"] and found["index"] > now
 
 
-async def test_readyz_explains_why_a_node_is_unready_while_livez_still_succeeds() -> None:
+async def test_readyz_explains_why_node_is_not_ready_while_livez_still_succeeds() -> None:
     async with served() as api:
         assert await api.get("/v1/readyz") == {"status": "ready"}
         api.cluster.failing = "leader loop: libblas.so: file too short"
@@ -316,7 +316,7 @@ async def test_readyz_explains_why_a_node_is_unready_while_livez_still_succeeds(
             assert problem["detail"] == "joining through 10.0.0.9:7700"
 
 
-async def test_down_node_is_shown_with_its_reason_and_its_tasks_as_lost() -> None:
+async def test_down_node_is_shown_with_a_reason_and_its_tasks_are_shown_as_lost() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec(), "n2")
         node_id = api.world.state.node_names["n2"]

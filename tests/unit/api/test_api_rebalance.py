@@ -19,7 +19,7 @@ async def show(api: Served) -> Any:
         return await read(response)
 
 
-async def test_get_previews_a_rebalance_and_post_starts_it() -> None:
+async def test_get_request_previews_a_rebalance_and_post_request_starts_it() -> None:
     world = World()
     world.running(job_spec("shop", "service", web={"count": 6}))
     shop = world.state.job_named("shop")
@@ -48,7 +48,7 @@ async def test_rebalance_plan_of_an_empty_cluster_has_no_moves() -> None:
         assert (await show(api))["moves"] == []
 
 
-async def test_rebalance_command_previews_with_plan_and_starts_without_it() -> None:
+async def test_rebalance_command_starts_a_rebalance_unless_plan_flag_is_given() -> None:
     async with served() as api:
         assert await cube(api, "rebalance --plan") == (0, "", "no move is worthwhile\n")
         assert api.world.state.rebalance_since_ms == 0

@@ -19,7 +19,7 @@ def test_every_route_is_listed_with_its_role_in_the_rights_table() -> None:
     assert {f"{route.method} {route.path}": str(route.role) for route in ROUTES} == RIGHTS
 
 
-def test_only_expected_routes_are_open_and_viewer_routes_are_read_only() -> None:
+def test_only_expected_routes_are_public_and_viewer_routes_are_read_only() -> None:
     open_paths = {route.path for route in ROUTES if route.role is Role.OPEN}
     enrolment_paths = {f"/v1/internal/{verb}" for verb in ("bootstrap", "ca", "enrol")}
     public_paths = {"/", "/ui", "/ui/", "/ui/{path:.+}", "/v1/openapi.json"}

@@ -14,7 +14,7 @@ Json = Any
 
 
 def two_runs() -> Crontab:
-    """Return a cluster with a cron job whose first run has failed and whose second is running."""
+    """Return a cluster with a cron job. The first run has failed and the second is in progress."""
     cluster = Crontab("n1", "n2")
     cluster.submit(nightly("0 * * * *", reschedule=ReschedulePolicy(attempts=1, delay_ms=100)))
     cluster.after(HOUR_MS)
@@ -66,7 +66,7 @@ async def test_slots_of_a_failed_cron_run_are_counted_as_failed() -> None:
     cluster.settle()
     task = cluster.state.tasks_under(cluster.job)[-1]
     cluster.report(task.id, "failed", exit_code=3, reason="exited")
-    cluster.plan()  # plan before the node has released the task
+    cluster.plan()  # run the scheduler before the node has released the task
     cluster.report(task.id, "failed", exit_code=3, reason="exited", released=True)
     async with served(cluster) as api:
         job: Json = await api.get("/v1/jobs/nightly")
@@ -132,7 +132,7 @@ async def test_manual_cron_run_is_idempotent_and_conflicts_are_explained() -> No
         assert (shop["next_run_at"], shop["runs"]) == (None, [])
 
 
-async def test_cron_job_status_follows_its_runs_and_stop_and_start() -> None:
+async def test_cron_job_status_reflects_its_runs_and_whether_it_is_stopped() -> None:
     cluster = Crontab("n1")
     cluster.submit(nightly())
     async with served(cluster) as api:

@@ -122,7 +122,7 @@ async def test_invalid_settings_are_rejected_and_change_nothing(body: Any) -> No
         assert await show(api) == DEFAULTS
 
 
-async def test_feature_level_can_be_held_and_set_back_to_auto() -> None:
+async def test_feature_level_can_be_pinned_and_set_back_to_auto() -> None:
     async with served() as api:
         assert (await change(api, {"level": "hold"}))["settings"] == DEFAULTS | {"level": "hold"}
         assert api.world.state.settings.hold_level
@@ -157,7 +157,7 @@ async def test_cli_reads_the_private_acme_ca_from_a_file(tmp_path: Path) -> None
         assert (missing[0], "No such file" in missing[2]) == (2, True)
 
 
-async def test_cluster_settings_command_shows_changes_and_validates_settings() -> None:
+async def test_cluster_settings_command_can_show_change_and_validate_settings() -> None:
     async with served() as api:
         code, out, _ = await cube(api, "cluster", "settings", "preemption=on", "policy=spread")
         assert (code, api.world.state.settings.preemption) == (0, True)
@@ -192,7 +192,7 @@ async def test_cluster_settings_command_shows_changes_and_validates_settings() -
         assert (await cube(api, "cluster", "settings", "policy=tetris"))[0] == 2
 
 
-async def test_invalid_setting_value_is_rejected_with_the_valid_choices() -> None:
+async def test_error_for_invalid_setting_value_lists_the_valid_choices() -> None:
     async with served() as api:
         problem = await change(api, {"policy": "tetris"}, 422)
         assert "spread, binpack" in problem["hint"]

@@ -1,4 +1,4 @@
-"""Tests for the short-lived, single-use codes with which `cube ui` signs a browser in."""
+"""Tests for the short-lived, single-use codes that `cube ui` uses to sign in to the dashboard."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_oldest_unused_sign_in_code_is_dropped_at_the_limit() -> None:
     assert codes.take("\ud800", 0) is None
 
 
-def test_flood_of_sign_in_codes_does_not_evict_another_tokens_code() -> None:
+def test_flood_of_sign_in_codes_does_not_evict_codes_of_other_tokens() -> None:
     codes = SignInCodes()
     code = codes.make("operator", 0)
     for _ in range(CODES_MAX):

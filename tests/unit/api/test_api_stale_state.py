@@ -64,7 +64,7 @@ async def test_lagging_node_validates_writes_against_the_latest_state() -> None:
                 assert (changed["id"], changed["changed"]) == (task.id, True)
 
 
-async def test_book_api_on_a_lagging_node_rejects_the_name_of_a_new_job() -> None:
+async def test_book_api_on_lagging_node_rejects_name_taken_by_a_newly_created_job() -> None:
     async with served() as api:
         before = api.world.state
         api.world.submit(job_spec("hello", web={}))

@@ -1,4 +1,4 @@
-"""Tests for /v1/secrets and /v1/configs, including that secret values are never returned."""
+"""Tests for /v1/secrets and /v1/configs. Secret values must never be returned."""
 
 from __future__ import annotations
 
@@ -182,7 +182,7 @@ async def test_invalid_secret_or_config_request_is_rejected_without_echoing_the_
     assert not api.world.state.stored
 
 
-def test_writing_secrets_and_configs_needs_deployer_and_reading_needs_viewer() -> None:
+def test_secrets_and_configs_require_deployer_role_to_write_and_viewer_to_read() -> None:
     roles = {
         (route.method, route.path): route.role
         for route in ROUTES

@@ -89,7 +89,7 @@ async def test_event_stream_can_resume_after_any_event_id() -> None:
             assert (await stream.next())[1] == "job"
 
 
-async def test_resuming_from_an_expired_event_id_sends_a_reset_and_continues() -> None:
+async def test_resuming_from_an_expired_event_id_sends_a_reset_event_and_continues() -> None:
     async with served() as api:
         api.world.submit(job_spec())
         api.cluster.forgotten_index = api.world.state.index
@@ -111,7 +111,7 @@ async def past_events(
     return found
 
 
-async def test_event_stream_without_follow_returns_stored_events_and_ends() -> None:
+async def test_event_stream_without_follow_option_returns_stored_events_and_ends() -> None:
     async with served() as api:
         api.world.submit(job_spec(web={"count": 3}))
         api.world.assign("shop", "web", [0, 1, 2])
@@ -131,7 +131,7 @@ async def test_event_stream_without_follow_returns_stored_events_and_ends() -> N
             await api.problem("GET", f"/v1/events?follow=0{wrong}", 400)
 
 
-async def test_event_stream_with_tail_starts_with_recent_events() -> None:
+async def test_event_stream_with_tail_option_starts_with_recent_events() -> None:
     async with served() as api:
         api.world.submit(job_spec("old"))
         async with events(api, "?tail=1") as stream:
@@ -256,7 +256,7 @@ async def test_following_logs_stops_when_the_task_exits_or_the_client_disconnect
             await until(lambda: api.local_tasks.followers == 1)
             response.close()
         await until(lambda: api.local_tasks.followers == 0)
-        # the handler finishes shortly after its log reader
+        # the handler finishes shortly after the log reader does
         await until(lambda: not api.shared.lasting)
 
 
@@ -337,7 +337,7 @@ async def test_client_disconnect_stops_following_logs_on_the_remote_node() -> No
         await until(lambda: second.local_tasks.followers == 0)
 
 
-async def test_log_request_for_an_unreachable_node_names_that_node() -> None:
+async def test_log_request_error_names_the_unreachable_node() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec(), "n2")  # nothing listens at n2's address
         problem = await api.problem("GET", f"/v1/tasks/{task.id}/logs", 503)
@@ -387,7 +387,7 @@ async def test_socket_timeout_on_a_forwarded_stream_does_not_cause_a_busy_loop()
             await anext(aiter(read_remote(call, node, upstream)))
 
 
-async def test_client_that_does_not_read_its_stream_is_disconnected() -> None:
+async def test_client_is_disconnected_if_it_stops_reading_the_stream() -> None:
     settings = msgspec.structs.replace(SETTINGS, stream_write_ms=100)
     async with served(settings=settings) as api:
         [task] = api.world.running(job_spec())

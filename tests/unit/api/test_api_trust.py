@@ -59,7 +59,7 @@ async def get(api: Served, path: str) -> tuple[int, Any]:
 
 
 @pytest.mark.parametrize("role", list(TokenRole))
-async def test_created_token_has_its_role_and_its_secret_is_never_shown_again(
+async def test_new_token_has_the_requested_role_and_its_secret_is_shown_only_once(
     api: Served, role: TokenRole
 ) -> None:
     status, created = await post(api, "/v1/tokens", {"role": role.value, "description": "CI"})
@@ -154,7 +154,9 @@ async def test_join_tokens_can_be_created_listed_and_removed(api: Served) -> Non
         assert response.status == 404
 
 
-async def test_rotating_to_an_unlimited_join_token_revokes_all_others(api: Served) -> None:
+async def test_rotation_can_create_an_unlimited_join_token_and_revokes_all_others(
+    api: Served,
+) -> None:
     await post(api, "/v1/cluster/join-tokens", {})
     body = {"lifetime": None, "uses": None, "description": "rack 7", "rotate": True}
     _, created = await post(api, "/v1/cluster/join-tokens", body)

@@ -1,4 +1,4 @@
-"""Tests for listing volumes and for removing only those that no job claims."""
+"""Tests for listing and removing volumes. A volume claimed by a job cannot be removed."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ async def test_volumes_are_listed_with_their_slot_and_the_tasks_using_them() -> 
 
 @pytest.mark.parametrize("is_behind", [False, True])
 async def test_volume_claimed_by_a_slot_cannot_be_removed(is_behind: bool) -> None:
-    """This holds even if the node that handles the request has not seen the job yet."""
+    """The removal must be rejected even if the node that handles the request has not seen the job yet."""
     async with served() as api:
         before = api.world.state
         with_shop(api.world)
@@ -92,7 +92,7 @@ async def test_removing_a_volume_in_use_by_a_container_is_rejected_with_a_hint()
         await remove(api, 502)
 
 
-async def test_volume_request_reaches_a_down_node_only_if_gossip_still_hears_it() -> None:
+async def test_volume_request_is_sent_to_down_node_only_if_gossip_reports_it_alive() -> None:
     async with served() as api:
         down = api.world.state.node_names["n2"]
         async with api.client.get("/v1/nodes/n2/volumes") as response:

@@ -24,7 +24,7 @@ def down(api: Served, name: str) -> NodeId:
     return node_id
 
 
-async def test_node_is_demoted_from_voter_before_it_is_removed() -> None:
+async def test_voter_is_demoted_before_its_node_is_removed() -> None:
     async with served() as api:
         node_id = down(api, "n2")
         api.cluster.weather = Unavailable("without the vote of n2 no majority would answer")
@@ -109,7 +109,7 @@ async def test_compromised_leader_is_removed_even_though_it_is_up() -> None:
 
 
 @pytest.mark.parametrize(("name", "reason"), [("n1", "itself"), ("n2", "no quorum")])
-async def test_compromised_node_is_not_removed_by_itself_or_when_quorum_needs_it(
+async def test_compromised_node_cannot_remove_itself_or_be_removed_if_quorum_needs_it(
     name: str, reason: str
 ) -> None:
     async with served() as api:

@@ -44,7 +44,7 @@ async def submit(api: Served, status: int, data: bytes = HELLO, **headers: str) 
         return await read(response, status)
 
 
-async def test_submit_creates_job_ignores_duplicate_and_applies_changes() -> None:
+async def test_submitting_a_job_creates_it_and_resubmitting_updates_it_only_if_changed() -> None:
     async with served() as api:
         created = await submit(api, 201)
         assert created == {
@@ -170,7 +170,7 @@ async def test_job_can_be_stopped_started_and_scaled() -> None:
             await api.problem("POST", "/v1/jobs/shop/scale", status, json=body)
 
 
-async def test_deleting_a_task_stops_it_unless_it_has_no_node() -> None:
+async def test_deleting_a_task_stops_it_but_deleting_an_unplaced_task_returns_409() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec(web={"count": 1}))
         async with api.client.delete("/v1/tasks/shop.web.0") as response:
@@ -253,7 +253,7 @@ def merged(tree: Json, patch: Json) -> Json:
 
 
 @pytest.mark.parametrize(("what", "patch", "pointer"), BAD_JOBS)
-async def test_invalid_job_is_rejected_with_pointer_to_the_field(
+async def test_error_for_invalid_job_points_to_the_invalid_field(
     what: str, patch: Json, pointer: str
 ) -> None:
     async with served() as api:
@@ -436,7 +436,7 @@ async def test_client_request_id_is_used_only_when_valid() -> None:
                 assert body["request_id"] == response.headers["X-Request-Id"]
 
 
-async def test_dependency_on_missing_job_warns_and_dependency_cycle_is_rejected() -> None:
+async def test_missing_dependency_gives_a_warning_and_dependency_cycle_is_rejected() -> None:
     async with served() as api:
         template = (
             b'name = "%s"\ntype = "service"\n[groups.g]\ndriver = "process"\ncommand = ["true"]\n'

@@ -38,7 +38,7 @@ def events(world: Machine) -> list[AuditEvent]:
 
 @contextlib.asynccontextmanager
 async def guarded() -> AsyncIterator[tuple[Served, list[AuditNote]]]:
-    """Yield an API that requires tokens, and a list of the audit notes that its node records."""
+    """Yield an API that requires tokens, and the list of audit records that its node creates."""
     notes: list[AuditNote] = []
     async with served(access=forwarding_access()) as api:
         for role in TokenRole:
@@ -131,7 +131,7 @@ async def test_command_rejected_by_state_machine_is_audited_through_raft_log() -
 async def test_command_that_never_reaches_raft_log_is_audited_by_the_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """An example is a command that nodes running an older release do not support."""
+    """For example, a command never reaches the log if nodes running an older release do not support it."""
 
     async def reject(*_: object, **__: object) -> Proposed:
         return Proposed(Rejected(RejectReason.REFUSED, "n3 runs an older version"), 0)
@@ -146,7 +146,7 @@ async def test_command_that_never_reaches_raft_log_is_audited_by_the_node(
     )  # fmt: skip
 
 
-async def test_successful_write_is_logged_locally_when_its_audit_note_is_only_counted(
+async def test_successful_write_is_logged_locally_when_its_audit_record_is_rate_limited(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level("INFO")
@@ -188,7 +188,7 @@ async def test_token_sent_in_place_of_its_id_does_not_leak_into_audit_trail() ->
         operator = bearer(IDS["operator"])
         token = operator["Authorization"].removeprefix("Bearer ")
         for path in ("tokens", "cluster/join-tokens"):
-            # with a key, the request reaches the Raft log
+            # with an idempotency key, the request reaches the Raft log
             for key in ({}, {"Idempotency-Key": path}):
                 url = f"/v1/{path}/{token}"
                 async with api.client.delete(url, headers={**operator, **key}) as response:
@@ -234,7 +234,7 @@ async def test_write_with_transient_error_is_audited_only_if_it_was_committed(
         assert notes == [] and [event.kind for event in events(api.world)] == told
 
 
-def test_audit_notes_become_readable_events_without_changing_state() -> None:
+def test_audit_records_are_published_as_readable_events_without_changing_state() -> None:
     world = World()
     [task] = world.running(job_spec())
     world.do(

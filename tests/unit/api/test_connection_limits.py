@@ -18,10 +18,11 @@ BOUNDS = Bounds(total=8, strangers=4, per_address=2, tight=2)
 
 
 def limits(strangers: str = "", known: str = "", resting: str = "") -> ConnectionLimits:
-    """Return a ConnectionLimits with one open connection per letter, numbered from 0.
+    """Return a ConnectionLimits with one open connection for each letter in the arguments.
 
-    Letters in `known` identify callers, and letters in `strangers` are the addresses of
-    unauthenticated clients. `resting` lists the numbers of the idle connections.
+    Each letter in `known` is an authenticated caller, and each letter in `strangers` is the address
+    of an unauthenticated client. Connections are numbered from 0, and `resting` lists the numbers
+    of the idle connections.
     """
     tracker = ConnectionLimits(BOUNDS)
     for number, caller in enumerate(known):
@@ -39,15 +40,18 @@ def limits(strangers: str = "", known: str = "", resting: str = "") -> Connectio
     [
         ("", "", "", "a", None),
         ("a", "", "", "a", None),
-        ("aa", "", "", "a", 0),  # the oldest from an address at its limit
+        ("aa", "", "", "a", 0),  # an address is at its limit: evict its oldest connection
         ("baa", "", "", "a", 1),
         ("aa", "", "", "b", None),  # other addresses are unaffected
-        ("aabb", "", "", "c", 0),  # too many unauthenticated: evict from the busiest address
+        # too many unauthenticated connections: evict one from the busiest address
+        ("aabb", "", "", "c", 0),
         ("abbc", "", "", "d", 1),
-        ("", "uuuuuvvv", "", "a", 0),  # total limit reached: the busiest caller's oldest connection
+        # the total limit is reached: evict the busiest caller's oldest connection
+        ("", "uuuuuvvv", "", "a", 0),
         ("", "uuuuuvvv", "3", "a", 3),  # the busiest caller's idle connection is closed first
         ("", "vvvuuuuu", "0", "a", 3),  # another caller's idle connection stays open
-        ("", "stuvwxyz", "0", "a", 99),  # every caller has one connection: reject the new one
+        # every caller has only one connection: reject the new connection
+        ("", "stuvwxyz", "0", "a", 99),
     ],
 )
 def test_opening_connection_at_a_limit_evicts_the_expected_connection(
@@ -70,13 +74,13 @@ def test_authenticated_connections_are_exempt_from_per_address_limit() -> None:
     assert len(tracker) == 0
 
 
-def test_connection_count_does_not_grow_when_file_descriptors_are_low() -> None:
+def test_connection_count_does_not_grow_when_file_descriptors_run_low() -> None:
     tracker = limits("ab", "uu")
     assert tracker.opened(9, "c", is_tight=True) == 0
     assert limits("ab").opened(9, "c", is_tight=True) == 9
 
 
-def test_a_few_connections_are_accepted_when_file_descriptors_are_low() -> None:
+def test_a_few_connections_are_still_accepted_when_file_descriptors_run_low() -> None:
     """Raft connections or starting tasks can use up file descriptors, so a few are reserved for the API."""
     tracker = limits()
     for number in range(BOUNDS.tight):

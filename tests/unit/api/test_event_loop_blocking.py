@@ -19,7 +19,8 @@ from tests.fakes.cluster import FakeCluster
 from tests.fakes.served import read, served
 from tests.support.hostile import JSON, TEXTS, TOML, YAML
 
-# Event loop iterations that a worker thread waits for. They cannot happen if the loop is blocked.
+# Number of event loop iterations that a worker thread waits for. If the loop is blocked, the wait
+# never finishes.
 TICKS = 100
 JOB = {
     TOML: b'name = "a"\ntype = "service"\n[groups.g]\ndriver = "process"\ncommand = ["true"]\n',
@@ -29,7 +30,7 @@ JOB = {
 
 
 class Ticker:
-    """A counter of event loop iterations that other threads can block on with `wait`."""
+    """A counter of event loop iterations. Other threads can call `wait` to block until it advances."""
 
     def __init__(self) -> None:
         self._enough = threading.Event()
@@ -67,7 +68,7 @@ async def test_event_loop_keeps_running_while_request_body_is_parsed(
         assert answer.status in (200, 201), await answer.text()
 
 
-async def test_fair_queue_alternates_between_callers_and_limits_each() -> None:
+async def test_fair_queue_alternates_between_callers_and_limits_each_callers_backlog() -> None:
     queue, order = FairQueue(own_max=3), list[str]()
     begun = asyncio.Event()
 
@@ -119,7 +120,9 @@ async def test_excess_plan_requests_from_one_caller_are_rejected() -> None:
 
 
 @pytest.mark.parametrize("name", TEXTS)
-async def test_malicious_request_bodies_get_a_response(name: str) -> None:
+async def test_malicious_request_bodies_are_handled_without_hanging_or_server_error(
+    name: str,
+) -> None:
     """Each body must be handled within the test timeout. Some of them used to take hours."""
     sent = TEXTS[name]
     async with served() as api:

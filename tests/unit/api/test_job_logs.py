@@ -42,7 +42,7 @@ def chunk(number: int, text: str, stream: str = "stdout") -> LogChunk:
 
 
 class LogStream:
-    """The client side of a log stream, which counts empty heartbeat lines in `beats`."""
+    """The client side of a log stream. `beats` counts the empty lines received as heartbeats."""
 
     def __init__(self, response: ClientResponse) -> None:
         self._response = response
@@ -94,7 +94,7 @@ async def spread_tasks(first: Served, second: Served) -> tuple[Task, Task, Task]
     return tasks[0], tasks[1], tasks[2]
 
 
-async def test_every_node_returns_log_lines_of_all_tasks_in_time_order() -> None:
+async def test_logs_of_all_tasks_are_returned_in_time_order_through_any_node() -> None:
     async with two_nodes() as (first, second):
         tasks = await spread_tasks(first, second)
         for api in (first, second):
@@ -144,7 +144,7 @@ async def test_job_logs_can_be_filtered_by_group_stream_and_version() -> None:
             await api.problem("GET", f"{PATH}?{wrong}", 400)
 
 
-async def test_slot_and_task_tail_are_passed_to_other_nodes() -> None:
+async def test_slot_and_task_tail_parameters_are_forwarded_to_other_nodes() -> None:
     async with two_nodes() as (first, second):
         tasks = await spread_tasks(first, second)
         for slot, task in enumerate(tasks):
@@ -154,7 +154,7 @@ async def test_slot_and_task_tail_are_passed_to_other_nodes() -> None:
 
 
 @pytest.mark.parametrize("follow", [0, 1])
-async def test_whole_history_is_streamed_in_order_beyond_the_tail_limit(follow: int) -> None:
+async def test_log_history_longer_than_the_tail_limit_is_streamed_in_order(follow: int) -> None:
     async with two_nodes() as (first, second):
         tasks = await spread_tasks(first, second)
         for number, task in enumerate(tasks):
@@ -171,7 +171,7 @@ async def test_whole_history_is_streamed_in_order_beyond_the_tail_limit(follow: 
             assert await stream.texts(1) == ["new"] * follow
 
 
-async def test_history_merge_holds_one_batch_of_each_source() -> None:
+async def test_merging_log_history_buffers_only_one_batch_per_source() -> None:
     read = taken = 0
 
     async def source(_: LogQuery) -> AsyncGenerator[Batch, None]:
@@ -190,7 +190,7 @@ async def test_history_merge_holds_one_batch_of_each_source() -> None:
     await sources.close()
 
 
-async def test_current_at_skips_replaced_tasks_and_their_nodes() -> None:
+async def test_current_at_parameter_excludes_logs_of_replaced_tasks() -> None:
     async with served() as api:
         [old] = api.world.running(job_spec(), "n2")
         api.world.report(old, TaskState.FAILED, released=True)
@@ -202,7 +202,7 @@ async def test_current_at_skips_replaced_tasks_and_their_nodes() -> None:
         assert {line.node for line in earlier} == {"n1", "n2"}
 
 
-async def test_until_done_ends_stream_of_stopped_job_after_remote_history() -> None:
+async def test_until_done_parameter_ends_stream_after_stopped_jobs_remote_logs_are_sent() -> None:
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec(), "n2")
         second.local_tasks.chunks = [chunk(1, "last words\n")]
@@ -213,7 +213,7 @@ async def test_until_done_ends_stream_of_stopped_job_after_remote_history() -> N
         assert [line.text for line in lines] == ["last words"]
 
 
-async def test_until_done_ends_stream_although_a_node_is_down() -> None:
+async def test_until_done_parameter_ends_stream_even_if_a_node_is_down() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec(), "n2")
         api.world.do(c.StopJob("shop"))
@@ -310,7 +310,7 @@ async def test_engine_failure_is_reported_once_and_log_stream_continues() -> Non
             await until(lambda: first.local_tasks.followers == 2)
 
 
-async def test_log_stream_reports_lost_node_and_resumes_when_it_returns() -> None:
+async def test_log_stream_reports_lost_node_and_resumes_when_the_node_returns() -> None:
     world = World(node_facts("n1", 1), node_facts("n2", 2))
     async with served(world, "n1") as first:
         async with served(world, "n2") as second:
@@ -335,7 +335,7 @@ async def test_job_logs_do_not_wait_for_a_node_that_is_down() -> None:
         assert (line.node, line.stream, line.task) == ("n2", "cube", "") and "is down" in line.text
 
 
-async def test_job_logs_report_tasks_omitted_over_the_limit(
+async def test_job_logs_report_when_tasks_are_omitted_because_of_the_task_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(job_logs, "TASKS_MAX", 2)
@@ -375,7 +375,7 @@ async def test_slow_reader_applies_backpressure_to_log_sources() -> None:
     await sources.close()
 
 
-async def test_task_logs_match_that_tasks_lines_in_job_logs() -> None:
+async def test_task_logs_match_the_corresponding_lines_in_job_logs() -> None:
     async with two_nodes() as (first, second):
         tasks = await spread_tasks(first, second)
         for api in (first, second):

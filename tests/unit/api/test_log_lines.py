@@ -1,4 +1,4 @@
-"""Tests for splitting log chunks into lines, keeping the newest lines and resuming a source."""
+"""Tests for splitting log chunks into lines, keeping the newest lines and resuming a log stream."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ STREAMS = ("stdout", "stderr")
 
 
 def said(lines: list[LogLine]) -> list[tuple[str, str, str]]:
-    """Return the second, stream and text of each line."""
+    """Return each line's timestamp in seconds, its stream and its text."""
     return [((line.at or "-")[18:19], line.stream, line.text) for line in lines]
 
 
@@ -49,7 +49,7 @@ def test_long_log_lines_are_split_and_invalid_utf8_is_replaced() -> None:
     assert pieces == [long.decode(), long.decode(), f"{long.decode()}end", "\ufffd"]
 
 
-def test_dropped_output_is_reported_in_a_line_from_cube() -> None:
+def test_cube_inserts_a_notice_line_when_log_output_was_dropped() -> None:
     lines = Lines("shop.web.0", "id", "n1")
     found = lines.of(LogChunk("stdout", b"half", 1_000))
     found += lines.of(LogChunk("stdout", b"new\n", 2_000, dropped_bytes=12 << 20))

@@ -1,4 +1,4 @@
-"""Tests for /metrics: which node exports each metric, and that the output size is bounded."""
+"""Tests that /metrics exports each metric from the right node and has a bounded output size."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def sample_key(name: str, **labels: str) -> Sample:
     return name, frozenset(labels.items())
 
 
-async def test_leader_exports_cluster_metrics_and_every_node_exports_its_own() -> None:
+async def test_leader_exports_cluster_metrics_and_every_node_exports_node_metrics() -> None:
     world = World()
     world.running(job_spec(web={"count": 2}))
     async with served(world) as leader, served(world, "n2") as other:
@@ -148,7 +148,9 @@ async def test_task_metrics_tolerate_duplicate_task_names_and_engine_failure() -
 
 
 async def test_expiry_metric_omits_certificates_that_cube_does_not_renew() -> None:
-    """A removed site's certificate stays in the state until it expires, and users can supply their own."""
+    """Cube does not renew user-supplied certificates. It also does not renew the certificate of a
+    removed site, which stays in the state until it expires.
+    """
     name = "cube_site_certificate_expiry_timestamp_seconds"
     async with served() as api:
         api.world.submit(job_spec(web={"ingress": ["a.org", "own.org/api"]}))

@@ -28,7 +28,8 @@ from tests.unit.api import story
 
 SUMMARY_CHARS_MAX = 90
 PATH_PARAMETER_PATTERN = r"/([\w-]+)/{(\w+)"
-# Operations without examples: they return bytes, nothing, this document or release-specific output.
+# These operations have no examples, because their responses are binary, empty, release-specific or
+# the OpenAPI document itself.
 OPERATIONS_WITHOUT_EXAMPLES = {
     "save_state",
     "open_exec",

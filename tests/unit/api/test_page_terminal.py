@@ -38,7 +38,9 @@ async def say(api: Served, task: str, protocols: tuple[str, ...]) -> tuple[str |
 async def test_token_in_websocket_subprotocol_authenticates_the_caller(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """The token works locally and, through a ticket, on the task's node. It is never echoed or logged."""
+    """The token must work for local tasks and for tasks on other nodes, which receive a forwarding
+    ticket instead. The token must never be echoed or logged.
+    """
     caplog.set_level(logging.DEBUG)
     world, access = World(), forwarding_access()
     async with (

@@ -128,7 +128,7 @@ async def test_push_fails_when_image_cannot_be_replicated(api: Served, blobs: Fa
 
 
 async def test_image_with_lost_manifest_can_be_pushed_again(api: Served, blobs: FakeBlobs) -> None:
-    """This happens after a cluster is restored from a snapshot.
+    """A manifest can be lost when a cluster is restored from a snapshot.
 
     Container engines do not upload a manifest if a HEAD request finds it.
     """
@@ -512,7 +512,7 @@ async def test_loopback_registry_allows_anonymous_reads_but_writes_need_a_token(
         assert (await fetch(local, "GET", path))[0].status == 404
 
 
-async def test_registry_token_endpoint_returns_the_users_own_token(local: Client) -> None:
+async def test_registry_token_endpoint_returns_the_token_that_the_user_sent(local: Client) -> None:
     answer, _ = await fetch(local, "GET", "/v2/")
     host = f"{local.host}:{local.port}"
     wanted = f'Bearer realm="http://{host}/v2/token",service="cube"'
@@ -528,7 +528,7 @@ async def test_registry_token_endpoint_returns_the_users_own_token(local: Client
     await expect_error(local, "GET", "/v2/token", 401, "UNAUTHORIZED", **sent)
 
 
-async def test_anonymous_loopback_clients_cannot_use_all_transfer_capacity(
+async def test_anonymous_loopback_clients_cannot_exhaust_the_transfer_limit(
     guarded: Served, local: Client, blobs: FakeBlobs
 ) -> None:
     path = f"/v2/web/blobs/{await blobs.put(LAYER_1)}"

@@ -1,4 +1,7 @@
-"""Tests for the credentials that a node sends, and accepts, with a forwarded request."""
+"""Tests for the credentials that nodes send and accept when they forward requests.
+
+A forwarded request carries a ticket in place of the user's token.
+"""
 
 from __future__ import annotations
 
@@ -70,21 +73,24 @@ async def test_forwarded_requests_never_contain_the_users_token() -> None:
                 assert response.status == 200, (path, await response.text())
         async with command(first, task.id, "say", "x", "0", headers=operator) as socket:
             assert len(await receive_all(socket)) == 3
-        # The caller of a long-running request is checked repeatedly, so drop duplicates.
+        # Drop duplicates, because the credentials of a long-running request are checked repeatedly.
         received = list({id(headers): headers for headers in received}.values())
         assert len(received) == len(requests) + 1
         assert second.local_tasks.volumes == {}
         for headers in received:
             text = str(headers)
             assert "Authorization" not in headers and SECRET.hex() not in text
-        # Routes that a node may call with its own identity do not even get a ticket.
+        # No ticket is sent for routes that a node may call with its own identity.
         assert [TICKET in headers for headers in received] == [False] * 4 + [True] * 3
         [caller] = second.local_tasks.callers
         assert caller == ExecCaller(f"token:{IDS['operator']}", "operator", "", "127.0.0.1", "n1")
 
 
 def ticket(first: Served, second: Served, request_path: str, **changes: object) -> dict[str, str]:
-    """Return the headers that the first node sends to the second, with `changes` forged in the ticket."""
+    """Return the headers that the first node would send to the second.
+
+    `changes` overrides fields of the ticket, to simulate a forgery.
+    """
     claims = Ticket(
         token=IDS["operator"],
         by=first.cluster.id,
@@ -119,7 +125,7 @@ def ticket(first: Served, second: Served, request_path: str, **changes: object) 
         ({"made_at_ms": TICKET_LIFETIME_MS + 1_000}, 403, "clocks"),
     ],
 )
-async def test_ticket_is_valid_only_for_its_request_sender_and_recipient(
+async def test_forwarding_ticket_is_valid_only_for_its_own_request_sender_and_recipient(
     changes: dict[str, object], status: int, said: str
 ) -> None:
     async with two_guarded() as (first, second, _):
@@ -137,13 +143,13 @@ async def test_ticket_is_valid_only_for_its_request_sender_and_recipient(
 @pytest.mark.parametrize(
     "text", ["", ".", "a.b", "a", "e30=.", "e30=.AAAA", "x" * (TICKET_CHARS_MAX + 1), "W1td.e30="]
 )
-async def test_malformed_ticket_is_rejected(text: str) -> None:
+async def test_malformed_forwarding_ticket_is_rejected(text: str) -> None:
     async with two_guarded() as (first, second, _):
         headers = {FORWARDED: first.cluster.id, TICKET: text}
         await second.problem("GET", "/v1/nodes", 403, headers=headers)
 
 
-async def test_ticket_is_rejected_without_a_valid_node_certificate() -> None:
+async def test_forwarding_ticket_is_rejected_without_a_valid_node_certificate() -> None:
     async with two_guarded() as (first, second, _):
         [task] = first.world.running(job_spec(), "n2")
         path = f"/v1/tasks/{task.id}/signal"
@@ -156,7 +162,7 @@ async def test_ticket_is_rejected_without_a_valid_node_certificate() -> None:
         await second.problem("POST", path, 403, data=b'{"signal":"HUP"}', headers=headers)
 
 
-async def test_legacy_token_gets_its_key_on_first_forwarded_request() -> None:
+async def test_key_for_legacy_token_is_stored_on_its_first_forwarded_request() -> None:
     async with two_guarded() as (first, second, _):
         [task] = first.world.running(job_spec(), "n2")
         old = c.CreateToken("0000000f", secret_hash(SECRET), TokenRole.OPERATOR)

@@ -1,4 +1,4 @@
-"""Tests for each token's share of a node's concurrent requests and streams."""
+"""Tests for the per-token limits on a node's concurrent requests and streams."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.builders import World, job_spec
 from tests.unit.api.passing import create_token, forwarding_access
 from tests.unit.api.test_api_auth import IDS, bearer
 
-CAPACITY = 16  # one token may use 8, and the last is reserved for operators
+CAPACITY = 16  # one token may use up to 8, and the last one is reserved for operators
 OTHER_VIEWER_ID = "0000001a"  # a second viewer token
 
 
@@ -31,12 +31,13 @@ def test_one_token_can_use_at_most_half_of_the_stream_limit() -> None:
         "this token already has 8 open log streams on this node"
     )
     assert limits.take(Lane.LOGS, "b", is_operator=False) is None
-    assert limits.take(Lane.EVENTS, "a", is_operator=False) is None  # each lane has its own limit
+    # each kind of request has its own limit
+    assert limits.take(Lane.EVENTS, "a", is_operator=False) is None
     limits.give_back(Lane.LOGS, "a")
     assert limits.take(Lane.LOGS, "a", is_operator=False) is None
 
 
-def test_last_free_capacity_is_reserved_for_operators() -> None:
+def test_last_available_stream_is_reserved_for_operators() -> None:
     limits = shares()
     taken = [limits.take(Lane.WAITS, name, is_operator=False) for name in "abc" * 5]
     assert taken == [None] * 15
@@ -49,7 +50,7 @@ def test_last_free_capacity_is_reserved_for_operators() -> None:
 
 @pytest.fixture
 async def nodes() -> AsyncIterator[tuple[Served, Served]]:
-    """Yield two nodes that require tokens, the second with low concurrency limits."""
+    """Yield two nodes that require tokens. The second node has low concurrency limits."""
     world = World()
     few = msgspec.structs.replace(SETTINGS, streams_max=4, requests_max=4)
     access = forwarding_access()
@@ -84,7 +85,9 @@ async def test_one_viewer_cannot_use_up_all_event_streams(nodes: tuple[Served, S
 async def test_forwarded_stream_counts_against_the_original_callers_limit(
     nodes: tuple[Served, Served],
 ) -> None:
-    """Otherwise a viewer would get one share per node, and all users of a node would split one share."""
+    """If streams counted against the forwarding node, a viewer could exceed the limit by going
+    through several nodes. All users of one node would also have to share a single limit.
+    """
     first, second = nodes
     [task] = first.world.running(job_spec(), "n2")
     path = f"/v1/tasks/{task.id}/logs?follow=1"

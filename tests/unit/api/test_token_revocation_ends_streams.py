@@ -1,4 +1,7 @@
-"""Tests that log streams, event streams, snapshots and blocking queries end with their token."""
+"""Tests that long-running responses end when the caller's token is no longer valid.
+
+These include log streams, event streams, snapshot downloads and blocking queries.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +39,7 @@ def expire(api: Served) -> None:
 def demote(api: Served) -> None:
     """Replace the operator token with a viewer token that has the same id.
 
-    Real ids never change their role, but this exercises the role check.
+    A real token's role never changes, but this exercises the role check.
     """
     remove(api)
     api.world.do(create_token(TokenRole.VIEWER, SECRET, IDS["operator"]))

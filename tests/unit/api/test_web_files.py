@@ -13,7 +13,8 @@ from tests.fakes.served import served
 
 WEB = Path(dashboard.__file__).parents[1] / "web"
 VENDOR = WEB / "vendor"
-PAGE_BYTES_MAX = 250 * 1024  # all files compressed, including charts and terminal
+# total compressed size of all files, including the chart and terminal libraries
+PAGE_BYTES_MAX = 250 * 1024
 
 
 async def test_every_dashboard_path_serves_index_page_with_strict_csp() -> None:
@@ -40,7 +41,8 @@ async def test_assets_referenced_by_index_page_exist_and_are_immutable() -> None
             async with api.client.get(name) as response:
                 assert response.status == 200, name
                 assert "immutable" in response.headers["Cache-Control"]
-        # A page still open from an earlier release gets the current file, marked as not cacheable.
+        # A page loaded from an earlier release gets the current version of the file, marked as not
+        # cacheable.
         async with api.client.get("/ui/@0123456789abcdef/vendor/xterm.js") as response:
             assert response.status == 200 and response.headers["Cache-Control"] == "no-cache"
         async with api.client.get("/ui/@0123456789abcdef/secret.js") as response:

@@ -59,7 +59,9 @@ def test_config_edit_changes_only_one_line(
     "text",
     ["[cluster]\njoin = [\n  'a',\n]\n", "cluster = { join = ['a'] }\n", "cluster.join = ['a']\n"],
 )
-def test_config_edit_beyond_one_plain_line_is_rejected_with_a_hint(text: str) -> None:
+def test_config_edit_is_rejected_with_a_hint_unless_the_setting_is_one_simple_line(
+    text: str,
+) -> None:
     with pytest.raises(CommandError) as raised:
         changed(text, {"cluster.join": ["b"]}, FILE)
     assert 'join = ["b"] in [cluster]' in raised.value.hint
@@ -75,7 +77,7 @@ def test_flags_map_to_config_keys_and_labels_are_merged() -> None:
 
 
 def test_systemd_unit_is_sandboxed_only_without_the_process_driver() -> None:
-    """A plain process must keep the permissions that it would have without Cube."""
+    """Process tasks must have the same permissions as they would without Cube."""
     here = UnitSettings(program="/opt/my cube/100%")
     assert 'ExecStart="/opt/my cube/100%%" agent --config' in unit(here)
     assert "NoNewPrivileges" in unit(here)
@@ -91,8 +93,8 @@ def test_systemd_unit_is_sandboxed_only_without_the_process_driver() -> None:
 def test_unit_for_non_root_user_runs_setup_steps_as_root() -> None:
     other = unit(UnitSettings(program="/x", user="cube", groups=("docker",), data_dir="/srv/a b"))
     assert "User=cube\nSupplementaryGroups=docker\n" in other
-    # This step unpacks a new release. With the user's HOME, root would run that user's Python
-    # files.
+    # This step unpacks a new release as root. HOME is unset, because root would otherwise run
+    # Python files from the user's home directory.
     assert "\nExecStartPre=+/usr/bin/env -u HOME /x version\n" in other
     assert (
         '\nExecStartPre=+/bin/chown -R cube: "/srv/a b"\n' in other
@@ -117,7 +119,7 @@ def test_shared_data_directory_is_rejected(directory: str, user: str, why: str) 
 
 
 def make_node(directory: Path) -> str:
-    """Create a joined node's files in `directory` and return the fingerprint of its cluster's CA."""
+    """Create the files of a node that has joined a cluster, and return the CA's fingerprint."""
     certificates = X509Certificates()
     ca = certificates.make_ca(ClusterId("c1"), certificates.make_key(), 0)
     directory.joinpath("ca.crt").write_text(ca)

@@ -65,7 +65,10 @@ async def as_shop(api: Served, line: str, stdin: str | bytes = b"") -> Done:
 
 
 async def succeed(api: Served, line: str, stdin: str | bytes = b"") -> str:
-    """Run a command that must succeed without showing the other application, and return its output."""
+    """Run a command and return its output.
+
+    Assert that the command succeeds and that its output does not mention the other application.
+    """
     code, out, err = await as_shop(api, line, stdin)
     assert (code, "bank" in out + err) == (0, False), (line, out, err)
     return out
@@ -153,10 +156,11 @@ async def test_registry_hides_images_and_blobs_of_other_applications(api: Served
             assert response.status == 404, path
     mount = f"/v2/shop/web/blobs/uploads/?mount={digest}&from=bank/web"
     async with api.client.post(mount, headers=headers) as response:
-        assert response.status == 202  # an empty upload, not the mounted blob
+        # the registry starts an empty upload instead of mounting the blob
+        assert response.status == 202
 
 
-async def test_push_on_loopback_may_skip_a_blob_that_the_cluster_has(api: Served) -> None:
+async def test_push_via_loopback_may_skip_a_blob_that_the_cluster_already_has(api: Served) -> None:
     assert isinstance(api.shared.blobs, FakeBlobs)
     digest = await api.shared.blobs.put(b"{}")
     part = {"mediaType": "application/vnd.oci.image.config.v1+json", "digest": digest, "size": 2}
@@ -178,7 +182,7 @@ def test_workflow_in_applications_guide_builds_its_images() -> None:
     assert "cube run --build compose.yaml" in guide
 
 
-async def test_manifest_cannot_name_a_foreign_layer_by_url(api: Served) -> None:
+async def test_manifest_cannot_reference_a_foreign_layer_by_url(api: Served) -> None:
     digest = push("bank/web").image.digest
     part = {"mediaType": "a/b", "digest": digest, "size": 1, "urls": ["https://example.com/x"]}
     manifest = {"schemaVersion": 2, "mediaType": OCI_IMAGE, "config": part, "layers": [part]}
@@ -188,7 +192,7 @@ async def test_manifest_cannot_name_a_foreign_layer_by_url(api: Served) -> None:
         assert "MANIFEST_BLOB_UNKNOWN" in await response.text()
 
 
-async def test_events_tail_counts_only_events_visible_to_the_token(api: Served) -> None:
+async def test_events_tail_option_counts_only_events_visible_to_the_token(api: Served) -> None:
     await succeed(api, "config set shop.conf -", "x")
     api.world.do(c.StoreVersion(StoredKind.CONFIG, "bank.conf", b"newer", 5))
     assert "shop.conf" in await succeed(api, "events --tail 1")

@@ -66,7 +66,9 @@ def test_build_secrets_do_not_override_dockers_own_environment(directory: Path) 
 def test_docker_build_is_prevented_from_running_git(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Git would obey the config of a repository hidden in the context and use the user's credentials."""
+    """Git would use the configuration of a repository hidden in the build context, and would have
+    access to the user's credentials.
+    """
     monkeypatch.setenv("BUILDX_GIT_LABELS", "full")
     _, environment = build(directory, {})
     assert {"BUILDX_GIT_INFO=0", "BUILDX_GIT_LABELS=0", "GIT_ALLOW_PROTOCOL=none"} <= environment
@@ -95,7 +97,7 @@ def test_build_attestations_are_disabled_by_default(
     assert "BUILDX_NO_DEFAULT_ATTESTATIONS=0" in environment, "who wants it says so"
 
 
-def test_building_image_named_after_a_registry_suggests_renaming_it(directory: Path) -> None:
+def test_build_suggests_renaming_an_image_whose_name_includes_a_registry(directory: Path) -> None:
     """Retagging the image in the engine would not help, because the job would still use the old name."""
     with pytest.raises(CommandError, match="localhost:5000/web:1 cannot be the name") as caught:
         build(directory, {}, image="localhost:5000/web:1")

@@ -1,4 +1,4 @@
-"""Tests for shell completion candidates and their safe quoting in real shells."""
+"""Tests that shell completion offers the right candidates and quotes them safely in real shells."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.fakes.served import Served, served
 from tests.support.builders import job_spec
 
 ROOT = Path(__file__).resolve().parents[3]
-# Cube never allows such a node name, but another program may be listening at the address.
+# Cube never allows such a node name, but a malicious server at the agent's address could return it.
 HOSTILE_NAME = "it's;$(touch oops) `x`"
 WAIT_S = 60
 
@@ -112,7 +112,10 @@ def test_command_line_is_split_as_bash_would_split_it(
 
 
 def _environment(api: Served, directory: Path) -> dict[str, str]:
-    """Return an environment whose `cube` runs completion normally and records other invocations."""
+    """Return an environment with a wrapper for `cube`.
+
+    The wrapper handles completion requests normally and records all other invocations.
+    """
     program = directory / "bin" / "cube"
     program.parent.mkdir()
     program.write_text(

@@ -46,7 +46,7 @@ def _home(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME_OF_CALLER", "x")
 
 
-def test_convert_prints_an_equivalent_job_file(tmp_path: Path) -> None:
+def test_convert_command_prints_an_equivalent_job_file(tmp_path: Path) -> None:
     file = project(tmp_path)
     done = cube_alone("job", "convert", str(file), cwd=tmp_path.parent)
     assert (done.code, done.err) == (0, "")
@@ -61,7 +61,7 @@ def test_convert_prints_an_equivalent_job_file(tmp_path: Path) -> None:
     assert shown["groups"]["web"]["image"] == "nginx:1.27"
 
 
-def test_compose_file_from_stdin_prefers_environment_over_dotenv(tmp_path: Path) -> None:
+def test_environment_overrides_dotenv_for_compose_file_read_from_stdin(tmp_path: Path) -> None:
     project(tmp_path)
     done = cube_alone(
         "job", "convert", "--format", "compose", "-", cwd=tmp_path, stdin=TEXT, TAG="9"
@@ -107,7 +107,7 @@ def test_invalid_or_missing_env_files_are_reported(tmp_path: Path) -> None:
         assert (done.code, "error: cannot read " in done.err) == (2, True), done.err
 
 
-def test_missing_compose_file_suggests_a_similar_file(tmp_path: Path) -> None:
+def test_error_for_missing_compose_file_suggests_a_similar_file(tmp_path: Path) -> None:
     project(tmp_path)
     done = cube_alone("run", "compose.yml", cwd=tmp_path)
     assert (done.code, "cube run compose.yaml" in done.err) == (4, True)
@@ -164,7 +164,7 @@ def test_compose_files_are_merged_in_command_line_order(tmp_path: Path) -> None:
     )
 
 
-def test_compose_includes_extends_and_profiles_are_resolved(tmp_path: Path) -> None:
+def test_compose_include_extends_and_profiles_keys_are_resolved(tmp_path: Path) -> None:
     write_project_files(tmp_path)
     done = cube_alone("job", "convert", str(tmp_path / "more.yaml"), cwd=tmp_path.parent)
     assert done.code == 0, done.err
@@ -208,7 +208,7 @@ def test_common_mistakes_in_file_arguments_get_helpful_errors(tmp_path: Path) ->
     assert "  try: cube run compose.yaml\n" in cube_alone("run", cwd=tmp_path).err
 
 
-async def test_run_and_plan_send_the_same_job(tmp_path: Path) -> None:
+async def test_run_and_plan_commands_send_the_same_job(tmp_path: Path) -> None:
     async with served() as api:
         planned = await cube(api, "plan", str(EXAMPLE))
         assert planned.code == 1, planned.err
@@ -250,7 +250,9 @@ def test_yaml_is_imported_only_for_compose_files(tmp_path: Path) -> None:
         assert json.loads(done.stdout.splitlines()[-1])[1] is expected, arguments
 
 
-async def test_run_prints_only_important_warnings_and_convert_prints_all(tmp_path: Path) -> None:
+async def test_run_command_prints_only_important_warnings_but_convert_prints_all(
+    tmp_path: Path,
+) -> None:
     file = project(tmp_path, TEXT + "    develop: {watch: []}\n    storage_opt: {size: 1G}\n")
     async with served() as api:
         run = await cube(api, "run", "--detach", file)

@@ -122,9 +122,10 @@ Member = tuple[str, bytes, str]  # name, type, link
 
 
 def header_then_zeros(kind: bytes, size: int, limit: int) -> IO[bytes]:
-    """Return an archive whose first header announces a name of `size` bytes.
+    """Return an archive whose first header declares a file name that is `size` bytes long.
 
-    Reading more than `limit` bytes fails the test, because they would all be held in memory.
+    The test fails if more than `limit` bytes are read, because the reader would keep them all in
+    memory.
     """
     info = tarfile.TarInfo("x")
     info.type, info.size = kind, size
@@ -157,7 +158,9 @@ def test_huge_tar_header_is_rejected_before_it_is_read(tmp_path: Path, kind: byt
 
 
 def test_sparse_maps_are_rejected_without_being_read(tmp_path: Path) -> None:
-    """This covers old GNU maps, which span header blocks, and PAX maps at the start of the file data."""
+    """Both formats are tested. Old GNU sparse maps span several header blocks, and PAX sparse maps
+    are stored at the start of the file data.
+    """
     old = tarfile.TarInfo("x")
     old.type = tarfile.GNUTYPE_SPARSE
     blocks = bytearray(old.tobuf(tarfile.GNU_FORMAT))
@@ -233,8 +236,10 @@ def test_archive_cannot_write_outside_the_destination(
 
 
 @pytest.mark.parametrize("link", ["/etc", "/", "../../..", "../..", "here/..", "here/../here"])
-def test_escaping_symlink_is_skipped_and_other_files_are_copied(tmp_path: Path, link: str) -> None:
-    """Hard links to the symlink are skipped too, and no file is written through it.
+def test_symlink_pointing_outside_destination_is_skipped_and_other_files_are_copied(
+    tmp_path: Path, link: str
+) -> None:
+    """Hard links to the symlink are skipped too, and no file is written through the symlink.
 
     `here` points inside the destination, but `here/..` resolves to the parent directory.
     """
@@ -249,7 +254,7 @@ def test_escaping_symlink_is_skipped_and_other_files_are_copied(tmp_path: Path, 
     assert counts.left_out == [f"top/a -> {link}", "top/b -> top/a"]
     copy = inside / "copy"
     assert not (copy / "a").is_symlink()
-    # written to a plain directory named after the link
+    # the file is written to a regular directory that has the link's name
     assert (copy / "a" / "evil").read_bytes() == b"evil"
     assert sorted(path.name for path in copy.iterdir()) == ["a", "here", "z"]
     assert {path.name for path in tmp_path.iterdir()} == {"inside"}
@@ -318,7 +323,9 @@ def test_symlink_to_a_sibling_of_the_destination_is_skipped(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("kind", [SYM, HARD], ids=["symbolic", "hard"])
-def test_link_in_place_of_partial_file_is_not_followed(tmp_path: Path, kind: bytes) -> None:
+def test_unpack_does_not_follow_a_link_at_the_temporary_file_path(
+    tmp_path: Path, kind: bytes
+) -> None:
     victim = tmp_path / "victim"
     victim.write_text("untouched")
     (os.symlink if kind == SYM else os.link)(victim, tmp_path / f"copy{PARTIAL_SUFFIX}")

@@ -85,7 +85,7 @@ def test_each_cron_run_is_printed_as_a_row_with_its_outcome(
     ]
 
 
-def test_running_a_cron_job_prints_next_due_time_without_waiting(
+def test_submitting_a_cron_job_prints_its_next_run_time_without_waiting(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     changed = JobChanged(name="nightly", version=1, changed=True, index=1)

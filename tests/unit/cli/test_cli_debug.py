@@ -56,7 +56,7 @@ def encodings(text: str) -> list[bytes]:
 
 
 def job() -> dict[str, object]:
-    """Return a group spec with a canary secret in every field where users put secrets."""
+    """Return a group spec with a marker value in every field where users might put a secret."""
     known = CANARIES
     return {
         "driver": "docker", "image": "registry/shop:1", "count": 1, "ports": {"http": {"target": 80}},
@@ -160,7 +160,7 @@ def test_text_that_looks_like_a_secret_is_redacted(text: str, shown: str) -> Non
     assert Redactor().text(text) == shown
 
 
-def test_redacted_spec_values_are_hidden_everywhere_except_common_values() -> None:
+def test_values_redacted_from_a_spec_are_also_hidden_in_other_text_unless_common() -> None:
     redactor = Redactor()
     redactor.spec({"env": {"A": 'pa"ss-7', "B": "postgres", "C": "8080", "D": "/var/lib/data"}})
     text = 'pa"ss-7 postgres:8080 /var/lib/data ' + json.dumps('x pa"ss-7')

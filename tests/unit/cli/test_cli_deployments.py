@@ -1,4 +1,7 @@
-"""Tests that `cube run` waits for its deployment and reports the outcome and failed tasks' output."""
+"""Tests that `cube run` waits for its deployment and reports the outcome.
+
+If a task fails, the command also shows the task's output.
+"""
 
 from __future__ import annotations
 
@@ -114,16 +117,16 @@ def watch(agent: Agent, job: JobView = JOB) -> Watch:
     return watcher
 
 
-def test_run_waits_until_deployment_of_an_update_succeeds() -> None:
+def test_run_command_waits_until_deployment_of_an_update_succeeds() -> None:
     agent = Agent({}, {}, {"status": "successful"})
     watch(agent)
     assert len(agent.answers) == 1, "not before"
 
 
-def test_run_waits_until_deployment_of_first_version_succeeds(
+def test_run_command_waits_until_deployment_of_first_version_succeeds(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """Running tasks are not enough, because a task that exits after half a second also runs briefly."""
+    """Seeing the tasks running does not prove success, because a task may exit half a second later."""
     agent = Agent({"replaces": False}, {"replaces": False}, {"status": "successful"})
     agent.found = (task("t1"),)
     assert watch(agent, SERVING_JOB).summary == "1 task running"
@@ -135,7 +138,9 @@ def test_run_waits_until_deployment_of_first_version_succeeds(
 def test_recently_started_tasks_are_watched_after_a_successful_deployment(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Neither `cube start` nor resubmitting the same file creates a new version."""
+    """Running `cube start` or resubmitting an unchanged file creates no new version, so the job's
+    deployment has already succeeded.
+    """
     clock = FakeTime()
     monkeypatch.setattr(rollout, "time", clock)
     agent = Agent({"status": "successful"})
@@ -176,7 +181,7 @@ def test_failed_deployment_shows_last_output_of_the_failed_task(
 
 
 @pytest.mark.parametrize("status", ["failed", "rolled_back", "paused"])
-def test_output_is_shown_if_the_task_fails_between_two_requests(status: str) -> None:
+def test_task_output_is_shown_if_the_task_fails_between_two_polls(status: str) -> None:
     class FailsMeanwhile(Agent):
         def deployment(self, name: str) -> DeploymentView:
             self.found = (task("t1", state="failed"),)
@@ -229,7 +234,7 @@ def test_hint_does_not_suggest_logs_for_a_task_that_never_started(reason: str, h
     assert raised.value.hint.splitlines()[0] == hint
 
 
-def test_run_exits_with_code_3_when_task_is_never_placed() -> None:
+def test_run_command_exits_with_code_3_when_task_is_never_placed() -> None:
     agent = Agent({"status": "failed", "replaces": False, "message": "no new task for 5m"})
     agent.found = (task("j.g.0", state="pending", node_id=None, reason="unplaced"),)
     with pytest.raises(CommandError) as raised:
@@ -237,7 +242,7 @@ def test_run_exits_with_code_3_when_task_is_never_placed() -> None:
     assert raised.value.code == UNPLACED
 
 
-def test_run_stops_waiting_when_canaries_await_manual_promotion() -> None:
+def test_run_command_stops_waiting_when_canaries_await_manual_promotion() -> None:
     assert watch(Agent({}, {"awaits_promotion": True})).awaits_promotion
 
 
@@ -257,7 +262,7 @@ def test_run_stops_waiting_when_canaries_await_manual_promotion() -> None:
         ([{"status": "paused"}], None, "j v2 is paused"),
     ],
 )
-def test_run_fails_when_deployment_is_rolled_back_superseded_or_paused(
+def test_run_command_fails_when_deployment_is_rolled_back_superseded_or_paused(
     answers: list[dict[str, Any]], newest: dict[str, Any] | None, what: str
 ) -> None:
     with pytest.raises(CommandError) as raised:
@@ -284,7 +289,9 @@ def test_rollout_summary_shows_status_and_progress(changes: dict[str, Any], told
 def test_failing_tasks_warning_always_names_a_task(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Between two attempts, every current task is serving."""
+    """A failed task may already have been replaced by one that is serving. The warning must still
+    name the task that failed.
+    """
     monkeypatch.setattr(rollout, "time", FakeTime())
     agent = Agent(*[{}] * 30, {"status": "successful"})
     failed = task("t1", state="failed", created_at="1", reason="command_missing")

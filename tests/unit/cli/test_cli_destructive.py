@@ -1,7 +1,7 @@
-"""Tests that no command destroys or replaces data or a running application without confirmation.
+"""Tests that commands ask for confirmation before destroying or replacing data or running jobs.
 
-Every command and write route must appear in one of the tables, so each new one has to be
-classified.
+Every command and write route must appear in one of the tables below. This forces the author of a
+new command or route to classify it.
 """
 
 from __future__ import annotations
@@ -84,7 +84,8 @@ DOES_NOT_ASK = {
     "it removes only caches and keys that Cube replaces by itself": "cluster rotate-keys, node gc",
     "the user names the program that it runs": "exec",
 }
-# The API never asks for confirmation, so each destructive route maps to the command that does.
+# The API never asks for confirmation, so each destructive route is mapped to the CLI command that
+# asks.
 DESTRUCTIVE_ROUTES = {
     "DELETE /v1/configs/{name}": "config rm",
     "DELETE /v1/images/{image:.+}": "image rm",
@@ -137,12 +138,12 @@ def every_command(group: click.Group, prefix: str = "") -> Iterator[str]:
             yield prefix + name
 
 
-def test_every_command_is_classified_once() -> None:
+def test_every_command_is_classified_as_either_destructive_or_harmless() -> None:
     classified = [*ASKS, *(name for text in DOES_NOT_ASK.values() for name in names_in(text))]
     assert sorted(classified) == sorted(every_command(make_root()))
 
 
-def test_every_writing_route_is_classified_once() -> None:
+def test_every_write_route_is_classified_as_either_destructive_or_harmless() -> None:
     writing = [
         f"{route.method} {route.path}"
         for route in ROUTES
@@ -182,7 +183,10 @@ def database(volume: str) -> dict[str, object]:
 
 @pytest.fixture
 async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
-    """Yield a cluster in which n1 is up, n2 is down with a volume, and n3 was removed with a volume."""
+    """Yield a cluster in which n1 is up, n2 is down and n3 has been removed.
+
+    Nodes n2 and n3 each have a volume.
+    """
     world = World(*(node_facts(f"n{number}", number) for number in (1, 2, 3)))
     world.running(job_spec("shop"), "n1")
     world.running(job_spec("blog", db=database("posts")), "n2")
@@ -210,7 +214,7 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
 
 
 @pytest.mark.parametrize("command", ASKS)
-async def test_destructive_command_without_terminal_exits_2_and_changes_nothing(
+async def test_destructive_command_without_terminal_exits_with_2_and_changes_nothing(
     scene: Scene, command: str
 ) -> None:
     before = scene.contents()

@@ -77,7 +77,7 @@ def test_drained_task_counts_as_moved_only_once_another_node_has_it(
         ("paused", "rollout of v2 is paused: 1 of 3"),
     ],
 )
-def test_drain_reports_tasks_held_by_a_rollout_instead_of_waiting(
+def test_drain_command_reports_tasks_blocked_by_a_rollout_instead_of_waiting(
     status: str, rollout: str
 ) -> None:
     here, canary = task_on("a"), task_on("b", version=2)
@@ -100,7 +100,7 @@ def test_drain_reports_tasks_held_by_a_rollout_instead_of_waiting(
     assert (watch.staying, watch.held) == (("j.g.0",), {"j": rollout})
 
 
-async def test_drain_reports_unplaceable_tasks_before_stopping_them() -> None:
+async def test_drain_command_reports_unplaceable_tasks_before_stopping_them() -> None:
     world = World()
     world.running(job_spec("shop", web={"count": 2, "placement": {"max_per_node": 1}}))
     async with served(world) as api:

@@ -1,4 +1,4 @@
-"""Tests for `cube image push -` with archives from engines and skopeo, and with malformed ones."""
+"""Tests for `cube image push -` with container engine, skopeo and malformed archives."""
 
 from __future__ import annotations
 

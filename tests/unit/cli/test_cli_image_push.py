@@ -1,6 +1,7 @@
-"""Tests for `cube image push` name checks and the local port that adds the user's token.
+"""Tests for image name validation in `cube image push`, and for its local registry proxy.
 
-tests/e2e/test_image_push.py covers pushes with a real engine.
+The proxy adds the user's token to each request. tests/e2e/test_image_push.py covers pushes with a
+real engine.
 """
 
 from __future__ import annotations
@@ -88,7 +89,9 @@ def test_local_registry_port_rejects_other_local_users() -> None:
 
 
 def test_local_registry_port_answers_tls_handshake_with_plain_http() -> None:
-    """Engines with containerd's image store try TLS first and fall back if the reply looks like HTTP."""
+    """Engines that use containerd's image store try TLS first. They fall back to plain HTTP if the
+    reply looks like HTTP.
+    """
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     with contextlib.suppress(ssl.SSLWantReadError):
         ssl.create_default_context().wrap_bio(
@@ -116,7 +119,9 @@ def test_push_reports_number_of_copies_only_when_known(
 
 
 def test_connection_closed_by_its_client_is_not_trusted() -> None:
-    """The kernel reports root as the owner of a closed socket, whose data may still be unread."""
+    """The kernel reports root as the owner of a closed socket, even though data sent through that
+    socket may still be waiting to be read.
+    """
     with socket.create_server(("127.0.0.1", 0)) as server:
         with socket.create_connection(server.getsockname()) as client:
             ends = client.getsockname()[1], server.getsockname()[1]

@@ -78,7 +78,9 @@ async def test_removing_a_repository_keeps_images_that_jobs_use(api: Served) -> 
     assert (code, "shop/web:1 is used by shop (v1)" in err) == (5, True)
 
 
-async def test_plan_run_and_status_show_that_image_comes_from_the_cluster(api: Served) -> None:
+async def test_plan_run_and_status_commands_show_that_image_is_stored_in_the_cluster(
+    api: Served,
+) -> None:
     origin_note = "image shop/web:1 comes from this cluster"
     _, out, _ = await cube(api, "plan -", stdin=JOB)
     assert origin_note in out

@@ -1,4 +1,8 @@
-"""Tests for `-o json` in commands that wait: progress lines followed by a uniform outcome line."""
+"""Tests for the `-o json` output of commands that wait for an operation to finish.
+
+Each command prints progress lines and then a final line with the outcome, in a format that all
+commands share.
+"""
 
 from __future__ import annotations
 

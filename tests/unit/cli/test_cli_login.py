@@ -1,4 +1,4 @@
-"""Tests for where `cube login` may send a token, and for when commands use the `cube dev` cluster."""
+"""Tests that `cube login` sends tokens safely, and tests for selecting the `cube dev` cluster."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from cube.client.transport import Address
 
 @pytest.fixture(autouse=True)
 def plain(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Simulate a server that speaks plain HTTP, or an attacker who makes the cluster appear to."""
+    """Simulate a server that uses plain HTTP, which could also be an attacker downgrading TLS."""
     for name in ("CUBE_ADDR", "CUBE_CONTEXT", "CUBE_TOKEN", "CUBE_CACERT"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
@@ -31,7 +31,9 @@ def plain(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 def test_login_with_a_token_does_not_fall_back_to_plain_http(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The next command would send the token unencrypted, although the user never specified http://."""
+    """After a fallback, the next command would send the token unencrypted, even though the user
+    never specified http://.
+    """
     monkeypatch.setenv("CUBE_TOKEN", "cube_geheim")
     assert root.run(["login", "127.0.0.1:1"]) == FORBIDDEN
     err = capsys.readouterr().err
@@ -51,7 +53,7 @@ def test_login_with_a_token_does_not_fall_back_to_plain_http(
         ({"CUBE_TOKEN": "a\nb"}, False),
     ],
 )
-def test_dev_cluster_is_used_only_without_connection_variables(
+def test_dev_cluster_is_used_only_if_no_connection_environment_variable_is_set(
     env: dict[str, str], is_its: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name, value in env.items():

@@ -77,7 +77,7 @@ async def test_logs_of_a_version_include_finished_tasks() -> None:
         assert "'x' is not a version" in await logs(api, "shop", "--version", "x", code=2)
 
 
-async def test_logs_show_replaced_tasks_only_by_id_and_apply_tail_to_each_task() -> None:
+async def test_logs_command_skips_replaced_tasks_by_default_and_applies_tail_per_task() -> None:
     async with served() as api:
         old, other = api.world.running(job_spec(web={"count": 2}))
         api.world.report(old, TaskState.FAILED, released=True)
@@ -88,14 +88,14 @@ async def test_logs_show_replaced_tasks_only_by_id_and_apply_tail_to_each_task()
         assert json.loads(await logs(api, old.id, "-o", "json"))["id"] == old.id
 
 
-async def test_logs_fail_when_a_node_cannot_be_read() -> None:
+async def test_logs_command_fails_when_a_nodes_logs_cannot_be_read() -> None:
     async with served() as api:
         api.world.running(job_spec(), "n2")
         assert "cube: n2: " in await logs(api, "shop", code=1)
 
 
 @pytest.mark.parametrize("code", ["no_route", "unknown_parameter"])
-def test_logs_explain_that_the_agent_is_too_old(code: str) -> None:
+def test_logs_command_reports_when_the_agent_is_too_old(code: str) -> None:
     def refused() -> Iterator[list[LogLine]]:
         yield []
         fields = {"type": "", "title": "", "status": 404, "detail": "", "code": code}

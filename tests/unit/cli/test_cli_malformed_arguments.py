@@ -23,8 +23,8 @@ def test_malformed_token_is_never_printed(
     code = root.run(words)
     err = capsys.readouterr().err
     assert "heim" not in err
-    # A trailing carriage return from a Windows file is not part of the token.
-    # login over plain HTTP needs no token
+    # A trailing carriage return from a Windows file is not part of the token. Also, `cube login`
+    # needs no token over plain HTTP.
     is_accepted = token.strip() == "cube_geheim" or command == "login"
     assert (code == USAGE) is not is_accepted
     assert is_accepted or "API token" in err
@@ -61,7 +61,7 @@ def test_login_accepts_an_ipv6_address(scheme: str, monkeypatch: pytest.MonkeyPa
         (["run", "--image", "nginx", "sleep"], "cube run --image nginx -- sleep"),
     ],
 )
-def test_run_does_not_silently_ignore_a_misplaced_command(
+def test_run_command_does_not_silently_ignore_a_misplaced_command_argument(
     words: list[str], hint: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.argv", ["cube", *words])

@@ -1,4 +1,4 @@
-"""Tests for reading the files that a compose file mounts from a real disk."""
+"""Tests for reading a compose file's mounted files from a real file system."""
 
 from __future__ import annotations
 

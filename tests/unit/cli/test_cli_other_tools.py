@@ -104,14 +104,14 @@ def test_option_is_suggested_only_if_the_command_has_it() -> None:
     assert all(OPTIONS.values())
 
 
-def test_help_command_shows_the_named_commands_usage(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_command_shows_usage_of_the_given_command(capsys: pytest.CaptureFixture[str]) -> None:
     assert root.run(["help", "node", "drain"]) == 0
     assert capsys.readouterr().out.startswith("Usage: cube node drain")
     assert root.run(["help", "stauts"]) == 2
     assert "cube status" in capsys.readouterr().err
 
 
-def test_help_with_extra_argument_suggests_the_commands_help(
+def test_help_command_with_extra_argument_suggests_help_for_the_command(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert root.run(["help", "ps", "web"]) == 2

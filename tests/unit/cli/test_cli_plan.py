@@ -1,4 +1,4 @@
-"""Tests for `cube plan` against the real API and dry run, on a cluster without Raft."""
+"""Tests for `cube plan`, using the real API and dry-run code on a cluster without Raft."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ async def test_plan_of_a_new_job_shows_settings_and_placements(tmp_path: Path) -
         ]
 
 
-async def test_plan_shows_update_diff_and_its_run_command_rejects_stale_version(
+async def test_plan_command_shows_diff_and_suggested_command_fails_if_job_has_changed(
     tmp_path: Path,
 ) -> None:
     world = World()
@@ -106,7 +106,7 @@ async def test_plan_shows_update_diff_and_its_run_command_rejects_stale_version(
         )
 
 
-async def test_plan_explains_why_tasks_cannot_be_placed(tmp_path: Path) -> None:
+async def test_plan_command_explains_why_tasks_cannot_be_placed(tmp_path: Path) -> None:
     async with served() as api:
         code, out, _ = await cube(api, "plan", shop(tmp_path, 1, memory="9GiB"))
         assert code == 1
@@ -116,7 +116,9 @@ async def test_plan_explains_why_tasks_cannot_be_placed(tmp_path: Path) -> None:
         assert "n1  not enough memory (needs 9 GiB, 8 GiB free)" in text
 
 
-async def test_plan_supports_stdin_and_json_and_rejects_invalid_input(tmp_path: Path) -> None:
+async def test_plan_command_supports_stdin_and_json_and_rejects_invalid_input(
+    tmp_path: Path,
+) -> None:
     text = SHOP.format(count=1, command="true", memory="64MiB")
     async with served() as api:
         code, out, _ = await cube(api, "plan", "-", "-o", "json", stdin=text)
@@ -130,7 +132,7 @@ async def test_plan_supports_stdin_and_json_and_rejects_invalid_input(tmp_path: 
         assert (await cube(api, "plan", "drain", "n1", "n2"))[0] == 2
 
 
-async def test_plan_previews_draining_or_losing_a_node(tmp_path: Path) -> None:
+async def test_plan_command_previews_draining_or_losing_a_node(tmp_path: Path) -> None:
     world = World()
     world.running(job_spec("shop", web={"count": 2}), "n1")
     async with served(world) as api:

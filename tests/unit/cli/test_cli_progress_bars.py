@@ -34,7 +34,7 @@ END = b"\x1b[9m"  # sentinel that the code under test never writes
 
 
 class FakeTty:
-    """A pseudo-terminal of a given size for stderr, with its current contents in `shown`."""
+    """A pseudo-terminal of a given size for stderr. `shown` holds its current contents."""
 
     def __init__(self, columns: int, rows: int) -> None:
         self.terminal = Terminal(columns, rows)
@@ -78,7 +78,9 @@ def draw(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[int, int], FakeT
 Draw = Callable[[int, int], FakeTty]
 
 
-def test_progress_bars_are_redrawn_in_place_and_erased_for_the_result(draw: Draw) -> None:
+def test_progress_bars_are_redrawn_in_place_and_erased_before_printing_the_result(
+    draw: Draw,
+) -> None:
     tty, bars = draw(80, 24), Bars()
     note("shop v2 submitted")
     for state in ("pending", "starting", "running"):
@@ -99,7 +101,7 @@ def test_progress_bars_are_redrawn_in_place_and_erased_for_the_result(draw: Draw
 
 
 def test_running_task_that_awaits_replacement_is_shown_as_waiting(draw: Draw) -> None:
-    """This makes the progress bars of a rollback start empty and then fill up."""
+    """Showing such tasks as waiting makes the progress bars of a rollback start empty and then fill up."""
     tty = draw(80, 24)
     Bars().update([task(0), task(1)], behind={"t1"})
     assert tty.shown[1:] == ["  j.g.1  n1  [----------] waiting", "  1 of 2 done (0s)"]
@@ -205,7 +207,7 @@ def test_bars_and_colors_are_used_only_on_capable_terminals(
     shown.update([task(0)])
     assert type(shown) is kind
     assert "running" in tty.shown[0]
-    assert (tty.terminal.colors > 1) is has_colors  # END counts as one color
+    assert (tty.terminal.colors > 1) is has_colors  # the END sentinel counts as one color sequence
 
 
 async def test_ctrl_c_restores_terminal_and_erases_progress_bars() -> None:

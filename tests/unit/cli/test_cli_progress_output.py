@@ -110,7 +110,9 @@ def test_many_tasks_in_the_same_state_share_one_progress_line(
     assert err == ["  j.g.0  n1  running", "  j.g.1, j.g.2, … (99 tasks)  –  pending: no room"]
 
 
-def test_a_few_tasks_get_one_progress_line_each(capsys: pytest.CaptureFixture[str]) -> None:
+def test_each_task_gets_its_own_progress_line_when_there_are_few_tasks(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     Lines().update([task(slot) for slot in range(3)])
     assert len(capsys.readouterr().err.splitlines()) == 3
 
@@ -177,7 +179,7 @@ def test_completed_slot_counts_as_done() -> None:
         ("2 groups. web", "2 groups. web"),
     ],
 )  # fmt: skip
-def test_hints_are_translated_to_compose_file_keys(text: str, told: str) -> None:
+def test_hints_use_compose_key_names_for_compose_files(text: str, told: str) -> None:
     assert to_compose_terms(text) == told
 
 
@@ -235,7 +237,7 @@ def watched(
     return Watch(client=client, job="j", version=1, timeout_s=timeout_s), client  # type: ignore[arg-type]
 
 
-def test_unplaced_task_is_explained_once_and_waited_for(
+def test_cli_explains_an_unplaced_task_once_and_keeps_waiting(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The wait can exceed the health deadline, because capacity may become free at any time."""
@@ -247,7 +249,7 @@ def test_unplaced_task_is_explained_once_and_waited_for(
     assert "  try: cube node uncordon n1" in err
 
 
-def test_briefly_unplaced_task_is_not_explained(
+def test_cli_prints_no_explanation_for_a_briefly_unplaced_task(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In a rolling update, a slot is unplaced between stopping the old task and placing the new one."""
@@ -257,7 +259,7 @@ def test_briefly_unplaced_task_is_not_explained(
     assert "cannot be placed" not in capsys.readouterr().err
 
 
-def test_unplaced_replacement_is_explained_while_old_task_still_runs(
+def test_cli_explains_unplaced_replacement_while_old_task_still_runs(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With start-first updates the old task keeps running, so no listed task appears unplaced."""
@@ -276,7 +278,7 @@ def test_unplaced_replacement_is_explained_while_old_task_still_runs(
 
 
 @pytest.mark.parametrize("timeout_s", [1.0, 20.0, LONG_S])
-def test_timeout_with_unplaced_task_exits_3_and_prints_reasons(
+def test_timeout_with_unplaced_task_exits_with_3_and_prints_reasons(
     timeout_s: float, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     watch, client = watched(0, 9_000, timeout_s, monkeypatch)
@@ -309,7 +311,7 @@ def test_placement_reason_includes_required_and_available_amounts(
     assert "not enough cpu (needs 0.1, 0.067 free)" in capsys.readouterr().out
 
 
-def test_placement_reason_omits_a_value_already_in_its_text(
+def test_placement_reason_does_not_repeat_a_value_that_its_text_contains(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     message = "constraint node.name == c is not met"
@@ -345,7 +347,7 @@ def test_api_error_hint_is_translated_to_a_cli_command(capsys: pytest.CaptureFix
     assert capsys.readouterr().err == "error: there is no job x\n  try: cube job ls\n"
 
 
-def test_response_from_another_server_is_reported_as_not_a_cube_agent(
+def test_cli_reports_when_the_server_is_not_a_cube_agent(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert report(problem(404, "not_an_agent", "status 404: <html>")) == 7
@@ -423,7 +425,7 @@ def test_closed_standard_streams_cause_no_traceback(closed: str) -> None:
 # The agent's ports
 
 
-def test_agent_reports_all_ports_in_use_before_creating_its_directory(
+def test_agent_reports_every_port_conflict_before_creating_its_data_directory(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with (
@@ -509,7 +511,7 @@ SANITIZED = "a?]0;title??2J\tb \x1b[31mred\x1b[0m"
 
 @contextlib.contextmanager
 def terminal() -> Iterator[Callable[[str], None]]:
-    """Attach stdout and stderr to a terminal, and yield a function that asserts its next output."""
+    """Attach stdout and stderr to a terminal, and yield a function that checks the next output."""
     master, slave = pty.openpty()
 
     def shows(wanted: str) -> None:
@@ -562,7 +564,7 @@ def test_placement_reason_includes_amounts_only_when_numeric() -> None:
     assert _format_reason(reason) == "not enough cpu (needs 0.1, 0.067 free)"
 
 
-def test_agent_prints_absolute_data_directory_for_other_terminals() -> None:
+def test_agent_prints_data_directory_as_absolute_path_for_use_in_other_terminals() -> None:
     config = types.SimpleNamespace(node=types.SimpleNamespace(data_dir="d1"))
     agent = types.SimpleNamespace(http_address="127.0.0.1:7700")
     (hint,) = _cli_export_lines(config, agent)  # type: ignore[arg-type]
@@ -570,7 +572,7 @@ def test_agent_prints_absolute_data_directory_for_other_terminals() -> None:
 
 
 def test_suggested_first_job_uses_an_available_driver() -> None:
-    """Agents installed as a service run no plain processes unless their configuration enables them."""
+    """An agent installed as a service does not run process tasks unless its configuration enables them."""
     works, fails = DriverView(True, "", {}), DriverView(False, "not responding", {})
     assert first_job([{"docker": works}, {}]) == "cube job init --driver docker > job.toml"
     assert first_job([{"docker": works, "process": works}]) == "cube job init > job.toml"

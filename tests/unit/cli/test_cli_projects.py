@@ -77,7 +77,9 @@ def test_symlinked_compose_file_uses_the_directory_of_the_link(tmp_path: Path) -
     assert (name, env["STAGE"]) == ("staging", "staging")
 
 
-def test_project_is_named_after_the_symlink_to_its_directory(tmp_path: Path) -> None:
+def test_project_opened_through_a_symlinked_directory_is_named_after_the_symlink(
+    tmp_path: Path,
+) -> None:
     link = tmp_path / "staging"
     link.symlink_to(checkout(tmp_path / "production"))
     assert converted(link, PWD=str(link))[0] == "staging"
@@ -115,7 +117,7 @@ async def test_existing_volume_keeps_the_name_that_an_older_release_gave_it(
         ("./conf:/data:ro", "other:/other", False),
     ],
 )
-async def test_run_asks_for_confirmation_when_storage_of_a_mount_changes(
+async def test_run_command_asks_for_confirmation_when_a_mounts_storage_changes(
     tmp_path: Path, before: str, after: str, asks: bool
 ) -> None:
     (tmp_path / "conf").mkdir()
@@ -129,7 +131,9 @@ async def test_run_asks_for_confirmation_when_storage_of_a_mount_changes(
         assert codes == [0, 2 if asks else 0]
 
 
-async def test_run_asks_about_a_changed_file_in_the_volume_of_a_removed_job(tmp_path: Path) -> None:
+async def test_run_command_asks_for_confirmation_if_file_in_leftover_volume_has_changed(
+    tmp_path: Path,
+) -> None:
     checkout(
         tmp_path, "name: shop\nservices: { db: { image: db, volumes: ['./settings:/settings'] } }"
     )
@@ -143,7 +147,7 @@ async def test_run_asks_about_a_changed_file_in_the_volume_of_a_removed_job(tmp_
         assert (done.code, "may have changed in volume" in done.err) == (2, True)
 
 
-async def test_plan_lists_each_mount_that_changes(tmp_path: Path) -> None:
+async def test_plan_command_lists_each_mount_that_changes(tmp_path: Path) -> None:
     async with served() as api:
         await cube(api, "run", "--detach", "compose.yaml", cwd=checkout(tmp_path / "shop"))
         directory = checkout(tmp_path / "shop", SERVICE.replace("data:/data", "data:/srv"))

@@ -57,7 +57,7 @@ def test_file_outside_the_project_is_rejected(project: Path, service: str, top: 
 
 
 @pytest.mark.parametrize("name", [".env", "compose.yaml"])
-def test_project_file_that_links_outside_is_rejected(project: Path, name: str) -> None:
+def test_symlink_pointing_outside_the_project_is_rejected(project: Path, name: str) -> None:
     files = compose(project, "")
     (project / name).unlink(missing_ok=True)
     (project / name).symlink_to("../outside")
@@ -68,9 +68,10 @@ def test_project_file_that_links_outside_is_rejected(project: Path, name: str) -
 @pytest.mark.parametrize(
     "service",
     ["env_file: hidden/token", "volumes: ['./hidden:/a:ro']", "volumes: ['./mount:/a:ro']",
-     "build: hidden", "build: hidden/missing"],  # a missing path may still exist for docker
+     # a path that Cube cannot see may still be visible to docker
+     "build: hidden", "build: hidden/missing"],
 )  # fmt: skip
-def test_symlink_beyond_path_max_is_rejected(project: Path, service: str) -> None:
+def test_symlink_in_a_path_longer_than_path_max_is_rejected(project: Path, service: str) -> None:
     """os.path.realpath() stops resolving links at PATH_MAX, but the kernel does not."""
     name, short = "d" * 250, project
     while len(os.path.realpath(short)) < os.pathconf(project, "PC_PATH_MAX") - len(name) - 1:
@@ -90,10 +91,12 @@ def test_symlink_beyond_path_max_is_rejected(project: Path, service: str) -> Non
 
 
 @pytest.mark.parametrize("second", ["over.yaml", "conf/over.yaml"])
-def test_first_compose_file_linked_into_another_project_is_rejected(
+def test_first_compose_file_is_rejected_if_it_links_into_another_project(
     project: Path, second: str
 ) -> None:
-    """The link would make the other directory the project root, which the second file could then read."""
+    """The link would make the other project's directory the project root. The second compose file
+    could then read files from that directory.
+    """
     (other := project.parent / "other").mkdir()
     compose(other, "")
     (other / ".env").write_text("A=canary\n")
@@ -112,7 +115,7 @@ def test_first_compose_file_linked_into_another_project_is_rejected(
         ("..", "base/other/compose.yaml base/shop/over.yaml"),
     ],
 )
-def test_link_into_another_project_is_rejected_however_the_files_are_named(
+def test_link_into_another_project_is_rejected_regardless_of_file_names(
     project: Path, target: str, names: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (project.parent / "other/sub").mkdir(parents=True)
@@ -165,7 +168,7 @@ def test_fifo_as_env_file_is_rejected(project: Path) -> None:
 
 
 @pytest.mark.parametrize(("file", "is_read"), [("outside", True), (".config/cube/token", False)])
-def test_allow_read_permits_outside_files_except_credentials(
+def test_allow_read_option_permits_files_outside_the_project_except_credentials(
     project: Path, file: str, is_read: bool
 ) -> None:
     @click.command()
@@ -225,10 +228,14 @@ def test_build_path_outside_the_project_is_rejected(
 @pytest.mark.parametrize(
     "target",
     [
-        "/proc/self/cwd/../outside",  # missing for Cube, but docker runs in the project's directory
-        "/proc/thread-self/cwd/key",  # a project file for Cube, but a different file for docker
+        # this path does not exist for Cube, but it does for docker, which runs in the project
+        # directory
+        "/proc/self/cwd/../outside",
+        # Cube resolves this to a project file, but docker resolves it to a different file
+        "/proc/thread-self/cwd/key",
         "/dev/fd/../cwd/key",
-        "new/../../outside",  # missing until an earlier build has written its cache to `new`
+        # this path does not exist until another build has written its cache to `new`
+        "new/../../outside",
     ],
 )
 @pytest.mark.parametrize(
@@ -250,7 +257,9 @@ def test_build_path_that_docker_would_resolve_differently_is_rejected(
 def test_writable_build_cache_with_link_to_project_file_is_rejected(
     project: Path, link: str
 ) -> None:
-    """The build would write through the link, and Git runs the programs named in its config file."""
+    """The build would write through the link. It could overwrite Git's config file, for example,
+    which can make Git run arbitrary programs.
+    """
     (project / "conf/link").unlink()
     (project / ".git").mkdir()
     (project / ".git/config").touch()
@@ -265,7 +274,7 @@ def test_writable_build_cache_with_link_to_project_file_is_rejected(
 def test_build_cache_that_cannot_be_listed_is_rejected(
     project: Path, cache: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Docker can follow links in a directory with mode 0300.
+    """Docker can follow links in a directory with mode 0300, even though the directory cannot be listed.
 
     The permission error is faked, because root could list such a directory.
     """
@@ -289,7 +298,7 @@ def test_build_that_uses_only_project_files_is_accepted(project: Path) -> None:
     check_build(found, project)
 
 
-def test_run_with_build_context_outside_the_project_is_rejected(project: Path) -> None:
+def test_run_command_rejects_build_context_outside_the_project(project: Path) -> None:
     (project.parent / "other").mkdir()
     files = compose(project, "build: ../other")
     with pytest.raises(CommandError, match=r"refusing to read .*other"):

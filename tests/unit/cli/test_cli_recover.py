@@ -59,7 +59,7 @@ def answer(directory: Path, word: str) -> tuple[int, str]:
     return process.wait(timeout=60), shown.decode()
 
 
-def test_recover_shows_what_is_kept_and_what_is_removed(tmp_path: Path) -> None:
+def test_recover_command_shows_what_is_kept_and_what_is_removed(tmp_path: Path) -> None:
     done = recover(make_data_dir(tmp_path / "n1"), "--yes")
     assert done.code == 0, done.err
     for expected in (
@@ -79,7 +79,7 @@ def test_recover_shows_what_is_kept_and_what_is_removed(tmp_path: Path) -> None:
     assert "raft.before-recover-" in done.err
 
 
-def test_recovered_state_keeps_every_job_and_only_the_surviving_node(tmp_path: Path) -> None:
+def test_recovered_state_keeps_all_jobs_but_only_the_surviving_node(tmp_path: Path) -> None:
     directory = make_data_dir(tmp_path / "n1")
     before = files(directory / "raft")
     report = json.loads(recover(directory, "--yes", "-o", "json").out.splitlines()[-1])
@@ -96,7 +96,7 @@ def test_recovered_state_keeps_every_job_and_only_the_surviving_node(tmp_path: P
     assert "already the only voter of its cluster" in again.err
 
 
-def test_recover_without_terminal_or_yes_flag_changes_nothing(tmp_path: Path) -> None:
+def test_recover_command_without_terminal_or_yes_flag_changes_nothing(tmp_path: Path) -> None:
     directory = make_data_dir(tmp_path / "n1")
     before = files(directory)
     done = recover(directory)
@@ -107,7 +107,9 @@ def test_recover_without_terminal_or_yes_flag_changes_nothing(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(("word", "code"), [("n", 1), ("", 1), ("y", 0)])
-def test_recover_asks_for_confirmation_on_a_terminal(tmp_path: Path, word: str, code: int) -> None:
+def test_recover_command_asks_for_confirmation_on_a_terminal(
+    tmp_path: Path, word: str, code: int
+) -> None:
     directory = make_data_dir(tmp_path / "n1")
     before = files(directory)
     exit_code, shown = answer(directory, word)
@@ -182,8 +184,8 @@ def test_secrets_can_be_decrypted_with_existing_keys_after_recovery(tmp_path: Pa
     assert open_envelope(keys.cluster_key, stored.ref.key, stored.newest.data) == b"canary"
 
 
-def test_recover_can_change_the_advertised_address(tmp_path: Path) -> None:
-    """This also works if the node is already the only voter and only its address needs to change."""
+def test_recover_command_can_change_the_advertised_address(tmp_path: Path) -> None:
+    """Recovery also works if the node is already the only voter and just needs a new address."""
     directory = make_data_dir(tmp_path / "n1")
     original_address = read_contents(directory / "raft").address
     assert "--advertise 10:1: " in recover(directory, "--advertise", "10:1").err

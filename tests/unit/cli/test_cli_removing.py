@@ -1,4 +1,4 @@
-"""Tests for what `cube stop` and `cube rm` wait for, and for how long."""
+"""Tests for how `cube stop` and `cube rm` wait for tasks to exit."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from tests.unit.cli.test_cli_progress_output import TASK
         ("running", "remove", False),
         ("stopping", "remove", False),
         ("completed", "remove", True),
-        ("lost", "remove", True),  # its node finds out when it comes back
-        ("running", "run", True),  # belongs to a new job with the same name
+        ("lost", "remove", True),  # the task's node learns of the removal when it reconnects
+        ("running", "run", True),  # the task belongs to a new job with the same name
     ],
 )
 def test_job_removal_finishes_when_its_own_tasks_have_stopped(
@@ -31,7 +31,7 @@ def test_job_removal_finishes_when_its_own_tasks_have_stopped(
     assert tasks_gone(client, "j", "remove") is is_gone
 
 
-def test_stop_waits_for_the_group_with_the_longest_shutdown() -> None:
+def test_stop_command_waits_for_the_group_with_the_longest_shutdown_time() -> None:
     groups: dict[str, object] = {
         "a": {"stop_timeout": 300, "shutdown_delay": 2.5},
         "b": {"stop_timeout": 10},

@@ -75,7 +75,7 @@ async def test_ad_hoc_run_needs_confirmation_to_replace_a_job_from_a_file(tmp_pa
         assert list(newest(api).spec.groups) == ["main"]
 
 
-async def test_project_does_not_replace_another_with_the_same_directory_name(
+async def test_project_does_not_replace_another_project_with_the_same_directory_name(
     tmp_path: Path,
 ) -> None:
     compose = "services:\n  web:\n    image: {}\n"
@@ -108,7 +108,7 @@ async def test_another_checkout_of_a_project_updates_its_job_without_confirmatio
         assert newest(api).version == 2
 
 
-async def test_renaming_a_group_needs_confirmation_but_an_identical_job_does_not(
+async def test_renaming_a_group_needs_confirmation_but_resubmitting_unchanged_does_not(
     tmp_path: Path,
 ) -> None:
     async with served() as api:
@@ -120,7 +120,9 @@ async def test_renaming_a_group_needs_confirmation_but_an_identical_job_does_not
         assert f"cube run --yes {file}" in err
 
 
-async def test_unnamed_run_does_not_replace_a_different_script(tmp_path: Path) -> None:
+async def test_run_command_without_name_does_not_replace_a_job_running_another_script(
+    tmp_path: Path,
+) -> None:
     async with served() as api:
         assert (await run(api, "--", "python3", "a.py"))[0] == OK
         assert (await run(api, "--", "python3", "a.py", "-v"))[0] == OK
@@ -130,7 +132,7 @@ async def test_unnamed_run_does_not_replace_a_different_script(tmp_path: Path) -
 
 
 class RacingClient(Client):
-    """A client whose job is changed concurrently before each of its first `times` submissions."""
+    """A client that simulates a concurrent change to the job before its first `times` submissions."""
 
     def __init__(self, api: Served, times: int) -> None:
         super().__init__([api.address])
@@ -143,7 +145,9 @@ class RacingClient(Client):
         return super().submit(*arguments, **named)  # type: ignore[arg-type]
 
 
-async def test_confirmation_is_requested_again_if_the_job_changed_meanwhile(tmp_path: Path) -> None:
+async def test_confirmation_is_requested_again_if_the_job_changed_in_the_meantime(
+    tmp_path: Path,
+) -> None:
     async with served() as api:
         await submit_front(api, tmp_path)
         data = FILE.format(group="www").encode()
@@ -222,7 +226,7 @@ def test_job_file_outside_any_project_has_a_generic_origin(
 # cube update
 
 
-async def test_update_edits_job_and_later_run_warns_before_reverting_the_edit(
+async def test_run_command_warns_before_reverting_an_edit_made_by_update_command(
     tmp_path: Path,
 ) -> None:
     async with served() as api:
@@ -248,7 +252,7 @@ async def test_update_edits_job_and_later_run_warns_before_reverting_the_edit(
         assert warning not in (await cube(api, "plan", file))[1]
 
 
-async def test_update_with_plan_flag_changes_nothing(tmp_path: Path) -> None:
+async def test_update_command_with_plan_flag_changes_nothing(tmp_path: Path) -> None:
     async with served() as api:
         await submit_front(api, tmp_path)
         before = api.world.state

@@ -45,7 +45,7 @@ CERTIFICATES = X509Certificates()
 
 
 def a_world(keys: NodeKeys = KEYS, *, has_ca: bool = False) -> World:
-    """Return a cluster with two nodes, three tasks, a sealed gossip key and optionally a CA."""
+    """Return a cluster with two nodes, three tasks, an encrypted gossip key and optionally a CA."""
     world = World()
     gossip_key = first_gossip_key(keys, seal_envelope)
     if has_ca:
@@ -120,7 +120,9 @@ def test_restore_creates_a_single_node_cluster_without_the_old_nodes(tmp_path: P
 
 
 def test_restored_secrets_can_be_decrypted_with_the_supplied_keys(tmp_path: Path) -> None:
-    """Restore rejects another cluster's keys, so restored secrets can always be decrypted."""
+    """The restore command rejects keys from another cluster, so restored secrets can always be
+    decrypted.
+    """
     world = a_world()
     values = stored_values(lambda: world.state, KEYS)
     data, fingerprint = values.seal("db", b"canary")
@@ -254,7 +256,9 @@ def test_failed_restore_leaves_the_data_directory_unchanged(
 
 
 def test_restore_from_directory_picks_the_newest_intact_backup(tmp_path: Path) -> None:
-    """Backups are ordered by log position, because a file name may come from a wrong clock."""
+    """Backups are ordered by log position, because the timestamp in a file name may come from a
+    wrong clock.
+    """
     world, backups, keys = a_world(), tmp_path / "b", keys_file(tmp_path / "k")
     backups.mkdir()
     command = ("cluster", "restore", backups, "--keys", keys, "--insecure", "--data-dir")
@@ -274,7 +278,9 @@ def test_restore_from_directory_picks_the_newest_intact_backup(tmp_path: Path) -
     assert (done.code, "has backups of several clusters" in done.err) == (2, True)
 
 
-def test_older_release_does_not_fall_back_to_an_older_readable_backup(tmp_path: Path) -> None:
+def test_restore_fails_instead_of_using_older_backup_if_newest_needs_newer_release(
+    tmp_path: Path,
+) -> None:
     state = a_world().state
     save(tmp_path / "cube-2026-n1.snapshot", state)
     save(tmp_path / "cube-2027-n1.snapshot", msgspec.structs.replace(state, level=LEVEL + 1))
@@ -298,7 +304,7 @@ def test_forced_restore_moves_existing_data_aside(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["_issue_certificate", "_make_raft", "make_member"])
-def test_interrupted_restore_blocks_agent_start_and_can_be_retried(
+def test_interrupted_restore_prevents_agent_from_starting_and_can_be_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     saved = read_saved(save(tmp_path / "s", a_world().state), KEYS)
@@ -366,7 +372,7 @@ def with_forged_token(world: World) -> ClusterState:
     return msgspec.structs.replace(world.state, term=world.state.term + 1)
 
 
-def test_restore_of_directory_skips_forged_backups_even_with_yes(tmp_path: Path) -> None:
+def test_restore_from_directory_skips_forged_backups_even_with_yes_flag(tmp_path: Path) -> None:
     world, backups, former_key = a_world(), tmp_path / "b", b"f" * 32
     backups.mkdir()
     save(backups / "cube-9-replayed.snapshot", world.state)
@@ -395,7 +401,7 @@ def test_unsigned_file_is_restored_only_after_confirmation(tmp_path: Path) -> No
     assert cube_alone(*command, "--yes").code == 0
 
 
-def test_snapshot_with_wrong_signature_is_rejected_even_with_yes(tmp_path: Path) -> None:
+def test_snapshot_with_wrong_signature_is_rejected_even_with_yes_flag(tmp_path: Path) -> None:
     file = save(tmp_path / "s", with_forged_token(a_world()), b"x" * 32)
     keys = keys_file(tmp_path / "k")
     for command in (("restore", "--data-dir", str(tmp_path / "data"), "--yes"), ("inspect",)):

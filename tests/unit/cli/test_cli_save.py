@@ -106,7 +106,7 @@ def test_snapshot_save_reports_unwritable_destination(tmp_path: Path, state: byt
     assert save_to(tmp_path / "out", "127.0.0.1:1").code == 7
 
 
-def test_link_in_place_of_partial_file_is_not_followed(
+def test_snapshot_save_does_not_follow_a_link_at_the_temporary_file_path(
     tmp_path: Path, state: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The test assumes that the attacker has guessed the random part of the file name."""

@@ -61,7 +61,7 @@ def resolve(name: str, services: Sequence[ServiceView] = ALL) -> None:
     service_resolve.callback(settings=settings, name=name)
 
 
-def test_each_port_gets_a_line_and_the_shared_note_is_printed_once(
+def test_service_addresses_are_printed_one_per_line_with_a_single_shared_note(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     admin = msgspec.structs.replace(
@@ -112,7 +112,7 @@ def test_service_names_are_parsed_in_all_common_forms(
     assert parsed.port == port or not found
 
 
-def test_resolve_reports_which_jobs_can_reach_the_service(
+def test_resolve_command_reports_which_jobs_can_reach_the_service(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     resolve("db.shop", (DB, WEB, BLOG))
@@ -129,7 +129,9 @@ def test_resolve_reports_which_jobs_can_reach_the_service(
     assert "found by tasks of shop as db, by those of blog as db.shop" in captured.err
 
 
-def test_resolve_explains_why_a_service_is_unreachable(capsys: pytest.CaptureFixture[str]) -> None:
+def test_resolve_command_explains_why_a_service_is_unreachable(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     resolve("db", [msgspec.structs.replace(DB, healthy=0, vip="")])
     captured = capsys.readouterr()
     assert captured.out == ""

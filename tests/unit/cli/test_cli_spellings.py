@@ -1,4 +1,4 @@
-"""Tests for the accepted spellings of names, numbers and times, and for the no-quorum warning."""
+"""Tests for the accepted formats of names, numbers and times, and for the lost quorum warning."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_malformed_scale_target_is_rejected(words: str) -> None:
         read_targets(words.split())
 
 
-async def test_groups_and_tasks_can_be_named_in_every_supported_spelling() -> None:
+async def test_group_and_task_names_are_accepted_in_every_supported_format() -> None:
     async with served() as api:
         api.world.running(job_spec("shop", web={"count": 2}, db={}))
         api.world.running(job_spec("one", web={}))

@@ -39,7 +39,10 @@ def run(*arguments: str) -> Done:
 
 
 def modules(*lines: str) -> list[tuple[str, int, set[str]]]:
-    """Run commands in one process and return each with its exit code and the modules imported so far."""
+    """Run the commands in one process.
+
+    For each command, return the command, its exit code and the modules imported so far.
+    """
     done = subprocess.run(
         [sys.executable, "-c", MODULES, *lines],
         capture_output=True,

@@ -1,6 +1,7 @@
 """Tests for the secrets and configs of a compose file.
 
-`cube run` stores them, while `cube plan` and `cube job convert` only report that it would.
+`cube run` stores these values in the cluster. `cube plan` and `cube job convert` only report which
+values would be stored.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ def newest(api: Served, key: str) -> int:
     return api.world.state.stored[key].newest.version
 
 
-async def test_run_stores_compose_values_and_rolls_out_changes_in_one_version(
+async def test_run_command_stores_compose_values_and_deploys_changes_as_one_version(
     tmp_path: Path,
 ) -> None:
     file = project(tmp_path)
@@ -83,7 +84,7 @@ async def test_changed_config_is_rolled_out_to_other_jobs_after_confirmation(
         assert "rolling them out to other too" in err
 
 
-async def test_plan_shows_changed_config_without_storing_it(tmp_path: Path) -> None:
+async def test_plan_command_shows_changed_config_without_storing_it(tmp_path: Path) -> None:
     file = project(tmp_path)
     async with served() as api:
         before = api.world.state
@@ -105,7 +106,7 @@ async def test_plan_shows_changed_config_without_storing_it(tmp_path: Path) -> N
         assert newest(api, "config/shop_settings") == 1
 
 
-async def test_convert_and_validate_explain_how_to_store_secrets_and_configs(
+async def test_convert_and_validate_commands_explain_how_to_store_secrets_and_configs(
     tmp_path: Path,
 ) -> None:
     file = project(tmp_path)
@@ -119,7 +120,7 @@ async def test_convert_and_validate_explain_how_to_store_secrets_and_configs(
         assert not api.world.state.stored
 
 
-async def test_rejected_run_does_not_store_its_changed_config(tmp_path: Path) -> None:
+async def test_changed_config_is_not_stored_when_the_job_is_rejected(tmp_path: Path) -> None:
     file = project(tmp_path)
     async with served() as api:
         await cube(api, "run", "--detach", file)
@@ -135,7 +136,7 @@ async def test_rejected_run_does_not_store_its_changed_config(tmp_path: Path) ->
     ("kind", "name"), [("secret", "shop_password"), ("config", "shop_settings")]
 )
 @pytest.mark.parametrize("is_removed", [False, True])
-async def test_run_asks_before_replacing_a_manually_set_value(
+async def test_run_command_asks_before_replacing_a_manually_set_value(
     tmp_path: Path, kind: str, name: str, is_removed: bool
 ) -> None:
     file = project(tmp_path)
@@ -167,7 +168,7 @@ async def test_secret_file_matching_a_manually_set_value_needs_no_confirmation(
         assert (await cube(api, "run", "--detach", file)).code == 0
 
 
-async def test_plan_lists_changed_environment_variables(tmp_path: Path) -> None:
+async def test_plan_command_lists_changed_environment_variables(tmp_path: Path) -> None:
     file = Path(project(tmp_path))
     async with served() as api:
         await cube(api, "run", "--detach", file)

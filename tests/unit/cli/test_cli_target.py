@@ -1,4 +1,7 @@
-"""Tests for choosing the address, CA and token from flags, environment, context or local agent."""
+"""Tests for how the CLI chooses the address, CA and token.
+
+They can come from flags, environment variables, a saved context or the local agent.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ def contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Contexts:
         (None, None, {"CUBE_ADDR": "10.0.0.2"}, "10.0.0.2", "shop"),
         (None, "lab", {"CUBE_ADDR": "10.0.0.2"}, "https://10.1.0.1:7700", "lab"),
         (None, None, {"CUBE_ADDR": "10.0.0.2", "CUBE_CONTEXT": "gone"}, "10.0.0.2", None),
-        # An unknown remote address is verified with the current context. `cube dev` uses no
+        # An unknown remote address is verified with the current context's CA. `cube dev` uses no
         # context.
         ("10.0.0.9", None, {}, "10.0.0.9", "shop"),
         ("127.0.0.1:7710", None, {}, "127.0.0.1:7710", None),
@@ -76,7 +79,9 @@ def test_local_agent_is_used_when_there_is_no_context(contexts: Contexts) -> Non
 
 
 async def test_commands_fall_back_to_other_nodes_when_local_agent_is_down(tmp_path: Path) -> None:
-    """Commands without an address try the local agent first, then the nodes they have learned about."""
+    """If no address is given, the CLI tries the local agent first and then the other nodes that it
+    knows about.
+    """
     home = str(tmp_path)
     contexts = Contexts({"XDG_CONFIG_HOME": home})
     dead_address = f"127.0.0.1:{free_port()}"

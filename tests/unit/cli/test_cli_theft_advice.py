@@ -1,4 +1,7 @@
-"""Tests that the advice after a key theft separates Cube's certificates from uploaded ones."""
+"""Tests for the advice shown after a key theft.
+
+The advice must distinguish certificates managed by Cube from certificates uploaded by users.
+"""
 
 from __future__ import annotations
 

@@ -66,14 +66,14 @@ def test_browser_is_chosen_from_environment_variables(
     assert find_browser(env) == found
 
 
-async def test_ui_without_a_token_prints_the_plain_dashboard_url() -> None:
+async def test_ui_command_without_a_token_prints_the_plain_dashboard_url() -> None:
     async with served(access=forwarding_access()) as api:
         code, out, err = await cube(api, "ui -o json")
         assert code == 0, err
         assert json.loads(out)["url"] == f"http://{api.address}/ui/"
 
 
-async def test_printed_dashboard_url_signs_in_at_the_responding_node(
+async def test_printed_sign_in_url_points_to_the_node_that_responded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with served(access=forwarding_access()) as api:

@@ -1,4 +1,4 @@
-"""Tests that `cube run -- CMD` uses the current directory only if the task is sure to have access."""
+"""Tests that `cube run -- CMD` uses the current directory only if the task can access it."""
 
 from __future__ import annotations
 

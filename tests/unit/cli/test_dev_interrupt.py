@@ -16,7 +16,7 @@ class Running:
 
 
 class InterruptedFinalizer:
-    """An object that receives SIGINT in `__del__`, where Python only prints exceptions."""
+    """An object that receives SIGINT during `__del__`, where Python prints and ignores exceptions."""
 
     def __init__(self, cluster: DevCluster) -> None:
         self._cluster = cluster

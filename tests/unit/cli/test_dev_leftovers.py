@@ -1,4 +1,4 @@
-"""Tests for running `cube dev` alongside another instance or after one was killed."""
+"""Tests for starting `cube dev` while another instance is running or after one was killed."""
 
 from __future__ import annotations
 
@@ -76,7 +76,8 @@ def test_cleanup_ignores_a_directory_swapped_for_a_symlink(
     (kept / dev_leftovers.LOCK).touch()
     entry = tmp_path / f"{dev_leftovers.PREFIX}x"
     entry.symlink_to(kept)
-    # The entry is another user's directory when checked, and then a link to this user's directory.
+    # Simulate a race: the path is another user's directory when it is checked, and then becomes a
+    # link to this user's directory.
     fields = list(kept.stat())
     fields[4] += 1  # st_uid
     monkeypatch.setattr(Path, "lstat", lambda _: os.stat_result(fields))

@@ -19,9 +19,9 @@ from cube.model.views.tasks import LogLine
 
 
 class Agent:
-    """A fake agent whose responses all break off, except for the last.
+    """A fake agent that cuts off every response except the last.
 
-    The word `a1x` stands for the text "x" that task a printed at time 1.
+    Log lines are written in a short notation: `a1x` means that task `a` printed "x" at time 1.
     """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *responses: str) -> None:

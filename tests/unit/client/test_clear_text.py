@@ -23,7 +23,7 @@ from tests.unit.trust.test_node_tls import Authority
 ROOT = Path(__file__).resolve().parents[3]
 SECRET = b"a secret that is being set"
 TIMEOUT_S = 30.0
-# the only thing a TLS client sends before the server proves its identity
+# a ClientHello is all that a TLS client sends before the server proves its identity
 CLIENT_HELLO = b"\x16\x03"
 ClientCall = Callable[[Client], object]
 
@@ -83,7 +83,7 @@ CLIENT_CALLS: dict[str, ClientCall] = {
 
 @pytest.fixture
 def protected(tmp_path: Path) -> dict[str, Credentials]:
-    """Return every kind of credentials that makes the client require TLS, by description."""
+    """Return all kinds of credentials that make the client require TLS, keyed by description."""
     authority = Authority()
     operator = data_dir(authority, tmp_path / "operator", has_token=True)
     node = data_dir(authority, tmp_path / "node", has_token=False)
@@ -131,7 +131,7 @@ def test_explicit_http_is_honored_but_discovered_token_is_not_sent(
     assert shown == [True, False, True, False, False]
 
 
-def test_without_credentials_loopback_defaults_to_http_and_others_to_https() -> None:
+def test_client_without_credentials_uses_http_for_loopback_and_https_otherwise() -> None:
     with impostor("200 OK") as server, Client([server.address]) as client:
         assert client.is_alive()
         assert client.scheme == "http"
@@ -170,7 +170,7 @@ def cube(*arguments: str, **env: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_cli_suggests_explicit_http_address_when_server_has_no_tls(tmp_path: Path) -> None:
-    """The machine has a cluster's data directory, as it would with `cube dev` running."""
+    """The test machine has a cluster's data directory, as if `cube dev` were running."""
     directory = str(data_dir(Authority(), tmp_path / "d", has_token=True))
     with impostor() as server:
         done = cube("secret", "set", "db", "-", CUBE_DATA_DIR=directory, CUBE_ADDR=server.address)

@@ -46,7 +46,7 @@ async def clients(*apis: Served, before: tuple[str, ...] = ()) -> AsyncIterator[
 
 @contextlib.asynccontextmanager
 async def two(world: World) -> AsyncIterator[tuple[Served, Served, Client]]:
-    """Yield two nodes of one cluster and a client of both that tries the first node first."""
+    """Yield two nodes of one cluster and a client that tries them in order."""
     async with (
         served(world, "n1") as first,
         served(world, "n2") as second,
@@ -61,7 +61,7 @@ def closed_port() -> str:
         return f"http://127.0.0.1:{probe.getsockname()[1]}"
 
 
-async def test_every_client_method_returns_its_typed_view() -> None:
+async def test_every_client_method_returns_a_typed_response() -> None:
     async with served() as api, clients(api) as client:
 
         def everything() -> None:
@@ -195,7 +195,7 @@ async def test_client_reconnects_when_agent_closes_an_idle_connection() -> None:
 
 
 async def test_client_never_reads_state_older_than_its_last_write() -> None:
-    """Node n2 never catches up, so the read waits there for the write and then moves on to n1."""
+    """Node n2 never catches up. The read waits on n2 for the write to appear and then falls back to n1."""
     world, stale = World(), World()
     async with (
         served(world, "n1") as first,
@@ -208,8 +208,10 @@ async def test_client_never_reads_state_older_than_its_last_write() -> None:
         assert (await in_thread(lambda: reader.job("hello"))).version == 1
 
 
-async def test_waiting_command_survives_a_leader_election(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The remaining agent lacks entries that the lost leader had acknowledged."""
+async def test_command_keeps_waiting_during_a_leader_election(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The remaining agent does not yet have the entries that the failed leader acknowledged."""
     monkeypatch.setattr(retries, "RETRY_DELAY_S", 0.01)
     monkeypatch.setattr(retries, "REPORT_AFTER_S", 0)
     async with served() as api, clients(api) as client:
@@ -226,7 +228,7 @@ async def test_waiting_command_survives_a_leader_election(monkeypatch: pytest.Mo
         assert [job.name for job in await in_thread(client.jobs)] == ["shop"]
 
 
-async def test_waiting_command_reports_lost_quorum_once() -> None:
+async def test_lost_quorum_is_reported_only_once_while_a_command_waits() -> None:
     async with served() as api, clients(api) as client:
         warnings: list[str] = []
         client.keep_trying(1, lambda: None)

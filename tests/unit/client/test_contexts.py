@@ -1,4 +1,7 @@
-"""Tests that contexts saved by `cube login` are private, complete and harmless when corrupt."""
+"""Tests for the contexts that `cube login` saves.
+
+Context files must be private and complete, and corrupt files must not cause errors.
+"""
 
 from __future__ import annotations
 

@@ -95,7 +95,7 @@ async def test_exec_reports_a_broken_connection_without_a_traceback() -> None:
 
 
 def _restore_sigint() -> None:
-    """Restore the default SIGINT handler, which is ignored when the tests run in the background."""
+    """Restore the default SIGINT handler, because SIGINT is ignored when tests run in the background."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
@@ -279,7 +279,9 @@ def test_websocket_closed_before_exit_status_raises_stream_broken(tmp_path: Path
 
 
 def test_ping_flood_does_not_grow_the_clients_send_buffer() -> None:
-    """Each PING requires a PONG, but if the agent never reads, answering only the last one is enough."""
+    """Each PING normally requires a PONG. If the agent is not reading, it is enough to answer only
+    the most recent PING.
+    """
     client_socket, server_socket = socket.socketpair()
     head: Any = _Head(client_socket)
     conversation = ExecSession(head, head)

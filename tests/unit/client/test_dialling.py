@@ -1,4 +1,4 @@
-"""Tests for dialling several addresses in parallel and using the first one that accepts."""
+"""Tests for connecting to several addresses in parallel and using the first that accepts."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_dial_reports_each_failure_when_no_address_is_reachable() -> None:
         assert set(found.failures) == {0, 1, 2, 3}
 
 
-def test_dial_with_no_addresses_has_no_winner() -> None:
+def test_dial_with_no_addresses_returns_no_connection() -> None:
     assert dial([], 1.0).winner is None
 
 

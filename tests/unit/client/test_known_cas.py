@@ -26,7 +26,9 @@ def both() -> str:
     return NEW + OLD
 
 
-def test_ca_file_holds_both_cas_during_rotation_and_drops_the_old_one_after(tmp_path: Path) -> None:
+def test_ca_file_holds_both_cas_during_rotation_and_only_the_new_one_afterwards(
+    tmp_path: Path,
+) -> None:
     file = tmp_path / "ca.crt"
     file.write_text(OLD + OTHER)  # OTHER belongs to another cluster
     file.chmod(0o640)

@@ -1,4 +1,7 @@
-"""Tests for audit note rate limits: the first writes are recorded and the rest are only counted."""
+"""Tests for rate limiting of audit records.
+
+In a burst of writes, the first few are recorded individually and the rest are only counted.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +52,7 @@ def audit_events(cluster: FakeCluster) -> list[AuditEvent]:
     return [event for event in events if isinstance(event, AuditEvent)]
 
 
-async def test_flood_of_writes_produces_a_few_audit_notes_and_a_count(
+async def test_flood_of_writes_produces_a_few_audit_records_and_a_count_of_the_rest(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     clock = FakeClock()
@@ -83,7 +86,7 @@ def test_flood_of_rejected_writes_cannot_hide_a_successful_write() -> None:
     assert notes._waiting[-1].more == 100 - REFUSED_PER_ACTOR_MAX
 
 
-async def test_actors_next_audit_note_carries_the_suppressed_count() -> None:
+async def test_next_audit_record_of_an_actor_includes_the_number_of_suppressed_records() -> None:
     clock = FakeClock()
     notes = AuditNotes(NodeId("n"), clock, lambda: "x")
     for number in range(NOTES_PER_ACTOR_MAX + 5):

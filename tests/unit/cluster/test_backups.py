@@ -1,4 +1,7 @@
-"""Tests that each backup directory gets one backup per period from whichever node is up."""
+"""Tests for periodic backups.
+
+Each backup directory gets one backup per period, written by any node that is up.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,7 @@ def make_state(*, has_jobs: bool = True) -> ClusterState:
 
 
 class Node:
-    """A node's backup loop, whose Raft barriers succeed only while `has_quorum` is true."""
+    """A node's backup loop. Its Raft read barriers succeed only while `has_quorum` is true."""
 
     def __init__(
         self, number: int, directory: FakeBackupDirectory, state: ClusterState, keep: int = 3
@@ -133,9 +136,9 @@ def test_old_backups_are_kept_until_a_new_backup_succeeds() -> None:
         await asyncio.sleep(2 * HOUR_S)
         assert (backup_names(directory), node.loop.fault) == (["1-n1"], directory.weather)
         directory.weather, node.has_quorum = "", False
-        await asyncio.sleep(
-            HOUR_S
-        )  # Without a quorum the state may be stale, so there is no backup and no directory fault.
+        # Without a quorum the state may be stale, so no backup is made. This is not reported as a
+        # problem with the directory.
+        await asyncio.sleep(HOUR_S)
         assert (backup_names(directory), node.loop.fault) == (["1-n1"], "")
         node.has_quorum = True
         await asyncio.sleep(120)
@@ -145,7 +148,7 @@ def test_old_backups_are_kept_until_a_new_backup_succeeds() -> None:
 
 
 def test_backup_with_future_timestamp_does_not_delay_the_next_backup() -> None:
-    """Such a backup was made while a node's clock was wrong."""
+    """A backup gets a future timestamp if it is made while a node's clock is wrong."""
 
     async def main() -> None:
         directory, state = FakeBackupDirectory(), make_state()
@@ -184,8 +187,8 @@ def test_backup_warning_groups_failing_nodes_by_reason() -> None:
     assert failed_backups(failing) == ["no new backups from n1, n2: /b is full"]
 
 
-def test_leader_that_lost_entries_warns_which_node_still_has_them() -> None:
-    """The only voter's disk was rolled back to an earlier state after a learner had replicated it."""
+def test_warning_names_the_node_that_still_has_entries_that_the_leader_lost() -> None:
+    """The only voter's disk was rolled back after a learner had replicated the newer entries."""
     cluster = FakeCluster(World())
     status, index = cluster.log_status(), cluster.log_status().commit_index
     n2 = next(member for member in cluster.members() if member.name == "n2")

@@ -53,7 +53,7 @@ def test_learner_prefers_live_voter_then_leader_then_any_voter(
         assert choice == (None if expected is None else Choice(expected, 7))
 
 
-def test_learners_spread_evenly_and_only_a_dead_voters_learners_move() -> None:
+def test_learners_spread_evenly_over_voters_and_move_only_when_their_voter_dies() -> None:
     learners = [f"id-{n}" for n in range(300)]
     before = {me: address(Sources(me), VOTERS) for me in learners}
     counts = Counter(before.values())
@@ -64,7 +64,7 @@ def test_learners_spread_evenly_and_only_a_dead_voters_learners_move() -> None:
     assert all(after[me] == was for me, was in before.items() if was != "v0")
 
 
-def test_learner_switches_source_on_failure_and_returns_later() -> None:
+def test_learner_switches_log_source_on_failure_and_switches_back_later() -> None:
     first, second, third, *_ = ranking("me", VOTERS)
     sources = Sources("me")
     sources.on_result(first, FAILED, 100)
@@ -108,7 +108,8 @@ def test_learner_abandons_a_source_that_stays_stale() -> None:
     sources = Sources("me")
     sources.on_result(first, STALE, 0)
     sources.on_result(first, STALE, STALE_MS - 1)
-    assert address(sources, VOTERS, STALE_MS - 1) == first  # its leader may just have died
+    # The source's leader may have just died.
+    assert address(sources, VOTERS, STALE_MS - 1) == first
     sources.on_result(first, FINE, STALE_MS - 1)
     sources.on_result(first, STALE, STALE_MS)
     assert address(sources, VOTERS, STALE_MS) == first
@@ -116,7 +117,7 @@ def test_learner_abandons_a_source_that_stays_stale() -> None:
     assert address(sources, VOTERS, 2 * STALE_MS) == second
 
 
-def test_log_fetches_are_paced_unless_a_local_write_is_waiting() -> None:
+def test_log_fetches_are_rate_limited_unless_a_local_write_is_waiting() -> None:
     candidates = [Source("v")]
     sources = Sources("me")
     sources.on_result("v", FINE, 100)

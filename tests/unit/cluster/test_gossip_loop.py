@@ -1,4 +1,4 @@
-"""Tests for the loop that connects the gossip state machine to the network with bounded queues."""
+"""Tests for the gossip loop, which uses bounded queues to connect its state machine to the network."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def member_loop(
 
 
 class ThreeMembers:
-    """Three members on an in-memory network, where b and c join through a."""
+    """Three gossip members (a, b and c) on an in-memory network. Both b and c join through a."""
 
     def __init__(self) -> None:
         self.net = MemoryNet()
@@ -176,7 +176,7 @@ async def test_packet_flood_overflows_queue_without_dropping_local_updates() -> 
     await loop.stop()
 
 
-async def test_subscriber_exception_stops_gossip_loop_and_is_raised_by_wait() -> None:
+async def test_exception_in_subscriber_stops_gossip_loop_and_is_raised_by_wait_method() -> None:
     net = MemoryNet()
     a, b = net.datagrams(), net.datagrams()
     first, second = member_loop("a", a.address, a), member_loop("b", b.address, b)
@@ -194,7 +194,7 @@ async def test_subscriber_exception_stops_gossip_loop_and_is_raised_by_wait() ->
     await second.stop()
 
 
-async def test_gossip_loop_wait_returns_on_stop_and_stop_is_idempotent() -> None:
+async def test_stopping_gossip_loop_is_idempotent_and_wakes_its_waiters() -> None:
     net = MemoryNet()
     sock = net.datagrams()
     loop = member_loop("a", sock.address, sock)
@@ -222,7 +222,8 @@ async def test_gossip_loop_start_fails_when_its_port_is_in_use() -> None:
 async def test_members_on_real_sockets_detect_a_dead_member() -> None:
     sockets = {name: UdpDatagrams("127.0.0.1", 0) for name in "abc"}
     loops: dict[str, GossipLoop] = {}
-    # The state machine needs the port in advance, so bind once to learn it and then release it.
+    # The state machine needs its port in advance, so bind a socket to find a free port, then close
+    # the socket.
     for name, sock in sockets.items():
         await sock.open(lambda _sender, _data: None, _refuse)
         await sock.close()

@@ -1,6 +1,7 @@
 """Tests for the clock that timestamps log entries.
 
-It follows the majority of node clocks, never stalls, and never steps back by small amounts.
+The clock follows the majority of node clocks. It never stalls, and it moves backwards only for a
+large correction.
 """
 
 from __future__ import annotations
@@ -40,7 +41,8 @@ def test_leader_clock_gradually_absorbs_a_small_offset() -> None:
 def test_leader_clock_follows_large_corrections_in_both_directions() -> None:
     clock = FakeClock()
     leader = LeaderClock(clock, lambda: START_MS + 2 * HOUR_MS)
-    assert leader.now_ms() == START_MS  # CorrectTime then adjusts the state
+    # A CorrectTime command later adjusts the timestamps in the state.
+    assert leader.now_ms() == START_MS
     clock.wall_ms += HOUR_MS
     assert leader.now_ms() == START_MS + HOUR_MS
     clock.wall_ms -= HOUR_MS

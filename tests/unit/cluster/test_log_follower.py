@@ -97,7 +97,7 @@ def run_with_follower(test: Callable[[World], Coroutine[Any, Any, None]]) -> Non
     run_virtual(main())
 
 
-def test_learner_starts_at_its_seed_and_moves_to_a_non_leader_voter() -> None:
+def test_learner_starts_at_its_join_address_and_switches_to_a_non_leader_voter() -> None:
     async def test(world: World) -> None:
         await until(world.has_all)
         assert world.asked[0] == "n1:7700"
@@ -221,7 +221,7 @@ def test_removed_node_reports_its_removal_and_retries_slowly() -> None:
 
 @pytest.mark.parametrize("is_awaited", [True, False])
 def test_learner_fetches_own_writes_immediately_and_batches_others(is_awaited: bool) -> None:
-    """A node applies its own writes as soon as it can fetch them, and other entries in batches."""
+    """A node fetches its own writes as soon as possible. It fetches other log entries in batches."""
 
     async def test(world: World) -> None:
         await until(world.has_all)

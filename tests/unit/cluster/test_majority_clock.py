@@ -46,7 +46,7 @@ def test_cluster_time_follows_the_majority_of_clocks(
         ((2 * HOUR_MS, 90_000, 90_000), 90_000),
     ],
 )
-def test_cluster_time_after_outage_is_the_nearest_clock_after_last_event(
+def test_cluster_time_after_outage_uses_earliest_clock_not_behind_the_last_event(
     offs_ms: tuple[int, ...], right_ms: int
 ) -> None:
     clocks = Clocks(offs_ms[0])
@@ -56,7 +56,7 @@ def test_cluster_time_after_outage_is_the_nearest_clock_after_last_event(
     assert clocks.epoch_ms == right_ms
 
 
-def test_clock_offset_ignores_slow_heartbeats_but_detects_a_step_back() -> None:
+def test_clock_offset_ignores_slow_heartbeats_but_detects_a_backward_jump() -> None:
     clocks, node = Clocks(0), NodeId("a")
     for number in range(SAMPLES_MAX):
         took_ms = 800 if number else 2
@@ -66,7 +66,7 @@ def test_clock_offset_ignores_slow_heartbeats_but_detects_a_step_back() -> None:
     assert clocks.off_ms(node) == -1_500
 
 
-def test_clock_of_a_silent_node_is_ignored() -> None:
+def test_clock_of_a_node_that_stopped_sending_heartbeats_is_ignored() -> None:
     clocks = Clocks(0)
     clocks.hear(NodeId("a"), HOUR_MS, 0)
     assert not clocks.agree(SILENT_MS_MAX + 1, 1)

@@ -1,4 +1,7 @@
-"""Tests that a planned restart moves no tasks, even across elections, until its deadline passes."""
+"""Tests for planned agent restarts.
+
+The node keeps its tasks until the restart deadline passes, even if the leader changes.
+"""
 
 from __future__ import annotations
 
@@ -132,7 +135,7 @@ def test_restart_announcement_is_validated_and_ignored_for_a_down_node() -> None
     for within_ms in (0, -1, AWAY_MS_MAX + 1):
         assert isinstance(cluster.do(AnnounceRestart(N2, within_ms)), Rejected)
     assert isinstance(cluster.do(AnnounceRestart(NodeId("nobody"), 1_000)), Rejected)
-    cluster.down("n2")  # as `cube cluster recover` marks the nodes that it drops
+    cluster.down("n2")  # `cube cluster recover` marks dropped nodes as down in the same way.
     assert cluster.do(AnnounceRestart(N2, 1_000)) == Done(changed=False)
     assert cluster.state.nodes[N2].status is NodeStatus.DOWN
     assert violations(cluster.state) == []

@@ -18,7 +18,8 @@ from cube.model.ids import CommandId, JobId, NodeId
 from cube.model.outcome import JobAccepted, Rejected, RejectReason
 from tests.support.builders import commit, facts, job
 
-NEWEST = 1 << 40  # higher than any event number, meaning that the whole entry was seen
+# This is higher than any event number, so it means that the whole entry has been seen.
+NEWEST = 1 << 40
 
 
 class Writer:
@@ -34,7 +35,7 @@ class Writer:
         return self.apply(c.SubmitJob(job(name), JobId(f"id-{name}")))
 
     def plan_of_three(self) -> c.ApplyPlan:
-        """Register node n1 and job a in two entries, and return a plan for three of the job's tasks."""
+        """Register node n1 and job "a" in two log entries, and return a plan that places three tasks."""
         self.apply(c.RegisterNode(facts("n1")))
         self.job("a")
         placement = c.GroupPlacement(JobId("id-a"), 1, "g", (0, 1, 2), (0, 0, 0))
@@ -187,7 +188,9 @@ async def test_event_feed_cannot_resume_from_an_evicted_entry(
 
 
 async def test_event_timestamps_shift_when_cluster_time_is_corrected() -> None:
-    """Events keep their order, and those stamped by the wrong clock keep their spacing."""
+    """Events keep their order. Events that were timestamped by the wrong clock also keep the
+    intervals between them.
+    """
     feed, writer = opened()
     hour_ms = 3_600_000
     for at_ms, name in ((10_000, "a"), (hour_ms + 20_000, "b"), (hour_ms + 50_000, "c")):
@@ -295,7 +298,7 @@ async def test_exception_in_apply_keeps_the_old_state_and_is_logged(
 async def test_process_local_errors_in_apply_are_not_swallowed(
     monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
-    """Otherwise this replica would skip an entry that the other replicas apply."""
+    """If the error were swallowed, this replica would skip an entry that the other replicas apply."""
     feed, writer = opened()
 
     def broken(_state: ClusterState, _entry: c.Entry) -> None:
@@ -353,7 +356,7 @@ async def test_tracker_reports_a_gap_when_events_were_missed(
     for name in "abcd":
         other_writer.job(name)
     with feed.tracker() as tracker:
-        for name in "abc":  # one more than is kept
+        for name in "abc":  # one more entry than the feed retains
             writer.job(name)
         assert tracker.look().events is None
         feed.load(b"".join(other.dump()()), 4)

@@ -115,7 +115,7 @@ class World:
             commit(node.feed, body)
 
     def work(self) -> None:
-        """Commit enough entries to pass the next digest milestone."""
+        """Commit enough log entries to trigger the next state digest."""
         for number in range(MILESTONE_INTERVAL):
             index = self.leader.feed.state.index
             self.write(c.SetLabels(NodeId("id-n1"), {"at": f"{index} {number}"}))
@@ -137,7 +137,7 @@ class World:
         return {digest(node.feed.state) for node in self.nodes}
 
 
-async def test_diverged_state_is_replaced_and_reported_for_a_day() -> None:
+async def test_diverged_state_is_replaced_and_the_repair_is_reported_for_a_day() -> None:
     world = World(3, 3)
     diverged = world.nodes[2]
     world.work()
@@ -202,7 +202,7 @@ async def test_no_state_is_replaced_without_a_majority_digest() -> None:
     assert world.told == ["", ""]
 
 
-async def test_new_leader_waits_for_all_digests_before_declaring_a_dispute() -> None:
+async def test_new_leader_waits_for_all_digests_before_reporting_a_mismatch() -> None:
     world = World(3, 3)
     world.nodes[1].plant()
     world.work()
@@ -259,7 +259,9 @@ async def test_entries_applied_during_state_repair_are_not_lost() -> None:
 async def test_replacement_state_is_rejected_if_later_entries_cannot_be_replayed(
     monkeypatch: pytest.MonkeyPatch, *, is_old: bool
 ) -> None:
-    """Either the state predates the first buffered entry, or too many entries arrived to buffer."""
+    """Replay is impossible if the replacement state predates the first buffered entry, or if the
+    buffer has overflowed.
+    """
     world = World(3, 3)
     diverged = world.nodes[2]
     diverged.plant()

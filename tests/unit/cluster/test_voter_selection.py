@@ -86,7 +86,7 @@ def test_promotion_waits_until_two_learners_have_caught_up() -> None:
     assert added(with_member(make_view("A", "BC"), "C", lag=LEARNER_LAG_MAX)) == "B"
 
 
-def test_odd_voter_set_does_not_grow_while_a_voter_is_silent() -> None:
+def test_odd_sized_voter_set_does_not_grow_while_a_voter_is_unresponsive() -> None:
     view = with_member(make_view("ABC", "DE"), "C", lag=None, silent_ms=3_000)
     assert added(view) is None
 
@@ -96,7 +96,7 @@ def test_dead_voter_is_replaced_by_a_ready_learner() -> None:
     assert added(make_view("AB", "cD")) == "D"
 
 
-def test_silent_voter_is_kept_until_its_grace_period_ends() -> None:
+def test_unresponsive_voter_is_kept_until_its_grace_period_ends() -> None:
     view = with_member(make_view("ABc", "D"), "C", silent_ms=GRACE_MS - 1)
     assert decide(view).step is None
     assert decide(view).why.endswith("C")
@@ -106,7 +106,8 @@ def test_dead_voter_is_kept_when_there_is_no_replacement() -> None:
     assert removed(make_view("ABc")) is None
     assert removed(make_view("ABc", "d")) is None
     assert removed(with_member(make_view("ABc", "D"), "D", lag=LEARNER_LAG_MAX + 1)) is None
-    assert removed(make_view("ABCDe")) is None  # four or five voters both tolerate one more failure
+    # With either four or five voters, the cluster can tolerate one more failure.
+    assert removed(make_view("ABCDe")) is None
 
 
 def test_dead_voters_are_removed_when_that_improves_fault_tolerance() -> None:
@@ -156,10 +157,11 @@ def handed_to(view: LeaderView) -> str | None:
 @pytest.mark.parametrize(
     ("changes", "tried", "to"),
     [
-        ({}, False, None),  # no node is resting
+        ({}, False, None),  # every node is fit to lead
         ({"A": {"is_resting": True}}, False, "B"),
         ({"A": {"is_resting": True}}, True, None),  # only one attempt per term
-        ({"B": {"is_resting": True}}, False, None),  # a resting follower changes nothing
+        # a follower that is unfit to lead changes nothing
+        ({"B": {"is_resting": True}}, False, None),
         ({"A": {"is_resting": True}, "B": {"is_resting": True}}, False, "C"),
         ({"A": {"is_resting": True}, "B": {"is_resting": True}, "C": {"is_resting": True}},
          False, None),  # leadership would be handed straight back
@@ -169,7 +171,7 @@ def handed_to(view: LeaderView) -> str | None:
         ({"A": {"is_resting": True}, "B": {"silent_ms": 2_000}}, False, "C"),
     ],
 )  # fmt: skip
-def test_resting_leader_hands_over_once_to_an_active_voter(
+def test_unfit_leader_tries_once_to_transfer_leadership_to_a_fit_voter(
     changes: dict[str, dict[str, object]], tried: bool, to: str | None
 ) -> None:
     view = make_view("ABC", has_tried_handover=tried)
@@ -178,7 +180,7 @@ def test_resting_leader_hands_over_once_to_an_active_voter(
     assert handed_to(view) == to
 
 
-def test_resting_leader_fixes_the_voter_set_before_handing_over() -> None:
+def test_unfit_leader_repairs_the_voter_set_before_transferring_leadership() -> None:
     view = with_member(make_view("ABc", "D"), "A", is_resting=True)
     assert removed(view) == "C"
     # a learner cannot become leader
@@ -204,7 +206,7 @@ def test_requested_leader_transfer_needs_a_live_up_to_date_voter(
     assert (may_transfer(view, address) or "") == refusal
 
 
-def test_requested_leader_transfer_picks_resting_voter_as_last_resort() -> None:
+def test_requested_leader_transfer_picks_an_unfit_voter_only_as_a_last_resort() -> None:
     view = with_member(make_view("ABC"), "B", is_resting=True)
     assert choose_successor(view) == "C"
     assert choose_successor(with_member(view, "C", lag=None)) == "B"
@@ -229,7 +231,9 @@ def test_new_leader_waits_for_responses_before_reporting_lost_quorum() -> None:
 
 
 def test_voter_that_has_not_answered_the_current_leader_is_not_live() -> None:
-    """A new leader measures silence from its election, so a silence of 0 ms proves nothing."""
+    """A new leader counts a voter's silence from the time of the election, so 0 ms of silence does
+    not prove that the voter is alive.
+    """
     view = with_member(
         with_member(make_view("ABC", "DE"), "B", lag=None, silent_ms=0), "C", lag=None, silent_ms=0
     )

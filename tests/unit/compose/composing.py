@@ -1,4 +1,4 @@
-"""Shared helpers that turn a compose file into a job or a set of errors."""
+"""Shared helpers that convert a compose file into a job or a set of errors."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def composed(file: str | dict[str, Any], where: Surroundings | None = None) -> C
 
 
 def service(tree: dict[str, Any], where: Surroundings | None = None, **top: Any) -> GroupSpec:
-    """Return the group that a single service is converted to, using a default image."""
+    """Convert a single compose service into a group, supplying a default image."""
     file = {"services": {"web": {"image": "nginx", **tree}}, **top}
     return composed(file, where).spec.groups["web"]
 
@@ -70,7 +70,10 @@ def extended(services: dict[str, Any]) -> dict[str, Any]:
 def read(
     named: Mapping[str, str], beside: Mapping[str, str | None] | None = None, **more: Any
 ) -> Composed:
-    """Convert the compose files in `named` into a job, reading other files from `beside` on demand."""
+    """Convert the compose files in `named` into a job.
+
+    Any other files that the parser needs are read from the `beside` argument.
+    """
     files = tuple(ComposeFile(text.encode(), name, name) for name, text in named.items())
     where = around(more.pop("variables", None), {**named, **(beside or {})})
     where = msgspec.structs.replace(where, **more)

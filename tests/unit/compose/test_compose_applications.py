@@ -11,7 +11,7 @@ NAMES = sorted(path.stem for path in APPLICATIONS.glob("*.yaml"))
 EXTRA_FILES: dict[str, str | None] = {
     "docker-compose.env": "PAPERLESS_URL=https://paperless.example.com\n"
 }
-WARNINGS_MAX = 6  # users do not read more warnings than this
+WARNINGS_MAX = 6  # Users are unlikely to read more warnings than this.
 
 
 @pytest.mark.parametrize("name", NAMES)

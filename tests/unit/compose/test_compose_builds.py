@@ -62,7 +62,7 @@ def test_service_runs_the_image_that_its_build_produces() -> None:
     assert not found.warnings
 
 
-def test_build_lists_keys_that_require_buildkit_and_hides_secret_values() -> None:
+def test_parsed_build_records_buildkit_only_keys_and_hides_secret_values() -> None:
     found = built({"secrets": ["npm"], "ssh": "default", "args": {"A": "b"}})
     assert found.buildkit == ("services.web.build.secrets", "services.web.build.ssh")
     assert "canary" not in repr(built({"secrets": ["key"]}))
@@ -94,7 +94,7 @@ def test_invalid_build_section_is_reported_by_path(tree: object, path: str, prob
     assert problem in errors(file)[f"services.web.build.{path}"]
 
 
-def test_build_section_is_merged_across_files_and_rebased_on_include() -> None:
+def test_build_section_is_merged_across_files_and_included_paths_are_adjusted() -> None:
     found = read(
         {"a.yaml": "services: { web: { build: . } }",
          "b.yaml": "services: { web: { build: { args: { A: b } } } }"}

@@ -1,4 +1,4 @@
-"""Tests for mounts of paths next to the compose file.
+"""Tests for bind mounts whose paths are relative to the compose file.
 
 Data goes into volumes, configuration is stored in the cluster, and anything else is an error.
 """
@@ -21,7 +21,10 @@ HERE = around()
 
 
 def mounted(**paths: LocalFiles | None) -> Any:
-    """Return surroundings that contain the given paths, with "_" in a name standing for "."."""
+    """Return a compose environment that contains the given paths.
+
+    Each "_" in a keyword name is replaced with ".".
+    """
     return msgspec.structs.replace(
         HERE, mounted={name.replace("_", "."): one for name, one in paths.items()}
     )
@@ -91,7 +94,7 @@ def test_mounted_directory_hides_image_contents_and_file_mounts_override_it() ->
     ]
 
 
-def test_writable_paths_become_volumes_seeded_with_their_files() -> None:
+def test_writable_paths_become_volumes_initialised_with_the_local_files() -> None:
     found = composed(
         web("./conf.d:/etc/conf.d", "./own.conf:/etc/conf.d/a.conf"),
         mounted(conf_d=directory(a_conf=b"a"), own_conf=file()),
@@ -106,7 +109,7 @@ def test_writable_paths_become_volumes_seeded_with_their_files() -> None:
 
 @pytest.mark.parametrize("there", [None, directory(), directory(a_txt=b"a")])
 @pytest.mark.parametrize("names", [("reader", "writer"), ("writer", "reader")])
-def test_path_written_by_one_service_is_the_same_volume_for_all_services(
+def test_path_that_one_service_writes_to_becomes_a_volume_shared_by_all_services(
     there: LocalFiles | None, names: tuple[str, str]
 ) -> None:
     options = {"reader": ":ro", "writer": ""}

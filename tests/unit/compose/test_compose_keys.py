@@ -14,7 +14,8 @@ SPECIFICATION: dict[str, list[str]] = json.loads((HERE / "specification.json").r
     "sections"
 ]
 
-# Maps each section to its enclosing services and its path. HOLE marks where the section goes.
+# For each section, a `services` table that contains it and the section's path. HOLE is a
+# placeholder for the section.
 HOLE = "HOLE"
 SECTION_LOCATIONS: dict[str, tuple[dict[str, Any], str]] = {
     "service": ({"web": HOLE}, "services.web"),
@@ -65,7 +66,8 @@ TOP_SECTIONS = {
     "config": "configs",
 }
 
-# The other keys that each section requires, followed by sample values for non-string keys.
+# The keys that each section requires. The table after this one has sample values for keys that do
+# not take strings.
 REQUIRED_KEYS: dict[str, dict[str, Any]] = {
     "devices": {"source": "/dev/null"},
     "env_file": {"path": "a.env"},
@@ -146,8 +148,8 @@ OTHERS: dict[tuple[str, str], Any] = {
     ("network", "name"): None,
     ("deploy.resources.reservations", "devices"): [{"capabilities": ["gpu"]}],
 }
-# These keys have no effect of their own, need another key, or are tested in test_compose_service.py
-# and test_compose_project.py.
+# Keys that are skipped here. Each has no effect of its own, depends on another key, or is tested in
+# test_compose_service.py or test_compose_project.py.
 TESTED_ELSEWHERE = {
     ("top level", "version"), ("top level", "networks"), ("top level", "volumes"),
     ("service", "cpu_period"), ("service", "logging"), ("service", "memswap_limit"),

@@ -176,7 +176,7 @@ def test_error_in_a_base_service_is_reported_once_at_its_own_path() -> None:
 # -- include --------------------------------------------------------------------------------------
 
 
-def test_include_adds_another_projects_services_with_their_own_paths() -> None:
+def test_included_services_are_added_with_paths_relative_to_their_own_project() -> None:
     found = read(
         {
             MAIN: text(
@@ -340,7 +340,7 @@ def test_include_depth_and_file_count_are_limited() -> None:
     assert [one for one in found.values() if f"more than {INCLUDES_MAX} files are included" in one]
 
 
-def test_api_rejects_include_and_extends_file_and_suggests_the_cli() -> None:
+def test_api_rejects_references_to_other_compose_files_and_suggests_the_cli() -> None:
     both = {
         "include": ["a.yaml"],
         "services": {"web": {"depends_on": ["d"], "extends": {"file": "b.yaml", "service": "c"}}},

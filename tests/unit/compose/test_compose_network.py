@@ -138,7 +138,7 @@ def test_ingress_uses_the_exposed_port_when_none_is_published() -> None:
         (["front"], {"front": {"external": True}}, ("front",)),
         (None, {"default": {"external": True, "name": "shared-net"}}, ("shared-net",)),
         (["n"], {"n": {"external": {"name": "old"}}}, ("old",)),
-        # Another project's default network maps to the name of its job.
+        # Another project's default network is named after that project's job.
         (["n"], {"n": {"external": True, "name": "My_Blog_default"}}, ("my-blog",)),
         (["n"], {"n": {"external": True, "name": "bridge"}}, ()),
     ],
@@ -165,7 +165,7 @@ def test_external_network_named_host_selects_host_networking() -> None:
 
 
 def test_ordinary_service_names_and_networks_produce_no_warnings() -> None:
-    """32 of 40 sampled compose files use names and networks this way, and they work as intended."""
+    """Of 40 sampled compose files, 32 use names and networks this way. These files work as intended."""
     _, notes = groups(
         {
             "web": {"environment": {"DB_URL": "postgres://u:p@db:5432/x"}, "networks": ["front"]},

@@ -1,4 +1,4 @@
-"""Tests that health checks and migrations cause no restarts unless the compose file asks for them."""
+"""Tests that health checks and migrations cause restarts only if the compose file requests them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests for the secrets and configs that a compose file defines and Cube has to store."""
+"""Tests for secrets and configs that are defined in a compose file and stored by Cube."""
 
 from __future__ import annotations
 

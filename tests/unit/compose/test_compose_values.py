@@ -280,13 +280,14 @@ def test_cyclic_or_unresolvable_extends_is_reported() -> None:
     assert found["services.g.extends.fill"] == "unknown key (accepted: service, file)"
 
 
-def test_many_services_extending_a_large_service_are_rejected_early() -> None:
+def test_file_with_many_services_extending_a_large_service_is_rejected_early() -> None:
     strings = [f"w{n}" for n in range(512)]
     long = {f"x-{n}": strings for n in range(16)}
     services: dict[str, Any] = {
         "base": {"image": "x", **long},
         "mid": {"extends": "base"},
-        # Overridden values count too, because they were merged before being discarded.
+        # Overridden values count towards the limit too, because they are merged before being
+        # discarded.
         **{f"s{n}": {"image": "x", "extends": "mid", **dict.fromkeys(long)} for n in range(60)},
     }
     found = errors({"services": services})

@@ -27,7 +27,7 @@ def tree(text: str) -> object:
 
 @pytest.fixture(params=["libyaml", "python"], autouse=True)
 def parser(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Run each test with both PyYAML parsers, because a wheel may lack libyaml."""
+    """Run each test with both PyYAML parsers, because PyYAML may be installed without libyaml."""
     import yaml
 
     if request.param == "python":

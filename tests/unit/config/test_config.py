@@ -228,21 +228,23 @@ def test_single_config_mistake_produces_exactly_one_error(
 
 
 def test_unknown_empty_sections_are_accepted_after_a_downgrade() -> None:
-    """`cube agent install` writes every section of its version, with all keys commented out."""
+    """`cube agent install` writes every config section that its release supports, with all keys
+    commented out.
+    """
     assert build({"later": {}, "node": {"later": {}}, "drivers": {"later": {}}}, {}, {}) == DEFAULT
 
 
 @pytest.mark.parametrize("value", [True, False])
-def test_removed_key_in_the_file_is_ignored_and_named(value: bool) -> None:
+def test_obsolete_key_in_config_file_is_ignored_and_reported(value: bool) -> None:
     config = build({"images": {"share": value, "port": 7000}}, {}, {})
     assert (config.ignored_keys, config.images.port) == (("images.share",), 7000)
 
 
-def test_removed_key_in_the_environment_is_ignored_and_named() -> None:
+def test_obsolete_environment_variable_is_ignored_and_reported() -> None:
     assert build({}, {"CUBE_IMAGES_SHARE": "true"}, {}).ignored_keys == ("CUBE_IMAGES_SHARE",)
 
 
-def test_misspelt_removed_key_is_rejected_without_suggesting_the_removed_key() -> None:
+def test_misspelt_obsolete_key_is_rejected_without_suggesting_the_obsolete_key() -> None:
     with pytest.raises(BadConfig) as raised:
         build({"images": {"shared": True}}, {"CUBE_IMAGES_SHARED": "true"}, {})
     errors = raised.value.errors

@@ -58,7 +58,7 @@ def test_merge_prefers_higher_incarnation_then_more_severe_state(
     assert merge(a, b) == merge(b, a) == b
 
 
-def test_member_state_metadata_and_stats_are_merged_by_their_own_versions() -> None:
+def test_member_state_metadata_and_stats_each_merge_by_a_separate_version() -> None:
     a = Member(A, "a:1", 5, SUSPECT, 1, b"old", 9, b"new")
     b = Member(A, "a:2", 4, DEAD, 2, b"new", 8, b"old")
     assert merge(a, b) == Member(A, "a:1", 5, SUSPECT, 2, b"new", 9, b"new")
@@ -80,7 +80,7 @@ def test_largest_possible_member_record_fits_in_one_datagram() -> None:
     assert len(queue.take(available_bytes, 3, NOBODY)) == 1
 
 
-def test_rumour_queue_sends_membership_before_stats_and_least_sent_first() -> None:
+def test_rumour_queue_prioritises_membership_over_stats_then_least_sent_rumours() -> None:
     queue = RumourQueue(S)
     for name in "abc":
         queue.add_stats(Member(NodeId(name), stats_version=1, stats=b"s" * 100))
@@ -114,7 +114,7 @@ def test_new_member_state_replaces_queued_accusations() -> None:
     ("live_count", "accusers", "timeout_ms"),
     [
         (2, 1, 1_500),
-        (3, 1, 1_500),  # too few members to confirm, so the minimum applies
+        (3, 1, 1_500),  # too few members to confirm the suspicion, so the minimum timeout applies
         (10, 1, 9_000),
         (10, 2, 4_268),
         (10, 3, 1_500),

@@ -49,7 +49,8 @@ class SwimHarness:
     def go(self, duration_ms: int, *, silent: str | None = None) -> None:
         """Advance the clock, running each tick when it is due.
 
-        By default, no member answers pings. If `silent` names a member, all the others answer.
+        By default, no member answers pings. If `silent` is given, every member except that one
+        answers.
         """
         end_ms = self.now_ms + duration_ms
         while self.swim.next_tick_ms <= end_ms:
@@ -89,7 +90,7 @@ class SwimHarness:
 
     def changed(self) -> list[tuple[str, MemberState | None]]:
         return [
-            # Either before or after is set.
+            # At least one of `before` and `after` is set.
             ((c.after or c.before).node_id, c.after.state if c.after else None)  # type: ignore[union-attr]
             for c in self.did
             if isinstance(c, MemberChanged)
@@ -254,7 +255,7 @@ def test_each_missing_nack_worsens_the_local_health_score(nacks: int, score: int
 def test_poor_local_health_slows_probing_and_an_ack_improves_it() -> None:
     node = SwimHarness("a")
     node.until_ping()
-    node.until_ping()  # No helper can check the failed probe, so the fault may be local.
+    node.until_ping()  # No other member can confirm the failed probe, so the fault may be local.
     assert node.swim.health_score == 1
     started_ms = node.now_ms
     node.hear(claim("a", ALIVE, BOOT + 1))
@@ -317,7 +318,7 @@ def test_accused_node_announces_it_is_alive_with_a_new_incarnation(
 
 
 @pytest.mark.parametrize("state", [ALIVE, SUSPECT, DEAD])
-def test_restarted_node_raises_its_versions_above_those_of_its_previous_run(
+def test_restarted_node_raises_its_version_numbers_above_those_of_its_previous_run(
     state: MemberState,
 ) -> None:
     node = SwimHarness("a")
@@ -430,7 +431,7 @@ def test_reconnecting_to_a_dead_member_is_retried_until_it_is_reaped() -> None:
     assert node.did == []
 
 
-def test_recently_dead_member_still_gets_gossip_including_its_own_death() -> None:
+def test_recently_dead_member_still_receives_gossip_about_its_own_death() -> None:
     node = SwimHarness("a", "b")
     node.hear(claim("a", DEAD))
 
@@ -453,18 +454,19 @@ def test_only_a_few_nodes_probe_a_suspect_right_after_hearing_the_rumour() -> No
         node.until_ping()
         node.hear(claim("o20", SUSPECT, accuser="o01"), source="o01")
         probed += node.until_ping()[1].target == "o20"
-    # Expect 100 × 4/39 (4 confirmations wanted from 39 witnesses), plus 100/40 by chance.
+    # About 100 × 4/39 probes are expected, because 4 of the 39 other members should confirm the
+    # suspicion. Another 100/40 occur by chance.
     assert 3 <= probed <= 30
 
 
-def test_join_retries_seeds_until_they_answer_and_skips_own_address() -> None:
+def test_join_addresses_are_retried_until_they_answer_and_own_address_is_skipped() -> None:
     node = SwimHarness()
     node.did = node.swim.on_join(node.now_ms, ["s:1", "me:1", "s:1"])
     assert [e.address for e in node.did if isinstance(e, Exchange)] == ["s:1"]
     node.did.clear()
     node.go(20_000)
     assert {e.address for e in node.did if isinstance(e, Exchange)} == {"s:1"}
-    # the seed turns out to be this node
+    # the join address turns out to be this node's own
     node.swim.on_answer(node.now_ms, "s:1", Sync(nid("me"), ()))
     node.did.clear()
     node.go(60_000)
@@ -498,7 +500,8 @@ def test_rumour_is_retransmitted_a_bounded_number_of_times() -> None:
     node.did += node.swim.set_meta(node.now_ms, b"news")
     node.go(900)
     rumours = [r for r in node.told() if r.member.meta == b"news"]
-    assert len(rumours) == 7  # ceil(3 ln 10); a gossip round may exceed this by up to its fan-out.
+    # The limit is ceil(3 ln 10). A gossip round may exceed the limit by up to its fan-out.
+    assert len(rumours) == 7
 
 
 def test_newest_member_stats_win_and_emit_no_member_changed_event() -> None:

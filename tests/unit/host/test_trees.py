@@ -1,4 +1,4 @@
-"""Tests for removing a task's directory tree, whatever state the task left it in."""
+"""Tests for removing a task's directory tree, regardless of what the task left in it."""
 
 from __future__ import annotations
 

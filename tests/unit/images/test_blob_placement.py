@@ -37,7 +37,7 @@ NODES = [NodeId(f"node-{number}") for number in range(10)]
 DIGESTS = [f"sha256:{number:064x}" for number in range(600)]
 
 
-def test_blobs_spread_evenly_and_only_those_of_a_removed_node_move() -> None:
+def test_blobs_spread_evenly_over_nodes_and_move_only_when_their_node_is_removed() -> None:
     before = {digest: ranked(digest, NODES)[:COPIES] for digest in DIGESTS}
     counts = Counter(node for holders in before.values() for node in holders)
     assert min(counts.values()) > 60 < max(counts.values()) < 180  # 120 per node on average
@@ -51,7 +51,7 @@ def test_blobs_spread_evenly_and_only_those_of_a_removed_node_move() -> None:
     assert share_of(NODES[0], DIGESTS, remaining) == frozenset()
 
 
-def test_full_departed_and_long_down_nodes_are_not_assigned_blobs() -> None:
+def test_blobs_are_not_assigned_to_nodes_that_are_full_departed_or_long_down() -> None:
     world = World(*(node_facts(f"n{i}", i) for i in range(1, 5)))
     n1, n2, n3, n4 = (world.state.node_names[f"n{i}"] for i in range(1, 5))
     world.do(c.RegisterNode(node_facts("n2", 2, images_full="its disk is full")))
@@ -102,8 +102,8 @@ def test_disk_full_state_has_hysteresis() -> None:
     assert not gauge.step(None)
 
 
-def test_disk_stays_marked_full_if_returning_blobs_would_fill_it_again() -> None:
-    """Otherwise a node would keep giving up its blobs and fetching them back."""
+def test_disk_stays_marked_full_if_refetching_blobs_would_fill_it_again() -> None:
+    """Otherwise a node would repeatedly evict its blobs and fetch them again."""
     gauge, clear = DiskSpaceGauge(80), DiskRoom(total_bytes=100, free_bytes=30)
     assert gauge.step(DiskRoom(total_bytes=100, free_bytes=19))
     assert gauge.step(clear, coming_bytes=10)
@@ -163,13 +163,13 @@ def test_node_whose_blob_source_dies_switches_to_a_live_source(
     for node in model.nodes[2:]:
         model.ask(node)
         if data.draw(st.integers(0, 4)) == 0:
-            # the first holder always survives
+            # the first node that has the blob always survives
             model.dead.add(data.draw(st.sampled_from(model.nodes[1:])))
             model.settle()
     model.settle()
     for node in set(model.source) - model.dead:
         visited = []
-        while node not in model.have:  # the chain of sources must end at a holder
+        while node not in model.have:  # the chain of sources must end at a node that has the blob
             assert node not in visited and node not in model.dead
             visited.append(node)
             node = model.source[node]

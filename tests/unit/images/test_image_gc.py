@@ -28,7 +28,7 @@ DAY_MS = 86_400_000
 
 
 def fill_disk_except(rig: GcNode, images: int) -> None:
-    """Fill the disk so that it is exactly at the usage threshold with `images` images."""
+    """Fill the disk, leaving space for exactly `images` images below the usage threshold."""
     rig.others_bytes = FULL_BYTES * 8 // 10 - images * SIZE_BYTES
 
 
@@ -52,7 +52,7 @@ async def test_images_are_removed_before_low_disk_space_blocks_new_tasks() -> No
     rig = GcNode(free_min_bytes=40 * SIZE_BYTES)
     await rig.pull("r.test/a:1")
     rig.clock.advance(2 * DAY_MS)
-    # 48 units are free, so the node still accepts tasks but is close to its minimum.
+    # With 48 units free, the node still accepts tasks but is close to its free space minimum.
     rig.others_bytes = 51 * SIZE_BYTES
     assert await rig.images.look() == 1
 
@@ -180,7 +180,7 @@ def start_with_rejecting_engine(
     return engine, rig.images
 
 
-async def test_gc_pass_limits_removal_attempts_and_backs_off_rejected_images() -> None:
+async def test_gc_pass_limits_removal_attempts_and_backs_off_after_a_failed_removal() -> None:
     rig = GcNode()
     ids = [f"i{number:03}" for number in range(REMOVALS_PER_PASS_MAX + 5)]
     engine, images = start_with_rejecting_engine(rig, *ids)

@@ -106,7 +106,7 @@ def test_image_present_before_cube_pulled_it_is_never_removed() -> None:
     assert verdict.keep == "not pulled by Cube on this node"
 
 
-def test_image_pulled_through_several_agents_registry_ports_is_removable() -> None:
+def test_image_pulled_via_the_registry_ports_of_several_agents_is_removable() -> None:
     first, second = (f"127.0.0.1:{port}/shop/web@{DIGEST}" for port in (7705, 7706))
     image_memory = memory(pulled(name=first))
     assert judge(image_memory, image("i1", first, second))[0].keep == ""
@@ -150,7 +150,7 @@ def test_deleted_image_that_is_pulled_again_manually_is_not_removed() -> None:
     assert verdict.keep == "not pulled by Cube on this node"
 
 
-def test_image_pulled_during_a_listing_keeps_its_record() -> None:
+def test_image_pulled_while_images_are_being_listed_keeps_its_record() -> None:
     image_memory = memory(pulled(), at_ms=NOW_MS)
     assert image_memory.look([], NONE_WANTED, NOW_MS, NOW_MS + 5) == []
     assert [record.id for record in image_memory.records] == ["i1"]
@@ -164,7 +164,7 @@ def test_last_use_time_in_the_future_does_not_keep_an_image_forever() -> None:
     assert verdict.keep == ""
 
 
-def test_image_is_not_removed_if_it_is_needed_again_after_the_verdict() -> None:
+def test_image_is_kept_if_it_is_needed_again_after_being_selected_for_removal() -> None:
     image_memory = memory(pulled())
     [verdict] = judge(image_memory, image())
     assert image_memory.may_remove(verdict, NONE_WANTED, NOW_MS)
@@ -191,7 +191,8 @@ def test_number_of_image_records_and_names_is_bounded() -> None:
         (1000, 80, 0, 200),
         (1000, 100, 900, 0),
         (1000, 0, 0, 1000),
-        (1000, 80, 400, 500),  # 25% above the free space at which the node accepts tasks again
+        # 25% more than the free space that the node needs to accept tasks again
+        (1000, 80, 400, 500),
         (1000, 80, 4000, 1000),
     ],
 )
@@ -210,10 +211,10 @@ NAMES = ["a:1", "a:2", "b:1", "mine:1"]
 
 
 class Model(RuleBasedStateMachine):
-    """A model of an engine that both Cube and other users pull images to, with agent restarts.
+    """A model of a Docker Engine whose images are pulled both by Cube and by other users.
 
-    The model knows who pulled each image and when it was last used, and checks `ImageMemory`
-    against that.
+    The model simulates agent restarts. It records who pulled each image and when the image was last
+    used, and compares `ImageMemory` with these records.
     """
 
     @initialize(unused_ms=st.sampled_from([0, 10, 1000]))
@@ -221,8 +222,8 @@ class Model(RuleBasedStateMachine):
         self.unused_ms = unused_ms
         self.memory = ImageMemory((), unused_ms)
         self.now_ms = 1_000_000
-        self.names: dict[str, set[str]] = {}  # names, by id of each image in the engine
-        # names that Cube added, by id of each image that Cube pulled
+        self.names: dict[str, set[str]] = {}  # names of all images in the engine, by image id
+        # names that Cube added to the images it pulled, by image id
         self.cubes: dict[str, set[str]] = {}
         self.users: dict[str, str] = {}  # image id, by container
         self.wanted: set[str] = set()
@@ -232,7 +233,7 @@ class Model(RuleBasedStateMachine):
         return next((id_ for id_, names in self.names.items() if name in names), None)
 
     def _name(self, id_: str, name: str) -> bool:
-        """Move `name` to the image, and return True if the image did not already have it."""
+        """Move `name` to the image, and return True if the name is new to that image."""
         holder = self._holder(name)
         if holder == id_:
             return False

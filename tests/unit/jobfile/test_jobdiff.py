@@ -1,4 +1,4 @@
-"""Tests for listing the differences between two job specs by job file path."""
+"""Tests for diffing two job specs. Each change is identified by its path in the job file."""
 
 from __future__ import annotations
 

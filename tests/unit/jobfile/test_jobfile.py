@@ -84,7 +84,7 @@ def test_batch_and_cron_jobs_default_to_restart_on_failure(job_type: str) -> Non
         assert spec.cron == CronSpec("0 3 * * MON-FRI", "Europe/Berlin")
 
 
-def test_process_port_needs_no_target_and_adds_a_shutdown_delay() -> None:
+def test_process_port_needs_no_target_and_enables_a_default_shutdown_delay() -> None:
     spec = parse_toml((EXAMPLES / "hello.toml").read_bytes())
     group = spec.groups["web"]
     assert group.shutdown_delay_ms == 2_000

@@ -1,4 +1,4 @@
-"""Tests that the job files Cube writes are short and parse back to the same job."""
+"""Tests that job files written by Cube are short and parse back to the same job."""
 
 import importlib.resources
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""Tests for building single-task jobs from `cube run` arguments or book-format task JSON."""
+"""Tests for building single-task jobs from `cube run` arguments or from task JSON.
+
+The JSON uses the "book format" of *Build an Orchestrator in Go*.
+"""
 
 import json
 from typing import Any
@@ -136,7 +139,7 @@ def test_every_task_state_maps_to_a_book_state_number() -> None:
     assert (PENDING, SCHEDULED, RUNNING, COMPLETED, FAILED) == (0, 1, 2, 3, 4)
 
 
-def test_run_with_an_image_builds_a_docker_job() -> None:
+def test_run_command_with_an_image_builds_a_docker_job() -> None:
     spec = simple_job(
         image="docker.io/library/nginx:1.27",
         count=3,
@@ -156,7 +159,7 @@ def test_run_with_an_image_builds_a_docker_job() -> None:
     }
 
 
-def test_run_with_only_a_command_builds_a_process_job() -> None:
+def test_run_command_without_an_image_builds_a_process_job() -> None:
     spec = simple_job(command=["/usr/bin/python3.11", "x.py"], publish=["8080", "http"])
     group = spec.groups[GROUP]
     assert (spec.name, group.driver) == ("python3-11", DriverName.PROCESS)
@@ -165,7 +168,7 @@ def test_run_with_only_a_command_builds_a_process_job() -> None:
     assert simple_job(command=["..."]).name == "job"
 
 
-def test_run_resource_options_set_reservations_and_limits() -> None:
+def test_resource_options_of_run_command_set_reservations_and_limits() -> None:
     def resources(**given: str | None) -> tuple[int, int, int]:
         group = simple_job(command=["x"], resources=given).groups[GROUP]
         return (
@@ -193,7 +196,7 @@ def test_run_resource_options_set_reservations_and_limits() -> None:
         ({"image": "i", "count": -1}, "groups.main.count"),
     ],
 )
-def test_invalid_run_arguments_are_rejected_with_their_path(
+def test_invalid_arguments_to_run_command_are_reported_by_path(
     arguments: dict[str, Any], path: str
 ) -> None:
     with pytest.raises(BadConfig) as caught:

@@ -217,7 +217,7 @@ def test_new_leader_does_not_extend_a_drain_deadline() -> None:
 
 @pytest.mark.parametrize("off_ms", [0, 2 * HOUR_MS])
 def test_cluster_time_recovers_when_new_leader_has_a_stale_clock_offset(off_ms: int) -> None:
-    """The last offset that the new leader received is wrong, whether or not its clock is correct now."""
+    """The new leader last received a wrong clock offset. Its own clock may or may not be correct by now."""
 
     async def test(first: Leader) -> None:
         await asyncio.sleep(90)
@@ -261,7 +261,9 @@ def test_one_wrong_clock_out_of_three_does_not_shift_cluster_time(off_ms: int) -
 def test_new_leader_with_a_wrong_clock_keeps_cluster_time_correct(
     off_ms: int, is_told: bool
 ) -> None:
-    """The new leader either learned its offset from the previous leader, or has just started alone."""
+    """The new leader either learned its clock offset from the previous leader or has just started
+    up on its own.
+    """
 
     async def main() -> None:
         cluster, feed = await cluster_after_previous_leader()
@@ -290,7 +292,8 @@ def test_new_leader_with_a_wrong_clock_keeps_cluster_time_correct(
 def test_one_correct_clock_is_enough_to_restore_cluster_time_after_an_outage(off_ms: int) -> None:
     """The leader has just started with a wrong clock and hears from one of the two other nodes.
 
-    It must not report an offset to that node, which would use the offset if it became leader next.
+    The leader must not send that node a clock offset. If the node became the next leader, it would
+    use the wrong offset.
     """
 
     async def main() -> None:
@@ -313,7 +316,9 @@ def test_one_correct_clock_is_enough_to_restore_cluster_time_after_an_outage(off
 
 
 def test_leader_with_known_offset_ignores_a_single_slow_clock() -> None:
-    """The old leader dies after an idle hour. Its successor knows the time and hears one slow clock."""
+    """The old leader dies after an idle hour. The new leader knows the correct time and hears from
+    one node whose clock is slow.
+    """
 
     async def main() -> None:
         cluster, feed = await cluster_after_previous_leader()
@@ -336,8 +341,8 @@ def test_leader_with_known_offset_ignores_a_single_slow_clock() -> None:
 def test_unconfirmed_leader_time_is_discarded_after_the_clock_is_corrected() -> None:
     """A node with a wrong clock is briefly the leader, without hearing from any other node.
 
-    Its clock is corrected before it is re-elected, so entries of the new term must not carry the
-    earlier, wrong time.
+    The clock is corrected, and the node is then re-elected. Log entries in the new term must not
+    carry the earlier, wrong time.
     """
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""Tests for a cron job whose leader changes just as a run is due.
+"""Tests for cron jobs when the cluster's leader changes just as a run is due.
 
 The tests run real leader loops with an in-memory log and virtual time.
 """
@@ -122,7 +122,8 @@ def test_cron_run_starts_exactly_once_when_leader_changes_at_its_due_time(
     runs = run_virtual(main())
     started = [run.scheduled_at_ms for run in runs if run.run]
     minutes = [(at_ms - started[0]) // MINUTE_MS for at_ms in started]
-    # Each run starts once. Of the three due without a leader, only the latest starts.
+    # Each run starts once. Three runs fall due while there is no leader, and only the latest of
+    # them starts.
     assert minutes == [0, 1, 2, 3, 6, 7]
     assert [run.status.value for run in runs] == ["completed"] * 4 + ["missed"] + ["completed"] * 2
     missed = runs[4]

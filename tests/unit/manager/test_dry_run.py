@@ -81,7 +81,9 @@ def test_dry_run_reports_where_an_update_would_stall() -> None:
 
 
 def test_dry_run_reports_that_a_rollout_would_fail_and_roll_back() -> None:
-    """The reported effects omit the rollback, which would hide the task that does not fit."""
+    """The dry run leaves the rollback out of its reported effects. Including the rollback would
+    hide the task that does not fit.
+    """
     cluster = Cluster("a", "b")
     cluster.submit(web(3))
     cluster.roll()
@@ -93,7 +95,7 @@ def test_dry_run_reports_that_a_rollout_would_fail_and_roll_back() -> None:
     assert only_effect(plan(cluster, web(3, command=("two",)))).fails == ""
 
 
-def test_dry_run_of_start_first_keeps_old_task_when_new_one_does_not_fit() -> None:
+def test_dry_run_of_start_first_update_keeps_old_task_when_new_one_does_not_fit() -> None:
     cluster = Cluster("a")
     first = UpdatePolicy(order=UpdateOrder.START_FIRST)
     cluster.submit(web(1, update=first))
@@ -148,7 +150,7 @@ def test_dry_run_does_not_assume_a_failing_dependency_will_recover() -> None:
     assert effect.groups == {"g": GroupEffect(unplaced=1)}
 
 
-def test_dry_run_replaces_at_most_one_task_after_its_node_is_lost() -> None:
+def test_dry_run_replaces_a_singleton_task_after_its_node_is_lost() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(job("one", one(at_most_one=True)))
     cluster.settle()

@@ -18,7 +18,9 @@ from tests.support.waiting import until
 
 
 def test_leader_loop_import_failure_is_reported_until_the_library_loads() -> None:
-    """The failure stays visible while another node leads, or it would be hidden until an election."""
+    """The failure is still reported while another node is the leader. Otherwise it would stay
+    hidden until the next election.
+    """
 
     async def main() -> None:
         cluster = FakeLogCluster()

@@ -1,4 +1,4 @@
-"""Tests for the leader loop, which plans from the latest state only while its node leads."""
+"""Tests for the leader loop, which plans from the latest state and runs only on the leader."""
 
 from __future__ import annotations
 
@@ -73,7 +73,9 @@ def test_idle_leader_proposes_nothing() -> None:
 
 
 class NotReadyYet(FakeLog):
-    """A log that leads immediately and becomes ready a second later, without a notification."""
+    """A fake log that is the leader at once and becomes ready a second later, without notifying the
+    loop.
+    """
 
     def status(self) -> LogStatus:
         return msgspec.structs.replace(
@@ -216,7 +218,7 @@ def test_silent_node_is_marked_down_and_its_tasks_are_replaced() -> None:
     run_with_leader(test)
 
 
-def test_leader_reports_brake_and_marks_no_node_down_while_most_are_silent() -> None:
+def test_leader_warns_and_marks_no_node_down_while_most_nodes_are_unresponsive() -> None:
     async def test(leader: Leader) -> None:
         await leader.with_job(count=3, nodes=("n1", "n2", "n3"))
         for name in ("n2", "n3"):
@@ -224,7 +226,8 @@ def test_leader_reports_brake_and_marks_no_node_down_while_most_are_silent() -> 
         await until(lambda: leader.loop.brake is not None)
         assert leader.loop.brake is not None
         assert "2 of 3" in leader.loop.brake
-        # The brake is stored in the state, so followers and `why` can report it too.
+        # The state records that the leader has stopped marking nodes down, so followers and `cube
+        # why` can report it too.
         await until(lambda: "2 of 3" in (brake_warning(leader.feed.state.nodes) or ""))
         explanations = explain(leader.feed.state, leader.clock.now_ms(), "web")
         assert [item.reasons[0].code for item in explanations if "(n2, n3)" in item.summary] == [
@@ -271,8 +274,8 @@ def test_deposed_leader_grants_no_lease() -> None:
         await leader.with_job()
         await until(lambda: bool(leader.feed.state.tasks))
         assert await leader.loop.lease(ME) is not None
-        # The node is deposed and re-elected while the barrier is in flight, so it cannot know what
-        # the other leader decided in between.
+        # The node loses leadership and is re-elected while the barrier is in flight. It cannot know
+        # what the other leader decided in the meantime.
         barrier = leader.log.barrier
 
         async def late(timeout_ms: int) -> int:

@@ -1,4 +1,4 @@
-"""Tests for a node that is partitioned, declared down and then returns.
+"""Tests for a node that returns after being partitioned and declared down.
 
 Tasks that were replaced or are no longer wanted must be stopped, and the others must keep running.
 The tests use the real state machine, scheduler and worker in virtual time.
@@ -27,7 +27,10 @@ B = NodeId("id-b")
 
 
 class Cluster:
-    """A leader, node "a" with a real worker, and node "b" where every task starts at once."""
+    """A cluster with a leader and two nodes.
+
+    Node "a" has a real worker. On node "b", every task starts immediately.
+    """
 
     def __init__(self, world: World) -> None:
         self.world = world

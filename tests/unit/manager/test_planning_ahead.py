@@ -1,4 +1,4 @@
-"""Tests for the leader making its next plan while the previous one is being committed."""
+"""Tests for computing the next plan while the previous plan is being committed."""
 
 from __future__ import annotations
 
@@ -134,7 +134,9 @@ def test_next_plan_is_recomputed_when_the_preceding_plan_fails(
 def test_planning_ahead_is_disabled_when_preemption_is_enabled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Once applied, the previous plan would be counted twice and cause needless preemption."""
+    """After the previous plan is applied, its placements would be counted twice. That would cause
+    needless preemption.
+    """
 
     async def test(leader: Leader) -> None:
         ahead = PlanRecorder(monkeypatch)
@@ -164,7 +166,7 @@ def test_lease_is_granted_before_the_planning_backlog_is_finished(
 def test_full_job_scan_continues_without_pause_when_nothing_needs_placing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A new leader must not need ten ticks to scan ten batches of three jobs."""
+    """A new leader scans 30 jobs in ten batches. It must not wait for a tick between batches."""
     monkeypatch.setattr(agenda, "PLAN_COST_MAX", 3)
     plan, more = Scheduler.plan, list[bool]()
 

@@ -1,4 +1,4 @@
-"""Tests for the suggestions of `cube why`. Each suggestion is applied to check that it works."""
+"""Tests for the suggestions made by `cube why`. Each suggestion is applied to check that it works."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ ZONE = Constraint("node.labels.zone", Operator.EQ, "a")
 
 
 def suggestions_for(cluster: Cluster, name: str = "web") -> list[str]:
-    """Return the suggestions for a job, after checking that each one gets a task placed."""
+    """Return the suggestions for a job, after checking that each one allows a task to be placed."""
     state = cluster.state
     check(state, cluster.now_ms, name)
     assert cluster.state is state
@@ -40,7 +40,7 @@ def suggestions_for(cluster: Cluster, name: str = "web") -> list[str]:
     return list(explanations[0].suggestions)
 
 
-def test_why_suggests_how_to_make_an_unavailable_node_accept_tasks() -> None:
+def test_why_command_suggests_how_to_make_an_unavailable_node_accept_tasks() -> None:
     cluster = Cluster("n")
     cluster.submit(web(1))
     node = cluster.node("n")
@@ -99,7 +99,7 @@ NO_CAPACITY_CASES: list[tuple[GroupSpec, list[str]]] = [
 
 
 @pytest.mark.parametrize(("spec", "hints"), NO_CAPACITY_CASES)
-def test_why_suggests_smaller_resources_or_a_new_node_when_nothing_fits(
+def test_why_command_suggests_smaller_resources_or_a_new_node_when_nothing_fits(
     spec: GroupSpec, hints: list[str]
 ) -> None:
     cluster = Cluster("a", "b")
@@ -107,7 +107,7 @@ def test_why_suggests_smaller_resources_or_a_new_node_when_nothing_fits(
     assert suggestions_for(cluster) == hints
 
 
-def test_why_suggests_widening_dropping_or_satisfying_a_constraint() -> None:
+def test_why_command_suggests_widening_dropping_or_satisfying_a_constraint() -> None:
     cluster = Cluster()
     cluster.do(c.RegisterNode(facts("n", labels={"disk": "hdd"})))
     cluster.submit(web(1, placement=Placement(constraints=(DISK,))))
@@ -120,7 +120,7 @@ def test_why_suggests_widening_dropping_or_satisfying_a_constraint() -> None:
     ]
 
 
-def test_why_omits_fixes_that_need_more_than_one_change() -> None:
+def test_why_command_omits_fixes_that_need_more_than_one_change() -> None:
     """The only node fails two constraints, is cordoned and is too small."""
     cluster = Cluster("a")
     cluster.do(c.SetEligibility(cluster.node("a"), False))
@@ -132,7 +132,7 @@ def test_why_omits_fixes_that_need_more_than_one_change() -> None:
     ]
 
 
-def test_why_omits_a_suggestion_that_would_not_place_the_task() -> None:
+def test_why_command_omits_a_suggestion_that_would_not_place_the_task() -> None:
     """The cordoned node has enough capacity, but a higher-priority job would get it first."""
     cluster = Cluster("a")
     cluster.do(c.SetEligibility(cluster.node("a"), False))
@@ -142,7 +142,7 @@ def test_why_omits_a_suggestion_that_would_not_place_the_task() -> None:
     assert suggestions_for(cluster, "first")[0] == "cube node uncordon a"
 
 
-def test_why_suggests_raising_max_per_node() -> None:
+def test_why_command_suggests_raising_max_per_node() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(5, placement=Placement(max_per_node=1)))
     cluster.settle()
@@ -152,7 +152,7 @@ def test_why_suggests_raising_max_per_node() -> None:
     )
 
 
-def test_why_suggests_fixes_when_no_host_port_is_available() -> None:
+def test_why_command_suggests_fixes_when_no_host_port_is_available() -> None:
     cluster = Cluster("a")
     cluster.submit(job("first", one(ports={"http": PortSpec(host=80)})))
     cluster.settle()
@@ -168,7 +168,7 @@ def test_why_suggests_fixes_when_no_host_port_is_available() -> None:
     assert "widen [bind] port_range of n to 2-2" in suggestions_for(cluster, "any")
 
 
-def test_why_suggests_scaling_down_another_job_to_free_capacity() -> None:
+def test_why_command_suggests_scaling_down_another_job_to_free_capacity() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(job("low", one(count=8, resources=Resources(1000, 1, 0)), priority=10))
     cluster.settle()
@@ -178,7 +178,7 @@ def test_why_suggests_scaling_down_another_job_to_free_capacity() -> None:
     assert scaled == ["cube scale low/g=3 (now 8)"]
 
 
-def test_why_offers_suggestions_that_place_only_some_of_the_tasks() -> None:
+def test_why_command_offers_suggestions_that_place_only_some_of_the_tasks() -> None:
     cluster = Cluster("a", "b")
     for name in ("a", "b"):
         cluster.do(c.SetEligibility(cluster.node(name), False))
@@ -192,7 +192,7 @@ def test_why_offers_suggestions_that_place_only_some_of_the_tasks() -> None:
     ]
 
 
-def test_why_suggests_starting_a_stopped_dependency() -> None:
+def test_why_command_suggests_starting_a_stopped_dependency() -> None:
     cluster = Cluster("a")
     cluster.submit(job("db"))
     cluster.settle()
@@ -203,7 +203,7 @@ def test_why_suggests_starting_a_stopped_dependency() -> None:
     assert found.suggestions == ("cube start db",)
 
 
-def test_why_gives_suggestions_for_an_unplaced_cron_run() -> None:
+def test_why_command_gives_suggestions_for_an_unplaced_cron_run() -> None:
     cluster = Cluster("a")
     schedule = CronSpec("* * * * *")
     cluster.submit(job("nightly", one(), type=JobType.CRON, cron=schedule))
@@ -214,7 +214,7 @@ def test_why_gives_suggestions_for_an_unplaced_cron_run() -> None:
     assert [one.suggestions[:1] for one in found] == [(), ("cube node uncordon a",)]
 
 
-def test_why_suggests_adding_a_node_or_enabling_a_missing_driver() -> None:
+def test_why_command_suggests_adding_a_node_or_enabling_a_missing_driver() -> None:
     cluster = Cluster()
     cluster.submit(web(1))
     assert suggestions_for(cluster) == [ADD_NODE_HINT.format("0.1 cores and 64MiB of memory")]
@@ -225,7 +225,7 @@ def test_why_suggests_adding_a_node_or_enabling_a_missing_driver() -> None:
     )
 
 
-def test_why_suggests_allowing_a_docker_option_that_no_node_allows() -> None:
+def test_why_command_suggests_allowing_a_docker_option_that_no_node_allows() -> None:
     cluster = Cluster()
     allows = DriverInfo("docker", True, attributes={"allow": "bind"})
     cluster.do(c.RegisterNode(facts("n", drivers={"docker": allows})))
@@ -236,7 +236,7 @@ def test_why_suggests_allowing_a_docker_option_that_no_node_allows() -> None:
     )
 
 
-def test_why_suggests_allowing_a_user_that_no_node_allows() -> None:
+def test_why_command_suggests_allowing_a_user_that_no_node_allows() -> None:
     cluster = Cluster()
     allows = DriverInfo("process", True, attributes={"allow": "user:nobody"})
     cluster.do(c.RegisterNode(facts("n", drivers={"process": allows})))
@@ -248,7 +248,7 @@ def test_why_suggests_allowing_a_user_that_no_node_allows() -> None:
     )
 
 
-def test_why_does_not_suggest_a_new_node_for_a_node_name_constraint() -> None:
+def test_why_command_does_not_suggest_a_new_node_for_a_node_name_constraint() -> None:
     cluster = Cluster("n")
     only = Constraint("node.name", Operator.EQ, "m")
     cluster.submit(web(1, placement=Placement(constraints=(only,))))
@@ -256,7 +256,7 @@ def test_why_does_not_suggest_a_new_node_for_a_node_name_constraint() -> None:
     assert NodeId("dry-run-node") not in cluster.state.nodes
 
 
-def test_why_suggests_labels_when_a_tasks_node_no_longer_matches() -> None:
+def test_why_command_suggests_labels_when_a_tasks_node_no_longer_matches() -> None:
     cluster = Cluster("a", "b")
     cluster.do(c.SetLabels(cluster.node("a"), {"zone": "a"}))
     cluster.submit(web(1, placement=Placement(constraints=(ZONE,))))
@@ -269,7 +269,7 @@ def test_why_suggests_labels_when_a_tasks_node_no_longer_matches() -> None:
     assert "cube node label b zone=a" in hints
 
 
-def test_why_suggests_adding_a_renamed_nodes_new_name_to_the_constraint() -> None:
+def test_why_command_suggests_adding_a_renamed_nodes_new_name_to_the_constraint() -> None:
     cluster = Cluster("a", "b")
     named = Constraint("node.labels.name", Operator.EQ, "old")
     cluster.do(c.SetLabels(cluster.node("b"), {"name": "old"}))

@@ -341,7 +341,7 @@ def test_lagging_or_silent_learner_is_not_promoted() -> None:
         await asyncio.sleep(5)
         await world.kill("n3")
         await asyncio.sleep(2 * GRACE_MS / 1000)
-        assert world.voters == {"n1", "n2", "n3"}  # no learner is fit to replace n3
+        assert world.voters == {"n1", "n2", "n3"}  # no learner is eligible to replace n3
         world.members["n4"].beats = True
         await until(lambda: world.voters == {"n1", "n2", "n4"})
 

@@ -1,4 +1,4 @@
-"""Tests for which users and paths a node allows its tasks to use."""
+"""Tests for restricting the users and paths that tasks on a node may use."""
 
 from __future__ import annotations
 

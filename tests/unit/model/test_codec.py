@@ -21,7 +21,9 @@ COMMAND = c.Command(CommandId("k"), c.SubmitJob(job("web"), JobId("j"), 3), "me"
 
 
 def test_unknown_command_fields_are_ignored() -> None:
-    """A field that matters is not written until the feature level allows it (see model.levels)."""
+    """Ignoring them is safe, because a field that affects behaviour is written only once the
+    feature level allows it (see model.levels).
+    """
     tree: Any = msgspec.msgpack.decode(codec.encode_command(COMMAND)[1:])
     tree[1]["only_if_monday"] = False
     data = b"\x01" + msgspec.msgpack.encode([*tree, "more"])
@@ -53,7 +55,7 @@ def test_arbitrary_bytes_decode_to_a_command_or_raise_bad_packet(
 
 
 @given(st.integers(0, 10_000), st.integers(0, 255))
-def test_corrupted_command_decodes_or_raises_bad_packet(position: int, byte: int) -> None:
+def test_corrupted_command_either_decodes_or_raises_bad_packet(position: int, byte: int) -> None:
     data = bytearray(codec.encode_command(COMMAND))
     data[position % len(data)] = byte
     with contextlib.suppress(BadPacket):

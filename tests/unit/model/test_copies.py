@@ -44,7 +44,8 @@ def test_copy_manifest_cannot_name_files_outside_its_volume() -> None:
         ("data", "/data/file", "/elsewhere"),
         ("data", "/etc/file", "/data"),
         ("data", "/data", "/data"),
-        # If mounted as a directory, the volume would let a task swap in a symlink to a host path.
+        # If this volume were mounted as a directory, a task could replace the file with a symlink
+        # to a host path.
         ("data.cube-file", "/data/file", "/data"),
         ("data.cube-file", "/etc/file", ""),
     ],

@@ -1,4 +1,4 @@
-"""Tests that options no Docker Engine accepts are rejected when the job file is parsed."""
+"""Tests that the job file parser rejects options that every Docker Engine would reject."""
 
 from __future__ import annotations
 
@@ -35,6 +35,8 @@ def test_option_that_docker_accepts_passes_parsing(lines: str) -> None:
 
 
 def test_extra_hosts_are_normalised_to_the_docker_api_format() -> None:
-    """Users know the `host=address` form and IPv6 brackets from Docker's command line."""
+    """Users are used to the `host=address` form and to bracketed IPv6 addresses from Docker's
+    command line.
+    """
     found = group('docker.extra_hosts = ["a=10.0.0.1", "b=::1", "c:[::1]"]').docker.extra_hosts
     assert found == ("a:10.0.0.1", "b:::1", "c:::1")

@@ -1,4 +1,4 @@
-"""Tests for detecting when a run would replace a job that was submitted from elsewhere."""
+"""Tests for detecting when `cube run` would replace a job that was submitted from elsewhere."""
 
 from __future__ import annotations
 

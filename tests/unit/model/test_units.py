@@ -29,7 +29,7 @@ from cube.model.units import (
     [("0", 0), ("007", 7), ("9" * 18, 10**18 - 1), ("9" * 19, None), ("", None), ("-1", None),
      ("1_0", None), (" 1", None), ("²", None), ("٣", None)],
 )  # fmt: skip
-def test_whole_number_accepts_only_up_to_18_ascii_digits(text: str, number: int | None) -> None:
+def test_whole_number_parser_accepts_at_most_18_ascii_digits(text: str, number: int | None) -> None:
     assert whole_number(text) == number
 
 

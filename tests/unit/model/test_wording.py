@@ -1,4 +1,4 @@
-"""Tests for rewording messages stored in the state before they are displayed."""
+"""Tests for rewording stored messages before displaying them."""
 
 from __future__ import annotations
 

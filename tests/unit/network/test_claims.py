@@ -1,4 +1,4 @@
-"""Tests for DNS name and port conflicts, firewall rule order and slow host inspections."""
+"""Tests for DNS name conflicts, port conflicts, firewall rule order and slow host inspections."""
 
 from __future__ import annotations
 

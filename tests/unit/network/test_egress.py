@@ -6,7 +6,7 @@ from cube.model.network.addressing import Mesh, MeshKind
 from cube.network.core.egress import without_egress
 from tests.fakes.mesh_cluster import MeshCluster, mesh_facts
 
-# This is what network/adapters/linux reports for a host without wireguard-tools. Its tasks still
+# network/adapters/linux reports this for a host without wireguard-tools. Tasks on such a host still
 # get addresses.
 NO_WIREGUARD = Mesh(
     MeshKind.KERNEL, mtu=1420, reason="no way to other hosts: install wireguard-tools"

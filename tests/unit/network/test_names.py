@@ -28,8 +28,9 @@ HOST, OUTSIDE_HOST = "10.212.1.1", "192.0.2.7"
 class Names:
     """One node's resolver in a cluster with three jobs.
 
-    Job "shop" has the groups db (two tasks, alias Store), web and api (processes). Job "blog" has
-    db and web. Job "spy" shares no network with "shop".
+    Job "shop" has three groups: db, web and api. The db group has two tasks and the alias Store,
+    and the api group runs processes. Job "blog" has the groups db and web. Job "spy" shares no
+    network with "shop".
     """
 
     def __init__(self) -> None:
@@ -70,7 +71,11 @@ class Names:
         return read
 
     def ask(self, asker: str, name: str, kind: str = "A") -> list[str] | str:
-        """Return the sorted records, the name of the error code, or "upstream" if forwarded."""
+        """Resolve a name and return the sorted records.
+
+        Return the name of the error code if the query fails, or "upstream" if the query is
+        forwarded.
+        """
         query = dns.message.make_query(name, kind)
         if answer(query.to_wire(), asker, self.table) is Forward.UPSTREAM:
             return "upstream"
@@ -101,7 +106,7 @@ def test_qualified_dns_name_resolves_to_a_service_of_another_job(names: Names) -
         assert names.ask(names.blog, name) == [names.vip("shop", "db")], name
 
 
-def test_service_does_not_exist_for_tasks_without_a_common_network(names: Names) -> None:
+def test_service_name_does_not_resolve_for_tasks_without_a_common_network(names: Names) -> None:
     """Names without `.cube` are forwarded, because `shop` is also a public top-level domain."""
     for kind in ("A", "AAAA"):
         for name in ("db.shop", "tasks.db.shop", "9.db.shop", "_sql._tcp.db.shop"):
@@ -121,7 +126,7 @@ def test_host_process_resolves_only_fully_qualified_cluster_names(names: Names) 
             assert names.ask(client, name) == "upstream", (client, name)
 
 
-def test_tasks_and_slot_prefixes_resolve_to_task_addresses(names: Names) -> None:
+def test_dns_names_with_a_tasks_or_slot_prefix_resolve_to_task_addresses(names: Names) -> None:
     for suffix in ("db", "store", "db.shop", "db.shop.cube"):
         assert names.ask(names.web, f"tasks.{suffix}") == sorted(names.db), suffix
         assert names.ask(names.web, f"0.{suffix}") == [names.db[0]], suffix
@@ -156,7 +161,7 @@ def test_reverse_lookup_returns_the_task_or_service_name(names: Names) -> None:
 
 
 def test_existing_name_without_the_requested_record_type_gets_an_empty_answer(names: Names) -> None:
-    """After an NXDOMAIN for one record type, musl would ignore the record that does exist."""
+    """If one record type returned NXDOMAIN, musl would also ignore the records of the other type."""
     for kind in ("AAAA", "MX", "TXT", "HTTPS", "SRV", "PTR"):
         assert names.ask(names.web, "db", kind) == [], kind
         assert names.ask(names.web, "shop.cube", kind) == [], kind
@@ -164,7 +169,9 @@ def test_existing_name_without_the_requested_record_type_gets_an_empty_answer(na
     assert names.ask(names.web, "db", "ANY") == [names.vip("shop", "db")]
 
 
-def test_unknown_names_are_forwarded_upstream_unless_they_end_in_cube(names: Names) -> None:
+def test_unknown_names_are_forwarded_upstream_unless_they_are_in_the_cube_domain(
+    names: Names,
+) -> None:
     for name in ("example.com", "nas", "db.example.com", "tasks.com", "7.example", ".", "xcube"):
         assert names.ask(names.web, name) == "upstream", name
     for name in ("nope.cube", "db.cube", "db.nope.cube", "nope.shop.cube", "a.b.c.db.shop.cube"):

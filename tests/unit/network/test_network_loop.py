@@ -240,7 +240,7 @@ def test_loopback_port_is_skipped_if_in_use_and_reserved_if_free() -> None:
 def test_loopback_port_is_reserved_on_the_address_used_in_its_nft_rule(
     asked: str, held: str
 ) -> None:
-    """Release 0.2.0 accepted a stray bracket in the address, which makes nft reject every rule."""
+    """Release 0.2.0 accepted a stray bracket in the address. Such a bracket makes nft reject every rule."""
 
     async def main() -> None:
         machine = networked("a")
@@ -256,9 +256,10 @@ def test_loopback_port_is_reserved_on_the_address_used_in_its_nft_rule(
 
 @pytest.mark.parametrize("state", ["scheduled", "preparing", "starting", "running"])
 def test_old_task_on_a_host_port_does_not_mask_a_conflict_with_another_program(state: str) -> None:
-    """The old task remains during the rollout.
+    """The old task keeps running during the rollout.
 
-    It can share the port number if the other program listens only on loopback.
+    The task can use the same port number as the other program if that program listens only on
+    loopback.
     """
 
     async def main() -> None:

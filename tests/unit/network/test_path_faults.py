@@ -1,4 +1,4 @@
-"""Tests for turning missed network probes into a faulty node, a cause and a suggested fix."""
+"""Tests for diagnosing missed network probes: the faulty node, the cause and a suggested fix."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_node_that_is_not_ready_is_not_blamed_for_a_network_fault() -> None:
     assert path_faults(msgspec.structs.replace(state, nodes=nodes)) == []
 
 
-def test_status_and_why_suggest_a_firewalld_command_for_blocked_traffic() -> None:
+def test_status_and_why_commands_suggest_a_firewalld_fix_for_blocked_traffic() -> None:
     blocked = PathReport(True, (1, 2), Firewall.FIREWALLD, "cube")
     cluster = cluster_with(PathReport(False, (3,)), PathReport(False, (3,)), blocked)
     cluster.submit(job("shop", {"db": container()}))
@@ -84,7 +84,7 @@ def test_status_and_why_suggest_a_firewalld_command_for_blocked_traffic() -> Non
         assert "firewall-cmd --zone=trusted --add-interface=cube+" in text
 
 
-def test_why_names_a_task_that_started_before_its_node_had_a_network() -> None:
+def test_why_command_names_a_task_that_started_before_its_node_had_a_network() -> None:
     cluster = MeshCluster("n1", mesh_facts("n2", mesh=Mesh()))
     cluster.submit(job("shop", {"db": container()}))
     cluster.run("shop", "db", "n2")

@@ -107,7 +107,8 @@ def test_suspect_nodes_are_excluded_from_endpoints_unless_no_others_remain() -> 
     assert set(cluster.service("n3", "shop", "db").endpoints) == {here, there}
     assert cluster.service("n3", "shop", "db", "n2").endpoints == (here,)
     assert set(cluster.service("n3", "shop", "db", "n1", "n2").endpoints) == {here, there}
-    # A node that suspects all others may be partitioned itself, but can still reach its own tasks.
+    # A node that suspects all other nodes may itself be partitioned. It can still reach its own
+    # tasks.
     assert cluster.service("n1", "shop", "db", "n1", "n2", "n3").endpoints == (here,)
 
 
@@ -325,7 +326,7 @@ def test_node_keeps_its_local_network_plan_while_marked_down() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 5, 12, 13, 100, 240, 300])
-def test_uneven_load_balancer_shares_even_out_across_nodes(count: int) -> None:
+def test_rounding_of_load_balancer_shares_evens_out_across_nodes(count: int) -> None:
     names = [f"n{number}" for number in range(1, 11)]
     cluster = MeshCluster(*names)
     cluster.submit(job("shop", {"db": container()}))
@@ -363,7 +364,7 @@ def test_network_planner_reuses_its_plan_while_inputs_are_unchanged() -> None:
     cluster.submit(job("blog"))
     third = planner.plan(cluster.state)
     assert third is not None
-    # The name table reuses its records for identical service objects.
+    # The name table reuses its DNS records when a service is still the same object.
     service_ids = {id(service) for service in second.services}
     assert [one.group for one in third.services if id(one) in service_ids] == ["db", "web"]
 

@@ -22,8 +22,8 @@ def question(name: str) -> bytes:
 class Server:
     """A fake cube.network.core.dns_interface.NameServer.
 
-    If `refuses` is set, its port is in use by another program. Upstream servers in `silent` do not
-    answer.
+    If `refuses` is set, the server behaves as if another program were using its port. The upstream
+    servers listed in `silent` do not answer.
     """
 
     def __init__(self) -> None:

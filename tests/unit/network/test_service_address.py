@@ -1,4 +1,4 @@
-"""Tests for choosing the service address given to a task, and for explaining a missing one."""
+"""Tests for choosing the service address that a task receives, or explaining why there is none."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def resolve_service(machine: Machine, text: str, client: GroupSpec, own_job: str
 
 
 def cluster_without_mesh(*hosts: str) -> Machine:
-    """Return a cluster with a node on each host, each limited to its Docker Engine's networks."""
+    """Return a cluster with one node per host, where nodes can use only their Docker Engine's networks."""
     machine = Machine()
     machine.do(c.ChangeSettings(network=NetworkSettings(enabled=True, range=RANGES[0])))
     for number, host in enumerate(hosts):
@@ -120,7 +120,7 @@ def test_process_gets_service_variables_for_every_group_of_its_job() -> None:
     }
 
 
-def test_submit_warns_when_no_node_can_provide_a_service_address() -> None:
+def test_job_submission_warns_when_no_node_can_provide_a_service_address() -> None:
     client_group = msgspec.structs.replace(group(), env_services={"DB": "db.sql"})
     spec = job("shop", shop(web=client_group))
     [warning] = warnings(cluster_without_mesh("10.0.0.1").state, spec)

@@ -1,4 +1,4 @@
-"""Tests for which Raft messages are accepted from peers in each role."""
+"""Tests for accepting or rejecting Raft messages based on the sender's role."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ def test_permission_table_covers_every_raft_message_type() -> None:
 
 @pytest.mark.parametrize("roles", list(ACCEPTED))
 @pytest.mark.parametrize("kind", KINDS)
-def test_without_a_leader_raft_messages_are_accepted_by_sender_role(roles: int, kind: str) -> None:
+def test_sender_role_determines_accepted_raft_messages_when_there_is_no_leader(
+    roles: int, kind: str
+) -> None:
     assert accepts_message(kind, roles, heard_a_leader=False) == (kind in ACCEPTED[roles])
 
 

@@ -15,8 +15,8 @@ from cube.raft.storage.files import crc32c
 from cube.raft.storage.journal import FileJournal
 from cube.raft.storage.snapshots import SnapshotHeader, SnapshotStore
 
-# These files were written by the last build that used CRC-32. The segment holds three entries of
-# term 3, a vote and commit index 3. The snapshot is at index 7.
+# These files were written by the last version of Cube that used CRC-32. The segment contains three
+# entries from term 3, a vote and commit index 3. The snapshot is at index 7.
 OLD_SEGMENT = bytes.fromhex(
     "435542454c4f47325456a958010000000000000061fcd3801a68c1d10000000000000000c5be4d6b590a6ad861fcd380"
     "1a68c1d124000000000000003200000011000000a83b1d34030100000000000000000000000000000011000000e3478f"

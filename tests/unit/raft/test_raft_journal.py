@@ -144,7 +144,9 @@ def test_journal_disk_usage_stays_bounded_with_regular_trimming(tmp_path: Path) 
 
 
 def test_kill_during_segment_creation_preserves_existing_segments(tmp_path: Path) -> None:
-    """The Raft library rewrote its journal in place, and a kill left only 999 of 4,000 entries."""
+    """The Raft library used to rewrite its journal in place. Killing it during a rewrite left only
+    999 of 4,000 entries.
+    """
     before = commands(write(tmp_path, 20))
     half = tmp_path / "journal" / "0000000002.new"
     half.write_bytes(segment(tmp_path).read_bytes()[:100])
@@ -174,7 +176,7 @@ def test_deleted_segment_that_reappears_is_ignored(tmp_path: Path) -> None:
 
 
 def test_commit_index_is_clamped_to_the_last_entry_on_load(tmp_path: Path) -> None:
-    """With a commit index beyond the last entry, a leader would commit without a quorum."""
+    """If the commit index were beyond the last entry, a leader would commit entries without a quorum."""
     journal = write(tmp_path, 3)
     journal.setRaftCommitIndex(50)
     journal._destroy()
@@ -327,7 +329,7 @@ def test_journal_reports_a_disk_failure_and_resumes_when_the_disk_recovers(
     if call == "pwrite":
         assert not journal.retry()
         assert journal.fault
-        # After a restart at this point, the failed writes have left no trace.
+        # If the process restarts at this point, it finds no trace of the failed writes.
         monkeypatch.undo()
         killed = journal_at(tmp_path)
         assert (killed.last_index, killed.getCurrentTerm()) == (4, 0)

@@ -36,7 +36,10 @@ def _no_wait_for_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
 def make_raft_directory(
     path: Path, count: int = 6, *, snapshot: int = 0, committed: int = 5
 ) -> Path:
-    """Create the directory of one of three voters, with `count` entries and the given commit index."""
+    """Create a Raft directory for a member of a three-voter cluster.
+
+    The log has `count` entries and the given commit index.
+    """
     directory = path / "raft"
     directory.mkdir()
     write_member(directory / "member", MemberFile(ME, (ME,), joining=False))
@@ -93,7 +96,8 @@ def test_offline_read_omits_entries_covered_by_the_snapshot(tmp_path: Path) -> N
 
 @pytest.mark.parametrize(
     ("name", "at"),
-    # The journal offset lies in a batch that a later marker confirms as synced.
+    # The corrupted journal offset is in a batch that is known to be synced, because a later marker
+    # follows it.
     [("journal/0000000001.log", 90), ("snapshot", 30), ("member", 0)],
 )
 def test_offline_read_names_the_corrupt_file_and_changes_nothing(
@@ -173,10 +177,10 @@ class Killed(BaseException):
 
 
 class FaultInjector:
-    """A fault injector that kills the process or fails at the nth file-changing call.
+    """A fault injector that simulates a kill or an error at the nth call that modifies a file.
 
     The fault occurs either before or after the call takes effect. After a kill, every further call
-    raises.
+    raises an exception.
     """
 
     def __init__(self, step: int, *, is_kill: bool, is_after: bool) -> None:

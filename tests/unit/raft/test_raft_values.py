@@ -74,7 +74,7 @@ def test_raft_message_with_a_missing_or_null_field_is_rejected(message: dict[str
 def test_unknown_raft_message_fields_from_newer_releases_are_ignored(
     message: dict[str, object],
 ) -> None:
-    """Otherwise, upgrading one node would cost the cluster its quorum."""
+    """Otherwise, upgrading one node would make the cluster lose its quorum."""
     assert wire.decode(wire.encode({**message, "extra": 1})[4:]) == message
 
 

@@ -26,16 +26,16 @@ from tests.support.builders import group, job
 from tests.support.virtual_time import VirtualClock, run_virtual
 
 MINUTE_MS = 60_000
-# Limits on log entries (plans and reports) in the busiest minute, on one node. A group's tasks
-# share entries, so twenty crashing tasks need no more than one does.
-# Measured: 25 in the first minute (21 if the task exits at once), and 55 in ten minutes.
+# The maximum number of log entries (plans and reports) for one node in the busiest minute. A
+# group's tasks share entries, so twenty crashing tasks need no more entries than a single task. We
+# measured 25 entries in the first minute (21 if the task exits immediately) and 55 in ten minutes.
 ENTRIES_MAX = 30
 AGGRESSIVE_ENTRIES_MAX = 50  # measured: 43 with the most aggressive job file
 S = TaskState
 
 
 class LedWorld(World):
-    """A world whose leader plans whenever the state changes or a plan's timer expires."""
+    """A test world whose leader makes a plan whenever the state changes or a plan's timer expires."""
 
     entries_ms: list[int]  # times of the log entries since the job was submitted
 
@@ -115,7 +115,9 @@ def test_aggressive_restart_policy_cannot_exceed_the_log_entry_limit(
 
 
 def test_task_rejected_by_every_node_is_rescheduled_at_a_bounded_rate() -> None:
-    """Every node rejects the task immediately, as when another program holds its host port."""
+    """Every node rejects the task immediately. This happens, for example, when another program is
+    using the task's host port.
+    """
     cluster = Cluster(*(f"n{number:02}" for number in range(30)))
     cluster.submit(web(1))
     before, end_ms = cluster.state.index, cluster.now_ms + 10 * MINUTE_MS
@@ -140,7 +142,7 @@ def test_task_rejected_by_every_node_is_rescheduled_at_a_bounded_rate() -> None:
         ({"FAKE_OOM": "1"}, 137, True, "out of memory"),
     ],
 )
-def test_crash_cause_appears_in_the_task_record_history_and_explanation(
+def test_crash_cause_appears_in_task_record_and_history_and_in_the_explanation(
     env: dict[str, str], exit_code: int, oom_killed: bool, said: str
 ) -> None:
     async def scenario(world: LedWorld) -> None:

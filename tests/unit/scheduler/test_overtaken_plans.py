@@ -50,7 +50,7 @@ def test_planned_stop_is_dropped_if_its_cause_is_reverted_before_commit(
 
 
 def test_replaced_task_still_stops_after_the_drain_is_cancelled() -> None:
-    """The replacement is already running, so one of the two tasks must stop for the job to settle."""
+    """The replacement is already running, so one of the two tasks must stop for the job to converge."""
     cluster = Cluster("n1", "n2")
     start_first = UpdatePolicy(min_healthy_ms=0, order=UpdateOrder.START_FIRST)
     cluster.submit(job("web", {"g": group(update=start_first)}))

@@ -24,7 +24,7 @@ def limit_scanned_tasks(monkeypatch: pytest.MonkeyPatch, tasks: int) -> None:
 
 
 def machine_with_rollouts(jobs: int, count: int) -> Machine:
-    """Return a machine in which all tasks of every job are placed but not yet running."""
+    """Return a state machine in which all tasks of every job are placed but not yet running."""
     machine = Machine()
     for name in "ab":
         machine.do(c.RegisterNode(facts(name, capacity=Resources(1_000_000, 1 << 50, GIB))))
@@ -53,9 +53,9 @@ def test_rollout_with_starting_tasks_uses_the_fast_path_until_its_deadline() -> 
 def test_truncated_plan_is_continued_with_the_remaining_jobs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """There are ten jobs of five tasks, and each plan scans twenty tasks.
+    """There are ten jobs with five tasks each, and each plan scans twenty tasks.
 
-    The third plan finishes the round and wakes up at the earliest deadline of all jobs.
+    The third plan completes the scan. Its wake-up time is the earliest deadline of any job.
     """
     limit_scanned_tasks(monkeypatch, 20)
     machine = machine_with_rollouts(10, 5)
@@ -87,7 +87,7 @@ def test_many_small_jobs_are_placed_across_several_plans(monkeypatch: pytest.Mon
 def test_evaluating_a_new_constraint_counts_against_the_plan_budget(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """When two jobs have the same constraint, only the first one uses up the plan's budget."""
+    """If two jobs have the same constraint, only the first evaluation counts against the budget."""
     monkeypatch.setattr(agenda, "COMPARE_COST", agenda.PLAN_COST_MAX)
     machine = Machine("a")
     for number, name in enumerate(["a", "a", "b", "b"]):
@@ -106,7 +106,9 @@ def test_evaluating_a_new_constraint_counts_against_the_plan_budget(
 def test_task_failure_between_two_partial_plans_is_not_missed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A task fails after this round has already scanned its job, so its slot is empty again."""
+    """A task fails after its job has been scanned but before the full scan is complete. The task's
+    slot is then empty again.
+    """
     limit_scanned_tasks(monkeypatch, 20)
     machine = machine_with_rollouts(10, 5)
     scheduler = Scheduler()
@@ -125,7 +127,8 @@ def test_task_failure_between_two_partial_plans_is_not_missed(
 def test_pending_plan_reserves_its_capacity_and_ports(
     monkeypatch: pytest.MonkeyPatch, what: str
 ) -> None:
-    """Two jobs compete either for port 80 or for capacity that fits three of their four tasks.
+    """Two jobs compete for either port 80 or capacity. In the second case, only three of their four
+    tasks fit.
 
     The second plan is computed before the first is applied.
     """

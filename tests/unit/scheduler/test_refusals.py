@@ -1,7 +1,7 @@
 """Tests for rescheduling tasks that nodes refuse to start.
 
-Other nodes are tried first, then the group's reschedule policy applies. Transient errors are
-retried indefinitely.
+The scheduler first tries other nodes and then applies the group's reschedule policy. Transient
+errors are retried indefinitely.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ DAY_MS = 24 * 3_600_000
 
 
 def simulate(cluster: Cluster, name: str, reasons: dict[str, str], until_ms: int) -> list[str]:
-    """Run the scheduler for up to `until_ms` and return the names of the nodes that it tried.
+    """Run the scheduler until `until_ms` at most, and return the names of the nodes that it tried.
 
-    `reasons` maps a node's name to its reason for rejecting the task; other nodes run it. The
-    reported states mirror cube.worker.core.answers.
+    `reasons` maps a node's name to its reason for rejecting the task. All other nodes run the task.
+    The nodes report the same states as cube.worker.core.answers.
     """
     tried_nodes: list[str] = []
     end_ms = cluster.now_ms + until_ms

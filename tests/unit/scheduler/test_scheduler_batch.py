@@ -55,7 +55,7 @@ def test_completed_batch_job_keeps_its_tasks_and_is_not_rerun_on_resubmit() -> N
     assert cluster.plan() == Plan(None)
 
 
-def test_batch_job_fails_once_a_slot_is_exhausted_and_the_rest_have_finished() -> None:
+def test_batch_job_fails_once_a_slot_runs_out_of_attempts_and_the_others_finish() -> None:
     cluster = running()
     for _ in range(2):
         cluster.fail(cluster.live("work")[1], exit_code=3)

@@ -52,8 +52,8 @@ def times(spec: CronSpec, start: str, count: int) -> list[str]:
             ["2025-03-29T01:30", "2025-03-30T01:00", "2025-03-31T00:30"],
         ),
         ("*/20 * * * *", "2025-03-30T00:30", ["2025-03-30T00:40", "2025-03-30T01:00", "2025-03-30T01:20"]),
-        # Clocks go back from 3:00 to 2:00 (1:00 UTC). A fixed time runs once; hourly jobs run each
-        # hour.
+        # Clocks go back from 3:00 to 2:00 (1:00 UTC). A job with a fixed time runs once, and an
+        # hourly job still runs every hour.
         (
             "30 2 * * *",
             "2025-10-25T00:00",
@@ -88,7 +88,7 @@ def test_due_times_exclude_the_interval_start_and_include_now() -> None:
 @pytest.mark.parametrize(
     ("schedule", "days"), [("* * * * *", 5), ("*/7 0-5 * * *", 50), ("* * 1 * *", 100)]
 )
-def test_long_outage_caps_the_due_count_but_finds_the_latest_due_times(
+def test_due_count_is_capped_after_a_long_outage_but_latest_due_times_are_found(
     schedule: str, days: int
 ) -> None:
     spec, at = CronSpec(schedule, "Europe/Berlin"), utc_ms("2025-01-15T12:34")
@@ -197,7 +197,7 @@ def test_cron_run_honours_group_dependencies_qualified_with_the_job_name() -> No
 # Overlap
 
 
-def test_overlap_forbid_skips_due_runs_and_records_them_in_one_entry() -> None:
+def test_forbid_overlap_policy_skips_due_runs_and_records_them_in_one_entry() -> None:
     cluster = Crontab()
     cluster.submit(nightly(overlap=Overlap.FORBID))
     for _ in range(4):
@@ -214,7 +214,7 @@ def test_overlap_forbid_skips_due_runs_and_records_them_in_one_entry() -> None:
     assert cluster.told() == [(1, "completed", 1), (0, "skipped", 3), (2, "running", 1)]
 
 
-def test_overlap_allow_runs_cron_runs_concurrently_up_to_a_limit() -> None:
+def test_allow_overlap_policy_permits_concurrent_cron_runs_up_to_a_limit() -> None:
     cluster = Crontab()
     cluster.submit(nightly(overlap=Overlap.ALLOW))
     for _ in range(RUNS_ACTIVE_MAX + 2):
@@ -227,7 +227,7 @@ def test_overlap_allow_runs_cron_runs_concurrently_up_to_a_limit() -> None:
     assert cluster.told()[-1] == (RUNS_ACTIVE_MAX + 1, "running", 1)
 
 
-def test_overlap_replace_starts_new_tasks_only_after_the_old_run_has_stopped() -> None:
+def test_replace_overlap_policy_starts_new_tasks_only_after_the_old_run_stops() -> None:
     cluster = Crontab()
     cluster.submit(nightly(overlap=Overlap.REPLACE))
     cluster.after(MINUTE_MS)
@@ -266,7 +266,7 @@ def test_after_an_outage_only_the_latest_due_run_starts_and_others_are_missed() 
     assert cluster.plan().command is None
 
 
-def test_runs_due_while_a_cron_job_was_stopped_are_not_made_up() -> None:
+def test_runs_due_while_a_cron_job_was_stopped_are_not_started_later() -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     cluster.after(MINUTE_MS)
@@ -282,7 +282,7 @@ def test_runs_due_while_a_cron_job_was_stopped_are_not_made_up() -> None:
     assert (plan.command, plan.wake_at_ms) == (None, cluster.now_ms - 1 + MINUTE_MS)
 
 
-def test_new_schedule_applies_from_the_change_and_other_edits_keep_due_times() -> None:
+def test_schedule_change_resets_due_times_but_other_job_changes_keep_them() -> None:
     cluster = Crontab()
     cluster.submit(nightly("0 0 1 1 *"))
     cluster.now_ms += 90_000

@@ -1,4 +1,4 @@
-"""Tests for applying stale plans to cron jobs, and for state shared between their runs."""
+"""Tests for applying stale plans to cron jobs, and for state that a cron job's runs share."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def step_of(cluster: Crontab, **changes: Any) -> c.ApplyPlan:
     return c.ApplyPlan(cluster.term, "late", run_steps=(c.RunStep(**(values | changes)),))
 
 
-def test_cron_step_proposed_twice_is_applied_only_once() -> None:
+def test_plan_that_starts_a_cron_run_is_applied_only_once_if_proposed_twice() -> None:
     cluster = Crontab()
     cluster.submit(nightly(overlap=Overlap.ALLOW))
     cluster.now_ms += MINUTE_MS
@@ -60,7 +60,7 @@ def test_cron_step_proposed_twice_is_applied_only_once() -> None:
         {"scheduled_at_ms": START_MS * 2},
     ],
 )
-def test_stale_cron_step_changes_nothing(changes: dict[str, Any]) -> None:
+def test_stale_plan_to_start_a_cron_run_changes_nothing(changes: dict[str, Any]) -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     cluster.now_ms += MINUTE_MS
@@ -69,7 +69,7 @@ def test_stale_cron_step_changes_nothing(changes: dict[str, Any]) -> None:
     assert cluster.job is before
 
 
-def test_cron_step_for_a_stopped_or_deleted_job_changes_nothing() -> None:
+def test_plan_to_start_a_run_of_a_stopped_or_deleted_cron_job_changes_nothing() -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     cluster.now_ms += MINUTE_MS
@@ -85,7 +85,7 @@ def test_cron_step_for_a_stopped_or_deleted_job_changes_nothing() -> None:
     assert len(cluster.state.jobs) == 0
 
 
-def test_state_machine_skips_a_cron_step_that_would_overlap_an_active_run() -> None:
+def test_state_machine_skips_a_planned_cron_run_that_would_overlap_an_active_run() -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     cluster.now_ms += MINUTE_MS
@@ -95,7 +95,7 @@ def test_state_machine_skips_a_cron_step_that_would_overlap_an_active_run() -> N
     assert cluster.told() == [(1, "running", 1), (0, "skipped", 1)]
 
 
-def test_run_end_is_ignored_while_the_run_is_active_or_already_finished() -> None:
+def test_plan_to_end_a_cron_run_is_ignored_if_run_is_active_or_already_finished() -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     cluster.after(MINUTE_MS)
@@ -161,7 +161,7 @@ def test_dependencies_that_may_never_be_satisfied_produce_warnings() -> None:
     assert "job seed is stopped" in dependencies.warnings(cluster.state, spec)[2]
 
 
-def test_at_most_one_applies_across_runs_of_a_cron_job() -> None:
+def test_at_most_one_setting_applies_across_runs_of_a_cron_job() -> None:
     """If the old run's node is unreachable, the new run waits like any replacement task."""
     cluster = Crontab("a", "b")
     cluster.submit(
@@ -244,7 +244,9 @@ def test_placement_for_a_cron_job_rather_than_its_run_is_rejected() -> None:
 @pytest.mark.parametrize(
     "status", [s for s in RunStatus if s not in (RunStatus.COMPLETED, RunStatus.FAILED)]
 )
-def test_run_end_with_a_status_other_than_completed_or_failed_is_ignored(status: RunStatus) -> None:
+def test_plan_to_end_a_cron_run_is_ignored_unless_status_is_completed_or_failed(
+    status: RunStatus,
+) -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     cluster.do(c.TriggerJob("nightly"))

@@ -1,4 +1,4 @@
-"""Tests that a rollout's deadline applies to its new tasks and excludes expected waits."""
+"""Tests that a rollout's deadline applies to new tasks and excludes time spent in expected waits."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def cluster_during_update(**changes: Any) -> Cluster:
 
 
 def pass_ms(cluster: Cluster, ms: int) -> None:
-    """Advance the clock, planning every second as a cluster with other jobs would."""
+    """Advance the clock and make a plan every second, as would happen in a cluster with other jobs."""
     for _ in range(ms // 1_000):
         cluster.now_ms += 1_000
         cluster.plan()
@@ -165,7 +165,9 @@ DATA = (MountSpec(MountType.VOLUME, "/data", "data"),)
 def test_rollout_allows_for_the_stop_timeout_of_a_deleted_jobs_task(
     shared: dict[str, Any], is_update: bool
 ) -> None:
-    """The new task then gets its full deadline, although the old task's record is gone."""
+    """Once the old task has stopped, the new task gets its full deadline, even though the old
+    task's record has been removed.
+    """
     for ends in (True, False):
         cluster = Cluster("a")
         cluster.submit(web(1, stop_timeout_ms=60_000, update=UPDATE, **shared))

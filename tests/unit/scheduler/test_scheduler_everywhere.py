@@ -58,7 +58,7 @@ def status(cluster: Cluster) -> tuple[str, int, int]:
     return slots.status.value, groups["agent"].count, groups["collector"].count
 
 
-def test_per_node_and_counted_groups_adapt_as_nodes_join_and_fail() -> None:
+def test_per_node_and_fixed_count_groups_adapt_as_nodes_join_and_fail() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(stack())
     cluster.settle()
@@ -84,7 +84,7 @@ def test_per_node_and_counted_groups_adapt_as_nodes_join_and_fail() -> None:
     assert load(dump(cluster.state)) == cluster.state
 
 
-def test_drain_moves_counted_tasks_and_keeps_per_node_tasks_until_the_deadline() -> None:
+def test_drain_moves_fixed_count_tasks_and_keeps_per_node_tasks_until_the_deadline() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(stack())
     cluster.roll()
@@ -132,7 +132,7 @@ def test_per_node_group_cannot_be_scaled() -> None:
 
 
 @pytest.mark.parametrize("is_waiting", ["agent", "collector"])
-def test_per_node_and_counted_groups_can_depend_on_each_other(is_waiting: str) -> None:
+def test_per_node_and_fixed_count_groups_can_depend_on_each_other(is_waiting: str) -> None:
     cluster = Cluster("a", "b")
     needed = "agent" if is_waiting == "collector" else "collector"
     groups = {"agent": group(everywhere=True), "collector": group(count=2)}

@@ -28,14 +28,14 @@ def failure_counts(cluster: Cluster) -> dict[str, int]:
 
 
 def crash(cluster: Cluster, task: Task, attempts: int) -> None:
-    """Report that the task restarts in place and fails after `attempts` attempts."""
+    """Report that the task restarted in place and then failed after `attempts` attempts."""
     for attempt in range(2, attempts + 1):
         cluster.report(task.id, "pending", attempt, reason="exited", exit_code=1)
         cluster.report(task.id, "running", attempt)
     cluster.report(task.id, "failed", attempts, exit_code=1, reason="exited", released=True)
 
 
-def test_node_with_five_failures_in_five_minutes_is_avoided_until_they_expire() -> None:
+def test_node_with_five_failures_in_five_minutes_is_avoided_until_the_failures_expire() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(9, reschedule=SOON))
     cluster.settle()
@@ -105,7 +105,9 @@ def test_node_failure_counts_reset_only_when_the_container_changes() -> None:
 
 
 def test_reaping_keeps_failed_tasks_that_still_count_against_a_node() -> None:
-    """A single slot alternates between two nodes, and each failure must be kept until it expires."""
+    """A single slot alternates between two nodes. The record of each failure must be kept until the
+    failure expires.
+    """
     cluster = Cluster("a", "b")
     cluster.submit(web(1, reschedule=SOON))
     most = 0
@@ -125,7 +127,7 @@ def test_reaping_keeps_failed_tasks_that_still_count_against_a_node() -> None:
     assert len(cluster.state.tasks) <= ClusterSettings().finished_per_slot + 1
 
 
-def test_why_names_the_avoided_node_and_its_failure_count() -> None:
+def test_why_command_names_the_avoided_node_and_its_failure_count() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(2))
     cluster.settle()

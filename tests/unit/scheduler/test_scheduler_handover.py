@@ -1,4 +1,7 @@
-"""Tests that a new task waits until stopping tasks of any job release the data it writes to."""
+"""Tests for handing over writable data from a stopping task to a new task.
+
+The new task must wait for the stopping task, even if they belong to different jobs.
+"""
 
 from __future__ import annotations
 
@@ -335,7 +338,7 @@ def test_singleton_lease_still_applies_after_job_deletion_or_group_rename(
 def test_recreated_job_waits_for_its_published_port_to_be_released(
     type_: JobType, changes: dict[str, Any]
 ) -> None:
-    """This also applies to a task that is tied to one node, where it could start without the port."""
+    """A task that is tied to one node also waits, even though it could start there without the port."""
     ports = {"http": PortSpec(80, publish=80)}
     cluster = Cluster("a")
     cluster.submit(shop(type_=type_, ports=ports, **changes))

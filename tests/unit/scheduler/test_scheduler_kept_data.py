@@ -130,7 +130,7 @@ def migrations(cluster: Cluster) -> list[TaskState]:
     return [task.state for task in sorted(tasks, key=lambda task: task.fence)]
 
 
-def test_rollback_after_a_failed_migration_does_not_repeat_the_previous_one() -> None:
+def test_rollback_after_a_failed_migration_does_not_rerun_the_previous_migration() -> None:
     cluster = Cluster("a")
     deploy(cluster, "first")
     cluster.submit(release("broken"))
@@ -139,7 +139,7 @@ def test_rollback_after_a_failed_migration_does_not_repeat_the_previous_one() ->
     assert migrations(cluster) == [TaskState.COMPLETED, TaskState.FAILED]
 
 
-def test_rollback_past_a_successful_migration_waits_for_the_older_one_to_rerun() -> None:
+def test_rollback_after_a_successful_migration_waits_for_the_older_migration_to_rerun() -> None:
     cluster = Cluster("a")
     deploy(cluster, "first")
     deploy(cluster, "second")
@@ -168,7 +168,7 @@ def test_update_is_rolled_back_if_a_new_task_stays_unhealthy() -> None:
 
 
 @pytest.mark.parametrize("depends_on", [(), ("first",)])
-def test_groups_whose_volumes_a_later_group_combines_start_on_the_same_node(
+def test_groups_start_on_the_same_node_if_a_later_group_mounts_volumes_from_each(
     depends_on: tuple[str, ...],
 ) -> None:
     def mounting(*names: str, **changes: Any) -> GroupSpec:

@@ -26,7 +26,7 @@ LEADER = NodeId("id-n0")
 
 
 class World:
-    """A cluster led by n0, whose node statuses are updated from each liveness verdict."""
+    """A cluster led by n0 that applies the result of each liveness check to its node statuses."""
 
     def __init__(self, count: int) -> None:
         self.liveness = Liveness()
@@ -61,7 +61,7 @@ class World:
         return verdict
 
     def run(self, ms: int) -> None:
-        """Advance the clock, sending heartbeats every second and deciding every 250 ms."""
+        """Advance the clock, sending heartbeats every second and checking liveness every 250 ms."""
         for _ in range(ms // 250):
             self.now_ms += 250
             if self.now_ms % 1000 == 0:
@@ -124,7 +124,7 @@ def test_node_revived_by_a_task_report_is_not_marked_down_while_alive_in_gossip(
     assert world.status(1) is DOWN
 
 
-def test_gossip_suspicion_alone_makes_a_node_suspect_until_it_clears() -> None:
+def test_node_suspected_only_by_gossip_stays_suspect_until_the_suspicion_clears() -> None:
     world = World(3)
     world.run(5_000)
     world.gossip[NodeId("id-n1")] = GossipStatus.SUSPECT
@@ -219,7 +219,7 @@ def test_node_that_left_gossip_is_treated_like_a_dead_node() -> None:
         (10, 6, True),
     ],
 )
-def test_brake_stops_nodes_being_marked_down_when_more_than_half_fail(
+def test_mass_failure_brake_keeps_nodes_from_being_marked_down_when_over_half_fail(
     nodes: int, dead: int, braked: bool
 ) -> None:
     world = World(nodes)
@@ -238,7 +238,7 @@ def test_brake_stops_nodes_being_marked_down_when_more_than_half_fail(
         assert brake_warning(world.nodes) is None
 
 
-def test_brake_counts_nodes_that_went_down_recently() -> None:
+def test_mass_failure_brake_counts_nodes_that_went_down_recently() -> None:
     world = World(5)
     world.run(10_000)
     world.kill(1, 2)
@@ -252,7 +252,7 @@ def test_brake_counts_nodes_that_went_down_recently() -> None:
     assert world.liveness.decide(world.nodes, world.gossip, world.now_ms).brake is None
 
 
-def test_brake_is_released_when_enough_nodes_return() -> None:
+def test_mass_failure_brake_is_released_when_enough_nodes_return() -> None:
     world = World(5)
     world.run(10_000)
     world.kill(1, 2, 3)
@@ -265,7 +265,7 @@ def test_brake_is_released_when_enough_nodes_return() -> None:
     assert brake_warning(world.nodes) is None
 
 
-def test_new_leader_keeps_the_brake_on_until_nodes_return() -> None:
+def test_new_leader_keeps_the_mass_failure_brake_on_until_nodes_return() -> None:
     world = World(5)
     world.run(10_000)
     world.kill(1, 2, 3)
@@ -284,7 +284,7 @@ def test_new_leader_keeps_the_brake_on_until_nodes_return() -> None:
     assert [world.status(n) for n in range(5)] == [READY] * 5
 
 
-def test_node_sending_heartbeats_again_stops_counting_towards_the_brake() -> None:
+def test_node_that_resumes_heartbeats_stops_counting_towards_the_mass_failure_brake() -> None:
     world = World(5)
     world.run(10_000)
     world.kill(1, 2, 3)

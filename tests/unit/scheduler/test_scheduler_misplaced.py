@@ -233,7 +233,9 @@ def test_unsatisfiable_new_constraints_fail_the_rollout_without_stopping_tasks()
 
 
 def test_node_label_change_does_not_fail_an_unrelated_rollout() -> None:
-    """One group's task is stuck on an unsuitable node, which must not roll back another group's update."""
+    """A task in one group is stuck on an unsuitable node. This must not cause another group's
+    update to be rolled back.
+    """
     cluster = Cluster("a")
     label(cluster, "a", zone="east")
     stuck, free = group(placement=IN_ZONE), group()
@@ -246,7 +248,7 @@ def test_node_label_change_does_not_fail_an_unrelated_rollout() -> None:
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
 
 
-def test_misplaced_volume_batch_and_one_shot_tasks_are_not_moved() -> None:
+def test_misplaced_tasks_are_not_moved_if_batch_or_one_shot_or_using_a_volume() -> None:
     data = MountSpec(MountType.VOLUME, "/data", "data")
     cases: list[tuple[dict[str, Any], JobType, str]] = [
         ({"mounts": (data,)}, JobType.SERVICE, "volume data cannot move"),
@@ -338,7 +340,7 @@ def test_new_constraints_apply_immediately_even_right_after_a_move() -> None:
 
 
 def test_new_leader_detects_and_moves_misplaced_tasks() -> None:
-    """This includes tasks that an in-flight plan placed on the node after it changed."""
+    """This includes tasks that an in-flight plan placed on a node after the node became unsuitable."""
     cluster = zoned_cluster(40, "ab", resources=Resources(10, 1 << 20, 0))
     label(cluster, "a")
     cluster.change_leader()

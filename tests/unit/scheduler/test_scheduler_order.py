@@ -100,7 +100,7 @@ def test_round_robin_placement_continues_across_jobs() -> None:
     assert node_names == ["a", "b", "c", "a", "b", "c"]
 
 
-def test_binpack_uses_one_node_and_spread_uses_all() -> None:
+def test_binpack_policy_uses_one_node_and_spread_policy_uses_all_nodes() -> None:
     for policy, nodes in ((PlacementPolicy.BINPACK, 1), (PlacementPolicy.SPREAD, 3)):
         cluster = Cluster("a", "b", "c")
         cluster.submit(web(6, placement=Placement(policy=policy)))
@@ -160,7 +160,7 @@ def finished_task_ids(cluster: Cluster) -> list[str]:
     return [task.id for task in sorted(ended, key=lambda task: task.created_at_ms)]
 
 
-def test_changing_finished_per_slot_takes_effect_immediately() -> None:
+def test_changing_the_finished_per_slot_setting_takes_effect_immediately() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1))
     cluster.settle()

@@ -1,4 +1,8 @@
-"""Tests that a group sharing another group's network runs on the same nodes, slot by slot."""
+"""Tests for groups that share another group's network.
+
+Each task must run on the same node as its partner, which is the other group's task in the same
+slot.
+"""
 
 from __future__ import annotations
 
@@ -61,10 +65,11 @@ def test_task_follows_its_network_partner_to_another_node() -> None:
 
 
 def test_task_follows_its_network_partner_even_if_the_move_was_not_observed() -> None:
-    """A leader elected after the move finds both tasks running on different nodes."""
+    """A leader that is elected after the move finds the two tasks running on different nodes."""
     cluster = Cluster("a", "b")
     cluster.submit(job("j", groups()))
-    cluster.roll()  # Finish the rollout, because the scheduler checks settled jobs less closely.
+    # Finish the rollout first, because the scheduler checks converged jobs less thoroughly.
+    cluster.roll()
     [(node, _)] = node_pairs(cluster)
     old = cluster.live("j", "vpn")[0].id
     cluster.report(old, "completed", exit_code=0, released=True)
@@ -92,7 +97,7 @@ def test_volume_of_one_network_partner_pins_both_to_its_node() -> None:
     assert node_pairs(cluster) == [(node, node)]
 
 
-def test_task_stops_when_its_network_partner_is_scaled_away() -> None:
+def test_task_stops_when_its_network_partner_is_removed_by_scaling_down() -> None:
     cluster = Cluster("a")
     cluster.submit(job("j", groups(2)))
     cluster.settle()

@@ -1,6 +1,7 @@
 """Tests for allocating host ports.
 
-Each port is allocated once per host. Dynamic ports start at an offset derived from the plan's seed.
+Each port is allocated once per host. Dynamic ports start at an offset derived from the plan's
+random seed.
 """
 
 from __future__ import annotations
@@ -71,8 +72,10 @@ def test_first_dynamic_port_depends_on_the_plan_seed() -> None:
     assert book("same").give(wide, spec) == book("same").give(wide, spec)
 
 
-def test_port_that_a_job_requests_by_number_is_allocated_dynamically_last() -> None:
-    """This holds for every seed, so that the job that needs the port can still be placed."""
+def test_dynamic_allocation_uses_ports_requested_by_jobs_only_as_a_last_resort() -> None:
+    """This must be true for every random seed. Otherwise the job that needs the port could not be
+    placed.
+    """
     cluster = Cluster("a")
     cluster.submit(job("one", {"g": group(ports={"p": PortSpec(host=20001)})}))
     for number in range(20):
@@ -86,7 +89,7 @@ def test_port_that_a_job_requests_by_number_is_allocated_dynamically_last() -> N
 
 
 def test_published_port_is_never_allocated_dynamically() -> None:
-    """A node whose range holds only published ports reports that the range is exhausted."""
+    """If a node's port range contains only published ports, the range is reported as exhausted."""
     cluster = Cluster("a")
     cluster.submit(job("one", {"g": group(ports={"p": PortSpec(publish=20001)})}))
     ports = PortAllocator()

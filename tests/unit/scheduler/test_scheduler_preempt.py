@@ -55,7 +55,7 @@ def test_preemption_is_disabled_by_default() -> None:
     assert cluster.where("high") == {0: "a"}
 
 
-def test_preempted_task_stops_before_the_new_one_starts_and_is_explained() -> None:
+def test_preempted_task_stops_with_an_explanation_before_the_new_task_starts() -> None:
     cluster = preempting_cluster("a")
     cluster.submit(spec("low", 10, count=2, resources=HALF))
     cluster.settle()
@@ -100,7 +100,8 @@ def test_preemption_prefers_fewest_victims_then_lowest_priority() -> None:
     assert set(cluster.where("middle").values()) | set(cluster.where("also").values()) == {"b"}
     cluster.submit(spec("high", 90, resources=HALF))
     cluster.plan()
-    # One victim on b beats two on a, and priority 20 is preempted before 30.
+    # Preempting one task on b is better than preempting two on a. A task with priority 20 is
+    # preempted before a task with priority 30.
     assert victim_names(cluster) == {"also.g.0"}
 
 
@@ -137,7 +138,9 @@ def test_system_tasks_are_never_preempted() -> None:
 
 
 def test_freed_capacity_stays_reserved_until_all_victims_have_stopped() -> None:
-    """Victims stop one at a time, and each replacement would otherwise retake the freed capacity."""
+    """Preempted tasks stop one at a time. Without the reservation, each task's replacement would
+    take back the freed capacity.
+    """
     cluster = preempting_cluster("a")
     cluster.submit(spec("low", 10, count=4, away=4))
     cluster.settle()

@@ -62,7 +62,9 @@ def test_no_task_binds_the_published_port_with_kernel_mesh() -> None:
 
 
 @pytest.mark.parametrize("canaries", [0, 1])
-def test_update_stops_published_port_holder_first_despite_start_first(canaries: int) -> None:
+def test_task_with_the_published_port_is_stopped_first_even_in_start_first_update(
+    canaries: int,
+) -> None:
     cluster = one_host("a", "b")
     cluster.submit(publishing(2, order="start-first", canaries=canaries))
     cluster.settle()
@@ -139,7 +141,7 @@ def test_plan_cannot_assign_published_port_to_task_with_kernel_mesh() -> None:
     assert without_mesh.live("web")[0].ports == (TaskPort("http", 8080, 80, Protocol.TCP),)
 
 
-def test_submit_warns_about_limits_of_published_port_without_mesh() -> None:
+def test_job_submission_warns_about_published_port_limitations_without_a_mesh() -> None:
     here = one_host("a", "b")
     assert warnings(here.state, publishing(1)) == []
     assert warnings(here.state, publishing(2)) == [

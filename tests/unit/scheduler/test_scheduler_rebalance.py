@@ -1,4 +1,7 @@
-"""Tests for rebalancing, which moves a few tasks at a time, start-first, until it converges."""
+"""Tests for rebalancing, which moves a few tasks at a time until the cluster is balanced.
+
+Each move starts the new task before stopping the old task.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +48,7 @@ def spec(name: str, count: int, **changes: Any) -> JobSpec:
 
 
 def cluster_with_new_node(*specs: JobSpec) -> Cluster:
-    """Return a cluster that runs the jobs on nodes a and b, and that node c has just joined."""
+    """Return a cluster in which the jobs run on nodes a and b, and node c has just joined."""
     cluster = Cluster("a", "b")
     for each in specs:
         cluster.submit(each)
@@ -164,7 +167,9 @@ def test_rebalance_skips_moves_with_too_little_gain() -> None:
         {"placement": Placement(policy=PlacementPolicy.GREEDY)},
     ],
 )
-def test_rebalance_skips_batch_volume_fixed_port_and_packed_tasks(changes: dict[str, Any]) -> None:
+def test_rebalance_skips_batch_and_packed_tasks_and_tasks_with_volumes_or_fixed_ports(
+    changes: dict[str, Any],
+) -> None:
     cluster = cluster_with_new_node(spec("web", changes.pop("count", 6), **changes))
     assert all_moves(cluster.state, cluster.now_ms) == []
 
@@ -226,7 +231,8 @@ def test_rebalance_converges_without_moving_tasks_back_and_forth(
     cluster.do(c.StartRebalance())
     for _ in range(3):  # Repeat, because moved tasks become movable again after a while.
         run_until_stable(cluster)
-        cluster.now_ms += ROUND_MS  # A round waits this long for a group that has not converged.
+        # A rebalancing round waits this long for a group that has not converged.
+        cluster.now_ms += ROUND_MS
         run_until_stable(cluster)
         assert cluster.state.rebalance_since_ms == 0
         cluster.do(c.StartRebalance())

@@ -216,7 +216,7 @@ def test_update_is_applied_in_place_when_container_is_unaffected() -> None:
     assert cluster.plan() == Plan(None)
 
 
-def test_rollout_replaces_one_task_at_a_time_while_the_rest_serve() -> None:
+def test_rollout_replaces_one_task_at_a_time_while_the_others_keep_serving() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(3))
     cluster.settle()
@@ -410,7 +410,7 @@ def test_drain_deadline_stops_system_and_batch_tasks() -> None:
 # Dependencies
 
 
-def test_depends_on_delays_only_the_first_start() -> None:
+def test_dependency_delays_only_the_first_start() -> None:
     cluster = Cluster("a")
     cluster.submit(job("shop", {"db": group(), "web": group(count=2, depends_on=("db",))}))
     cluster.plan()
@@ -427,7 +427,7 @@ def test_depends_on_delays_only_the_first_start() -> None:
     assert sorted(cluster.live("shop", "web")) == [0, 1]
 
 
-def test_task_with_env_services_waits_until_the_service_has_an_address() -> None:
+def test_task_that_references_a_service_waits_until_the_service_has_an_address() -> None:
     cluster = Cluster("a")
     sql = {"sql": PortSpec(target=5432)}
     cluster.submit(job("web", one(env_services={"DB": "shop.db.sql"})))
@@ -440,7 +440,7 @@ def test_task_with_env_services_waits_until_the_service_has_an_address() -> None
     assert sorted(cluster.live("web")) == [0]
 
 
-def test_depends_on_batch_job_waits_for_its_completion() -> None:
+def test_task_that_depends_on_a_batch_job_waits_for_the_job_to_complete() -> None:
     cluster = Cluster("a")
     cluster.submit(job("web", one(depends_on=("seed/g",))))
     cluster.plan()
@@ -453,7 +453,7 @@ def test_depends_on_batch_job_waits_for_its_completion() -> None:
     assert sorted(cluster.live("web")) == [0]
 
 
-def test_depends_on_one_shot_group_waits_for_completion_and_rollout_succeeds() -> None:
+def test_task_waits_for_its_one_shot_dependency_to_complete_and_rollout_succeeds() -> None:
     once = RestartPolicy(policy=RestartCondition.ON_FAILURE)
     groups = {"migrate": group(one_shot=True, restart=once), "web": group(depends_on=("migrate",))}
     cluster = Cluster("a")
@@ -472,7 +472,7 @@ def test_depends_on_one_shot_group_waits_for_completion_and_rollout_succeeds() -
     assert found.deployment.status is DeploymentStatus.SUCCESSFUL
 
 
-def test_at_most_one_task_is_replaced_only_after_node_reports_its_exit() -> None:
+def test_singleton_task_is_replaced_only_after_its_node_reports_the_exit() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(1, at_most_one=True))
     cluster.settle()

@@ -50,7 +50,7 @@ def serving(cluster: Cluster, name: str) -> int:
 
 
 def assert_replaced_one_by_one(cluster: Cluster) -> None:
-    """Assert that three `front` tasks replace three `web` tasks with two always serving."""
+    """Assert that three `front` tasks replace three `web` tasks while two tasks keep serving."""
     least = 3
     for _ in range(200):
         plan = cluster.plan()
@@ -138,7 +138,7 @@ DATA = (MountSpec(MountType.VOLUME, "/data", "data"),)
 
 
 @pytest.mark.parametrize("changes", [{"mounts": DATA}, {"at_most_one": True}])
-def test_renamed_group_with_volume_or_at_most_one_never_overlaps_the_old_one(
+def test_renamed_singleton_or_group_with_a_volume_never_overlaps_the_old_group(
     changes: dict[str, Any],
 ) -> None:
     cluster = running("a", "b", web=checked_group(**changes))
@@ -239,7 +239,7 @@ def test_removed_group_frees_capacity_when_all_nodes_are_full() -> None:
     assert cluster.deployment("shop").status is DeploymentStatus.SUCCESSFUL
 
 
-def test_choice_of_node_to_free_among_equal_nodes_is_deterministic() -> None:
+def test_choice_between_equal_nodes_for_freeing_capacity_is_deterministic() -> None:
     """The iteration order of the state's maps differs between processes."""
     size = Resources(3000, 64 << 20)
     names = [f"n{number:02}" for number in range(20)]

@@ -28,7 +28,7 @@ def running_cluster(type_: JobType = JobType.SERVICE, **changes: Any) -> Cluster
 
 
 @pytest.mark.parametrize("type_", [JobType.SERVICE, JobType.BATCH])
-def test_failed_task_with_restart_never_stays_failed_and_is_explained(type_: JobType) -> None:
+def test_failed_task_is_not_restarted_when_restart_policy_is_never(type_: JobType) -> None:
     cluster = running_cluster(type_)
     cluster.fail(cluster.live("shop", "once")[0], exit_code=3)
     cluster.roll(24 * 3_600_000)
@@ -44,7 +44,7 @@ def test_failed_task_with_restart_never_stays_failed_and_is_explained(type_: Job
     assert len(cluster.live("shop", "once")) == 1, "somebody asked for it"
 
 
-def test_failed_task_with_restart_never_fails_the_first_rollout_immediately() -> None:
+def test_task_failure_fails_first_rollout_immediately_when_restart_policy_is_never() -> None:
     cluster = running_cluster(update=UpdatePolicy(min_healthy_ms=10_000))
     cluster.fail(cluster.live("shop", "once")[0], exit_code=3)
     cluster.plan()
@@ -53,7 +53,7 @@ def test_failed_task_with_restart_never_fails_the_first_rollout_immediately() ->
     assert deployment.message == "shop.once.0 failed: exited (exit code 3)"
 
 
-def test_task_with_restart_never_is_replaced_unless_it_exited_by_itself() -> None:
+def test_never_restart_policy_allows_replacing_a_task_that_did_not_exit_by_itself() -> None:
     """The cases are a lost node, failed health checks and a task that never started."""
     cluster = running_cluster()
     task = cluster.live("shop", "once")[0]

@@ -61,7 +61,7 @@ def steer(cluster: Cluster, action: DeploymentAction, version: int = 2) -> Any:
 # First deployment
 
 
-def test_first_deployment_succeeds_once_all_tasks_serve_for_min_healthy() -> None:
+def test_first_deployment_succeeds_once_all_tasks_have_served_for_min_healthy_time() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(update=STOP_FIRST))
     cluster.settle()
@@ -97,7 +97,7 @@ def test_batch_jobs_have_no_deployments() -> None:
 # Stop-first and start-first
 
 
-def test_stop_first_rollout_waits_for_min_healthy_between_steps() -> None:
+def test_stop_first_rollout_waits_for_min_healthy_time_between_replacements() -> None:
     cluster = three()
     cluster.submit(web(update=STOP_FIRST, command=("two",)))
     cluster.settle()
@@ -130,7 +130,7 @@ def test_start_first_rollout_keeps_full_count_with_at_most_one_extra_task() -> N
     assert sorted(cluster.where("web").values()) == ["a", "b", "c"], "spread as before"
 
 
-def test_start_first_keeps_old_task_until_new_one_serves_for_min_healthy() -> None:
+def test_start_first_rollout_keeps_old_task_until_new_one_serves_for_min_healthy_time() -> None:
     cluster = three(update=START_FIRST)
     cluster.submit(web(update=START_FIRST, command=("two",)))
     cluster.settle()
@@ -144,7 +144,7 @@ def test_start_first_keeps_old_task_until_new_one_serves_for_min_healthy() -> No
     assert cluster.state.tasks[old.id].desired_reason == "update"
 
 
-def test_fixed_port_and_at_most_one_tasks_are_always_replaced_stop_first() -> None:
+def test_fixed_port_and_singleton_tasks_are_always_stopped_before_being_replaced() -> None:
     cases: list[dict[str, Any]] = [
         {"ports": {"http": PortSpec(80, 80)}},
         {"at_most_one": True, "count": 1},
@@ -313,7 +313,7 @@ def test_failing_canary_rolls_the_version_back() -> None:
     assert len(serving(cluster, 3)) == 3
 
 
-def test_explain_reports_unpromoted_canaries_and_paused_rollout() -> None:
+def test_explanation_reports_unpromoted_canaries_and_a_paused_rollout() -> None:
     update = UpdatePolicy(canaries=1)
     cluster = three(update=update)
     cluster.submit(web(update=update, command=("two",)))

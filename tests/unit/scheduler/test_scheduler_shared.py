@@ -1,4 +1,4 @@
-"""Tests for shared volumes, which keep the tasks of all groups that mount them on one node."""
+"""Tests for shared volumes. All tasks that mount a shared volume must run on the same node."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def test_each_slot_has_its_own_volume_unless_marked_shared() -> None:
     assert len(set().union(*nodes_of(cluster).values())) == 3
 
 
-def test_volumes_on_different_nodes_are_reported_and_not_merged_when_shared() -> None:
+def test_sharing_volumes_that_are_on_different_nodes_is_reported_as_a_conflict() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(reader_writer_job(UNSHARED))
     cluster.settle()
@@ -67,7 +67,7 @@ def test_volumes_on_different_nodes_are_reported_and_not_merged_when_shared() ->
     assert violations(cluster.state) == []
 
 
-def test_explain_reports_tasks_waiting_for_first_user_of_shared_volume() -> None:
+def test_explanation_reports_tasks_waiting_for_the_first_user_of_a_shared_volume() -> None:
     cluster = Cluster("a")
     cluster.submit(reader_writer_job(memory_mib=1 << 20))
     cluster.settle()

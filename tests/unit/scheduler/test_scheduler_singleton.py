@@ -78,7 +78,8 @@ def test_wall_clock_jump_does_not_expire_the_lease_of_a_lost_task() -> None:
     cluster.silent_ms = {lost.node_id: 1_000}
     cluster.now_ms += 3_600_000
     assert cluster.plan().command is None
-    cluster.silent_ms = {}  # A node with no recorded silence counts as just heard from.
+    # If no silence is recorded for a node, the leader assumes that it has just heard from the node.
+    cluster.silent_ms = {}
     assert cluster.plan().command is None
 
 
@@ -109,8 +110,8 @@ def test_leased_slot_waits_for_report_instead_of_timeout_when_node_returns() -> 
     assert [task.id for task in cluster.live("web").values()] == [lost.id]
 
 
-def test_at_most_one_slot_waits_indefinitely_for_old_task_without_lease() -> None:
-    """The task was placed before its group became at_most_one, so its node will not stop it."""
+def test_singleton_slot_waits_indefinitely_for_an_old_task_that_has_no_lease() -> None:
+    """The task was placed before at_most_one was enabled for its group, so its node will not stop it."""
     cluster = ClusterWithLiveness("a", "b")
     cluster.submit(web(1))
     cluster.settle()
@@ -153,7 +154,7 @@ def test_lost_leased_task_does_not_block_other_slots() -> None:
     assert set(cluster.live("web")) == set(range(6))
 
 
-def test_explain_names_the_lost_task_and_the_remaining_wait() -> None:
+def test_explanation_names_the_lost_task_and_the_remaining_wait() -> None:
     cluster = ClusterWithLiveness("a", "b")
     lost = cluster.lose(at_most_one=True, stop_timeout_ms=5_000)
     cluster.now_ms += 7_000
@@ -166,7 +167,7 @@ def test_explain_names_the_lost_task_and_the_remaining_wait() -> None:
     assert (reason.code, reason.have) == ("on_partition", "30s")
 
 
-def test_explain_warns_that_docker_tasks_can_outlive_their_agent() -> None:
+def test_explanation_warns_that_docker_tasks_can_outlive_their_agent() -> None:
     cluster = ClusterWithLiveness()
     for name in ("a", "b"):
         cluster.do(c.RegisterNode(facts(name)))

@@ -1,4 +1,4 @@
-"""Tests for placing a slot's tasks on the node with its volumes, or explaining the wait."""
+"""Tests for placing a slot's tasks on the node that has its volumes, and for explaining any wait."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_task_waits_while_the_node_with_its_volume_is_down() -> None:
     assert cluster.where("web") == {0: volume_node}
 
 
-def test_slots_share_free_capacity_of_their_volume_node_and_the_rest_wait() -> None:
+def test_slots_that_fit_on_their_volumes_node_are_placed_and_the_rest_wait() -> None:
     cluster = Cluster("a")
     cluster.submit(shop(3, resources=Resources(1000, 1, 0)))
     cluster.settle()
@@ -111,7 +111,7 @@ def test_slots_share_free_capacity_of_their_volume_node_and_the_rest_wait() -> N
     assert "its volume data is on a; not enough CPU on 1 of 1 nodes" in explanation_text(cluster)
 
 
-def test_explain_reports_that_the_volume_node_is_cordoned() -> None:
+def test_explanation_reports_that_the_node_with_the_volume_is_cordoned() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(shop())
     cluster.settle()

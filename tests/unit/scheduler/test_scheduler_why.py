@@ -156,7 +156,7 @@ def test_each_placement_filter_rejects_the_node_and_explains_why(
     ]
 
 
-def test_why_lists_every_reason_for_every_node() -> None:
+def test_why_command_lists_every_reason_for_every_node() -> None:
     cluster = Cluster("a", "b")
     cluster.do(c.SetEligibility(cluster.node("a"), False))
     cluster.submit(web(1, resources=Resources(5000, 9 * GIB, 0)))
@@ -167,7 +167,7 @@ def test_why_lists_every_reason_for_every_node() -> None:
     ]
 
 
-def test_why_reports_max_per_node_for_partly_placed_group() -> None:
+def test_why_command_reports_max_per_node_for_partly_placed_group() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(3, placement=Placement(max_per_node=1)))
     cluster.settle()
@@ -176,7 +176,7 @@ def test_why_reports_max_per_node_for_partly_placed_group() -> None:
     assert {reason.code for node in found.nodes for reason in node.reasons} == {"max_per_node"}
 
 
-def test_why_is_empty_once_the_job_has_converged() -> None:
+def test_why_command_reports_nothing_once_the_job_has_converged() -> None:
     cluster = Cluster("a")
     cluster.submit(web(2))
     assert only_explanation(cluster).kind == "waiting"  # no plan was made yet
@@ -187,14 +187,14 @@ def test_why_is_empty_once_the_job_has_converged() -> None:
     assert why(cluster, "nothing") == []
 
 
-def test_why_reports_a_cluster_without_nodes() -> None:
+def test_why_command_reports_a_cluster_without_nodes() -> None:
     cluster = Cluster()
     cluster.submit(web(1))
     assert cluster.plan().command is None
     assert only_explanation(cluster).summary == "1 task cannot be placed: there are no nodes"
 
 
-def test_why_reports_exit_code_and_backoff_of_failing_task() -> None:
+def test_why_command_reports_exit_code_and_backoff_of_failing_task() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1, reschedule=ReschedulePolicy(delay_ms=8000)))
     cluster.settle()
@@ -208,7 +208,7 @@ def test_why_reports_exit_code_and_backoff_of_failing_task() -> None:
     assert found.suggestions == ("cube logs web.g.0",)
 
 
-def test_why_reports_task_that_exhausted_its_reschedule_attempts() -> None:
+def test_why_command_reports_task_that_exhausted_its_reschedule_attempts() -> None:
     cluster = Cluster("a")
     cluster.submit(job("work", one(reschedule=ReschedulePolicy(attempts=1)), type=JobType.BATCH))
     cluster.settle()
@@ -221,7 +221,7 @@ def test_why_reports_task_that_exhausted_its_reschedule_attempts() -> None:
     assert found.summary.startswith("gave up on 1 task: ")
 
 
-def test_why_reports_task_restarting_in_place() -> None:
+def test_why_command_reports_task_restarting_in_place() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1))
     cluster.settle()
@@ -234,7 +234,7 @@ def test_why_reports_task_restarting_in_place() -> None:
     assert cluster.state.tasks[task.id].state is TaskState.PENDING
 
 
-def test_why_reports_running_task_with_recent_failures_as_flapping() -> None:
+def test_why_command_reports_running_task_with_recent_failures_as_flapping() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(2))
     cluster.settle()
@@ -261,7 +261,7 @@ def test_why_reports_running_task_with_recent_failures_as_flapping() -> None:
     assert why(cluster) == []
 
 
-def test_why_reports_repeatedly_rescheduled_slot_as_flapping() -> None:
+def test_why_command_reports_repeatedly_rescheduled_slot_as_flapping() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(1))
     for _ in range(3):
@@ -292,7 +292,7 @@ def test_earlier_rejections_do_not_make_a_running_task_count_as_flapping() -> No
     assert why(cluster) == []
 
 
-def test_why_reports_pending_and_failing_health_checks() -> None:
+def test_why_command_reports_pending_and_failing_health_checks() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1, checks=(CheckSpec("up", CheckType.EXEC, command=("true",)),)))
     cluster.plan()
@@ -303,7 +303,7 @@ def test_why_reports_pending_and_failing_health_checks() -> None:
     assert only_explanation(cluster).kind == "failing"
 
 
-def test_why_reports_the_dependency_a_task_waits_for() -> None:
+def test_why_command_reports_the_dependency_a_task_waits_for() -> None:
     cluster = Cluster("a")
     cluster.submit(job("web", one(depends_on=("db/g",))))
     found = only_explanation(cluster)
@@ -313,7 +313,7 @@ def test_why_reports_the_dependency_a_task_waits_for() -> None:
     assert "db/g: 0 of 2 healthy" in only_explanation(cluster).summary
 
 
-def test_why_reports_the_reason_a_node_rejected_the_task() -> None:
+def test_why_command_reports_the_reason_a_node_rejected_the_task() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1))
     cluster.plan()
@@ -327,7 +327,7 @@ def test_why_reports_the_reason_a_node_rejected_the_task() -> None:
     assert [reason.code for reason in found.nodes[0].reasons] == ["rejected_here"]
 
 
-def test_why_suggests_checking_the_registry_when_image_pull_fails() -> None:
+def test_why_command_suggests_checking_the_registry_when_image_pull_fails() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1, driver=DriverName.DOCKER, image="registry.example.com/shop:2"))
     cluster.plan()
@@ -344,7 +344,7 @@ def test_why_suggests_checking_the_registry_when_image_pull_fails() -> None:
     )
 
 
-def test_why_suggests_agent_setting_when_no_node_allows_the_user() -> None:
+def test_why_command_suggests_agent_setting_when_no_node_allows_the_user() -> None:
     cluster = Cluster()
     allow = DriverInfo("process", healthy=True, attributes={ALLOW: ""})
     node = facts("a")
@@ -356,7 +356,7 @@ def test_why_suggests_agent_setting_when_no_node_allows_the_user() -> None:
     )
 
 
-def test_why_suggests_freeing_or_changing_a_port_that_is_in_use() -> None:
+def test_why_command_suggests_freeing_or_changing_a_port_that_is_in_use() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1))
     cluster.plan()
@@ -371,7 +371,7 @@ def test_why_suggests_freeing_or_changing_a_port_that_is_in_use() -> None:
     )
 
 
-def test_why_reports_batch_task_stopped_on_request_as_stopped() -> None:
+def test_why_command_reports_batch_task_stopped_on_request_as_stopped() -> None:
     cluster = Cluster("a")
     cluster.submit(job("work", one(), type=JobType.BATCH))
     cluster.settle()
@@ -381,7 +381,7 @@ def test_why_reports_batch_task_stopped_on_request_as_stopped() -> None:
     assert (found.kind, found.summary) == ("stopped", "1 task stopped on request")
 
 
-def test_why_reports_rolled_back_version_until_the_next_deployment() -> None:
+def test_why_command_reports_rolled_back_version_until_the_next_deployment() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(2))
     cluster.roll()
@@ -397,9 +397,9 @@ def test_why_reports_rolled_back_version_until_the_next_deployment() -> None:
     assert why(cluster) == []
 
 
-def test_why_does_not_report_lease_expiry_as_a_failure() -> None:
-    """The node stopped the task because it had no leader. That is not a crash loop, and no reason
-    to avoid the node.
+def test_why_command_does_not_report_lease_expiry_as_a_failure() -> None:
+    """The node stopped the task because the node could not reach a leader. This is not a crash
+    loop, and it is not a reason to avoid the node.
     """
     cluster = Cluster("a")
     cluster.submit(web(1))
@@ -412,7 +412,7 @@ def test_why_does_not_report_lease_expiry_as_a_failure() -> None:
     assert why(cluster) == []
 
 
-def test_why_reports_failure_of_old_version_while_rollout_is_paused() -> None:
+def test_why_command_reports_failure_of_old_version_while_rollout_is_paused() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(1))
     cluster.roll()
@@ -428,7 +428,7 @@ def test_why_reports_failure_of_old_version_while_rollout_is_paused() -> None:
         assert len(found) == 1 and "exit code 7" in found[0].summary, (phase, why(cluster))
 
 
-def test_why_reports_pending_update_and_stopped_job() -> None:
+def test_why_command_reports_pending_update_and_stopped_job() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(2))
     cluster.settle()
@@ -441,7 +441,7 @@ def test_why_reports_pending_update_and_stopped_job() -> None:
     assert only_explanation(cluster).kind == "stopped"
 
 
-def test_importing_scheduler_and_explain_does_not_import_numpy() -> None:
+def test_importing_the_scheduler_and_explain_modules_does_not_import_numpy() -> None:
     script = (
         "import sys, cube.scheduler.plan, cube.scheduler.why.explain, cube.scheduler.liveness;"
         "cube.scheduler.plan.Scheduler(); sys.exit('numpy' in sys.modules)"
@@ -451,7 +451,7 @@ def test_importing_scheduler_and_explain_does_not_import_numpy() -> None:
     assert result.returncode == 0
 
 
-def test_why_reports_both_node_id_and_node_name() -> None:
+def test_why_command_reports_both_node_id_and_node_name() -> None:
     cluster = Cluster("a")
     node: Node = cluster.state.nodes[cluster.node("a")]
     cluster.submit(web(1, resources=Resources(9000, 1, 0)))
@@ -461,7 +461,7 @@ def test_why_reports_both_node_id_and_node_name() -> None:
     ) == (node.id, "a")
 
 
-def test_why_reports_failing_image_healthcheck_and_how_to_disable_it() -> None:
+def test_why_command_reports_failing_image_healthcheck_and_how_to_disable_it() -> None:
     world = World()
     [task] = world.running(job_spec(web={}))
     message = "check HEALTHCHECK: curl localhost → exit code 7"

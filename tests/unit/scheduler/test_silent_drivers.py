@@ -35,6 +35,6 @@ def test_unresponsive_engine_is_reported_only_on_nodes_with_tasks() -> None:
     ]
     [found] = explain_silent(cluster.state, job)
     assert found.summary == f"1 task on a may not be running: {WHY}"
-    # An engine that is merely short of disk does respond.
+    # An engine that is only low on disk space still responds.
     set_driver(cluster, DriverInfo("docker", False, "disk full", {DISK_FACT: DISK_SHORT}))
     assert silent_drivers(cluster.state) == []

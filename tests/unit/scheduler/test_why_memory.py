@@ -1,4 +1,4 @@
-"""Tests for how `why`, `ps` and `status` report OOM kills inside tasks that keep running."""
+"""Tests for how `cube why`, `cube ps` and `cube status` report OOM kills in running tasks."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ def network_summaries(cluster: MeshCluster, name: str = "shop") -> list[str]:
     return [explanation.summary for explanation in found if explanation.kind == "network"]
 
 
-def test_why_names_the_node_where_another_program_uses_the_port() -> None:
+def test_why_command_names_the_node_where_another_program_uses_the_port() -> None:
     taken = (port_key(8080, Protocol.TCP),)
     mesh = msgspec.structs.replace(mesh_facts("n2").mesh, ports_taken=taken, port_users=("nginx",))
     cluster = MeshCluster("n1", mesh_facts("n2", mesh=mesh))
@@ -38,7 +38,7 @@ def test_why_names_the_node_where_another_program_uses_the_port() -> None:
     ]
 
 
-def test_why_reports_job_referring_to_another_without_a_common_network() -> None:
+def test_why_command_reports_a_reference_to_a_job_that_shares_no_network() -> None:
     cluster = MeshCluster("n1")
     cluster.submit(job("shop", {"db": container(aliases=("database",))}))
     env = {"URL": "postgres://u:p@database.shop:5432/app", "SITE": "https://www.shop.example.com"}
@@ -54,7 +54,7 @@ def test_why_reports_job_referring_to_another_without_a_common_network() -> None
     assert network_summaries(cluster, "blog") == []
 
 
-def test_why_reports_task_on_a_node_outside_the_mesh() -> None:
+def test_why_command_reports_task_on_a_node_outside_the_mesh() -> None:
     none = Mesh(MeshKind.ENGINE, reason="install nftables")
     cluster = MeshCluster("n1", mesh_facts("n2", mesh=none))
     cluster.submit(job("shop", {"db": container(), "web": container()}))

@@ -33,7 +33,7 @@ SEAL = b"sealed "
 
 
 class Cluster(Machine):
-    """A single state shared by successive leaders. A leader dies after `dies_in` more proposals."""
+    """A cluster state shared by successive leaders. The current leader dies after `dies_in` proposals."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -102,13 +102,13 @@ async def test_next_leader_finishes_certificate_order_after_crash_at_any_step(di
     assert cluster.stage() is CertificateStage.VALID
     certificate = cluster.kept(f"cert/{SHOP}")
     assert certificate is not None and certificate.startswith(b"key")
-    # If the leader dies after the CA creates the order but before it is stored, a second order is
-    # needed.
+    # If the leader dies after the CA creates the order but before the order is stored, a second
+    # order is needed.
     assert len(cluster.authority.orders) == (2 if dies_in == 3 else 1)
     assert len(cluster.authority.accounts) == 1
 
 
-async def test_name_pointing_elsewhere_is_reported_without_placing_an_order(
+async def test_domain_that_points_elsewhere_is_reported_and_no_certificate_is_ordered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(certificate_loop, "PROBE_TIMEOUT_S", 0)
@@ -131,7 +131,7 @@ async def test_name_pointing_elsewhere_is_reported_without_placing_an_order(
     assert cluster.stage() is CertificateStage.VALID
 
 
-async def test_order_is_reused_when_name_temporarily_points_elsewhere(
+async def test_certificate_order_is_reused_when_domain_temporarily_points_elsewhere(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(certificate_loop, "CHALLENGE_TIMEOUT_S", 0)

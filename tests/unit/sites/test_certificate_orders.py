@@ -82,7 +82,8 @@ def valid(name: str, from_ms: int = NOW, days: int = 90) -> SiteCertificate:
         (state(), {}, OrderNext(SHOP)),
         (state(acme=OFF), {}, SleepUntil(None)),
         (state(users=(SHOP, WWW)), {}, SleepUntil(None)),
-        # Certificates are renewed after two thirds of their lifetime. Missing ones come first.
+        # Certificates are renewed after two thirds of their lifetime. Missing certificates are
+        # ordered first.
         (state(valid(SHOP), valid(WWW), secrets=(SHOP, WWW)), {}, SleepUntil(NOW + 60 * DAY)),
         (state(valid(SHOP, NOW - 60 * DAY), secrets=(SHOP,)), {}, OrderNext(WWW)),
         (
@@ -97,7 +98,8 @@ def valid(name: str, from_ms: int = NOW, days: int = 90) -> SiteCertificate:
             {},
             OrderNext(SHOP),
         ),
-        # A failed order waits. An order in progress comes first and blocks all others.
+        # A failed order is retried after a delay. An order in progress takes priority and blocks
+        # all other orders.
         (
             state(cert(SHOP, "failed", retry_at_ms=NOW + 5), valid(WWW), secrets=(WWW,)),
             {},
@@ -109,7 +111,7 @@ def valid(name: str, from_ms: int = NOW, days: int = 90) -> SiteCertificate:
             {WWW: NOW},
             SleepUntil(NOW + CHECK_INTERVAL_MS_MIN),
         ),
-        # Names that point elsewhere are probed less and less often.
+        # Domains that do not point to the cluster are probed less and less often.
         (
             state(cert(SHOP, "waiting", since_ms=NOW - HOUR), cert(WWW, "waiting", since_ms=NOW)),
             {SHOP: NOW, WWW: NOW},
@@ -123,7 +125,7 @@ def valid(name: str, from_ms: int = NOW, days: int = 90) -> SiteCertificate:
         ),
     ],
 )
-def test_decide_picks_the_next_certificate_action(
+def test_next_certificate_action_is_chosen_from_the_cluster_state(
     given_state: ClusterState, looked: dict[str, int], wanted: machine.Decision
 ) -> None:
     assert decide(given_state, (SHOP, WWW), NOW, looked) == wanted
@@ -140,7 +142,7 @@ def test_failed_order_backoff_doubles_from_one_hour_up_to_one_day() -> None:
     assert rate_limited.retry_at_ms == NOW + 3 * DAY
 
 
-def test_order_requires_name_to_point_here_unless_probes_stay_unanswered() -> None:
+def test_order_requires_domain_to_point_to_the_cluster_unless_probes_get_no_answer() -> None:
     certificate = machine.waiting(None, SHOP, "", NOW)
     silent = partial(machine.may_order, certificate, leads_here=False, is_answered=False)
     assert machine.may_order(certificate, NOW, leads_here=True, is_answered=True)
@@ -158,7 +160,7 @@ def test_order_with_transient_errors_fails_only_after_an_hour() -> None:
     )
 
 
-def test_certified_names_are_unique_and_exclude_paths_and_ip_addresses() -> None:
+def test_names_that_need_certificates_are_unique_and_exclude_paths_and_ip_addresses() -> None:
     world = Machine()
     sites = ("shop.example.com/a", "shop.example.com", "10.0.0.1", "a.example.com")
     world.submit(job("one", {"g": group(ingress=sites), "h": group()}))
@@ -197,7 +199,7 @@ def test_site_view_describes_each_certificate_state(given_state: ClusterState, w
     assert f"{view.state}: {view.certificate}" == words
 
 
-def test_why_reports_only_sites_with_an_overdue_certificate() -> None:
+def test_why_command_reports_only_sites_with_an_overdue_certificate() -> None:
     world = Machine()
     world.submit(job("shop", {"web": group(ingress=(f"{SHOP}/x", WWW))}))
     known = world.state.job_named("shop")

@@ -1,4 +1,4 @@
-"""Tests for the ingress proxy job, which is created automatically but is otherwise ordinary."""
+"""Tests for the ingress proxy job, which is an ordinary job that Cube creates automatically."""
 
 from __future__ import annotations
 
@@ -23,7 +23,10 @@ class ProxyManagingCluster(MeshCluster):
     """A cluster whose leader manages the proxy job."""
 
     def step(self, idle_ms: int = 0) -> str:
-        """Run one step and return the command's name, "refused", or "" if there was nothing to do."""
+        """Run the proxy job manager once and return the name of the command that it issued.
+
+        Return "refused" if the command was rejected, or "" if there was nothing to do.
+        """
         body = next_step(self.state, idle_ms, JobId(f"new-{self.state.index}"))
         if body is None:
             return ""
@@ -97,7 +100,7 @@ def test_stopped_proxy_job_stays_stopped_but_deleted_one_is_recreated() -> None:
     assert cluster.step() == "SubmitJob"
 
 
-def test_why_names_the_job_that_holds_the_proxy_port() -> None:
+def test_why_command_names_the_job_that_holds_the_proxy_port() -> None:
     cluster = ProxyManagingCluster("a")
     cluster.submit(job("mine", {"web": PORT_80}))
     cluster.submit(job("shop", {"web": SITE}))
@@ -107,7 +110,7 @@ def test_why_names_the_job_that_holds_the_proxy_port() -> None:
     assert cluster.step() == "SubmitJob"
 
 
-def test_why_reports_proxies_not_running_and_hosts_with_port_in_use() -> None:
+def test_why_command_reports_non_running_proxies_and_hosts_where_the_port_is_in_use() -> None:
     cluster = ProxyManagingCluster(
         "a",
         mesh_facts(

@@ -159,7 +159,7 @@ def launch(name: str, task_id: str = "t") -> Launch:
     )
 
 
-def test_only_proxy_tasks_mount_the_config_directory_with_current_sites() -> None:
+def test_only_proxy_tasks_mount_the_directory_with_the_current_site_config() -> None:
     world = World()
     world.site("shop.org")
     assert world.loop.ready(launch("shop")) == launch("shop")
@@ -173,7 +173,7 @@ def test_only_proxy_tasks_mount_the_config_directory_with_current_sites() -> Non
         world.loop.ready(launch(INGRESS_JOB))
 
 
-def test_proxy_job_submitted_by_deployer_before_level_4_gets_no_directory() -> None:
+def test_proxy_job_from_a_deployer_before_feature_level_4_gets_no_config_directory() -> None:
     world = World()
     world.cluster.state = msgspec.structs.replace(world.cluster.state, level=3)
     world.cluster.do(c.SubmitJob(ingress_job("evil"), JobId("evil")), actor="token:deployer")

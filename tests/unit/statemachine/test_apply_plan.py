@@ -139,7 +139,7 @@ def test_placement_for_a_deleted_job_is_rejected() -> None:
     assert rejection_code(plan(machine, job_id=found.id)) == "job_changed"
 
 
-def test_fence_increases_with_each_new_task_in_a_slot() -> None:
+def test_fencing_token_increases_with_each_new_task_in_a_slot() -> None:
     machine = with_web()
     fences = []
     for _ in range(3):
@@ -329,7 +329,7 @@ def test_placed_task_takes_resources_driver_and_health_from_its_group() -> None:
 def test_reschedule_counter_counts_consecutive_failures(
     counts_on: bool, counted: list[int]
 ) -> None:
-    """Plans from older releases reset the counter after a rejection."""
+    """Plans from older releases reset the counter when a node has rejected the task."""
     machine = with_web(group(count=1))
     reschedules: list[int] = []
     for ending in ("failed", "failed", "rejected", "failed"):

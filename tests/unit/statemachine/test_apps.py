@@ -23,8 +23,8 @@ from tests.support.builders import Machine, group, job
 SHOP = "token:0000000a"
 SHOP_DB = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_db"),)
 
-# For each struct: the fields that cube.model.security.app_names reads, and those that affect
-# only the job itself.
+# Two sets of fields for each struct. The first set is read by cube.model.security.app_names. The
+# second set affects only the job itself.
 FIELDS: dict[Any, tuple[str, str]] = {
     s.JobSpec: ("name groups priority", "type meta cron"),
     s.GroupSpec: (
@@ -209,7 +209,9 @@ def test_rejections_do_not_name_jobs_of_other_applications(machine: Machine) -> 
 
 
 @pytest.mark.parametrize("name", ["bank.conf", "missing.conf"])
-def test_foreign_config_is_forbidden_whether_or_not_it_exists(machine: Machine, name: str) -> None:
+def test_config_of_another_application_is_forbidden_whether_or_not_it_exists(
+    machine: Machine, name: str
+) -> None:
     mounts = (s.MountSpec(s.MountType.CONFIG, "/c", name),)
     assert is_forbidden(machine.do(submit("shop", mounts=mounts), actor=SHOP))
 
@@ -226,7 +228,9 @@ def shop_job(machine: Machine) -> Job:
     return found
 
 
-def test_revoked_config_updates_do_not_reach_a_running_job(machine: Machine) -> None:
+def test_config_updates_do_not_reach_a_running_job_after_its_grant_is_revoked(
+    machine: Machine,
+) -> None:
     machine.do(ChangeApp("shop", AppAction.GRANT, ("config=bank.conf",)))
     mounts = (s.MountSpec(s.MountType.CONFIG, "/c", "bank.conf"),)
     machine.do(submit("shop", mounts=mounts), actor=SHOP)
@@ -302,7 +306,7 @@ def test_restarted_job_does_not_fall_back_to_version_with_revoked_grant(
         config("shop-eu.conf", "shop-eu"),
     ],
 )
-def test_project_with_longer_name_cannot_use_resources_an_application_owns(
+def test_project_whose_name_extends_an_applications_name_cannot_use_its_resources(
     machine: Machine, body: c.Body
 ) -> None:
     mounts = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_eu_data"),)
@@ -312,7 +316,7 @@ def test_project_with_longer_name_cannot_use_resources_an_application_owns(
     assert not isinstance(machine.do(submit("shop-backup", mounts=mounts)), Rejected)
 
 
-def test_rejection_for_foreign_task_does_not_name_its_job() -> None:
+def test_rejection_for_another_applications_task_does_not_name_the_job() -> None:
     machine = Machine("n1")
     machine.do(c.CreateToken("0000000a", secret_hash(b"s"), TokenRole.DEPLOYER, app="shop"))
     task = machine.running(job("bank"))[0]
@@ -321,7 +325,7 @@ def test_rejection_for_foreign_task_does_not_name_its_job() -> None:
     assert "bank" not in outcome.message
 
 
-def test_image_digest_the_application_also_owns_needs_no_grant(machine: Machine) -> None:
+def test_image_needs_no_grant_if_the_application_owns_the_same_digest(machine: Machine) -> None:
     same = msgspec.structs.replace(push("vault"), repository="shop/vault")
     for body in (same, submit("shop", image=f"shop/vault@{same.image.digest}")):
         assert not isinstance(machine.do(body, actor=SHOP), Rejected)
@@ -343,7 +347,7 @@ def test_volume_stays_claimed_until_an_operator_assigns_or_releases_it(
     assert bool(machine.state.apps["shop"].claimed) is (action is AppAction.RELEASE)
 
 
-def test_assigned_job_keeps_the_data_in_its_volumes(machine: Machine) -> None:
+def test_job_assigned_to_an_application_keeps_the_data_in_its_volumes(machine: Machine) -> None:
     machine.do(submit("shop", mounts=SHOP_DB))
     machine.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
     record = machine.state.apps["shop"]

@@ -1,4 +1,4 @@
-"""Tests for rotating the CA and cluster key: each phase's conditions and rejected commands."""
+"""Tests for the commands that rotate the CA and cluster key, and for each phase's preconditions."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def rejection_message(outcome: object) -> str:
 
 @pytest.fixture
 def machine() -> Machine:
-    """Return a machine with two nodes, a secret and a join token."""
+    """Return a state machine with two nodes, a secret and a join token."""
     result = Machine()
     _ = result.do(c.InitTrust("old ca", b"sealed", HASH, GossipKey("11111111", b"sealed")))
     report_keys(result, keys(OLD), "a", "b")
@@ -95,7 +95,8 @@ def test_ca_rotation_phases_advance_in_order_and_wait_for_every_node(machine: Ma
     stored = machine.state.stored[StoredRef(StoredKind.SECRET, "db").key].newest
     assert (stored.version, stored.fingerprint, stored.former_fingerprint) == (1, b"n" * 32, b"")
     assert "is over" in rejection_message(end(machine, RotationPhase.CERTIFY))
-    # A value sealed with the old key may arrive after the rotation, when no node can decrypt it.
+    # A value encrypted with the old key may arrive after the rotation. By then, no node can decrypt
+    # it.
     assert "try again" in rejection_message(machine.do(secret(OLD, b"x")))
     assert "try again" in rejection_message(
         machine.do(c.InstallGossipKey(GossipKey("33333333", sealed(OLD))))
@@ -135,7 +136,7 @@ def test_resealing_does_not_overwrite_a_secret_changed_in_the_meantime(
 def test_node_cannot_join_until_all_nodes_know_the_new_ca(machine: Machine) -> None:
     _ = machine.do(BEGIN)
     assert "being replaced" in rejection_message(machine.do(c.RegisterNode(facts("c"))))
-    # A restored cluster has no nodes, so the first one must still be able to register.
+    # A restored cluster has no nodes, so its first node must still be able to register.
     for name in "ab":
         _ = machine.do(c.SetNodeStatus(machine.term, facts(name).id, NodeStatus.DOWN))
         _ = machine.do(c.RemoveNode(facts(name).id))
@@ -160,7 +161,7 @@ def test_node_cannot_register_again_with_a_different_key(machine: Machine, key: 
         ({"replaces": "0c0c0c0c"}, RejectReason.REFUSED),
     ],
 )
-def test_invalid_begin_ca_rotation_is_rejected(
+def test_invalid_command_to_start_a_ca_rotation_is_rejected(
     machine: Machine, changes: dict[str, Any], reason: RejectReason
 ) -> None:
     values = {name: getattr(BEGIN, name) for name in BEGIN.__struct_fields__}
@@ -169,7 +170,7 @@ def test_invalid_begin_ca_rotation_is_rejected(
     assert machine.state.trust.rotation is None
 
 
-def test_running_ca_rotation_blocks_another_and_cannot_be_replaced_after_spread(
+def test_ca_rotation_blocks_another_and_cannot_be_replaced_once_all_nodes_have_its_key(
     machine: Machine,
 ) -> None:
     third = "0d0d0d0d"
@@ -185,6 +186,6 @@ def test_ca_rotation_is_rejected_in_a_cluster_without_a_ca() -> None:
     assert isinstance(Machine().do(BEGIN), Rejected)
 
 
-def test_sealed_with_returns_the_key_id_of_an_envelope() -> None:
+def test_id_of_the_encryption_key_can_be_read_from_an_envelope() -> None:
     assert sealed_with(sealed(NEW)) == NEW
     assert sealed_with(b"\x01" + bytes(40)) == sealed_with(b"") == ""

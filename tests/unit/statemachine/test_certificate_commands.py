@@ -54,7 +54,7 @@ def reason(outcome: Outcome) -> RejectReason:
     return outcome.reason
 
 
-def test_certificate_order_state_is_stored_and_cleared_when_issued() -> None:
+def test_certificate_order_is_stored_and_then_cleared_when_certificate_is_issued() -> None:
     machine = Machine()
     advance(machine, "ordering", secret(ACCOUNT))
     advance(machine, "ordering", secret(ORDER), challenges=(("token", "answer"),))
@@ -114,7 +114,7 @@ def test_certificate_secret_set_by_a_user_is_never_replaced_or_removed() -> None
         ({}, (c.OwnSecret(ACCOUNT, b"sealed", 3, b""),)),
     ],
 )
-def test_invalid_advance_certificate_command_is_rejected(changes, secrets) -> None:  # type: ignore[no-untyped-def]
+def test_invalid_command_to_advance_a_certificate_order_is_rejected(changes, secrets) -> None:  # type: ignore[no-untyped-def]
     machine = Machine()
     assert reason(advance(machine, "ordering", *secrets, **changes)) is RejectReason.INVALID
     assert not machine.state.certificates and not machine.state.stored
@@ -140,7 +140,7 @@ def test_number_of_certificates_is_limited() -> None:
     assert advance(machine, "waiting", name="n0.example.com") == Done()
 
 
-def test_forgetting_a_name_removes_its_certificate_and_order() -> None:
+def test_forgetting_a_domain_removes_its_certificate_and_order() -> None:
     machine = Machine()
     advance(machine, "valid", secret(f"cert/{NAME}"))
     advance(machine, "ordering", secret(ORDER))

@@ -1,4 +1,4 @@
-"""Tests for rejecting the job that would close a depends_on cycle across jobs."""
+"""Tests for rejecting a job that would create a depends_on cycle across jobs."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ def dependent_job(name: str, **groups: str) -> JobSpec:
 
 
 def submit_all(*specs: JobSpec) -> Rejected | None:
-    """Submit the jobs and return the last one's rejection, if any. The others must be accepted."""
+    """Submit the jobs in order and return the rejection of the last job, if any.
+
+    All earlier jobs must be accepted.
+    """
     machine = Machine("a")
     for spec in specs[:-1]:
         assert isinstance(machine.submit(spec), JobAccepted)
@@ -73,7 +76,8 @@ def test_dependency_cycle_across_jobs_is_rejected_with_its_path(
     [
         [dependent_job("a", g="b/g")],  # b may be submitted later
         [dependent_job("a", g="b/nope"), dependent_job("b", g="a/g")],
-        # Jobs that depend on each other without a cycle of groups, and two paths to one group.
+        # Neither case is a cycle. In the first, two jobs depend on each other through different
+        # groups. In the second, two paths lead to the same group.
         [dependent_job("a", x="", y="b/x"), dependent_job("b", x="a/x")],
         [
             dependent_job("d", g=""),
@@ -99,7 +103,7 @@ def test_long_dependency_cycle_is_abbreviated_in_the_error() -> None:
 def test_job_with_too_many_transitive_dependencies_is_rejected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The limit does not apply to log entries from earlier builds, which had no such limit."""
+    """The limit does not apply to log entries from older releases, which had no such limit."""
     monkeypatch.setattr(cycles, "DEPENDENCIES_MAX", 50)
     machine = Machine("a")
     for number in range(20):

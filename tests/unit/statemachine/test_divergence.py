@@ -21,9 +21,10 @@ from tests.support.builders import facts
 
 
 def verdicts(reported: str, voters: str, waited_ms: int = 0, own: str = "1") -> str:
-    """Return the verdicts for node and digest pairs such as "1a 2a 3b".
+    """Return the divergence verdicts for a list of reported digests.
 
-    An uppercase digest belongs to an earlier log entry.
+    Each item in a list such as "1a 2a 3b" is a node id followed by its digest. An uppercase digest
+    belongs to an earlier log entry.
     """
     digests = {
         NodeId(pair[0]): StateDigest(10 if pair[1].isupper() else 20, pair[1])
@@ -39,7 +40,8 @@ def verdicts(reported: str, voters: str, waited_ms: int = 0, own: str = "1") -> 
         ("1a 2a 3a", "123", 0, "1:same 2:same 3:same"),
         ("1a 2a 3b", "123", 0, "1:same 2:same 3:differs"),
         ("1a 2a 4b", "123", 0, "1:same 2:same 4:differs"),  # 3 is down, 4 is a learner
-        ("1b 2a 3a", "123", 0, "1:differs"),  # the leader differs; its successor judges the rest
+        # The leader's own digest differs, so the other nodes are left for the next leader to check.
+        ("1b 2a 3a", "123", 0, "1:differs"),
         ("1b 2a 3a 4b", "123", 0, "1:differs"),
         # It is too early, or there are no digests to compare.
         ("", "123", 0, ""),

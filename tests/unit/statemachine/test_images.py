@@ -46,7 +46,7 @@ def machine_with_tasks() -> tuple[Machine, list[Task]]:
     return machine, tasks_by_slot(machine)
 
 
-def test_first_reported_digest_is_pinned_and_later_ones_affect_only_their_task() -> None:
+def test_first_reported_digest_is_pinned_and_later_digests_affect_only_their_own_task() -> None:
     machine, (first, second) = machine_with_tasks()
     assert machine.state.digest_for(first) == ""
     machine.report(first.id, "preparing", image_digest=ONE)

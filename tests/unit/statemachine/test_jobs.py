@@ -83,7 +83,7 @@ def test_changed_spec_creates_a_new_version_of_the_job() -> None:
         (True, 2, False),
     ],
 )
-def test_submit_checks_the_expected_version(
+def test_job_submission_checks_the_expected_version(
     exists: bool, expected: int | None, accepted: bool
 ) -> None:
     machine = Machine()
@@ -114,7 +114,7 @@ def test_changing_the_type_of_a_job_is_rejected() -> None:
     assert rejection_reason(outcome) is RejectReason.REFUSED
 
 
-def test_submit_with_a_job_id_in_use_is_rejected() -> None:
+def test_submitting_a_job_with_an_id_already_in_use_is_rejected() -> None:
     machine = Machine()
     machine.do(c.SubmitJob(job("web"), JobId("same")))
     outcome = machine.do(c.SubmitJob(job("db"), JobId("same")))
@@ -211,7 +211,7 @@ def test_commands_on_a_missing_job_are_rejected_as_not_found(body: c.Body) -> No
 # Stopping and starting jobs
 
 
-def test_stop_keeps_the_job_and_marks_its_tasks_to_stop() -> None:
+def test_stopping_a_job_keeps_the_job_and_marks_its_tasks_for_stopping() -> None:
     machine = Machine("n1")
     machine.submit(job("web", {"g": group(count=2)}))
     machine.place("web", "g", (0, "n1", ()), (1, "n1", ()))
@@ -222,7 +222,7 @@ def test_stop_keeps_the_job_and_marks_its_tasks_to_stop() -> None:
     assert machine.do(c.StopJob("web")) == Done(changed=False)
 
 
-def test_starting_a_job_allows_new_tasks_in_slots_of_stopped_ones() -> None:
+def test_starting_a_job_allows_new_tasks_in_the_slots_of_stopped_tasks() -> None:
     machine = Machine("n1")
     machine.submit(job("web"))
     machine.place("web", "g", (0, "n1", ()))
@@ -307,7 +307,7 @@ def test_deleted_job_is_kept_until_down_node_releases_its_task() -> None:
 # Commands on a single task
 
 
-def test_restart_task_requests_an_in_place_restart() -> None:
+def test_restart_task_command_requests_an_in_place_restart() -> None:
     machine = Machine("n1")
     machine.submit(job("web"))
     machine.place("web", "g", (0, "n1", ()))
@@ -321,7 +321,8 @@ def test_restart_task_requests_an_in_place_restart() -> None:
     machine.report(task_id, "running")
     assert machine.do(body) == Done() and restart_after() == 1
     assert machine.do(body) == Done(changed=False)
-    machine.report(task_id, "pending", 3)  # in backoff, which a restart skips
+    # The task is in backoff, and a restart skips the backoff.
+    machine.report(task_id, "pending", 3)
     assert machine.do(body) == Done() and restart_after() == 2
     machine.report(task_id, "running", 3)
     machine.do(c.StopTask(task_id))
@@ -329,7 +330,7 @@ def test_restart_task_requests_an_in_place_restart() -> None:
     assert rejection_reason(machine.do(c.RestartTask(TaskId("no")))) is RejectReason.NOT_FOUND
 
 
-def test_stop_task_is_idempotent_and_frees_the_slot() -> None:
+def test_stop_task_command_is_idempotent_and_frees_the_slot() -> None:
     machine = Machine("n1")
     machine.submit(job("web"))
     machine.place("web", "g", (0, "n1", ()))

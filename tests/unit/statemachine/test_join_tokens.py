@@ -1,4 +1,4 @@
-"""Tests for join tokens in the cluster state: which nodes they admit, how many and how long."""
+"""Tests for join tokens in the cluster state, including their usage limits and expiry."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_join_token_admits_only_its_allowed_number_of_nodes() -> None:
     assert machine.state.trust.join_tokens[0].used_by == (A, B)
 
 
-def test_join_token_expires_by_the_leaders_clock() -> None:
+def test_join_token_expires_according_to_the_leaders_clock() -> None:
     machine = Machine()
     machine.do(create(uses=None))
     machine.now_ms += HOUR_MS - 1
@@ -192,9 +192,9 @@ STEPS = st.one_of(
 def test_no_command_sequence_admits_more_nodes_than_a_token_allows(
     steps: list[tuple[c.Body, int, bool]],
 ) -> None:
-    """Uses are counted independently of the state machine.
+    """The test counts token uses independently of the state machine.
 
-    A command that is retried, for example after an unknown outcome, counts once.
+    A command that is retried, for example after an unknown outcome, counts only once.
     """
     machine = Machine()
     admitted: dict[bytes, set[NodeId]] = {}

@@ -50,14 +50,15 @@ def test_leader_waits_for_settling_period_before_raising_feature_level() -> None
     register(machine, "a", NEXT)
     assert [watch.look(machine.state, at_ms) for at_ms in (1, SETTLED_MS)] == [None, None]
     assert watch.look(machine.state, SETTLED_MS + 1) == NEXT
-    register(machine, "b", LEVEL)  # like a node that joins or is downgraded
+    register(machine, "b", LEVEL)  # simulate a node joining or being downgraded
     assert watch.look(machine.state, SETTLED_MS + 2) is None
     register(machine, "b", NEXT)
     assert watch.look(machine.state, 2 * SETTLED_MS) is None
     assert watch.look(machine.state, 3 * SETTLED_MS) == NEXT
     machine.do(c.ChangeSettings(hold_level=True))
     assert watch.look(machine.state, 9 * SETTLED_MS) is None
-    outcome = machine.do(c.RaiseLevel(NEXT))  # proposed before the leader saw the hold
+    # proposed before the leader saw that hold_level was set
+    outcome = machine.do(c.RaiseLevel(NEXT))
     assert isinstance(outcome, Rejected)
     machine.do(c.ChangeSettings(hold_level=False))
     assert watch.look(machine.state, 9 * SETTLED_MS) == NEXT
@@ -101,8 +102,8 @@ def test_command_above_feature_level_is_rejected_with_advice() -> None:
 
 
 def test_node_reports_are_stripped_of_fields_above_the_feature_level() -> None:
-    """Rejecting these commands would lose task reports, and a node that cannot register would keep
-    the level from rising.
+    """Rejecting these commands instead would lose task reports. It would also prevent nodes from
+    registering, which would keep the feature level from rising.
     """
     since = {"NodeFacts.images_full": NEXT, "TaskReport.reason": NEXT, "TaskState.LOST": NEXT}
     machine = Machine("a")
@@ -133,7 +134,7 @@ def test_new_cluster_starts_at_the_feature_level_of_its_first_node() -> None:
     assert machine.state.level == NEXT
 
 
-def test_build_older_than_feature_level_raises_too_old_and_applies_nothing() -> None:
+def test_release_older_than_the_feature_level_raises_an_error_and_applies_nothing() -> None:
     machine = Machine("a")
     for level in (LEVEL, NEXT):
         register(machine, "a", level)

@@ -16,7 +16,7 @@ OLD, NEW = facts("n1").advertise, "10.9.9.9"
 
 
 def moved(spec: GroupSpec, type_: JobType = JobType.SERVICE) -> Machine:
-    """Return a machine where n1 changed address while running the group's task on port 80."""
+    """Return a state machine in which n1 changed its address while running a task on port 80."""
     machine = Machine("n1", "n2")
     machine.submit(job("web", {"g": spec}, type=type_))
     machine.place("web", "g", (0, "n1", (80,) if spec.ports else ()))
@@ -67,7 +67,7 @@ def test_task_keeps_old_address_if_its_port_is_taken_at_the_new_one() -> None:
     )
 
 
-def test_task_addresses_follow_when_two_nodes_swap_addresses() -> None:
+def test_task_addresses_are_updated_when_two_nodes_swap_addresses() -> None:
     machine = Machine("n1", "n2")
     for name in ("n1", "n2"):
         machine.submit(job(name, {"g": group(ports=PORT)}))

@@ -88,7 +88,7 @@ def test_reregistering_a_node_keeps_its_labels_cordon_and_status() -> None:
     assert machine.steps[-1].events == ()
 
 
-def test_replacing_a_nodes_state_emits_one_event() -> None:
+def test_repairing_a_nodes_copy_of_the_state_emits_one_event() -> None:
     machine = Machine("n1")
     messages = []
     for attributes in ({}, {STATE_FACT: "replaced 50"}, {STATE_FACT: "replaced 50", "a": "b"}, {}):
@@ -201,10 +201,12 @@ def test_drain_deadline_uses_leaders_clock_and_drain_can_be_cancelled() -> None:
 
 
 @pytest.mark.parametrize(("reason", "later_ms"), [("no heartbeat for 3s", 0), (BRAKED, 1_000)])
-def test_new_status_reason_keeps_the_status_time_unless_node_is_braked(
+def test_new_status_reason_resets_status_time_only_for_the_mass_failure_brake(
     reason: str, later_ms: int
 ) -> None:
-    """A node may hold leases until it would have been marked down, so that moment is recorded."""
+    """Under the mass failure brake, a node may hold leases until the time when it would otherwise
+    have been marked down. That time is therefore recorded.
+    """
     machine = Machine("n1")
     machine.do(c.SetNodeStatus(1, N1, NodeStatus.SUSPECT, "gossip says dead"))
     at_ms = machine.state.nodes[N1].status_at_ms
@@ -227,7 +229,7 @@ def test_node_cannot_be_removed_while_a_singleton_task_may_still_run_on_it() -> 
     assert machine.do(c.RemoveNode(N1)) == Done()
 
 
-def test_node_kept_suspect_only_by_the_brake_can_be_removed() -> None:
+def test_node_kept_suspect_only_by_the_mass_failure_brake_can_be_removed() -> None:
     machine = Machine("n1", "n2")
     machine.do(c.SetNodeStatus(1, N1, NodeStatus.SUSPECT, BRAKED))
     assert machine.do(c.RemoveNode(N1)) == Done()
@@ -243,7 +245,9 @@ def test_node_kept_suspect_only_by_the_brake_can_be_removed() -> None:
         (NodeStatus.LEFT, True),
     ],
 )
-def test_only_a_down_or_left_node_can_be_removed(status: NodeStatus, may_go: bool) -> None:
+def test_node_can_be_removed_only_if_it_is_down_or_has_left(
+    status: NodeStatus, may_go: bool
+) -> None:
     machine = Machine("n1", "n2")
     machine.submit(job("web", {"g": group(count=2)}))
     machine.submit(job("old"))

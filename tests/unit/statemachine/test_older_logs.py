@@ -1,9 +1,11 @@
-"""Tests that logs and snapshots from earlier builds still load and produce the same state.
+"""Tests that logs and snapshots from older releases still load and produce the same state.
 
-`older_log.xz` holds a few histories with all kinds of commands, accepted and rejected, and one with
-rollouts, a drain and a lost node. It was written before exec sessions were recorded on tasks and
-before tokens had keys. Release 0.2.0 does not rewrite such entries, so its data directories may
-still contain them. Each release adds its own histories in tests/releases.
+`older_log.xz` contains several command histories. Most of them mix accepted and rejected commands
+of every kind. One history has rollouts, a drain and a lost node.
+
+The file was written before exec sessions were recorded on tasks and before tokens had keys. Release
+0.2.0 does not rewrite such entries, so its data directories may still contain them. Each release
+adds its own histories in tests/releases.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ class Shop(Machine):
                 self.report(task.id, "running")
 
 
-def test_scale_and_restart_keep_the_origin_and_edits_of_a_version() -> None:
+def test_scaling_and_restarting_keep_the_origin_and_edits_of_a_job_version() -> None:
     shop = Shop()
     shop.send("two", "files shop", ("groups.g.command",))
     for command in (c.ScaleJob("shop", {"g": 2}), c.RestartJob("shop")):
@@ -62,7 +62,7 @@ def test_failed_deployment_restores_a_renamed_group_and_its_origin() -> None:
     assert list(shop.newest.spec.groups) == ["g"]
 
 
-def test_group_rename_submitted_by_earlier_build_is_not_rolled_back() -> None:
+def test_group_rename_submitted_by_an_older_release_is_not_rolled_back() -> None:
     shop = Shop()
     shop.serve()
     shop.do(c.SubmitJob(job("shop", {"h": group()}), JobId("shop")))

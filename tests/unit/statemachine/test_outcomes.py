@@ -1,4 +1,4 @@
-"""Tests for remembered command outcomes, and for what `apply` records of each log entry."""
+"""Tests for cached command outcomes, and for the data that `apply` records about each log entry."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_idempotency_key_reused_with_another_body_is_rejected() -> None:
     assert remembered.digest == "1"
 
 
-def test_second_init_cluster_is_rejected() -> None:
+def test_initializing_a_cluster_a_second_time_is_rejected() -> None:
     machine = Machine()
     outcome = machine.do(c.InitCluster(ClusterId("other"), "other"))
     assert isinstance(outcome, Rejected)

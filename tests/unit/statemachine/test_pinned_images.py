@@ -1,4 +1,8 @@
-"""Tests for pinning a job version to the digest its tag had in the cluster at submission."""
+"""Tests for pinning a job version to an image digest.
+
+The version uses the digest that its tag pointed to in the cluster's registry when the job was
+submitted.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +66,7 @@ def changed(outcome: Outcome) -> bool:
     return outcome.changed
 
 
-def test_submit_pins_only_images_stored_in_the_cluster() -> None:
+def test_job_submission_pins_only_images_stored_in_the_cluster() -> None:
     machine = submitted()
     [entry] = shop(machine).versions
     assert entry.digests == {WEB: ONE}
@@ -70,13 +74,14 @@ def test_submit_pins_only_images_stored_in_the_cluster() -> None:
     machine.place("shop", "db", (0, "a", ()))
     by_group = {task.group: task for task in machine.state.tasks.values()}
     assert machine.state.digest_for(by_group["web"]) == ONE
-    machine.report(by_group["web"].id, "preparing", image_digest=TWO)  # a node cannot change it
+    # a node cannot change the pinned digest
+    machine.report(by_group["web"].id, "preparing", image_digest=TWO)
     machine.report(by_group["db"].id, "preparing", image_digest=THREE)
     assert shop(machine).versions[0].digests == {WEB: ONE, EXTERNAL: THREE}
     assert snapshot.load(snapshot.dump(machine.state)) == machine.state
 
 
-def test_resubmit_after_push_changes_only_groups_using_the_image() -> None:
+def test_resubmitting_after_a_push_changes_only_groups_that_use_the_image() -> None:
     machine = submitted()
     assert not changed(machine.submit(spec()))
     push(machine, TWO)
@@ -89,7 +94,7 @@ def test_resubmit_after_push_changes_only_groups_using_the_image() -> None:
     assert not changed(machine.submit(spec()))
 
 
-def test_resubmit_after_pushing_the_same_image_changes_nothing() -> None:
+def test_resubmitting_after_pushing_the_same_image_changes_nothing() -> None:
     machine = submitted()
     push(machine, ONE)
     assert not changed(machine.submit(spec()))
@@ -104,7 +109,7 @@ KEEP = {
 
 
 @pytest.mark.parametrize("body", KEEP.values(), ids=KEEP.keys())
-def test_scale_restart_and_other_job_changes_keep_the_pinned_digest(body: c.Body) -> None:
+def test_scaling_restarting_and_other_job_changes_keep_the_pinned_digest(body: c.Body) -> None:
     machine = Machine("a")
     push(machine, ONE)
     machine.do(password(b"one"))
@@ -151,7 +156,7 @@ def test_job_keeps_its_pinned_digest_after_the_tag_is_removed() -> None:
     assert shop(machine).versions[-1].digests == {WEB: ONE}
 
 
-def test_image_pushed_after_submit_is_used_once_the_job_is_resubmitted() -> None:
+def test_image_pushed_after_submission_is_used_once_the_job_is_resubmitted() -> None:
     machine = Machine("a")
     machine.submit(spec())
     machine.place("shop", "web", (0, "a", ()))
@@ -168,7 +173,7 @@ def test_image_pushed_after_submit_is_used_once_the_job_is_resubmitted() -> None
     assert shop(machine).versions[-1].digests == {WEB: ONE}
 
 
-def test_restart_pins_an_image_that_was_pushed_after_submit() -> None:
+def test_restarting_a_job_pins_an_image_that_was_pushed_after_submission() -> None:
     """Otherwise the image would again be requested from Docker Hub, which never had it."""
     machine = Machine("a")
     machine.submit(spec())

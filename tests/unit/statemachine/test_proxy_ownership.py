@@ -1,4 +1,4 @@
-"""Tests that a deployer cannot change the proxy job or add sites under another job's host."""
+"""Tests that a deployer cannot change the proxy job or add sites under another job's hostname."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def test_deployer_cannot_change_secret_or_config_used_by_the_proxy(kind: StoredK
     assert not isinstance(cluster.do(store(kind, "other"), actor=DEPLOYER), Rejected)
 
 
-def test_changing_certificate_or_acme_account_needs_operator_from_level_4() -> None:
+def test_only_operators_can_change_certificates_or_acme_account_from_feature_level_4() -> None:
     certificate = store(StoredKind.SECRET, "cert/a.org")
     assert not isinstance(cluster_at(OWNERSHIP - 1).do(certificate, actor=DEPLOYER), Rejected)
     cluster = cluster_at(OWNERSHIP)
@@ -135,14 +135,14 @@ def test_noncanonical_site_spelling_is_rejected_in_job_file(site: str) -> None:
         'docker.registry_secret = "NAME"',
     ],
 )
-def test_job_cannot_name_certificate_or_acme_account_as_secret(line: str, name: str) -> None:
+def test_job_cannot_use_a_certificate_or_the_acme_account_as_a_secret(line: str, name: str) -> None:
     text = f'name = "a"\ntype = "service"\n[groups.a]\nimage = "a"\n{line}\n'
     parse_toml(text.replace("NAME", "other").encode())
     with pytest.raises(BadConfig):
         parse_toml(text.replace("NAME", name).encode())
 
 
-def test_proxy_job_submitted_by_deployer_before_level_4_is_replaced() -> None:
+def test_proxy_job_submitted_by_a_deployer_before_feature_level_4_is_replaced() -> None:
     cluster = cluster_at(OWNERSHIP - 1)
     cluster.do(c.SubmitJob(ingress_job("evil"), JobId("evil")), actor=DEPLOYER)
     step = next_step(cluster.state, 0, JobId("new"))
@@ -161,7 +161,9 @@ def test_proxy_job_submitted_by_deployer_before_level_4_is_replaced() -> None:
         ("a.org/x", "a.org//x"),
     ],
 )
-def test_adding_site_under_host_of_a_stopped_job_needs_operator(first: str, second: str) -> None:
+def test_only_an_operator_can_add_a_site_under_a_stopped_jobs_hostname(
+    first: str, second: str
+) -> None:
     cluster = cluster_at(OWNERSHIP)
     cluster.do(with_sites("shop", first), actor=DEPLOYER)
     cluster.do(c.StopJob("shop"))
@@ -169,7 +171,7 @@ def test_adding_site_under_host_of_a_stopped_job_needs_operator(first: str, seco
     assert not isinstance(cluster.do(with_sites("blog", second)), Rejected)
 
 
-def test_job_sharing_a_host_keeps_its_path_but_cannot_add_another() -> None:
+def test_job_sharing_a_hostname_keeps_its_path_but_cannot_add_another_path() -> None:
     cluster = cluster_at(OWNERSHIP - 1)
     cluster.do(with_sites("shop", "a.org"), actor=DEPLOYER)
     cluster.do(with_sites("blog", "a.org/blog"), actor=DEPLOYER)

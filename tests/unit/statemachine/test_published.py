@@ -1,4 +1,4 @@
-"""Tests for the ownership of published ports, which a job holds on every node."""
+"""Tests for the ownership of published ports. A job owns its published ports on every node."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def holder(machine: Machine, key: int) -> list[str]:
     return [machine.state.jobs[one].name for one in machine.state.published.get(key, ())]
 
 
-def test_published_port_belongs_to_one_job_until_it_stops_publishing_it() -> None:
+def test_published_port_belongs_to_one_job_until_that_job_stops_publishing_it() -> None:
     machine = Machine()
     machine.submit(publishing("a", 80))
     assert rejection_message(machine.submit(publishing("b", 80))) == (

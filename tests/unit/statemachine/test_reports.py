@@ -19,7 +19,7 @@ CHECKED = group(checks=(CheckSpec(name="c", type=CheckType.EXEC, command=("true"
 
 
 def running(*, checked: bool = False) -> Machine:
-    """Return a machine with nodes n1 and n2, and task `web.g.0` running on n1."""
+    """Return a state machine with nodes n1 and n2, and with task `web.g.0` running on n1."""
     machine = Machine("n1", "n2")
     machine.submit(job("web", {"g": CHECKED if checked else group()}))
     machine.place("web", "g", (0, "n1", ()))
@@ -38,7 +38,7 @@ def set_node_status(machine: Machine, status: NodeStatus, node_id: NodeId = N1) 
 
 
 def replaced() -> Machine:
-    """Return a machine where a task was lost with its node and has been replaced."""
+    """Return a state machine in which a task was lost with its node and has been replaced."""
     machine = running()
     set_node_status(machine, NodeStatus.DOWN)
     machine.now_ms += 10
@@ -189,8 +189,8 @@ def test_lost_task_that_was_not_replaced_resumes_when_reported_running() -> None
 def test_down_node_becomes_suspect_when_it_reports_a_running_task() -> None:
     """A node that is already down is never marked down again.
 
-    If it stayed down and died before the leader marked it ready, its task would appear to run
-    forever.
+    Suppose the node kept its down status and then died before the leader marked it ready. Its task
+    would appear to run forever.
     """
     machine = running()
     set_node_status(machine, NodeStatus.DOWN)

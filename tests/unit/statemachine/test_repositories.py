@@ -232,7 +232,7 @@ def test_oldest_tags_of_an_image_are_dropped_at_the_tag_limit(
     assert stored_images(machine) == {2: "", 1: "a x z"}
 
 
-def test_push_is_rejected_at_the_repository_image_and_blob_limits(
+def test_push_is_rejected_when_the_repository_or_image_or_blob_limit_is_reached(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(repositories, "REPOSITORIES_MAX", 1)

@@ -1,4 +1,4 @@
-"""Tests that snapshots and digests are the same across releases for the fields they share."""
+"""Tests that different releases produce the same snapshots and digests for their common fields."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_digest_covers_only_fields_that_differ_from_their_default() -> None:
     assert nested not in (older, digest_with(Newer("a", more=(Older("b"),))))
 
 
-def test_differences_names_the_fields_and_keys_where_two_states_differ() -> None:
+def test_state_diff_names_the_fields_and_keys_where_two_states_differ() -> None:
     one, other = Machine("n1", "n2"), Machine("n1", "n2")
     assert differences(one.state, other.state) == []
     other.do(c.SetEligibility(NodeId("id-n2"), False))

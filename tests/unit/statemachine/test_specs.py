@@ -1,4 +1,7 @@
-"""Tests for the limit on the total size of all job specs, which replicas compute identically."""
+"""Tests for the limit on the total size of all job specs.
+
+Every replica must compute the same total.
+"""
 
 from __future__ import annotations
 
@@ -84,7 +87,9 @@ def test_spec_size_pruning_keeps_versions_that_tasks_still_use() -> None:
 
 
 @pytest.mark.parametrize("body", [c.RestartJob("a"), c.ScaleJob("a", {"g": 2})])
-def test_versions_from_restart_and_scale_count_towards_the_spec_size_limit(body: c.Body) -> None:
+def test_versions_created_by_restarts_and_scaling_count_towards_the_spec_size_limit(
+    body: c.Body,
+) -> None:
     machine = full()
     for _ in range(5):
         machine.do(body)
@@ -104,8 +109,10 @@ def test_cluster_above_spec_size_limit_rejects_only_growth() -> None:
     check(machine)
 
 
-def test_spec_size_limit_is_not_applied_to_logs_of_earlier_builds() -> None:
-    """Entries from earlier builds carry no limit, so not even the default limit applies."""
+def test_spec_size_limit_is_not_applied_to_logs_of_older_releases() -> None:
+    """Log entries from older releases do not specify a limit, and the default limit does not apply
+    to them either.
+    """
     machine = Machine("n1")
     for number in range(9):
         machine.submit(large("a", str(number)))
@@ -124,7 +131,7 @@ def test_cron_run_prunes_old_runs_to_fit_spec_size_limit_or_is_skipped() -> None
         cluster.plan()
         cluster.finish(cluster.runs[-1].run)
     assert [run.run for run in cluster.runs] == [3, 4], "the older ones have made room"
-    for name in "ab":  # raise the limit, or these would be rejected
+    for name in "ab":  # Raise the limit so that these jobs are accepted.
         submit(cluster, large(name), limit=1 << 30)
     submit(cluster, spec, limit=LIMIT)
     cluster.after(HOUR_MS)

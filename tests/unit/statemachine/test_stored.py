@@ -197,7 +197,7 @@ def test_old_secret_versions_are_pruned_unless_a_job_uses_them() -> None:
 # Use by jobs
 
 
-def test_job_using_missing_secrets_or_configs_is_rejected_listing_all_of_them() -> None:
+def test_job_with_missing_secrets_or_configs_is_rejected_with_a_list_of_them() -> None:
     mounts = (MountSpec(MountType.CONFIG, "c", "conf"), MountSpec(MountType.SECRET, "s", "tls"))
     spec = job(
         "web", {"g": group(env={"P": SecretRef("db")}, mounts=mounts,
@@ -246,7 +246,7 @@ def test_new_secret_version_rolls_out_every_running_service_that_uses_it() -> No
     assert violations(machine.state) == []
 
 
-def test_excepted_job_gets_the_new_secret_version_only_when_resubmitted() -> None:
+def test_job_excluded_from_a_secret_rollout_gets_the_new_version_only_when_resubmitted() -> None:
     machine = Machine("n1")
     _ = (
         put(machine, "1"),
@@ -302,7 +302,8 @@ def test_failed_rollout_of_a_new_secret_rolls_back_to_the_old_value() -> None:
     versions = job_of(machine).versions
     assert [entry.uses["secret/db"] for entry in versions] == [1, 2, 1]
     assert job_of(machine).same_container("g", 1, 3)
-    # Scaling and restarting keep the old value. Only submitting picks up the newest.
+    # Scaling and restarting keep the old value. Only resubmitting the job picks up the newest
+    # value.
     _ = machine.do(c.ScaleJob("web", {"g": 2})), machine.do(c.RestartJob("web"))
     assert job_of(machine).versions[-1].uses == {"secret/db": 1}
     outcome = machine.submit(job_of(machine).spec)

@@ -48,7 +48,7 @@ def test_task_id_indexes_match_a_plain_set_after_adds_and_discards(
     }
 
 
-def test_jobs_id_set_is_a_new_object_when_one_of_its_tasks_changes() -> None:
+def test_task_id_set_of_a_job_is_a_new_object_when_one_of_its_tasks_changes() -> None:
     machine = Machine("a")
     for name in "xy":
         machine.submit(job(name, {"g": group(count=2)}))
@@ -62,7 +62,7 @@ def test_jobs_id_set_is_a_new_object_when_one_of_its_tasks_changes() -> None:
     assert after.ids_of_job(x.id) == before.ids_of_job(x.id)
     assert after.ids_of_job(x.id) is not before.ids_of_job(x.id)
     assert after.ids_of_job(y.id) is before.ids_of_job(y.id)
-    # A tally is maintained only for jobs whose tally has been requested before.
+    # Task counts are maintained for a job only after they have been requested once.
     known = after.ids_of_job(x.id).tally
     assert known is not None
     assert known == tally_of(after.tasks_of_job(x.id))
@@ -71,7 +71,7 @@ def test_jobs_id_set_is_a_new_object_when_one_of_its_tasks_changes() -> None:
     assert after.ids_of_job(y.id).tally is None
 
 
-def test_older_state_keeps_its_tally_after_later_changes() -> None:
+def test_older_state_keeps_its_task_counts_after_later_changes() -> None:
     machine = Machine("a")
     machine.submit(job("x", {"g": group(count=3)}))
     machine.place("x", "g", (0, "a", ()), (1, "a", ()))

@@ -61,7 +61,7 @@ class SkewedCluster(Crontab):
         for (
             job_id,
             ids,
-        ) in before.tasks_by_job.items():  # Readers cache by the identity of the id set.
+        ) in before.tasks_by_job.items():  # Readers use the identity of the id set as a cache key.
             if self.state.tasks_by_job[job_id] is ids:
                 assert before.tasks_of_job(job_id) == self.state.tasks_of_job(job_id)
 
@@ -128,14 +128,14 @@ def test_time_correction_shifts_all_timestamps_if_clock_was_always_ahead(
         ("* * * * *", 2 * HOUR_MS, MINUTE_MS),  # resumes immediately
         ("0 * * * *", 2 * HOUR_MS, HOUR_MS),
         ("0 * * * *", YEARS_MS, HOUR_MS),
-        ("* * * * *", 10_000, MINUTE_MS + 10_000),  # next minute already ran
+        ("* * * * *", 10_000, MINUTE_MS + 10_000),  # the next minute's run has already happened
         ("0 * * * *", 20 * MINUTE_MS, HOUR_MS + 20 * MINUTE_MS),
     ],
 )
 def test_cron_job_neither_stalls_nor_runs_twice_after_time_correction(
     schedule: str, ahead_ms: int, ran_again_after_ms: int
 ) -> None:
-    """The jump happens at a moment when the wrong clock shows a full hour."""
+    """The jump happens when the wrong clock is exactly on the hour."""
     cluster = SkewedCluster()
     cluster.submit(nightly(schedule, Overlap.ALLOW))
     cluster.now_ms += HOUR_MS - ahead_ms % HOUR_MS

@@ -83,7 +83,7 @@ def test_invalid_trust_command_is_rejected(body: c.Body) -> None:
     assert machine.state.trust == before
 
 
-def test_token_is_created_expires_and_can_be_removed() -> None:
+def test_token_can_be_created_and_removed_and_eventually_expires() -> None:
     machine = Machine()
     machine.now_ms += 5
     assert machine.do(token(lifetime_ms=100, description="ci")) == Done()

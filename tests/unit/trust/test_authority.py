@@ -1,4 +1,4 @@
-"""Tests for the cluster CA: the identities in its certificates and the requests it rejects."""
+"""Tests for the certificates that the cluster CA issues and the signing requests that it rejects."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def issued(**changes: object) -> str:
 
 
 def test_ca_is_valid_for_twenty_years_and_cannot_issue_intermediates() -> None:
-    """The CA must be usable even if the clock was years ahead or behind when it was created."""
+    """The CA must be usable even if it was created while the clock was years ahead or behind."""
     certificate = x509.load_pem_x509_certificate(CA.encode())
     constraints = certificate.extensions.get_extension_for_class(x509.BasicConstraints)
     assert constraints.critical

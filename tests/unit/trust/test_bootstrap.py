@@ -107,7 +107,7 @@ def test_bootstrap_tokens_authenticate_the_operator_and_admit_a_node(directory: 
     assert isinstance(asyncio.run(desk.enrol("h", enrol_request)), EnrolRefusal)
 
 
-def test_shared_join_secret_never_expires_or_runs_out(directory: Path) -> None:
+def test_shared_join_secret_has_no_expiry_or_usage_limit(directory: Path) -> None:
     new_trust = bootstrap_trust(directory, join_secret=shared_join_secret(b"shared"))
     machine = Machine()
     machine.do(new_trust.command)

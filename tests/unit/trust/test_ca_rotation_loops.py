@@ -22,7 +22,10 @@ from tests.support.virtual_time import VirtualClock, run_virtual
 
 
 class Loops:
-    """The running loops of every node in a World. `handed` records (sender, receiver) of each key."""
+    """The running CA rotation loops of every node in a World.
+
+    `handed` records a (sender, receiver) pair for each key transfer.
+    """
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -63,7 +66,7 @@ class Loops:
         await node.rotations.lead(lambda: NodeId(f"id-{self.world.leader}"), hand, propose)
 
     async def gossip(self) -> None:
-        """Keep rotating the gossip key until only the newest one is left and in use."""
+        """Advance the gossip key rotation until the newest key is in use and no other key remains."""
         while True:
             await asyncio.sleep(1)
             step = rotation_step(self.world.state.trust, [len(self.world.states)])

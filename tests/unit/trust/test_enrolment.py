@@ -59,7 +59,10 @@ HOST = "10.0.0.2"
 
 
 class Desk:
-    """One node's enrolment service in a cluster with nodes n1 and n2, a CA and a permanent token."""
+    """The enrolment service of one node.
+
+    The cluster has nodes n1 and n2, a CA and a permanent join token.
+    """
 
     def __init__(self) -> None:
         self.machine = Machine("n1", "n2")
@@ -106,7 +109,7 @@ class Desk:
         return answer.code
 
 
-def test_valid_join_token_gets_a_certificate_and_the_cluster_keys() -> None:
+def test_node_with_a_valid_join_token_gets_a_certificate_and_the_cluster_keys() -> None:
     desk = Desk()
     grant = desk.ask(names=("10.0.0.2", "n3.internal"))
     assert isinstance(grant, EnrolGrant)
@@ -235,7 +238,7 @@ def test_single_use_token_admits_one_node_despite_concurrent_requests() -> None:
     assert [type(answer) for answer in answers] == [EnrolGrant, EnrolRefusal]
     assert isinstance(answers[1], EnrolRefusal)
     assert "used by another node" in answers[1].message and answers[1].is_final
-    # The admitted node lost the response and retries at another node.
+    # The admitted node did not receive the response, so it sends the request to another node.
     assert isinstance(asyncio.run(second.enrol(HOST, requests[0])), EnrolGrant)
     assert len(desk.cluster.proposed) == 1
     assert desk.machine.published[-1].actor == "node:id-n1"
@@ -267,7 +270,7 @@ def test_lagging_node_checks_with_the_leader_before_rejecting_a_token() -> None:
         secret = bytes([number]) * 16
         desk.make_token(secret, uses=1)
         answer = desk.ask(secret=secret, node_id=NodeId(f"n-{number}"))
-        assert isinstance(answer, EnrolGrant)  # and it is not counted as a guess
+        assert isinstance(answer, EnrolGrant)  # The request does not count as a wrong guess either.
     # A token that was removed in the meantime is rejected too.
     desk.make_token(NEW_SECRET)
     desk.cluster.behind = desk.machine.state

@@ -145,7 +145,8 @@ def test_replays_are_rejected_after_the_receiver_restarts(heard: int) -> None:
     killed.files = dict(disk.files)
     restarted = make_seal("b", killed)
     assert_rejects(restarted, *packets)
-    with pytest.raises(StalePacket):  # fresh, but indistinguishable from a replay
+    # The packet is new, but the receiver cannot distinguish it from a replay.
+    with pytest.raises(StalePacket):
         restarted.open(a.seal(b"fresh"))
     a.open(restarted.seal(b"hello"))  # the sender learns of the restart
     assert restarted.open(a.seal(b"fresh")) == b"fresh"

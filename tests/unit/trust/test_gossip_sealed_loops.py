@@ -24,7 +24,8 @@ ALIVE = MemberState.ALIVE
 KEY, NEXT_KEY = b"k" * 32, b"n" * 32
 
 
-RESTARTS = 30  # One restart in two to four needs no greeting, so try many.
+# Between a quarter and a half of all restarts need no greeting, so the test tries many restarts.
+RESTARTS = 30
 
 
 async def refuse(_sender: str, _data: bytes) -> bytes:
@@ -32,7 +33,7 @@ async def refuse(_sender: str, _data: bytes) -> bytes:
 
 
 class Member:
-    """A node with a disk that outlives its process."""
+    """A node whose disk contents survive a restart."""
 
     def __init__(self, name: str, net: MemoryNet) -> None:
         self.name = name
@@ -87,7 +88,7 @@ async def test_restarted_member_exchanges_packets_with_all_members_again(
     await c.loop.stop()
     await c.start(a.socket.address)
     await until(lambda: all_alive(members))
-    # b is not the seed, so it learns of the restart only when c greets or probes it.
+    # Member c rejoined through a, so b learns of the restart only when c greets or probes b.
     await until(lambda: c.loop.heard_ms(NodeId("b")) > 0 and c.loop.heard_ms(NodeId("a")) > 0)
     bad = [m.loop.counts["bad"] for m in (a, b)]
     await until(lambda: c.loop.counts["sent"] > 10)
@@ -97,9 +98,9 @@ async def test_restarted_member_exchanges_packets_with_all_members_again(
 async def test_restarted_member_greets_peers_whose_packets_look_stale(
     members: list[Member],
 ) -> None:
-    """The member restarts without seeds, so the first packets it receives may be replays.
+    """The member restarts without any join addresses, so the first packets that it receives may be replays.
 
-    No greeting is needed if another member happens to probe it at just that moment.
+    No greeting is needed if another member happens to probe the restarted member at that moment.
     """
     c = members[2]
     for _ in range(RESTARTS):

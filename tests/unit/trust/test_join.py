@@ -1,4 +1,4 @@
-"""Tests for bootstrapping and joining a cluster without ever creating a second one."""
+"""Tests for bootstrapping and joining a cluster. A second cluster must never be created."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def host_views(*views: BootstrapView | None) -> Views:
         (None, host_views(None, view(B, cluster="x"), None), JoinThrough("h1")),
     ],
 )
-def test_bootstrap_step_chooses_to_vouch_create_or_join(
+def test_bootstrapping_node_decides_whether_to_choose_a_founder_create_or_join(
     vouches_for: NodeId | None, views: Views, step: object
 ) -> None:
     assert bootstrap_step(A, 3, vouches_for, views) == step
@@ -67,7 +67,7 @@ def test_bootstrap_step_chooses_to_vouch_create_or_join(
         (NodeId("gone"), host_views(view(A, NodeId("gone")), view(B), view(C)), "gone"),
     ],
 )
-def test_bootstrap_wait_step_explains_what_it_waits_for(
+def test_waiting_node_explains_what_it_is_waiting_for_during_bootstrap(
     vouches_for: NodeId | None, views: Views, word: str
 ) -> None:
     step = bootstrap_step(A, 3, vouches_for, views)
@@ -75,16 +75,18 @@ def test_bootstrap_wait_step_explains_what_it_waits_for(
     assert word in step.why
 
 
-def test_only_the_node_vouched_for_creates_the_cluster() -> None:
+def test_only_the_node_chosen_as_founder_creates_the_cluster() -> None:
     views = host_views(view(A, A), view(B, A), view(C, A))
     assert isinstance(bootstrap_step(B, 3, A, views), Wait)
 
 
-def test_node_never_changes_which_node_it_vouches_for() -> None:
-    """The node with the lowest id was unreachable when this node vouched, but the choice stands."""
+def test_node_never_changes_its_choice_of_cluster_founder() -> None:
+    """The node with the lowest id was unreachable when this node chose a founder. The choice
+    remains in effect anyway.
+    """
     views = host_views(view(A), view(B, B), view(C, B))
     assert isinstance(bootstrap_step(C, 3, B, views), Wait)
-    # No node can be vouched for unanimously any more.
+    # The nodes can no longer agree unanimously on a founder.
     assert bootstrap_step(A, 3, None, views) == Vouch(A)
 
 
@@ -169,7 +171,7 @@ def failing(error: Exception, times: int = 1_000_000) -> Callable[[JoinRequest],
     [(B, "old:2", True), (B, "b:2", False), (C, "old:2", False)],
     ids=["a copy of its directory", "this very agent", "another node"],
 )
-def test_twin_is_detected_only_if_same_id_answers_at_the_former_address(
+def test_duplicate_node_is_detected_only_if_same_id_answers_at_the_former_address(
     node_id: NodeId, gossips_at: str, is_twin: bool
 ) -> None:
     joiner = Newcomer()
@@ -189,7 +191,7 @@ def test_join_follows_redirects_to_the_leader() -> None:
     record = run_virtual(joiner.joiner.join(["one"]))
     assert [address for _, address in joiner.remote.asked] == ["one", "two", "three"]
     assert (record.cluster_id, record.cluster_name, record.voters) == ("x", "X", ("l:1",))
-    # The node that granted the join is the leader, so it is the first peer to follow.
+    # The node that accepted the join request is the leader, so it is listed first among the peers.
     assert (record.created, record.peers) == (False, ("three", "one"))
     assert Records(joiner.disk, NodeRecord(node_id=C, raft_address="")).now == record
 
@@ -228,7 +230,7 @@ def test_join_retries_after_transient_errors(error: Exception) -> None:
 
 
 def test_join_grant_without_a_cluster_id_is_ignored() -> None:
-    """While a cluster is being created, it has a leader before its first log entry exists."""
+    """A cluster that is being created elects a leader before its first log entry exists."""
     joiner = Newcomer()
     grants = iter([JoinGrant(cluster_id="", cluster_name="", voters=(), gossip_seeds=()), GRANT])
     joiner.remote.joins = {"one": lambda _: next(grants)}

@@ -1,4 +1,4 @@
-"""Tests for a node's keys, which start out on disk and then follow the cluster state."""
+"""Tests for a node's keys, which are first read from disk and then updated from the cluster state."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def test_gossip_key_in_use_is_listed_first() -> None:
 
 
 class Cluster:
-    """A manually driven cluster state, with one node's keyring following it."""
+    """A manually updated cluster state, and one node's keyring that tracks the state."""
 
     def __init__(self) -> None:
         self.machine = Machine()

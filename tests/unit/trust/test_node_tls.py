@@ -36,7 +36,7 @@ class Authority:
     def node(
         self, directory: Path, name: str, *, at_ms: int | None = None, cluster: str = ""
     ) -> Path:
-        """Write a node's key, certificate and CA into `directory` and return it."""
+        """Write a node's key, certificate and CA into `directory` and return the directory."""
         directory.mkdir(exist_ok=True)
         key = make_key()
         identity = CertificateIdentity(
@@ -84,7 +84,7 @@ async def ask(port: int, context: ssl.SSLContext) -> tuple[str, ssl.SSLObject]:
             writer.transport.abort()
             with contextlib.suppress(
                 OSError
-            ):  # Close before the loop does, so no transport is leaked.
+            ):  # Close the connection before the event loop closes, to avoid leaking a transport.
                 await writer.wait_closed()
         if not reply:
             raise ConnectionResetError("hung up")
@@ -247,7 +247,7 @@ async def test_ca_is_trusted_only_while_it_is_in_the_ca_file(tmp_path: Path) -> 
             await ask(fake, b.client)
 
 
-async def test_peer_is_rejected_when_the_identity_callback_objects(tmp_path: Path) -> None:
+async def test_peer_is_rejected_when_the_identity_callback_rejects_it(tmp_path: Path) -> None:
     ca = Authority()
     objections: dict[str, str] = {}
     a = NodeTls(

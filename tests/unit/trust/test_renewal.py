@@ -1,4 +1,4 @@
-"""Tests for renewing node certificates at half their lifetime, and for retrying failures."""
+"""Tests for renewing node certificates halfway through their lifetime and retrying failed renewals."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def run_renewal(node: Node, days: float) -> None:
 
 
 @pytest.mark.usefixtures("_looks_seldom")
-def test_certificate_is_renewed_at_half_its_lifetime() -> None:
+def test_certificate_is_renewed_halfway_through_its_lifetime() -> None:
     async def main() -> None:
         node = Node(VirtualClock())
         issued_ms = node.clock.now_ms()
@@ -79,7 +79,9 @@ def test_certificate_is_renewed_at_half_its_lifetime() -> None:
 
 
 def test_certificate_dated_in_the_future_is_renewed_immediately() -> None:
-    """A certificate issued while the clock was ahead may not be valid yet, and lasts too long."""
+    """A certificate that was issued while the clock was ahead may not be valid yet. It also expires
+    too late.
+    """
 
     async def main() -> None:
         node = Node(VirtualClock())

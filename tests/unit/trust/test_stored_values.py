@@ -178,7 +178,9 @@ def test_launch_repr_does_not_reveal_secret_values() -> None:
 
 
 def test_unchanged_secret_keeps_its_version_during_cluster_key_rotation() -> None:
-    """This holds whichever key sealed the newest version, and whichever key this node seals with."""
+    """It does not matter which key encrypted the newest version or which key this node uses for
+    encryption.
+    """
     world = World()
     world.put(b"value")
     old, new = b"k" * 32, b"n" * 32

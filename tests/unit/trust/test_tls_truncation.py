@@ -1,9 +1,10 @@
 """Tests that nodes and the CLI do not mistake a truncated TLS response for a complete one.
 
-A man in the middle can close a connection even though it cannot read it. On the event loop,
-Python's `ssl` treats such a cut as a normal end of stream, whatever the context's options. There,
-truncation is detected by the content length or chunked encoding, which every Cube agent sends.
-http.client and urllib3 use both signals.
+A man-in-the-middle attacker can close a connection without being able to read it. With asyncio,
+Python's `ssl` module treats this as a normal end of stream, regardless of the context's options.
+Async code therefore relies on the content length or chunked encoding to detect truncation, and
+every Cube agent sends one of these. http.client and urllib3 check for both incomplete HTTP framing
+and a truncated TLS stream.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ from cube.trust.adapters.tls import NodeTls
 from tests.unit.trust.test_node_tls import CLUSTER, Authority
 
 BODY = b"x" * 200_000
-# Cut after this many bytes, at a record boundary so that the stream looks intact.
+# Truncate the response after this many bytes. The cut is made at a TLS record boundary so that the
+# stream looks intact.
 CUT_BYTES = 100_000
 TIMEOUT_S = 30.0
 LOG_REQUEST = LogRequest(
@@ -77,7 +79,10 @@ async def truncating_proxy(port: int) -> AsyncIterator[int]:
 
 @contextlib.asynccontextmanager
 async def node(tls: ssl.SSLContext) -> AsyncIterator[int]:
-    """Serve BODY for every request, chunked for logs and with a content length otherwise."""
+    """Serve BODY for every request.
+
+    Log responses use chunked encoding, and all other responses have a content length.
+    """
 
     async def answer(request: web.Request) -> web.StreamResponse:
         if not request.path.endswith("/logs"):

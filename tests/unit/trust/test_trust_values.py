@@ -55,7 +55,7 @@ def test_api_token_round_trips_through_text(id_: bytes, secret: bytes) -> None:
         (f"cube_{HEX[:8]}_{HEX}", "API token"),
     ],
 )
-def test_join_token_parse_error_explains_the_problem_without_the_token(
+def test_join_token_parse_error_explains_the_problem_without_revealing_the_token(
     text: str, word: str
 ) -> None:
     with pytest.raises(ValueError, match=word) as found:

@@ -1,4 +1,4 @@
-"""Tests that a nearly full disk blocks new tasks, with a reason, until space is freed."""
+"""Tests that a node with a nearly full disk rejects new tasks and reports why until space is freed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.builders import World, job_spec, node_facts
 GIB = 1 << 30
 
 
-def test_disk_pressure_starts_below_minimum_and_ends_a_quarter_above_it() -> None:
+def test_disk_pressure_starts_below_minimum_free_space_and_ends_25_percent_above_it() -> None:
     floor = LowSpaceDetector(1000)
     assert [floor.step(free) for free in (5000, 1000, 999, 1000, 1249, 1250, 1000, 999, 0, 9999)] == [
         False, False, True, True, True, False, False, True, True, False,
@@ -61,7 +61,7 @@ def test_disk_pressure_leaves_down_drivers_and_unaffected_drivers_unchanged() ->
     assert watch.judge(process) is process
 
 
-def test_why_names_the_disk_that_is_full() -> None:
+def test_why_command_names_the_disk_that_is_full() -> None:
     watch = DiskPressure("/data", GIB, lambda _: 0)
     drivers = {"process": watch.judge(DriverInfo("process", True))}
     world = World(node_facts("n1", 1, drivers=drivers))
@@ -76,7 +76,7 @@ def test_why_names_the_disk_that_is_full() -> None:
     assert "is free on" not in str(explain(world.state, world.state.now_ms, "shop"))
 
 
-def test_disk_free_bytes_reads_the_real_disk_and_is_none_for_missing_path() -> None:
+def test_free_space_is_read_from_the_real_disk_and_is_none_for_a_missing_path() -> None:
     free = machine.disk_free_bytes("/")
     assert free is not None
     assert free > 0

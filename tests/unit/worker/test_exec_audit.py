@@ -81,7 +81,7 @@ def test_repeated_execs_are_recorded_a_few_times_and_then_only_counted() -> None
     assert note.body.more == 0
 
 
-def test_next_exec_note_includes_the_count_of_suppressed_ones() -> None:
+def test_next_exec_audit_record_includes_the_number_of_suppressed_records() -> None:
     tally = ExecTally()
     take_notes(tally, "a", NOTES_PER_TASK_MAX + 3, 0)
     [note] = take_notes(tally, "a", 1, WINDOW_MS)
@@ -94,7 +94,9 @@ def test_execs_across_many_tasks_are_rate_limited_too() -> None:
     notes = [take_notes(tally, f"t{n}", 1, 0) for n in range(exec_audit.TASKS_MAX + 5)]
     assert sum(map(len, notes)) == NOTES_MAX
     counted = exec_audit.TASKS_MAX - max(0, NOTES_MAX - 5)
-    for minute in range(1, 3):  # Counts are notes too, so they are spread over several windows.
+    # Each count is sent as an audit record too, so the rate limit spreads the counts over several
+    # windows.
+    for minute in range(1, 3):
         numbers = tally.due(minute * WINDOW_MS)
         assert {note.body.more for note in numbers} == {1} and len(numbers) == NOTES_MAX
         assert tally.due(minute * WINDOW_MS + 1) == []
@@ -117,7 +119,7 @@ async def audited(
     await asyncio.wait({running})
 
 
-async def test_exec_is_recorded_in_events_and_on_the_task_without_arguments(
+async def test_exec_is_recorded_without_its_arguments_in_events_and_on_the_task(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with audited(monkeypatch) as (cluster, audit, _):
@@ -189,7 +191,7 @@ async def test_exec_that_may_have_run_is_recorded_but_a_rejected_one_is_not() ->
     assert recorded == [ALICE]
 
 
-async def test_pending_exec_notes_are_bounded_and_their_loss_is_logged(
+async def test_pending_exec_audit_records_are_limited_and_dropped_records_are_logged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)
@@ -208,10 +210,10 @@ def test_recorded_program_name_is_truncated_and_sanitized() -> None:
     assert program_of(ExecOrder(argv=("\x1b[2J" + "x" * 200,))) == "?[2J" + "x" * 96
 
 
-def test_exec_note_records_both_the_program_and_the_file_transfer() -> None:
-    """The driver decides which of the two to run.
+def test_exec_audit_record_includes_both_the_program_and_the_file_transfer() -> None:
+    """If a request has both a program and a file transfer, the driver decides which to run.
 
-    Recording only one would let a request logged as `date` copy /etc/shadow.
+    If only the program were recorded, a request that is logged as `date` could copy /etc/shadow.
     """
     path = "/etc/shadow"
     for name, expected in (
@@ -228,7 +230,9 @@ def test_exec_note_records_both_the_program_and_the_file_transfer() -> None:
     {"program": "x" * 101}, {"program": "a\nb"}, {"name": "\x1b"}, {"remote": "x" * 251},
     {"arguments": -1}, {"more": 1 << 62},
 ])  # fmt: skip
-def test_invalid_exec_note_is_rejected_and_changes_nothing(changes: dict[str, object]) -> None:
+def test_invalid_exec_audit_record_is_rejected_and_changes_nothing(
+    changes: dict[str, object],
+) -> None:
     world = World()
     [task] = world.running(job_spec())
     body = NoteExec(task_id=task.id, task="t", job="j", node_id=NodeId("n"), attempt=1, program="p")
@@ -238,7 +242,7 @@ def test_invalid_exec_note_is_rejected_and_changes_nothing(changes: dict[str, ob
     assert world.state.tasks == before
 
 
-def test_exec_notes_per_task_are_bounded_and_unknown_task_still_emits_event() -> None:
+def test_exec_records_are_limited_per_task_and_emit_an_event_even_for_unknown_tasks() -> None:
     world = World()
     [task] = world.running(job_spec())
     body = NoteExec(task_id=task.id, task="t", job="j", node_id=NodeId("n"), attempt=1, program="p")

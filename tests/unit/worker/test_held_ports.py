@@ -14,7 +14,7 @@ HERE = "127.0.0.1"
 
 
 @pytest.mark.parametrize("protocol", list(Protocol))
-def test_held_port_cannot_be_bound_by_others_until_released(protocol: Protocol) -> None:
+def test_reserved_port_cannot_be_bound_by_other_programs_until_released(protocol: Protocol) -> None:
     [port] = free_ports(1)
     kind = socket.SOCK_STREAM if protocol is Protocol.TCP else socket.SOCK_DGRAM
     held = HeldPorts()
@@ -29,7 +29,7 @@ def test_held_port_cannot_be_bound_by_others_until_released(protocol: Protocol) 
         other.bind((HERE, port))
 
 
-def test_loopback_port_is_held_only_at_its_own_address() -> None:
+def test_loopback_port_is_reserved_only_on_its_own_address() -> None:
     [port] = free_ports(1)
     wanted = frozenset({(Protocol.TCP, port)})
     held = HeldPorts()
@@ -45,7 +45,7 @@ def test_loopback_port_is_held_only_at_its_own_address() -> None:
 
 
 @pytest.mark.parametrize(("listener", "is_free"), [("127.0.0.53", False), (HERE, True)])
-def test_port_on_another_loopback_address_is_checked_at_that_address(
+def test_port_on_another_loopback_address_is_checked_on_that_address(
     listener: str, is_free: bool
 ) -> None:
     [port] = free_ports(1)
@@ -99,8 +99,8 @@ def test_dns_port_used_by_the_hosts_resolver_is_reported_as_taken() -> None:
 
 
 @pytest.mark.parametrize("at_loopback", [False, True])
-def test_tunnel_port_cannot_be_held_even_before_the_tunnel_exists(at_loopback: bool) -> None:
-    """After a reboot, ports are held before the tunnel is created.
+def test_tunnel_port_cannot_be_reserved_even_before_the_tunnel_exists(at_loopback: bool) -> None:
+    """After a reboot, ports are reserved before the tunnel is created.
 
     If the tunnel could not bind its port, every network update would fail.
     """
@@ -118,17 +118,20 @@ def test_tunnel_port_cannot_be_held_even_before_the_tunnel_exists(at_loopback: b
 @pytest.mark.parametrize(
     ("listener", "is_used"), [("127.0.0.53", True), (HERE, False), ("0.0.0.0", False)]
 )
-def test_listener_on_an_address_other_than_the_nodes_is_detected(
+def test_listener_is_detected_even_if_it_is_not_on_the_nodes_address(
     listener: str, is_used: bool
 ) -> None:
     [port] = free_ports(1)
-    target = "127.0.0.53" if listener == "0.0.0.0" else listener  # connections must not count
+    # established connections must not count as listeners
+    target = "127.0.0.53" if listener == "0.0.0.0" else listener
     with socket.create_server((listener, port)), socket.create_connection((target, port)):
         assert HeldPorts(HERE).is_used_elsewhere((Protocol.TCP, port)) is is_used
 
 
-def test_port_held_at_loopback_does_not_mask_a_listener_at_the_nodes_address() -> None:
-    """A task that passes this check is taken for the listener, and its job can then publish the port."""
+def test_port_reserved_on_loopback_does_not_mask_a_listener_on_the_nodes_address() -> None:
+    """If a task passed this check, it would be mistaken for the existing listener. Its job could
+    then publish the port.
+    """
     [port] = free_ports(1)
     key = (Protocol.TCP, port)
     held = HeldPorts()

@@ -1,4 +1,4 @@
-"""Tests for the network settings that a container gets from the cluster state at start."""
+"""Tests for deriving a container's network settings from the cluster state when it starts."""
 
 from __future__ import annotations
 

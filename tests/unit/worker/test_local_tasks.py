@@ -27,7 +27,9 @@ CALLER = ExecCaller("somebody")
 async def test_exec_session_counts_against_the_limit_until_it_has_closed(
     cancels: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This holds even if the caller disconnects or the wait for the close is cancelled."""
+    """This is true even if the caller disconnects or is cancelled while waiting for the session to
+    close.
+    """
     monkeypatch.setattr(local_tasks, "SESSIONS_MAX", 1)
     may_end, ended = asyncio.Event(), list[FakeSession]()
 
@@ -66,7 +68,7 @@ async def test_exec_session_counts_against_the_limit_until_it_has_closed(
         await asyncio.wait({first}, timeout=0)
         for _ in range(3):
             await asyncio.sleep(0)
-    async with asyncio.timeout(10):  # an admitted session would block on close
+    async with asyncio.timeout(10):  # If the session were accepted, closing it would block.
         assert not await is_admitted()
     may_end.set()
     await until(lambda: len(ended) == 1)

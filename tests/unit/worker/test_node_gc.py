@@ -116,7 +116,7 @@ class Slow(FakeDriver):
         return await super().remove_image(image_id, names)
 
 
-def test_slow_gc_responds_in_time_and_reports_the_rest_in_later_responses() -> None:
+def test_slow_gc_responds_in_time_and_reports_remaining_removals_in_later_responses() -> None:
     async def main() -> list[tuple[list[str], bool]]:
         rig = GcNode()
         slow = Slow(CLUSTER, N1, rig.host, rig.clock)

@@ -19,7 +19,7 @@ ME, ONE, OTHER = NodeId("me"), NodeId("one"), NodeId("other")
 
 
 async def remove(machine: Machine, *removed: NodeId) -> None:
-    """Publish a new state in which these nodes are also removed."""
+    """Publish a new state that adds the given nodes to the set of removed nodes."""
     trust, index = machine.state.trust, machine.state.index + 1
     if removed:
         nodes = dict.fromkeys((*trust.removed_nodes, *removed), 0)

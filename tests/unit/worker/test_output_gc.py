@@ -30,7 +30,7 @@ class OutputDriver:
 
 
 class Silent:
-    """A driver that cannot list the task output it keeps."""
+    """A driver that cannot list its stored task output."""
 
 
 def output_gc(world: World, *, caught_up: bool = True, **drivers: Any) -> OutputGc:

@@ -1,4 +1,4 @@
-"""Tests for the message in `cube why` that names the user of a port a task needs."""
+"""Tests for the `cube why` message that identifies the process or container using a task's port."""
 
 from __future__ import annotations
 
@@ -65,7 +65,9 @@ async def test_port_in_use_error_names_the_process_or_container(
 
 
 async def test_port_in_use_error_names_container_known_only_to_the_engine() -> None:
-    """Without docker-proxy, no process listens on the port. Firewall rules forward it to the container."""
+    """Without docker-proxy, no process listens on the port. Instead, firewall rules forward traffic
+    to the container.
+    """
     ports = ports_of({}, {53: "container dns"})
     await ports.check(LAUNCH, "docker")
     port_error = DriverFailed("port_taken", "port is already allocated", transient=False)

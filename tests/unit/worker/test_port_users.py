@@ -54,7 +54,9 @@ def stranger() -> Iterator[OtherProgram]:
     program.end()
 
 
-def test_port_user_is_named_without_its_command_line_arguments(stranger: OtherProgram) -> None:
+def test_process_using_a_port_is_named_without_its_command_line_arguments(
+    stranger: OtherProgram,
+) -> None:
     pid = stranger.process.pid
     name = Path(f"/proc/{pid}/comm").read_text().strip()
     expected = f"{name} (pid {pid})"
@@ -64,7 +66,9 @@ def test_port_user_is_named_without_its_command_line_arguments(stranger: OtherPr
     assert user_of("host.example", stranger.tcp, Protocol.TCP) == expected
 
 
-def test_port_user_on_another_address_or_protocol_is_not_reported(stranger: OtherProgram) -> None:
+def test_process_using_the_port_on_another_address_or_protocol_is_not_reported(
+    stranger: OtherProgram,
+) -> None:
     assert user_of("10.0.0.1", stranger.tcp, Protocol.TCP) == ""
     assert user_of(HERE, stranger.tcp, Protocol.UDP) == ""
 
@@ -78,7 +82,7 @@ def test_task_using_a_port_is_identified_by_its_sanitized_name() -> None:
         program.end()
 
 
-def test_port_user_falls_back_to_account_name_when_process_is_not_found(
+def test_account_name_is_reported_when_the_process_using_a_port_is_not_found(
     stranger: OtherProgram, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(port_users, "SCANNED_FILES_MAX", 0)

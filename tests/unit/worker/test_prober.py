@@ -1,4 +1,7 @@
-"""Tests for the health check prober on loopback sockets. It must contact only its target."""
+"""Tests for the health check prober, using loopback sockets.
+
+The prober must contact only its target.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ async def prober() -> AsyncIterator[SocketProber]:
 
 @asynccontextmanager
 async def server(answer: Answer) -> AsyncIterator[int]:
-    """Yield the port of a server that handles each connection with `answer` and closes it."""
+    """Yield the port of a server that calls `answer` on each connection and then closes the connection."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:

@@ -15,7 +15,7 @@ from tests.support.virtual_time import run_virtual
 from tests.unit.agent.test_peers import Node
 
 
-def test_tasks_on_unresponsive_engine_appear_in_status_warnings_and_why() -> None:
+def test_status_and_why_commands_report_tasks_on_an_unresponsive_engine() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1, driver=DriverName.DOCKER, image="i"))
     cluster.settle()

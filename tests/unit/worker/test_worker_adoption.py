@@ -93,7 +93,7 @@ def test_task_starts_exactly_once_if_agent_is_killed_during_its_start(after_ms: 
 
 
 @pytest.mark.parametrize("after_ms", range(0, 60, 3))
-def test_batch_task_runs_exactly_once_whenever_the_agent_is_killed(after_ms: int) -> None:
+def test_batch_task_runs_exactly_once_no_matter_when_the_agent_is_killed(after_ms: int) -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(type=JobType.BATCH, env={"FAKE_RUN_FOR_MS": "1000"})
         await world.until(lambda: world.starts(id_) == 1)

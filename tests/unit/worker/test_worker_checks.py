@@ -124,7 +124,7 @@ def test_output_of_failing_exec_check_appears_in_the_task_message() -> None:
     in_world(scenario)
 
 
-def test_check_that_never_passed_reports_why_before_task_is_unhealthy() -> None:
+def test_reason_for_a_failing_first_check_is_reported_before_task_becomes_unhealthy() -> None:
     async def scenario(world: World) -> None:
         world.prober.bad.add(20_001)
         check = tcp_check(interval_ms=5000, unhealthy_after=3)

@@ -17,7 +17,7 @@ from tests.fakes.worker_world import NODE, World, in_world
 from tests.support.virtual_time import VirtualClock
 
 S = TaskState
-EXACT = WorkerSettings(loop_delay_ms=20)  # keeps task histories exact
+EXACT = WorkerSettings(loop_delay_ms=20)  # A short delay keeps the recorded task histories exact.
 STOPPED = "its engine was stopped"
 NEVER = RestartPolicy(policy=RestartCondition.NEVER)
 
@@ -89,7 +89,7 @@ def test_interrupted_task_that_should_stop_is_completed_not_restarted() -> None:
     in_world(scenario)
 
 
-def test_engine_outage_uses_no_attempts_but_a_long_one_rejects_the_task() -> None:
+def test_engine_outage_uses_up_no_attempts_but_task_is_rejected_if_outage_is_long() -> None:
     async def scenario(world: World) -> None:
         [id_, other] = world.run(count=2, restart=RestartPolicy(attempts=1))
         for task_id in (id_, other):
@@ -106,7 +106,8 @@ def test_engine_outage_uses_no_attempts_but_a_long_one_rejects_the_task() -> Non
         await world.until_state(id_, S.PENDING, 3)
         world.host.engine_down = True
         await world.pass_ms(240_000)
-        await world.until_state(id_, S.REJECTED, 3)  # so that it is placed on another node
+        # The task is rejected so that it can be placed on another node.
+        await world.until_state(id_, S.REJECTED, 3)
         assert world.task(id_).reason == "engine_down"
         assert world.task(other).state is S.RUNNING, "nobody knows that it does not"
         world.host.engine_down = False
@@ -166,6 +167,6 @@ def test_only_exit_codes_in_the_signal_range_are_reported_as_signals(
     assert cause_of(observation).message == message
 
 
-def test_exit_code_is_appended_if_message_has_it_only_within_another_number() -> None:
+def test_exit_code_is_appended_even_if_its_digits_occur_in_another_number_in_message() -> None:
     assert with_exit_code("failed: port 8001", 1, "") == "failed: port 8001 (exit code 1)"
     assert with_exit_code("exited with code 255", 255, "") == "exited with code 255"

@@ -1,4 +1,7 @@
-"""Tests for leased tasks, which stop `lost_after` after a leader last acknowledged their node."""
+"""Tests for tasks that need a lease.
+
+Such a task stops when no leader has acknowledged its node for the `lost_after` period.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +63,9 @@ def test_leased_task_starts_only_after_a_leader_acknowledges_the_node() -> None:
 
 
 def test_lease_takes_effect_only_once_the_replica_reaches_its_log_index() -> None:
-    """If the leader has already replaced the task, the state at that index shows it."""
+    """If the leader has already replaced the task, the replacement is visible in the state at that
+    index.
+    """
 
     async def scenario(world: World) -> None:
         task = leased(world)
@@ -125,8 +130,10 @@ def test_leased_task_ignoring_sigterm_is_killed_before_the_lease_deadline() -> N
 
 
 @pytest.mark.parametrize("late_ms", [0, 1_000, STOP_TIMEOUT_MS, 60_000])
-def test_late_restarting_agent_shortens_stop_timeout_of_expired_lease(late_ms: int) -> None:
-    """The lease expires while the agent is down. The lease file records when it started."""
+def test_stop_timeout_is_shortened_when_agent_restarts_after_the_lease_has_expired(
+    late_ms: int,
+) -> None:
+    """The lease expires while the agent is down. The lease file records the start time of the lease."""
 
     async def scenario(world: World) -> None:
         task = leased(world, env={"FAKE_IGNORE_SIGTERM": "1"})

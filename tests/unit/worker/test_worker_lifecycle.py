@@ -28,9 +28,9 @@ S = TaskState
 
 
 def test_exit_is_noticed_when_task_exits_before_the_start_call_returns() -> None:
-    # Regression test: `false` exited while the driver was still recording its start. The exit hint
-    # arrived before the start result and was dropped, so the task stayed "running" until the next
-    # resync a minute later.
+    # This is a regression test. The `false` command exited while the driver was still recording its
+    # start. The exit notification arrived before the start result and was dropped. The task then
+    # stayed "running" until the next resync, a minute later.
     async def scenario(world: World) -> None:
         env = {"FAKE_RUN_FOR_MS": "10", "FAKE_START_ANSWER_MS": "50", "FAKE_EXIT_CODE": "1"}
         [id_] = world.run(type=JobType.BATCH, restart=RestartPolicy(attempts=0), env=env)
@@ -57,7 +57,8 @@ def test_exiting_service_restarts_in_place_until_its_attempts_run_out() -> None:
         assert not world.host.attempts
         assert world.skipped == []
 
-    in_world(scenario, WorkerSettings(loop_delay_ms=20))  # keeps the history exact
+    # A short delay keeps the recorded task history exact.
+    in_world(scenario, WorkerSettings(loop_delay_ms=20))
 
 
 @pytest.mark.parametrize(
@@ -73,7 +74,7 @@ def test_exiting_service_restarts_in_place_until_its_attempts_run_out() -> None:
         (JobType.SYSTEM, RestartCondition.ALWAYS, 1, S.FAILED, 3),
     ],
 )
-def test_job_type_policy_and_exit_code_decide_whether_a_task_restarts(
+def test_job_type_and_restart_policy_and_exit_code_decide_whether_a_task_restarts(
     job_type: JobType, policy: RestartCondition, code: int, end: TaskState, starts: int
 ) -> None:
     async def scenario(world: World) -> None:

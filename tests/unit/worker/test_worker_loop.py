@@ -55,7 +55,7 @@ def test_unexpected_driver_exception_crashes_the_worker_loop() -> None:
     in_world(scenario)
 
 
-def test_starts_queue_at_the_driver_limit_without_blocking_stops() -> None:
+def test_task_starts_are_queued_at_the_driver_limit_without_blocking_task_stops() -> None:
     async def scenario(world: World) -> None:
         [old] = world.run("old")
         await world.until_state(old, S.RUNNING)
@@ -74,7 +74,7 @@ def test_starts_queue_at_the_driver_limit_without_blocking_stops() -> None:
     in_world(scenario)
 
 
-def test_hints_above_the_limit_are_dropped_and_recovered_by_resync(
+def test_excess_driver_notifications_are_dropped_and_resync_detects_the_change(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(worker_loop, "HINTS_MAX", 0)
@@ -317,7 +317,7 @@ def test_driver_receives_the_restrictions_of_the_jobs_application(is_granted: bo
     in_world(scenario)
 
 
-def test_releasing_a_claimed_volume_does_not_lift_the_jobs_volume_check() -> None:
+def test_jobs_volume_claim_is_still_checked_after_the_volume_is_released() -> None:
     async def scenario(world: World) -> None:
         world.states.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
         world.run("shop", mounts=(MountSpec(MountType.VOLUME, "/d", "shop_db"),))

@@ -11,7 +11,7 @@ from tests.fakes.worker_world import World
 from tests.support.virtual_time import run_virtual
 
 
-def test_absent_engine_is_logged_once_and_losing_it_later_is_a_warning(
+def test_missing_engine_is_logged_once_and_a_later_outage_is_logged_as_a_warning(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "cube.worker.worker_loop")

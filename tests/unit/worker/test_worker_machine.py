@@ -63,7 +63,7 @@ class Bench:
         self.first = self.step(i.Recovered(recover.token, found))
 
     def step(self, *inputs: i.Input, after_ms: int = 0) -> list[Any]:
-        """Step the worker and return all of its instructions except WakeAt."""
+        """Run the worker's state machine once and return all of its instructions except WakeAt."""
         self.now_ms += after_ms
         given = self.worker.step(inputs, self.now_ms)
         return [item for item in given if not isinstance(item, do.WakeAt)]
@@ -202,7 +202,7 @@ def test_container_is_killed_when_removal_fails_because_it_still_runs() -> None:
     assert bench.worker.tasks[ID].view.released
 
 
-def test_exit_hint_triggers_an_inspection_whose_result_takes_precedence() -> None:
+def test_exit_notification_triggers_an_inspection_whose_result_takes_precedence() -> None:
     bench = Bench(make_task(S.RUNNING, handle="h1"), found=(seen(RunState.RUNNING),))
     [inspect] = bench.step(i.Observed("fake", seen(RunState.EXITED, exit_code=1)))
     assert inspect == do.Inspect(inspect.token, "fake", ID, 1)
@@ -210,7 +210,7 @@ def test_exit_hint_triggers_an_inspection_whose_result_takes_precedence() -> Non
     assert bench.worker.tasks[ID].view.state is S.RUNNING
 
 
-def test_hints_about_other_attempts_are_ignored() -> None:
+def test_driver_notifications_about_other_attempts_are_ignored() -> None:
     bench = Bench(
         make_task(S.RUNNING, attempt=2, handle="h2"), found=(seen(RunState.RUNNING, attempt=2),)
     )

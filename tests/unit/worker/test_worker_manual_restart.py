@@ -10,7 +10,7 @@ from tests.fakes.worker_world import NODE, World, in_world
 from tests.support.virtual_time import VirtualClock
 
 S = TaskState
-EXACT = WorkerSettings(loop_delay_ms=20)  # keeps task histories exact
+EXACT = WorkerSettings(loop_delay_ms=20)  # A short delay keeps the recorded task histories exact.
 
 
 def test_manual_restart_restarts_running_task_regardless_of_restart_policy() -> None:

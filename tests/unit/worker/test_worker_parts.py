@@ -203,7 +203,7 @@ def test_check_becomes_healthy_only_after_enough_consecutive_passes() -> None:
     assert overall({"c": state}) is Health.HEALTHY
 
 
-def test_check_signals_turning_unhealthy_once_and_can_recover() -> None:
+def test_health_check_reports_becoming_unhealthy_only_once_and_can_recover() -> None:
     state = CheckState(check(unhealthy_after=2), due_ms=0, grace_until_ms=0)
     turned = [state.on_result(False, "no", n, 500) for n in range(4)]
     assert turned == [False, True, False, False]

@@ -47,7 +47,7 @@ async def show_status(call: Call) -> Reply[StatusView]:
     return call.json(msgspec.structs.replace(view, caller=_caller(call)))
 
 
-# Callers without a token are shown with the token role that has the same permissions.
+# A caller without a token is reported as having the equivalent token role.
 _ROLES = {CallerKind.TRUSTED: CallerKind.OPERATOR, CallerKind.NODE: CallerKind.VIEWER}
 
 
@@ -80,9 +80,9 @@ class TransferBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def show_raft(call: Call) -> Reply[RaftView]:
-    """Show voters and learners, and how far each is behind in the log."""
+    """Show the voters and learners, and how far each of them lags behind the log."""
     cluster = call.api.cluster
-    progress: tuple[Progress, ...] = ()  # stays empty if there is no leader to report it
+    progress: tuple[Progress, ...] = ()  # stays empty if there is no leader to report the progress
     with contextlib.suppress(Unavailable):
         progress = await cluster.progress()
     nodes = call.api.nodes_by_member.of(call.state.nodes)

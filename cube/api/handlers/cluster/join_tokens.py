@@ -1,4 +1,7 @@
-"""Handlers for /v1/cluster/join-tokens, which let hosts join. A secret is shown only on creation."""
+"""Handlers for /v1/cluster/join-tokens, which manage the tokens that let hosts join.
+
+A token's secret is shown only when the token is created.
+"""
 
 from __future__ import annotations
 

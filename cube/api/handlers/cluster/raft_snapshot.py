@@ -1,4 +1,7 @@
-"""The handler for POST /v1/raft/snapshot, which downloads the cluster's state as one file from any node."""
+"""The handler for POST /v1/raft/snapshot, which downloads the cluster's state as a single file.
+
+Any node can serve the request.
+"""
 
 from __future__ import annotations
 

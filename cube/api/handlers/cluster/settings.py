@@ -63,7 +63,8 @@ async def change_settings(call: Call) -> Reply[SettingsChanged]:
     if finished_for_ms is not None and 0 < finished_for_ms < FINISHED_FOR_MS_MIN:
         least = format_duration(FINISHED_FOR_MS_MIN)
         raise invalid("finished_for", f"must be at least {least}, or 0 for no age limit")
-    # Related settings are written as a group, so catch up first to preserve other users' changes.
+    # Related settings are written together, so catch up with the log first to avoid overwriting
+    # other users' changes.
     await call.catch_up()
     command = commands.ChangeSettings(
         body.policy,
@@ -86,7 +87,7 @@ async def change_settings(call: Call) -> Reply[SettingsChanged]:
 def _network(current: NetworkSettings, body: SettingsBody) -> NetworkSettings | None:
     """Return the new network settings, or None if the request does not change them.
 
-    The address range can be chosen when the network is first enabled, and never changed afterwards.
+    The address range can be chosen only when the network is first enabled.
     """
     if body.network is None and body.network_range is None and body.network_transport is None:
         return None

@@ -40,7 +40,7 @@ class RollBackBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def list_deployments(call: Call) -> Reply[Page[DeploymentView]]:
-    """List deployments. With `latest=1`, list only the newest of each job."""
+    """List deployments. With `latest=1`, list only each job's newest deployment."""
     state, name = call.state, call.query.get("job", "")
     first = -1 if query.flag(call.query, "latest") else 0
     found = [

@@ -87,7 +87,7 @@ async def list_jobs(call: Call) -> Reply[Page[JobView]]:
 async def summaries(call: Call, jobs: Sequence[Job]) -> list[tuple[Job, JobSummary]]:
     """Summarise the jobs from one consistent state.
 
-    Yield to the event loop periodically, because a hundred large jobs take a while.
+    Yield to the event loop periodically, because summarising a hundred large jobs is slow.
     """
     state, slots = call.state, call.api.slots
     found: list[tuple[Job, JobSummary]] = []
@@ -117,7 +117,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     spec, data, notes, edited = await read_job(call)
     edits: tuple[str, ...] = ()
     same: tuple[str, ...] = ()
-    # an edit of the newest version, so keep that version's format and origin
+    # this edits the newest version, so keep that version's format and origin
     if edited is not None:
         newest, edits, same = edited
         format_, origin = newest.format, newest.origin
@@ -178,8 +178,8 @@ class _Edited(NamedTuple):
     """The details of a `cube update` edit.
 
     `version` is the version being edited, and `edits` becomes the next version's JobVersion.edits.
-    `same_images` lists the images that carry over unchanged, which is all except the one named in
-    the edit.
+    `same_images` lists the images that stay unchanged, that is, every image that the edit does not
+    name.
     """
 
     version: JobVersion
@@ -188,11 +188,11 @@ class _Edited(NamedTuple):
 
 
 async def read_job(call: Call) -> _ReadJob:
-    """Parse the job in the request, with warnings for settings that will have no effect.
+    """Parse the job in the request, and warn about settings that will have no effect.
 
-    The `edit` parameter marks the job as a change to its newest version rather than a new file, and
-    `image` is the image that the change names. Raise Problem with status 400 for invalid TOML, JSON
-    or YAML, and with 422 and all errors for an invalid job.
+    The `edit` parameter marks the request as an edit of the job's newest version rather than a new
+    job file. `image` is the image named in that edit. Raise Problem with status 400 for invalid
+    TOML, JSON or YAML. For an invalid job, raise Problem with status 422 and list all errors.
     """
     if media_type(call) not in _YAML:
         check_media_type(call, JSON, TOML, _YAML[0])
@@ -252,7 +252,7 @@ async def delete_job(call: Call) -> Reply[JobChanged]:
 
 
 async def scale_job(call: Call) -> Reply[JobChanged]:
-    """Set the number of tasks of a group."""
+    """Set the number of tasks in a group."""
     name = call.path("job")
     expected = call.expected_version()
     body, data = await read_json(call, ScaleBody)
@@ -268,8 +268,8 @@ async def scale_job(call: Call) -> Reply[JobChanged]:
 def _check_scale(job: Job | None, body: ScaleBody) -> None:
     """Raise Problem if the group does not exist or the job would have too many tasks.
 
-    This is checked here because the message lists all groups, and `apply` stores its rejection
-    messages.
+    The error message lists all of the job's groups. The check is made here rather than in `apply`,
+    which would store that long message.
     """
     if job is None:
         return
@@ -297,7 +297,7 @@ async def restart_job(call: Call) -> Reply[JobChanged]:
 
 
 async def roll_back_job(call: Call) -> Reply[JobChanged]:
-    """Roll a job back to an older version, as a new version."""
+    """Roll a job back by deploying an older version as a new version."""
     name = call.path("job")
     expected = call.expected_version()
     body, data = await read_json(call, RollBackBody)
@@ -308,7 +308,7 @@ async def roll_back_job(call: Call) -> Reply[JobChanged]:
 
 
 async def stop_job(call: Call) -> Reply[JobChanged]:
-    """Stop all tasks of a job, and keep the job."""
+    """Stop all of a job's tasks without removing the job."""
     name = call.path("job")
     data = await read_empty_body(call)
     proposed = await call.propose(commands.StopJob(name), data)
@@ -363,7 +363,7 @@ def _changed(
 
 
 def _deployment_id(call: Call, name: str, version: int) -> str | None:
-    """Return the version's deployment id, or None unless that is the job's current deployment."""
+    """Return the id of the version's deployment if it is the job's current deployment, or else None."""
     job = call.state.job_named(name)
     deployment = None if job is None else job.deployment
     if deployment is None or deployment.version != version:

@@ -43,7 +43,8 @@ from cube.model.views.dry_runs import (
 from cube.statemachine.handlers.apps import free_names, not_owned
 
 ACTIONS = ("drain", "lose")
-STORED_MAX = GROUPS_MAX * MOUNTS_MAX  # more than a job can mount
+# exceeds the number of secrets and configs that a job can mount
+STORED_MAX = GROUPS_MAX * MOUNTS_MAX
 DRAIN_DEADLINE = "5m"  # the default of `cube node drain`
 
 
@@ -75,7 +76,7 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
 
 
 def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterState:
-    """Return the state with the names that `cube run` would claim added to the caller's application.
+    """Return a state in which the caller's application owns the names that `cube run` would claim.
 
     A dry run has no actor, so it cannot claim the names itself. Raise Problem if the application
     cannot own the job's name.
@@ -140,7 +141,7 @@ def _job_plan(
 
 
 def _newer_images(state: ClusterState, old: Job | None, new: JobVersion) -> tuple[ChangeView, ...]:
-    """Return a change for each group whose image name is the same but whose tag has a new digest."""
+    """Return a change for each group whose image tag is unchanged but now points to a new digest."""
     if old is None:
         return ()
     found, before = [], old.versions[-1]
@@ -155,7 +156,7 @@ def _newer_images(state: ClusterState, old: Job | None, new: JobVersion) -> tupl
 
 
 def _newer_values(state: ClusterState, old: Job | None, spec: JobSpec) -> tuple[ChangeView, ...]:
-    """Return a change for each secret or config that the job would get in a newer version."""
+    """Return a change for each of the job's secrets and configs that would be updated."""
     uses = {} if old is None else old.versions[-1].uses
     found = []
     for ref in refs_of(spec):
@@ -220,7 +221,7 @@ _NO_EFFECT = JobEffect("", {})
 
 
 def _groups(effect: JobEffect, names: tuple[str, ...] = ()) -> dict[str, GroupEffectView]:
-    """Return the effect on each group, including the groups in `names` even if they do not change."""
+    """Return the effect on each group. Groups in `names` are included even if they do not change."""
     found: dict[str, GroupEffectView] = {}
     for name in sorted({*effect.groups, *names}):
         group_effect = effect.groups.get(name, GroupEffect())

@@ -2,8 +2,9 @@
 
 An unchanged job is rolled out again if `docker.pull` is `always` and a tag now points to a
 different image. The lookup uses the engine of a node that runs the job, because that engine can
-reach the registry and has the host's login. Only images that the job already uses are looked up,
-with the job's own secret, so that a plan cannot be used to send credentials elsewhere.
+reach the registry and has the host's credentials. Only the job's existing images are looked up, and
+only with the job's own secret. This prevents a plan request from sending credentials to another
+registry.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ ALWAYS = "always"
 
 
 class TagAnswers(msgspec.Struct, frozen=True):
-    """The result of a tag lookup, with `digests` by image and a note for each failed lookup."""
+    """The result of a tag lookup. `digests` is keyed by image, and each failed lookup has a note."""
 
     digests: dict[str, str] = {}
     notes: tuple[str, ...] = ()
@@ -45,8 +46,8 @@ async def show_tags(call: Call) -> Reply[TagsView]:
 async def ask(call: Call, spec: JobSpec, same: Collection[str] = ()) -> TagAnswers:
     """Resolve the image tags of the existing job that `spec` would update.
 
-    Images in `same` are skipped. An unresponsive registry, engine or node does not raise an error;
-    its images are treated as unchanged.
+    Images in `same` are skipped. If a registry, engine or node does not respond, the affected
+    images are treated as unchanged and no error is raised.
     """
     job = call.state.job_named(spec.name)
     followed = {} if job is None else _followed(call.state, job)
@@ -75,10 +76,10 @@ async def ask(call: Call, spec: JobSpec, same: Collection[str] = ()) -> TagAnswe
 
 
 def _followed(state: ClusterState, job: Job) -> dict[str, GroupSpec]:
-    """Return the images whose tags should be checked, each with one group that uses it.
+    """Return the images whose tags should be checked, each paired with a group that uses the image.
 
-    Images stored in the cluster are excluded, because their tags are already known. So are images
-    that have never run, because there is no digest to compare with.
+    Images stored in the cluster are excluded, because their tags are already known. Images that
+    have never run are also excluded, because there is no digest to compare with.
     """
     newest = job.versions[-1]
     return {
@@ -103,7 +104,10 @@ async def _resolve_on_best_node(call: Call, job: Job) -> TagsView:
 
 
 def _node_of(call: Call, job: Job) -> Node | None:
-    """Return another node that runs the job, or None if this node runs it or no ready node does."""
+    """Return another node that runs the job.
+
+    Return None if the job runs on this node or does not run on any ready node.
+    """
     here = call.api.cluster.node_id()
     running = {task.node_id for task in call.state.tasks_under(job) if task.live}
     if here in running:

@@ -1,4 +1,4 @@
-"""Render a task's health checks with their latest results, which only the task's node knows."""
+"""Render a task's health checks with their latest results. Only the task's node has these results."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ REMOTE_TIMEOUT_S = 1.0
 
 
 class _RemoteChecks(msgspec.Struct, frozen=True):
-    """The part of another node's task response that is used here. Older releases omit the checks."""
+    """The fields that are needed from another node's task response. Older releases omit the checks."""
 
     checks: tuple[CheckView, ...] = ()
 
@@ -87,7 +87,9 @@ def _with_last_result(call: Call, task: Task, view: CheckView) -> CheckView:
 
 
 def _image_check_views(task: Task) -> tuple[CheckView, ...]:
-    """Return the image's HEALTHCHECK, which the engine runs and whose result is in the state."""
+    """Return views for the image's HEALTHCHECK. The engine runs that check, and the state holds its
+    result.
+    """
     if task.health is Health.NONE:
         return ()
     passing = None if task.health is Health.UNKNOWN else task.health is Health.HEALTHY

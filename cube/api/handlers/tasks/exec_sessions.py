@@ -47,9 +47,10 @@ _TO_COMMAND = msgspec.json.Decoder(ToCommand)
 async def open_exec(call: Call) -> web.StreamResponse:
     """Run a command in a task, over a WebSocket.
 
-    Send an ExecOrder as text, then input as binary messages. A ToCommand as text resizes the
-    terminal or ends the input. Output arrives as binary messages, whose first byte is 1 for stdout
-    or 2 for stderr. A FromCommand as text reports that the command has started, or how it exited.
+    Send an ExecOrder as a text message, then send input as binary messages. To resize the terminal
+    or end the input, send a ToCommand as a text message. Output arrives as binary messages, whose
+    first byte is 1 for stdout or 2 for stderr. FromCommand text messages report that the command
+    has started and how it exited.
     """
     if call.request.headers.get("Upgrade", "").lower() != "websocket":
         raise Problem(
@@ -88,7 +89,11 @@ async def open_exec(call: Call) -> web.StreamResponse:
 
 
 async def _close(call: Call, socket: web.WebSocketResponse, *, has_ended: bool = False) -> None:
-    """Close the socket, first notifying a client that lost access unless the final message was sent."""
+    """Close the socket.
+
+    If the client has lost access and the final message has not been sent yet, notify the client
+    first.
+    """
     problem = None if has_ended else access_problem(call)
     if problem is not None and not client_is_gone(call):
         with contextlib.suppress(TimeoutError):

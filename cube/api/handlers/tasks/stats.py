@@ -1,4 +1,4 @@
-"""Handlers that report the resource usage of running tasks, forwarding to each task's node."""
+"""Handlers that report the resource usage of running tasks. Requests are forwarded to the task's node."""
 
 from __future__ import annotations
 

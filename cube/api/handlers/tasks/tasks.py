@@ -1,8 +1,8 @@
-"""Handlers for /v1/tasks, which list placed tasks and unfilled slots in a single order.
+"""Handlers for /v1/tasks, which show placed tasks and unfilled slots in a single list.
 
 Rows are ordered by job, group, slot and age. A cursor is a position in that order and stays valid
-across changes. Tasks of a deleted job remain listed until their nodes report that they are gone.
-Filtering by `pending` scans every job, while the other rare states use an index.
+across changes. Tasks of a deleted job remain listed until their nodes report that the tasks are
+gone. Filtering by `pending` scans every job, while filtering by a rare state uses an index.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ from cube.ports.cluster import Proposed
 
 Row = Task | Unplaced
 
-# Larger clusters omit the reason for an empty slot from lists, because finding it examines every
-# node.
+# In clusters with more nodes than this, lists do not explain why a slot is empty, because finding
+# the reason requires examining every node.
 EXPLAINED_NODES_MAX = 1_000
 _CURSOR: msgspec.msgpack.Decoder[Place] = msgspec.msgpack.Decoder(Place)
 _STATES = [state.value for state in TaskState]
@@ -136,7 +136,7 @@ def _sorted_rows(tasks: list[Task], after: Place | None) -> Iterator[tuple[Place
 
 
 def _jobs(call: Call, name: str | None, after: Place | None) -> list[Job]:
-    """Return the jobs whose rows may follow the cursor `after`, limited to `name` if it is given."""
+    """Return the jobs that may have rows after the cursor `after`. If given, `name` selects one job."""
     jobs = call.api.slots.ordered(call.state)
     if name is not None:
         start = bisect.bisect_left(jobs, name, key=_name_of)
@@ -168,7 +168,7 @@ async def show_task(call: Call) -> Reply[TaskView]:
 
 
 async def stop_task(call: Call) -> Reply[TaskChanged]:
-    """Stop a task. A service job starts a replacement."""
+    """Stop a task. If the task belongs to a service job, a replacement is started."""
     data = await read_empty_body(call)
     task_ref = call.path("task")
     try:
@@ -208,7 +208,7 @@ async def restart_task(call: Call) -> Reply[TaskChanged]:
 
 
 async def _find_newest(call: Call) -> Task | Unplaced:
-    """Catch up with the log, then return the newest task that has the name in the path."""
+    """Catch up with the log, then return the newest task with the name given in the URL path."""
     await call.catch_up()
     return find_task(call.state, call.api.slots, call.path("task"))
 
@@ -237,7 +237,7 @@ class SignalBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def signal_task(call: Call) -> Reply[TaskSignalled]:
-    """Send a signal to a running task. A repeated request sends it again."""
+    """Send a signal to a running task. Repeating the request sends the signal again."""
     body, data = await read_json(call, SignalBody)
     name = signal_name(str(body.signal))
     if not name:

@@ -87,7 +87,8 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
     table(["SETTING", "VALUE"], rows)
 
 
-NUMBER_CHARS_MAX = 9  # most digits in a numeric setting; a bare duration is in seconds
+# maximum number of digits in a numeric setting; a duration without a unit is in seconds
+NUMBER_CHARS_MAX = 9
 _SWITCH = {"on": True, "true": True, "off": False, "false": False}
 
 

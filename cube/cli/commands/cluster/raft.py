@@ -61,7 +61,10 @@ def _caught_up(member: RaftMemberView) -> str:
 
 
 def _since(seconds: float) -> str:
-    """Format a time in whole seconds, or in tenths below one second, where healthy voters usually are."""
+    """Format an elapsed time in whole seconds, or in tenths of a second if it is under one second.
+
+    The times shown for healthy voters are usually under one second.
+    """
     return format_duration(int(seconds) * 1000) if seconds >= 1 else f"{seconds:.1f}s"
 
 

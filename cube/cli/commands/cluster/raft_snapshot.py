@@ -83,12 +83,17 @@ def save(settings: Settings, file: str, yes: bool) -> None:
 
 
 def _new_file(path: Path) -> BinaryIO:
-    """Create a file that only its owner can read, since a snapshot holds every task's environment."""
+    """Create a file that only its owner can read, since a snapshot holds every task's environment
+    variables.
+    """
     return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "wb")
 
 
 def _receive(pieces: Iterator[bytes], write: Callable[[bytes], object]) -> SavedHeader:
-    """Pass all chunks to `write`, and return the header. Raise BadPacket if they do not match it."""
+    """Pass all chunks to `write` and return the snapshot's header.
+
+    Raise BadPacket if the chunks do not match the header.
+    """
     head = b""
     header: SavedHeader | None = None
     digest = StreamDigest()

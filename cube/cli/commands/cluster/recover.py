@@ -1,4 +1,4 @@
-"""The `cube cluster recover` command, which rebuilds a cluster from one survivor after quorum loss."""
+"""The `cube cluster recover` command, which rebuilds a cluster from one node after quorum is lost."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from cube.model.units import plural
 if TYPE_CHECKING:
     from cube.agent.offline.recovery import Findings, Recovery
 
-UNPROVED_SHOWN = 10  # most entries to list; the total count is always shown
+UNPROVED_SHOWN = 10  # maximum number of entries to list; the total count is always shown
 
 
 @command("recover")

@@ -1,4 +1,4 @@
-"""The `cube cluster rotate-ca` command, which `cube node rm --compromised` also runs."""
+"""The `cube cluster rotate-ca` command. `cube node rm --compromised` runs the same rotation."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ from cube.model.units import plural
 from cube.model.views.cluster import CaView
 
 POLL_S = 0.5
-# give up after this long without a response; elections and restarts take less
+# give up after this long without a response; elections and restarts take less time
 UNRESPONSIVE_TIMEOUT_S = 60.0
-REPORT_WAITING_AFTER_S = 5.0  # a healthy node finishes its step within this time
+REPORT_WAITING_AFTER_S = 5.0  # a healthy node finishes each stage of the rotation within this time
 ROTATE_COMMAND = "cube cluster rotate-ca"
 
 _DONE = {
@@ -72,9 +72,9 @@ def rotate(
 ) -> bool:
     """Start a CA rotation and, unless `detach` is set, wait for it to finish.
 
-    Return False if a rotation was already in progress. With `keep`, all other tokens are removed as
-    soon as the old CA is rejected, and again at the end. With `compromised`, the certificates that
-    Cube ordered are replaced afterwards.
+    Return False if a rotation was already in progress. If `keep` is given, all tokens not in it are
+    removed as soon as the old CA is rejected, and again when the rotation ends. With `compromised`,
+    the site certificates that Cube ordered are replaced afterwards.
     """
     status = settings.client.rotate_ca(reason, compromised=compromised)
     settings.follow_ca()  # nodes will soon stop presenting certificates from the old CA
@@ -114,9 +114,9 @@ def rotate(
 def rotate_after_theft(
     settings: Settings, reason: str, *, keep_tokens: bool, detach: bool, node_id: str = ""
 ) -> None:
-    """Revoke tokens, and rotate to keys that the removed node `node_id` has never had."""
+    """Revoke tokens, and switch to new keys that are unknown to the removed node `node_id`."""
     keep = None
-    if settings.credentials.token:  # a cluster with --insecure has none
+    if settings.credentials.token:  # a cluster started with --insecure has no tokens
         note(f"if this command is interrupted: {ROTATE_COMMAND} --revoke-tokens")
         keep = revoke_tokens(settings, keep_tokens=keep_tokens, stolen_node_id=node_id)
     replaces = settings.client.settings().feature_level >= OWNERSHIP

@@ -1,4 +1,4 @@
-"""Revoke the cluster's tokens after a theft, without locking the caller out."""
+"""Revoke the cluster's tokens after a node's keys were stolen, without locking the caller out."""
 
 from __future__ import annotations
 
@@ -19,15 +19,17 @@ from cube.model.paths import NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
 from cube.model.security.trust import FIRST_OPERATOR, RESTORED_OPERATOR, parse_api_token
 
 RECENT = datetime.timedelta(days=30)
-ROUNDS_MAX = 5  # rounds of removing tokens one by one, while an attacker may be creating more
-# The state does not record which data directory holds such a token, so all of them count as stolen.
+# maximum rounds of removing tokens one by one, since an attacker may keep creating more
+ROUNDS_MAX = 5
+# These tokens are saved in a node's data directory. The state does not record which node, so they
+# are all treated as stolen.
 _ON_A_NODE = (FIRST_OPERATOR, RESTORED_OPERATOR)
 
 
 def revoke_tokens(settings: Settings, *, keep_tokens: bool, stolen_node_id: str = "") -> list[str]:
-    """Revoke tokens, and return the ids of those that stay valid.
+    """Revoke tokens, and return the ids of the tokens that stay valid.
 
-    The caller's token is removed only after its replacement was saved or printed.
+    The caller's token is removed only after its replacement has been saved or printed.
     """
     own = parse_api_token(settings.credentials.token or "").id
     tokens = {token.id: token for token in settings.client.tokens()}
@@ -50,7 +52,7 @@ def revoke_tokens(settings: Settings, *, keep_tokens: bool, stolen_node_id: str 
 
 
 def revoke_others(client: Client, keep: Sequence[str]) -> None:
-    """Remove all API tokens except those in `keep`, which includes the caller's."""
+    """Remove all API tokens except those in `keep`, which must include the caller's token."""
     if client.settings().feature_level >= OWNERSHIP:
         client.revoke_tokens(keep)
         return
@@ -66,7 +68,7 @@ def revoke_others(client: Client, keep: Sequence[str]) -> None:
 
 
 def _replace_own(settings: Settings, description: str, stolen_node_id: str) -> str:
-    """Create an operator's token, hand it to the user, and return its id."""
+    """Create an operator token, save or print it for the user, and return its id."""
     source = settings.token_source()
     if source is not None and Path(source).name == OPERATOR_TOKEN_FILE:
         description = FIRST_OPERATOR

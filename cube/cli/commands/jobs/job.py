@@ -166,7 +166,7 @@ def rm(settings: Settings, job_name: str, yes: bool, detach: bool) -> None:
 
 
 def volumes_left(volumes: Sequence[VolumeView], job: str) -> str:
-    """Return a note that says where a removed job's volumes remain, or "" if it has none."""
+    """Return a note that lists where a removed job's volumes are stored, or "" if it has no volumes."""
     places = sorted(
         {
             f"{volume.name} on {volume.node_name}"
@@ -204,7 +204,7 @@ def job_ls(settings: Settings, type_: str, status: str) -> None:
 
 
 def first_job(drivers: Sequence[Mapping[str, DriverView]]) -> str:
-    """Return a command that creates a job file which the cluster's nodes can run.
+    """Return a command that creates a job file suitable for the cluster's nodes.
 
     `drivers` holds the drivers of each node. Nodes installed as a system service do not run process
     tasks by default.
@@ -265,7 +265,7 @@ def job_versions(settings: Settings, job_name: str) -> None:
 
 
 def _author(version: JobVersionView) -> str:
-    """Return the user who submitted the version or made the change that caused it."""
+    """Return the user who submitted the version or whose change created it."""
     actor = actor_name(version.by, version.actor)
     return f"{actor}: {version.reason}" if version.reason else actor
 

@@ -1,4 +1,4 @@
-"""The `cube job init` command, which prints a minimal job file or one with every key."""
+"""The `cube job init` command, which prints a minimal job file or a full template with every key."""
 
 from __future__ import annotations
 

@@ -274,8 +274,8 @@ def _print_moves(style: Style, moves: Sequence[MoveView], prefix: str) -> None:
 def _print_rows(style: Style, rows: Sequence[tuple[str, MoveView]]) -> None:
     """Print a table of the slots that would move.
 
-    Slots that have no task and would get none are omitted. They are listed later as unplaced, with
-    the reasons.
+    A slot is omitted if it has no task now and would not get one. Such slots are listed later as
+    unplaced, with the reasons.
     """
     rows = [(name, move) for name, move in rows if move.came_from or move.node]
     if not rows:

@@ -1,4 +1,4 @@
-"""The `cube rebalance` command, which moves tasks to better nodes."""
+"""The `cube rebalance` command, which moves tasks to more suitable nodes."""
 
 from __future__ import annotations
 

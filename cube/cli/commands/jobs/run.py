@@ -137,7 +137,7 @@ def files_and_command(words: tuple[str, ...]) -> tuple[tuple[str, ...], tuple[st
 
 
 def _check_no_file(profiles: Sequence[str], project: str | None, *, is_built: bool) -> None:
-    """Raise CommandError if an option that requires a compose file was given."""
+    """Raise CommandError if the user passed an option that is only valid with a compose file."""
     if profiles:
         raise CommandError(USAGE, "--profile requires a compose file")
     if project is not None:
@@ -183,7 +183,7 @@ def _submission_from_options(
 ) -> tuple[Submission, str]:
     """Build a job from the command-line options.
 
-    Return the submission and a message about its working directory, which may be empty.
+    Return the submission and a message about its working directory. The message may be empty.
     """
     if not words and not image:
         hint = "\n".join([default_compose_command("run") or "cube run FILE", *WITHOUT_FILE])

@@ -47,8 +47,8 @@ def run_here(client: Client, job: bytes) -> tuple[bytes, str]:
 def _may_read(directory: str, ports: set[int]) -> bool:
     """Return True if tasks will be able to read `directory`.
 
-    Unprivileged agents run tasks as their own user. Agents that run as root give each task a
-    separate account.
+    An unprivileged agent runs tasks under its own account. An agent that runs as root gives each
+    task a separate account.
     """
     uid = os.geteuid()
     if uid != 0 and _listener_uids(ports) == {uid}:

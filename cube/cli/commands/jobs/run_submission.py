@@ -1,8 +1,7 @@
 """Find out what `cube run` would replace, and ask for confirmation first.
 
-The CLI asks for confirmation, whereas the API assumes that clients mean what they send. The
-reviewed versions are sent in `If-Match`, so the confirmation applies only to the state that the
-user saw.
+Only the CLI asks for confirmation; the API applies requests as they are sent. The reviewed versions
+are sent in `If-Match`, so the confirmation applies only to the state that the user saw.
 """
 
 from __future__ import annotations
@@ -31,7 +30,8 @@ if TYPE_CHECKING:
     from cube.model.job import JobSpec
 
 GROUPS_SHOWN = 3  # maximum number of groups for which `cube update` is suggested
-ATTEMPTS_MAX = 10  # attempts when the job keeps changing between the read and the write
+# maximum number of attempts if the job keeps changing between the read and the write
+ATTEMPTS_MAX = 10
 
 _FILE = re.compile(r"(?!-)(?=.*[A-Za-z])\S*[./]\S*")
 
@@ -40,9 +40,9 @@ class Submission(NamedTuple):
     """A job that is about to be submitted.
 
     `format_` and `origin` are passed to `Client.submit`. `words` holds the command-line arguments
-    that the job was built from, without its name, and is empty for a job from files. `is_named` is
-    True if the user chose the name. `to_store` holds the secrets and configs that come with the
-    job. `is_built` is True if its images are rebuilt.
+    that define the job, excluding its name. For a job read from files, `words` is empty. `is_named`
+    is True if the user chose the name. `to_store` holds the secrets and configs that come with the
+    job. `is_built` is True if the job's images are rebuilt.
     """
 
     data: bytes
@@ -122,7 +122,7 @@ def review(client: Client, new: Submission) -> Review:
 def _signs_of_unrelated_job(
     job: JobView, new: Submission, tree: Mapping[str, Any], *, is_same: bool
 ) -> list[str]:
-    """Return the signs that the submission is an unrelated job that reuses this job's name."""
+    """Return any evidence that the submission is an unrelated job with the same name."""
     if is_same or (job.type == "batch" and job.status in ("completed", "failed")):
         return []
     removed_groups = [
@@ -161,7 +161,7 @@ def _undone_changes(job: JobView, old: JobSpec, new: JobSpec) -> list[str]:
 
 
 def _other_program(old: Mapping[str, object], new: Mapping[str, object]) -> str:
-    """Return the script that the old job runs if the new job runs a different one, else "".
+    """Return the old job's script if the new job runs a different script, or "" otherwise.
 
     For example, two jobs that are both named python3 may run app.py and other.py.
     """
@@ -204,7 +204,7 @@ def _spec_of(tree: Mapping[str, object]) -> JobSpec | None:
 
 
 def ask(loss: Loss, again: str) -> None:
-    """Ask the user to confirm a loss, and raise CommandError if they decline.
+    """Ask the user to confirm a destructive change, and raise CommandError if they decline.
 
     `again` is the equivalent command that skips the confirmation.
     """
@@ -244,8 +244,9 @@ def submit(
     """Store the submission's secrets and configs, then submit the job.
 
     `consent` is called if something would be replaced, and raises CommandError if the user
-    declines; pass None to skip the confirmation. It is called again if the job or a value changes
-    in the meantime. `prepare` is called once, after the confirmation and before the first write.
+    declines. It is called again if the job, a secret or a config changes in the meantime. Pass None
+    to skip the confirmation. `prepare` is called once, after the confirmation and before the first
+    write.
     """
     prepare = functools.cache(prepare or (lambda: None))
 
@@ -279,7 +280,8 @@ def _check_version(client: Client, new: Submission, expected: int) -> None:
 def retry_on_conflict(read_and_write: Callable[[], JobChanged], expected: int | None) -> JobChanged:
     """Call `read_and_write` and return its result, retrying on version conflicts.
 
-    If `expected` is not None, the user wants that version only, so there is no retry.
+    If `expected` is not None, the user has requested a specific version, so conflicts are not
+    retried.
     """
     for _ in range(ATTEMPTS_MAX - 1 if expected is None else 0):
         try:

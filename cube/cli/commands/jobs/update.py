@@ -1,4 +1,4 @@
-"""The `cube update` command, which changes settings of a running job without its file."""
+"""The `cube update` command, which changes a running job's settings without using a job file."""
 
 from __future__ import annotations
 
@@ -94,8 +94,8 @@ def _change(
 ) -> JobChanged:
     """Apply the change to the job.
 
-    Concurrent updates do not overwrite each other, because the later one is retried on the earlier
-    one's result.
+    Concurrent updates do not overwrite each other, because the later update is retried on top of
+    the earlier update.
     """
 
     def read_and_write() -> JobChanged:

@@ -1,4 +1,4 @@
-"""Commands that drain a node, warn about tasks that fit nowhere else, and show progress."""
+"""Commands that drain a node, show the progress, and warn about tasks that fit on no other node."""
 
 from __future__ import annotations
 
@@ -25,14 +25,15 @@ POLL_S = 0.2
 # A slot usually gets a new task within a second after its old task has stopped.
 PLACEMENT_WAIT_S = 5.0
 NAMED_MAX = 5
-# Extra wait after the drain deadline, since tasks still get their stop_timeout to exit.
+# Extra time to wait after the drain deadline, since tasks still have their stop_timeout in which to
+# exit.
 DEADLINE_GRACE_S = 300.0
 # A task that has not started moving by this time may not fit on any other node.
 EXPLAIN_AFTER_S = 10.0
 
 
 def displaced(found: NodePlanView) -> tuple[str, ...]:
-    """Return the names of the tasks that would stop and not fit on another node."""
+    """Return the names of the tasks that would be stopped and would not fit on any other node."""
     names = set()
     for job in found.jobs:
         placeless = {
@@ -73,8 +74,8 @@ class DrainOutcome(msgspec.Struct, frozen=True):
 class DrainWatch:
     """A watcher that follows a drain and shows the replacement tasks on other nodes.
 
-    `staying` lists the tasks that remain on the node until the deadline. `held` maps job names to
-    rollouts that keep some of those tasks on the node until a user acts.
+    `staying` lists the tasks that remain on the node until the deadline. Some of them may be
+    blocked by a rollout that is waiting for a user. `held` maps job names to such rollouts.
     """
 
     def __init__(
@@ -93,15 +94,16 @@ class DrainWatch:
         self._node = node
         self._timeout_s = timeout_s
         self._leaving: dict[str, TaskView] = {}  # tasks that must leave this node, by name
-        self._stays: dict[str, bool] = {}  # whether tasks stay until the deadline, by job/group
+        # whether a group's tasks stay until the deadline, keyed by job/group
+        self._stays: dict[str, bool] = {}
         self._explained: set[str] = set()
         self._versions: dict[str, set[int]] = {}  # versions that are serving, by task name
 
     def until_empty(self, known_unplaced: Sequence[str] = ()) -> DrainOutcome:
-        """Wait until the node has only the tasks that stay until the deadline.
+        """Wait until all tasks have left the node, except those that stay until the deadline.
 
-        `known_unplaced` names tasks that are known not to fit elsewhere, whose replacements are not
-        waited for. Raise CommandError on timeout.
+        `known_unplaced` names the tasks that are known not to fit elsewhere. This method does not
+        wait for their replacements. Raise CommandError on timeout.
         """
         try:
             return self._until_empty(set(known_unplaced))
@@ -141,7 +143,9 @@ class DrainWatch:
             time.sleep(max(POLL_S, time.monotonic() - at))  # spend at most half of the time polling
 
     def _successors(self) -> dict[str, TaskView]:
-        """Return the replacement of each leaving task by name, whether placed or still pending."""
+        """Return the replacement for each departing task, keyed by name. It may be placed or still
+        pending.
+        """
         found: dict[str, TaskView] = {}
         self._versions = {}
         for job in sorted({task.job for task in self._leaving.values()}):
@@ -161,10 +165,10 @@ class DrainWatch:
         return {name: task for name, task in found.items() if name in self._leaving}
 
     def _held(self, moving: Mapping[str, TaskView]) -> list[str]:
-        """Return the names of the tasks whose move is blocked by a waiting rollout.
+        """Return the names of the tasks that cannot move because a rollout is waiting for a user.
 
-        These tasks run in two versions, and one version stops only when a user promotes or resumes
-        the rollout.
+        Two versions of each such task are running, and one of them stops only when a user promotes
+        or resumes the rollout.
         """
         in_two_versions = {
             name: task for name, task in moving.items() if len(self._versions.get(name, ())) > 1
@@ -199,8 +203,8 @@ class DrainWatch:
     def _stays_until_deadline(self, task: TaskView) -> bool:
         """Return True if the task stays on the node until the drain deadline.
 
-        Batch tasks stay because they may finish on their own. Tasks with volumes and tasks of
-        groups that run on every node stay because they cannot move.
+        Batch tasks stay because they may finish on their own. A task also stays if it cannot move,
+        because it has volumes or because its group runs on every node.
         """
         key = f"{task.job}/{task.group}"
         if key not in self._stays:

@@ -133,7 +133,7 @@ def _output_row(one: GcOutputView) -> list[str]:
 
 
 def _name(one: GcImageView) -> str:
-    """Return an image's tag if it has one, else its digest reference or short id."""
+    """Return an image's tag. Fall back to its digest reference, and then to its short id."""
     if not one.names:
         return one.id.removeprefix("sha256:")[:ID_CHARS]
     tags = [name for name in one.names if "@" not in name]

@@ -203,7 +203,7 @@ def node_rm(
     is_forced = compromised and client.settings().feature_level >= OWNERSHIP
     if is_forced:
         consequences += [CERTIFICATES_REPLACED, STILL_RUNNING]
-    # Ask only if removal is possible, because the API rejects removing a live node.
+    # Ask for confirmation only if the node can be removed. The API refuses to remove a live node.
     if consequences and (compromised or found.status in ("down", "left")):
         confirm(f"remove node {found.name}{settings.at_cluster}", consequences, yes=yes)
     advice = exposed(client, found.id) if compromised else []

@@ -1,10 +1,12 @@
 """The `cube cp` command, which copies files between a task and this machine via any node.
 
-For a container, the remote side is the Docker Engine, which needs no tools in the image and can
-read and write all of it. For a process task, the remote side is `tar`, run as the task's user in
-the same way as `cube exec`. A copy is an exec request that states its purpose, so it needs no
-separate route, ticket or audit code. The trade-off is that the engine has root access inside the
-container, and that paths which the engine cannot see (/proc, tmpfs) still need `tar` in the image.
+For a container, the Docker Engine performs the remote side of the copy. The engine needs no tools
+in the image and can read and write the container's whole file system. For a process task, `tar`
+performs the remote side. It runs as the task's user, in the same way as `cube exec`.
+
+A copy is sent as an exec request that is marked as a copy, so it needs no separate route, ticket or
+audit code. This design has two drawbacks. The engine has root access inside the container, and
+paths that the engine cannot see (/proc, tmpfs) still require `tar` in the image.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ from cube.model.sessions import NOT_A_DIRECTORY, NOT_EXECUTABLE, ExecOrder, File
 from cube.model.sessions import NOT_FOUND as NO_COMMAND
 from cube.model.units import format_size, plural
 
-# size limit of the reply that names the owner for files copied into a task
+# size limit for the reply that specifies which user will own the files copied into a task
 OWNER_REPLY_BYTES_MAX = 1024
 LINE_BYTES_MAX = 64 * 1024  # longer error lines are printed in pieces
 
@@ -138,9 +140,9 @@ def _to_task(client: Client, source: Path, remote: There, *, yes: bool) -> Count
 
 
 def _inspect_remote_path(client: Client, remote: There) -> tuple[int | None, FileOwner]:
-    """Return the kind of a path in the task, and the owner that new files there should get.
+    """Return the file type of a path in the task, and the owner that new files there should have.
 
-    The kind is 0 for a directory, IS_NO_DIRECTORY for any other file, and some other value if the
+    The type is 0 for a directory, IS_NO_DIRECTORY for any other file, and some other value if the
     path does not exist.
     """
     look = FileOrder(action="look", path=remote.path)

@@ -19,7 +19,7 @@ from cube.client.errors import ApiProblem, ClientError
 from cube.client.logs import is_refusal
 from cube.model.views.tasks import LogLine, TaskView
 
-PREFIXES_MAX = 10_000  # tasks whose colour is remembered
+PREFIXES_MAX = 10_000  # maximum number of tasks whose colour is remembered
 
 
 class Wanted(msgspec.Struct, frozen=True):
@@ -152,9 +152,10 @@ def _task_filters(selector: Wanted, tasks: list[TaskView]) -> dict[str, str]:
 
 
 def _print(batches: Iterator[list[LogLine]], printer: _Printer, follow: bool) -> None:
-    """Print the lines of tasks to stdout and notices about nodes to stderr.
+    """Print task output to stdout and notices about nodes to stderr.
 
-    Exit with FAILED if output is missing. When following, the agent retries a failing node itself.
+    Exit with FAILED if any output is missing. When following, the agent takes care of retrying a
+    failing node.
     """
     is_incomplete = False
     try:
@@ -180,9 +181,9 @@ def _print(batches: Iterator[list[LogLine]], printer: _Printer, follow: bool) ->
 
 
 class _Printer:
-    """A printer that prefixes each line with its task's name, in one colour per task.
+    """A printer that prefixes each line with its task's name, using a different colour for each task.
 
-    Control characters are neutralized on a terminal. Otherwise the bytes are written unchanged.
+    On a terminal, control characters are made harmless. Otherwise the bytes are written unchanged.
     """
 
     def __init__(self, settings: Settings, timestamps: bool, prefixed: bool, raw: bool) -> None:

@@ -117,7 +117,7 @@ def print_tasks(settings: Settings, tasks: Sequence[TaskView]) -> None:
 def message_of(task: TaskView) -> str:
     """Return the text that explains a task's state.
 
-    For a task that stopped on request, this is the reason for the request.
+    If the task was stopped on request, the text is the reason for that request.
     """
     reason = task.reason.replace("_", " ")
     stopped_on_request = task.state == "completed" and task.desired != "run"

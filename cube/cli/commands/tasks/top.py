@@ -30,7 +30,8 @@ from cube.model.views.tasks import TaskStatsView
 
 REFRESH_S = 2.0
 SAMPLE_S = 1.0  # interval between the two samples needed for one table
-# Sort orders by key press. Names sort ascending, and everything else sorts largest first.
+# Maps each key press to a sort order. Names sort in ascending order, and all other columns in
+# descending order.
 _SORTS = {"c": "cpu", "m": "memory", "i": "io", "w": "network", "p": "pids", "n": "name"}
 
 
@@ -255,7 +256,7 @@ def _live(settings: Settings, client: Client, job: str | None, sort: str, first:
 
 
 def _read_key() -> str:
-    """Return the key pressed before the next refresh is due, or "" if there was none."""
+    """Wait for a key press until the next refresh is due. Return the key, or "" if none was pressed."""
     fd = sys.stdin.fileno()
     if not select.select([fd], [], [], REFRESH_S)[0]:
         return ""

@@ -47,7 +47,7 @@ def why(settings: Settings, name: str) -> None:
 def _status_line(settings: Settings, job: JobView, status: str) -> str:
     """Return the status line for a job that has no problems.
 
-    Tasks are called healthy if their checks pass, and running if they have no checks.
+    The line describes tasks as healthy if their checks pass, and as running if they have no checks.
     """
     if status == "completed":
         return f"{job.name} {Style(settings).state(status)}"

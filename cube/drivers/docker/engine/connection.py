@@ -37,15 +37,21 @@ HEAD_BYTES_MAX = 64 * 1024  # limit on response headers and on a chunk's header 
 ERROR_BODY_BYTES_MAX = 64 * 1024  # limit on an error body; may be exceeded by one read
 LINE_BYTES_MAX = 1 << 20  # limit on an event, or on a line of a pull's progress
 READ_BYTES = 32 * 1024
-BACKLOG_BYTES = 1024  # after a read of this size, more data is probably waiting, so do not pause
-BATCH_INTERVAL_S = 0.005  # pause between batches; waking for each line costs more than handling it
+# after a read of this size, more data is probably waiting, so read again without pausing
+BACKLOG_BYTES = 1024
+# pause between batches, because waking up for each line costs more than handling the line
+BATCH_INTERVAL_S = 0.005
 SWITCHING_PROTOCOLS = 101  # HTTP Switching Protocols: the connection is now a raw stream
 CONNECTION_ERRORS = (OSError, ValueError, h11.RemoteProtocolError)
-STREAM_ERRORS = (*CONNECTION_ERRORS, *ENGINE_ERRORS)  # open_stream() also connects the SDK
+# includes the SDK's errors, because open_stream() also connects the SDK client
+STREAM_ERRORS = (*CONNECTION_ERRORS, *ENGINE_ERRORS)
 
 
 class Connection:
-    """A connection for one request and its response. Methods raise the errors in `CONNECTION_ERRORS`."""
+    """A connection for one request and its response.
+
+    Its methods may raise the errors in `CONNECTION_ERRORS`.
+    """
 
     def __init__(
         self,
@@ -210,7 +216,7 @@ async def open_stream(
 ) -> AsyncIterator[Connection]:
     """Send a request, and yield its connection once the response headers have arrived.
 
-    `path` excludes the API version. Raise the errors in `STREAM_ERRORS`, or DriverFailed.
+    `path` excludes the API version. May raise DriverFailed or any of `STREAM_ERRORS`.
     """
     client = await engine.connected_client()
     target = f"/v{client.api_version}{path}"

@@ -2,7 +2,7 @@
 
 All blocking calls run on dedicated threads through the Docker SDK's low-level client. If the engine
 does not respond, the socket timeout ends the call, so no thread stays stuck. After such a failure,
-each call first checks that the engine is back, using a cheap ping that all callers share.
+each call first pings the engine to check that it is back. Concurrent callers share one ping.
 """
 
 from __future__ import annotations
@@ -33,9 +33,10 @@ T = TypeVar("T")
 
 STREAMS_MAX = 64  # concurrent execs and pulls, each on its own connection
 LOGS_MAX = 256  # separate limit, so that following a large job's logs cannot block checks and pulls
-STREAM_WAIT_S = 10.0  # wait for a free stream slot
+STREAM_WAIT_S = 10.0  # how long to wait for a free stream slot
 CONNECT_S = 5.0  # a listening engine accepts connections immediately
-# Refresh interval for facts. An engine that reloads its settings (SIGHUP) keeps its connections.
+# How often to refresh the engine's facts. Polling is needed because the engine can reload its
+# settings (SIGHUP) without dropping connections.
 FACTS_S = 60.0
 PING_REUSE_S = 1.0  # how long the result of a failed ping is reused
 
@@ -79,11 +80,11 @@ class Engine:
         self.commands: set[str] = set()
 
     async def call(self, what: Callable[[Client], T], timeout_ms: int = 0) -> T:
-        """Run `what` on a pool thread and return its result. Raise only DriverFailed.
+        """Run `what` on a pool thread and return its result. All errors become DriverFailed.
 
         `timeout_ms` covers all requests that `what` makes, and 0 selects the configured call
-        timeout. It excludes the wait for a free thread, which is bounded because every other call
-        has a timeout.
+        timeout. The timeout does not include the wait for a free thread. That wait is bounded
+        because every other call has a timeout.
         """
         await self.check()
         await self._slots.acquire()
@@ -118,7 +119,7 @@ class Engine:
             raise engine_down(reason)
 
     async def ping(self) -> str:
-        """Return "" if the engine responds within the ping timeout, else the reason. Never raise."""
+        """Ping the engine. Return "" if it responds in time, or else the reason. Never raise."""
         if self._is_closed:
             return "the driver is closed"
         if self._probe is None or self._probe.done():
@@ -137,9 +138,10 @@ class Engine:
 
     @contextlib.asynccontextmanager
     async def stream_slot(self, *, is_log: bool = False) -> AsyncIterator[None]:
-        """Check the engine, and hold one of STREAMS_MAX slots, or one of LOGS_MAX for a log.
+        """Check that the engine is up, and reserve a stream slot for the duration of the block.
 
-        Raise DriverFailed("too_many_streams") if no slot becomes free in time.
+        There are LOGS_MAX slots for logs and STREAMS_MAX for other streams. Raise
+        DriverFailed("too_many_streams") if no slot becomes free in time.
         """
         await self.check()
         slots, activity = self._stream_slots, f"running {STREAMS_MAX} commands and pulls"
@@ -185,7 +187,7 @@ class Engine:
         A different engine may answer next time.
         """
         if client is None or self._client is not client:
-            return  # without the lock, which a connecting thread holds for seconds
+            return  # Do not take the lock, because a connecting thread may hold it for seconds.
         with self._client_lock:
             if self._client is not client:
                 return
@@ -292,7 +294,7 @@ def _soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> No
 
 
 def _userns(security: Iterable[str]) -> str:
-    """Return "userns" or "rootless" if the engine's root is not the host's root, else ""."""
+    """Return "userns" or "rootless" if root in containers is not the host's root, or else ""."""
     names = (option.removeprefix("name=").partition(",")[0] for option in security)
     return next((name for name in names if name in ("userns", "rootless")), "")
 

@@ -14,7 +14,8 @@ import urllib3
 
 from cube.model.errors import DriverFailed
 
-# Enough for the engine's longest useful message. Limited because it is stored in the state.
+# Enough for the engine's longest useful message. The length is limited because messages are stored
+# in the cluster's state.
 MESSAGE_CHARS_MAX = 500
 
 # Exceptions that a call can raise when the engine is absent, hangs or dies mid-request.
@@ -138,12 +139,13 @@ def pull_failed(image: str, text: str) -> DriverFailed:
 _UNREACHABLE = re.compile(
     "connection refused|i/o timeout|no route to host|network is unreachable|exceeded while awaiting"
 )
-# Errors that mean the registry lacks part of an image that the cluster's state lists.
+# Errors that mean the registry is missing part of an image, even though the cluster's state lists
+# the image.
 _IMAGE_INCOMPLETE = re.compile("unknown|not found|unexpected http status: 5|unavailable")
 
 
 def own_pull_failed(image: str, text: str) -> DriverFailed:
-    """Convert an error in a pull from this node's own registry to DriverFailed.
+    """Convert a failed pull from this node's own registry to DriverFailed.
 
     The cluster's state lists the image, so any missing parts are on unresponsive nodes or have been
     lost.

@@ -49,9 +49,10 @@ def terminal_entries(chunks: list[bytes]) -> list[tuple[str, bytes]]:
 
 
 class Chunks:
-    """An incremental parser for a chunked HTTP body. `is_complete` is set by the last chunk.
+    """An incremental parser for a chunked HTTP body.
 
-    The engine sends one chunk per log line, and h11 takes ten times as long to parse them.
+    The engine sends one chunk per log line, and h11 is ten times slower at parsing chunks.
+    `is_complete` is set when the last chunk arrives.
     """
 
     def __init__(self) -> None:

@@ -18,7 +18,8 @@ class DockerSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     host: str | None = None
     allow: tuple[str, ...] = ()  # values from cube.model.security.privileges.ALLOW_WORDS
-    call_timeout_ms: int = 30_000  # create and start take seconds under load; longer means a hang
+    # create and start take seconds under load; a longer call means that the engine hangs
+    call_timeout_ms: int = 30_000
     ping_timeout_ms: int = 2_000  # a healthy engine answers a ping in about a millisecond
     pull_timeout_ms: int = 600_000
     pool_size: int = 8  # concurrent calls; throughput plateaus at 4 (scripts/bench docker_start)
@@ -30,8 +31,9 @@ class DockerSettings(msgspec.Struct, frozen=True, kw_only=True):
 class OwnRegistry:
     """This node's own registry, from which its engine pulls the cluster's images.
 
-    `address` returns a loopback address, for which no engine requires TLS, or "" if there is no
-    registry. `repository_of` takes an image and a digest, like ClusterState.repository_of.
+    `address` returns the registry's address, or "" if there is no registry. It is a loopback
+    address, so the engine does not require TLS. `repository_of` takes an image and a digest, like
+    ClusterState.repository_of.
     """
 
     address: Callable[[], str] = lambda: ""

@@ -20,8 +20,10 @@ from urllib3.connection import HTTPSConnection
 
 from cube.tls import new_context
 
-CONNECTIONS_KEPT_MAX = 80  # enough for the pool's threads, so none is discarded
-ANY_VERSION = "1.24"  # the SDK's oldest; used only to query the engine's version
+# enough for all of the pool's threads, so that no connection is discarded
+CONNECTIONS_KEPT_MAX = 80
+# the oldest API version that the SDK supports; used only to query the engine's version
+ANY_VERSION = "1.24"
 
 
 class _Connection(UnixHTTPConnection):
@@ -52,7 +54,7 @@ class _Adapter(UnixHTTPAdapter):
 
 
 class _TlsConnection(HTTPSConnection):
-    """An HTTPS connection that detects the truncation of a response without a declared length."""
+    """An HTTPS connection that detects truncated responses even if they declare no length."""
 
     def connect(self) -> None:
         # Use a new context each time, because urllib3 modifies it while other threads connect.
@@ -72,7 +74,10 @@ class _TlsAdapter(requests.adapters.HTTPAdapter):
 
 
 def connect(where: dict[str, Any], timeout_s: float) -> docker.APIClient:
-    """Return a client that uses the engine's API version. Block, and raise on connection errors."""
+    """Return a client that uses the engine's API version.
+
+    This function blocks, and raises an exception if it cannot connect.
+    """
     probe_client = _client(where, ANY_VERSION, timeout_s)
     try:
         # Avoid /version, which makes the engine run other programs to get their versions.

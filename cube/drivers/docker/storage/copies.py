@@ -77,7 +77,10 @@ class _Session:
         return stat_path(self._client, self._id, posixpath.normpath(f"{self._root}/{name}"))[0]
 
     def read(self, name: str, bytes_max: int = FILE_BYTES_MAX) -> Entry | None:
-        """Return the entry at a path, None if it is missing, or UNREADABLE below a link or file."""
+        """Return the entry at a path, or None if it is missing.
+
+        Return UNREADABLE if one of its parents is a link or a file.
+        """
         for directory in _parents(name):
             mode = self.mode(directory)
             if not mode:
@@ -114,7 +117,7 @@ class _Volume:
     image: str
     mount: MountSpec
     owner: Owner
-    # The mount point must be unpredictable, or the image could put a link there and forge the
+    # The mount point must be unpredictable. Otherwise an image could put a link there and forge the
     # volume's contents.
     mount_point: str = field(default_factory=lambda: f"/cube-{secrets.token_hex(16)}")
 
@@ -148,7 +151,7 @@ class _Volume:
     def _copy(
         self, session: _Session, name: str, file: LaunchFile, base: Mapping[str, str]
     ) -> bool:
-        """Write one file. Return False if its path holds something that cannot be backed up."""
+        """Write one file. Return False if the existing entry at its path cannot be backed up."""
         present = session.read(name)
         if present is None or present.is_empty_directory:
             for directory in _parents(name):
@@ -211,7 +214,7 @@ class _Volume:
         is_ours = LABEL_SINGLE_FILE in (volume.get("Labels") or {})
         if (
             not is_ours or entry is None or not entry.header.isreg()
-        ):  # a link is unsafe, because the engine would follow it
+        ):  # reject symlinks, because the engine would follow them
             message = f"volume {self.mount.source} does not hold a single file; remove it"
             raise DriverFailed("not_allowed", message, transient=False)
         path = f"{volume['Mountpoint']}/{SINGLE_FILE}"

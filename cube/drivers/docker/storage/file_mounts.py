@@ -34,8 +34,8 @@ class FileMounts:
     async def provide(self, engine: Engine, launch: Launch, image: str, userns: str) -> Launch:
         """Write the launch's files, and return the launch with their mounts added.
 
-        The result is only for the engine, because its bind mounts are exempt from the node's rules.
-        `userns` is the engine fact of that name. Raise DriverFailed on failure.
+        Pass the result only to the engine, because the added bind mounts bypass the node's rules.
+        `userns` is the value of the engine's `userns` fact. Raise DriverFailed on failure.
         """
         owner = await self._owner(engine, launch, image)
         if any(file.copy_to for file in launch.files) or any(map(is_file_volume, launch.mounts)):
@@ -53,7 +53,7 @@ class FileMounts:
         return msgspec.structs.replace(launch, mounts=launch.mounts + mounts)
 
     async def _owner(self, engine: Engine, launch: Launch, image: str) -> Owner | None:
-        """Return the user that the task runs as, or None if that is root or does not matter."""
+        """Return the user that the task runs as, or None if it is root or ownership is irrelevant."""
         if owner := numeric_owner(launch.user):
             return owner
         if not any(file.copy_to or not file.mode & 0o004 for file in launch.files):
@@ -90,4 +90,5 @@ def numeric_owner(user: str) -> Owner | None:
     if ids is None:
         return None
     owner = (int(ids[1]), int(ids[2] or 0))
-    return owner if max(owner) <= ID_MAX else None  # the engine reports ids that are out of range
+    # leave it to the engine to report ids that are out of range
+    return owner if max(owner) <= ID_MAX else None

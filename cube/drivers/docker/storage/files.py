@@ -2,7 +2,7 @@
 
 The engine works as root, resolves paths within the container's root directory, and rejects writes
 to read-only file systems. It can access volumes and bind mounts, but not mounts that exist only
-inside the container (tmpfs, /proc). For those, the request's fallback command is run instead.
+inside the container (tmpfs, /proc). For such mounts, the request's fallback command is run instead.
 """
 
 from __future__ import annotations
@@ -31,14 +31,15 @@ from cube.model.job import ID_MAX
 from cube.model.sessions import NOT_A_DIRECTORY, ExecOutput, FileOrder, FileOwner
 from cube.ports.session import Session
 
-IDLE_TIMEOUT_S = 120.0  # transferring a chunk takes far less, so this much silence is a hang
+# transferring a chunk is much faster, so a silence this long means that the engine hangs
+IDLE_TIMEOUT_S = 120.0
 ACCOUNTS_BYTES_MAX = 1 << 20  # size limit for a container's /etc/passwd
 OK, NOT_FOUND, SERVER_ERROR = 200, 404, 500
 STAT_HEADER = "X-Docker-Container-Path-Stat"
-DIRECTORY, LINK = 1 << 31, 1 << 27  # in Go's FileMode
+DIRECTORY, LINK = 1 << 31, 1 << 27  # bits in Go's FileMode
 ID_DIGITS = len(str(ID_MAX))
 _KERNEL_MOUNTS = ("/proc", "/sys", "/dev")
-PARTS_MAX = 64  # path components; each costs one request to the engine
+PARTS_MAX = 64  # maximum path components; each costs one request to the engine
 
 
 class _Place(msgspec.Struct, frozen=True):
@@ -56,7 +57,8 @@ async def open_files(
 ) -> Session | None:
     """Open a session that performs a FileOrder. Raise DriverFailed on failure.
 
-    Return None if the engine cannot access the path, so that the order's command is run instead.
+    Return None if the engine cannot access the path. The caller then runs the FileOrder's command
+    instead.
     """
 
     def prepare(client: Client) -> tuple[_Place, FileSession | None] | None:
@@ -126,9 +128,9 @@ def tmpfs_of(inspected: Raw) -> list[str]:
 def resolved(path: str, stat: Callable[[str], tuple[int, str]], *, behind: bool) -> str | None:
     """Resolve the links in an absolute path. Return None if it has too many components.
 
-    With `behind`, a link in the last component is resolved too. `stat` takes a path in which only
-    the last component may be a link. It returns the mode (0 if the path is missing) and the link's
-    final target.
+    If `behind` is True, a link in the last component is resolved too. The `stat` callback takes a
+    path in which only the last component may be a link. It returns the mode (0 if the path is
+    missing) and the link's final target.
     """
     parts = [part for part in path.split("/") if part not in ("", ".")]
     if len(parts) > PARTS_MAX:
@@ -178,9 +180,10 @@ def stat_path(client: Client, container_id: str, path: str) -> tuple[int, str]:
 
 
 def owner_of(user: str, accounts: Callable[[str], str]) -> FileOwner:
-    """Resolve a container's user, given as `name` or `uid` with an optional `:group`, to ids.
+    """Resolve a container's user to a user id and a group id.
 
-    `accounts` returns the text of the container's /etc/passwd or /etc/group, or "".
+    The user is given as `name` or `uid`, optionally followed by `:group`. `accounts` returns the
+    text of the container's /etc/passwd or /etc/group, or "".
     """
     name, _, group = user.partition(":")
     uid, gid = _id(name), 0

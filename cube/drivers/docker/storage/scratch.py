@@ -46,8 +46,8 @@ def scratch_container(
 ) -> Iterator[str]:
     """Create a container without starting it, yield its id, and remove it afterwards.
 
-    A node uses only one scratch container at a time. Any other was left by a killed agent and is
-    removed.
+    A node uses only one scratch container at a time. Any other scratch container must have been
+    left by a killed agent, so it is removed.
     """
     for leftover in client.containers(all=True, filters={"label": f"{LABEL_SCRATCH}={node_id}"}):
         _remove(client, leftover["Id"])

@@ -41,9 +41,9 @@ def check_owned_by_cluster(client: Client, marks: NodeLabels, names: Collection[
 
 
 def claim(client: Client, marks: NodeLabels, launch: Launch) -> None:
-    """Create the launch's claimed volumes, labelled with their applications.
+    """Create the launch's claimed volumes, and label each with its application.
 
-    Raise DriverFailed if the launch's application has claimed a volume that was not created for it.
+    Raise DriverFailed if a claimed volume exists but was not created for the launch's application.
     """
     for name, app in launch.volume_claims.items():
         wanted = {**marks.volume_labels(), LABEL_APP: app}

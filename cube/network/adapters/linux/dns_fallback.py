@@ -2,7 +2,7 @@
 
 Each query goes to several nodes at once, because the kernel cannot know which other agents are also
 down. Queries keep the client's source address, since the answers depend on it. Replies are
-rewritten to come from this node. This module does no I/O.
+rewritten so that they appear to come from this node. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ MTU_DEFAULT = 1500
 MTU_MAX = 9000  # loopback reports 65536, which is too large for a tunnel
 # the reply's source address in a conntrack line
 _REPLY_SOURCE = re.compile(r" src=\S+ dst=.* src=(\S+) ")
-CONNECTIONS_MAX = 256  # endpoints whose connections are flushed per call, at 5 ms each
+CONNECTIONS_MAX = 256  # maximum endpoints whose connections one call flushes; each takes 5 ms
 # conntrack filters for flows that never close on their own
 _STUCK_FLOW_FILTERS = (("-p", "udp"), ("-p", "tcp", "--state", "SYN_SENT"))
 
@@ -37,8 +37,8 @@ def set_up(names: Names) -> None:
     for name in (gate, tunnel):
         _write(f"conf/{name}/route_localnet", 1)  # published ports also work on 127.0.0.1
     for name in (tunnel, inbound):
-        # The kernel uses the larger of this value and `all`, so 2 (loose) also applies on strict
-        # hosts.
+        # The kernel uses the larger of this value and the value for `all`, so loose filtering (2)
+        # applies even if the host's default is strict.
         _write(f"conf/{name}/rp_filter", 2)
     for name in (gate, names.parent, tunnel, inbound):
         # Autoconfigured IPv6 addresses would bypass all IPv4 rules.
@@ -58,9 +58,9 @@ def _write(key: str, value: int) -> None:
 
 
 def accept(names: Names) -> None:
-    """Make the host's iptables accept packets marked by Cube's rules, regardless of its policy.
+    """Make the host's iptables accept packets marked by Cube's rules, whatever the default policy.
 
-    A host without iptables has no Docker or ufw rules, so there is nothing to do.
+    Do nothing on a host without iptables, because such a host has no Docker or ufw rules.
     """
     for program, chain in _chains():
         listed = attempt(program, "-w", "5", "-S", chain).stdout
@@ -74,11 +74,11 @@ def accept(names: Names) -> None:
 
 
 def accept_position(listed: str, comment: str) -> tuple[int, bool]:
-    """Return where to insert Cube's rule (0 for no insertion), and whether to delete it first.
+    """Return the position for Cube's rule and whether the existing rule must be deleted first.
 
-    `listed` is the output of `iptables -S CHAIN`. The rule belongs right after the jump to
-    DOCKER-USER, where administrators restrict published ports. If Docker starts later, it puts that
-    jump first.
+    A position of 0 means that no insertion is needed. `listed` is the output of `iptables -S
+    CHAIN`. The rule belongs right after the jump to DOCKER-USER, the chain in which administrators
+    restrict published ports. If Docker starts later, it inserts that jump at the top.
     """
     rules = [line.replace('"', "") for line in listed.splitlines() if line.startswith("-A ")]
     own_positions = [n for n, rule in enumerate(rules, 1) if f" --comment {comment} " in rule]
@@ -89,7 +89,7 @@ def accept_position(listed: str, comment: str) -> tuple[int, bool]:
 
 
 def suspected_firewall() -> Firewall:
-    """Return the host firewall that may be dropping packets which Cube's rules accept."""
+    """Return the host firewall that may be dropping packets even though Cube's rules accept them."""
     listed = json.loads(attempt("nft", "-json", "list", "chains").stdout or "{}")
     chains = [item["chain"] for item in listed.get("nftables", ()) if "chain" in item]
     if any(chain["table"] == "firewalld" for chain in chains):
@@ -114,7 +114,7 @@ def remove_accept_rules(names: Names) -> None:
 def _chains() -> list[tuple[str, str]]:
     """Return the (program, chain) pairs that need Cube's accept rule.
 
-    IPv6 needs only INPUT, because hosts may use it to reach each other but tasks do not.
+    For IPv6, only the INPUT chain needs the rule, because hosts may use IPv6 but tasks do not.
     """
     candidates = (("iptables", "INPUT"), ("iptables", "FORWARD"), ("ip6tables", "INPUT"))
     return [(program, chain) for program, chain in candidates if find(program)]
@@ -126,12 +126,12 @@ def _accept_rule(names: Names) -> tuple[str, ...]:
 
 
 def flush_connections(removed: set[Endpoint]) -> None:
-    """Delete conntrack entries for removed endpoints, so that their clients get another one.
+    """Delete the conntrack entries of removed endpoints, so that clients switch to other endpoints.
 
-    This covers UDP flows, which never close, and TCP connections that still await their first
-    reply, such as from a dead node. Established TCP connections last until the task closes them.
-    The possibly large conntrack table is scanned once in full, and again for each endpoint that
-    still has clients.
+    This covers UDP flows, which never close, and TCP connections that have not received a first
+    reply, for example because the node is dead. Established TCP connections last until the task
+    closes them. The conntrack table, which may be large, is scanned once in full and again for each
+    endpoint that still has clients.
     """
     if find("conntrack") is None:
         return
@@ -170,7 +170,7 @@ def ip_of(address: str) -> str:
 
 
 def is_local(address: str) -> bool:
-    """Return True if the IPv4 address is assigned to this host, which is not so behind NAT."""
+    """Return True if the IPv4 address is assigned to this host. A public NAT address is not."""
     if not address or ":" in address:
         return False
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:

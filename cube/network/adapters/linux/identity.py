@@ -1,9 +1,10 @@
-"""Bind each container to its address, because rules and the resolver identify tasks by source address.
+"""Prevent containers from spoofing their source address.
 
-There are two defences. The host accepts an address only together with its task's MAC address, which
-other containers can neither see nor guess, and never learns that MAC address by ARP. A filter on
-the task's own interface also drops frames with any other source. The filter alone is not enough,
-because it can only be installed after the container has started, and it needs Linux 5.16.
+The rules and the resolver identify tasks by source address, so there are two defences. First, the
+host accepts an IP address only together with its task's MAC address. Other containers can neither
+see nor guess that MAC address, and the host never learns it by ARP. Second, a filter on the task's
+own interface drops frames with any other source. The filter alone is not enough, because it can
+only be installed after the container has started, and it needs Linux 5.16.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class TaskIdentities:
     def confine(self, container_id: str, pid: int, address: str) -> None:
         """Install the source address filter in a running container.
 
-        Failures are not raised, and only the first is logged.
+        This method does not raise on failure, and logs only the first failure.
         """
         try:
             with contextlib.ExitStack() as stack:

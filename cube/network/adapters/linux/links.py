@@ -48,7 +48,7 @@ def make(wanted: NodeNetwork, names: Names, current: HostState, port: int) -> st
     """Return the commands that create missing interfaces and delete wrong or unneeded tunnels.
 
     Other existing interfaces are kept, because containers are attached to them. The WireGuard
-    interface is created in tunnel.py.
+    interface is created separately, in tunnel.py.
     """
     gate, lines = gateway(wanted.range, wanted.number), []
     if names.gateway not in current.links:
@@ -98,10 +98,11 @@ def connect(wanted: NodeNetwork, names: Names, current: HostState) -> str:
 
 
 def pin_neighbours(names: Names, macs: Mapping[str, str], before: Mapping[str, str] | None) -> str:
-    """Return the commands that make the host ignore ARP for these addresses.
+    """Return the commands that add permanent ARP entries for the addresses in `macs`.
 
-    `before` is the previous `macs`, or None if the kernel's entries are unknown. An entry can stay
-    until its address is reused, because the rules drop packets from an address without a task.
+    `before` is the previous value of `macs`, or None if the kernel's entries are unknown. A stale
+    entry can stay until its address is reused, because the rules drop packets from unassigned
+    addresses.
     """
     return _text(
         [
@@ -174,9 +175,9 @@ def _routes(wanted: NodeNetwork, names: Names) -> Iterator[tuple[tuple[int, str]
 def _rules(wanted: NodeNetwork, names: Names) -> Iterator[str]:
     """Yield the node's routing rules in priority order.
 
-    First, the node's own traffic, including encapsulated packets, takes the tunnel. Second,
-    external connections are routed by their mark. Third, the node's tasks use its own tunnel. The
-    last rule covers all other traffic from the host.
+    First, the node's own traffic, including encapsulated packets, goes through the tunnel. Second,
+    external connections are routed by their mark. Third, traffic from the node's tasks goes through
+    this node's tunnel. The last rule covers all other traffic from the host.
     """
     gate, net = gateway(wanted.range, wanted.number), node_network(wanted.range, wanted.number)
     yield _rule(0, f"from {gate} to {wanted.range}", names.marks)

@@ -1,6 +1,6 @@
-"""Names and marks of a node's interfaces, rules and routes on its host.
+"""Names and packet marks for a node's interfaces, rules and routes on its host.
 
-Each includes the node's number, so that several nodes of a cluster can share a host.
+Every name and mark includes the node's number, so that several nodes of a cluster can share a host.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ class Names:
 
     @property
     def gateway(self) -> str:
-        """Return the name of the host's interface to its tasks, also used for the nftables table."""
+        """Return the name of the interface between the host and its tasks.
+
+        The nftables table has the same name.
+        """
         return f"{self.interface}{self.number}"
 
     @property
@@ -56,7 +59,7 @@ class Names:
         return self.marks | peer
 
     def sibling(self, number: int) -> Names:
-        """Return the names of another node on this host."""
+        """Return the interface names and marks of another node on this host."""
         return Names(self.interface, number)
 
 

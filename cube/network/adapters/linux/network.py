@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 KEY = "wireguard.key"  # the only copy of this node's private key
 RECORD_FILE = "network.json"
 OWNER_LENGTH_MAX = 200  # an interface alias holds at most 255 bytes
-PROBE_ID = TaskId("probe")  # the path probe gets a MAC address like a task
+PROBE_ID = TaskId("probe")  # the path probe is assigned a MAC address in the same way as a task
 REQUIRED_PROGRAMS = ("ip", "bridge", "nft")
 
 
@@ -41,18 +41,18 @@ class Made(msgspec.Struct, frozen=True):
     interface: str = ""
     number: int = 0
     endpoints: dict[str, str] = {}  # endpoints configured in WireGuard, by public key
-    # Tasks started by an older release, which use the engine's MAC address. None if that release
-    # wrote this record.
+    # Tasks that an older release started, and that therefore use a MAC address chosen by the
+    # engine. None if the older release wrote this record.
     unbound: tuple[TaskId, ...] | None = None
 
 
 class LinuxNetwork:
     """A node's task network on a Linux host.
 
-    `interface` is the prefix of all interface names, and `port` is the tunnel's UDP port. An `mtu`
-    of 0 is derived from the link to other nodes. `address` is the node's advertise address. `owner`
-    is the path of the data directory, which is unique on this host but shared with any node that
-    replaces this one.
+    `interface` is the prefix of all interface names, and `port` is the tunnel's UDP port. If `mtu`
+    is 0, the MTU is derived from the link to other nodes. `address` is the node's advertise
+    address. `owner` is the path of the data directory. No other running node on this host has that
+    path, but a node that replaces this one inherits it.
     """
 
     def __init__(
@@ -135,8 +135,8 @@ class LinuxNetwork:
             raise
         except Unavailable as error:
             return Mesh(kind=MeshKind.ENGINE, reason=str(error))
-        # Tasks get addresses even without WireGuard, which suffices for one host or plain
-        # transport.
+        # Tasks get addresses even without WireGuard, since a single host or the plain transport
+        # does not need it.
         shown = MeshKind.KERNEL if kind is MeshKind.NONE else kind
         return Mesh(kind=shown, public_key=public, port=self._port, mtu=mtu, reason=reason)
 
@@ -251,7 +251,8 @@ class LinuxNetwork:
         run("ip", "-batch", "-", text=links.connect(wanted, names, _read_host_state(names)))
         run("bridge", "-batch", "-", text=links.forwarding(wanted, names))
         host.set_up(names)
-        # Before Linux 5.14 the lowest address of a subnet, which the probe has, is a broadcast address.
+        # The probe uses the subnet's lowest address, which Linux before 5.14 treats as a broadcast
+        # address.
         lowest = probe_address(wanted.range, wanted.number)
         attempt("ip", "route", "del", "broadcast", lowest, "table", "local")
 
@@ -264,7 +265,10 @@ class LinuxNetwork:
                 self._disk.delete(RECORD_FILE)
 
     def _remove_stale_networks(self, names: Names) -> None:
-        """Remove networks left by an earlier node in this data directory, which would hold the port."""
+        """Remove any network left by an earlier node that used this data directory.
+
+        Such a network would keep the tunnel's port in use.
+        """
         for number in ip_output.nodes_owned_by(self._owner, names.interface, run(*ip_output.LINKS)):
             if number != names.number:
                 log.info("network_removed number=%d: of the node that was here before", number)
@@ -300,7 +304,10 @@ def _unsupported_reason() -> str:
 
 
 def _was_downgraded(names: Names) -> bool:
-    """Return whether an older release ran last. It may have left network.json unchanged."""
+    """Return True if the previous agent ran an older release.
+
+    The rules are checked because that release may have left network.json unchanged.
+    """
     return rules.lacks_bindings(attempt("nft", "list", "table", "inet", names.gateway).stdout)
 
 

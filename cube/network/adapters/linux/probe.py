@@ -26,8 +26,8 @@ PORT = 7706
 PING, PONG = b"ping", b"pong"
 # DNS query for the A record of `cube` (RFC 1035, 4.1)
 QUERY = b"\0\1\1\0\0\1\0\0\0\0\0\0\4cube\0\0\1\0\1"
-# Firewalls pass established flows, so each round uses a different source port. The kernel forgets a
-# UDP flow after 30 s, which is before its socket is reused.
+# Firewalls let established flows through, so each round uses a different source port. The kernel
+# forgets a UDP flow after 30 s, and each socket is reused only after that.
 SENDERS = 12
 PACKET_BYTES_MAX = 512
 _CLONE_NEWNET = 0x40000000
@@ -61,7 +61,7 @@ class LinuxProbe:
                     sender.sendto(QUERY, (gateway(network.range, number), NAMES_PORT))
                 else:
                     sender.sendto(PING, (probe_address(network.range, number), PORT))
-        except OSError as error:  # deleting the parent interface also deleted the probe's
+        except OSError as error:  # deleting the parent interface also deleted the probe's interface
             self.close()
             raise Unavailable(f"cannot send a probe: {error.strerror}") from error
 
@@ -93,7 +93,7 @@ class LinuxProbe:
 
     def _attach(self, network: NodeNetwork) -> list[socket.socket]:
         try:
-            # use a throwaway thread, since it stays in the namespace
+            # use a throwaway thread, because the thread stays in the new namespace
             with ThreadPoolExecutor(1) as pool:
                 endpoints, namespace = pool.submit(_sockets_in_new_namespace).result()
         except OSError as error:
@@ -118,7 +118,10 @@ class LinuxProbe:
 
 
 def _sockets_in_new_namespace() -> tuple[list[socket.socket], int]:
-    """Move this thread to a new network namespace, and return its sockets and file descriptor."""
+    """Move this thread to a new network namespace and open the probe's sockets there.
+
+    Return the sockets and the namespace's file descriptor.
+    """
     if ctypes.CDLL(None, use_errno=True).unshare(_CLONE_NEWNET):
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
     kind = socket.SOCK_DGRAM | socket.SOCK_NONBLOCK

@@ -1,4 +1,4 @@
-"""Find the addresses that this host already uses, which the cluster's range must not shadow."""
+"""Find the addresses that this host already uses, so that the cluster's range can avoid them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ Network = ipaddress.IPv4Network
 
 
 def free_range(interface: str, name_servers: Iterable[str]) -> str:
-    """Return the first of RANGES that is not known to be in use, or else the first of all."""
+    """Return the first range in RANGES that appears to be free, or RANGES[0] if all are in use."""
     taken = list(_used_networks(interface, name_servers))
     return next(
         (candidate for candidate in RANGES if not _find_overlap(candidate, taken)), RANGES[0]
@@ -43,7 +43,7 @@ def _find_overlap(range_: str, taken: list[tuple[Network, str]]) -> str:
 
 
 def _used_networks(interface: str, name_servers: Iterable[str]) -> Iterator[tuple[Network, str]]:
-    """Yield each network in use with a description, skipping Cube's own and default routes."""
+    """Yield each network in use with a description, skipping Cube's routes and default routes."""
     for address in name_servers:
         if ":" not in address:
             yield Network(address), f"the name server {address}"

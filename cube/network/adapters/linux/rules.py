@@ -62,7 +62,8 @@ def table(
     """Build the nftables tables for a node's network.
 
     `port` is the tunnel's UDP port. `processes_at` is the host address used to reach process tasks,
-    since some listen only there. `macs` maps local IP addresses to MAC addresses.
+    since some of these tasks listen only on that address. `macs` maps local IP addresses to MAC
+    addresses.
     """
     # interfaces that carry traffic from the cluster's tasks and hosts
     own_interfaces = f"{names.gateway}, {names.tunnel}"
@@ -99,12 +100,12 @@ def lacks_bindings(listed: str) -> bool:
 
 
 def _entry(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
-    """Return the address checks that all later rules rely on, on this node and on others.
+    """Return the address checks that all later rules rely on, on this node and on other nodes.
 
-    They run before NAT, so traffic to published ports and replies from the internet are not yet
-    addressed to the cluster's range. Marks are cleared because macvlan keeps the marks that a
-    container sets. IPv6 is off on these interfaces, but a write to the host's `all.disable_ipv6`
-    turns it on again.
+    The checks run before NAT, so traffic to published ports and replies from the internet are not
+    yet addressed to the cluster's range. Packet marks are cleared because macvlan keeps the marks
+    that a container sets. IPv6 is off on these interfaces, but a write to the host's
+    `all.disable_ipv6` turns it on again.
     """
     own = f"{names.gateway}, {names.tunnel}, {names.inbound}"
     return f"""
@@ -123,11 +124,15 @@ def _entry(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
 def _forged_tunnels(wanted: NodeNetwork, names: Names, port: int) -> str:
     """Return the rules that let only the kernel send to the VXLAN ports of other nodes.
 
-    VXLAN is trusted by source address, which containers (through NAT) and local accounts share with
-    the kernel. An outer packet inherits the mark of its inner packet, and an account cannot set
-    marks. Only that exact mark counts, because a process's replies to outside clients carry Cube's
-    other marks. A container on an engine's bridge can also forge a node's address towards its own
-    host, so such a packet must arrive on the interface that leads to that node.
+    VXLAN packets are trusted based on their source address. However, local users and containers
+    (through NAT) send from the same address as the kernel. The rules therefore require a packet
+    mark: an outer packet inherits the mark of its inner packet, and users cannot set marks. Only
+    the ACCEPTED mark counts, because a process's replies to outside clients carry Cube's other
+    marks.
+
+    A container on an engine's bridge can also send packets to its own host with another node's
+    source address. Incoming VXLAN packets must therefore arrive on the interface that leads to the
+    source node.
     """
     matches = [f"ip daddr @gateways udp dport {INBOUND_PORT}"]
     wrong_interface = ""
@@ -156,9 +161,10 @@ def _forged_tunnels(wanted: NodeNetwork, names: Names, port: int) -> str:
 
 
 def _reply_routing(names: Names) -> str:
-    """Return the rules that route replies to external clients back through their entry node.
+    """Return the rules that send replies to external clients back through the node they connected to.
 
-    This includes replies from processes, but not from the kernel itself, such as a reset.
+    This includes replies from processes, but not replies from the kernel itself, such as a TCP
+    reset.
     """
     is_own_mark = f"ct mark & {NODE_MASK:#x} == {names.marks:#x}"
     return f"""
@@ -211,8 +217,8 @@ def _dns(wanted: NodeNetwork, names: Names) -> str:
     """Return the chain that sends DNS queries to the local resolver if it is listening.
 
     Otherwise, TCP queries from local tasks go to another node; dns_fallback.py does the same for
-    UDP. UDP queries from other nodes' tasks are dropped silently, since they were also sent to
-    further nodes.
+    UDP. UDP queries from other nodes' tasks are dropped silently, since other nodes also received a
+    copy.
     """
     live = [gateway(wanted.range, peer.number) for peer in wanted.peers if peer.is_up]
     choice = ", ".join(f"{slot} : {target}" for slot, target in enumerate(live))
@@ -251,16 +257,16 @@ def _input(wanted: NodeNetwork, names: Names, port: int, all_interfaces: str, tu
 
     A packet for a published port only gets here while the table is being replaced. It is dropped,
     because clients retry after a drop but treat a rejection as final. `_forward` does the same for
-    service addresses. DNS queries are accepted first, since their port may also be published. The
-    resolver's limits are per address, so local accounts may not query it from the many loopback
-    addresses.
+    service addresses. DNS queries are accepted first, since their port may also be published. Local
+    users may not query the resolver from loopback addresses, because they could use many of these
+    addresses to evade its per-address limits.
     """
     gate = gateway(wanted.range, wanted.number)
     accept = f"meta mark set {ACCEPTED:#x} accept"
     drop_unknown_senders = ""
     if wanted.transport is Transport.PLAIN:
-        # The placeholder 0.0.0.0 is not a real peer, and the kernel accepts it as a broadcast's
-        # source.
+        # Exclude the placeholder 0.0.0.0. It is not a real peer, and the kernel accepts it as the
+        # source of a broadcast.
         known = ", ".join(
             peer.address for peer in ipv4(remote(wanted)) if peer.address != UNRESOLVED
         )
@@ -340,9 +346,9 @@ def _task_access(wanted: NodeNetwork, inside: str, names: Names) -> str:
 def _postrouting(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
     """Return the source NAT rules.
 
-    Host processes appear to others under the gateway's address. Tasks keep their own addresses
-    within the cluster and use the host's address externally. Each node on a host handles only its
-    own tasks.
+    Traffic from host processes appears to come from the gateway's address. Tasks keep their own
+    addresses within the cluster and use the host's address externally. Each node on a host handles
+    only its own tasks.
     """
     tasks, net = tasks_network(wanted.range), node_network(wanted.range, wanted.number)
     gate = gateway(wanted.range, wanted.number)

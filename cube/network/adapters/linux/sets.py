@@ -123,8 +123,8 @@ def _vip_ports(
     for service in wanted.services:
         for entry in service.by_port if service.address else ():
             if entry.endpoints:
-                # UDP replies come from the address nearest to the client, which for a task is the
-                # gateway.
+                # The kernel sends a UDP reply from the address of the interface that leads to the
+                # client. For a task, that is the gateway's address.
                 is_udp = entry.protocol is Protocol.UDP
                 found = (
                     entry.endpoints
@@ -149,7 +149,7 @@ def _published(
 def _redirect_local_processes(
     wanted: NodeNetwork, endpoints: tuple[Endpoint, ...], processes_at: str
 ) -> tuple[Endpoint, ...]:
-    """Return the endpoints with local processes moved to the address that they listen on."""
+    """Return the endpoints, giving each local process the address that it listens on."""
     gate = gateway(wanted.range, wanted.number)
     return tuple(
         Endpoint(processes_at, entry.port) if entry.address == gate else entry
@@ -168,7 +168,10 @@ def _format_endpoint(endpoint: Endpoint) -> str:
 def _balanced(
     name: str, key: str, value: str, entries: Iterable[tuple[str, tuple[Endpoint, ...]]]
 ) -> Iterator[NftSet]:
-    """Yield two load-balancing maps by key and slot, for up to 12 endpoints and for more."""
+    """Yield two load-balancing maps, indexed by key and slot.
+
+    The first map is for entries with up to 12 endpoints, and the second is for entries with more.
+    """
     elements_by_count: dict[int, list[str]] = {SLOTS_FEW: [], SLOTS_MANY: []}
     for entry_key, endpoints in entries:
         elements = elements_by_count[slot_count(len(endpoints))]

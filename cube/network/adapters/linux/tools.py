@@ -21,7 +21,8 @@ PACKAGES = {
     "conntrack": "conntrack",
     "nsenter": "util-linux",
 }
-TIMEOUT_S = 20  # a table with 10,000 endpoints takes 1 s; the rest allows for a busy host
+# loading a table with 10,000 endpoints takes 1 s; the rest is a margin for a busy host
+TIMEOUT_S = 20
 ERROR_LENGTH_MAX = 300  # the start of a program's error output is enough
 
 # Process ids of recently started tools, whose changes watch.py ignores.
@@ -34,7 +35,7 @@ PATH = os.pathsep.join(
 
 
 class TimedOut(Unavailable):
-    """A program timed out, which does not mean that the host lacks the feature."""
+    """A program timed out. This does not imply that the host lacks the feature being used."""
 
 
 def find(program: str) -> str | None:
@@ -75,7 +76,7 @@ def attempt(*argv: str, text: str = "") -> subprocess.CompletedProcess[str]:
         raise Unavailable(f"cannot run {program}: {error.strerror}") from error
     OWN_PIDS.append(
         process.pid
-    )  # register it before sending input, so its changes do not look external
+    )  # record the pid before sending input, so that the tool's changes are not seen as external
     with process:
         try:
             out, err = process.communicate(text, TIMEOUT_S)

@@ -22,7 +22,7 @@ PIDFD_GETFD = 438  # system call number, identical on all architectures
 SO_SNDBUFFORCE, SO_RCVBUFFORCE = (
     32,
     33,
-)  # override the host's limits; missing from the socket module
+)  # these options override the host's limits; the socket module does not define them
 
 
 def kind() -> tuple[MeshKind, str]:
@@ -79,7 +79,7 @@ def _wireguard_go_pids(name: str) -> list[int]:
 
 def _enlarge_buffers(pid: int) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
-    # best effort: the process may exit, and only runs slower without this
+    # Ignore errors: the process may have exited, and small buffers only make it slower.
     with contextlib.suppress(OSError):
         pidfd = os.pidfd_open(pid)
         try:

@@ -15,11 +15,13 @@ from collections.abc import Callable, Collection, Iterator
 from cube.network.adapters.linux.links import ROUTE_PROTOCOL
 from cube.network.adapters.linux.names import Names
 
-CALLBACK_INTERVAL_S = 1.0  # between callbacks, to avoid racing a program that undoes every repair
+# minimum time between callbacks, to avoid a tight loop with a program that undoes every repair
+CALLBACK_INTERVAL_S = 1.0
 READ_BYTES = 1 << 16
 # other programs' tables can be large; lost messages count as an external change
 BUFFER_BYTES = 1 << 20
-MESSAGES_MAX = 10_000  # per event loop iteration; the rest wait for the next one
+# maximum messages per event loop iteration; the rest wait for the next iteration
+MESSAGES_MAX = 10_000
 
 NFTABLES = 12  # netlink family, missing from the socket module
 NFTABLES_GROUP, LINK_GROUP, ADDRESS_GROUP, ROUTE_GROUP, RULE_GROUP = 7, 1, 5, 7, 8
@@ -33,10 +35,10 @@ IFF_UP = 1
 
 
 class Watch:
-    """A netlink listener that reports the external removal of a node's network objects.
+    """A netlink listener that reports when another program removes a node's network objects.
 
-    Until close(), `call` runs on the event loop a few milliseconds after another program removes
-    anything belonging to `names()`. `own` holds the ids of processes whose changes are ignored.
+    `call` runs on the event loop a few milliseconds after anything belonging to `names()` is
+    removed. Changes made by the process ids in `own` are ignored. close() stops the listener.
     """
 
     def __init__(

@@ -27,7 +27,8 @@ def configuration(
     """Return the configuration for `wg syncconf`.
 
     `written` is the previous result of endpoints(). Unchanged endpoints are omitted, because
-    WireGuard follows a roaming peer by itself, and rewriting the old address would disconnect it.
+    WireGuard tracks a peer's address changes by itself. Writing the old address again would
+    disconnect that peer.
     """
     lines = ["[Interface]", f"PrivateKey = {private_key}", f"ListenPort = {port}"]
     current = endpoints(wanted)

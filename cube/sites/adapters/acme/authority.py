@@ -44,7 +44,7 @@ _DECODER = msgspec.json.Decoder(ProcessMessage)
 
 
 class AcmeAuthority:
-    """A client for whichever ACME certificate authority an order names."""
+    """A client for the ACME certificate authority that each order specifies."""
 
     def __init__(self, timeout_s: float = ORDER_TIMEOUT_S) -> None:
         self._timeout_s = timeout_s

@@ -40,7 +40,7 @@ from cube.sites.adapters.acme.protocol import (
 from cube.sites.core.acme_interface import ORDER_TIMEOUT_S, CertificateOrder, Issued, Revocation
 
 REQUEST_TIMEOUT_S = 30
-NONCES_MAX = 4  # attempts per request; the library tries each of them twice
+NONCES_MAX = 4  # attempts per request; the library itself tries twice in each attempt
 ISSUANCE_TIMEOUT_S = 180  # time for the authority to validate the name and sign the certificate
 MESSAGE_CHARS_MAX = 400
 KEY_COMPROMISE = 1  # revocation reason code (RFC 5280 §5.3.1)
@@ -104,7 +104,8 @@ def _connect(directory: str, key_pem: str, ca_file: str) -> client.ClientV2:
     key = JWKEC.load(key_pem.encode())
     net = _Network(key, alg=ES256, user_agent=f"cube/{cube.__version__}", timeout=REQUEST_TIMEOUT_S)
     if ca_file:
-        net.verify_ssl = ca_file  # type: ignore[assignment]  # requests takes a file, too
+        # the requests library also accepts a file path here
+        net.verify_ssl = ca_file  # type: ignore[assignment]
     return client.ClientV2(client.ClientV2.get_directory(directory, net), net)
 
 
@@ -119,7 +120,7 @@ def _revoke(revocation: Revocation, ca_file: str) -> None:
 
 
 def _deactivate(order: CertificateOrder, ca_file: str) -> None:
-    """Deactivate the stolen account, if the authority still knows it (RFC 8555 §7.3.6)."""
+    """Deactivate the compromised account if it still exists at the authority (RFC 8555 §7.3.6)."""
     acme = _connect(order.directory, order.stolen_account_key, ca_file)
     try:
         unknown = messages.RegistrationResource(body=messages.Registration())
@@ -135,7 +136,7 @@ def _send(message: ProcessMessage) -> None:
 
 
 def _send_and_wait(message: ProcessMessage) -> None:
-    """Send a message and wait until the cluster has stored it. Exit if the agent has gone."""
+    """Send a message and wait until the cluster has stored it. Exit if the agent has exited."""
     _send(message)
     if not sys.stdin.buffer.readline():
         sys.exit(1)
@@ -305,7 +306,7 @@ def _pause_ms(detail: str) -> int:
 
 
 def _text(error: messages.Error) -> str:
-    """Return the error's message, including the details for each name."""
+    """Return the error's message, including the details for each host name."""
     parts = [error.detail or error.title or error.description or error.typ]
     parts += [entry.detail for entry in error.subproblems or () if entry.detail]
     return "; ".join(parts)[:MESSAGE_CHARS_MAX]
@@ -318,7 +319,7 @@ def _status(error: BaseException) -> int:
 
 
 def _root_cause_text(error: Exception) -> str:
-    """Describe the innermost cause of an error, which requests wraps in several other exceptions."""
+    """Describe the root cause of an error. The requests library wraps it in several exceptions."""
     cause: BaseException = error
     while inner := cause.__cause__ or cause.__context__:
         cause = inner

@@ -1,7 +1,7 @@
 """The messages between the agent and the certificate ordering process, one JSON line each.
 
-The process first receives a Request. After each KeepAccount, KeepOrder and Answer, it receives an
-empty line once the cluster has stored the data.
+The process first receives a Request. When it sends KeepAccount, KeepOrder or Answer, the agent
+stores the data in the cluster and then replies with an empty line.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ def test_container_path_is_resolved_through_symlinks(
     assert resolved(path, lambda one: entries.get(one, (0, "")), behind=behind) == found
 
 
-def test_owner_of_copied_files_is_looked_up_in_container_passwd_and_group() -> None:
+def test_owner_of_copied_files_is_looked_up_in_containers_passwd_and_group_files() -> None:
     texts = {
         "/etc/passwd": "root:x:0:0::/:/bin/sh\napp:x:1000:1001:An App:/:/bin/sh\n:::\nodd\n"
         "far:x:99999999999999:-5::/:/\n",

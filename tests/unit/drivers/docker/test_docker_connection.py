@@ -29,7 +29,10 @@ UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 def run_with_response(
     response: bytes, then: Callable[[Connection], Awaitable[T]], **headers: str
 ) -> T:
-    """Return the result of `then` on a connection whose peer sends `response` and closes."""
+    """Call `then` on a connection and return the result.
+
+    The peer sends `response` and then closes the connection.
+    """
 
     async def main() -> T:
         reader = asyncio.StreamReader()
@@ -71,7 +74,7 @@ def test_response_body_is_read_until_last_chunk_content_length_or_eof() -> None:
         ),
     ],
 )  # fmt: skip
-def test_truncated_malformed_or_oversized_response_raises(
+def test_truncated_malformed_or_oversized_response_raises_an_error(
     answer: bytes,
 ) -> None:
     with pytest.raises(CONNECTION_ERRORS):
@@ -113,7 +116,7 @@ def test_lines_are_joined_across_chunks() -> None:
     assert run_with_response(response, lines) == [b"a", b"bc", b"d"]
 
 
-def test_oversized_line_raises() -> None:
+def test_oversized_line_raises_an_error() -> None:
     with pytest.raises(ValueError, match="longer than"):
         run_with_response(HEAD + b"\r\n" + b"x" * (LINE_BYTES_MAX + 1), lines)
 
@@ -127,7 +130,7 @@ async def unfinished_response(data: bytes) -> tuple[Connection, asyncio.StreamRe
     return connection, reader
 
 
-async def test_silent_stream_raises_a_timeout_after_its_idle_limit() -> None:
+async def test_idle_stream_times_out_after_its_idle_limit() -> None:
     connection, _ = await unfinished_response(CHUNKED)
     connection.idle_timeout_s = 0
     with pytest.raises(CONNECTION_ERRORS) as raised:

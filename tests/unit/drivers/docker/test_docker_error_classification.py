@@ -1,6 +1,6 @@
 """Tests for classifying Docker Engine and registry errors, using real error messages.
 
-Only errors known to be transient are treated as such. All others are permanent.
+An error is treated as permanent unless it is known to be transient.
 """
 
 from __future__ import annotations

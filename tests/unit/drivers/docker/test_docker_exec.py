@@ -58,7 +58,9 @@ def kill_all(mark: str) -> None:
 
 
 @pytest.mark.parametrize("round_number", range(5))
-def test_kill_tree_leaves_no_children_of_a_process_that_keeps_forking(round_number: int) -> None:
+def test_killing_a_process_tree_leaves_no_children_even_if_it_keeps_forking(
+    round_number: int,
+) -> None:
     script = "echo go; i=0; while [ $i -lt 400 ]; do sleep 1234 & i=$((i+1)); done; wait"
     process, mark = start_script(script)
     try:

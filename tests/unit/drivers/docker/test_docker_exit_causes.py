@@ -1,4 +1,4 @@
-"""Tests for determining what stopped a container from the Docker Engine's events."""
+"""Tests for using the Docker Engine's events to determine why a container stopped."""
 
 from __future__ import annotations
 
@@ -160,7 +160,7 @@ def deliver_events(ends: ExitTracker, *events: dict[str, Any]) -> None:
         ends.on_event(EXITED.task_id, 1, engine_event)
 
 
-async def test_inspection_that_arrives_before_the_exit_event_waits_for_it(
+async def test_inspection_of_exited_container_waits_for_the_exit_event(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(docker_ends, "_still_listens", lambda _: None)
@@ -194,7 +194,7 @@ async def test_exit_event_received_just_before_engine_outage_is_remembered() -> 
         ends.on_lost()
 
 
-async def test_stop_by_agent_while_event_stream_is_down_is_not_an_interruption() -> None:
+async def test_container_stopped_by_agent_during_event_outage_is_not_seen_as_interrupted() -> None:
     engine: Any = Engine(OLDER, KILL, DIE)
     ends = ExitTracker(lambda: engine, lambda: (START_S + 60) * 1000)
     with ends.asked(EXITED.task_id, 1):

@@ -22,7 +22,10 @@ STREAMS = {"stdout": 1, "stderr": 2}
 
 
 def read_entries(data: bytes, piece_bytes: int, *, has_tty: bool) -> list[list[tuple[str, bytes]]]:
-    """Return the batches in a chunked body, from a response that arrives `piece_bytes` at a time."""
+    """Return the batches of log entries in a chunked HTTP body.
+
+    The response is delivered in pieces of `piece_bytes` bytes.
+    """
     response = io.BytesIO(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n" + data)
     peer = SimpleNamespace(
         read=lambda _: asyncio.sleep(0, response.read(piece_bytes)),

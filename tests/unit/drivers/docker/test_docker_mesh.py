@@ -13,7 +13,7 @@ from tests.fakes.clock import FakeClock
 
 
 class Engine:
-    """A fake engine that counts calls and yields to the event loop during each."""
+    """A fake Docker Engine that counts calls and yields to the event loop during each call."""
 
     def __init__(self) -> None:
         self.calls = 0

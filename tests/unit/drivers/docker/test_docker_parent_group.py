@@ -27,7 +27,7 @@ LIMITS = {
 
 
 class FakeEngine:
-    """A fake engine and SDK client that knows the containers in `LIMITS`."""
+    """A fake Docker Engine and SDK client that has the containers listed in `LIMITS`."""
 
     def __init__(self, cgroup_driver: str) -> None:
         self.cgroup_driver = cgroup_driver

@@ -120,7 +120,7 @@ def test_new_network_avoids_subnets_used_by_host_or_engine(tmp_path: Path) -> No
 # -- the create request ---------------------------------------------------------------------------
 
 
-def test_bind_mount_with_create_uses_binds_so_engine_creates_the_directory() -> None:
+def test_bind_mount_with_create_option_lets_the_engine_create_the_directory() -> None:
     mounts = (
         MountSpec(MountType.BIND, "/a", "/srv/a", create=True),
         MountSpec(MountType.BIND, "/b", "/srv/b", read_only=True, create=True),
@@ -201,7 +201,7 @@ def test_launch_options_are_translated_to_docker_host_config(
     assert {key: host[key] for key in wanted} == wanted
 
 
-def test_container_gets_docker_default_capabilities_minus_dropped_ones() -> None:
+def test_container_gets_dockers_default_capabilities_except_those_dropped() -> None:
     default_capabilities = (
         "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL MKNOD NET_BIND_SERVICE NET_RAW SETFCAP"
     )
@@ -493,7 +493,9 @@ def test_container_belongs_to_this_node_only_if_labels_and_name_match(
 
 
 class NameConflictEngine:
-    """An engine that reports a name conflict while it creates or removes the same container."""
+    """A fake engine that reports a name conflict while a container of that name is being created or
+    removed.
+    """
 
     def __init__(self, busy_for: int) -> None:
         self.busy_for = busy_for

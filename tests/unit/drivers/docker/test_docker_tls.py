@@ -39,7 +39,10 @@ def certs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @contextlib.asynccontextmanager
 async def tls_connection(certs: Path, serve: Serve, ca: str = "ca") -> AsyncIterator[TlsStream]:
-    """Yield a TLS stream to a server that runs `serve`, then check that its assertions passed."""
+    """Yield a TLS stream to a server that runs `serve`.
+
+    On exit, check that the assertions in `serve` passed.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(certs / "server.pem", certs / "server-key.pem")
     client_socket, server_socket = socket.socketpair()
@@ -97,7 +100,7 @@ async def test_tls_stream_still_reads_all_data_after_closing_its_write_side(cert
 
 
 async def test_truncated_tls_connection_raises_instead_of_returning_eof(certs: Path) -> None:
-    """Without a close_notify from the peer, an attacker may have closed the connection."""
+    """If the peer sent no close_notify, the connection may have been closed by an attacker."""
     async with tls_connection(certs, lambda connection: connection.sendall(b"half")) as stream:
         await stream.handshake()
         assert await stream.read(9) == b"half"
@@ -115,10 +118,10 @@ async def test_server_certificate_from_another_ca_is_rejected(certs: Path) -> No
 
 
 class Engine:
-    """A fake Docker Engine that serves over TLS.
+    """A fake Docker Engine that accepts TLS connections.
 
-    It answers a ping with its version, and any other request with command output of unspecified
-    length. It then closes the connection, with or without a TLS close_notify.
+    The engine answers a ping with its version. It answers any other request with command output of
+    unspecified length. It then closes the connection, with or without a TLS close_notify.
     """
 
     def __init__(self, certs: Path, *, says_goodbye: bool) -> None:

@@ -72,7 +72,8 @@ def test_cgroup_v2_creates_one_group_and_enables_controllers_in_its_parents(tmp_
     groups = detect(tmp_path, "cube", "node-1")
     assert (groups.version, groups.controllers) == ("2", ("cpu", "memory", "pids"))
     for ancestor in (tmp_path, tmp_path / "cube", tmp_path / "cube/node-1"):
-        # Each controller is written separately, so a regular file keeps only the last.
+        # Each controller is enabled by a separate write. This test uses a regular file, which keeps
+        # only the last write.
         assert (ancestor / "cgroup.subtree_control").read_text() == "+pids"
     directories = groups.create("task.1", LIMITS)
     assert directories == [str(tmp_path / "cube/node-1/task.1")]
@@ -99,7 +100,7 @@ def test_cgroup_v2_task_without_reservation_gets_minimum_cpu_weight(tmp_path: Pa
     assert file_contents(directories[0]) == {"cpu.weight": "1"}
 
 
-def test_detection_reports_reason_when_cgroups_are_not_mounted(tmp_path: Path) -> None:
+def test_cgroup_detection_reports_a_reason_when_cgroups_are_not_mounted(tmp_path: Path) -> None:
     groups = detect(tmp_path / "none", "cube", "node-1")
     assert (groups.version, groups.controllers) == ("none", ())
     assert "not mounted" in groups.reason
@@ -107,7 +108,7 @@ def test_detection_reports_reason_when_cgroups_are_not_mounted(tmp_path: Path) -
     assert list(groups.leftovers()) == []
 
 
-def test_detection_reports_reason_when_cgroups_cannot_be_created(tmp_path: Path) -> None:
+def test_cgroup_detection_reports_a_reason_when_cgroups_cannot_be_created(tmp_path: Path) -> None:
     (tmp_path / "cgroup.controllers").write_text("cpu memory pids")
     (tmp_path / "cube").write_text("in the way")
     groups = detect(tmp_path, "cube", "node-1")
@@ -156,7 +157,7 @@ def test_killing_a_cgroup_also_stops_its_processes_from_forking(tmp_path: Path) 
     assert (tmp_path / "cgroup.kill").read_text() == "1"
 
 
-def test_failure_to_write_a_cgroup_limit_names_the_file(tmp_path: Path) -> None:
+def test_error_for_a_failed_cgroup_limit_write_names_the_file(tmp_path: Path) -> None:
     (tmp_path / "pids").mkdir()
     groups = detect(tmp_path, "cube", "node-1")
     (tmp_path / "pids/cube/node-1/task.1/pids.max").mkdir(parents=True)

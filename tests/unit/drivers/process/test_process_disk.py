@@ -53,7 +53,7 @@ def test_disk_usage_counts_hard_links_once_and_does_not_follow_symlinks(tmp_path
     assert held_bytes(tmp_path / "absent") == 0
 
 
-def test_disk_usage_scan_is_bounded_in_depth_and_entry_count(
+def test_disk_usage_scan_limits_its_depth_and_number_of_entries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trees, "DEPTH_MAX", 4)
@@ -72,7 +72,7 @@ ONE, OTHER = (TaskId("one"), 1), (TaskId("other"), 1)
 
 
 class DiskWatchHarness:
-    """A `DiskWatch` over two running attempts that share a directory holding 100 KiB."""
+    """A `DiskWatch` that monitors two running attempts. They share a directory with 100 KiB of data."""
 
     def __init__(self, tmp_path: Path, limit_bytes: int) -> None:
         file(tmp_path / "file", 100 * KIB)

@@ -1,4 +1,4 @@
-"""Tests for finding a task's processes by scanning /proc for its id in their environment."""
+"""Tests for finding a task's processes by scanning the environments in /proc for the task id."""
 
 import subprocess
 

@@ -99,7 +99,7 @@ def test_log_reader_gets_each_byte_once_while_files_are_written_and_rotated(tmp_
     assert received == written
 
 
-def test_full_disk_drops_output_and_logging_resumes_afterwards(
+def test_output_is_dropped_while_disk_is_full_and_logging_resumes_afterwards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     out = StreamFiles(str(tmp_path), "stdout", SEGMENT, 2)
@@ -225,4 +225,4 @@ def test_reading_many_small_log_chunks_uses_bounded_memory(tmp_path: Path) -> No
     finally:
         tracemalloc.stop()
     assert count == 40_000
-    assert peak < 1 << 20  # loading every chunk at once would use three times this
+    assert peak < 1 << 20  # Loading every chunk at once would use three times as much memory.

@@ -22,10 +22,12 @@ class Killed(Exception):
 
 
 @pytest.mark.parametrize("commands", range(4))
-def test_network_removal_deletes_the_owner_labelled_gateway_last(
+def test_network_removal_deletes_the_gateway_with_the_owner_label_last(
     commands: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An agent with an emptied data directory needs the gateway to find the other leftovers."""
+    """If the data directory has been emptied, the agent needs the gateway to find the rest of the
+    leftover network.
+    """
     remaining = [NAMES.inbound, NAMES.tunnel, "rules", NAMES.gateway]
     done = 0
 
@@ -58,7 +60,7 @@ def test_network_removal_deletes_the_owner_labelled_gateway_last(
 
 
 @pytest.mark.parametrize("commands", range(6))
-def test_network_setup_labels_the_owner_before_installing_nft_rules(
+def test_network_setup_sets_the_owner_label_before_installing_nft_rules(
     commands: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Rules left without an owner would route the next agent's tasks to unused addresses."""

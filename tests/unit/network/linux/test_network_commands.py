@@ -1,4 +1,4 @@
-"""Tests for the ip, wg and nft input generated from a network plan.
+"""Tests for generating the input to `ip`, `wg` and `nft` from a network plan.
 
 The behaviour of the resulting network is tested in tests/network.
 """
@@ -87,7 +87,7 @@ def test_tunnel_that_does_not_match_the_plan_is_deleted(
     assert ("link del cube1w" in script) is is_replaced
 
 
-def test_existing_routes_and_rules_are_kept_and_stale_cube_ones_are_deleted() -> None:
+def test_existing_routes_and_rules_are_kept_unless_they_are_stale_and_owned_by_cube() -> None:
     """The input is real output of `ip -json -N` from iproute2 6.1."""
     text = links.connect(plan(FAR), NAMES, HostState())
     assert text.count("rule add") == 4
@@ -202,7 +202,7 @@ THEIR_RULE_GONE = message(
         (bytes(40), True, False),
     ],
 )  # fmt: skip
-def test_netlink_messages_reveal_when_others_remove_cube_network_objects(
+def test_netlink_messages_reveal_when_other_programs_remove_cubes_network_objects(
     data: bytes, is_nftables: bool, expected: bool
 ) -> None:
     assert removes(data, NAMES, is_nftables, own=[42]) is expected
