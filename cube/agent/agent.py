@@ -64,7 +64,8 @@ class Agent:
     def __init__(self, config: Config, *, task_files_max: int = 0) -> None:
         """Build the agent's components. Errors raised by `Base` propagate.
 
-        For `task_files_max`, see ProcessSettings.files_max.
+        `task_files_max` is the default soft limit on open files for process tasks (see
+        ProcessSettings.files_max).
         """
         base = self.base = Base(config)
         self._task_files_max = task_files_max
@@ -116,7 +117,7 @@ class Agent:
         return None if self._raft is None else self._raft.turns or None
 
     def adopt(self, said: Config) -> None:
-        """Apply those new settings that can be changed while the node is running."""
+        """Apply the settings in the reloaded configuration that can change while the node is running."""
         config = self.base.config = adopted(self.base.config, said)
         for adopt in self._config_listeners:
             adopt(config)
@@ -269,9 +270,9 @@ class Agent:
 
 
 def _make_state_repair(base: Base) -> StateRepair:
-    """Create the state repair service.
+    """Create the service that repairs this node's state if it differs from the other nodes' states.
 
-    `cube raft snapshot inspect` can read the states that the service saves.
+    The service saves the replaced state to a file that `cube raft snapshot inspect` can read.
     """
 
     def keep(state: ClusterState) -> str:

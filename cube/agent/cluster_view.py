@@ -43,7 +43,8 @@ from cube.sites.core.proxy_job import explain_sites
 from cube.statemachine.divergence import replica_warnings
 from cube.statemachine.handlers.rotation import behind
 
-# A short wait is enough, because a new leader sends its first message immediately.
+# Time to wait for the new leader after a leadership transfer. A short wait is enough, because a new
+# leader sends its first message immediately.
 SUCCESSOR_TIMEOUT_S = 2.0
 SUCCESSOR_POLL_INTERVAL_S = 0.02
 
@@ -233,7 +234,7 @@ class ClusterView:
         found = [f"this node cannot write its log: {status.fault}"] if status.fault else []
         if node.voter_loop.why:
             found.append(node.voter_loop.why)
-        # every node can detect this, but only the leader knows the details
+        # every node can detect a single voter, but only the leader knows why there are no more
         elif len(status.voters) == 1:
             found.append(ONE_VOTER)
         brake = self._brake.of(self._feed.state.nodes)
@@ -294,7 +295,10 @@ class ClusterView:
     def _with_leader(
         self, state: ClusterState, job: str, found: list[Explanation]
     ) -> list[Explanation]:
-        """Prepend the leader's failure, if any. A failing leader cannot fix the job's problems."""
+        """Prepend the leader's own failure, if any, to a job's explanations.
+
+        A failing leader cannot fix the job's problems.
+        """
         if not found:
             return found
         leader = self.node.log.status().leader

@@ -79,7 +79,7 @@ class Outside:
     values: StoredValues
     backups: Backups | None = None  # None if backups are disabled
     leased_from_ms: int | None = None  # start of the last lease that this node saved to disk
-    write_lease: Callable[[int], None]  # may raise OSError
+    write_lease: Callable[[int], None]  # saves the start of a lease to disk; may raise OSError
     # returns a random string, used for command ids and to seed the scheduler's randomness
     new_id: Callable[[], str]
     dice: RandomSource

@@ -88,7 +88,7 @@ def make_drivers(
 
 
 def permit(drivers: Mapping[str, Driver], config: Config) -> None:
-    """Apply the permissions in `config` to the drivers. Only new tasks are affected."""
+    """Update the drivers with what `config` allows tasks to do. Only new tasks are affected."""
     process, docker = drivers.get("process"), drivers.get("docker")
     if isinstance(process, ProcessDriver):
         process_config = config.drivers.process

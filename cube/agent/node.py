@@ -325,8 +325,8 @@ class Node:
         return known_http_addresses(self._me.http_address, configured, nodes, self.members())
 
     def _on_no_log_source(self, why: str) -> None:
-        # once the node has caught up, this error is transient and each request reports it
-        # separately
+        # Once the node has caught up, having no node to fetch the log from is a transient error,
+        # which each request reports separately.
         if not self._feed.caught_up.is_set():
             self._not_ready(why)
 

@@ -38,7 +38,8 @@ class PeerRequestHandler:
         """Create the handler.
 
         `seal_shared(purpose, secret)` encrypts data for hosts that have the same secret file. Pass
-        None if this host has no secret file. `take_key` is CaRotations.take.
+        None if this host has no secret file. `take_key` accepts a new cluster key from another node
+        (see CaRotations.take).
         """
         self._cluster = cluster
         self._bootstrap_view = bootstrap_view
@@ -129,8 +130,8 @@ class PeerRequestHandler:
 
     def heartbeat(self, node_id: NodeId, log_index: int | None) -> bool:
         node = self._cluster.node
-        # Record progress even if the leader loop keeps crashing, so that another node can become a
-        # voter and take over.
+        # Record the sender's log index even if the leader loop keeps crashing, so that another node
+        # can become a voter and take over.
         if log_index is not None:
             node.voter_loop.note(node_id, log_index)
         return node.leader_loop.heartbeat(node_id)

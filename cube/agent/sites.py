@@ -19,13 +19,17 @@ from cube.sites.site_loop import SiteLoop
 
 
 class NodeSites:
-    """The loops that serve sites on one node.
+    """The loops that serve sites (public host names routed through the proxy) on one node.
 
     `loop` is created early, because it is needed to launch the proxy.
     """
 
     def __init__(self, base: Base, why_not: Callable[[], str]) -> None:
-        """Create the site loop. For `why_not`, see SiteLoop."""
+        """Create the site loop.
+
+        `why_not` returns the reason why this node's containers cannot mount host directories, or
+        "".
+        """
         self._base = base
         self.loop = SiteLoop(
             node_id=base.node_id,
@@ -68,7 +72,7 @@ class NodeSites:
 
 
 def sealing_certificates(seal: SealSecret) -> SealSecret:
-    """Wrap `seal` so that it raises BadPacket for an unusable certificate."""
+    """Wrap the secret encryption function `seal` to raise BadPacket for an unusable site certificate."""
     certificates = X509SiteCertificates()
 
     def checked(name: str, value: bytes) -> tuple[bytes, bytes]:

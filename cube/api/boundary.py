@@ -208,7 +208,8 @@ def make_handler(route: Route) -> Answer:
         if route.lane is Lane.REQUESTS and not call.blocks:
             request[KIND] = _KINDS.get(route.kind, "")
         if route.kind is Kind.WRITE:
-            _ = call.command_id  # reject a malformed key even if the route would not use it
+            # reject a malformed Idempotency-Key even if the route would not use it
+            _ = call.command_id
         if route.kind in (Kind.PLAIN, Kind.PEER):
             return await route.answer(call)
         not_ready_reason = api.cluster.joined()

@@ -48,7 +48,8 @@ from cube.ports.diagnosis import Diagnosis
 JSON = "application/json"
 # jobs with at most this many slots and tasks are processed on the event loop (about 20 ms)
 INLINE_SLOTS_MAX = 4_000
-SENT_BLOBS_MAX = 10_000  # enough for five images of the maximum size
+# number of recent blob uploads to remember; enough for five images of the maximum size
+SENT_BLOBS_MAX = 10_000
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
 View = TypeVar("View")
@@ -62,7 +63,7 @@ class ApiSettings(msgspec.Struct, frozen=True, kw_only=True):
     body_bytes_max: int = 1 << 20  # an encoded job takes at most a quarter of this
     body_timeout_ms: int = 30_000  # a slow sender must not keep a request open forever
     requests_max: int = 256  # concurrent requests, not counting streams
-    # limit for each of the other lanes, where requests hold a socket for a long time
+    # limit for each other class of request (see Lane), where requests hold a socket for a long time
     streams_max: int = 256
     barrier_timeout_ms: int = 5_000
     min_index_timeout_ms: int = 10_000
@@ -441,8 +442,9 @@ class Call:
             return await asyncio.to_thread(work)
 
     async def slots_of(self, job: Job) -> JobSlots:
-        """Return the job's slots, as SlotsOfJobs.of does. Use a thread if the job is large and has
-        changed.
+        """Return the status of the job's slots, from the cache if possible (see SlotsOfJobs.of).
+
+        The status of a large job that has changed is computed on a thread.
         """
         slots, state = self.api.slots, self.state
         size = len(state.ids_of_job(job.id)) + sum(

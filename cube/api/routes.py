@@ -258,7 +258,7 @@ def _stored_routes(kind: StoredKind) -> tuple[Route, ...]:
 
 _STORED = (
     *_stored_routes(StoredKind.SECRET),
-    _route(  # closed to viewers, who could otherwise use it to guess secret values
+    _route(  # comparing a secret is closed to viewers, who could otherwise guess secret values
         "POST", "/v1/secrets/{name}/compare", _DEPLOYER, _READ, secrets_and_configs.compare_secret,
         body=secrets_and_configs.BODY,
     ),

@@ -322,7 +322,10 @@ def tally_group(
 def _wanted_slots(
     state: ClusterState, job: Job, spec: GroupSpec, by_slot: dict[int, list[Task]]
 ) -> list[tuple[int | None, list[Task]]]:
-    """Return the desired slots with their tasks. A slot that was never placed may have no number."""
+    """Return (slot number, tasks) for each desired slot of the group.
+
+    In a group that runs on every node, the number is None for a node that has no task yet.
+    """
     if job.spec.is_everywhere(spec):
         return _slots_everywhere(state, spec, by_slot)
     if job.spec.type is JobType.CRON:  # a cron job's runs are separate jobs

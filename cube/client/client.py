@@ -122,7 +122,7 @@ class Client(BaseClient):
         self, role: str, lifetime: str | None, description: str, app: str = ""
     ) -> TokenMade:
         body = {"role": role, "lifetime": lifetime, "description": description}
-        if app:  # older agents reject this key
+        if app:  # older agents reject a request that has an "app" key
             body["app"] = app
         return self._write_json("POST", "/v1/tokens", TokenMade, body)
 
@@ -272,7 +272,8 @@ class Client(BaseClient):
     def submit_book_task(self, data: bytes) -> bytes:
         """Submit a task through the compatibility API (`POST /tasks`) and return the raw response.
 
-        Both use the format from the book that Cube is based on. The task becomes a single-task job.
+        The request and the response use the format of the book "Build an Orchestrator in Go". The
+        task becomes a single-task job.
         """
         headers = {"Content-Type": JSON, "Idempotency-Key": random_key()}
         return self._transport.send(Request("POST", "/tasks", body=data, headers=headers)).body

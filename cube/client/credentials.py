@@ -99,6 +99,6 @@ def _is_insecure(directory: Path) -> bool:
 
 
 class _Record(msgspec.Struct, frozen=True):
-    """The subset of cube.trust.joining.record.NodeRecord that the client needs."""
+    """The fields of a node's on-disk record (cube.trust.joining.record) that the client needs."""
 
     insecure: bool | None = None

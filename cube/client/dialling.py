@@ -79,7 +79,8 @@ class _Race:
             if self._waiting or self._targets:
                 until = min(until, next_at)
             for key, _ in self._selector.select(max(0.0, until - now)):
-                won = self._settle(key.fileobj)  # type: ignore[arg-type]  # the registered socket
+                # fileobj is the socket that was registered
+                won = self._settle(key.fileobj)  # type: ignore[arg-type]
                 if won is not None:
                     return won
                 next_at = time.monotonic()

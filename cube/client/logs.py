@@ -62,8 +62,8 @@ def read_log_lines(transport: Transport, request: Request, follow: bool) -> Iter
     positions, failures, has_begun = Positions(), 0, False
     while True:
         try:
-            # The server sends heartbeats while following, so the idle timeout applies in that case
-            # too.
+            # Pass follow=False to keep the idle timeout even when following logs, because the
+            # server then sends heartbeats.
             for lines in _decode(read_output(transport, request, follow=False)):
                 failures, has_begun = 0, True
                 yield [line for line in lines if not follow or positions.is_new(line)]

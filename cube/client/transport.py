@@ -120,7 +120,8 @@ class Transport:
         self._pool: dict[Address, http.client.HTTPConnection] = {}
         self.index = 0
         self.has_answered = False
-        self.has_quorum: bool | None = None  # from the last response, or None if unknown
+        # whether the cluster had a quorum at the last response; None if unknown
+        self.has_quorum: bool | None = None
         # Called at most once, if the first response that includes the quorum status reports no
         # quorum. If `retries` is set, later responses can trigger the callback too.
         self.on_no_quorum: Callable[[], None] | None = None
@@ -351,7 +352,7 @@ class Transport:
     def pass_on(
         self, request: Request, only: Address | None = None
     ) -> tuple[Address, http.client.HTTPConnection, http.client.HTTPResponse]:
-        """Send a request and return the address, connection and unread response, whatever its status.
+        """Forward a request and return the address, connection and unread response of any status.
 
         The caller must close the connection. If `only` is given, no other agent is tried. Raise
         NoAgent if no agent is reachable, and OSError or HTTPException if sending a body fails.

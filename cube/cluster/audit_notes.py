@@ -34,7 +34,7 @@ FLUSH_INTERVAL_S = 10.0  # how often to check for counts that have not been repo
 
 
 def _is_same(one: AuditNote, second: AuditNote) -> bool:
-    """Return True if two notes describe repetitions of the same request."""
+    """Return True if two audit notes describe repetitions of the same request."""
     return msgspec.structs.replace(one, request_id=second.request_id, more=second.more) == second
 
 
@@ -54,7 +54,10 @@ class AuditNotes:
         self._wake = asyncio.Event()
 
     def note(self, note: AuditNote) -> bool:
-        """Queue a note for the log. Return False if it was only counted instead."""
+        """Queue an audit note for the Raft log and return True.
+
+        If the note repeats a queued note or exceeds a rate limit, only count it and return False.
+        """
         self._advance_window()
         actor = note.actor
         for index, waiting in enumerate(self._waiting):

@@ -107,7 +107,8 @@ class BackupLoop:
             return min(wait_ms, RECHECK_INTERVAL_MS)
         try:
             await self._barrier(BARRIER_MS)
-        # The state may be stale, and a backup of it would be mistaken for the most recent state.
+        # Without the read barrier, the state may be stale, and a backup of it would be mistaken for
+        # the most recent state.
         except Unavailable:
             return RETRY_MS
         state = self._state()
@@ -119,7 +120,8 @@ class BackupLoop:
         found = await backups.found(state.cluster_id)
         if saved in found:
             for old in found[: -self._keep]:
-                # after a second restore, backups from the first restore sort later
+                # Never delete the new backup. It may not sort last, because after a second restore,
+                # backups from the first restore sort later.
                 if old != saved:
                     await backups.remove(old.name)
         return TURN_MS

@@ -24,8 +24,11 @@ class Leases:
 
     clock: Clock
     wanted: Callable[[], bool]
-    ask_here: Callable[[], Awaitable[int | None]]  # LeaderLoop.lease for the local node
-    on_leased: Callable[[int, int], None]  # (sent_ms, index): see WorkerLoop.on_leased
+    # requests a lease locally (LeaderLoop.lease) when this node is the leader
+    ask_here: Callable[[], Awaitable[int | None]]
+    # Called with the heartbeat's send time and the leader's log index when a lease is granted. See
+    # WorkerLoop.on_leased.
+    on_leased: Callable[[int, int], None]
 
 
 class Heartbeats:
@@ -86,7 +89,7 @@ class Heartbeats:
                 leases.on_leased(sent_ms, index)
 
     async def _renew_own_lease(self) -> None:
-        """Renew the leader's own lease, which its followers must also confirm."""
+        """Renew the lease for the leader's own tasks. The renewal needs the followers' confirmation."""
         leases = self._leases
         if not leases.wanted():
             return

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from cube.model.cluster import TIME_OFF_MS
 from cube.ports.clock import Clock
 
-# While the timestamps are ahead, time runs 10% slower. This absorbs a one-second lead in ten
-# seconds and barely delays timers.
+# While log timestamps are ahead of cluster time, they advance 10% slower. This absorbs a one-second
+# lead in ten seconds and barely delays timers.
 SLOWDOWN_DIVISOR = 10
 # A longer gap since the last entry means either an outage or a wrong local clock. Only the other
 # nodes' clocks can distinguish the two (see LeaderLoop).

@@ -75,7 +75,7 @@ class LogFollower:
         self._leaderless_since_ms: int | None = None
         # Last logged failure cause, by source. Cleared when a source responds.
         self._causes: dict[str, str] = {}
-        self._is_removed = False  # as last reported by another node
+        self._is_removed = False  # True if another node last reported this node as removed
         self.source: str | None = None
 
     async def run(self) -> None:

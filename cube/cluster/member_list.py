@@ -79,7 +79,8 @@ def encode_meta(
 def encode_stats(stats: MemberStats) -> bytes:
     """Encode the statistics in at most STATS_BYTES_MAX bytes.
 
-    If the texts are too long, keep the end of `failing` and the start of `backup_fault`.
+    If the two error messages are too long, keep the end of `stats.failing` and the start of
+    `stats.backup_fault`.
     """
     failing = stats.failing.encode()[-TEXTS_BYTES_MAX:]
     fault = stats.backup_fault.encode()[: TEXTS_BYTES_MAX - len(failing)]

@@ -30,10 +30,10 @@ def pause() -> None:
 
 
 class StateDigests:
-    """The implementation of ports.remote.ComparedState.
+    """A tracker of state digests that detects diverged replicas (ports.remote.ComparedState).
 
-    `judged` is the leader's verdict on this node's state. `leader` is the leader's HTTP address, or
-    empty if this node is the leader.
+    `judged` is the leader's verdict on whether this node's state matches that of most voters.
+    `leader` is the leader's HTTP address, or empty if this node is the leader.
     """
 
     def __init__(self, node_id: NodeId, feed: StateFeed, clock: Clock) -> None:
@@ -51,7 +51,10 @@ class StateDigests:
         self._verdicts: dict[NodeId, Judged] = {}
 
     async def look(self) -> None:
-        """Compute the digest of the newest Milestone state, if a digest is due. This may take seconds."""
+        """Hash the newest state set aside for comparison (a Milestone), if a digest is due.
+
+        This may take seconds.
+        """
         now_ms = self._clock.monotonic_ms()
         if not self._feed.milestones or now_ms < self._next_ms:
             return
@@ -80,7 +83,10 @@ class StateDigests:
     # Methods used on the leader
 
     def compare(self, voters: Collection[str]) -> None:
-        """Compare the reported digests and update the verdicts. `voters` holds Raft member names."""
+        """Compare the nodes' digests and record which nodes' states have diverged.
+
+        `voters` holds Raft member names.
+        """
         if self._reported is None:
             self._reported, self._verdicts = {}, {}
             self._since_ms = self._clock.monotonic_ms()
@@ -93,13 +99,16 @@ class StateDigests:
         ids = [id_ for id_, node in nodes.items() if node.facts.member in voters]
         waited_ms = self._clock.monotonic_ms() - self._since_ms
         verdicts = judge(self._node_id, ids, self._reported, waited_ms)
-        if len(nodes) == 1:  # the node whose state differed has been removed
+        if len(nodes) == 1:  # a lone node cannot diverge; any node that differed has been removed
             verdicts = {self._node_id: Verdict.SAME}
         self._verdicts = {id_: Judged(own.index, verdict) for id_, verdict in verdicts.items()}
         self.tell("", self._verdicts.get(self._node_id, Judged()))
 
     def hear(self, node_id: NodeId, told: StateDigest | None) -> Judged | None:
-        """Record a node's digest and return its verdict. See ports.cluster.Peers.judge_state."""
+        """Record a node's digest and return the latest verdict on whether its state has diverged.
+
+        Return None if this node is not the leader. See ports.cluster.Peers.judge_state.
+        """
         if self._reported is None:
             return None
         if told is not None:

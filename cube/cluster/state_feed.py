@@ -90,7 +90,10 @@ class ChangeTracker:
 
 
 class Milestone(NamedTuple):
-    """The state produced by all entries before index `at`, identical on every replica."""
+    """A state set aside so that replicas can compare its digest.
+
+    It is the result of all entries before index `at`, so it should be identical on every replica.
+    """
 
     at: int
     state: ClusterState
@@ -199,7 +202,7 @@ class StateFeed:
         self._incoming: deque[AppliedEvents] = deque()
         self._wake_pending = False
         self._tracker: ChangeTracker | None = None
-        # (index, number) of the newest event that has been discarded.
+        # The newest discarded event, as (log index, event number within that entry).
         self._forgotten = (0, -1)
         self._restored_index: int | None = None
         # This lock is held while a large entry is applied, and while the event loop makes a plan.

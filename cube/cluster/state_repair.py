@@ -91,10 +91,14 @@ class StateRepair:
         # the leader's last report that this state has diverged, if it still applies
         self._differs = ""
         self._retry_at_ms = 0
-        self._reported = self._status_text()  # attribute value as of the last check
+        # value of the STATE_FACT node attribute as of the last check
+        self._reported = self._status_text()
 
     def attributes(self) -> dict[str, str]:
-        """Return the attributes to add to this node's facts. See cube.model.launch.STATE_FACT."""
+        """Return the node attribute that reports a diverged or recently replaced state, if any.
+
+        See cube.model.launch.STATE_FACT.
+        """
         return {STATE_FACT: self._reported} if self._reported else {}
 
     def _status_text(self) -> str:
@@ -128,7 +132,7 @@ class StateRepair:
             if status.leads:
                 is_done = await self._hand_over(judged, around)
             elif self._is_recent or not self.digests.leader:
-                is_done = True  # nothing to do
+                is_done = True  # replaced too recently, or no leader to copy from
             else:
                 is_done = await self._replace(judged, around)
             self._retry_at_ms = 0 if is_done else self._clock.monotonic_ms() + RETRY_MS
@@ -208,4 +212,4 @@ def _read(disk: Disk) -> Record:
         data = disk.read(RECORD)
         return Record() if data is None else msgspec.json.decode(data, type=Record)
     except msgspec.MsgspecError:
-        return Record()  # at worst, the state is replaced again too soon
+        return Record()  # without the record, the state may at worst be replaced again too soon

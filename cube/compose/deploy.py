@@ -166,7 +166,7 @@ def _placement(table: ComposeSection, group: GroupDraft) -> None:
             continue
         attribute, operator, value = match[1], match[2], match[3]
         if attribute == "node.role" and value in ("manager", "worker"):
-            continue  # every Cube node has both roles
+            continue  # every Cube node counts as both a Swarm manager and a worker
         name = _ATTRIBUTES.get(attribute)
         if attribute.startswith("node.labels."):
             name = attribute

@@ -18,8 +18,8 @@ _COMMENT = re.compile(r"(?:^|[ \t])#.*")
 _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
 _INSIDE = {"'": re.compile(r"[^']*"), '"': re.compile(r'(?:[^"\\]|\\.)*')}
 _ESCAPED = {"n": "\n", "r": "\r", "t": "\t"}
-# Python treats additional characters as whitespace and line breaks. In this format, those
-# characters are part of the value.
+# The only whitespace in this format. Other characters that Python treats as whitespace or line
+# breaks are part of the value.
 _BLANKS = " \t"
 
 

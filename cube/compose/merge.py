@@ -95,7 +95,7 @@ def _value(old: YamlNode, new: YamlNode, path: Path) -> YamlNode:
     if path in _REPLACED:
         return new
     if path == ("logging",) and _drivers_differ(old, new):
-        return new  # one driver's options do not apply to another driver
+        return new  # one logging driver's options do not apply to another
     if path == ("build",):
         old, new = (
             YamlNode({"context": side}, side.at) if isinstance(side.value, str) else side

@@ -193,8 +193,8 @@ def _mount_for_source(
 ) -> dict[str, object] | None:
     """Return a volume mount or a bind mount for `source`.
 
-    For a path relative to the compose file, the result has only the key "beside". If `type_` is
-    empty, the type is inferred from the source.
+    For a path relative to the compose file, return the placeholder `{"beside": source}` instead. If
+    `type_` is empty, the type is inferred from the source.
     """
     is_path = source.startswith(("/", ".", "~"))
     if type_ == "volume" or (not type_ and not is_path):

@@ -107,8 +107,8 @@ def read_ports(section: ComposeSection, group: GroupDraft) -> None:
 def _ports_key(section: ComposeSection) -> str:
     """Return the key that lists the service's ports.
 
-    This is normally `ports`. A site without `ports` uses `expose`, because a site needs a port to
-    route to but need not publish it.
+    This is normally `ports`. A service with `x-cube.ingress` but no `ports` uses `expose`, because
+    ingress needs a port to route to but need not publish it.
     """
     x_cube = section.raw("x-cube")
     has_site = isinstance(x_cube, dict) and bool(x_cube.get("ingress"))

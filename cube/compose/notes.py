@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-LINES_MAX = 10  # users will not read more than this before a rollout starts
+LINES_MAX = 10  # limit on the warning summary; users will not read more before a rollout starts
 
 _IN_SERVICE = re.compile(r'(?:.*: )?services\.("(?:[^"\\]|\\.)*"|[^.\[]+)\.(.+)', re.DOTALL)
 _INDEX = re.compile(r"\[\d+\]")

@@ -1,4 +1,4 @@
-"""The values to store and the images to build before a compose project is submitted."""
+"""The secrets and configs to store and images to build before submitting a compose project."""
 
 from __future__ import annotations
 
@@ -8,7 +8,10 @@ from cube.model.storage.stored_values import StoredRef
 
 
 class ValueToStore(msgspec.Struct, frozen=True):
-    """A value to store before the job is submitted. `said` describes its source for messages."""
+    """A secret or config to store before the job is submitted.
+
+    `said` describes the value's source, for use in messages.
+    """
 
     ref: StoredRef
     data: bytes

@@ -48,7 +48,8 @@ class Composed(msgspec.Struct, frozen=True):
     warnings: tuple[str, ...] = ()
     to_store: tuple[ValueToStore, ...] = ()
     builds: tuple[Build, ...] = ()  # in dependency order
-    former_volumes: dict[str, str] = {}  # see keep_volume_names()
+    # maps each volume name to its legacy name; see keep_volume_names()
+    former_volumes: dict[str, str] = {}
 
 
 class FilesWanted(msgspec.Struct, frozen=True):

@@ -177,7 +177,8 @@ def _copy_simple_keys(section: ComposeSection, group: GroupDraft) -> None:
     for key in ("init", "privileged", "read_only", "tty", "stdin_open"):
         flag = section.flag(key)
         if flag is None and key == "init" and not _is_process(section):
-            flag = False  # many images have their own init, which must be PID 1
+            # Default to no init, because many images have their own, which must be PID 1.
+            flag = False
         if flag is not None:
             group.put(f"docker.{key}", flag, section.at(key))
     for key in _LISTS:

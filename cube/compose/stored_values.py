@@ -39,7 +39,7 @@ def stored_names(root: ComposeSection, kind: StoredKind, project: str) -> dict[s
 
 
 def read_values(root: ComposeSection, kind: StoredKind, names: Mapping[str, str]) -> None:
-    """Add the values that tasks mount to `reading.to_store`. Unused values are not read."""
+    """Add the secrets and configs that tasks mount to `reading.to_store`, skipping unused ones."""
     reading = root.reading
     used = {
         str(mount.get("source"))
@@ -84,7 +84,10 @@ def _read_value(reading: Reading, path: str, ref: StoredRef, key: str, text: str
 
 
 def add_value(reading: Reading, path: str, one: ValueToStore) -> bool:
-    """Add a value to `reading.to_store`. If it is invalid, record an error and return False."""
+    """Add a secret or config to `reading.to_store`.
+
+    If it is invalid, record an error and return False.
+    """
     bytes_max = one.ref.kind.bytes_max
     if len(one.data) > bytes_max:
         reading.errors.add(

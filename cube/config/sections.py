@@ -65,7 +65,7 @@ def from_text(type_: object, text: str) -> object:
 
 
 class SectionReader(Table):
-    """A Table whose keys may be overridden by environment variables and flags."""
+    """A reader for one section of the file, with overrides from environment variables and flags."""
 
     def __init__(self, errors: Errors, path: str, tree: object, given: Mapping[str, Given]) -> None:
         super().__init__(errors, path, {} if tree is None else tree)

@@ -1,5 +1,7 @@
 """Detect unresponsive members by probing one per period, first directly and then via helpers.
 
+A helper is another member that pings the target on this node's behalf.
+
 Sources: SWIM §3.1 and Lifeguard §III-A (nack). See DESIGN.md for the probe order of SWIM §4.3.
 
 When a member becomes suspect, about four other nodes make it their next probe target. This confirms
@@ -19,7 +21,9 @@ from cube.model.ids import NodeId
 RELAYS_MAX = 256  # limit on concurrent relayed pings; requesters also ask other helpers
 SEQUENCE_BITS = 63  # sequence numbers are random, so an ack cannot be forged by guessing
 WITNESSES_WANTED = 4  # average number of nodes that probe a new suspect, including spares
-NACK_AFTER = 0.8  # fraction of the probe timeout, so the nack arrives within the requester's period
+# A helper sends a nack after this fraction of the probe timeout, so that the nack arrives within
+# the requester's period.
+NACK_AFTER = 0.8
 
 
 class _Probe:
@@ -33,7 +37,7 @@ class _Probe:
         self.indirect_ms = indirect_ms
         self.ends_ms = ends_ms
         self.is_answered = False
-        self.asked: set[NodeId] | None = None  # None until helpers have been asked
+        self.asked: set[NodeId] | None = None  # helpers asked to ping the target; None until then
         self.nacks: set[NodeId] = set()
 
 
@@ -212,7 +216,8 @@ class FailureDetector:
             else now_ms - self._rng.randrange(round_ms)
             for member in others
         }
-        witnesses = len(others) - 1  # excludes the suspect and its accuser
+        # nodes that could probe the suspect: all but itself and its accuser
+        witnesses = len(others) - 1
         for node_id in self._roster.accused:
             is_witness = self._rng.random() * witnesses < WITNESSES_WANTED
             if node_id in self._heard_ms and is_witness:

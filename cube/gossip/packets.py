@@ -19,7 +19,7 @@ WIRE_VERSION = 1
 PACKET_BYTES_MAX = 1_300  # a 1,400-byte datagram minus SEAL_BYTES_MAX
 # Limits memory use. Dead members count too; Cube is designed for a few hundred nodes.
 MEMBERS_MAX = 4_096
-RUMOURS_MAX = 64  # per packet; more would not fit even at the minimum size
+RUMOURS_MAX = 64  # per packet; even the smallest rumours would overflow a packet beyond this count
 
 Sequence = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 

@@ -94,7 +94,10 @@ class ReplayFilter:
         return window.top > window.bound
 
     def bounds(self) -> dict[str, Bound]:
-        """Advance and return the bounds. The caller must save them before handling the packet."""
+        """Return each sender's bound, first raising it to RESERVE above its highest accepted number.
+
+        The caller must save the bounds before handling the packet.
+        """
         for window in self._windows.values():
             window.bound = min(window.top + RESERVE, NUMBER_MAX)
         return {sender: (w.epoch, w.bound) for sender, w in self._windows.items()}
@@ -115,5 +118,5 @@ class Numbering:
         return self._next
 
     def jump(self) -> None:
-        """Skip past any bound that a restarted peer may have saved for this node."""
+        """Skip packet numbers that a restarted peer may reject as replays because of its saved bound."""
         self._next += RESERVE

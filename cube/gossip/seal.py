@@ -8,7 +8,7 @@ SEAL_BYTES_MAX = 100  # maximum overhead: key id, sender, epoch, counter, nonce 
 
 
 class Seal(Protocol):
-    """An envelope for gossip packets, used to reject packets from outside the cluster if possible."""
+    """An envelope for gossip packets that, where possible, identifies packets from outsiders."""
 
     def seal(self, data: bytes) -> bytes:
         """Wrap `data` in an envelope, adding at most SEAL_BYTES_MAX bytes."""

@@ -29,7 +29,8 @@ class GossipSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     gossip_fanout: int = 3  # number of recipients per gossip round
     # each member forwards a rumour ceil(retransmit_mult × ln(n + 1)) times
     retransmit_mult: int = 3
-    stats_retransmit_mult: int = 2  # lower for statistics, which quickly become stale
+    # retransmit_mult for statistics; lower because they quickly become stale
+    stats_retransmit_mult: int = 2
     sync_ms: int = 30_000  # interval between full state syncs with a random member
     reconnect_ms: int = 5_000  # interval between attempts to reach a dead member or a seed address
     exchange_timeout_ms: int = 3_000  # timeout for one full state sync

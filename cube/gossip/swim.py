@@ -254,7 +254,8 @@ class Swim:
         self._gossip_ms = now_ms + self.settings.gossip_ms
         audience = self._roster.live_others() + self._roster.newly_dead(now_ms)
         if not audience:
-            self._rumours.clear()  # new members get the full member list anyway
+            # There is no member to gossip to, and new members get the full member list anyway.
+            self._rumours.clear()
             return
         count = min(self.settings.gossip_fanout, len(audience))
         for member in self._rng.sample(audience, count):

@@ -40,7 +40,8 @@ UPLOAD_IDLE_DISK_FULL_MS = 300_000
 HOLD_WAIT_S = 5.0  # maximum wait before hold() responds
 SIZE_WAIT_S = 5.0  # maximum wait for the sending node to report the blob's size
 SPREADS_MAX = 1_000
-SPREAD_MS = 600_000  # how long a distribution plan is kept after its last request
+# How long a plan for distributing a blob to many nodes is kept after its last request.
+SPREAD_MS = 600_000
 
 
 class _Upload:

@@ -57,7 +57,9 @@ class BlobMembers:
         if digest in self.wanted():
             order += sorted(reachable.difference(order))
         else:
-            order = order[: COPIES + 1]  # the blob may belong to a push in progress
+            # An unreferenced blob may belong to a push in progress, so still ask the first few
+            # nodes.
+            order = order[: COPIES + 1]
         return [[node] for node in order[:COPIES]] + in_batches(order[COPIES:])
 
 

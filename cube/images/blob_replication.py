@@ -18,7 +18,9 @@ from cube.ports.blobs import Secured
 # one large blob saturates most networks, but small ones are limited by latency
 CONCURRENT_COPIES_MAX = 4
 TARGETS_MAX = 8  # nodes to try per blob; each may take seconds to time out
-STALLED_MAX = 3  # consecutive responses without progress, each taking a few seconds
+# A copy counts as stalled after this many consecutive responses without progress. Each response
+# takes a few seconds.
+STALLED_MAX = 3
 
 
 class BlobCopies:

@@ -30,7 +30,9 @@ POLL_INTERVAL_S = 10.0
 CONCURRENT_FETCHES_MAX = 2  # kept low, so that users' downloads take priority
 # time limit for fetching per pass, so that cleanup and replanning also get to run
 FETCH_BUDGET_MS = 60_000
-HANDOVERS_PER_PASS_MAX = 100  # each handover sends requests to two nodes
+# Limits how many surplus copies a pass tries to remove, because each needs a confirmation from two
+# nodes.
+HANDOVERS_PER_PASS_MAX = 100
 SCRUB_MS = 7 * 86_400_000  # only rehashing can detect silent bit rot
 
 _log = logging.getLogger(__name__)
@@ -39,7 +41,8 @@ _log = logging.getLogger(__name__)
 class BlobUpkeep:
     """A loop that fetches, verifies and removes this node's blobs.
 
-    `on_full` is called whenever `BlobKeeper.full` changes.
+    `on_full` is called whenever the disk becomes too full for images or recovers
+    (`BlobKeeper.full`).
     """
 
     def __init__(

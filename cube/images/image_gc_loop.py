@@ -159,7 +159,10 @@ class ImageGc:
         return wanted_images(self._state(), self._node_id)
 
     async def verdicts(self, driver: str) -> list[ImageVerdict]:
-        """Return verdicts for the driver's images, removable ones first. May raise DriverFailed."""
+        """Decide which of the driver's images can be removed, listing removable images first.
+
+        May raise DriverFailed.
+        """
         store = self._drivers[driver]
         assert isinstance(store, ImageStore)
         asked_at_ms = self._clock.now_ms()
@@ -180,7 +183,10 @@ class ImageGc:
         return bool(self._memories[driver].records or self._path_of(driver))
 
     def room(self, driver: str) -> tuple[str, DiskRoom | None, int]:
-        """Return the driver's image directory, its disk space and the target for free bytes."""
+        """Return the driver's image directory, its disk space and the cleanup threshold.
+
+        Unused images are removed while fewer bytes than the threshold are free.
+        """
         path = self._path_of(driver)
         room = self._room_at(path) if path else None
         return path, room, 0 if room is None else free_space_target_bytes(room, self._settings)

@@ -1,4 +1,4 @@
-"""The keys of [groups.X.docker]. See keys.py."""
+"""The job file keys of the [groups.X.docker] table. See keys.py."""
 
 from __future__ import annotations
 

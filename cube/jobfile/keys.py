@@ -76,7 +76,7 @@ ALIAS_ACCEPTED = "accepted: letters, digits, - and _, 1 to 63 characters, no dot
 ARGV_ACCEPTED = 'write the words of the command: ["python3", "-m", "http.server"]'
 CRON_CHARS_MAX = 256
 TIMEZONE_CHARS_MAX = 64
-INGRESS_MAX = 16  # per group
+INGRESS_MAX = 16  # maximum number of `ingress` entries per group
 
 ABSOLUTE_PATH = Text(re.compile(r"/.*"), "write an absolute path such as /data")
 ENV_SECRET = Text(stored_values.NAME, stored_values.NAME_ACCEPTED, required=True)

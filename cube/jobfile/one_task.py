@@ -18,7 +18,8 @@ from cube.model.parsing.tree_reader import Errors, Table, as_text, shown
 from cube.model.parsing.tree_text import json_tree
 
 GROUP = "main"  # name of the only group in a single-task job
-BOOK_ID = "book.task.id"  # key in the job's `meta` that stores the task id used by book API clients
+# key in the job's `meta` that stores the task id sent by clients of the book's API
+BOOK_ID = "book.task.id"
 BOOK_ID_CHARS_MAX = 64
 BOOK_PORTS_MAX = 64
 
@@ -101,10 +102,11 @@ def simple_job(
 
 
 def book_task(data: object) -> JobSpec:
-    """Convert the body of a `POST /tasks` request in the book API to a job.
+    """Convert the body of a `POST /tasks` request to a job.
 
-    The body is either a Task or a task event. The job's name comes from the Name field, or from ID
-    if there is no name. The ID is stored in meta[BOOK_ID]. Raise BadConfig for invalid input.
+    The request follows the API of the book "Build an Orchestrator in Go". The body is either a Task
+    or a task event. The job's name comes from the Name field, or from ID if there is no name. The
+    ID is stored in meta[BOOK_ID]. Raise BadConfig for invalid input.
     """
     tree = json_tree(data) if isinstance(data, bytes) else data
     errors = Errors()
@@ -126,7 +128,7 @@ def book_task(data: object) -> JobSpec:
 
 
 def book_state(state: str) -> int:
-    """Convert a Cube task state to the book API's state number."""
+    """Convert a Cube task state to its number in the API of "Build an Orchestrator in Go"."""
     return BOOK_STATES[state]
 
 

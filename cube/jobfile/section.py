@@ -39,7 +39,8 @@ class Key:
     # called with the spec; the key is omitted if the result is false
     applies: Callable[[Any], object] | None = None
     inline: bool = False  # the keys of this table are fields of the enclosing model
-    after: str = ""  # the key to place this one after, if the order differs from the model's
+    # the key that this key is read and rendered after, if the order differs from the model's
+    after: str = ""
 
     # Documentation, in Markdown
     help: str = ""  # empty for a table that has its own section in the reference

@@ -23,7 +23,8 @@ from cube.model.job import CheckType, DriverName, MountType
 Tree = dict[str, Any]
 
 WIDTH = 96
-CONDITIONS = "groups.X.placement.affinities[]"  # shown inline in the values of [placement]
+# the section that gets no heading, because its entries are shown inline under [placement]
+CONDITIONS = "groups.X.placement.affinities[]"
 INTRO = """\
 # A job file with every key. To use one, remove the # in front of it, and in front of its [heading].
 # The values are the defaults, or examples where there is none. `cube job validate FILE` checks them."""
@@ -40,7 +41,7 @@ command = ["sh", "-c", "exec python3 -m http.server $CUBE_PORT_HTTP"]""",
         "groups.X.ports.X": "",
     },
 }
-# The required keys of each optional table, with one entry per variant.
+# The required keys of each optional table, with one entry per variant (such as a mount type).
 _OPTIONAL = {
     "cron": ['schedule = "30 6 * * *"'],
     "groups.X.mounts[]": [

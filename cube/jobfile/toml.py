@@ -35,7 +35,9 @@ def job_toml(spec: JobSpec) -> str:
     """Return the job as TOML that parse_toml converts back to an equal spec."""
     whole = _table(_without_null(render(spec)))
     short = _without_defaults(whole)
-    if parse_tree(short) != spec:  # a default value depends on one of the omitted keys
+    # Write all keys if omitting the defaults would change the spec. This happens when a default
+    # depends on an omitted key.
+    if parse_tree(short) != spec:
         short = whole
     return "\n".join(_job_lines(short)).strip() + "\n"
 

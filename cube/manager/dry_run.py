@@ -94,7 +94,8 @@ def _effect(before: ClusterState, fork: Simulation, job: Job) -> JobEffect:
 def _explanations(fork: Simulation, job: Job) -> tuple[Explanation, ...]:
     if job.deleted:
         return ()
-    if job.parent:  # a cron run shares the name of its parent job
+    # Do not look up a cron run by name, because it shares the name of its parent job.
+    if job.parent:
         return tuple(explain_job(fork.state, fork.now_ms, job))
     found = explain(fork.state, fork.now_ms, job.name)
     return tuple(

@@ -134,7 +134,9 @@ class LeaderLoop:
         # Cluster time and monotonic time at the last clock check.
         self._last_clock_check = (0, 0)
         self._spent_ms = 0  # time spent planning since the last pause
-        self.brake: str | None = None  # reason for ignoring node failures, shown in /v1/status
+        # why apparently dead nodes are not being marked down (too many failed at once); shown in
+        # /v1/status
+        self.brake: str | None = None
 
     def on_log_status(self, _status: LogStatus) -> None:
         event, self._status_changed = self._status_changed, asyncio.Event()
@@ -231,7 +233,8 @@ class LeaderLoop:
         self._liveness.leader_since(self._clock.monotonic_ms(), self._node_id)
         await self._confirm_clock(term)
         if self._node_id in self._feed.state.nodes:
-            # records an event on every node; see statemachine.actors
+            # Applying this entry makes every node record a leader change event; see
+            # statemachine.actors.
             await self._try_propose(Noop())
         next_look_ms = 0
         while self._leads(term):
@@ -381,8 +384,8 @@ class LeaderLoop:
         """Return True if the next plan may be computed while the current one is being committed.
 
         This is not allowed while a lease request or a node check is waiting, or while preemption is
-        active. Resources may be counted both in the pending plan and in the state, which could
-        cause a needless eviction.
+        active. Planning ahead may count resources twice, in the pending plan and in the state,
+        which could cause a needless eviction.
         """
         state = self._feed.state
         preempts = state.settings.preemption or bool(state.preempted)

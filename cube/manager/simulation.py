@@ -242,8 +242,8 @@ class Simulation:
                 continue
             work = reconcile(self.state, job, self.now_ms)
             if work.requests or not any(one.cause is WaitCause.DEPENDS_ON for one in work.waiting):
-                # Report the tasks that cannot be placed now, even if they would fit after other
-                # tasks finish.
+                # Leave these jobs' tasks running, so that tasks that cannot be placed now are
+                # reported as unplaced even if they would fit later.
                 continue
             reports.extend(
                 (task.node_id, _final_report(task, TaskState.COMPLETED, 0))

@@ -75,7 +75,7 @@ def _with_hints(base: Simulation, job: Job, found: Sequence[Explanation]) -> lis
 
 
 def _hypothetical_request(job: Job, one: Explanation) -> PlacementRequest | None:
-    """Build a hypothetical placement request for an explanation that has no actual request.
+    """Build a placement request for unplaced slots for which the scheduler made no request.
 
     There are two such cases: an `everywhere` group that matches no node, and a task that fits only
     on its current node.

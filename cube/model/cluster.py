@@ -38,7 +38,7 @@ from cube.model.task_ids import NO_JOB_TASKS, JobTaskIds, TaskIdSet
 # number of command outcomes remembered; more than any client can have in flight
 OUTCOMES_MAX = 10_000
 MESSAGE_CHARS_MAX = 500  # maximum length of a user-facing reason
-JOBS_MAX = 10_000  # per cluster
+JOBS_MAX = 10_000  # maximum number of jobs per cluster
 # NTP keeps clocks within milliseconds of each other. An offset above this limit is reported, and is
 # corrected all at once instead of gradually.
 TIME_OFF_MS = 1_000
@@ -109,7 +109,9 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
     id: NodeId
     name: str  # unique name, assigned by apply() at registration
     facts: NodeFacts  # reported by the node itself
-    number: int = 0  # unique number assigned by apply(); 0 if the cluster has no network
+    # Unique number that selects the node's subnet in the task network. Assigned by apply(); 0 if
+    # the cluster has no task network.
+    number: int = 0
     # Set by the leader. Also set by apply() when a node that is marked down reports a running task.
     status: NodeStatus = NodeStatus.READY
     status_reason: str = ""
@@ -185,7 +187,9 @@ class JobVersion(msgspec.Struct, frozen=True):
     edits: tuple[str, ...] = ()
     pinned: tuple[str, ...] = ()
     looked_up: tuple[str, ...] = ()
-    approved: bool = False  # used only by the proxy's job; see cube.model.proxy_trust
+    # True if this version of the proxy's job may be given the sites' private keys; see
+    # cube.model.proxy_trust.
+    approved: bool = False
 
     def known_images(self) -> Iterator[tuple[str, str]]:
         """Yield (reference, digest) for each group whose image digest is known."""
@@ -203,7 +207,7 @@ class JobVersion(msgspec.Struct, frozen=True):
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):
-    """A job and its version history. Writer: manager.
+    """A job and its version history. Only commands from users or the leader change a job.
 
     `versions` is in ascending order, and the last entry is the desired version. The newest
     VERSIONS_MAX versions are kept, plus any that tasks still use. A deleted job keeps its id until
@@ -226,7 +230,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     cron: CronState | None = None  # run history, for cron jobs only
     parent: JobId = JobId("")  # for a cron run, the id of its cron job; empty for submitted jobs
     run: int = 0  # run number, or 0 if this is not a cron run
-    # The number of each group's service address, assigned by apply() when the group first appears.
+    # For each group, the number that selects its virtual IP address in the service range. Assigned
+    # by apply() when the group first appears.
     addresses: dict[str, int] = {}
 
     @property
@@ -364,22 +369,23 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     job_names: immutables.Map[str, JobId] = immutables.Map()
     tasks_by_job: immutables.Map[JobId, JobTaskIds] = immutables.Map()
     tasks_by_node: immutables.Map[NodeId, TaskIdSet] = immutables.Map()
-    # Excludes the task states in UNINDEXED.
+    # Scheduled and running tasks are not indexed (see UNINDEXED).
     tasks_by_state: immutables.Map[TaskState, immutables.Map[TaskId, None]] = immutables.Map()
     # preempted tasks that are not yet released
     preempted: immutables.Map[TaskId, None] = immutables.Map()
     reserved: immutables.Map[NodeId, Resources] = immutables.Map()
     ports: immutables.Map[str, immutables.Map[int, TaskId]] = immutables.Map()
-    # For each node, a bitmap of the Task.number values that its unreleased tasks use.
+    # For each node, a bitmap of the addresses in its subnet (Task.number) that unreleased tasks
+    # use.
     task_numbers: immutables.Map[NodeId, int] = immutables.Map()
-    # the job that owns each service number (Job.addresses)
+    # the job that owns each service address, by the address's number (Job.addresses)
     service_numbers: immutables.Map[int, JobId] = immutables.Map()
     # The jobs that publish each port, by port_key. The first job listed owns the port; a rollback
     # may add a second job.
     published: immutables.Map[int, tuple[JobId, ...]] = immutables.Map()
     outcome_order: immutables.Map[int, CommandId] = immutables.Map()
-    # Tasks that are `ending`, keyed by the storage they write to
-    # (model.storage.volumes.written_by).
+    # Tasks that should stop but may still be running, keyed by the volumes and host paths that they
+    # write to (model.storage.volumes.written_by).
     ending: immutables.Map[str, immutables.Map[TaskId, None]] = immutables.Map()
     # The ids of deleted jobs that still have tasks, by name. A new job may have reused the name.
     removed: immutables.Map[str, tuple[JobId, ...]] = immutables.Map()

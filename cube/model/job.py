@@ -36,7 +36,8 @@ LOST_AFTER_MS_MIN = 2_000
 LOST_AFTER_MS_MAX = 3_600_000
 ID_MAX = (1 << 32) - 2  # the kernel's highest uid or gid; the next value means "unchanged"
 VERSIONS_MAX = 10  # versions retained per job, for rollback
-PARTNER_MODE = "group"  # as in docker.network_mode = "group:vpn"; see GroupSpec.partner
+# prefix of a docker.network_mode that shares another group's network, as in "group:vpn"
+PARTNER_MODE = "group"
 
 
 class JobType(enum.StrEnum):
@@ -153,7 +154,7 @@ class PortSpec(msgspec.Struct, frozen=True):
 
     @property
     def service_number(self) -> int:
-        """Return the port number at the group's service address, or 0 if it differs per task."""
+        """Return the port on which clients reach the group's virtual IP, or 0 if it differs per task."""
         return self.target or self.host or self.publish
 
 

@@ -108,9 +108,12 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     login_from: LaunchValue | None = None
     login: str = ""  # registry credentials, as `user:password` or a Docker config.json
     app: str = ""  # the application that owns the job
-    # if True, the job cannot rely on the node's cached images or logins
+    # If True, the job must prove to the registry that it may pull the image, and cannot rely on the
+    # node's cached images or logins.
     must_prove_access: bool = False
-    volume_claims: dict[str, str] = {}  # owning application, by volume name; see App.claimed
+    # For each volume name, the application that the volume must have been created for; see
+    # App.claimed.
+    volume_claims: dict[str, str] = {}
     user: str = ""
     working_dir: str = ""
     stop_signal: str = "SIGTERM"
@@ -122,7 +125,8 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     memory_limit_bytes: int = 0  # hard limit
     pids_limit: int = 0
     ports: tuple[LaunchPort, ...] = ()
-    network: LaunchNetwork | None = None  # if None, `docker` or the engine's default applies
+    # if None, the `docker` options or the engine's default determine the network
+    network: LaunchNetwork | None = None
     partner: str = ""  # handle of the container whose network is shared
     resolver: str = ""  # DNS server in the shared network, if it is not the engine's
     mounts: tuple[MountSpec, ...] = ()
@@ -178,8 +182,9 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
 ROOT_FACT = "root"  # the directory that holds the data written by the driver's tasks
 # reported when there is too little disk space for more tasks
 DISK_FACT, DISK_SHORT = "disk", "short"
-# A node attribute that is set when the node's copy of the cluster state was replaced or needs
-# replacing. The value consists of a Verdict and a log index.
+# A node attribute that is set when the node's copy of the cluster state differs from other nodes'
+# copies or was replaced. The value is "differs", "disputed" or "replaced" (see
+# cube.statemachine.divergence), followed by a log index.
 STATE_FACT = "node.state_copy"
 
 
@@ -209,7 +214,8 @@ class LogChunk(msgspec.Struct, frozen=True):
     dropped_bytes: int = 0
 
 
-END_OF_PAST = LogChunk("", b"")  # see Driver.logs
+# marks the end of a task's existing output when following its logs; see Driver.logs
+END_OF_PAST = LogChunk("", b"")
 
 
 class TaskStats(msgspec.Struct, frozen=True, kw_only=True):

@@ -177,7 +177,10 @@ def too_old(level: int, known: int = LEVEL) -> str:
 
 
 def versions(node_versions: Iterable[tuple[str, str]]) -> str:
-    """Return a warning if the (node name, version) pairs have different versions, else ""."""
+    """Return a warning if the nodes run different Cube versions, or "" if they do not.
+
+    `node_versions` holds (node name, version) pairs.
+    """
     by_version: dict[str, list[str]] = {}
     for name, version in node_versions:
         by_version.setdefault(version, []).append(name)

@@ -21,7 +21,10 @@ class AnnounceRestart(msgspec.Struct, frozen=True, tag="restart_node"):
 
 
 def restarting(until_ms: int, now_ms: int) -> str:
-    """Return `restarting, back within 42s`, or `restarting, overdue` after the deadline."""
+    """Format the status of a restarting node, such as `restarting, back within 42s`.
+
+    After the deadline, return `restarting, overdue`.
+    """
     left_ms = until_ms - now_ms
     if left_ms <= 0:
         return "restarting, overdue"

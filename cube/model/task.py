@@ -20,7 +20,8 @@ class TaskPort(msgspec.Struct, frozen=True, gc=False):
     host: int
     target: int
     protocol: Protocol
-    address: str = ""  # PortSpec.address
+    # loopback address that the host port is bound to; empty for the node's advertise address
+    address: str = ""
 
 
 class HistoryEntry(msgspec.Struct, frozen=True, gc=False):
@@ -75,7 +76,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     health: Health = Health.NONE  # reported by the node
     health_at_ms: int = 0  # when the task's health or checks last changed
     replaces: TaskId = TaskId("")  # the live task in the same slot that this task takes over from
-    handle: str = ""  # reported by the node
+    handle: str = ""  # the container id or pid, as reported by the node
     # digest of this attempt's image as reported by the node; empty if unknown or no image
     image_digest: str = ""
     restarts: int = 0  # number of attempts after the first; reported by the node

@@ -201,7 +201,7 @@ class NetworkLoop:
     async def _without_taken(self, wanted: NodeNetwork) -> NodeNetwork:
         """Return the plan without the ports that other programs use.
 
-        For example, a rule for port 22 would lock users out of sshd.
+        Otherwise, a rule for port 22, for example, would lock users out of sshd.
         """
         ports = {(entry.protocol, entry.port) for entry in wanted.published}
         ports |= {(entry.protocol, entry.port) for entry in wanted.host_ports}

@@ -70,8 +70,9 @@ class MemberView(msgspec.Struct, frozen=True, kw_only=True):
     raft_address: str
     last_seen_ms: int  # local wall clock; 0 if never seen
     stats: MemberStats | None
-    lineage: str = ""  # see LogStatus
-    raft_name: str = ""  # NodeFacts.member; empty if it is the Raft address
+    lineage: str = ""  # identifies the log's history after a recovery or restore; see LogStatus
+    # permanent Raft member name (NodeFacts.member); empty if it equals the Raft address
+    raft_name: str = ""
 
 
 def failing(members: Iterable[MemberView]) -> list[str]:
@@ -362,7 +363,7 @@ class TokenIssuer(Protocol):
     def api_token(self, seed: str | None) -> ApiToken: ...
 
     def token_key(self, secret: bytes) -> bytes:
-        """Return the `key` for the TokenRecord of the token with this secret."""
+        """Return the key that verifies tickets signed with this secret (TokenRecord.key)."""
         ...
 
     def join_token(self, seed: str | None) -> JoinToken:
@@ -457,7 +458,10 @@ class Peers(Protocol):
         ...
 
     def judge_state(self, node_id: NodeId, told: StateDigest | None) -> Judged | None:
-        """Check a node's state digest and return the verdict, or None if this node is not the leader."""
+        """Report whether a node's state digest matches that of the majority of voters.
+
+        Return None if this node is not the leader.
+        """
         ...
 
     async def lease(self, node_id: NodeId) -> int | None:
@@ -469,10 +473,10 @@ class Peers(Protocol):
         ...
 
     async def log(self, request: LogRequest) -> bytes:
-        """Return the Log.feed response for a node that follows the log.
+        """Return the next committed entries, or a piece of the snapshot, for a node that follows the log.
 
-        Raise Unavailable on failure, including when the requester was removed or this node is not a
-        voter. A non-voter that knows the leader raises Redirected.
+        See Log.feed. Raise Unavailable on failure, including when the requester was removed or this
+        node is not a voter. A non-voter that knows the leader raises Redirected.
         """
         ...
 

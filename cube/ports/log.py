@@ -57,8 +57,8 @@ class LogPosition(msgspec.Struct, frozen=True):
     """A member's position in the log, as the index and term of its last known committed entry.
 
     During a snapshot transfer, `snapshot` is the snapshot's index and `offset` is the number of
-    bytes received. `office` identifies the leader reported in the last response. feed() waits until
-    either the log or the leader changes.
+    bytes received. `office` identifies the leader reported in the last response from Log.feed().
+    With it, feed() can wait until either the log or the leader changes.
     """
 
     index: int
@@ -69,11 +69,11 @@ class LogPosition(msgspec.Struct, frozen=True):
 
 
 class Taken(msgspec.Struct, frozen=True):
-    """The result of take().
+    """The result of storing fetched log entries with Log.take().
 
-    `is_current` means that the source member is in contact with a leader and is nearly caught up.
-    `next` is the position to request next. `is_more` means that more entries are available
-    immediately.
+    `is_current` means that the member that served the entries is in contact with a leader and is
+    nearly caught up. `next` is the position to request next. `is_more` means that more entries are
+    available immediately.
     """
 
     next: LogPosition
@@ -205,7 +205,7 @@ class Log(Protocol):
         ...
 
     async def take(self, source: str, answer: bytes) -> Taken:
-        """Store and apply a feed() response from the member `source`.
+        """Store and apply the log entries or snapshot piece that the member `source` served with feed().
 
         The response also identifies the leader. `source` can be any name that stays the same across
         the pieces of a snapshot. If this member is the leader or a voter in contact with the
@@ -248,8 +248,8 @@ ENTRY_BYTES_MAX = 1 << 20  # 1 MiB: one append batch (cube/raft/settings.py)
 # The number of learners that a cluster is designed for. Each learner keeps two idle connections to
 # the leader.
 LEARNERS_MAX = 200
-# The number of members that may wait on this member's feed at once. Further members must use
-# another voter.
+# The number of members that may wait for new entries in this member's feed() at once. Further
+# members must use another voter.
 FOLLOWERS_MAX = 128
 # The size limit of a feed() response. It fits a batch, or one entry of any size, plus metadata.
 FEED_BYTES_MAX = 8 << 20

@@ -8,7 +8,10 @@ from cube.model.diagnostics.node_gc import Cleaned, Waste
 
 
 class NodeGc(Protocol):
-    """This node's garbage collector. It never raises, and reports failures in `problems` instead."""
+    """This node's garbage collector for images and task output.
+
+    Its methods never raise. They report failures in the `problems` field of their results instead.
+    """
 
     async def waste(self) -> Waste:
         """List this node's images and task outputs and mark the removable items, changing nothing."""

@@ -33,14 +33,16 @@ class RemoteNodes(Protocol):
     async def heartbeat(
         self, address: str, node_id: NodeId, log_index: int, *, wants_lease: bool = False
     ) -> int | None:
-        """Send a heartbeat. Return the result of Peers.lease if `wants_lease`, or else None.
+        """Send a heartbeat, and also request a lease if `wants_lease` is True.
 
-        `log_index` is the last entry that this node knows to be committed.
+        Return the log index that this node must apply before using the lease, or None if no lease
+        was requested or granted (see Peers.lease). `log_index` is the last entry that this node
+        knows to be committed.
         """
         ...
 
     async def log(self, address: str, request: LogRequest) -> bytes:
-        """Return the peer's Log.feed response, which may take up to `request.wait_ms`."""
+        """Fetch committed log entries from the peer (see Log.feed), waiting up to `request.wait_ms`."""
         ...
 
     async def state(self, address: str) -> bytes:
@@ -68,12 +70,13 @@ class Redirected(Exception):
 
 
 class ComparedState(Protocol):
-    """This node's state, which the leader compares with the states of other nodes."""
+    """This node's copy of the cluster state, whose digest the leader checks for divergence."""
 
     def own_digest(self) -> StateDigest | None: ...
 
     def tell(self, leader: str, judged: Judged) -> None:
-        """Record the result of a state comparison. `leader` is the HTTP host:port of the leader
-        that made it.
+        """Record whether the leader found this node's state to differ from the other nodes' states.
+
+        `leader` is the HTTP host:port of the leader that compared the digests.
         """
         ...

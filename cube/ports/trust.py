@@ -58,7 +58,10 @@ class EnrolRefusal(msgspec.Struct, frozen=True):
 
 
 def bootstrap_purpose(nonce: str) -> str:
-    """Return the envelope purpose that ties a sealed BootstrapView to the request with this nonce."""
+    """Return the label that binds an encrypted BootstrapView to the request with this nonce.
+
+    The label is the `purpose` argument for sealing and opening the envelope.
+    """
     return f"bootstrap {nonce}"
 
 

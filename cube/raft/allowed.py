@@ -28,7 +28,7 @@ _ALLOWED_SENDERS: dict[str, int] = {
     "append_entries": ANYONE,
     "request_vote": ANYONE,
     "pre_vote": ANYONE,
-    # Responses are accepted only from members that this member sends requests to.
+    # Responses are accepted only from peers to which this member sends requests.
     "response_vote": Roles.VOTER,
     "pre_vote_ok": Roles.VOTER,
     "next_node_idx": Roles.VOTER | Roles.LEARNER,

@@ -43,8 +43,8 @@ class Election:
     def __init__(self, member: Member, *, is_joining: bool, is_restarted: bool) -> None:
         """Set up the election state.
 
-        `is_joining` means that this member's addition is not yet committed. `is_restarted` means
-        that it has a log from an earlier run.
+        `is_joining` means that this member's addition as a voter is not yet committed.
+        `is_restarted` means that it has a log from an earlier run.
         """
         self._member = member
         self._transport = member.transport
@@ -66,7 +66,7 @@ class Election:
         if member.is_leader:
             self._may_campaign = False
         elif not is_electable:
-            # Keep postponing the deadline, so that it never wakes the thread.
+            # Keep postponing the election deadline, so that it never wakes the Raft thread.
             member.campaign_at(now + member.settings.election_max_ms / 1000)
         elif (
             member.is_transferee
@@ -87,9 +87,9 @@ class Election:
         if may_campaign and self._is_restarted:
             # The disk may have been restored to an older state. In that case the next term may
             # already have had a leader, and two different entries could get the same index and
-            # term. Avoid this by using the Unix time in seconds, which exceeds all earlier terms.
-            # (Until it has caught up, the member can still vote for a candidate with an outdated
-            # log.)
+            # term. Avoid this by campaigning in a term above the Unix time in seconds, which
+            # exceeds all earlier terms. (Until it has caught up, the member can still vote for a
+            # candidate with an outdated log.)
             self._member.campaign_above(wall_s())
         return may_campaign
 

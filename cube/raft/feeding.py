@@ -39,7 +39,7 @@ ANSWER_ENTRIES_MAX = 5_000
 ANSWER_ENTRY_BYTES_MAX = 1 << 20
 # Maximum wait before responding, so that the requester can tell that this member is alive.
 WAIT_MS_MAX = 5_000
-# The number of encoded responses cached for other members.
+# The number of encoded responses cached for reuse when several members request the same entries.
 RESPONSE_CACHE_SIZE = 4
 
 _Index = Annotated[int, msgspec.Meta(ge=0)]
@@ -90,7 +90,7 @@ _decoder: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)
 
 
 def decode_answer(data: bytes) -> Answer:
-    """Decode and validate a feed response, or raise BadPacket."""
+    """Decode and validate a response to a log fetch (Entries or Piece), or raise BadPacket."""
     if len(data) > FEED_BYTES_MAX:
         raise BadPacket(f"an answer of {len(data)} bytes")
     try:

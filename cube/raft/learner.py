@@ -57,7 +57,7 @@ class Learner:
         return LogPosition(index, self._journal.term_at(index))
 
     def take(self, source: str, answer: Answer) -> Taken:
-        """Store a feed response, as described in cube.ports.log.Log.
+        """Store the entries or snapshot piece fetched from another member. See Log.take.
 
         Raise BadPacket for an invalid response, and OSError if a snapshot piece cannot be stored.
         """
@@ -87,12 +87,14 @@ class Learner:
         journal, committed = self._journal, self._member.commit_index
         index, term = answer.previous_index, answer.previous_term
         if index > journal.last_index:
-            return  # the request was sent before a restart
+            # the entries do not follow this journal, because they were requested before a restart
+            return
         if index >= journal.first_index and journal.term_at(index) != term:
             if index > committed:
                 return
             raise BadPacket(f"entry {index} is committed here in another term: another history")
-        known = max(0, committed - index)  # number of entries already committed locally
+        # number of received entries that are already committed locally
+        known = max(0, committed - index)
         for _, known_index, known_term in answer.entries[:known]:
             if known_index >= journal.first_index and journal.term_at(known_index) != known_term:
                 raise BadPacket(f"entry {known_index} is committed here in another term")

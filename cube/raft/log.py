@@ -43,7 +43,7 @@ STOP_TRANSFER_MS = 1_000
 # The Raft thread should answer each request by the request's deadline. If the answer is this much
 # later, the thread is considered hung.
 BACKSTOP_MS = 1_000
-# Timeout for storing one feed response from another member.
+# Timeout for storing one batch of entries or one snapshot piece fetched from another member.
 TAKE_MS = 60_000
 # Delay between barrier attempts while there is no leader.
 BARRIER_RETRY_MS = 25
@@ -174,7 +174,8 @@ class PySyncObjLog:
         )
         self._watchers: list[Callable[[LogStatus], None]] = []
         self._pending: set[_Pending] = set()
-        self._committing = 0  # number of callers in _commit()
+        # number of callers waiting for their entry to be committed and applied
+        self._committing = 0
         self._barrier_next: asyncio.Task[int | None] | None = None
         self._barrier_current: asyncio.Task[int | None] | None = None
 

@@ -185,7 +185,8 @@ class Member:
         had_leader = self.leader is not None
         self._raft._SyncObj__onMessageReceived(peer, message)
         if had_leader and self.leader is None:
-            self._raft._SyncObj__onLeaderChanged()  # PySyncObj omits this call
+            # PySyncObj omits this notification when a message makes it forget the leader
+            self._raft._SyncObj__onLeaderChanged()
 
     def become_follower(self, term: int, leader: Peer | None) -> None:
         """Follow `leader`, which has just sent a message. If `leader` is None, wait for a leader."""

@@ -39,7 +39,7 @@ from cube.raft.transport.transport import PeerTransport
 
 logger = logging.getLogger(__name__)
 
-# Maximum time between saving the commit index and between checks for overdue replies.
+# Maximum interval for two periodic jobs: saving the commit index and checking for overdue replies.
 POLL_S_MAX = 1.0
 # A voter that lacks more committed entries than this is still catching up, so learners should not
 # follow it.
@@ -294,7 +294,7 @@ class RaftNode:
                 election.on_request_vote(peer, message, is_voter=bool(roles & Roles.VOTER))
             case "response_vote":
                 election.on_vote(peer, message)
-            case _:  # timeout_now
+            case _:  # the only remaining message type is timeout_now
                 member.step(peer, message)
 
     # --- status
@@ -339,7 +339,7 @@ class RaftNode:
         )
 
     def view(self, status: LogStatus) -> View:
-        """Return the view of the log from which the feed serves other members."""
+        """Return the current view of the log, from which LogFeed serves entries to other members."""
         known = 0 if self.member.is_leader else self.replication.leader_commit_index
         is_behind = known - status.commit_index > BEHIND_ENTRIES_MAX
         office = Office(

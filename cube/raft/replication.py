@@ -55,7 +55,8 @@ class Replication:
         self._transport = member.transport
         self._snapshots = snapshots
         self._install_snapshot = install_snapshot
-        self.leader_commit_index = 0  # only set on followers
+        # the commit index last received from the leader; only set on followers
+        self.leader_commit_index = 0
         self._acks: dict[Peer, Message] = {}
         self._is_held = False
         self._is_send_pending = False

@@ -70,7 +70,8 @@ class RaftThread:
         self._calls: deque[Callable[[RaftNode], None]] = deque()
         self._outcomes: list[Outcome] = []
         self._watched: tuple[object, ...] = ()
-        self._last_feed_state: tuple[object, ...] = ()  # state last reported to the feed
+        # log state last published to LogFeed, which serves entries to other members
+        self._last_feed_state: tuple[object, ...] = ()
         self._progress_next = 0.0
 
     # -- called on the caller's event loop ---------------------------------------------------------
@@ -180,7 +181,7 @@ class RaftThread:
             self._post(self._on_status, status)
 
     def _publish_view(self, view: View) -> None:
-        """Publish the current view of the log to the feed, and wake the feed's waiting requests."""
+        """Publish the current view of the log to LogFeed, and wake the fetches that wait for entries."""
         self._feed.view = view
         if self._feed.is_awaited:
             feed_state = (view.commit_index, view.office, view.fault)

@@ -59,9 +59,11 @@ class Agenda:
         self._changed: set[JobId] = set()  # jobs reported through `note` since the last plan
         self._queue: list[_QueueKey] | None = None  # sorted; None if it must be rebuilt
         self._keys: dict[JobId, _QueueKey] = {}  # sort keys of the queued jobs
-        self._idle: dict[JobId, Job] = {}  # jobs that are not in the queue
+        # jobs that left the queue because they have nothing to do
+        self._idle: dict[JobId, Job] = {}
         self._idle_by_nodes: set[JobId] = set()  # idle jobs that a node change may wake
-        self._asleep: dict[JobId, tuple[Job, int]] = {}  # sleeping jobs and their wake-up times
+        # jobs with nothing to do before a known time, and that time
+        self._asleep: dict[JobId, tuple[Job, int]] = {}
         self._well_placed = WellPlaced()
         self._draining: frozenset[NodeId] = frozenset()
         # Jobs examined in this round, and jobs that have changed since they were examined.
@@ -100,11 +102,11 @@ class Agenda:
     def due(
         self, state: ClusterState, now_ms: int, draft: PlanDraft, ahead: ApplyPlan | None
     ) -> Iterator[tuple[Job, bool]]:
-        """Yield each job that needs a full check, with a flag for whether its tasks are well placed.
+        """Yield each job that must be reconciled, and whether its tasks are known to be on suitable nodes.
 
-        The flag is True only if the tasks are known to be on suitable nodes. The caller must report
-        each result with `done` and exhaust the iterator, so that the draft records when more work
-        is due. For `ahead`, see Scheduler.plan.
+        The caller must report each result with `done` and exhaust the iterator, so that the draft
+        records when more work is due. `ahead` is the previous plan, if it may not have been applied
+        yet; its jobs are skipped.
         """
         queue = self._catch_up(state)
         busy = frozenset[JobId]() if ahead is None else _jobs_of(state, ahead)
@@ -150,9 +152,10 @@ class Agenda:
         self._end_round(draft, is_cut=is_cut)
 
     def done(self, job: Job, work: JobWork, compared: int) -> None:
-        """Record the result of a job's full check.
+        """Record the result of reconciling a job that `due` yielded.
 
-        `compared` is the number of node-to-condition comparisons made for the job.
+        `compared` is the number of times that a node was compared with one of the job's placement
+        conditions.
         """
         assert self._state is not None
         looks = len(self._state.ids_of_job(job.id)) * RECONCILE_COST
@@ -177,7 +180,7 @@ class Agenda:
         self._examined_in_plan.append(job.id)
 
     def _is_sleeping(self, job: Job, draft: PlanDraft, now_ms: int) -> bool:
-        """Return True if the job is sleeping, and pass its wake-up time to the draft."""
+        """Return True if the job has nothing to do before a later time, and pass that time to the draft."""
         asleep = self._asleep.get(job.id)
         if asleep is None or asleep[0] is not job or now_ms >= asleep[1]:
             return False

@@ -131,7 +131,7 @@ def _compare(actual: str, expected: str) -> int:
 def _comparable(text: str) -> tuple[str, str, str] | None:
     """Parse `text` as ("number" or "version", dotted digits, suffix), or return None.
 
-    A number may also represent a short version.
+    A "number" such as `20.10` may also be a short version.
     """
     if len(text) > VERSION_CHARS_MAX:
         return None

@@ -245,7 +245,7 @@ def jobs_that_ran_early(jobs: Iterable[Job], now_ms: int) -> tuple[JobId, ...]:
     return tuple(found)
 
 
-# Runs
+# Runs of cron jobs
 
 
 def waits_for(state: ClusterState, run: Job) -> str:

@@ -18,12 +18,16 @@ from cube.scheduler.removed_groups import has_place
 from cube.scheduler.restart import up_to_date
 from cube.scheduler.work import WaitCause, WorkDraft
 
-REJECTIONS_MAX = 3  # per slot; with this many rejections, the nodes are unlikely to be at fault
-# failures per slot in a job's first version, whose groups may fail because other groups are not
-# ready yet
+# A deployment fails once nodes have rejected one slot's task this many times, because the nodes are
+# then unlikely to be at fault.
+REJECTIONS_MAX = 3
+# Task failures in one slot that fail the deployment of a job's first version. One retry is allowed,
+# because a group may fail only because other groups are not ready yet.
 FIRST_FAILURES_MAX = 2
-NO_END_MS = 1 << 62  # means that the deadline is suspended
-PULL_MS_MAX = 3_600_000  # per image; the driver itself aborts and reports a stalled pull
+NO_END_MS = 1 << 62  # a far-future time, used to suspend a deployment's progress deadline
+# how long one image pull may delay the deadline; the driver itself aborts and reports a stalled
+# pull
+PULL_MS_MAX = 3_600_000
 
 
 def judge(draft: WorkDraft, passes: Sequence[GroupPass], has_leftovers: bool) -> None:

@@ -33,7 +33,8 @@ def is_failure(state: TaskState, reason: str) -> bool:
     """Return True if this combination of task state and reason indicates a failure."""
     match state:
         case TaskState.STOPPING | TaskState.COMPLETED | TaskState.LOST:
-            return False  # here, the reason explains why the task was stopped
+            # in these states, `reason` explains why the task was stopped, not why it failed
+            return False
         case (
             TaskState.PENDING
             | TaskState.SCHEDULED

@@ -259,7 +259,7 @@ def dynamic_ports(context: Context, node: Node) -> Reason | None:
     for protocol in Protocol:
         ports = [port for port in context.group.ports.values() if port.protocol is protocol]
         wanted = sum(port.host == 0 for port in ports)
-        # static ports inside the dynamic range
+        # the group's own static ports that fall inside the dynamic range
         own = {port.host for port in ports if port.host in span}
         taken = len(own) + len(used or ()) + len(published)
         if wanted == 0 or len(span) - taken >= wanted:

@@ -59,14 +59,16 @@ class GroupPass:
         self.tasks = tasks
         self.phase = rollout.phase_of(draft.job, name)
         self._is_everywhere = draft.job.spec.is_everywhere(group)
-        self.canaries: Collection[int] = range(group.canaries)  # slot numbers
+        # numbers of the slots that are updated first, as canaries
+        self.canaries: Collection[int] = range(group.canaries)
         self.fresh: Sequence[int] = []  # slots that never had a task
         self.empty: dict[int, Vacancy] = {}  # slots that get a task now
         self.progress = GroupProgress()
         # failed tasks of the newest version that will not be retried
         self.given_up: list[Task] = []
         self._vacant: list[int] = []  # slots whose tasks have all ended
-        self._waiting: dict[tuple[WaitCause, int], list[int]] = {}  # (cause, until) → slots
+        # waiting slots, by the cause and end time of their wait
+        self._waiting: dict[tuple[WaitCause, int], list[int]] = {}
         self._backlog = Backlog()
         self._misfits = MisplacedTasks(draft, name, group)
         self._unfilled_count = 0  # number of slots without a task that should run
@@ -217,7 +219,8 @@ class GroupPass:
         if not draft.is_well_placed and self._will_move(task):
             return
         if not is_settled:
-            backlog.shaky.discard(task.id)  # not a rollout candidate; counted as in transit instead
+            # the task is updated in place, so count it as in transit and not also as unreliable
+            backlog.shaky.discard(task.id)
             self._in_transit += 1
             self._moving += self.phase.base is not None
 
@@ -243,7 +246,8 @@ class GroupPass:
     def _filter_misplaced(self) -> None:
         """Remove misplaced tasks from the backlog if they fit on no other node.
 
-        Such a task counts against the newest version if that version caused the misplacement.
+        Such a task keeps the newest version's deployment from succeeding if that version caused the
+        misplacement.
         """
         deployment, backlog = self.draft.job.deployment, self._backlog
         found = backlog.misplaced

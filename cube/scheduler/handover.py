@@ -36,8 +36,9 @@ class Writer(msgspec.Struct, frozen=True):
 class Writers:
     """An index of stopping tasks by the volume or directory that they write to.
 
-    The index is valid for one cluster state. Many requests may share a directory, so each
-    directory's writers are looked up only once. For `silent_ms`, see singleton.leased_slots.
+    The index is valid for one cluster state. Many requests may share a directory, so the tasks that
+    write to each directory are looked up only once. `silent_ms` maps nodes to the time since their
+    last acknowledged heartbeat (see singleton.leased_slots).
     """
 
     def __init__(
@@ -46,14 +47,16 @@ class Writers:
         self._state = state
         self._now_ms = now_ms
         self._silent_ms = silent_ms
-        self._writers: dict[str, dict[str, list[Writer]]] = {}  # by source and host
-        self._jobs: dict[str, set[JobId]] = {}  # ids of the writers' jobs, by source
-        self._nodes: dict[str, list[NodeId]] = {}  # by host
-        # Cached results of `near`. They are the same for all jobs that are not writers themselves.
+        # stopping tasks, by the volume or directory that they write to and then by host
+        self._writers: dict[str, dict[str, list[Writer]]] = {}
+        self._jobs: dict[str, set[JobId]] = {}  # ids of those tasks' jobs, by volume or directory
+        self._nodes: dict[str, list[NodeId]] = {}  # node ids, by host
+        # Cached results of `near`. They are the same for all jobs that have no stopping task
+        # writing to the same storage.
         self._near: dict[tuple[tuple[str, ...], JobId | None], dict[NodeId, Writer]] = {}
 
     def near(self, request: PlacementRequest) -> dict[NodeId, Writer]:
-        """Return, by node, the writer that the requested tasks would have to wait for on that node."""
+        """Return, by node, a stopping task that still writes to storage that the requested tasks need."""
         sources = written_by(request.spec) if self._state.ending else ()
         if not any([self._writers_of(source) for source in sources]):
             return {}
@@ -80,9 +83,10 @@ class Writers:
         return msgspec.structs.replace(request, avoid=avoid)
 
     def _writers_of(self, source: str) -> dict[str, list[Writer]]:
-        """Return up to two writers of `source` per host, from different jobs.
+        """Return up to two stopping tasks per host, from different jobs, that write to `source`.
 
-        Two are enough, because at least one of them does not belong to the requesting job.
+        `source` is a volume or a directory. Two tasks are enough, because at least one of them does
+        not belong to the requesting job.
         """
         known = self._writers.get(source)
         if known is not None:

@@ -42,18 +42,22 @@ GOSSIP_LAG_MS = 10_000  # after this long, uninterrupted heartbeats override gos
 HEARD_BY_GOSSIP_ONLY_MS = 300_000
 BRAKE_WINDOW_MS = 60_000
 NAMES_SHOWN_MAX = 5
-# the limit on mass failures never applies to a single node, even in a two-node cluster
+# Minimum number of failing nodes for the rule that at most half of the nodes may go down at once. A
+# single node can always be declared down, even in a two-node cluster.
 BRAKE_NODES_MIN = 2
 
 
 def braked(nodes: Mapping[NodeId, Node]) -> list[Node]:
-    """Return the nodes that would be down if not for the limit on mass failures, sorted by name."""
+    """Return the unresponsive nodes that were not declared down because too many failed at once.
+
+    The nodes are sorted by name.
+    """
     found = [node for node in nodes.values() if node.is_braked]
     return sorted(found, key=lambda node: (node.name, node.id))
 
 
 def brake_warning(nodes: Mapping[NodeId, Node]) -> str | None:
-    """Return a warning if the limit on mass failures is keeping nodes from being declared down.
+    """Return a warning if nodes are not being declared down because too many failed at once.
 
     The result depends only on the cluster state.
     """
@@ -70,11 +74,12 @@ def brake_warning(nodes: Mapping[NodeId, Node]) -> str | None:
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """The result of a liveness check.
+    """The node status changes that a liveness check found to be due.
 
-    `changes` lists the nodes whose status must be updated, sorted by node id. It also includes
-    nodes whose status reason changes because of the limit on mass failures. If that limit keeps
-    apparently dead nodes from being declared down, `brake` explains why; otherwise `brake` is None.
+    `changes` lists the nodes whose status must be updated, sorted by node id. At most half of the
+    nodes may be declared down within BRAKE_WINDOW_MS, and `changes` also includes nodes whose
+    status reason changes because of that limit. If the limit keeps apparently dead nodes from being
+    declared down, `brake` explains why; otherwise `brake` is None.
     """
 
     changes: tuple[tuple[NodeId, NodeStatus, str], ...]
@@ -169,7 +174,8 @@ class Liveness:
             if time_ms < node.restarting_until_ms:
                 continue
             status, reason = self._judge(node, gossip.get(node_id), mono_ms)
-            # A new leader trusts its predecessor's verdict until it has evidence of its own.
+            # A new leader keeps the node status that its predecessor set until it has evidence of
+            # its own.
             has_evidence = node_id in self._last_ms or mono_ms - self._since_ms >= self._grace_ms
             if status is not node.status or (node.is_braked and has_evidence):
                 changes.append((node_id, status, reason))
@@ -229,7 +235,7 @@ class Liveness:
         changes: list[tuple[NodeId, NodeStatus, str]],
         mono_ms: int,
     ) -> Verdict:
-        """Return the verdict, holding back changes that would take too many nodes down.
+        """Return the status changes, holding back those that would take too many nodes down.
 
         At most half of the registered nodes may be declared down within BRAKE_WINDOW_MS.
         """

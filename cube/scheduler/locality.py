@@ -162,7 +162,7 @@ def _unavailable_reason(node: Node) -> str:
 def pin_to_partners(
     draft: WorkDraft, groups: Mapping[str, GroupSpec], by_group: Mapping[str, Sequence[Task]]
 ) -> None:
-    """Keep tasks on the same node as the partner task whose network they share.
+    """Keep each task on the same node as its partner, the task whose network it shares.
 
     Stop tasks whose partner has moved or is no longer needed, and pin empty slots to their
     partner's node.

@@ -41,7 +41,7 @@ CACHED_SELECTORS_MAX = 1_000  # number of node selectors whose matching nodes ar
 
 
 class MisplacedTasks:
-    """The misplaced tasks of one group, found in one pass over its slots."""
+    """The tasks of one group whose nodes no longer suit them, found in one pass over its slots."""
 
     def __init__(self, draft: WorkDraft, name: str, group: GroupSpec) -> None:
         self._draft = draft
@@ -213,7 +213,7 @@ class WellPlaced:
         self._drivers: set[str] = set()  # drivers that every node has
 
     def has(self, state: ClusterState, job: Job) -> bool:
-        """Return True if all of the job's tasks are well placed, or would never be moved anyway."""
+        """Return True if all of the job's tasks are on suitable nodes, or would never be moved anyway."""
         if job.spec.type is not JobType.SERVICE or job.stopped or job.deleted:
             return True
         ids, known = state.ids_of_job(job.id), self._known.get(job.id)

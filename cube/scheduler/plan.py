@@ -184,8 +184,8 @@ class Scheduler:
                 )
             return None
         demand = placer.demand_of(request)
-        # If fitting depends only on the demand, then an equal demand will also fail and can be
-        # skipped.
+        # If only the task's resources and node requirements (its demand) determine whether it fits,
+        # then an equal demand will also fail and can be skipped.
         is_cacheable = not (
             request.avoid or request.spec.ports or request.spec.placement.max_per_node
         )

@@ -19,12 +19,13 @@ if TYPE_CHECKING:
 PLAN_BYTES_MAX = 256 * 1024
 # Maximum number of placements per plan. This limits how long planning blocks the leader.
 PLANNED_MAX = 3_000
-_HEAD_BYTES = 512  # term, seed and structural overhead
+_HEAD_BYTES = 512  # encoded size of a plan's term, seed and structural overhead
 _GROUP_BYTES = 64  # GroupPlacement overhead, excluding slots and strings
-_SLOT_BYTES = 5 + 3 + 1  # slot, node_at and the header of its port list
+# encoded size of one placement: slot number, node index and the header of its port list
+_SLOT_BYTES = 5 + 3 + 1
 _PORT_BYTES = 3
-_ID_BYTES = 3  # string header; the string's length is added separately
-_UPDATE_BYTES = 6  # pair header and version
+_ID_BYTES = 3  # encoded size of an id's string header; the string's length is added separately
+_UPDATE_BYTES = 6  # encoded size of a (task id, version) pair, excluding the id
 _RUN_BYTES = 64  # RunStep or RunEnd overhead, excluding strings
 _NODE_ID_BYTES = 64  # a UUID takes 36 bytes; node registration limits the length of ids
 _VERDICT_BYTES = 32  # DeploymentStep overhead, excluding strings

@@ -19,7 +19,8 @@ from cube.model.job import GroupSpec, JobSpec, PortSpec
 from cube.model.lifecycle import NodeStatus
 from cube.model.task import Task
 
-WARNINGS_MAX = 100  # per job; further warnings appear once some of these are fixed
+# maximum port warnings per job; further warnings appear once some of these are fixed
+WARNINGS_MAX = 100
 
 
 def awaited_port(state: ClusterState, node: Node, group: GroupSpec) -> tuple[PortSpec, Task] | None:
@@ -205,7 +206,7 @@ class PortAllocator:
         return None
 
     def _requested_keys(self) -> frozenset[int]:
-        """Return the keys of the ports that any job requests by number."""
+        """Return the port_key() of each host port that any job requests by number."""
         jobs = self._state.jobs
         if self._requested_source is not jobs:
             self._requested_source = jobs

@@ -20,7 +20,7 @@ from cube.scheduler import rollout
 from cube.scheduler.deployments import deadline_ms, progress_ms
 from cube.scheduler.work import JobWork
 
-# below this many tasks, checking them individually is faster than building a tally
+# below this many tasks, checking them individually is faster than building per-group counts
 TALLIED_MIN = 32
 
 QuickResult = tuple[JobWork, int]  # the work to do, and the number of tasks examined
@@ -70,9 +70,9 @@ def quick_check(
 
 
 def tally_if_one_task_per_slot(state: ClusterState, job: Job) -> JobTally | None:
-    """Return the job's task tally if all tasks are live and each has its own slot, else None.
+    """Return the job's task counts by group if all tasks are live and each has its own slot.
 
-    Slots may be empty, and versions may be outdated.
+    Return None otherwise. Slots may be empty, and versions may be outdated.
     """
     groups, found = job.spec.groups, state.tally_of_job(job.id)
     for name, tally in found.items():
@@ -125,7 +125,7 @@ def _one_task_per_slot(
 def _until_settled(
     state: ClusterState, job: Job, now_ms: int, tasks: Sequence[Task]
 ) -> JobWork | None:
-    """Return a JobWork that waits until the next task settles or the rollout's deadline passes.
+    """Return a JobWork that waits until a task has served long enough or the deadline has passed.
 
     Return None if the rollout needs a full reconcile now.
     """

@@ -114,7 +114,7 @@ def dependency_order(groups: Mapping[str, GroupSpec], others: Iterable[str]) -> 
 
 
 def _reconcile_stopped(draft: WorkDraft, tasks: Sequence[Task]) -> None:
-    """Reap the surplus tasks of a stopped job.
+    """Remove the records of a stopped job's excess or expired finished tasks.
 
     The state machine has already marked the job's tasks for stopping.
     """

@@ -59,9 +59,10 @@ def stop_unneeded(draft: WorkDraft, tasks: Sequence[Task]) -> None:
 
 
 def _is_replacement_done(draft: WorkDraft) -> bool:
-    """Return True if the old tasks are no longer needed.
+    """Return True if the tasks of removed groups are no longer needed.
 
-    This is the case if the new version is healthy or absent.
+    This is the case if the new version is healthy, or if the job is stopped, is deleted or has no
+    deployment.
     """
     job, deployment = draft.job, draft.job.deployment
     if deployment is None or job.stopped or job.deleted:
@@ -81,7 +82,7 @@ def _is_dispensable(job: Job, task: Task) -> bool:
 
 
 def _may_stay(draft: WorkDraft, tasks: Sequence[Task]) -> int:
-    """Return how many old tasks may keep running.
+    """Return how many of a removed group's tasks may keep running.
 
     Tasks that block the new version are stopped at the same rate as in a stop-first update.
     """
@@ -251,7 +252,7 @@ def _is_stopping(state: ClusterState, task: Task) -> bool:
 
 
 def _is_busy(draft: WorkDraft, request: PlacementRequest, tasks: Sequence[Task]) -> bool:
-    """Return True if the number of unsettled new tasks has reached the update's parallelism."""
+    """Return True if as many new tasks as the update's parallelism allows are not yet stable."""
     unsettled = 0
     for task in tasks:
         if task.live and task.group == request.group and task.version == draft.job.version:

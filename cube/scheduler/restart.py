@@ -27,13 +27,15 @@ REJECTED_DELAY_MS = 30_000  # delay before retrying a node that has just rejecte
 REJECTED_DELAY_MAX_MS = 900_000
 # shorter delay for a port conflict, so the task starts soon after the port is free
 PORT_DELAY_MS = 2_000
-PORT_DELAY_MAX_MS = 10_000  # same rate as replacements in a crash loop
-# Once this many nodes have permanently rejected a task, assume that the task is at fault. (Reaping
-# retains ten tasks.)
+# maximum delay after a port conflict; the same as for replacements in a crash loop
+PORT_DELAY_MAX_MS = 10_000
+# Once this many nodes have permanently rejected a task, assume that the task is at fault. (Only ten
+# failed tasks are retained per slot.)
 REJECTING_NODES_MAX = 8
 # number of consecutive rejections that are retried immediately on another node, without backoff
 IMMEDIATE_RETRIES_MAX = 5
-REJECTED_PAUSE_MS = 1_000  # doubles with each rejection
+# initial delay once the immediate retries are used up; doubles with each rejection
+REJECTED_PAUSE_MS = 1_000
 REJECTED_PAUSE_MAX_MS = 30_000
 LOOP_DELAY_MS = (
     100  # minimum replacement delay, regardless of the job's settings; doubles per failure
@@ -51,7 +53,7 @@ class Next(enum.Enum):
     """The next action for a slot, given its history."""
 
     PLACE = "place"
-    WAIT = "wait"  # until `until_ms`
+    WAIT = "wait"  # place a task later, at SlotHistory.until_ms
     DONE = "done"  # the slot's task completed
     OVER = "over"  # attempts are exhausted, or the task was stopped permanently
 

@@ -25,7 +25,7 @@ from cube.model.reasons import StopReason
 from cube.model.task import Task
 from cube.scheduler.ports import binds_published_port
 
-DRAIN_PARALLELISM = 1  # per group
+DRAIN_PARALLELISM = 1  # number of each group's tasks that a drain moves at a time
 
 
 class RolloutPhase(msgspec.Struct, frozen=True):
@@ -65,7 +65,8 @@ def phase_of(job: Job, name: str) -> RolloutPhase:
     is_renamed = spec is not None and bool(spec.groups.keys() - job.spec.groups.keys())
     is_judged = base is not None or is_renamed
     if base is not None and base.everywhere != job.spec.groups[name].everywhere:
-        base = None  # the old version's slot numbers had a different meaning
+        # the group switched between `count` and `everywhere`, so its old slot numbers do not apply
+        base = None
     return RolloutPhase(
         is_open=is_open,
         is_held=is_held,
@@ -89,7 +90,7 @@ def settled_at_ms(group: GroupSpec, task: Task) -> int | None:
     """Return the time at which the task will have served long enough to count as stable.
 
     Return None if the task is not serving. Also return None for a one-shot task, because such a
-    task counts only once it has completed.
+    task counts as stable only once it has completed.
     """
     if not task.serving or group.one_shot:
         return None

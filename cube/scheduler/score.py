@@ -46,12 +46,13 @@ NODES_MAX = 1 << RANK_BITS
 COST_MAX = (1 << COST_BITS) - 1
 # one below the maximum, so that mirror.NO_PLACE is greater than every key
 POINTS_MAX = (1 << (POINT_BITS - 1)) - 2
-COST_UNITS = float(1 << 24)  # scale factor for costs that range up to about 2
+COST_UNITS = float(1 << 24)  # converts costs that range up to about 2 to integers
 MARGINAL_UNITS = float(
     1 << 19
 )  # scale factor for normalised marginal costs (at most BASE); stays below COST_MAX
 
-SAME_GROUP_POINTS = 50  # the default weight of one affinity
+# penalty for each task of the same group on a node; equals the default weight of one affinity
+SAME_GROUP_POINTS = 50
 SAME_GROUP_MAX = 4_000  # maximum number of tasks counted, so that the points fit in their bit field
 FAILED_HERE_POINTS = 100_000  # outweighs all affinities, so any other node is preferred
 
@@ -115,8 +116,9 @@ class Load(Generic[N]):
 def formula(policy: PlacementPolicy, load: Load[N], unit: float) -> N:
     """Return the cost of one more task, before capping it at COST_MAX.
 
-    The scalar and vectorised code share this function so that their results are identical. For
-    `unit`, see Mirror.scan.
+    The scalar and vectorised code share this function so that their results are identical. `unit`
+    scales epvm costs, so that small and large tasks are scored with the same precision (see
+    Mirror.scan).
     """
     match policy:
         case PlacementPolicy.EPVM:

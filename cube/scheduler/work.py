@@ -54,7 +54,7 @@ class WaitCause(enum.StrEnum):
     RETURNING = "returning"  # a lost task's node is back and may still report it running
     ON_PARTITION = "on_partition"
     OVER = "over"
-    RUN = "run"  # an earlier run has not finished
+    RUN = "run"  # an earlier run of the cron job has not finished
     SCHEDULE = "schedule"  # this node cannot evaluate the cron schedule
     ROLLOUT = "rollout"
     VOLUME = "volume"
@@ -209,7 +209,8 @@ class WorkDraft:
         self.is_well_placed = is_well_placed
         self.promised = ReservedCapacity() if promised is None else promised
         self.state = state
-        self.silent_ms = silent_ms  # see singleton.leased_slots
+        # time since each node's last acknowledged heartbeat; see singleton.leased_slots
+        self.silent_ms = silent_ms
         self.job = job
         self.now_ms = now_ms
         self.requests: list[PlacementRequest] = []
@@ -217,7 +218,7 @@ class WorkDraft:
         self.updates: list[tuple[TaskId, int]] = []
         self.reaps: list[TaskId] = []
         self.waiting: list[Waiting] = []
-        self.progress: dict[str, GroupProgress] = {}  # by group
+        self.progress: dict[str, GroupProgress] = {}  # rollout progress, by group name
         self.verdict: DeploymentStep | None = None
         self.wake_at_ms: int | None = None
         self.run_ends: list[RunEnd] = []

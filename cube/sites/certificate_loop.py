@@ -36,10 +36,11 @@ from cube.sites.core.certified_names import certified_names
 TICK_S = 0.5  # interval for checking that this node is still the leader
 DECISION_INTERVAL_S = 1.0  # pause between decisions, because jobs may change constantly
 SLEEP_MAX_S = 60.0  # maximum sleep, because the leader's clock may be adjusted
-# The timeouts for a host name to return the probe challenge (before an order) and the real
-# challenge (during an order), and the polling interval.
+# How long to wait for a host name to serve Cube's own test challenge (before an order) and the
+# authority's challenge (during an order), and the polling interval.
 PROBE_TIMEOUT_S, CHALLENGE_TIMEOUT_S, POLL_INTERVAL_S = 3.0, 20.0, 0.25
-PROBE_LEFT_MS = 60_000  # minimum remaining lifetime of the probe challenge
+# Cube's own test challenge is published again if it would expire sooner than this.
+PROBE_LEFT_MS = 60_000
 
 _log = logging.getLogger(__name__)
 
@@ -161,7 +162,7 @@ class CertificateOrderer:
         return (self._deps.secrets.kept(name) or b"").decode()
 
     def _stolen(self, name: str) -> str:
-        """Return the value of a secret that is marked as exposed, or an empty string."""
+        """Return the secret's value if it is marked as possibly stolen, or else an empty string."""
         secret = self._deps.states.state.stored.get(StoredRef(StoredKind.SECRET, name).key)
         return self._secret_text(name) if secret is not None and secret.newest.is_exposed else ""
 

@@ -121,7 +121,8 @@ class SiteLoop:
     def document(self, state: ClusterState) -> bytes:
         """Return the proxy's configuration, cached until its inputs change."""
         sites = self._planner.plan(state)
-        day = self._clock.now_ms() // DAY_MS  # certificates may be renewed once a day
+        # invalidates the cache daily, so that generated certificates are renewed
+        day = self._clock.now_ms() // DAY_MS
         inputs = (sites, state.stored, self._values.site_key(), day)
         if inputs != self._document_inputs:  # usually a cheap identity comparison
             found = {host: self._certificate(state, host) for host in {site.host for site in sites}}

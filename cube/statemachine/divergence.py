@@ -21,7 +21,8 @@ from cube.model.units import listed
 # Number of entries between digests. A digest costs as much as a snapshot, so it is computed just as
 # rarely.
 DIGEST_INTERVAL = 10_000
-AGREEING_MIN = 2  # a single node trivially agrees with itself
+# minimum size of a majority with equal digests, since a single node trivially agrees with itself
+AGREEING_MIN = 2
 # A node that has not reported a digest within this time is slow or offline, so decide without it.
 SPLIT_AFTER_MS = 60_000
 NAMED_MAX = 5  # maximum number of nodes listed in a warning
@@ -31,7 +32,10 @@ REPLACED_STATE_FILE = "replaced-state"
 
 
 class Verdict(enum.StrEnum):
-    """The verdict on a node's state. All values except SAME also appear in STATE_FACT."""
+    """The result of comparing a node's copy of the cluster state with the other nodes' copies.
+
+    All values except SAME also appear in the node attribute `node.state_copy` (STATE_FACT).
+    """
 
     SAME = "same"
     ODD = "differs"  # differs from the majority of voters
@@ -47,7 +51,7 @@ class StateDigest(msgspec.Struct, frozen=True):
 
 
 class Judged(msgspec.Struct, frozen=True):
-    """The verdict on a node's digest at `index`.
+    """The leader's finding on whether a node's state digest at `index` matches the majority's.
 
     `verdict` is a Verdict value, or empty if there is none yet. It is a plain string so that other
     releases can add values.
@@ -60,7 +64,7 @@ class Judged(msgspec.Struct, frozen=True):
 def judge(
     own: NodeId, voters: Collection[NodeId], digests: Mapping[NodeId, StateDigest], waited_ms: int
 ) -> dict[NodeId, Verdict]:
-    """Return a verdict for each node that reported a digest at the same index as the leader.
+    """Decide, for each node with a digest at the leader's index, whether its state has diverged.
 
     `own` identifies the leader, and `waited_ms` is the time since the leader computed its digest.
     The result is empty if it is too early to decide. If the leader's own state diverges, only the

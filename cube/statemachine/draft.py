@@ -187,7 +187,8 @@ class Draft:
         if kind:
             self.events.append(JobEvent(job.id, job.name, kind, job.version, job.run))
         before = {} if old is None else {entry.version: entry for entry in old.deployments}
-        # only for changed deployments; a new deployment is announced by the version's event
+        # Emit events only for changed deployments. A new deployment is covered by the JobEvent for
+        # the new job version.
         self.events.extend(
             DeploymentEvent(job.id, job.name, entry.version, entry.status, entry.message)
             for entry in job.deployments
@@ -256,16 +257,19 @@ class Draft:
         return self._reserved.get(node_id) or NOTHING
 
     def task_numbers(self, node_id: NodeId) -> int:
-        """Return a bit mask of the task numbers in use on the node."""
+        """Return a bit mask of the numbers that the node's tasks use for their overlay network
+        addresses.
+        """
         return self._task_numbers.get(node_id) or 0
 
     def port_holder(self, address: str, key: int) -> TaskId | None:
         return self._ports.get(address, key)
 
     def hold(self, task: Task, reserved: Resources) -> None:
-        """Reserve a new task's resources, number and ports. add_tasks must be called afterwards.
+        """Reserve a new task's resources, overlay network address and host ports.
 
-        `reserved` is the amount already reserved on the task's node.
+        add_tasks must be called afterwards. `reserved` is the amount already reserved on the task's
+        node.
         """
         if task.resources != NOTHING:
             self._reserved[task.node_id] = reserved + task.resources

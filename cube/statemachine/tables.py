@@ -186,7 +186,7 @@ class _IdSets(Generic[K, S]):
 class JobIds(_IdSets[K, JobTaskIds]):
     """Task id sets by job, optimised for few keys, large changes and frequent reads.
 
-    If a job has a task tally, the tally is updated incrementally.
+    If a job has cached task counts (cube.model.tally), they are updated incrementally.
     """
 
     def __init__(self, base: immutables.Map[K, JobTaskIds]) -> None:

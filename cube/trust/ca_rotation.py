@@ -43,7 +43,8 @@ RETRY_S = 2.0  # delay after a disk error on this node
 # Nodes send the new key to the leader immediately, so the key is considered lost if it has not
 # arrived within this time.
 KEY_LOST_AFTER_S = 15.0
-RESEAL_BYTES_MAX = 512 << 10  # per log entry; half of the maximum entry size
+# maximum size of the re-encrypted secrets in one log entry; half of the maximum entry size
+RESEAL_BYTES_MAX = 512 << 10
 
 _log = logging.getLogger(__name__)
 
@@ -126,7 +127,11 @@ class CaRotations:
         clock: Clock,
         on_followed: Callable[[], None] = lambda: None,
     ) -> None:
-        """Create the service. `on_followed` is called when this node's facts may have changed."""
+        """Create the service.
+
+        `on_followed` is called when a rotation may have changed what this node reports about itself
+        (NodeFacts).
+        """
         self._node_id = node_id
         self._state = state
         self._keyring = keyring
@@ -281,7 +286,7 @@ class CaRotations:
         return EndRotationPhase(id_, rotation.phase)
 
     def _reseal(self, values: list[tuple[Stored, StoredVersion]]) -> tuple[ResealedValue, ...]:
-        """Reseal as many secret versions as fit into one log entry."""
+        """Re-encrypt as many secret versions as fit into one log entry, using the new cluster key."""
         found: list[ResealedValue] = []
         left = RESEAL_BYTES_MAX
         for stored, version in values:

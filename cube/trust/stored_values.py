@@ -118,8 +118,8 @@ class StoredValues:
         files = tuple(
             msgspec.structs.replace(file, data=self._value(file.value)) for file in launch.files
         )
-        # Cube's own variables take precedence. This has no effect in practice, because a group
-        # cannot use their names.
+        # Cube's own environment variables take precedence. This has no effect in practice, because
+        # a group cannot use their names.
         return msgspec.structs.replace(
             launch, env=resolved_env | launch.env, env_from={}, files=files
         )

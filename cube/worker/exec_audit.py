@@ -27,14 +27,18 @@ NOTES_PER_TASK_MAX = 6  # execs recorded individually per task and window; the r
 NOTES_MAX = 60  # limit per window for the whole node, in case a script runs exec in many tasks
 WAITING_MAX = 256  # notes queued while there is no quorum; further execs are only counted
 TASKS_MAX = 1_000  # maximum number of tasks with exec counters; a node rarely runs this many
-FLUSH_INTERVAL_S = 5.0  # interval between checks for counts to record
+# interval between checks for counts of unrecorded execs that are due to be written
+FLUSH_INTERVAL_S = 5.0
 RETRY_S = 1.0  # can be short, because propose() has already waited for a leader
 
 _log = logging.getLogger(__name__)
 
 
 class _Window(msgspec.Struct):
-    """One task's rate limit window. `counted` is the number of execs since the last audit note."""
+    """One task's window for rate-limiting audit notes.
+
+    `counted` is the number of unrecorded execs since the task's last audit note.
+    """
 
     since_ms: int
     about: NoteExec
@@ -81,9 +85,9 @@ class ExecTally:
         return ExecNote(msgspec.structs.replace(body, more=more), note.actor)
 
     def due(self, now_ms: int) -> list[ExecNote]:
-        """Return an audit note with the exec count of each expired window.
+        """Return a note with the number of unrecorded execs for each task whose window expired.
 
-        A count is normally attached to the task's next note, but the task may never get another
+        This number is normally attached to the task's next note, but the task may never get another
         note.
         """
         self._roll_window(now_ms)
@@ -112,7 +116,7 @@ class ExecTally:
 
 
 def _count_note(window: _Window) -> ExecNote:
-    """Return an audit note that contains only a count.
+    """Return an audit note that contains only the number of unrecorded execs in a task.
 
     The note names no caller, because there may have been several.
     """

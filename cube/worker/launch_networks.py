@@ -35,8 +35,8 @@ class LaunchNetworks:
         """Create the helper.
 
         `loop` is None if the task network is not set up in this host's kernel. `parent_of` maps a
-        node number to the interface that containers attach to. `sites` adds the settings that
-        proxies need.
+        node's subnet number to the interface that containers attach to. `sites` adds the settings
+        that proxies need.
         """
         self._sites = sites
         self._node_id = node_id

@@ -37,8 +37,8 @@ class LeaseKeeper:
             try:
                 await asyncio.to_thread(self._write, sent_ms)
             except OSError as error:
-                # Without the file, supervisors will stop their tasks. The worker itself does not
-                # need it.
+                # Without the lease file, supervisors will stop the tasks that need a lease. The
+                # worker itself does not need the file.
                 if not self._is_failing:
                     _log.error("lease_not_written cause=%s", error)
                 self._is_failing = True

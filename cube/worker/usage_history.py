@@ -19,7 +19,7 @@ from cube.ports.cluster import PastStats
 # At this rate, sampling fifty containers or processes costs 0.4 % of a core.
 SAMPLE_INTERVAL_MS = 15_000
 SAMPLES_PER_TASK = 40  # samples per task: ten minutes, about 8 KB
-TASKS_MAX = 500  # about 4 MB in total
+TASKS_MAX = 500  # maximum number of tasks with a history; about 4 MB in total
 _SLACK_MS = 1_000  # how early a sample may arrive and still be recorded
 
 _PAST = msgspec.msgpack.Decoder(PastStats)

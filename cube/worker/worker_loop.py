@@ -295,7 +295,7 @@ class WorkerLoop:
         )
 
     def _note_recovery(self, name: str, failure: DriverFailed | None) -> None:
-        """Log changes in a driver's recovery status, but not every retry.
+        """Log when listing a driver's attempts starts or stops failing, but not every retry.
 
         An engine that has never been available is logged at INFO, because Cube tries every driver
         that might work.

@@ -185,7 +185,7 @@ def spread(directory: Path, mib: int, hosts: int) -> dict[str, Any]:
     network = Hosts(hosts)
     cluster = FaultCluster(
         directory, network, {"CUBE_RAFT_VOTERS": "9"}
-    )  # the number of voters that form() waits for
+    )  # 9 is the number of voters that form() waits for
     try:
         cluster.form(hosts)
         blob = directory / "blob"

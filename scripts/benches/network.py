@@ -210,7 +210,7 @@ def starts(directory: Path, rounds: int) -> dict[str, Any]:
 
 
 def memory() -> dict[str, Any]:
-    """Measure the memory of an agent with two containers, with and without the network."""
+    """Measure the memory of an agent with two containers, with and without the task network."""
     found = {}
     for name, setting in (("with", "auto"), ("without", "false")):
         with networked(1, CUBE_NETWORK_ENABLED=setting) as cluster:

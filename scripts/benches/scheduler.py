@@ -101,7 +101,7 @@ def with_affinity(template: GroupSpec, number: int) -> GroupSpec:
 def with_jobs(
     state: ClusterState, counts: list[int], seed: int, wishes: bool = False
 ) -> ClusterState:
-    """Return the state with one unplaced single-group job for each of the counts."""
+    """Return the state with one new, unplaced single-group job for each task count in `counts`."""
     rng = random.Random(seed)
     templates = shapes(rng)
     if wishes:
@@ -163,7 +163,7 @@ def plan_all(state: ClusterState, seed: int) -> tuple[int, float, int]:
 def cold_ms(state: ClusterState) -> float:
     """Measure how long a new leader takes to plan its first task.
 
-    This includes building the scheduler's node columns and masks.
+    This includes building the scheduler's arrays of node data and its filter masks.
     """
     started = time.process_time()
     Scheduler().plan(with_jobs(state, [1], 0), NOW_MS, 1, "cold")

@@ -200,7 +200,7 @@ async def measure_load(
     await asyncio.sleep(0.5)
     stalls.take()
     seconds = []
-    # separate from the feed that the barriers are applied to
+    # Load into new StateFeed objects, not the one that the concurrent barriers are applied to.
     loaded = [StateFeed() for _ in range(times)]
     for fresh in loaded:
         started = time.perf_counter()

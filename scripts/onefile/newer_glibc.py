@@ -23,8 +23,8 @@ _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = (
 )  # system call numbers, which are the same on all architectures
 _SETSIGDEF, _SETSIGMASK, _SETSID = 0x04, 0x08, 0x80  # flags for posix_spawnattr_setflags
 _STRUCT_BYTES = (
-    # large enough for posix_spawnattr_t (336 bytes), posix_spawn_file_actions_t (80) and sigset_t
-    # (128)
+    # buffer size in bytes; enough for posix_spawnattr_t (336), posix_spawn_file_actions_t (80) and
+    # sigset_t (128)
     512
 )
 

@@ -1,4 +1,4 @@
-"""Stand-ins for the images used in compose files.
+"""Minimal fake images (stand-ins) that replace the images named in compose files.
 
 Each stand-in consists of busybox and one script. Every program called by the compose file's
 commands and health checks is a link to that script.

@@ -115,7 +115,7 @@ class BlobContract:
             assert await blobs.put(b"{}") == digest_of(b"{}")
         assert await read(blobs, digest_of(b"{}")) == b"{}"
 
-    async def test_secure_method_reports_copy_count_and_fails_for_missing_blob(
+    async def test_replicating_blob_returns_copy_count_or_fails_if_blob_is_missing(
         self, blobs: ClusterBlobs
     ) -> None:
         digest = await blobs.put(b"{}")

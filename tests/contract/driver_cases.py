@@ -319,7 +319,7 @@ class DriverContract:
 
     # -- removing ---------------------------------------------------------------------------------
 
-    async def test_a_running_task_is_not_removed(self, rig: Rig) -> None:
+    async def test_removing_a_running_task_is_rejected(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         observation = await self._prepare_and_start(rig, launch)
         with pytest.raises(DriverFailed) as failed:

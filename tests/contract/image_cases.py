@@ -46,7 +46,9 @@ class ImageRig(Protocol):
 class ImageContract:
     """A base class of image store tests. Subclasses provide the `image_rig` fixture."""
 
-    async def test_pulled_image_is_reported_once_and_listed(self, image_rig: ImageRig) -> None:
+    async def test_image_prepared_twice_is_reported_as_pulled_only_once(
+        self, image_rig: ImageRig
+    ) -> None:
         store, pulls = record_pulls(image_rig)
         image = image_rig.publish("app", "1", "one")
         assert await find_image(store, image) is None

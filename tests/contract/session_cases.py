@@ -129,7 +129,9 @@ class SessionContract:
                 assert await opened.exit_code() != 0
         assert await rig.process_count(launch.task_id) == 0
 
-    async def test_newly_opened_session_ends_when_its_task_stops(self, rig: Rig) -> None:
+    async def test_session_ends_when_its_task_stops_right_after_it_was_opened(
+        self, rig: Rig
+    ) -> None:
         launch = await self._running(rig)
         async with session(rig, launch, ExecOrder(argv=rig.argv_that_never_exits())) as opened:
             await rig.driver.stop(launch.task_id, 1, "SIGKILL", 0)

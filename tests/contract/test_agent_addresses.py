@@ -94,7 +94,7 @@ async def test_node_that_was_never_reachable_can_rejoin_from_another_address(
 
 
 async def test_node_keeps_its_identity_after_address_change(tmp_path: Path) -> None:
-    """Every restart uses new ports.
+    """The nodes' addresses change because every restart uses new ports.
 
     The cluster has one voter and one other node. In the first restart, both change address. In the
     second, only the other node does.

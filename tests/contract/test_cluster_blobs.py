@@ -116,7 +116,9 @@ async def test_full_node_rejects_uploads_and_moves_its_blobs_to_other_nodes(
     assert all(node.has(digest) for node in others for digest in digests)
 
 
-async def test_node_stays_full_until_it_has_space_for_its_share_of_blobs(three: BlobWorld) -> None:
+async def test_node_reports_full_disk_until_it_has_space_for_its_share_of_blobs(
+    three: BlobWorld,
+) -> None:
     first = three.nodes[0]
     digest = f"sha256:{1:064x}"
     image = PushedImage(digest=digest, media_type="x", blobs=(Blob(digest, 30 * GIB),))
@@ -135,7 +137,7 @@ async def test_node_stays_full_until_it_has_space_for_its_share_of_blobs(three: 
     ]
 
 
-async def test_secure_method_explains_why_blob_has_only_one_copy(three: BlobWorld) -> None:
+async def test_replication_result_explains_why_blob_has_only_one_copy(three: BlobWorld) -> None:
     first, second, third = three.nodes
     three.fill(second)
     await third.die()
@@ -238,7 +240,9 @@ async def test_blob_transfer_resumes_from_another_node_when_source_dies(
     assert dead != other and (start, offset) == (0, 2 * PIECE_BYTES)
 
 
-async def test_size_requests_do_not_wait_for_transfers_from_same_node(three: BlobWorld) -> None:
+async def test_blob_size_request_does_not_wait_for_transfers_from_same_node(
+    three: BlobWorld,
+) -> None:
     first, second, _ = three.nodes
     digest = await first.upload(noise(16 * PIECE_BYTES))  # larger than the buffers
     address = first.blobs._members.address(first.id)
@@ -320,7 +324,9 @@ async def test_finding_blob_after_restart_does_not_wait_for_verification(three: 
     assert await first.blobs.find(digest) == FoundBlob(len(data), str(first.path(digest)))
 
 
-async def test_secure_method_does_not_wait_for_other_node_to_hash_its_copy(tmp_path: Path) -> None:
+async def test_replicating_blob_does_not_wait_for_other_node_to_hash_its_copy(
+    tmp_path: Path,
+) -> None:
     async with blob_world(tmp_path, 2) as two:
         first, second = two.nodes
         digest = await push_blob(two, first, b"x")

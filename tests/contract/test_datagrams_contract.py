@@ -21,7 +21,10 @@ LOOPBACK = "127.0.0.1"
 
 
 class Peer:
-    """A test endpoint that records incoming datagrams and gives configurable replies to exchanges."""
+    """A test endpoint that records incoming datagrams and gives configurable replies.
+
+    It replies to exchanges, which consist of one request and one response.
+    """
 
     def __init__(self, datagrams: Datagrams) -> None:
         self.datagrams = datagrams

@@ -1,7 +1,7 @@
 """Tests for the registry's conformance to the OCI distribution specification.
 
-They follow the specification's order: pull, push, content discovery and content management. The
-numbers in test names and comments are its endpoint ids (end-N) and error codes (code-N).
+They follow the specification's order: pull, push, content discovery and content management. They
+cover its endpoints end-1 to end-14. The numbers in comments (code-N) are its error codes.
 
 Source: opencontainers/distribution-spec v1.1.1, spec.md and conformance/.
 """
@@ -57,11 +57,11 @@ def codes(body: bytes) -> list[str]:
 # 1. Pull
 
 
-async def test_version_check_identifies_registry_per_oci_end_1(registry: Client) -> None:
+async def test_api_version_check_identifies_server_as_registry(registry: Client) -> None:
     assert await status(registry, "GET", "/v2/") == 200
 
 
-async def test_blob_is_pulled_by_digest_per_oci_end_2(registry: Client) -> None:
+async def test_blob_is_pulled_by_digest(registry: Client) -> None:
     present, missing = f"blobs/{digest_of(LAYER)}", f"blobs/{MISSING}"
     assert await status(registry, "HEAD", missing) == 404
     head, _ = await send_request(registry, "HEAD", present)
@@ -74,7 +74,7 @@ async def test_blob_is_pulled_by_digest_per_oci_end_2(registry: Client) -> None:
     assert response.headers["Docker-Content-Digest"] == digest_of(LAYER)
 
 
-async def test_range_request_returns_part_of_blob_per_oci_end_2(registry: Client) -> None:
+async def test_range_request_returns_part_of_blob(registry: Client) -> None:
     present = f"blobs/{digest_of(LAYER)}"
     response, body = await send_request(registry, "GET", present, headers={"Range": "bytes=2-5"})
     assert (response.status, body) == (206, LAYER[2:6])
@@ -82,7 +82,7 @@ async def test_range_request_returns_part_of_blob_per_oci_end_2(registry: Client
     assert await status(registry, "GET", present, headers={"Range": "bytes=999-"}) == 416
 
 
-async def test_manifest_is_pulled_by_tag_or_digest_per_oci_end_3(registry: Client) -> None:
+async def test_manifest_is_pulled_by_tag_or_digest(registry: Client) -> None:
     for method in ("HEAD", "GET"):
         assert await status(registry, method, "manifests/.INVALID_MANIFEST_NAME") in (400, 404)
         assert await status(registry, method, f"manifests/{MISSING}") == 404
@@ -122,7 +122,7 @@ async def start_upload(client: Client, query: str = "") -> str:
     return response.headers["Location"]
 
 
-async def test_streamed_blob_upload_succeeds_per_oci_end_4a_5_6(registry: Client) -> None:
+async def test_streamed_blob_upload_succeeds(registry: Client) -> None:
     location = await start_upload(registry)
     response, _ = await send_request(registry, "PATCH", location, data=BLOB, headers=BYTES)
     assert response.status == 202
@@ -132,7 +132,7 @@ async def test_streamed_blob_upload_succeeds_per_oci_end_4a_5_6(registry: Client
     assert (await send_request(registry, "GET", created.headers["Location"]))[1] == BLOB
 
 
-async def test_monolithic_blob_upload_succeeds_per_oci_end_4a_6(registry: Client) -> None:
+async def test_blob_upload_with_post_and_single_put_succeeds(registry: Client) -> None:
     assert await status(registry, "GET", f"blobs/{digest_of(BLOB)}") == 404
     location = f"{await start_upload(registry)}?digest={digest_of(BLOB)}"
     created, _ = await send_request(registry, "PUT", location, data=BLOB, headers=BYTES)
@@ -140,14 +140,14 @@ async def test_monolithic_blob_upload_succeeds_per_oci_end_4a_6(registry: Client
     assert (await send_request(registry, "GET", created.headers["Location"]))[1] == BLOB
 
 
-async def test_single_request_blob_upload_succeeds_per_oci_end_4b(registry: Client) -> None:
+async def test_blob_upload_in_single_post_succeeds(registry: Client) -> None:
     path = f"blobs/uploads/?digest={digest_of(BLOB)}"
     created, _ = await send_request(registry, "POST", path, data=BLOB, headers=BYTES)
     assert created.status == 201
     assert (await send_request(registry, "GET", created.headers["Location"]))[1] == BLOB
 
 
-async def test_unsupported_digest_algorithm_is_rejected_per_oci_end_4c(registry: Client) -> None:
+async def test_upload_with_unsupported_digest_algorithm_is_rejected(registry: Client) -> None:
     assert await status(registry, "POST", "blobs/uploads/?digest-algorithm=sha512") == 400
 
 
@@ -158,7 +158,7 @@ async def send_chunk(client: Client, location: str, number: int) -> ClientRespon
     return (await send_request(client, "PATCH", location, data=CHUNKS[number], headers=headers))[0]
 
 
-async def test_chunked_upload_accepts_chunks_only_in_order_per_oci_end_5_13(
+async def test_chunked_upload_accepts_chunks_only_in_order(
     registry: Client,
 ) -> None:
     location = await start_upload(registry)
@@ -176,7 +176,7 @@ async def test_chunked_upload_accepts_chunks_only_in_order_per_oci_end_5_13(
     assert (await send_request(registry, "GET", f"blobs/{digest_of(BLOB)}"))[1] == BLOB
 
 
-async def test_closing_request_may_carry_last_chunk_per_oci_end_6(registry: Client) -> None:
+async def test_request_that_closes_upload_may_carry_last_chunk(registry: Client) -> None:
     location = await start_upload(registry)
     await send_chunk(registry, location, 0)
     end = f"{location}?digest={digest_of(BLOB)}"
@@ -186,14 +186,14 @@ async def test_closing_request_may_carry_last_chunk_per_oci_end_6(registry: Clie
     assert await status(registry, "PUT", end, data=CHUNKS[1], headers=headers) == 201
 
 
-async def test_upload_can_be_cancelled_per_oci_end_14(registry: Client) -> None:
+async def test_blob_upload_can_be_cancelled(registry: Client) -> None:
     location = await start_upload(registry)
     assert await status(registry, "DELETE", location) == 204
     response, body = await send_request(registry, "GET", location)
     assert (response.status, codes(body)) == (404, ["BLOB_UPLOAD_UNKNOWN"])  # OCI error code-3
 
 
-async def test_blob_is_mounted_from_another_repository_per_oci_end_11(registry: Client) -> None:
+async def test_blob_is_mounted_from_another_repository(registry: Client) -> None:
     uploads = f"/v2/{OTHER}/blobs/uploads/"
     assert await status(registry, "POST", f"{uploads}?mount={MISSING}") == 202
     assert await status(registry, "POST", f"{uploads}?mount={MISSING}&from={NAME}") == 202
@@ -206,7 +206,7 @@ async def test_blob_is_mounted_from_another_repository_per_oci_end_11(registry: 
         assert (await send_request(registry, "GET", created.headers["Location"]))[1] == LAYER
 
 
-async def test_manifest_push_succeeds_only_if_its_blobs_exist_per_oci_end_7a(
+async def test_manifest_push_succeeds_only_if_its_blobs_exist(
     registry: Client,
 ) -> None:
     for number in range(4):
@@ -234,7 +234,7 @@ async def tags(client: Client, query: str = "") -> tuple[list[str], str]:
     return found["tags"], response.headers.get("Link", "")
 
 
-async def test_tag_list_is_sorted_and_paginated_per_oci_end_8a_8b(registry: Client) -> None:
+async def test_tag_list_is_sorted_and_paginated(registry: Client) -> None:
     for tag in ("b", "B", "a", "1"):
         await put_manifest(registry, NAME, tag, IMAGE)
     everything = ["1", "B", "a", "b", "tagtest0"]
@@ -261,7 +261,7 @@ def about(subject: Image, **more: Any) -> dict[str, Any]:
     return {"subject": subject.descriptor(), **more}
 
 
-async def test_referrers_are_listed_and_filtered_per_oci_end_12a_12b(registry: Client) -> None:
+async def test_referrers_of_manifest_are_listed_and_filtered(registry: Client) -> None:
     assert (await referrers(registry, MISSING))[0] == []
     later = image(b"pushed after what is about it")
     signature = image(**about(IMAGE, artifactType="a/signature", annotations={"by": "me"}))
@@ -290,7 +290,7 @@ async def test_referrers_are_listed_and_filtered_per_oci_end_12a_12b(registry: C
     assert await status(registry, "GET", "referrers/sha256:x") == 400
 
 
-async def test_long_referrers_list_is_paginated_per_oci_end_12a(
+async def test_long_referrers_list_is_paginated(
     registry: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cube.api.registry.manifests.REFERRERS_MAX", 2)
@@ -311,7 +311,7 @@ async def test_long_referrers_list_is_paginated_per_oci_end_12a(
 # 4. Content management
 
 
-async def test_deleting_tag_keeps_manifest_per_oci_end_9(registry: Client) -> None:
+async def test_deleting_tag_keeps_manifest(registry: Client) -> None:
     await put_manifest(registry, NAME, "another", IMAGE)
     assert await status(registry, "DELETE", "manifests/another") == 202
     assert await status(registry, "GET", "manifests/another") == 404
@@ -319,7 +319,7 @@ async def test_deleting_tag_keeps_manifest_per_oci_end_9(registry: Client) -> No
     assert (await tags(registry))[0] == ["tagtest0"]
 
 
-async def test_deleting_manifest_deletes_its_tags_per_oci_end_9(registry: Client) -> None:
+async def test_deleting_manifest_deletes_its_tags(registry: Client) -> None:
     await push(registry, NAME, "stays", image(b"another layer"))
     assert await status(registry, "DELETE", f"manifests/{IMAGE.digest}") == 202
     for reference in (IMAGE.digest, "tagtest0"):
@@ -328,6 +328,6 @@ async def test_deleting_manifest_deletes_its_tags_per_oci_end_9(registry: Client
     assert await status(registry, "DELETE", f"manifests/{IMAGE.digest}") == 404
 
 
-async def test_blob_deletion_is_unsupported_per_oci_end_10(registry: Client) -> None:
+async def test_blob_deletion_is_unsupported(registry: Client) -> None:
     response, body = await send_request(registry, "DELETE", f"blobs/{digest_of(LAYER)}")
     assert (response.status, codes(body)) == (405, ["UNSUPPORTED"])  # OCI error code-13

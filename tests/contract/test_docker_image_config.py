@@ -100,7 +100,9 @@ async def test_image_stop_signal_is_used_unless_job_overrides_it(
     mounts = [rig.inspected(launch.task_id)["Mounts"] for launch, _ in launches]
     volumes = {mount["Name"] for each in mounts for mount in each}
     assert len(volumes) == 2
-    await rig.restart()  # A restarted driver does not know the image's signal either.
+    # The stop signals must also work after a restart, when the driver does not know the image's
+    # signal.
+    await rig.restart()
     for launch, received in launches:
         observation = await rig.driver.stop(launch.task_id, 1, launch.stop_signal, 30_000)
         assert observation.exit_code == 0

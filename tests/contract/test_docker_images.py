@@ -317,7 +317,7 @@ async def test_host_credential_helper_is_used_and_its_failure_reported(
     assert (await run_and_read(rig, launch_with_image(rig, image)))[1] == "one"
 
 
-async def test_image_users_are_listed_with_readable_task_names(
+async def test_image_listing_names_the_tasks_whose_containers_use_the_image(
     image_rig: RegistryRig, store: Registry
 ) -> None:
     driver = image_rig.driver
@@ -339,7 +339,7 @@ def app_launch(rig: DockerRig, app: str, image: str, **changes: Any) -> Launch:
     return launch_with_image(rig, image, app=app, must_prove_access=True, **changes)
 
 
-async def test_application_cannot_run_private_image_cached_on_node(
+async def test_application_cannot_run_cached_private_image_without_valid_login(
     rig: DockerRig, store: Registry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store.login = "bank:password"
@@ -442,7 +442,9 @@ async def test_application_can_reuse_its_pulled_image_while_registry_is_down(
         remove_images(rig, store)
 
 
-async def test_image_of_an_application_can_be_cleaned_up(rig: DockerRig, store: Registry) -> None:
+async def test_image_pulled_for_application_can_be_garbage_collected(
+    rig: DockerRig, store: Registry
+) -> None:
     assert isinstance(rig.driver, ImageStore)
     memory = ImageMemory((), unused_for_ms=0)
     rig.driver.report_pulls(lambda pulled: memory.pulled(pulled, 0))

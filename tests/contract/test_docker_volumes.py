@@ -73,7 +73,7 @@ async def test_volume_outlives_tasks_and_is_removed_only_on_request(rig: DockerR
                 rig.client.remove_volume(volume)
 
 
-async def test_application_can_mount_claimed_volume_only_if_volume_was_created_for_it(
+async def test_application_mounts_volume_with_its_reserved_name_only_if_created_for_it(
     rig: DockerRig,
 ) -> None:
     new, composed, forgotten = (f"test-{new_task_id()}" for _ in range(3))

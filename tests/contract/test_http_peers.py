@@ -122,7 +122,7 @@ async def test_peer_calls_send_expected_requests_and_parse_responses(
 
 
 class FakeComparedState:
-    """A fake ports.remote.ComparedState that records the leader's verdicts."""
+    """A fake ports.remote.ComparedState that records the leader's state digest comparisons."""
 
     def __init__(self) -> None:
         self.heard: list[tuple[str, Judged]] = []
@@ -134,7 +134,9 @@ class FakeComparedState:
         self.heard.append((leader, judged))
 
 
-async def test_heartbeat_sends_state_digest_and_receives_leader_verdict(server: Server) -> None:
+async def test_heartbeat_sends_state_digest_and_learns_whether_it_matches_the_leader(
+    server: Server,
+) -> None:
     compared = FakeComparedState()
     peers = HttpPeers(state=compared)
     answers: list[dict[str, object]] = [

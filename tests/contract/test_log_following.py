@@ -294,7 +294,9 @@ async def test_large_entries_are_sent_to_followers_in_size_limited_responses(
     await cluster.agree()
 
 
-async def test_followers_at_same_position_share_one_response(cluster: RealCluster) -> None:
+async def test_learners_at_same_log_position_share_one_response_from_leader(
+    cluster: RealCluster,
+) -> None:
     leader = await cluster.found(1)
     await leader.barrier(PROPOSE_MS)
     position = leader.position()
@@ -315,7 +317,7 @@ async def test_followers_at_same_position_share_one_response(cluster: RealCluste
     assert [entry[1] for entry in decoded.entries] == [position.index + 1]
 
 
-async def test_log_feed_fails_if_position_is_bad_follower_limit_is_hit_or_log_is_stopped(
+async def test_fetching_log_fails_on_bad_position_too_many_followers_or_stopped_log(
     cluster: RealCluster,
 ) -> None:
     leader = await cluster.found(1)

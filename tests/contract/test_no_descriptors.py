@@ -91,7 +91,9 @@ async def test_process_driver_reports_exit_once_file_descriptors_are_free(rig: P
     assert [result.state for result in rig.changes] == [RunState.EXITED]
 
 
-async def test_reaping_removed_nodes_fails_without_file_descriptors(rig: ProcessRig) -> None:
+async def test_stopping_tasks_of_removed_nodes_fails_without_file_descriptors(
+    rig: ProcessRig,
+) -> None:
     with no_descriptors(), pytest.raises(DriverFailed):
         await rig.process_driver.reap({NodeId("removed")})
 

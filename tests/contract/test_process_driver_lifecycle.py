@@ -338,7 +338,8 @@ async def test_task_keeps_running_when_files_of_its_release_are_deleted(
 def test_records_of_first_release_are_readable_and_unknown_fields_ignored(
     tmp_path: Path,
 ) -> None:
-    """New releases only add fields to records and supervisor orders, and never remove any.
+    """New releases may add fields to attempt records and to a supervisor's launch instructions, but
+    never remove any.
 
     If an agent could not read the records of an older or newer supervisor, it would consider the
     task lost and kill it.
@@ -491,7 +492,9 @@ async def test_corrupt_attempt_record_is_treated_as_missing(
     assert await rig.driver.recover() == []
 
 
-async def test_running_task_is_killed_if_its_claim_record_is_lost(plain_rig: ProcessRig) -> None:
+async def test_running_task_is_killed_if_record_of_its_supervisor_is_lost(
+    plain_rig: ProcessRig,
+) -> None:
     rig = plain_rig
     if rig.process_driver.cgroup_version == "none":
         pytest.skip("needs writable cgroups: without its records a process is found by group alone")

@@ -204,7 +204,7 @@ async def test_task_cannot_access_files_or_processes_of_another_task(rig: Proces
     assert (await rig.driver.inspect(victim.task_id, 1)).state is RunState.RUNNING
 
 
-async def test_task_with_named_account_can_read_other_processes_of_that_uid(
+async def test_task_run_as_existing_host_user_can_read_environment_of_that_users_processes(
     rig: ProcessRig,
 ) -> None:
     """This exposure is why `[drivers.process] users` is empty by default."""

@@ -356,7 +356,7 @@ async def test_impostor_at_member_address_receives_no_raft_messages(cluster: Rea
     assert (cluster.leader_number(), leader.status().term) == (0, term)
 
 
-async def test_recheck_disconnects_only_peers_that_are_no_longer_trusted(
+async def test_revalidating_peers_disconnects_only_those_that_are_no_longer_trusted(
     cluster: RealCluster,
 ) -> None:
     """This happens when the CA that signed the peers' certificates is replaced."""
@@ -381,10 +381,12 @@ async def test_recheck_disconnects_only_peers_that_are_no_longer_trusted(
     assert await cluster.agree() == [b"x", b"y"]
 
 
-async def test_peer_recheck_persists_commit_index_immediately(
+async def test_revalidating_peers_persists_commit_index_immediately(
     cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise a crash would undo a removal, and the restarted member would admit the removed node."""
+    """Otherwise a crash would undo a node's removal, and the restarted member would admit the
+    removed node.
+    """
     leader = await cluster.found(3)
     journal = node_of(cluster, 0).journal
     monkeypatch.setattr(type(journal), "onOneSecondTimer", lambda _: None)

@@ -1,4 +1,7 @@
-"""Tests that a node stops leftover tasks of removed nodes on its host, and no other tasks."""
+"""Tests for reaping, in which a node stops the leftover tasks of removed nodes on its host.
+
+No other tasks may be stopped.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +66,7 @@ async def neighbour(
         await driver.close()
 
 
-def test_process_and_docker_drivers_implement_reaper() -> None:
+def test_process_and_docker_drivers_can_stop_tasks_of_removed_nodes() -> None:
     for kind in (ProcessDriver, DockerDriver):
         assert issubclass(kind, Reaper), kind
 
@@ -125,7 +128,7 @@ async def test_reaping_kills_tasks_whose_supervisor_is_suspended_or_dead(
         assert pids_of(stopped) == pids_of(killed) == set()
 
 
-async def test_two_agents_can_reap_same_node_concurrently(rig: ProcessRig) -> None:
+async def test_two_agents_can_stop_tasks_of_same_removed_node_concurrently(rig: ProcessRig) -> None:
     async with neighbour(rig) as (removed, launch), neighbour(rig) as (other, _):
         await removed.start(launch)
         await removed.close()
@@ -137,9 +140,9 @@ async def test_two_agents_can_reap_same_node_concurrently(rig: ProcessRig) -> No
 
 @contextlib.contextmanager
 def forged_order(victim: Launch, node: NodeId, size: int = 0) -> Iterator[int]:
-    """Yield a file descriptor that holds a forged supervisor order.
+    """Yield a file descriptor that holds forged launch instructions for a supervisor.
 
-    The order claims that a live node's task belongs to a removed node.
+    The instructions claim that a live node's task belongs to a removed node.
     """
     order = pack(
         [
@@ -165,7 +168,9 @@ def forged_order(victim: Launch, node: NodeId, size: int = 0) -> Iterator[int]:
     "who",
     ["another user", "whom a program makes root", "root of a container", "more than an order"],
 )
-async def test_forged_supervisor_order_does_not_cause_reaping(rig: ProcessRig, who: str) -> None:
+async def test_task_is_not_killed_when_forged_data_attributes_it_to_removed_node(
+    rig: ProcessRig, who: str
+) -> None:
     victim = rig.launch(new_task_id())
     await rig.driver.start(victim)
     node = NodeId("node-removed")

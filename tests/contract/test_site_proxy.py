@@ -199,7 +199,7 @@ async def test_agent_does_not_connect_to_admin_socket_if_proxy_has_replaced_it(
             await proxy.load(b"{}")
 
 
-def test_private_key_with_pem_header_is_reencoded() -> None:
+def test_extra_pem_header_is_stripped_from_site_private_key() -> None:
     key = CERTIFICATE.key.replace("-----\n", "-----\nComment: $(id)\n\n", 1)
     read = X509SiteCertificates().read((CERTIFICATE.chain + key).encode(), "shop.org")
     assert read.key == CERTIFICATE.key

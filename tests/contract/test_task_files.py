@@ -162,7 +162,7 @@ def test_unprivileged_agent_rejects_files_that_need_another_owner(
     assert len(files.write(launch(file("/a", mode=0o444)), (101, 101))) == 1
 
 
-def test_node_directory_is_removed_together_with_files_of_last_task(memory: str) -> None:
+def test_secrets_directory_of_node_is_removed_with_files_of_its_last_task(memory: str) -> None:
     docker, process = (TaskFiles(NODE, driver, [memory]) for driver in ("docker", "process"))
     home = Path(memory, f"cube-{os.geteuid()}", NODE)
     _ = docker.write(launch(file("/a")), None), process.write(launch(file("a")), None)
@@ -190,7 +190,7 @@ def test_sweep_keeps_files_of_known_tasks(memory: str) -> None:
     assert names == [TASK]
 
 
-def test_reaping_deletes_secret_files_of_removed_nodes_for_own_driver_only(memory: str) -> None:
+def test_driver_deletes_only_its_own_secret_files_of_removed_nodes(memory: str) -> None:
     gone, alive = NodeId("removed"), NodeId("alive")
     for node_id in (gone, alive):
         _ = TaskFiles(node_id, "docker", [memory]).write(launch(file("/a")), None)

@@ -170,7 +170,7 @@ class Fuzz:
             operations, key=lambda one: ("revoke-tokens" in one.path, "rotate-ca" in one.path)
         ):
             at.mend()
-            # Generated commands must not run.
+            # Make the node ineligible for tasks, so that the commands in generated jobs never run.
             if operation.label in ("POST /v1/jobs", "POST /tasks"):
                 at.ask("PUT", "/v1/nodes/n1/eligibility", {"eligible": False})
             at.is_whole = operation.method == "get"

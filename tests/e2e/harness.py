@@ -61,7 +61,8 @@ def wait_for(what: str, condition: Callable[[], T], timeout_s: float = WAIT_S) -
         now = time.monotonic()
         if now > deadline:
             raise AssertionError(f"not within {timeout_s:g} s: {what}; last seen: {value!r}")
-        time.sleep(max(0.05, now - started_at))  # keeps polling below 50% of one CPU
+        # Sleep at least as long as the check took, to keep polling below 50% of one CPU.
+        time.sleep(max(0.05, now - started_at))
 
 
 @dataclass

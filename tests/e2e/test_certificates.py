@@ -142,7 +142,7 @@ def test_certificate_order_survives_leader_crash_and_is_not_placed_twice(
     wait_for("no process of an order is left", lambda: not order_pids())
 
 
-def test_rotating_ca_after_theft_replaces_certificate_and_acme_account(
+def test_ca_rotation_with_revoke_tokens_replaces_site_certificate_and_acme_account(
     cluster: TestCluster, proxies: Proxies, authority: Pebble, tmp_path: Path
 ) -> None:
     cluster.is_secure = True

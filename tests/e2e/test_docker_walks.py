@@ -132,7 +132,7 @@ def test_run_with_image_option_starts_container_or_reports_missing_image(
 def book_image(engine: docker.APIClient) -> Iterator[str]:
     """Yield an image that starts a web server by default.
 
-    The example tasks from the book do not set a command.
+    The example tasks from the book "Build an Orchestrator in Go" do not set a command.
     """
     container = engine.create_container("busybox:latest")
     engine.commit(
@@ -155,7 +155,7 @@ def call(node: Node, method: str, path: str, body: Json | None = None) -> tuple[
         return answer.status, answer.read()
 
 
-def test_api_and_commands_from_the_book_still_work(
+def test_api_and_commands_from_build_an_orchestrator_in_go_still_work(
     book_image: str, docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
     cluster = docker_cluster

@@ -143,7 +143,7 @@ command = ["sleep", "1000"]
 """
 
 
-def test_service_address_variable_resolves_by_name_or_explains_why_it_cannot(
+def test_service_address_variable_reaches_service_or_cube_why_gives_the_reason(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
     cluster, file = docker_cluster, tmp_path / "asks.toml"

@@ -203,7 +203,7 @@ env = { DB = { secret = "db" } }
 def test_secure_cluster_can_be_recovered_and_restored_from_backup(
     cluster: TestCluster,
 ) -> None:
-    """Certificates, keys and tokens stay valid, but the certificates of the old nodes are rejected."""
+    """The cluster's CA, keys and tokens stay valid, but the certificates of the old nodes are rejected."""
     cluster.is_secure = True
     cluster.form(3)
     first, second, third = cluster.nodes

@@ -75,7 +75,8 @@ def test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks(cluster: TestClus
         )
         assert {task_identity(task) for task in cluster.serving("hello", 3, at=node)} == before
 
-    n3.terminate()  # downgrading is no longer possible
+    # n3 must fail to start with the old version, which is now too old for the cluster
+    n3.terminate()
     cluster.program = old
     cluster.start(n3)
     assert n3.process is not None

@@ -29,8 +29,8 @@ from tests.support.ports import free_port
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 
 CRASH_S = 20
-# Maximum number of log entries that six tasks may generate in CRASH_S, based on their per-minute
-# limit. Without rate limiting there would be thousands.
+# Maximum number of Raft log entries that six tasks may generate in CRASH_S. Each task is limited to
+# 30 status reports per minute; otherwise there would be thousands.
 CRASH_ENTRIES_MAX = 6 * 30
 
 

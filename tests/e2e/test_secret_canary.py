@@ -133,7 +133,8 @@ def test_secret_values_never_appear_in_files_responses_or_logs(
         bundle = cluster.cube("debug", "bundle", str(tmp_path / "bundle.tar.gz"), at=n2)
         assert "missing" not in bundle.stderr
         with tarfile.open(tmp_path / "bundle.tar.gz") as archive:
-            archive.extractall(tmp_path / "bundle")  # searched below with all other files
+            # extract the bundle so that the search for canary values below covers its files
+            archive.extractall(tmp_path / "bundle")
         assert len(list(tmp_path.glob("bundle/*/nodes/*/agent.log"))) == 3
         for what, data in all_outputs(cluster):
             assert found_in(data) == [], what
@@ -163,7 +164,10 @@ def in_memory(node_id: str) -> list[Path]:
 
 
 def await_hashes(cluster: TestCluster, name: str) -> None:
-    """Wait until both tasks have read the given file secret and the secret in their environment."""
+    """Wait until both tasks have logged the hashes of the canary values `name` and "env".
+
+    The tasks read the first value from a secret file and the second from their environment.
+    """
 
     def have_read() -> bool:
         tasks = cluster.nodes[0].get("/v1/tasks?job=app&state=running")["items"]

@@ -15,7 +15,7 @@ import pytest
 from tests.e2e.harness import ROOT, WAIT_S, TestCluster, wait_for
 from tests.support.ports import free_ports
 
-# SIGUSR1 freezes the Raft thread.
+# Python code that makes an agent freeze its Raft thread on SIGUSR1.
 FREEZING = """
 import signal, time
 def freeze(*_):

@@ -225,7 +225,7 @@ def test_ca_rotation_locks_out_stolen_node_at_once_without_disrupting_tasks(
             "cluster", "rotate-ca", "--yes", "--detach", "--reason", "n4 was stolen", at=second
         )
         shaky.kill()
-        # The dead node delays the rotation, but the thief is already locked out.
+        # The CA rotation cannot finish while a node is dead, but the thief is already locked out.
         wait_for("n1 has applied it", lambda: phase(first))
         for node in (first, second):
             assert [thief.gets(node, id_) for id_ in ("another", living, gone)] == [403] * 3

@@ -103,8 +103,8 @@ def test_secure_cluster_authenticates_users_and_enforces_roles(secure: TestClust
         "its node remembers what it used",
         lambda: second.get(f"/v1/tasks/{task['id']}/stats")["earlier"],
     )
-    # Privileged requests are forwarded with a ticket instead of the token, so the token never
-    # leaves the first node.
+    # A privileged request is forwarded with a signed, short-lived ticket instead of the user's
+    # token, so the token never leaves the node that received the request.
     output = secure.cube("exec", task["name"], "--", "echo", "beside it", at=second).stdout
     assert output == "beside it\n"
     wait_for(

@@ -258,7 +258,9 @@ def test_acknowledged_writes_survive_repeated_leader_crashes(cluster: TestCluste
 
 
 def test_graceful_agent_restart_moves_no_tasks(cluster: TestCluster) -> None:
-    """The restart may take up to a minute. A leader transfers leadership before it stops."""
+    """A node that announces its restart may be away for up to a minute before it is marked down. A
+    leader transfers leadership before it stops.
+    """
     cluster.environment["CUBE_CLUSTER_NODE_GRACE"] = "2s"
     cluster.form(3)
     cluster.cube("run", HELLO)

@@ -93,7 +93,8 @@ class FakeCluster:
         self.voters: tuple[str, ...] | None = None  # voter names; None means all nodes
         self.votes_removed: list[NodeId] = []
         self.told: tuple[str, ...] = ()  # returned by warnings()
-        self.failing = ""  # this node's MemberStats.failing
+        # the crashing agent components that this node reports (MemberStats.failing)
+        self.failing = ""
         self.local_tasks = FakeLocalTasks()
         self.node_gc = FakeNodeGc()
 

@@ -47,7 +47,7 @@ class Crontab(Cluster):
         self.plan()
 
     def finish(self, run: int, exit_code: int = 0) -> None:
-        """End every unfinished task of the run with `exit_code`, then run the scheduler."""
+        """Make the unfinished tasks of cron run number `run` exit, then run the scheduler."""
         child = next(one for one in self.state.runs_of(self.job) if one.run == run)
         for task in self.state.tasks_of_job(child.id):
             if not task.ended:

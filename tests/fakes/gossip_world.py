@@ -120,7 +120,7 @@ class World:
         return None if member is None else member.state
 
     def verdicts(self, state: MemberState) -> list[tuple[int, str, Member]]:
-        """Return every occasion on which a node saw a member enter the given state."""
+        """Return every occasion on which a node saw a member enter a state such as suspect or dead."""
         return [
             (at_ms, by, change.after)
             for at_ms, by, change in self.changes

@@ -44,7 +44,7 @@ class Entry(msgspec.Struct, frozen=True):
 
 
 class FakeAnswer(msgspec.Struct, frozen=True):
-    """The payload that feed() returns."""
+    """The log entries that feed() sends to a learner, with the current leader and the applied index."""
 
     leader: str | None
     entries: list[Entry]

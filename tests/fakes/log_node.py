@@ -20,7 +20,7 @@ from tests.support.virtual_time import VirtualClock
 
 
 class LogNode:
-    """A minimal node that consists of a log, a state feed and a proposer."""
+    """A minimal node that applies a replicated log to its state and can propose commands."""
 
     def __init__(
         self,

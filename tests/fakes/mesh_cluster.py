@@ -46,7 +46,7 @@ class MeshCluster(Machine):
         return placed if state == "scheduled" else [self.report(task, state) for task in placed]
 
     def plan(self, node: str, *suspects: str) -> NodeNetwork:
-        """Return the network plan of a node, which must be part of the task network."""
+        """Return the network configuration computed for a node, which must be in the task network."""
         found = self.maybe_plan(node, *suspects)
         assert found is not None
         return found

@@ -74,7 +74,7 @@ class World:
 
     def __init__(self) -> None:
         self.log: list[c.Entry] = []
-        self.states = [ClusterState()]  # indexed by log index
+        self.states = [ClusterState()]  # the cluster state after each entry, by log index
         self.random = 0
         self.authority = PlaceholderCertificates()
         self.secrets: dict[str, tuple[bytes, int]] = {}
@@ -149,7 +149,8 @@ class Member:
         self.disk = Disk()
         Keyring(self.disk).take(keys)
         self.disk.files["ca.crt"] = msgspec.json.encode((OLD_CA,))
-        self.disk.files["node.crt"] = OLD_CA.encode()  # the certificate holds only its issuer
+        # a placeholder certificate is just the name of the CA that issued it
+        self.disk.files["node.crt"] = OLD_CA.encode()
         self.applied = len(world.states) - 1
         self.start()
 
@@ -263,7 +264,7 @@ class Member:
         if step is None:
             trust = self.state.trust
             up = [node for node in self.world.nodes.values() if node.name != self.world.down]
-            applied = [node.applied for node in up]  # gossip ignores dead nodes
+            applied = [node.applied for node in up]  # count only live nodes, as gossip would
             step = rotation_step(trust, applied)
         if step is not None:
             self.world.commit(step)

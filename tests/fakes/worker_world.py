@@ -165,7 +165,10 @@ class World:
             raise OutcomeUnknown("the link broke")
 
     def lease(self, sent_ms: int | None = None, index: int | None = None) -> None:
-        """Acknowledge a heartbeat that was sent at `sent_ms`, which defaults to now."""
+        """Renew the node's lease, as if the leader had acknowledged a heartbeat.
+
+        `sent_ms` is the time at which the heartbeat was sent, and defaults to now.
+        """
         assert self.loop is not None
         sent_ms = VirtualClock().monotonic_ms() if sent_ms is None else sent_ms
         self.leased_from_ms = sent_ms  # stands in for the lease file

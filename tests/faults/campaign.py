@@ -27,7 +27,7 @@ class Planned:
 
 
 def plan(seed: int, nodes: int | None = None, nemesis: str | None = None) -> Planned:
-    """Return the round for this random seed.
+    """Return a round whose cluster size, fault and fault duration are chosen from `seed`.
 
     `nodes` and `nemesis` (the fault injector) override the random choices.
     """

@@ -35,7 +35,10 @@ ENVIRONMENT = {"CUBE_CLUSTER_DEAD_VOTER_GRACE": "2s", "CUBE_CLUSTER_NODE_GRACE":
 
 @contextlib.contextmanager
 def on_loopback() -> Iterator[FaultCluster]:
-    """Yield a cluster with FIRST nodes, in which dead nodes and voters get a two-second grace period."""
+    """Yield a loopback cluster of INITIAL_NODES nodes.
+
+    Dead nodes are marked down, and dead voters are replaced, after two seconds.
+    """
     with directory_for_disks() as directory:
         cluster = FaultCluster(directory, Loopback(), ENVIRONMENT)
         try:

@@ -102,7 +102,7 @@ class Verdict(enum.Enum):
 
 @dataclass(frozen=True)
 class Finding:
-    """The verdict for one key.
+    """The result of checking whether the operations on one key are linearizable.
 
     For a violation, `why` shows the operation that could not be linearized and its neighbors.
     """
@@ -259,7 +259,7 @@ class _Search:
 
 
 class _Facts:
-    """The constraints that follow directly from the responses.
+    """The constraints on versions and values that the recorded reads and writes imply.
 
     Each version is created by exactly one write and has exactly one value. These constraints keep
     the search short when many outcomes are unknown.

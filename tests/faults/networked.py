@@ -28,7 +28,7 @@ from tests.raft.disks import directory_for_disks
 TASK_LABEL = "cube.task_name"
 SERVER = "server"  # name of both the image and its program; see server.c
 INTERFACE = f"t{os.getpid()}"  # unique, because all hosts share wireguard-go's socket directory
-# Prints one line for each name lookup and connection attempt.
+# A shell loop that keeps connecting to db by name and prints "ok" or "failed" each time.
 CONNECT_LOOP = (
     "while :; do nc -w 5 db $PORT </dev/null >/dev/null && echo ok || echo failed; sleep 0.1; done"
 )

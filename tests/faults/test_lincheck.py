@@ -224,7 +224,9 @@ def simulated(count: int, seed: int) -> list[Operation]:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_checker_reaches_verdict_on_histories_of_a_thousand_operations(seed: int) -> None:
+def test_checker_accepts_long_valid_history_and_rejects_it_with_one_wrong_operation(
+    seed: int,
+) -> None:
     history = simulated(1_000, seed)
     assert check_key("x", history).verdict is Verdict.GOOD
     acknowledged = [h.action for h in history if isinstance(h.action, Write)]

@@ -185,7 +185,9 @@ def held_connections(
 def test_name_lookups_connections_and_published_ports_all_survive_agent_crashes(
     shop: Networked,
 ) -> None:
-    """The agents are killed one at a time, and then two at once so that there is no leader."""
+    """The agents are killed one at a time. Then two are killed at once, which leaves the cluster
+    without a leader.
+    """
     containers = wait_for_web(shop)
     for container in containers:
         container.start_connect_loop(DB_PORT)

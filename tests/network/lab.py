@@ -324,7 +324,10 @@ class Lab(Hosts):
         return Names(self.interface, number)
 
     def start(self, number: int, place: str = "") -> Node:
-        """Start or restart the node's network adapter. `place` overrides the directory name."""
+        """Start or restart the node's network adapter.
+
+        `place` overrides the name of the directory in which the adapter keeps its files.
+        """
         directory = str(self.directory / (place or f"n{number}"))
         address = self.cluster.hosts[number]
         argv = [
@@ -433,7 +436,11 @@ class Lab(Hosts):
         times: int = 1,
         timeout_s: float = REPLY_TIMEOUT_S,
     ) -> Counter[str]:
-        """Connect `times` times and return how often each greeting or error type occurred."""
+        """Connect `times` times and count the outcomes.
+
+        An outcome is the server's first message, such as "2t2 saw ADDRESS", or the error's type
+        name.
+        """
         results: Counter[str] = Counter()
         for _ in range(times):
             try:

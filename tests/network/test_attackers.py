@@ -329,7 +329,8 @@ def test_task_cannot_take_its_neighbours_address(lab: Lab) -> None:
         raw.send(frame(own, "ff:ff:ff:ff:ff:ff", arp, 0x0806))
         for address in (DB1, DB2):
             raw.send(frame(own, gate, datagram(WEB, address)))
-            raw.send(frame(own, gate, b"\0\0\x08\0" + datagram(WEB, address), 0x8100))  # VLAN 0
+            # the same packet, wrapped in a VLAN tag with id 0
+            raw.send(frame(own, gate, b"\0\0\x08\0" + datagram(WEB, address), 0x8100))
     assert lab.ask_udp("2t2", WEB, timeout_s=SILENCE_S) == f"1t2 saw {DB2}"
 
 
@@ -394,7 +395,9 @@ def test_docker_user_chain_still_applies_if_the_agent_starts_after_docker(lab: L
 
 
 def test_container_started_during_a_downgrade_keeps_its_network(lab: Lab) -> None:
-    """Release 0.2.0 writes an nftables table without address bindings and may not write network.json."""
+    """Release 0.2.0 writes an nftables table that does not tie task IP addresses to MAC addresses.
+    That release also may not write network.json.
+    """
     gate = lab.names(2).gateway
     lab.nodes[2].kill()
     lab.run(2, "ip", "neigh", "flush", "dev", gate, "nud", "permanent")

@@ -82,8 +82,8 @@ def test_udp_client_with_fixed_source_port_moves_to_new_endpoint(lab: Lab) -> No
         until(partial(is_answered_by, ask, "2t2"))
 
 
-def test_service_works_when_its_endpoints_outgrow_the_small_nftables_map(lab: Lab) -> None:
-    """Each endpoint is repeated to simulate many tasks. The service then shrinks again."""
+def test_service_stays_reachable_as_it_grows_to_many_endpoints_and_shrinks_again(lab: Lab) -> None:
+    """Each endpoint is repeated to simulate more tasks than fit in the small nftables map."""
     set_endpoints(lab, *BOTH * 7)
     for where, address, port in (("1t2", SERVICE, PORT), ("clients", lab.address(3), 8090)):
         replies = lab.ask(where, address, port, times=30)

@@ -128,7 +128,7 @@ def test_tasks_on_one_host_reach_each_other_without_wireguard_tools(tmp_path: Pa
         lab.close()
 
 
-def test_mesh_status_includes_a_reason_only_for_userspace_wireguard(lab: Lab) -> None:
+def test_network_status_explains_why_only_when_wireguard_runs_in_userspace(lab: Lab) -> None:
     mesh = lab.look(1)
     assert mesh.kind in (MeshKind.KERNEL, MeshKind.USERSPACE)
     assert mesh.mtu == MTU

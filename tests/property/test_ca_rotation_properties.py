@@ -20,7 +20,7 @@ from tests.support.examples import examples
 
 ROUNDS_MAX = 60  # enough for three phases, a two-step gossip key change and one lost key
 NODES = st.sampled_from(NAMES)
-# 0 means that the leader stays idle
+# The integer is the number of rounds to run. 0 means one round in which the leader does nothing.
 ROUND = st.tuples(st.just("round"), st.none(), st.integers(0, 6))
 EVENTS = st.one_of(
     ROUND,

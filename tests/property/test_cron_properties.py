@@ -53,7 +53,7 @@ class World(Crontab):
             self.noted.note(self.before, step.state, step.events)
             self.before = step.state
         self.seen = len(self.steps)
-        # change notifications must not affect the plan either
+        # a scheduler that is notified of each state change must also make the same plan
         assert plan == self.noted.plan(*args)
         if plan.command is not None:
             self.proposed.append(plan.command)

@@ -243,7 +243,11 @@ def predicted_moves(prediction: DryRun, name: str) -> Moves:
 
 
 def actual_moves(before: ClusterState, after: ClusterState, job_id: JobId) -> tuple[Moves, int]:
-    """Return the actual moves between two states and the number of tasks updated in place."""
+    """Return how the job's slots changed between two states, and the number of in-place updates.
+
+    The changes map (group, slot) to (kind of change, node name). The kind is "create", "replace" or
+    "unplaced or stopped".
+    """
     slots: dict[tuple[str, int], list[Task]] = {}
     for task in after.tasks_of_job(job_id):
         slots.setdefault((task.group, task.slot), []).append(task)

@@ -129,7 +129,7 @@ def best_by_brute_force(
     st.sampled_from([15, 30, 50, 59, 60, 100]),
     st.sampled_from([Resources(1000, 1 << 20, 0), Resources(2000, 600 << 20, 0)]),
 )
-def test_preemption_picks_the_best_sufficient_set_of_victims(
+def test_preemption_stops_fewest_and_lowest_priority_tasks_that_free_enough_capacity(
     nodes: int, jobs: tuple[JobSpec, ...], dead: int, priority: int, need: Resources
 ) -> None:
     state = cluster(nodes, list(jobs), dead).state

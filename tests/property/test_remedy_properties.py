@@ -18,7 +18,7 @@ from tests.support.examples import examples
 
 
 def check(state: ClusterState, now_ms: int, name: str) -> int:
-    """Assert that following each suggestion places the promised tasks.
+    """Assert that each `cube why` suggestion for the job places as many tasks as it promises.
 
     Return the number of suggestions checked.
     """

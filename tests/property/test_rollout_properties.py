@@ -165,7 +165,8 @@ class World(Cluster):
         gone = before - after
         if any(task.slot in gone for task in rolling):
             event("a serving task was taken away")
-            is_alone = self.count is None  # one task per node, so the update order does not apply
+            # a group that runs on every node may stop a task first, whatever its update order
+            is_alone = self.count is None
             assert is_alone or self.update.order is UpdateOrder.STOP_FIRST, "it takes nothing away"
             assert len(after) >= self.wanted() - self.update.parallelism
         return plan

@@ -1,4 +1,4 @@
-"""Property tests that a job's cached slot summary always matches its full slot listing."""
+"""Property tests that a job's cached status and slot counts match those computed from scratch."""
 
 from __future__ import annotations
 

@@ -89,7 +89,7 @@ class World:
         self.now_ms = 10_000
         self.leased_from_ms: int | None = None  # contents of the lease file
         self.jobs = 0
-        self.tag = 0  # identifies the digest that all image tags currently resolve to
+        self.tag = 0  # a number that selects the digest to which all image tags currently resolve
         self.told: dict[TaskId, Task] = {}  # the tasks last sent to the worker
         self.is_told = False  # whether the worker has received the latest state
         self.old_answers: list[i.Input]

@@ -308,7 +308,7 @@ def test_follower_replies_only_after_flushing_its_journal(
     assert ours.journal.getVotedForNodeId() == OTHER
 
 
-def test_membership_change_waits_until_previous_change_and_first_entry_are_committed(
+def test_voter_change_waits_for_commit_of_previous_change_and_leaders_first_entry(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Unmodified PySyncObj accepted four changes at once, before any of them was committed."""

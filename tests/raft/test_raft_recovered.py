@@ -38,8 +38,8 @@ async def test_recovered_member_becomes_sole_leader_and_keeps_its_log(tmp_path: 
     assert [voter.address for voter in status.voters] == [cluster.addresses[0]]
     assert (status.lineage, status.term > 1_000) == ("second", True)
     await log.propose(b"d", PROPOSE_MS)
-    # New members receive the recovered cluster's lineage id when they join, and can then become
-    # voters.
+    # Recovery gives the cluster a new lineage id, which distinguishes it from the old cluster. New
+    # members receive that id when they join, and can then become voters.
     for number in (3, 4):
         cluster.lineages[number] = "second"
         joined = await cluster.start(number, (cluster.addresses[0],), joining=True)

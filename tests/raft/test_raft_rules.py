@@ -70,7 +70,7 @@ class NewRelease(OldRelease):
 
 
 @XFAIL_ON_STOCK
-def test_stock_library_entry_keeps_its_meaning_after_a_method_is_added() -> None:
+def test_stock_pysyncobj_applies_old_entry_to_same_method_after_a_method_is_added() -> None:
     entry = library_pickle.dumps(OldRelease()._methodToID["stop_job_v0"])
     later = NewRelease()
     later._SyncObj__doApplyCommand(b"\x00" + entry)
@@ -280,8 +280,9 @@ def test_forwarded_command_fails_when_the_follower_abandons_the_leader(
 
 
 def test_no_entry_is_applied_after_a_snapshot_fails_to_load(ours: RaftNode) -> None:
-    """Installing a newer snapshot also waits for the current load to finish. If that load raises
-    OSError, the error is treated as a disk fault.
+    """The code that installs a newer snapshot also waits for the current snapshot to load, and it
+    treats an OSError as a disk fault. The failed load must still prevent later entries from being
+    applied.
     """
 
     class Unreadable(io.BytesIO):

@@ -46,7 +46,10 @@ def read(path: Path) -> list[History]:
 
 
 def record(path: Path, count: int = HISTORIES) -> None:
-    """Generate histories deterministically and save those that cover a new kind of outcome."""
+    """Generate command logs deterministically and save a selection of them to `path`.
+
+    A log is saved only if one of its commands has a kind of outcome that no saved log has yet.
+    """
     recorded: list[History] = []
     known: set[tuple[str, ...]] = set()
 

@@ -155,7 +155,7 @@ def test_field_changes_are_classified_as_added_or_incompatible(
     assert changes(old, make_schema(fields)) == (added, broken)
 
 
-def test_schema_comparison_detects_layout_enum_and_new_struct_changes() -> None:
+def test_schema_comparison_detects_reordered_fields_changed_enums_and_new_structs() -> None:
     old = make_schema({"a": "int", "b": "int = 0"}, is_array=True)
     reordered = make_schema({"b": "int = 0", "a": "int"}, is_array=True)
     assert changes(old, reordered) == ({}, ["Thing (the order of its fields)"])

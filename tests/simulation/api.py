@@ -43,7 +43,8 @@ class InProcessApi:
     async def ask(self, method: str, path: str, body: object, key: str) -> tuple[int, bytes]:
         """Handle a request and return its status and body.
 
-        Raise Unavailable or OutcomeUnknown if the caller should retry with the same key.
+        Raise Unavailable or OutcomeUnknown if the caller should retry with the same idempotency
+        key.
         """
         data = b"" if body is NO_BODY else msgspec.json.encode(body)
         content = StreamReader(Mock(_reading_paused=False), BODY_BYTES_MAX, loop=_loop())

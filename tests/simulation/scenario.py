@@ -149,7 +149,10 @@ async def settle(cluster: Cluster, users: Sequence[User], until_s: float) -> Non
 
 
 async def rest(cluster: Cluster, quiet_s: float) -> float:
-    """Leave the cluster idle, check that only cron jobs change it, and return the elapsed time."""
+    """Leave the cluster idle and return the elapsed time.
+
+    Check that nothing but cron jobs changes the cluster in the meantime.
+    """
     nodes = [agent.node for agent in cluster.agents.values()]
     is_leased = any(node._worker_loop.wants_lease for node in nodes)
     has_schedule = any(job.cron and not job.stopped for job in cluster.watch.state.jobs.values())

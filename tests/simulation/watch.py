@@ -25,8 +25,8 @@ from tests.support.invariants import violations
 # A node that has been connected to the leader for this long must not be marked down.
 CONNECTED_GRACE_S = 15.0
 FULL_DISK_GRACE_S = 15.0  # a node whose disk has been full for this long must not get new tasks
-# Check the state only every this many entries. A check costs as much as applying ten entries, and a
-# violation does not go away.
+# Number of log entries between two checks of the whole state. A check costs as much as applying ten
+# entries, and a violation persists until the next check.
 STATE_CHECK_EVERY = 10
 # a new leader's time may be a minute off until it hears from other nodes (DOUBT_MS)
 TIME_OFF_MS_MAX = 62_000
@@ -61,7 +61,7 @@ class Watch:
         self._led_since_s = 0.0  # when the current leader's term began
 
     def feed(self, digest_every: int) -> StateFeed:
-        """Return a state feed for one node. The feed passes new entries to this checker."""
+        """Return a StateFeed for one node that passes each newly applied log entry to this checker."""
         return _WatchedFeed(self, digest_every)
 
     def on_entry(self, before: ClusterState, entry: Entry, step: Step) -> None:
@@ -134,8 +134,8 @@ class Watch:
         healthy_s, now_s = self._network.connected_for_s(name, leader), self._network.now_s()
         host = self._hosts.get(name)
         if host is not None:
-            # When a node's disk is full, only gossip shows that the node is alive. Packet loss may
-            # then make the node suspect.
+            # A node with a full disk does not count as healthy here. Only gossip shows that it is
+            # alive, so packet loss may make it suspect.
             healthy_s = 0.0 if host.disk.is_broken else min(healthy_s, now_s - host.room_since_s)
         if healthy_s > CONNECTED_GRACE_S:
             self._fail(

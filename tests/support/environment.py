@@ -7,7 +7,8 @@ import pwd
 import signal
 from collections.abc import Mapping
 
-# All other variables are dropped. For example, PYTHONUNBUFFERED once hid a bug in CI.
+# The environment variables that tests inherit. All others are dropped, because they can hide bugs,
+# as PYTHONUNBUFFERED once did in CI.
 KEPT = frozenset({"PATH", "HOME", "TMPDIR", "SUDO_UID", "HYPOTHESIS_STORAGE_DIRECTORY"})
 KEPT_PREFIXES = ("CUBE_TEST_", "CUBE_RAFT_", "PYTEST_")
 # The test of scripts/build downloads packages, perhaps from a mirror or through a proxy.

@@ -163,7 +163,8 @@ def _tasks(state: ClusterState) -> list[str]:
             problems.append(f"task {task.id} belongs to no job")
         node = state.nodes.get(task.node_id)
         if node is None:
-            if not task.released or task.state is not TaskState.COMPLETED:  # see nodes.remove
+            # only completed, released tasks outlive their node; see nodes.remove
+            if not task.released or task.state is not TaskState.COMPLETED:
                 problems.append(f"task {task.id} is on no node")
         elif not task.ended and node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
             problems.append(f"task {task.id} is {task.state}, and its node is {node.status}")

@@ -21,9 +21,10 @@ from cube.scheduler.work import PlacementRequest
 
 
 def marginal_unit(growth_factors: list[tuple[float, float]]) -> float:
-    """Return the unit of marginal cost that Mirror.scan uses.
+    """Return the factor that scales a node's cost increase to a score, as in Mirror.scan.
 
-    `growth_factors` holds, for each node, the factors by which one task increases its CPU and memory costs.
+    The largest increase maps to MARGINAL_UNITS. `growth_factors` holds, for each node, the factors
+    by which one task increases its CPU and memory costs.
     """
     maximum = max(((cpu - 1.0) + (memory - 1.0) for cpu, memory in growth_factors), default=0.0)
     return score.MARGINAL_UNITS / maximum if maximum > 0.0 else 0.0

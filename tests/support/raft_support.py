@@ -229,7 +229,8 @@ class RealCluster(Cluster):
         self.authority = Authority() if has_tls else None
         self.roster = Roster()
         self.fatal: list[BaseException] = []
-        # the lineage id that each member uses on its first start
+        # each member's initial lineage id, which distinguishes a recovered cluster from the
+        # original
         self.lineages: dict[int, str] = {}
         self.places: dict[int, str] = {}  # current addresses of members that have moved
         # addresses at which each member can be looked up

@@ -81,7 +81,9 @@ def test_example_that_would_modify_the_host_is_rejected(tmp_path: Path) -> None:
 
 
 def test_cube_output_can_be_piped_in_examples(tmp_path: Path) -> None:
-    """The server process starts with its stdout redirected to a file, as it does under pytest."""
+    """The test starts tests.documented.server, the harness's helper for `cube` commands, with its
+    stdout redirected to a file, as it is under pytest.
+    """
     os.mkfifo(tmp_path / "fifo")
     environment = {
         "PATH": "/usr/bin:/bin", "CUBE_SERVER": f"{tmp_path}/fifo", "COMMAND_S": "60", "LANG": "C.UTF-8",

@@ -203,7 +203,7 @@ def _check_keys(state: ClusterState, keys: NodeKeys) -> None:
         needed = [state.trust.signing_ca[1]]
         rotation = state.trust.rotation
         if rotation is not None and rotation.phase is not RotationPhase.SPREAD:
-            # without this key, the rotation could never finish
+            # without the new CA's key, the CA rotation in progress could never finish
             needed.append(rotation.ca_key_sealed)
         for sealed in filter(None, needed):
             open_sealed(keys, open_envelope, CA_KEY_PURPOSE, sealed)

@@ -1,7 +1,8 @@
-"""The /tasks, /nodes and /stats routes from the book that Cube is based on.
+"""The /tasks, /nodes and /stats routes from the book "Build an Orchestrator in Go".
 
-The routes use the book's format so that its curl examples work. A task in that format is a job with
-one task. Its ID is stored in the job's meta, and its state is one of five numbers.
+Cube is based on that book. The routes use the book's JSON format so that its curl examples work. A
+task in that format is a job with one task. Its ID is stored in the job's meta, and its state is one
+of five numbers.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ Json = dict[str, object]
 
 
 async def add_book_task(call: Call) -> Reply[Json]:
-    """Run a task given in the book's format. Sending the same ID again updates the task."""
+    """Run a task given in the format of the book "Build an Orchestrator in Go".
+
+    Sending the same ID again updates the task.
+    """
     check_media_type(call, JSON)
     data = await read_body(call)
     spec = await call.in_thread(lambda: book_task(tree_of(data, json_tree)), len(data))
@@ -52,7 +56,7 @@ def _reject_foreign_name(state: ClusterState, name: str, book_id: str) -> None:
 
 
 async def list_book_tasks(call: Call) -> Reply[list[Json]]:
-    """List the tasks of all jobs in the book's format."""
+    """List the tasks of all jobs in the format of the book "Build an Orchestrator in Go"."""
     state, jobs = call.state, call.api.slots.ordered(call.state)
     return await call.in_thread(
         lambda: call.json([row for job in jobs if job.listed for row in _rows(state, job)])
@@ -60,7 +64,10 @@ async def list_book_tasks(call: Call) -> Reply[list[Json]]:
 
 
 async def remove_book_task(call: Call) -> web.Response:
-    """Remove the task that has this ID, or stop one task of another job."""
+    """Remove the job that was created for this task ID.
+
+    If there is no such job, stop the task that has this id or name.
+    """
     await read_empty_body(call)
     task_ref = call.path("task")
     await call.propose(await call.find(_removal, task_ref))
@@ -139,7 +146,7 @@ def _placed(task: Task) -> Json:
 
 
 async def list_book_nodes(call: Call) -> Reply[list[Json]]:
-    """List nodes in the book's format."""
+    """List nodes in the format of the book "Build an Orchestrator in Go"."""
     state = call.state
     members = {member.node_id: member for member in call.api.cluster.members()}
     found: list[Json] = []
@@ -167,7 +174,7 @@ async def list_book_nodes(call: Call) -> Reply[list[Json]]:
 
 
 async def show_book_stats(call: Call) -> Reply[Json]:
-    """Show this node's resource usage in the book's format."""
+    """Show this node's resource usage in the format of the book "Build an Orchestrator in Go"."""
     here = call.api.cluster.node_id()
     stats = next((m.stats for m in call.api.cluster.members() if m.node_id == here), None)
     if stats is None:

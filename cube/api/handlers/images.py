@@ -34,7 +34,8 @@ class _User(msgspec.Struct):
     tasks: int = 0
 
 
-_Users = dict[tuple[str, str], dict[str, _User]]  # by repository and digest, then by job
+# uses of each image, by repository and digest, then by job
+_Users = dict[tuple[str, str], dict[str, _User]]
 
 
 async def list_images(call: Call) -> Reply[Page[ImageView]]:

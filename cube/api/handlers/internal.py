@@ -55,8 +55,9 @@ class BeatBody(msgspec.Struct, frozen=True):
 class Noted(msgspec.Struct, frozen=True):
     """The acknowledgement of an internal request.
 
-    `index` lets the sender see how far it lags behind. For `lease_index`, `clock_off_ms` and
-    `state`, see Peers.lease, Peers.clock_off_ms and Peers.judge_state respectively.
+    `index` lets the sender see how far it lags behind. `lease_index` is the log index that the
+    sender must apply before using its lease. `clock_off_ms` is how far the sender's clock is ahead
+    of most other nodes' clocks. `state` is the result of checking the sender's state digest.
     """
 
     noted: bool

@@ -111,7 +111,7 @@ async def remove_node(call: Call) -> Reply[NodeChanged]:
         await _prepare_expulsion(call, node)
     else:
         _check_removable(call, node)
-    # Remove the vote first, so that a former member never counts towards the quorum. `apply`
+    # Demote the voter first, so that a former member never counts towards the quorum. `apply`
     # rejects nodes that cannot be removed.
     voters = {voter.address for voter in call.api.cluster.log_status().voters}
     if node.may_be_removed and node.facts.member in voters:

@@ -108,7 +108,8 @@ def _find_lost(state: ClusterState, body: RecoverBody) -> list[Volume]:
         for volume in records_named(state, body.name)
         if volume.lost_with and body.lost_with in ("", volume.lost_with, volume.node_id)
     ]
-    # Prefer active records, so that a retired record does not make the name ambiguous.
+    # Prefer active records, so that the record of a volume that no job mounts any more does not
+    # make the name ambiguous.
     lost = [volume for volume in lost if not volume.is_retired] or lost
     nodes = {volume.node_id: volume.lost_with for volume in lost}
     if not nodes:
@@ -158,8 +159,8 @@ async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
         reply = await forwarding.ask(call, node, path, "DELETE", doing=f"remove volume {name}")
     is_recorded = any(volume.node_id == node.id for volume in records_named(call.state, name))
     if is_recorded and reply.status == HTTPStatus.OK and not call.request.get(PASSED_ON):
-        # If there is no leader, the record is left behind. Its only effect is to pin a future job
-        # with the same name to this node.
+        # If there is no leader, the volume's record stays in the state. Its only effect is to pin a
+        # future job with the same name to this node.
         with contextlib.suppress(Unavailable, OutcomeUnknown):
             await call.api.cluster.propose(RelocateVolume(name, node.id), actor=call.actor)
     return reply

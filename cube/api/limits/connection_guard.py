@@ -21,7 +21,7 @@ HEADER_TIMEOUT_S = 10.0
 
 
 class ConnectionGuard(asyncio.Protocol):
-    """A wrapper for `handler` that disconnects if a header takes over `HEADER_TIMEOUT_S`."""
+    """A wrapper for `handler` that disconnects if a header takes longer than `HEADER_TIMEOUT_S`."""
 
     def __init__(
         self,

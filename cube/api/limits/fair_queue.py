@@ -1,4 +1,4 @@
-"""Run the threaded work of requests one item at a time, with a bounded queue for each caller.
+"""Run the slow work of requests on a thread, one item at a time, with a bounded queue per caller.
 
 Threads in one process share the GIL, so two concurrent items would each take twice as long and
 halve the event loop's share of the CPU.
@@ -34,8 +34,8 @@ class FairQueue:
     async def turn(self, caller: str, size: int = 1) -> AsyncIterator[None]:
         """Wait for the caller's turn, and prevent other work from running until the block exits.
 
-        `size` has the same unit as `own_max`. Raise Problem immediately if the caller's queue is
-        full.
+        `size` counts towards the caller's queue limit, `own_max`, and has the same unit. Raise
+        Problem immediately if the caller's queue is full.
         """
         queue = self._queues.setdefault(caller, _CallerQueue())
         if queue.size and queue.size + size > self._own_max:

@@ -54,7 +54,8 @@ TAIL_DEFAULT = 100
 JSON_LINE_BYTES_MAX = 8 * LINE_BYTES_MAX  # a control character takes six bytes in JSON
 # how long a request that follows the logs waits for past output from a slow engine
 PATIENCE_S = 2.0
-# the timeout when not following; it is longer because complete, ordered output matters more
+# how long to wait for past output when not following; longer, because complete, ordered output
+# matters more
 HISTORY_TIMEOUT_S = 20.0
 # wait longer for other nodes, since they apply the same timeout themselves
 REMOTE_TIMEOUT_FACTOR = 1.25
@@ -68,7 +69,8 @@ class Wanted(msgspec.Struct, frozen=True):
     """The part of a job's output that a request selects.
 
     `log.tail` limits the number of past lines per task, and `total` limits the number across all
-    tasks. If `current_at_ms` is 0, outdated tasks are included.
+    tasks. Tasks that had completed or been replaced by `current_at_ms` are omitted, unless that
+    field is 0 (see selection.outdated).
     """
 
     log: LogQuery
@@ -185,7 +187,8 @@ class _Output:
             # task states change constantly.
             state = self._cluster.state()
             current = self._ids(state), state.nodes
-            # A task's version can change in place.
+            # When filtering by version, always rescan, because a task's version can change in
+            # place.
             if current != previous or self._wanted.tasks.version:
                 previous = current if self._look(log_query) else None
             if self._wanted.until_done and previous is not None and self._is_done(state):

@@ -103,8 +103,8 @@ class _Parts:
     def __init__(
         self, blobs: ClusterBlobs, may_read: Callable[[str], bool], *, allows_urls: bool
     ) -> None:
-        # Layers with URLs need permission, because an engine would use a cached copy of such a
-        # layer even if the copy came from another image.
+        # Application tokens may not push foreign layers (layers with URLs), because an engine would
+        # use a cached copy of such a layer even if the copy came from another image.
         self._allows_urls = allows_urls
         self._may_read = may_read
         self._blobs = blobs

@@ -71,7 +71,8 @@ def _local(route: Route) -> Route:
     return msgspec.structs.replace(route, role=Role.OPEN) if is_free else route
 
 
-# The version check still requires a login, or engines would not send credentials when they push.
+# On loopback, `GET /v2/` still requires a login, or engines would not send credentials when they
+# push.
 LOCAL_ROUTES = (
     Route("GET", f"{ROOT}token", Role.OPEN, Kind.PLAIN, give_token, any_query=True),
     *map(_local, REGISTRY_ROUTES),

@@ -79,7 +79,8 @@ ACTIONS: Mapping[tuple[str, str], str] = {
     ("DELETE", "/v2/{name}/blobs/uploads/{upload}"): "",
 }
 
-NOTED = web.RequestKey("noted", AuditNote)  # the note of the request's command
+# the audit note that was attached to the request's command
+NOTED = web.RequestKey("noted", AuditNote)
 IN_LOG = web.RequestKey("in_log", bool)  # True if the note entered the log with its command
 ACTOR = web.RequestKey("actor", str)  # set once the caller has been identified
 # True if forwarded by another node, which audits the request

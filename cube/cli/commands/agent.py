@@ -63,7 +63,8 @@ def agent(ctx: click.Context, /, config: str | None, token_file: str | None, **f
     if token_file == "-":
         flags["token"] = read_token(token_file, "join token")
     else:
-        flags["token_file"] = token_file  # a node that has already joined never reads the file
+        # pass the path unread, because a node that has already joined never needs the file
+        flags["token_file"] = token_file
     try:
         with _quick_loading():
             from cube.agent.run import run

@@ -46,7 +46,8 @@ def clean_up_abandoned_clusters() -> None:
 def remove(directory: Path) -> None:
     """Delete a dev cluster's directory.
 
-    Directories that tasks could write to are removed first, using a tamper-proof method.
+    Directories that tasks could write to are removed first with `remove_tasks`, which is safe even
+    if a task has tampered with their contents.
     """
     from cube.agent.offline.cleanup import remove_tasks
 

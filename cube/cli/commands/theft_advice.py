@@ -16,7 +16,7 @@ CERTIFICATES_REPLACED = "site certificates that Cube ordered are replaced, and t
 
 
 def exposed(client: Client, node_id: str) -> list[str]:
-    """Return a line for each kind of secret that a node could read, other than site certificates."""
+    """Return lines that list the secrets exposed by a stolen node, other than site certificates."""
     jobs = {task.job for task in client.tasks(node=node_id)}
     secrets = [
         secret

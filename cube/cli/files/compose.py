@@ -55,7 +55,8 @@ def read_compose(
     files: dict[str, bytes | None] = {}
     mounted: dict[str, LocalFiles | None] = {}
     try:
-        # one round reads .env; each later round reads at least one more file or all of the mounts
+        # Parse in rounds until all needed files are loaded. One round reads .env, and each later
+        # round reads at least one more file or all of the mounts.
         for _ in range(FILES_MAX + 3):
             surroundings = Surroundings(
                 directory=str(directory),
@@ -84,10 +85,12 @@ def read_compose(
 
 
 def _check_directory(files: Sequence[str]) -> None:
-    """Reject a symlink that would give a later compose file a base directory outside its own tree.
+    """Raise CommandError if a symlink would let a compose file read outside its own directory tree.
 
-    Each file is checked separately, so that a file in a distant directory does not enlarge the tree
-    that is allowed for the other files.
+    Paths in all files are relative to the first file's directory. For each later file, that
+    directory must really lie under the two files' common parent. Each file is checked separately,
+    so that a file in a distant directory does not enlarge the tree that is allowed for the other
+    files.
     """
     base = directory_of(files[0])
     for file in files[1:]:

@@ -268,8 +268,8 @@ def read_file(file: str, format_: str | None) -> tuple[bytes, str]:
     if file == "-":
         return sys.stdin.buffer.read(JOB_BYTES_MAX + 1), format_ or "toml"
     path = Path(file)
-    # The user chose the file name, but the project controls a symlink's target. /dev/fd/N is exempt
-    # because shells use it for pipes.
+    # Check a symlink's target, because the project controls the target even though the user chose
+    # the file name. /dev/fd/N is exempt because shells use it for pipes.
     if os.path.islink(path) and not file.startswith(("/dev/", "/proc/self/fd/")):
         ReadGate(path.parent).check_file(path)
     try:

@@ -17,7 +17,7 @@ from cube.model.origin import files_of, project_of
 
 _CONFIG_BYTES_MAX = 64 << 10  # read limit for a Git repository's config file
 _REMOTE = re.compile(r'\[remote "origin"\][^\[]*?^\s*url\s*=\s*(\S+)', re.MULTILINE)
-# may include a user name and password, so it is always stripped
+# the host part of a remote's URL; it may include a user name and password, so it is always stripped
 _HOST = re.compile(r"[a-z+]+://[^/]*/|[^/:]+:")
 _WORKTREE = re.compile(r"gitdir: (.+)")
 
@@ -43,7 +43,7 @@ def directory_of(file: str) -> Path:
 
 
 def origin_of(file: str, *, is_compose: bool = False) -> str:
-    """Return the origin of the job in `file`.
+    """Return the origin of the job in `file`, a string that identifies the file's project.
 
     A Git repository is identified by the path of its remote, regardless of the local directory
     name. Other directories are identified by their own path. A job file read from standard input

@@ -47,7 +47,8 @@ def _differs(client: Client, one: ValueToStore) -> bool | None:
     try:
         return not client.compare_secret(one.ref.name, one.data).same
     except ApiProblem as problem:
-        # These statuses mean a viewer's token or an older agent.
+        # These statuses mean that the token is only a viewer's, or that the agent is too old to
+        # compare secrets.
         if problem.status not in (403, 404, 405):
             raise
         return None

@@ -14,7 +14,8 @@ from cube.model.storage import copies
 from cube.model.storage.stored_values import KIND_OF_MOUNT, StoredRef
 from cube.model.views.tasks import TaskView
 
-Copies = dict[str, PendingValue]  # keyed by the file's name within its volume
+# local files that are copied into a volume, keyed by their names within the volume
+Copies = dict[str, PendingValue]
 
 
 def volume_names(client: Client, job: str) -> set[str]:

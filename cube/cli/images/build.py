@@ -50,7 +50,7 @@ def _build(settings: Settings, files: JobFiles, builds: Sequence[Build]) -> None
     for image in images:
         try:
             cluster_image_name(image)
-        # Retagging the image would not change the job, so replace the hint.
+        # Retagging the image would not change the job, so suggest editing the compose file instead.
         except CommandError as error:
             error.hint = "image: shop/web:1    (of the service, in the compose file)"
             raise

@@ -54,7 +54,8 @@ def _check_route(path: Path) -> None:
             remaining += reversed(step.readlink().parts)
         elif os.path.exists(step):
             current = step
-        elif ".." in remaining:  # An earlier build could create the missing directory as its cache.
+        # Reject `..` after a missing directory, which an earlier build could create as its cache.
+        elif ".." in remaining:
             raise CommandError(USAGE, what, f"it leads through {str(step)!r}, which does not exist")
         else:
             real_path(step)  # raises if the path only appears to be missing because it is too long
@@ -138,7 +139,8 @@ def _paths(build: Build) -> Iterator[str]:
         elif flag == "--secret":
             yield from _field_paths(flag, value)
         elif flag in ("--cache-from", "--cache-to") and _S3_CACHE.search(value):
-            # buildx sends the user's AWS credentials to a builder that the project controls.
+            # An S3 cache counts as reading the user's AWS credentials, because buildx sends them to
+            # a builder that the project controls.
             yield os.path.expanduser("~/.aws")
             yield from (os.environ.get(name, "") for name in _AWS_FILE_VARIABLES)
 

@@ -66,7 +66,8 @@ def print_push_summary(image: str, passed: Passed) -> None:
         text = f"sent {format_size(passed.sent_bytes)}"
     else:
         text = "every layer was there already"
-    # Some engines skip the manifest if it already exists.
+    # The number of copies is known only if the manifest was pushed. Some engines skip a manifest
+    # that already exists.
     is_known = passed.manifest and not passed.warning
     note(f"pushed {image}: {text}" + ("; it is on two nodes" if is_known else ""))
     if passed.warning:

@@ -58,7 +58,8 @@ def install(
 ) -> None:
     """Install and start the agent's service, and wait until it is ready.
 
-    See `values_of` for `flags`. Raise CommandError on failure.
+    `flags` holds the command-line options to save in the configuration file (see `values_of`).
+    Raise CommandError on failure.
     """
     conceal_join_token()
     token = os.environ.pop("CUBE_JOIN_TOKEN", "")  # keep the token away from child processes
@@ -70,7 +71,8 @@ def install(
         found = re.search(r"^User=(.+)$", unit_before, re.MULTILINE)
         user = found[1] if found else ""
     user = "" if user == "root" else user
-    # This applies even with a service user, because the unit's ExecStartPre lines run as root.
+    # Check file ownership even with a service user, because the unit's ExecStartPre lines run as
+    # root.
     check_root_only(find_program(), Path(CONFIG), is_one_file=PROGRAM in os.environ)
     before = systemd.service_status()
     text = _read(CONFIG)

@@ -76,12 +76,14 @@ class Watch:
         self.advice: Callable[[str], str] = str  # rewrites advice for the user's file format
         self._deployment = deployment
         self._was_open = False  # whether the deployment was ever seen in progress
-        self._is_open = self._replaces = False  # the deployment's state at the last poll
+        # whether, at the last poll, the deployment was running and whether it replaces tasks
+        self._is_open = self._replaces = False
         # time at which the leader fails the deployment unless it makes progress
         self._due_at: str | None = None
         self._is_new = is_new
         self._ended_before: set[str] = set()  # ids of tasks that ended before the wait began
-        self._serving_since: dict[tuple[str, int], float] = {}  # keyed by (task id, attempt)
+        # local time since which each serving task has been up, keyed by (task id, attempt)
+        self._serving_since: dict[tuple[str, int], float] = {}
         self._rolling_back: str | None = None  # reason for the rollback, once it has started
         self._client = client
         self._job = job

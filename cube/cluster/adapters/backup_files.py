@@ -61,7 +61,8 @@ class BackupFiles:
         a removed node may know that key.
         """
         self._cluster_key = cluster_key
-        self._verified: set[tuple[str, int, int]] = set()  # MAC, inode and ctime of complete files
+        # MAC, inode and ctime of the backups already verified as complete
+        self._verified: set[tuple[str, int, int]] = set()
         self._directory = directory
         self._data_dir = data_dir
         self._free_min_bytes = free_min_bytes
@@ -160,7 +161,7 @@ class BackupFiles:
                 with open(file.fileno(), "rb", closefd=False) as written:
                     written.seek(0)
                     _verify(written, header)
-            # Another cluster has written a backup in the same second.
+            # The name is taken if another cluster wrote a backup in the same second.
             if name in os.listdir(directory):
                 raise FileExistsError(errno.EEXIST, f"{name} exists")
             os.rename(partial, name, src_dir_fd=directory, dst_dir_fd=directory)

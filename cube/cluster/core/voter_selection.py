@@ -126,7 +126,11 @@ class Decision(msgspec.Struct, frozen=True):
 
 
 def target(registered: int, voters_max: int) -> int:
-    """Return the desired number of voters, which is the largest odd number within both limits."""
+    """Return the desired number of voters.
+
+    This is the largest odd number that exceeds neither `registered` nor `voters_max`, and is at
+    least 1.
+    """
     limit = max(1, min(registered, voters_max))
     return limit if limit % 2 else limit - 1
 

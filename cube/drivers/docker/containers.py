@@ -37,7 +37,9 @@ from cube.model.launch import Launch, Observation, RunState
 log = logging.getLogger(__name__)
 
 CONFLICT = 409
-NAME_TRIES = 20  # the retries take 2 s in total, ten times as long as creating a container
+# Attempts to create a container whose name is in use. They take 2 s in total, ten times as long as
+# creating a container.
+NAME_TRIES = 20
 NAME_RETRY_S = 0.1
 # Exit codes of the container's init (tini) when it cannot execute the command. Shells use the same
 # codes.
@@ -144,7 +146,7 @@ def _restore_name(client: Client, marks: NodeLabels, listed: Raw) -> Raw:
     and a second container would start alongside the first.
     """
     labels = listed.get("Labels") or {}
-    # a user who copies Cube's labels is unlikely to copy this label
+    # A user who copies Cube's labels to another container is unlikely to copy LABEL_BOOT.
     has_all_labels = LABEL_BOOT in labels
     if not marks.are_on(labels) or not has_all_labels or marks.found(listed) is not None:
         return listed

@@ -89,7 +89,11 @@ class DockerDriver:
         on_answer: Callable[[str, float], None] = lambda _operation, _seconds: None,
         identities: mesh.Identities | None = None,
     ) -> None:
-        """Create the driver. `files` stores secrets and configs. For `on_answer`, see Engine."""
+        """Create the driver.
+
+        `files` stores secrets and configs. `on_answer` receives the duration of each engine
+        request, on any thread.
+        """
         self._on_answer = on_answer
         self._identities = identities
         self._settings, self._registry = settings, registry
@@ -205,7 +209,7 @@ class DockerDriver:
             seen, inspected = containers.recover(client, self._marks, one)
             if inspected is not None and seen.state is RunState.RUNNING:
                 leftovers.extend(left_over(client, inspected, self._engine.commands))
-                # the previous agent may not have confined this container
+                # The previous agent may not have restricted this container to its own address.
                 if self._identities is not None:
                     mesh.confine(self._identities, inspected)
             return seen
@@ -333,9 +337,10 @@ class DockerDriver:
         return False
 
     async def _make_mesh(self, make: Callable[[Client], None]) -> None:
-        """Create the mesh network, sharing a single creation among concurrent callers.
+        """Create the Docker network that attaches containers to the cluster's own network.
 
-        A second concurrent creation would mistake the half-created network for a broken one.
+        Concurrent callers share a single creation, because a second creation would mistake the
+        half-created network for a broken one.
         """
         generation = self._meshes_made
         async with self._making_mesh:

@@ -56,7 +56,8 @@ class End(msgspec.Struct):
     asked: int = 0  # signals sent by this agent that have no engine event yet
     signal: int = 0  # last signal sent from outside this agent
     signalled_ns: int = 0
-    by_others: bool | None = None  # None until the attempt has exited
+    # True if the exit was caused from outside this agent; None until the attempt has exited
+    by_others: bool | None = None
     exit_code: int | None = None
     ended_ns: int = 0
     ooms: int = 0  # OOM events during this run
@@ -106,19 +107,21 @@ class ExitTracker:
     def __init__(self, engine: Callable[[], Engine], now_ms: Callable[[], int]) -> None:
         self._engine, self._now_ms = engine, now_ms
         self._known: dict[TaskId, End] = {}
-        self._listens_since_ms: int | None = None  # None while not connected
+        # when the event stream connected; None while it is disconnected
+        self._listens_since_ms: int | None = None
         self._exited = asyncio.Event()  # set and replaced on each exit
         self._history: EventHistory | None = None
         self._history_lock = asyncio.Lock()
 
     def on_connect(self) -> None:
-        if self._listens_since_ms is None:  # otherwise the stream was merely reopened
+        # keep the original time if the stream was merely reopened
+        if self._listens_since_ms is None:
             self._listens_since_ms = self._now_ms()
 
     def on_lost(self) -> None:
         self._listens_since_ms = self._history = None
         for end in self._known.values():
-            end.asked = 0  # the missing events will never arrive
+            end.asked = 0  # the events for signals already sent will never arrive
 
     def on_event(self, task_id: TaskId, attempt: int, event: Raw) -> None:
         end = self._record_for(task_id, attempt)

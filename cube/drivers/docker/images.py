@@ -321,7 +321,7 @@ class Images:
             if failure.code != "registry_unreachable":
                 raise
             raise await self._unreachable(pull) from None
-        # if this fails, the image stays until it is removed manually
+        # If the pull is not reported, the image stays until it is removed manually.
         with contextlib.suppress(DriverFailed):
             _, names_now = await self._engine.call(image_store.ids_by_name)
             image_id = names_now.get(wanted)

@@ -77,9 +77,9 @@ def with_resolver(launch: Launch) -> Launch:
 
 
 class Identities(Protocol):
-    """A filter that binds containers to their addresses. Its methods may block.
+    """A network filter that stops containers from using addresses other than their own.
 
-    See network.adapters.linux.identity.
+    Its methods may block. See network.adapters.linux.identity.
     """
 
     def mac_address(self, task_id: TaskId) -> str: ...

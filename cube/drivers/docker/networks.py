@@ -36,7 +36,9 @@ log = logging.getLogger(__name__)
 RANGE = ipaddress.IPv4Network("10.176.0.0/12")
 SUBNET_BITS = 22  # a Linux bridge has at most 1024 ports
 SUBNET_TRIES = 16  # other clients may claim a subnet concurrently
-NAME_TRIES = 20  # the retries take 2 s in total, ten times as long as creating a network
+# Checks for a network that another agent is creating. They take 2 s in total, ten times as long as
+# creating a network.
+NAME_TRIES = 20
 NAME_RETRY_S = 0.1
 _BRIDGE_NAME = "com.docker.network.bridge.name"
 _MTU = "com.docker.network.driver.mtu"

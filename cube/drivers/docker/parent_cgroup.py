@@ -89,7 +89,7 @@ class ParentGroup:
         self._directory = root / CONTAINERS_GROUP
         self._engine_config = engine_config
         self._is_writable = os.access(root / "cgroup.subtree_control", os.W_OK)
-        self._reserved: dict[str, Resources] = {}  # by container id
+        self._reserved: dict[str, Resources] = {}  # CPU and memory reservations, by container id
         self._is_stale = False
         self._updating: asyncio.Task[None] | None = None
 
@@ -140,7 +140,8 @@ class ParentGroup:
             member: known for member in members if (known := self._reserved.get(member))
         }
         for member in members - reserved.keys():
-            with contextlib.suppress(docker.errors.NotFound):  # removed, or owned by another engine
+            # The container may have been removed, or may belong to another engine.
+            with contextlib.suppress(docker.errors.NotFound):
                 limits = client.inspect_container(member)["HostConfig"]
                 cpu_milli = round(limits["CpuShares"] * 1000 / CPU_SHARES_PER_CORE)
                 reserved[member] = Resources(cpu_milli, limits["MemoryReservation"])

@@ -31,7 +31,8 @@ class RevivedContainers:
 
     def __init__(self, engine: Callable[[], Engine]) -> None:
         self._engine = engine
-        self._stopping: dict[str, tuple[TaskId, asyncio.Task[None]]] = {}  # by container id
+        # task id and background stop operation, by container id
+        self._stopping: dict[str, tuple[TaskId, asyncio.Task[None]]] = {}
 
     def end(self, task_id: TaskId, container_id: str) -> None:
         """Stop the container in the background if it is running. Ignore duplicate requests."""

@@ -27,10 +27,13 @@ from cube.ports.session import CLOSE_GRACE_MS
 
 # prefix of the engine's error message in the exec's output
 COULD_NOT_START = b"OCI runtime exec failed"
-EXIT_CODE_POLLS = 40  # × 50 ms; the engine records the exit code shortly after the streams end
-PID_POLLS = 20  # × 50 ms; a process may print before the engine has recorded its pid
+# Polls for the exit code, 50 ms apart. The engine records it shortly after the streams end.
+EXIT_CODE_POLLS = 40
+# Polls for the pid, 50 ms apart. A process may print before the engine has recorded its pid.
+PID_POLLS = 20
 POLL_INTERVAL_MS = 50
-RESIZE_TRIES = 20  # × 50 ms; the terminal appears shortly after the engine responds
+# Attempts to resize, 50 ms apart. The terminal appears shortly after the engine responds.
+RESIZE_TRIES = 20
 
 
 async def open_session(
@@ -93,7 +96,7 @@ class DockerSession:
     ) -> None:
         self._engine, self._prepared, self._connection = engine, prepared, connection
         self._is_terminal = order.tty
-        self._code: int | None = None  # set if the command could not be started
+        self._code: int | None = None  # exit code to report if the command could not be started
         self._has_ended = self._is_closed = False
         self._is_input_over = False
         self._sizing: asyncio.Task[None] | None = None

@@ -12,7 +12,8 @@ from cube.model.ids import TaskId
 from cube.model.launch import TaskStats
 
 KNOWN_MAX = 1_000  # maximum number of cached containers, about 1 MB in total
-ONE_SHOT_API = (1, 41)  # older engines wait two seconds for a second sample
+# First API version with one-shot stats. Older engines wait two seconds for a second sample.
+ONE_SHOT_API = (1, 41)
 
 
 class UsageReader:

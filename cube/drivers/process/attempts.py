@@ -86,7 +86,7 @@ class Attempts:
         self._directory = directory
         self._clock = clock
         self._boot_id = boot_id()
-        # includes verdicts that could not be saved because the disk was full
+        # Reasons for killing attempts, including reasons that could not be saved on a full disk.
         self._verdicts: dict[Identity, Verdict] = {}
         self.cgroups = cgroups
         self.accounts = accounts  # user ids for tasks when the agent is root
@@ -220,7 +220,7 @@ class Attempts:
         return known
 
     def judge(self, identity: Identity, reason: str, message: str) -> None:
-        """Record the reason that will be reported when the attempt exits.
+        """Record why the attempt is being killed, to be reported when it exits.
 
         If the disk is full, the reason is kept only in memory and is lost when the agent restarts.
         """

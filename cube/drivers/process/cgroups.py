@@ -45,7 +45,8 @@ class Cgroups:
         self.homes = homes
         self.controllers = controllers
         self.reason = reason
-        self._parents_lock = threading.Lock()  # an older sum must not overwrite a newer one
+        # Serializes update_parents(), so that stale totals cannot overwrite newer ones.
+        self._parents_lock = threading.Lock()
 
     def homes_of(self, node_id: str) -> list[Path]:
         """Return the directories in which another node on this host would keep its cgroups."""

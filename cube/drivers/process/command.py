@@ -49,7 +49,7 @@ def become(order: Order) -> tuple[str, str, bool]:
     is_own = cwd == os.path.dirname(os.path.dirname(first(order, "dir"))) + "/work"
     if is_own and (failure := enter(cwd)):
         return "working_dir_missing", failure, False
-    for limit in order.get("rlimit", []):  # before dropping root privileges
+    for limit in order.get("rlimit", []):  # set the limits before dropping root privileges
         failure = set_limit(limit)
         if failure:
             return "limits_not_set", failure, False

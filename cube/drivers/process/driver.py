@@ -131,7 +131,7 @@ class ProcessDriver:
         )
         self._watchers = (self.disk_watch.run, memory_watch.run)
         self._watcher_tasks: list[asyncio.Task[None]] = []
-        self.fault = "not opened"  # empty if the driver can run tasks
+        self.fault = "not opened"  # why the driver cannot run tasks; empty if it can
 
     def permit(self, allow: tuple[str, ...], users: tuple[str, ...], user: str) -> None:
         """Set the privileges and users that tasks may request, for tasks started from now on."""

@@ -20,7 +20,7 @@ from cube.model.launch import LogChunk
 
 CHUNK_BYTES = 64 * 1024  # maximum size of a LogChunk
 TAIL_BYTES_MAX = 8 << 20  # how much output is searched for the last lines; older lines are dropped
-# A second limit for the tail, because frequent small writes create many pieces.
+# Limit on the pieces searched for the last lines, because frequent small writes create many pieces.
 TAIL_PIECES_MAX = 65_536
 STREAMS = ("stdout", "stderr")
 

@@ -28,7 +28,8 @@ class ProcessSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cgroup_root: str = CGROUP_ROOT
     # parent of the tasks' cgroups, relative to the root of each hierarchy
     cgroup_parent: str = CGROUP_PARENT
-    allow: tuple[str, ...] = ()  # values from cube.model.security.privileges.PROCESS_ALLOW_WORDS
+    # Privileges that tasks may request (cube.model.security.privileges.PROCESS_ALLOW_WORDS).
+    allow: tuple[str, ...] = ()
     users: tuple[str, ...] = USERS_DEFAULT  # users that tasks may request if the agent runs as root
     user: str = ""  # default user of tasks; if empty, each task gets its own account
     # first and last uid of per-task accounts

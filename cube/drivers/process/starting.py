@@ -58,7 +58,8 @@ def prepare_attempt(
     attempt_dir = paths.attempt(launch.attempt)
     if attempts.was_over_disk(launch.task_id) and paths.work.exists():
         owner = os.lstat(paths.work).st_uid
-        remove_tree(paths.work)  # Otherwise every later attempt would exceed the disk limit too.
+        # Empty the working directory, or every later attempt would exceed the disk limit too.
+        remove_tree(paths.work)
         paths.work.mkdir(mode=0o700)
         os.chown(paths.work, owner, -1)
     for directory, mode in (

@@ -68,8 +68,8 @@ BOOTSTRAP = (
 # Each round takes 1–50 ms. A process that survives 10 s of SIGKILL is stuck in the kernel.
 KILL_ROUNDS = 200
 DRAIN_READS_MAX = 64  # 4 MiB in total; an unprivileged user's pipe holds at most 1 MiB
-RECORD_BYTES = 4096  # one disk block; JSON allows trailing spaces as padding
-MESSAGE_CHARS_MAX = 500  # each character takes at most six bytes when escaped
+RECORD_BYTES = 4096  # space reserved for the exit record: one disk block, padded with spaces
+MESSAGE_CHARS_MAX = 500  # fits in RECORD_BYTES even at six bytes per escaped character
 PR_SET_CHILD_SUBREAPER = 36
 # On shutdown, the host sends SIGTERM to every process, including supervisors, and SIGKILL 90 s
 # later. A command that exits in between counts as interrupted, regardless of its exit code.
@@ -329,7 +329,9 @@ class Supervisor:
                 break
             kill_round(task_pids(own_pid, 0, self._cgroups), self._cgroups)
             time.sleep(0.001 if turn < 10 else 0.05)
-        if not self._cgroups:  # exec commands are children of the agent, not the supervisor
+        # Without cgroups, find exec commands by the task id in their environment. They are children
+        # of the agent, not of the supervisor.
+        if not self._cgroups:
             kill_marked(first(self._order, "task_id"))
 
     def _has_children(self) -> bool:
@@ -400,7 +402,10 @@ def close_from(lowest: int) -> None:
 
 
 def main() -> None:
-    """Execute the launch order read from descriptor 0. In attached mode, this never returns."""
+    """Execute the launch order read from descriptor 0.
+
+    For an interactive exec (mode "attached"), this never returns.
+    """
     order = unpack(read_all(0))
     mode = first(order, "mode")
     close_from(STDIN_FD + (mode == "attached"))

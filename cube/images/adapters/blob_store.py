@@ -346,7 +346,7 @@ class FileReader:
         if fd >= 0:
             self._store.close_later(fd)
 
-    __del__ = close  # a generator that never started does not run its finally block
+    __del__ = close  # needed because a generator that never started does not run its finally block
 
 
 class FileArriving:

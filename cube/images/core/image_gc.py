@@ -76,7 +76,7 @@ class ImageMemory:
     def look(
         self, seen: Sequence[ImageSeen], wanted: Set[str], asked_at_ms: int, now_ms: int
     ) -> list[ImageVerdict]:
-        """Return a verdict for each of the engine's images.
+        """Decide for each of the engine's images whether it can be removed.
 
         Removable images come first, starting with the least recently used. `seen` is the image list
         that was requested at `asked_at_ms`. `wanted` has the canonical names and digests that this

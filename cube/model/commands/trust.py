@@ -78,9 +78,10 @@ class CreateToken(msgspec.Struct, frozen=True, tag="token_create"):
 
 
 class KeepTokenKey(msgspec.Struct, frozen=True, tag="token_keep_key"):
-    """A command to store the key of an API token that was created before tokens had keys.
+    """A command to add a ticket verification key (TokenRecord.key) to an older API token.
 
-    The command is sent when the key is first needed.
+    Tokens created by older releases have no such key. The command is sent when the key is first
+    needed.
     """
 
     id: str
@@ -129,7 +130,7 @@ class BeginCaRotation(msgspec.Struct, frozen=True, tag="ca_begin"):
     cluster_key_id: str
     reason: str = ""
     replaces: str = ""
-    compromised: bool = False  # see CaRotation
+    compromised: bool = False  # True if the old key was stolen; see CaRotation
 
 
 class ResealSecrets(msgspec.Struct, frozen=True, tag="ca_reseal"):

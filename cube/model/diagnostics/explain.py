@@ -47,10 +47,11 @@ class ExplanationKind(enum.StrEnum):
 
 
 class Reason(msgspec.Struct, frozen=True):
-    """One cause of a problem, with human-readable `need` and `have` values.
+    """One cause of a problem.
 
-    For a node, `code` is an Obstacle. For a task, it is the driver's error code. Other codes
-    include depends_on, backoff, avoided and volume.
+    `need` describes what the task requires and `have` what is available, both for display. For a
+    node, `code` is an Obstacle. For a task, it is the driver's error code. Other codes include
+    depends_on, backoff, avoided and volume.
     """
 
     code: str

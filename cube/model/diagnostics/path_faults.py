@@ -35,9 +35,9 @@ def answers_probes(state: ClusterState, node: Node) -> bool:
 def path_faults(state: ClusterState) -> list[PathFault]:
     """Return the nodes that are probably at fault, most likely first.
 
-    The nodes at both ends of a broken path report it. The fault is attributed to the node whose own
-    resolver fails. Failing that, it is attributed to the node with a suspicious firewall, and
-    finally to the node with more broken paths.
+    When probes between two nodes fail, both nodes report the failure. The fault is attributed to
+    the node whose own resolver fails. Failing that, it is attributed to the node whose firewall may
+    be dropping packets, and finally to the node with more unreachable peers.
     """
     nodes = {node.number: node for node in state.nodes.values() if answers_probes(state, node)}
     reports = {number: node.facts.mesh.path or PathReport() for number, node in nodes.items()}

@@ -140,7 +140,7 @@ def services_network(range_: str) -> str:
 
 
 def first_service_number(job: str, group: str) -> int:
-    """Return the first service number to try.
+    """Return the first candidate for the number that selects a service's virtual IP address.
 
     The number is derived from a hash, so a job usually gets the same address each time.
     """

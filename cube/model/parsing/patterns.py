@@ -14,9 +14,10 @@ VALUE_CHARS_MAX = 256  # attribute values are truncated to this; names and label
 # Memory limit for one compiled pattern. It allows about 600 instructions; typical patterns have 5
 # to 100. Matching a node id then takes up to 0.3 ms, compared to 5 ms with RE2's default of 8 MiB.
 PATTERN_BYTES_MAX = 8 << 10
-# Total pattern size per job. The leader matches the patterns against 300 nodes on its event loop.
+# Maximum total size of a job's compiled patterns (see steps_of). The size is limited because the
+# leader matches the patterns against 300 nodes on its event loop.
 STEPS_MAX = 500
-PATTERN_CACHE_SIZE = 1024  # compiled patterns
+PATTERN_CACHE_SIZE = 1024  # number of compiled patterns to cache
 # each pattern is matched once per value, however often the scheduler runs
 MATCH_CACHE_SIZE = 16_384
 
@@ -24,7 +25,7 @@ _NOT_SUPPORTED = "lookahead, lookbehind and backreferences are not supported"
 _UNSUPPORTED_SYNTAX_ERRORS = (
     "invalid perl operator",
     "invalid escape sequence: \\",
-)  # how RE2 reports the unsupported constructs, among other errors
+)  # Prefixes of RE2's errors for lookaround and backreferences. Other mistakes can cause them too.
 
 
 class _Pattern(Protocol):

@@ -26,8 +26,8 @@ NUMBER_END = 10**INT_DIGITS_MAX - 1  # tree_text clamps larger numbers to this v
 LINE_CHARS_MAX = 4096  # default length limit for a string
 # maximum number of errors per file that get a "did you mean" hint for a user-defined name
 NAME_HINTS_MAX = 8
-# Equal to the limit on groups per job. In longer lists, only the name's alphabetical neighbours are
-# searched.
+# Number of names compared for a "did you mean" hint, equal to the limit on groups per job. In
+# longer lists, only the name's alphabetical neighbours are compared.
 NAME_SEARCH_WINDOW = 64
 KEY_CHARS_SHOWN = 80
 VALUE_CHARS_SHOWN = 40

@@ -18,7 +18,8 @@ from cube.model.security.apps import NODE_IMAGES, NameKind
 from cube.model.security.privileges import required_privileges
 from cube.model.storage.stored_values import refs_of
 
-PRIORITY_MAX = 50  # the default; a higher priority preempts the tasks of other jobs
+# The default job priority. A higher priority needs a grant, because it preempts other jobs' tasks.
+PRIORITY_MAX = 50
 # Applications can use these registries without a grant. Other registries need one, because nodes
 # trust a registry when it says that a job may pull an image. An application that ran its own
 # registry could therefore gain access to any image cached on a node.
@@ -41,7 +42,7 @@ _IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{1,64}")
 
 
 def names_in(spec: JobSpec) -> list[str]:
-    """Return the names that the spec refers to, sorted.
+    """Return the sorted `KIND=VALUE` names of the resources that the spec refers to.
 
     The result includes the job's own name, and every image that could be in the cluster's registry.
     """

@@ -1,4 +1,4 @@
-"""Applications, the names they own and the names they have been granted.
+"""Applications, the resource names they own and the resource names they have been granted.
 
 A name is written `KIND=VALUE`, such as `secret=smtp`, in the state, in the API and on the command
 line. An application owns the name itself, even after the named object is removed. Another
@@ -28,7 +28,7 @@ _PORT = re.compile(r"[1-9][0-9]{0,4}(/udp)?")
 
 
 class NameKind(enum.StrEnum):
-    """The part of a name before the equals sign."""
+    """The kind of resource in a `KIND=VALUE` name, such as `secret` in `secret=smtp`."""
 
     JOB = "job"
     SECRET = "secret"
@@ -42,7 +42,7 @@ class NameKind(enum.StrEnum):
     ALLOW = "allow"
 
     def of(self, value: str) -> str:
-        """Return the name of this kind with the given value."""
+        """Return the `KIND=VALUE` name for this kind and the given value."""
         return f"{self.value}={value}"
 
 
@@ -101,7 +101,7 @@ def owner_of(apps: dict[str, App], name: str) -> str:
 
 
 def split_name(name: str) -> tuple[NameKind, str]:
-    """Split a valid name into its kind and value."""
+    """Split a valid `KIND=VALUE` name into its kind and value."""
     kind, _, value = name.partition("=")
     return NameKind(kind), value
 

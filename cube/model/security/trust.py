@@ -34,7 +34,7 @@ SEALED_BYTES_MAX = 4_096  # for a sealed key; a P-256 key needs a tenth of this
 
 NODE_CERTIFICATE_MS = 90 * 86_400_000
 CA_CERTIFICATE_DAYS = 20 * 365
-BACKDATE_MS = 3_600_000  # more than the expected clock skew
+BACKDATE_MS = 3_600_000  # margin for clock skew when comparing times with a certificate's lifetime
 # Certificates are backdated by this much, because the issuer's clock may be ahead and the
 # verifier's clock behind. Do not increase this value, because some systems reject certificates that
 # are valid for more than 825 days.

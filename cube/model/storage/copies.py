@@ -42,10 +42,10 @@ class CopyStep(enum.Enum):
 
 
 def copy_step(base: object, present: object, wanted: object) -> CopyStep:
-    """Decide what to do with one file.
+    """Decide whether to keep, write or delete a file in a volume, or treat it as a conflict.
 
-    Each argument identifies the contents of one version of the file, or is None if that version
-    does not exist.
+    `base` identifies the content that was last copied, `present` the content in the volume, and
+    `wanted` the content in the job. Each is None if that version of the file does not exist.
     """
     if wanted in (base, present):
         return CopyStep.KEEP

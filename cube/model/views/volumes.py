@@ -25,7 +25,11 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeVolumeView(msgspec.Struct, frozen=True, kw_only=True):
-    """A cluster volume on a node's disk. `claims` lists the slots and groups entitled to it."""
+    """A volume that the cluster created on a node's disk.
+
+    `claims` lists the slots and groups whose data the volume holds. A volume without claims may be
+    removed on request.
+    """
 
     name: str
     claims: tuple[str, ...]

@@ -59,7 +59,7 @@ class MeshNode(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class JobPart(msgspec.Struct, frozen=True, gc=False):
-    """One job's part of a NodeNetwork.
+    """One job's services, ports and task addresses in a node's network plan (NodeNetwork).
 
     `nodes` holds the nodes that run the job's tasks. If any of these nodes changes, the part must
     be recomputed. `published` is keyed by port_key.

@@ -6,7 +6,8 @@ from collections.abc import Collection, Mapping, Sequence
 
 from cube.model.network.addressing import UNREACHABLE_MAX
 
-PEERS_PER_ROUND = 3  # so the cost does not grow with the cluster
+# peers probed in rotation per round; fixed so that the cost does not grow with the cluster
+PEERS_PER_ROUND = 3
 MISSES_MIN = 3  # consecutive unanswered rounds before a path is reported
 
 

@@ -29,7 +29,8 @@ class ServiceClient(msgspec.Struct, frozen=True):
 
 def client_of(group: GroupSpec, job: str, groups: Mapping[str, GroupSpec]) -> ServiceClient:
     """Return the ServiceClient for a task of this group. `groups` holds all of the job's groups."""
-    group = groups.get(group.partner, group)  # the group shares its partner's network
+    # a group that shares another group's network uses that group's settings
+    group = groups.get(group.partner, group)
     is_on_host = group.driver is DriverName.PROCESS or group.docker.network_mode == "host"
     return ServiceClient(None if is_on_host else group.networks or (job,))
 

@@ -13,7 +13,8 @@ from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.job import Protocol
 from cube.model.network.addressing import Transport
 
-SLOTS_FEW, SLOTS_MANY = 12, 240  # both are divisible by 1, 2, 3, 4, 6 and 12
+# Sizes of the load-balancing maps. Both divide evenly among 1, 2, 3, 4, 6 or 12 endpoints.
+SLOTS_FEW, SLOTS_MANY = 12, 240
 
 
 class Peer(msgspec.Struct, frozen=True):
@@ -130,7 +131,7 @@ class DnsClient(msgspec.Struct, frozen=True):
     All tasks of a group share one instance.
     """
 
-    job_id: JobId  # Service.job_id
+    job_id: JobId  # matches the `job_id` of the services in the task's own job
     group: str
     networks: tuple[str, ...]
 

@@ -78,8 +78,9 @@ class FileJournal:
         self._buffer: list[bytes] = []
         self._buffer_max_index = 0
         self._needs_segment = False
-        self._is_reset = False  # the next segment replaces all others
-        self._is_closed = True  # a later marker proves that the last batch was synced
+        self._is_reset = False  # True if the log was reset, so the next segment replaces all others
+        # True if the last batch is followed by an empty batch, which proves that it was synced
+        self._is_closed = True
         self.torn_bytes = 0
         self._segments: list[_Segment] = []
         self._fd = -1
@@ -305,7 +306,8 @@ class FileJournal:
             try:
                 write_all(self._fd, bytes(ALLOCATE_BYTES), start)
             except OSError:
-                logger.debug("raft_disk_is_nearly_full")  # the next batch may still fit
+                # not a fault yet, because the next batch may still fit on the disk
+                logger.debug("raft_disk_is_nearly_full")
             self._allocated = start + ALLOCATE_BYTES
 
     def _start_segment(self, allocate_bytes: int) -> None:

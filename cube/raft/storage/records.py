@@ -27,11 +27,14 @@ from cube.raft.storage.files import Checksum, crc32, crc32c
 
 MAGIC = b"CUBELOG3"
 _CHECKSUMS: dict[bytes, Checksum] = {MAGIC: crc32c, b"CUBELOG2": crc32}
-_SEGMENT = struct.Struct("<8sIQQQ")  # magic, checksum of the rest, number, salt, previous length
+# segment header: magic, checksum of the rest, segment number, salt, valid length of the previous
+# segment
+_SEGMENT = struct.Struct("<8sIQQQ")
 _SEGMENT_REST = struct.Struct("<QQQ")
 SEGMENT_HEAD_BYTES = _SEGMENT.size
 _MARK_MAGIC = b"\xc5\xbeMk"
-_MARK = struct.Struct("<4sIQQI")  # magic, checksum of the rest, salt, offset, length of the records
+# batch marker: magic, checksum of the rest, salt, offset, length of the records
+_MARK = struct.Struct("<4sIQQI")
 _MARK_REST = struct.Struct("<QQI")
 # body length, body checksum, then the start of the body: type, index, term
 _RECORD = struct.Struct("<IIBQQ")

@@ -249,7 +249,7 @@ class SnapshotStore:
     def close(self) -> None:
         """Wait for the encoding thread and close all open files."""
         if self._encoder is not None:
-            self._encoder.join()  # its output is ignored at the next start
+            self._encoder.join()  # the file that the thread writes is ignored at the next start
         self.stop_receiving()
         for receiver in list(self._sending):
             self.cancel_sending(receiver)

@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 
 # A slow peer is disconnected once this many bytes are queued. It catches up after reconnecting.
 PENDING_BYTES_MAX = 64 << 20
-# Smaller amounts are buffered and sent together by the next flush().
+# Outgoing data below this size is buffered and sent together by the next flush().
 FLUSH_AT_BYTES = 64 << 10
 DIAL_RETRY_MIN_S = 0.03
 DIAL_RETRY_MAX_S = 0.5
@@ -51,7 +51,7 @@ HANDSHAKE_TIMEOUT_S = 3.0
 STABLE_CONNECTION_S = 1.0
 # Time allowed for the handshake and the hello message after accept().
 HELLO_DEADLINE_S = 3.0
-# Limit per poll event, so that a busy peer does not starve the others.
+# Maximum bytes read from a peer per poll event, so that a busy peer does not starve the others.
 RECEIVE_BYTES_PER_EVENT_MAX = 2 << 20
 
 

@@ -21,7 +21,8 @@ _GATHER_MAX = 64  # buffers per sendmsg, well under IOV_MAX
 # queued. OpenSSL never shrinks its buffers, so each connection uses about 90 KiB.
 _CHUNK_BYTES = 64 << 10
 _RECORD_BYTES = 16 << 10  # maximum size of a TLS record
-# This much unsent data means that the peer keeps requesting new keys without reading the replies.
+# This much unsent TLS output means that the peer keeps requesting TLS key updates without reading
+# the replies.
 _TLS_REPLY_BYTES_MAX = 2 * _CHUNK_BYTES
 
 
@@ -182,7 +183,7 @@ class TlsStream:
             if len(data) < size:
                 break
         if self._outgoing.pending:
-            self._flush_tls_output()  # the peer requested new keys
+            self._flush_tls_output()  # send the reply if the peer requested a TLS key update
         return is_connected
 
     def _decrypt(self, into: bytearray) -> bool:

@@ -90,7 +90,7 @@ class PeerTransport:
         self.tls = tls
         self.listen_at = listen_at or self.at
         self.resolver = Resolver()
-        self.is_mute = False  # see mute()
+        self.is_mute = False  # True while no messages are sent or received, after a disk failure
         self.is_transfer = False  # campaigning at the leader's request
         self.poller: Poller
         self._ignore_peers()
@@ -101,9 +101,10 @@ class PeerTransport:
         self._unauthenticated: dict[Inbound, None] = {}  # in order of arrival
         self._unflushed: list[Link] = []
         self._handshake_s = 0.0  # handshake time in this loop iteration
-        self.refusals = 0  # total since startup
-        self._rejection_throttle = LogThrottle()  # for rejected connections
-        self._failure_throttle = LogThrottle()  # for accept() failures
+        self.refusals = 0  # number of connections rejected since startup
+        # rate-limits log messages about rejected connections
+        self._rejection_throttle = LogThrottle()
+        self._failure_throttle = LogThrottle()  # rate-limits log messages about accept() failures
 
     # -- called by the Raft library ----------------------------------------------------------------
 
@@ -198,7 +199,9 @@ class PeerTransport:
                 link.close()
 
     def part(self, peer: Peer) -> None:
-        """Demote `peer` to a guest. A guest gets replies while connected but is not otherwise dialled."""
+        """Stop maintaining a connection to `peer`. From now on, dial it only to reply while it is
+        connected.
+        """
         link = self._links.get(peer.id)
         if link is not None and peer.id in self._inbound:
             link.is_guest = True

@@ -14,13 +14,17 @@ from cube.scheduler.placement.node_scores import NodeScores, ranks_of, task_capa
 from cube.scheduler.placement.vector import Ints, policy_cost, power, share
 
 ZONES_MAX = 32  # with more zones, one scan per zone is slower than the heap
-# size limit of the (node, level) table (8 MB); beyond it, the heap is just as fast
+# size limit (8 MB) of the table with one score per node and task count; beyond it, the heap is just
+# as fast
 LEVEL_CELLS_MAX = 1 << 20
 _NO_KEY = np.iinfo(np.int64).max
 
 
 def by_columns(mirror: Mirror, scores: NodeScores, wanted: int) -> list[int] | None:
-    """Return the chosen node rows in order, or None if the heap algorithm is needed."""
+    """Choose nodes for `wanted` tasks and return their rows in placement order.
+
+    Return None if the nodes must be chosen one task at a time instead (heap.py).
+    """
     combined = scores.combined
     if wanted == 1:  # the common case; avoid listing every node that fits
         least = combined.min()
@@ -40,7 +44,7 @@ def _to_list(rows: Ints) -> list[int]:
 
 
 def _first_of(mirror: Mirror, scores: NodeScores, rows: Ints) -> tuple[Ints, Ints]:
-    """Return the best of these equal-cost rows and its key, as two one-element arrays."""
+    """Return the best of these equal-cost node rows and its sort key, as two one-element arrays."""
     keys = (scores.combined[rows] << score.RANK_BITS) + ranks_of(mirror, scores, rows)
     at = int(keys.argmin())
     return rows[at : at + 1], keys[at : at + 1]
@@ -49,9 +53,10 @@ def _first_of(mirror: Mirror, scores: NodeScores, rows: Ints) -> tuple[Ints, Int
 def _best_of(
     mirror: Mirror, scores: NodeScores, rows: Ints, wanted: int
 ) -> tuple[Ints, Ints] | None:
-    """Choose among `rows` and return (rows, keys) in order, or None if the heap is needed.
+    """Choose nodes among `rows` for `wanted` tasks, and return their rows and sort keys in order.
 
-    Each of `rows` must have capacity for at least one task.
+    Each of `rows` must have capacity for at least one task. Return None if the algorithm in heap.py
+    is needed.
     """
     if not len(rows):
         return rows, rows
@@ -83,7 +88,7 @@ def by_zones(mirror: Mirror, scores: NodeScores, wanted: int) -> list[int] | Non
     names = scores.request.spec.placement.spread_over
     zones = mirror.zones(names)
     if scores.demand.policy is PlacementPolicy.BINPACK or len(zones) > ZONES_MAX:
-        return None  # binpack keys decrease as a node fills
+        return None  # merging does not work for binpack, whose sort keys decrease as a node fills
     loads = zone_loads(mirror, names, scores.on_node)
     lists: dict[tuple[str, ...], tuple[Ints, list[Ints]]] = {}
     for zone, members in zones.items():
@@ -132,7 +137,7 @@ def _by_levels(
 def _level_keys(
     mirror: Mirror, scores: NodeScores, rows: Ints, keys: Ints, room: Ints, levels: int
 ) -> Ints:
-    """Return a (row, level) table with the key of the (level + 1)-th task on each node.
+    """Return a table whose cell (row, level) is the node's sort key for its (level + 1)-th new task.
 
     Cells where no task fits hold _NO_KEY.
     """

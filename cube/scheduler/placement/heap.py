@@ -53,7 +53,7 @@ def by_heap(
 
 
 class Rescore:
-    """A helper that recomputes a node's key as tasks of one request are placed on it."""
+    """A helper that recomputes a node's sort key as tasks of one request are placed on it."""
 
     def __init__(self, mirror: Mirror, scores: NodeScores) -> None:
         self._mirror = mirror
@@ -118,7 +118,7 @@ class Zones:
         return tuple(self._counts.get(zone[:depth], 0) for depth in range(1, len(zone) + 1))
 
     def fill(self, rows: Sequence[int], keys: Sequence[int]) -> None:
-        """Add the unused rows, which must be sorted best first."""
+        """Add the rows of the nodes that have not been chosen yet, which must be sorted best first."""
         for row, key in zip(rows, keys, strict=True):
             self._fresh.setdefault(self._mirror.zone_of(self._names, row), []).append((key, row))
         for zone, fresh in self._fresh.items():

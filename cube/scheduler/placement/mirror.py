@@ -27,16 +27,21 @@ from cube.scheduler.filters import NodeSelector
 from cube.scheduler.placement.vector import Bools, Demand, Floats, Ints, policy_cost, power, share
 from cube.scheduler.ports import PortAllocator
 
-MASKS_MAX = 1024  # each mask uses 1 byte per node, for a total of 10 MB at 10,000 nodes
-SCANS_MAX = 64  # each scan uses 24 bytes per node, for a total of 15 MB at 10,000 nodes
-ZONES_MAX = 64  # maximum cached attribute sets; each uses 8 bytes per node
-# greater than any packed (points, cost) value
+# maximum cached masks of matching nodes; each uses 1 byte per node, for a total of 10 MB at 10,000
+# nodes
+MASKS_MAX = 1024
+# maximum cached Scan objects; each uses 24 bytes per node, for a total of 15 MB at 10,000 nodes
+SCANS_MAX = 64
+# maximum cached groupings of nodes into zones, one per set of attributes; each uses 8 bytes per
+# node
+ZONES_MAX = 64
+# score of a node on which the task does not fit; greater than any packed (points, cost) value
 NO_PLACE = (1 << (score.POINT_BITS - 1 + score.COST_BITS)) - 1
 _RELOAD_SHARE = 4  # if more than 1/4 of the rows changed, costs are recomputed on demand
 
 
 class Scan:
-    """The cost of each node for one Demand, or NO_PLACE where it does not fit.
+    """The cost of placing a task with a given Demand on each node, or NO_PLACE if it does not fit.
 
     `Mirror.scan` keeps it up to date.
     """
@@ -90,7 +95,8 @@ class Mirror:
         self.accepts: Bools = np.zeros(size, dtype=np.bool_)
         self.capacity: Ints = np.zeros((3, size), dtype=np.int64)
         self.used: Ints = np.zeros((3, size), dtype=np.int64)
-        self.x: Floats = np.ones(size, dtype=np.float64)  # power(share(cpu)), power(share(memory))
+        # score.BASE raised to each node's CPU utilisation (x) and memory utilisation (y)
+        self.x: Floats = np.ones(size, dtype=np.float64)
         self.y: Floats = np.ones(size, dtype=np.float64)
         self.name_rank: Ints = np.zeros(size, dtype=np.int64)
         self.domain: Ints = np.zeros(size, dtype=np.int64)

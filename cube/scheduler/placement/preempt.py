@@ -29,7 +29,8 @@ from cube.scheduler import filters
 from cube.scheduler.work import PlacementRequest
 
 PRIORITY_GAP_MIN = 10  # minimum priority difference for preemption (as in Nomad)
-VICTIMS_MAX = 8  # per placed task; more victims are not worth the disruption
+# maximum tasks preempted to place one task; more victims are not worth the disruption
+VICTIMS_MAX = 8
 PER_PLAN_MAX = 64  # victims per plan, so that a faulty plan cannot empty the cluster
 EXAMINED_MAX = 20_000  # tasks examined per plan, which takes about 20 ms
 # combinations of victims tried per node before settling for an approximate answer
@@ -44,7 +45,7 @@ class Reservation(msgspec.Struct, frozen=True):
     job_id: JobId
     group: str
     priority: int
-    name: str = ""  # job.group
+    name: str = ""  # the group that the node is reserved for, as job.group
 
     def bars(self, request: PlacementRequest) -> bool:
         if (self.job_id, self.group) == (request.job.id, request.group):
@@ -305,7 +306,7 @@ class Preemption:
 
 
 def _useful(tasks: Sequence[Task], count: int) -> list[Task]:
-    """Return the tasks, keeping at most `count` for each combination of group and size."""
+    """Return the candidate victims, keeping at most `count` for each combination of group and size."""
     counts: dict[tuple[JobId, str, Resources], int] = {}
     found: list[Task] = []
     for task in tasks:

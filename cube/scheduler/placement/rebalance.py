@@ -156,7 +156,8 @@ class Balance:
             return None
         zones = _Zones(self._state, group)
         tasks.sort(key=lambda task: self._fullness(group, zones, task))
-        # Moving any task off a given node has the same gain, so consider only the first.
+        # Moving any task off a given node has the same gain, so consider only the first task on
+        # each node.
         sources: dict[NodeId, Task] = {}
         for task in tasks:
             sources.setdefault(group.at[task.id], task)

@@ -14,7 +14,7 @@ from cube.scheduler.failures import FAILED_STATES, failures_of
 from cube.scheduler.restart import up_to_date
 from cube.scheduler.slots import Slot, slots_of
 
-LAST = -1  # special version number; see GroupView.ended
+LAST = -1  # special version number that stands for the version of a slot's newest finished task
 FAILURES_MAX = 5  # maximum number of recent failures shown per explanation
 _NO_SLOT = Slot()
 

@@ -48,7 +48,7 @@ def _unresponsive_drivers(state: ClusterState) -> Iterator[tuple[Node, DriverInf
     """Yield each unresponsive driver with its node and the tasks that it last reported as running."""
     for node in state.nodes.values():
         if node.status is not NodeStatus.READY:
-            continue  # already reported as a node problem
+            continue  # a node that is not ready is already reported elsewhere
         for info in node.facts.drivers.values():
             if info.healthy or info.attributes.get(DISK_FACT) == DISK_SHORT:
                 continue

@@ -64,7 +64,8 @@ def _replacement(job: Job, image: str, new_id: JobId) -> SubmitJob | DeleteJob |
     if job.spec.type is not JobType.SYSTEM:
         return DeleteJob(INGRESS_JOB)  # a job cannot change its type
     if job.stopped or job.spec == ingress_job(image):
-        # if the spec is unchanged, a deployer pushed the image and an operator must intervene
+        # If the untrusted job already has the standard spec, a deployer must have pushed its image.
+        # Resubmitting would not help, so an operator must intervene.
         return None
     return SubmitJob(ingress_job(image), new_id, job.version, SPECS_BYTES_MAX)
 

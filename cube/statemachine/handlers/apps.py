@@ -154,7 +154,8 @@ def _changed_names(draft: Draft, body: c.Body, app: str) -> list[str] | None:
 def check_job(draft: Draft, body: c.Body) -> Rejected | None:
     """Reject a command if the resulting job spec uses names that its application may not use."""
     if isinstance(body, c.StoreVersion) and body.except_job:
-        # The files of a job are stored before the job is submitted.
+        # Check secrets and configs from a job's files too, because they are stored before the job
+        # is submitted.
         name = NameKind(body.kind.value).of(body.name)
         return _check_lookalike(draft, body.except_job, name)
     if not draft.apps or not isinstance(body, _Starting | c.SubmitJob):

@@ -1,4 +1,4 @@
-"""Start deployments, and apply the leader's verdicts and users' actions to them.
+"""Start deployments, and apply the leader's verdicts (success or failure) and users' actions.
 
 Each new version of a service or system job starts a deployment and supersedes any deployment in
 progress. The leader's verdicts are part of its plans. A verdict is ignored if the job's version has
@@ -50,7 +50,9 @@ def add_version(
     in_use = {task.version for task in draft.tasks_of_job(job.id) if not task.released}
     in_use.add(from_version)
     if apps.revoked(draft, job.spec_of(from_version)):
-        from_version = 0  # no task of that version may be started again
+        # no rollback target, because the stable version uses names that the application may no
+        # longer use
+        from_version = 0
     kept = [
         *(item for item in job.versions[: 1 - VERSIONS_MAX] if item.version in in_use),
         *job.versions[1 - VERSIONS_MAX :],
@@ -159,8 +161,8 @@ def begin(
 def _replaces(job: Job, from_version: int, may_restore_groups: bool) -> bool:
     """Return True if the newest version replaces any tasks of `from_version`.
 
-    If `may_restore_groups` is True, a renamed group also counts as replaced. A version that adds
-    nothing new cannot fail.
+    If `may_restore_groups` is True, a renamed group also counts as replaced. Merely removing groups
+    does not count, because a version that adds nothing new cannot fail.
     """
     base = job.spec_of(from_version)
     assert base is not None, "it is among the versions"
@@ -206,7 +208,10 @@ def _with_status(
 
 
 def step(draft: Draft, item: DeploymentStep) -> bool:
-    """Apply the leader's verdict, unless the job or its deployment has changed since."""
+    """Apply the leader's decision that a deployment has succeeded or failed.
+
+    Do nothing if the job or its deployment has changed since the decision.
+    """
     job = draft.job(JobId(item.job_id))
     if job is None or job.deleted or job.stopped:
         return False

@@ -43,8 +43,8 @@ def pins(
 ) -> dict[str, str]:
     """Return the pinned digests, by image name, for a new version that follows `newest`.
 
-    Images listed in `same`, and images whose tag was removed, keep their previous digest. See
-    SubmitJob for `tags`.
+    Images listed in `same`, and images whose tag was removed, keep their previous digest. `tags`
+    holds the images' current digests in their registries, if they were looked up (see SubmitJob).
     """
     before = {} if newest is None else pins_of(newest)
     known = {} if newest is None else newest.digests

@@ -175,7 +175,9 @@ def restart(draft: Draft, body: c.RestartJob) -> Outcome:
     newest = job.versions[-1]
     if body.asks_anew:
         pins = images.pins_for_restart(draft, newest)
-    else:  # If no node has found the image so far, it may have been pushed in the meantime.
+    # Resolve the tags that have no digest yet, because the image may have been pushed in the
+    # meantime.
+    else:
         pins = images.pins(draft, newest.spec, newest, newest.digests)
     generation = max(entry.generation for entry in job.versions) + 1
     wanted = msgspec.structs.replace(images.with_pins(newest, pins), generation=generation)

@@ -1,6 +1,7 @@
-"""Assign overlay network numbers to nodes, services and tasks, and check published ports.
+"""Assign overlay network addresses to nodes, services and tasks, and check published ports.
 
-Each number is unique. Where it is cheap to do so, a freed number is not reused right away.
+Each address is stored as a unique number. Where it is cheap to do so, a freed number is not reused
+right away.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ from cube.statemachine.handlers.apps import shown_job
 
 
 def node_number(draft: Draft) -> int:
-    """Return a network number for a new node, or 0 if the network is off or none is free."""
+    """Return the number that determines a new node's overlay network addresses.
+
+    Return 0 if the network is off or no number is free.
+    """
     if not draft.settings.network.enabled:
         return 0
     taken = {node.number for node in draft.every_node()}
@@ -36,7 +40,7 @@ def node_number(draft: Draft) -> int:
 
 
 def number_all(draft: Draft) -> None:
-    """Assign a network number to every node and job group when the network is enabled."""
+    """Assign overlay addresses to every node and job group when the network is enabled."""
     for node in draft.every_node():
         if not node.number:
             draft.put_node(msgspec.structs.replace(node, number=node_number(draft)), "facts")
@@ -63,7 +67,7 @@ def with_addresses(draft: Draft, job: Job, spec: JobSpec) -> Job:
 
 
 def _free_service_number(draft: Draft, job: str, group: str, own_numbers: set[int]) -> int:
-    """Return a free service number for the group, or 0 if all are taken.
+    """Return a free number for the group's service address, or 0 if all are taken.
 
     A group without a number is reached through the addresses of its tasks.
     """
@@ -75,7 +79,7 @@ def _free_service_number(draft: Draft, job: str, group: str, own_numbers: set[in
 
 
 def task_number(draft: Draft, node: Node, group: GroupSpec, ordinal: int) -> int:
-    """Return a network number for a task placed on the node, or 0 if it gets no address.
+    """Return the number of a new task's overlay address on the node, or 0 if it gets no address.
 
     A task without its own address is reached through its host ports, like a process. This also
     happens when all numbers are taken. The search starts at a different number for each log entry,

@@ -23,7 +23,7 @@ from cube.statemachine.handlers.tasks import lose
 from cube.statemachine.handlers.trust import ban
 from cube.statemachine.handlers.volumes import mark_volumes_lost
 
-NODES_MAX = 10_000  # per cluster; the size at which the scheduler is benchmarked
+NODES_MAX = 10_000  # maximum nodes per cluster; the size at which the scheduler is benchmarked
 
 
 def register(draft: Draft, body: c.RegisterNode) -> Outcome:

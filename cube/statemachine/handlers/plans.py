@@ -256,7 +256,7 @@ class _GroupPlacer:
 def _reschedules(before: list[Task], counts_on: bool) -> int:
     """Return the number of consecutive failures among the slot's most recent tasks.
 
-    See GroupPlacement for `counts_on`.
+    If `counts_on` is True, a rejected task neither counts as a failure nor resets the count.
     """
     if not before:
         return 0

@@ -26,7 +26,8 @@ def refusal(draft: Draft, body: c.Body) -> Rejected | None:
 
 
 def _is_for_certificates(name: str) -> bool:
-    # A certificate covers every job that uses its host name, and tokens are not tied to a job.
+    # These secrets are reserved for operators, because a certificate covers every job that uses its
+    # host name, and tokens are not tied to a job.
     return name.startswith(CERT) or name in (ACCOUNT, ORDER)
 
 

@@ -267,8 +267,8 @@ def _end_phase(draft: Draft, body: c.EndRotationPhase) -> Outcome:
         change_trust(draft, f"ca_rotation_{following}", rotation=after)
         return Done()
     _forget_fingerprints(draft)
-    # This cannot be done earlier, because the new site keys must be sealed with the new cluster
-    # key.
+    # Site keys cannot be replaced in an earlier phase, because the new ones must be sealed with the
+    # new cluster key.
     if rotation.compromised:
         _expose_site_keys(draft)
     change_trust(
@@ -300,7 +300,10 @@ def _expose_site_keys(draft: Draft) -> None:
 
 
 def _forget_fingerprints(draft: Draft) -> None:
-    """Drop the old fingerprints, because they would help anyone with the old key to guess secrets."""
+    """Drop the secrets' fingerprints that were made with the old cluster key.
+
+    They would help anyone who has that key to guess the secrets.
+    """
     for stored in draft.every_stored():
         if any(version.former_fingerprint for version in stored.versions):
             versions = (

@@ -195,7 +195,7 @@ def _start_run(
 def _with_history_entry(
     cron: CronState, version: int, status: RunStatus, at_ms: int, count: int, message: str
 ) -> CronState:
-    """Record skipped or missed runs in the history. Consecutive runs share one entry."""
+    """Record skipped or missed runs in the history. Consecutive runs with one status share an entry."""
     last = cron.runs[-1] if cron.runs else None
     runs = cron.runs
     if last is not None and last.status is status:

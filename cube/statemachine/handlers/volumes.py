@@ -26,7 +26,8 @@ from cube.model.storage.volumes import (
 )
 from cube.statemachine.draft import Draft
 
-RETIRED_MAX = 10_000  # retired records per cluster; the oldest are dropped first
+# maximum records of volumes that no job uses any more; the oldest are dropped first
+RETIRED_MAX = 10_000
 
 Records = tuple[tuple[str, int, str], ...]  # group, slot and volume
 
@@ -104,7 +105,8 @@ def _inherit(draft: Draft, job: Job) -> None:
         for record in [record for record in earlier if record.group == name] or earlier:
             if not record.is_for_all:
                 _copy_record(draft, job, record, name, record.slot)
-        # The volume may not have been shared before.
+        # The volume is now shared but may not have been before, so take its location from any
+        # earlier record.
         if source in shared_by(job.spec.groups[name]):
             for record in [record for record in (*own, *retired) if record.name == source][:1]:
                 _copy_record(draft, job, record, "", 0)

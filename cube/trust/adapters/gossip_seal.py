@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 class Heard(msgspec.Struct, frozen=True):
     """The replay protection state that is saved across restarts.
 
-    `epoch` is this node's epoch at the time of writing.
+    `epoch` is the epoch that this node was sending in its packets when the state was saved.
     """
 
     epoch: int
@@ -143,8 +143,8 @@ class AesSeal:
 
     def _check_replay(self, sender: str, epoch: int, number: int) -> None:
         if self._replay.take(sender, epoch, number):
-            # The sender has just restarted and may reject any sequence number that it could have
-            # seen before, so skip ahead.
+            # The sender has just restarted and may reject any of this node's sequence numbers that
+            # it could have seen before, so skip ahead.
             self._numbering.jump()
         if self._replay.must_save(sender):
             try:

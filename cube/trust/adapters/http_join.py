@@ -17,7 +17,8 @@ from cube.trust.adapters.envelope import open_envelope
 from cube.trust.adapters.tls import ca_only_context, unverified_context
 
 CALL_TIMEOUT_S = 5.0
-RESPONSE_BYTES_MAX = 64 << 10  # a grant is a few kilobytes
+# a response with a new node's credentials (EnrolGrant) is only a few kilobytes
+RESPONSE_BYTES_MAX = 64 << 10
 
 CA_PATH = "/v1/internal/ca"  # GET returns the CA certificate as PEM, without authentication
 BOOTSTRAP_PATH = "/v1/internal/bootstrap"  # GET with a nonce returns a sealed BootstrapView

@@ -19,7 +19,8 @@ from cube.model.security.trust import CertificateIdentity
 from cube.tls import new_context
 from cube.trust.adapters.authority import read_peer
 
-CERTIFICATE, KEY, CA = NODE_CERTIFICATE_FILE, NODE_KEY_FILE, CA_FILE  # in the data directory
+# file names in the node's data directory
+CERTIFICATE, KEY, CA = NODE_CERTIFICATE_FILE, NODE_KEY_FILE, CA_FILE
 
 
 class DelegatingContext(ssl.SSLContext):

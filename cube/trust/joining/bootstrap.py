@@ -73,11 +73,12 @@ def bootstrap_step(
     vouches_for: NodeId | None,
     views: Sequence[tuple[str, BootstrapView | None]],
 ) -> Wait | Vouch | Create | JoinThrough:
-    """Return this node's next safe action when `expect` nodes start with the same join list.
+    """Return this node's next step towards forming a cluster of `expect` nodes.
 
-    Each node waits until it has seen all nodes, and then nominates the node with the lowest id. A
-    nomination never changes, so at most one node is ever nominated by all nodes. `views` has one
-    entry per address in the list, with None for an unreachable node.
+    All nodes start with the same join list. Each node waits until it has seen all nodes, and then
+    nominates the node with the lowest id. A nomination never changes, so at most one node is ever
+    nominated by all nodes. `views` holds the bootstrap status of each address in the list, with
+    None for an unreachable node.
     """
     for address, view in views:
         if view is not None and view.cluster_id is not None:

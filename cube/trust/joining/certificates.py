@@ -37,7 +37,7 @@ from cube.ports.trust import (
 from cube.trust.admission import Admission
 from cube.trust.joining.keyring import Keyring, OpenEnvelope, open_sealed
 
-# in the data directory, mode 0600
+# file names in the data directory; the files have mode 0600
 CA, CERTIFICATE, KEY = CA_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE
 CA_KEY_PURPOSE = "ca-key"  # purpose string of the envelope that holds the CA's key in the log
 NAMES_MAX = 8  # maximum number of names and addresses per host
@@ -296,7 +296,7 @@ class Renewal:
         fits: Callable[[], bool] = lambda: True,
         is_sure: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Create the loop. `is_sure` is the ClusterClock method of the same name."""
+        """Create the loop. `is_sure` returns True once the cluster clock can be trusted."""
         self._clock = clock
         self._present = present
         self._renew = renew

@@ -61,8 +61,8 @@ class Joiner:
     ) -> None:
         """Create the joiner.
 
-        `look` fetches the bootstrap view of a node in the join list, and defaults to using
-        `remote`.
+        `look` fetches the bootstrap status (cluster id and nomination) of a node in the join list.
+        It defaults to `remote.bootstrap`.
         """
         self._fetch_view = look or remote.bootstrap
         self._records = records

@@ -37,7 +37,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     peers: tuple[str, ...] = ()
     lineage: str = ""
     vouches_for: NodeId | None = None
-    raft_name: str = ""  # see `member`
+    raft_name: str = ""  # Raft member name; read it through the `member` property
 
     @property
     def member(self) -> str:

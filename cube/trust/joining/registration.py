@@ -1,4 +1,4 @@
-"""Register this node's facts in the cluster's state."""
+"""Register this node's facts (such as its name, addresses and drivers) in the cluster's state."""
 
 from __future__ import annotations
 

@@ -143,9 +143,9 @@ def _adopt_missing(local: LocalTask, task: Task, leader_now_ms: int, step: StepC
 
 
 def compare(local: LocalTask, found: Sequence[Observation]) -> None:
-    """Compare the task's record with the driver's listing during a resync.
+    """Update the task's record from the driver's list of attempts during a periodic resync.
 
-    The listing may be slightly stale.
+    The list may be slightly stale.
     """
     if local.phase is Phase.HELD:
         return

@@ -28,7 +28,7 @@ from cube.worker.core.launch import LaunchRefused, build_launch
 from cube.worker.core.local_task import BEFORE_ENDING, Cause, LocalTask, Phase, first_health
 from cube.worker.core.step import StepContext
 
-# Task.reason while a task cannot start because it has no lease.
+# Task.reason while a task that must stop during a network partition waits for the node's lease.
 NO_LEASE = TaskReason.NO_LEASE
 
 # Task.reason while a task waits for the container that provides its network.

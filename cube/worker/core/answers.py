@@ -199,9 +199,9 @@ def _on_start_failed(local: LocalTask, failure: InstructionFailed, step: StepCon
 def _should_try_other_node(local: LocalTask, failure: InstructionFailed) -> bool:
     """Return True if the start failure should reject the task so that another node can try.
 
-    The rule differs for a replacement of a task that failed or was rejected by all nodes (see
-    scheduler.restart). There, the failure counts as a failed attempt instead, unless its code is in
-    TRANSIENT.
+    This is the case for transient and node-specific errors. The exception is a task that replaces
+    one that failed or was rejected by all nodes (see scheduler.restart). Such a replacement is
+    rejected only if the error code is in TRANSIENT. Other errors count as a failed attempt.
     """
     is_second_try = local.task is not None and local.task.placed_reason == StopReason.FAILED
     may_do_better = failure.transient or failure.code in NODE_ERRORS

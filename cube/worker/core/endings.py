@@ -49,9 +49,10 @@ def shutdown_delay_ms(local: LocalTask) -> int:
 
 
 def _is_planned(reason: StopReason) -> bool:
-    """Return True if a stop for this reason is delayed for clients that just resolved the task.
+    """Return True if the group's shutdown delay applies to a stop for this reason.
 
-    There is no delay for `cube stop`, for removing a job or for stopping a lost task.
+    The delay serves clients that have just looked up the task's address. There is no delay for
+    `cube stop`, for removing a job or for stopping a lost task.
     """
     match reason:
         case (

@@ -54,8 +54,8 @@ def build_launch(
 ) -> Launch | LaunchRefused:
     """Return the launch for this attempt of the task, without the values of secrets.
 
-    CUBE_* variables override the group's own environment. `uses` is JobVersion.uses of the task's
-    job version.
+    CUBE_* variables override the group's own environment. `uses` holds the versions of the secrets
+    and configs that the task's job version uses (JobVersion.uses).
     """
     for ref in refs_in_tasks(group):
         if not uses.get(ref.key):
@@ -109,9 +109,10 @@ def build_launch(
 
 
 def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
-    """Return the launch with the application's restrictions added, for the node to enforce.
+    """Return the launch with the volume and image restrictions of the job's application.
 
-    These restrictions cannot be enforced anywhere else.
+    The restrictions state which application owns each volume, and whether the job may rely on the
+    node's cached images and logins. Only the node can enforce them.
     """
     app = owner_of(apps, NameKind.JOB.of(launch.job))
     volumes = [mount.source for mount in launch.mounts if mount.type is MountType.VOLUME]

@@ -81,7 +81,8 @@ class LocalTask:
     due_ms: int | None = None
     tries: int = 0  # consecutive failures of the current phase's instruction
     may_run: bool = False
-    is_touched: bool = False  # whether the driver may have something to clean up
+    # whether the driver may hold resources of this task that need cleaning up
+    is_touched: bool = False
     # whether Start was issued for this attempt, which may therefore be using its ports already
     was_started: bool = False
     is_hinted: bool = False

@@ -62,9 +62,9 @@ class Worker:
     ) -> None:
         """Create the worker.
 
-        `drivers` names this node's drivers, in the order in which they are first recovered.
-        `leased_from_ms` is the time in the last i.Leased input that a previous agent process
-        received.
+        `drivers` names this node's drivers, in the order in which they are first asked to list
+        their tasks. `leased_from_ms` is when a previous agent process sent its last acknowledged
+        heartbeat (see i.Leased).
         """
         self._settings = settings
         node = LocalNode(cluster_id, node_id, "", advertise)
@@ -231,7 +231,7 @@ class Worker:
     # Inputs from the drivers
 
     def _recover_drivers(self) -> None:
-        """Send Recover to each driver that is due.
+        """Ask each driver whose next listing is due to list its attempts (Recover).
 
         Nothing is sent until the cluster state is known, so that a driver's listing can be acted on
         while it is still fresh.
@@ -289,8 +289,8 @@ class Worker:
         if local is None or local.attempt != seen.attempt or local.driver != item.driver:
             return
         if local.phase in (Phase.STARTING, Phase.RUNNING):
-            # Also accept the hint while starting: a short command can exit before Start returns,
-            # and the hint is only sent once.
+            # Also accept the driver's change notification while starting. A short command can exit
+            # before Start returns, and the notification is only sent once.
             local.is_hinted = True
         elif local.phase is Phase.WITHDRAWING and seen.state is not RunState.RUNNING:
             local.due_ms = None  # The task has exited, so there is no need to wait for its clients.
@@ -355,7 +355,7 @@ class Worker:
         return partner_now(self._tasks.values(), follower)
 
     def _handle_held(self, local: LocalTask) -> None:
-        """Handle a task whose driver has not reported yet.
+        """Handle a task whose driver has not yet listed its containers or processes.
 
         A new task is rejected after a timeout. A task that is no longer in the cluster state is
         dropped. If its container or process is found later, that is cleaned up like any other

@@ -17,7 +17,7 @@ class WorkerSettings(msgspec.Struct, frozen=True, kw_only=True):
     )
     report_again_ms_max: int = 60_000
     reports_per_minute_max: int = (
-        30  # per task, so that a crash loop cannot fill the log; final states are exempt
+        30  # limit per task, so that a crash loop cannot fill the log; final states are exempt
     )
     # delay that lets reports of tasks in crash loops share one log entry
     loop_delay_ms: int = 1_000

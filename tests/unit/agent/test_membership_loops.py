@@ -390,7 +390,7 @@ def test_extra_gossip_metadata_fields_from_a_newer_release_are_ignored() -> None
     [("alive", "", "n2", True), ("alive", "b", "n2", True), ("alive", "a", "n2", False),
      ("dead", "", "n2", False), ("alive", "", "", False)],
 )  # fmt: skip
-def test_live_nodes_with_a_different_cluster_lineage_are_reported(
+def test_warning_names_live_nodes_from_another_recovered_copy_of_the_cluster(
     state: str, lineage: str, name: str, is_told: bool
 ) -> None:
     member = MemberView(

@@ -151,7 +151,7 @@ def test_leader_answers_join_request_with_cluster_id_voters_and_gossip_seeds() -
     run_virtual(main())
 
 
-def test_heartbeats_track_voter_candidates_even_when_the_leader_loop_is_not_running() -> None:
+def test_heartbeat_records_nodes_log_progress_even_without_a_running_leader_loop() -> None:
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")
         await node.start()

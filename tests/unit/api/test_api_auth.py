@@ -51,8 +51,8 @@ ALLOWED_ROLES = {
     "garbage": {Role.OPEN},
     "removed node": {Role.OPEN},
     "another cluster's node": {Role.OPEN},
-    # A node needs a forwarding ticket to act for a user (see test_request_forwarding.py). Sending
-    # the user's token gives the node no extra rights.
+    # To act for a user, a node needs a signed ticket for that request (see
+    # test_request_forwarding.py). Sending the user's token gives the node no extra rights.
     "node for an operator": READS | {Role.NODE},
     "node for a viewer": READS | {Role.NODE},
     "node with a token of its own": READS | {Role.NODE},

@@ -116,7 +116,7 @@ async def test_token_cannot_be_recomputed_from_the_log_and_the_cluster_key(api: 
 
 
 @pytest.mark.parametrize("level", [OWNERSHIP - 1, OWNERSHIP])
-async def test_revoking_with_keep_tokens_option_removes_only_the_token_stored_on_a_node(
+async def test_revoking_with_keep_tokens_option_removes_only_the_initial_operator_token(
     api: Served, level: int
 ) -> None:
     stored = create_token(TokenRole.OPERATOR, id_="0000000f")

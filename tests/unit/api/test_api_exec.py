@@ -228,7 +228,7 @@ async def test_forwarded_exec_returns_the_remote_nodes_rejection() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "%", "%FF", "{}", '{"code":"none","detail":""}', "[" * 9_000])
-def test_malformed_problem_header_is_ignored(text: str) -> None:
+def test_malformed_error_details_header_decodes_to_none(text: str) -> None:
     assert decode_problem_header(text) is None
 
 

@@ -101,8 +101,9 @@ def test_origin_is_trusted_only_while_a_node_has_that_address() -> None:
     origin, other = "http://127.0.0.1:7702", world.state.node_names["n2"]
     guarded = pages(world, later_ms=DEAD_NODE_ORIGIN_GRACE_MS)
     world.do(c.SetNodeStatus(TERM, other, NodeStatus.DOWN))
-    # Failover requires trusting the origin of a dead node. Another program may later listen at that
-    # address, so the trust must expire if tokens are disabled.
+    # The dashboard of a dead node must be able to fail over to other nodes, so its origin stays
+    # trusted. Another program may later listen at that address, so the trust must expire if tokens
+    # are disabled.
     assert guarded.has(origin) and pages(world, tokens=False).has(origin)
     assert not pages(world, tokens=False, later_ms=DEAD_NODE_ORIGIN_GRACE_MS).has(origin)
     world.do(c.RemoveNode(other))

@@ -23,7 +23,8 @@ def test_only_expected_routes_are_public_and_viewer_routes_are_read_only() -> No
     open_paths = {route.path for route in ROUTES if route.role is Role.OPEN}
     enrolment_paths = {f"/v1/internal/{verb}" for verb in ("bootstrap", "ca", "enrol")}
     public_paths = {"/", "/ui", "/ui/", "/ui/{path:.+}", "/v1/openapi.json"}
-    public_paths.add("/v1/sign-in")  # the sign-in code is itself a secret
+    # needs no token, because the request carries a secret sign-in code
+    public_paths.add("/v1/sign-in")
     challenge = "/.well-known/acme-challenge/{token}"  # only the ACME server knows the token
     assert open_paths == {*public_paths, challenge, "/v1/livez", "/v1/readyz"} | enrolment_paths
     for route in ROUTES:

@@ -202,7 +202,7 @@ async def test_current_at_parameter_excludes_logs_of_replaced_tasks() -> None:
         assert {line.node for line in earlier} == {"n1", "n2"}
 
 
-async def test_until_done_parameter_ends_stream_after_stopped_jobs_remote_logs_are_sent() -> None:
+async def test_following_stopped_job_with_until_done_sends_remote_logs_and_then_ends() -> None:
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec(), "n2")
         second.local_tasks.chunks = [chunk(1, "last words\n")]

@@ -185,7 +185,9 @@ async def test_manifest_referenced_only_by_an_index_is_served(api: Served) -> No
     )
 
 
-async def test_unusual_image_layouts_can_be_pushed(api: Served, blobs: FakeBlobs) -> None:
+async def test_empty_zstd_nested_cache_and_foreign_layer_images_can_be_pushed(
+    api: Served, blobs: FakeBlobs
+) -> None:
     zstd = "application/vnd.oci.image.layer.v1.tar+zstd"
     foreign = {"mediaType": LAYER, "digest": f"sha256:{'f' * 64}", "size": 9, "urls": ["https://x"]}
     for tag, pushed in {

@@ -1,6 +1,7 @@
 """Tests for the credentials that nodes send and accept when they forward requests.
 
-A forwarded request carries a ticket in place of the user's token.
+In place of the user's token, a forwarded request carries a ticket: a signed, short-lived credential
+that is valid only for that request.
 """
 
 from __future__ import annotations
@@ -115,7 +116,8 @@ def ticket(first: Served, second: Served, request_path: str, **changes: object) 
         ({}, 200, ""),
         ({"made_at_ms": -TICKET_LIFETIME_MS}, 200, ""),
         ({"secret": b"x" * 32}, 403, "not signed"),
-        ({"token": IDS["viewer"]}, 403, "deployer"),  # all tokens in this test share one secret
+        # the signature stays valid with another token id, because all test tokens share one secret
+        ({"token": IDS["viewer"]}, 403, "deployer"),
         ({"token": "0000000e"}, 401, "was removed"),
         ({"by": NodeId("another")}, 403, "another request"),
         ({"to": NodeId("another")}, 403, "another request"),
@@ -162,7 +164,7 @@ async def test_forwarding_ticket_is_rejected_without_a_valid_node_certificate() 
         await second.problem("POST", path, 403, data=b'{"signal":"HUP"}', headers=headers)
 
 
-async def test_key_for_legacy_token_is_stored_on_its_first_forwarded_request() -> None:
+async def test_ticket_signing_key_of_legacy_token_is_stored_on_first_forwarded_request() -> None:
     async with two_guarded() as (first, second, _):
         [task] = first.world.running(job_spec(), "n2")
         old = c.CreateToken("0000000f", secret_hash(SECRET), TokenRole.OPERATOR)
@@ -182,7 +184,7 @@ async def test_key_for_legacy_token_is_stored_on_its_first_forwarded_request() -
         assert found["code"] == "unavailable"
 
 
-async def test_node_that_lacks_the_token_key_returns_retryable_503() -> None:
+async def test_node_without_the_key_to_verify_a_ticket_returns_retryable_503() -> None:
     async with two_guarded() as (first, second, _):
         [task] = first.world.running(job_spec(), "n2")
         first.world.do(c.CreateToken("0000000f", secret_hash(SECRET), TokenRole.OPERATOR))

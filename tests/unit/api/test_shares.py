@@ -15,7 +15,8 @@ from tests.support.builders import World, job_spec
 from tests.unit.api.passing import create_token, forwarding_access
 from tests.unit.api.test_api_auth import IDS, bearer
 
-CAPACITY = 16  # one token may use up to 8, and the last one is reserved for operators
+# concurrent streams; one token may use 8, and the last free stream is reserved for operators
+CAPACITY = 16
 OTHER_VIEWER_ID = "0000001a"  # a second viewer token
 
 

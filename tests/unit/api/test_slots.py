@@ -232,7 +232,7 @@ async def test_job_summary_is_cached_until_one_of_its_tasks_changes() -> None:
     assert cache.of(world.state, shop).groups["web"].healthy == 1
 
 
-async def test_exec_updates_the_cached_task_row_immediately() -> None:
+async def test_cached_task_list_is_refreshed_when_an_exec_is_recorded_on_a_task() -> None:
     world = World()
     world.submit(service())
     [task, _] = _place(world, RUN, RUN)

@@ -176,7 +176,7 @@ async def test_push_via_loopback_may_skip_a_blob_that_the_cluster_already_has(ap
             assert response.status == 201
 
 
-def test_workflow_in_applications_guide_builds_its_images() -> None:
+def test_applications_guide_passes_build_flag_to_cube_run() -> None:
     # Without --build, the first run fails and later runs deploy the old image.
     guide = (Path(__file__).parents[3] / "docs" / "applications.md").read_text()
     assert "cube run --build compose.yaml" in guide

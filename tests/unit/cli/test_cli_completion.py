@@ -135,7 +135,8 @@ def _type_into_shell(
 ) -> list[list[str]]:
     """Type `keys` into a shell and return the arguments of each resulting `cube` call.
 
-    The first entry only sets up completion. Shells process input in order, so no pauses are needed.
+    The first item of `keys` only sets up completion. Shells process input in order, so no pauses
+    are needed.
     """
     master, slave = pty.openpty()
     running = subprocess.Popen(

@@ -160,7 +160,7 @@ def test_text_that_looks_like_a_secret_is_redacted(text: str, shown: str) -> Non
     assert Redactor().text(text) == shown
 
 
-def test_values_redacted_from_a_spec_are_also_hidden_in_other_text_unless_common() -> None:
+def test_debug_bundle_hides_env_values_in_all_text_except_common_words_ports_and_paths() -> None:
     redactor = Redactor()
     redactor.spec({"env": {"A": 'pa"ss-7', "B": "postgres", "C": "8080", "D": "/var/lib/data"}})
     text = 'pa"ss-7 postgres:8080 /var/lib/data ' + json.dumps('x pa"ss-7')

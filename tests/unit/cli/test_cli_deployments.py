@@ -135,7 +135,7 @@ def test_run_command_waits_until_deployment_of_first_version_succeeds(
     assert err == "  j.g.0  n1  running\n  1 task running; watching for 10s\n"
 
 
-def test_recently_started_tasks_are_watched_after_a_successful_deployment(
+def test_cli_keeps_watching_new_tasks_even_if_deployment_has_already_succeeded(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Running `cube start` or resubmitting an unchanged file creates no new version, so the job's
@@ -325,7 +325,9 @@ def test_deployment_failure_includes_a_hint_for_its_cause(
 
 
 def test_rollback_is_mentioned_only_once_in_the_error() -> None:
-    """The API rewords the message, so the CLI must strip the reworded text."""
+    """The API rewords the part of the deployment's message that mentions the rollback. The CLI must
+    recognize and remove that wording, because it reports the rollback itself.
+    """
     message = reworded("j.g.0 failed: exited with code 3; version 1 is back")
     with pytest.raises(CommandError) as raised:
         watch(Agent({"status": "rolled_back", "message": message}))

@@ -107,7 +107,7 @@ def test_local_registry_port_answers_tls_handshake_with_plain_http() -> None:
             assert engine.recv(5) == b"HTTP/"
 
 
-def test_push_reports_number_of_copies_only_when_known(
+def test_push_summary_says_image_is_on_two_nodes_only_when_that_is_confirmed(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     print_push_summary("web", Passed())

@@ -155,7 +155,7 @@ def test_scale_down_is_done_once_surplus_tasks_have_stopped() -> None:
     assert not is_done(job(2), [wanted])
 
 
-def test_completed_slot_counts_as_done() -> None:
+def test_wait_for_job_does_not_expect_a_completed_task_to_be_running() -> None:
     once = msgspec.structs.replace(job(2), groups={"g": GroupCounts(count=2, completed=1)})
     assert is_done(once, [task(0), task(1, "completed")])
 
@@ -311,7 +311,7 @@ def test_placement_reason_includes_required_and_available_amounts(
     assert "not enough cpu (needs 0.1, 0.067 free)" in capsys.readouterr().out
 
 
-def test_placement_reason_does_not_repeat_a_value_that_its_text_contains(
+def test_placement_reason_omits_the_nodes_value_if_the_message_already_contains_it(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     message = "constraint node.name == c is not met"

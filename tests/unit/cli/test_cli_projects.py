@@ -117,7 +117,7 @@ async def test_existing_volume_keeps_the_name_that_an_older_release_gave_it(
         ("./conf:/data:ro", "other:/other", False),
     ],
 )
-async def test_run_command_asks_for_confirmation_when_a_mounts_storage_changes(
+async def test_run_command_asks_for_confirmation_before_switching_a_mount_to_other_storage(
     tmp_path: Path, before: str, after: str, asks: bool
 ) -> None:
     (tmp_path / "conf").mkdir()

@@ -199,7 +199,8 @@ def test_cube_token_variable_is_hidden_from_compose_files(
         "cache_to: ['type=local,dest=../new']",
         "secrets: [a]",
         "secrets: [b]",
-        "secrets: [{source: c, target: ../outside}]",  # without a source, the id is the path
+        # with no file or variable defined for a secret, docker reads the secret's id as a path
+        "secrets: [{source: c, target: ../outside}]",
         "dockerfile: ../missing",  # the builder can read the whole directory of the Dockerfile
         "context: 'git@example.org:a.git'",  # Git gets access to the SSH agent implicitly
         "context: 'ssh://example.org/a.git'",

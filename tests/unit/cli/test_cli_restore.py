@@ -289,7 +289,9 @@ def test_restore_fails_instead_of_using_older_backup_if_newest_needs_newer_relea
 
 
 def test_forced_restore_moves_existing_data_aside(tmp_path: Path) -> None:
-    """The directory's own keys.json is used if it belongs to the same cluster."""
+    """The test passes no keys, so the restore uses the keys.json that is already in the data
+    directory. That file belongs to the same cluster as the snapshot.
+    """
     directory = make_data_dir(tmp_path / "data")
     (directory / "tasks").mkdir()
     before = files(directory)

@@ -61,7 +61,7 @@ def resolve(name: str, services: Sequence[ServiceView] = ALL) -> None:
     service_resolve.callback(settings=settings, name=name)
 
 
-def test_service_addresses_are_printed_one_per_line_with_a_single_shared_note(
+def test_service_addresses_are_printed_one_per_line_and_published_ports_noted_once(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     admin = msgspec.structs.replace(

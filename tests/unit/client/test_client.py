@@ -356,7 +356,7 @@ def test_importing_the_client_loads_no_heavy_modules() -> None:
     assert found.stdout.strip() == "[]"
 
 
-async def test_task_view_state_matches_the_model_enum() -> None:
+async def test_task_state_returned_by_the_client_is_a_valid_task_state_enum_value() -> None:
     async with served() as api, clients(api) as client:
         [task] = api.world.running(job_spec())
         view = await in_thread(lambda: client.task(task.id[:8]))

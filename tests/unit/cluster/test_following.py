@@ -103,7 +103,7 @@ def test_learner_retries_all_sources_in_turn_when_all_fail() -> None:
     assert set(tried[-15:]) == {source.address for source in VOTERS}
 
 
-def test_learner_abandons_a_source_that_stays_stale() -> None:
+def test_learner_abandons_a_log_source_that_stays_without_a_leader() -> None:
     first, second, *_ = ranking("me", VOTERS)
     sources = Sources("me")
     sources.on_result(first, STALE, 0)

@@ -25,7 +25,7 @@ def test_leader_clock_normally_matches_the_wall_clock() -> None:
     assert leader.now_ms() == START_MS + 5
 
 
-def test_leader_clock_gradually_absorbs_a_small_offset() -> None:
+def test_leader_clock_runs_slow_until_a_slightly_lagging_wall_clock_catches_up() -> None:
     """A previous leader's last timestamp is ahead of this node's clock."""
     clock = FakeClock()
     leader = LeaderClock(clock, lambda: START_MS + 900)

@@ -221,7 +221,6 @@ def test_removed_node_reports_its_removal_and_retries_slowly() -> None:
 
 @pytest.mark.parametrize("is_awaited", [True, False])
 def test_learner_fetches_own_writes_immediately_and_batches_others(is_awaited: bool) -> None:
-    """A node fetches its own writes as soon as possible. It fetches other log entries in batches."""
 
     async def test(world: World) -> None:
         await until(world.has_all)

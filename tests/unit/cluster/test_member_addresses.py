@@ -25,6 +25,7 @@ def test_gossiped_address_is_tried_before_the_registered_address() -> None:
     assert addresses("n1:7701") == ("second:1",)
     addresses.on_change(MemberChanged(None, member_at("third:1")))
     assert addresses("n1:7701") == ("third:1", "second:1")
-    assert addresses("second:1") == ()  # this is the member's address, not its Raft name
+    # lookups go by Raft name, so a member's current address finds nothing
+    assert addresses("second:1") == ()
     addresses.on_change(MemberChanged(member_at("third:1"), None))
     assert addresses("n1:7701") == ("second:1",)

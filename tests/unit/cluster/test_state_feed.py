@@ -295,7 +295,7 @@ async def test_exception_in_apply_keeps_the_old_state_and_is_logged(
 
 
 @pytest.mark.parametrize("error", [MemoryError, RecursionError])
-async def test_process_local_errors_in_apply_are_not_swallowed(
+async def test_memory_and_recursion_errors_while_applying_an_entry_are_not_swallowed(
     monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
     """If the error were swallowed, this replica would skip an entry that the other replicas apply."""

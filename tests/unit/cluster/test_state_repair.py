@@ -47,7 +47,8 @@ class Node:
         self.disk = FakeDisk()
         self.kept: list[ClusterState] = []
         self.compacted = 0
-        self.registered: list[str] = []  # the state attribute sent with each registration
+        # the repair status that the node reported each time it registered
+        self.registered: list[str] = []
         self.begin()
 
     def begin(self) -> None:

@@ -157,14 +157,15 @@ def handed_to(view: LeaderView) -> str | None:
 @pytest.mark.parametrize(
     ("changes", "tried", "to"),
     [
-        ({}, False, None),  # every node is fit to lead
+        # no node is unfit to lead (draining, cordoned, failing or with a wrong clock)
+        ({}, False, None),
         ({"A": {"is_resting": True}}, False, "B"),
         ({"A": {"is_resting": True}}, True, None),  # only one attempt per term
         # a follower that is unfit to lead changes nothing
         ({"B": {"is_resting": True}}, False, None),
         ({"A": {"is_resting": True}, "B": {"is_resting": True}}, False, "C"),
         ({"A": {"is_resting": True}, "B": {"is_resting": True}, "C": {"is_resting": True}},
-         False, None),  # leadership would be handed straight back
+         False, None),  # all voters are unfit, so a new leader would hand leadership straight back
         ({"A": {"is_resting": True}, "B": {"lag": 5}}, False, "C"),
         ({"A": {"is_resting": True}, "B": {"lag": None}, "C": {"lag": LAG_ENTRIES_MAX + 1}},
          False, None),

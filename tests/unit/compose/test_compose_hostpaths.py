@@ -21,9 +21,9 @@ HERE = around()
 
 
 def mounted(**paths: LocalFiles | None) -> Any:
-    """Return a compose environment that contains the given paths.
+    """Return the surroundings of a compose file in which the given bind mount sources exist.
 
-    Each "_" in a keyword name is replaced with ".".
+    Each keyword is a source path, with "_" in place of ".". Its value is the files at that path.
     """
     return msgspec.structs.replace(
         HERE, mounted={name.replace("_", "."): one for name, one in paths.items()}

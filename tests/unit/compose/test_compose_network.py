@@ -67,7 +67,7 @@ def test_service_can_share_the_network_of_another_service() -> None:
     assert "belongs to my-vpn, whose network the group has" in str(found)
 
 
-def test_service_on_an_engine_network_publishes_ports_on_its_node_only() -> None:
+def test_service_on_a_named_docker_network_publishes_ports_on_its_node_only() -> None:
     found, notes = groups(
         {"web": {"network_mode": "lan", "ports": ["8080:80"], "container_name": "gate"}}
     )
@@ -165,7 +165,9 @@ def test_external_network_named_host_selects_host_networking() -> None:
 
 
 def test_ordinary_service_names_and_networks_produce_no_warnings() -> None:
-    """Of 40 sampled compose files, 32 use names and networks this way. These files work as intended."""
+    """Services that share a network and reach each other by service name work as intended in Cube.
+    Of 40 sampled compose files, 32 use this pattern.
+    """
     _, notes = groups(
         {
             "web": {"environment": {"DB_URL": "postgres://u:p@db:5432/x"}, "networks": ["front"]},

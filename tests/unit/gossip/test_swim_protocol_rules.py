@@ -97,7 +97,8 @@ class SwimHarness:
         ]
 
     def told(self) -> list[Rumour]:
-        return [r for e in self.did if isinstance(e, Send) for r in e.packet.rumours]  # type: ignore[union-attr] # Sync is never sent
+        # a Sync has no rumours, but it never appears in a Send
+        return [r for e in self.did if isinstance(e, Send) for r in e.packet.rumours]  # type: ignore[union-attr]
 
     def state(self, name: str) -> MemberState | None:
         member = self.swim.member(nid(name))

@@ -96,8 +96,8 @@ async def test_watchdog_pings_stop_while_the_raft_thread_is_stalled(heard: socke
     messages = [await next_message() for _ in range(2)]  # the last ping and the new status
     while "STATUS=node n1 is ready" not in messages:
         messages.append(await next_message())
-    # The Raft thread is now stalled. At most one more ping is sent, because the thread had already
-    # completed 7 iterations.
+    # The Raft thread's loop counter now stays at 7, as if the thread had stalled. The counter's
+    # rise to 7 allows at most one more ping.
     agent.standing = "the first sentence after it"
     while await next_message() != "STATUS=the first sentence after it":
         pass

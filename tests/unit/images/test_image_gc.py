@@ -52,7 +52,7 @@ async def test_images_are_removed_before_low_disk_space_blocks_new_tasks() -> No
     rig = GcNode(free_min_bytes=40 * SIZE_BYTES)
     await rig.pull("r.test/a:1")
     rig.clock.advance(2 * DAY_MS)
-    # With 48 units free, the node still accepts tasks but is close to its free space minimum.
+    # With 48 units free and a minimum of 40, the node still accepts tasks. One unit is SIZE_BYTES.
     rig.others_bytes = 51 * SIZE_BYTES
     assert await rig.images.look() == 1
 

@@ -217,7 +217,9 @@ def test_new_leader_does_not_extend_a_drain_deadline() -> None:
 
 @pytest.mark.parametrize("off_ms", [0, 2 * HOUR_MS])
 def test_cluster_time_recovers_when_new_leader_has_a_stale_clock_offset(off_ms: int) -> None:
-    """The new leader last received a wrong clock offset. Its own clock may or may not be correct by now."""
+    """The last clock offset that the new leader received as a follower is two hours off. The test
+    runs with several errors in the new leader's own clock.
+    """
 
     async def test(first: Leader) -> None:
         await asyncio.sleep(90)

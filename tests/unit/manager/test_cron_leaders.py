@@ -80,8 +80,8 @@ def test_cron_run_starts_exactly_once_when_leader_changes_at_its_due_time(
 ) -> None:
     """The leader changes `off_ms` after each due time.
 
-    Every other minute, the outcome of the plan is lost as well. Afterwards the cluster has no
-    leader for three minutes.
+    Every other minute, a proposal is committed but the proposer never learns the outcome.
+    Afterwards the cluster has no leader for three minutes.
     """
 
     async def main() -> tuple[Run, ...]:

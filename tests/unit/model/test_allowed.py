@@ -44,7 +44,7 @@ def test_process_user_must_be_allowed_by_the_node(
     if missing:
         key = "allow" if "root" in missing else "users"
         assert f"[drivers.process] {key} = [" in denial_message(missing, "process")
-    # the agent is not root, or reports no restrictions
+    # A node that reports no list of allowed users, such as a non-root agent, denies no user.
     assert missing_privileges(required_process_privileges(user), None) == ()
 
 

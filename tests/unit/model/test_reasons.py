@@ -99,7 +99,7 @@ def test_stop_reason_in_the_state_is_saved_and_restored_as_a_string() -> None:
 
 
 @given(st.text(max_size=40), st.integers(0, 10**7), st.integers(1, 10**6))
-def test_cause_can_be_extracted_from_restart_messages(
+def test_exit_cause_can_be_extracted_from_a_task_restart_message(
     cause: str, delay_ms: int, attempt: int
 ) -> None:
     assert cause_in(restarting(f"x{cause}", delay_ms, attempt)) == f"x{cause}"

@@ -115,7 +115,7 @@ def test_repeated_network_failure_is_logged_once(caplog: pytest.LogCaptureFixtur
     assert messages == ["network_failed cause=no such device"]
 
 
-def test_suspect_node_is_removed_from_endpoints() -> None:
+def test_tasks_on_a_suspect_node_are_removed_from_service_endpoints() -> None:
     async def main() -> None:
         machine = networked("a", "b")
         for task in list(machine.state.tasks.values()):
@@ -256,10 +256,10 @@ def test_loopback_port_is_reserved_on_the_address_used_in_its_nft_rule(
 
 @pytest.mark.parametrize("state", ["scheduled", "preparing", "starting", "running"])
 def test_old_task_on_a_host_port_does_not_mask_a_conflict_with_another_program(state: str) -> None:
-    """The old task keeps running during the rollout.
+    """The job's old task uses host port 22 and keeps running during the rollout. The new version
+    publishes port 22, which sshd also uses.
 
-    The task can use the same port number as the other program if that program listens only on
-    loopback.
+    The old task and sshd can share the port number if sshd listens only on loopback.
     """
 
     async def main() -> None:

@@ -138,7 +138,8 @@ def test_deleted_job_keeps_its_address_until_its_last_task_is_released() -> None
     cluster.submit(job("shop", {"db": container()}))
     new, deleted = [one for one in cluster.plan("n1").services if one.group == "db"]
     assert (deleted.job_id, deleted.address, deleted.endpoints) == (old.job_id, old.address, ())
-    assert new.job_id != old.job_id  # listed first, so `db.shop` resolves to the new job
+    # the new job's service is listed first, so `db.shop` resolves to it
+    assert new.job_id != old.job_id
     assert new.address != old.address
     assert cluster.plan("n1").clients[address(task, 1)].job_id == old.job_id
     cluster.report(task.id, "completed", released=True)
@@ -222,7 +223,8 @@ def test_process_tasks_are_reached_through_their_host_ports() -> None:
     assert service.tasks == ((0, "10.212.1.1"), (1, "10.212.2.1"))
     assert set(service.ports) == {
         ServicePort("http", TCP, 80),
-        ServicePort("any", TCP, any1.host, 0),  # no target port, so it differs per task
+        # this port has no target, so each task listens on a different host port
+        ServicePort("any", TCP, any1.host, 0),
         ServicePort("any", TCP, any2.host, 1),
     }
     assert set(cluster.plan("n1").process_ports) == {(TCP, any1.host), (TCP, http1.host)}
@@ -294,7 +296,8 @@ def test_loopback_port_is_not_exposed_to_other_hosts() -> None:
     cluster = MeshCluster("n1", mesh_facts("n2", mesh=Mesh()))
     cluster.submit(job("shop", {"db": container(ports={"sql": PortSpec(5432, 15432)})}))
     one, old = cluster.run("shop", "db", "n1", "n2")
-    assert old.number == 0  # its node had not joined the network yet
+    # this task has no address number, because n2 had not joined the network yet
+    assert old.number == 0
     cluster.do(c.RegisterNode(mesh_facts("n2")))
     tasks = cluster.state.tasks
     for task in (one, old):
@@ -326,7 +329,7 @@ def test_node_keeps_its_local_network_plan_while_marked_down() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 5, 12, 13, 100, 240, 300])
-def test_rounding_of_load_balancer_shares_evens_out_across_nodes(count: int) -> None:
+def test_endpoints_get_equal_load_balancer_slots_when_summed_over_all_nodes(count: int) -> None:
     names = [f"n{number}" for number in range(1, 11)]
     cluster = MeshCluster(*names)
     cluster.submit(job("shop", {"db": container()}))

@@ -237,7 +237,9 @@ def test_corruption_at_any_byte_before_the_last_batch_is_rejected(tmp_path: Path
     assert journal_at(tmp_path).last_index == 6
 
 
-def test_idle_journal_seals_its_last_batch_so_corruption_is_detected(tmp_path: Path) -> None:
+def test_idle_journal_marks_its_last_batch_as_synced_so_corruption_is_detected(
+    tmp_path: Path,
+) -> None:
     journal = write(tmp_path, 4)
     intact = content(journal)
     journal.onOneSecondTimer()

@@ -61,7 +61,7 @@ async def test_unresponsive_name_server_does_not_block_the_caller() -> None:
     assert found == [RESOLVED]
 
 
-async def test_uncollected_lookup_results_expire_and_free_their_slots(
+async def test_unread_dns_results_expire_and_stop_counting_towards_the_lookup_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     server = Server()

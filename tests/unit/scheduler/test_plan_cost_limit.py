@@ -39,7 +39,7 @@ def machine_with_rollouts(jobs: int, count: int) -> Machine:
     return machine
 
 
-def test_rollout_with_starting_tasks_uses_the_fast_path_until_its_deadline() -> None:
+def test_rollout_with_starting_tasks_skips_full_reconciliation_until_its_deadline() -> None:
     machine = machine_with_rollouts(1, 3)
     (only_job,) = machine.state.jobs.values()
     look = quick_check(machine.state, only_job, machine.now_ms, frozenset())

@@ -90,7 +90,7 @@ def test_failing_node_is_avoided_even_if_that_leaves_its_zone_empty(
     assert set(cluster.where("web").values()) <= {"b", "c"}
 
 
-def test_node_failure_counts_reset_only_when_the_container_changes() -> None:
+def test_node_failure_counts_reset_only_when_an_update_changes_the_container_spec() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(2, reschedule=SOON))
     cluster.settle()

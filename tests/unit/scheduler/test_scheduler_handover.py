@@ -338,7 +338,9 @@ def test_singleton_lease_still_applies_after_job_deletion_or_group_rename(
 def test_recreated_job_waits_for_its_published_port_to_be_released(
     type_: JobType, changes: dict[str, Any]
 ) -> None:
-    """A task that is tied to one node also waits, even though it could start there without the port."""
+    """A task that can run on only one node also waits, even though it could start there without
+    binding the published port.
+    """
     ports = {"http": PortSpec(80, publish=80)}
     cluster = Cluster("a")
     cluster.submit(shop(type_=type_, ports=ports, **changes))

@@ -219,7 +219,7 @@ def test_node_that_left_gossip_is_treated_like_a_dead_node() -> None:
         (10, 6, True),
     ],
 )
-def test_mass_failure_brake_keeps_nodes_from_being_marked_down_when_over_half_fail(
+def test_no_node_is_marked_down_when_over_half_of_the_nodes_fail(
     nodes: int, dead: int, braked: bool
 ) -> None:
     world = World(nodes)
@@ -238,7 +238,7 @@ def test_mass_failure_brake_keeps_nodes_from_being_marked_down_when_over_half_fa
         assert brake_warning(world.nodes) is None
 
 
-def test_mass_failure_brake_counts_nodes_that_went_down_recently() -> None:
+def test_recently_down_nodes_count_towards_pausing_the_marking_of_nodes_as_down() -> None:
     world = World(5)
     world.run(10_000)
     world.kill(1, 2)
@@ -252,7 +252,7 @@ def test_mass_failure_brake_counts_nodes_that_went_down_recently() -> None:
     assert world.liveness.decide(world.nodes, world.gossip, world.now_ms).brake is None
 
 
-def test_mass_failure_brake_is_released_when_enough_nodes_return() -> None:
+def test_leader_resumes_marking_nodes_down_when_enough_nodes_return_from_mass_failure() -> None:
     world = World(5)
     world.run(10_000)
     world.kill(1, 2, 3)
@@ -265,7 +265,7 @@ def test_mass_failure_brake_is_released_when_enough_nodes_return() -> None:
     assert brake_warning(world.nodes) is None
 
 
-def test_new_leader_keeps_the_mass_failure_brake_on_until_nodes_return() -> None:
+def test_new_leader_marks_no_node_down_during_a_mass_failure_until_nodes_return() -> None:
     world = World(5)
     world.run(10_000)
     world.kill(1, 2, 3)
@@ -284,7 +284,7 @@ def test_new_leader_keeps_the_mass_failure_brake_on_until_nodes_return() -> None
     assert [world.status(n) for n in range(5)] == [READY] * 5
 
 
-def test_node_that_resumes_heartbeats_stops_counting_towards_the_mass_failure_brake() -> None:
+def test_node_that_resumes_heartbeats_stops_counting_towards_a_mass_failure() -> None:
     world = World(5)
     world.run(10_000)
     world.kill(1, 2, 3)

@@ -36,7 +36,7 @@ def node_pairs(cluster: Cluster) -> list[tuple[str, str]]:
     ]
 
 
-def test_task_is_placed_on_its_network_partners_node_once_the_partner_runs() -> None:
+def test_task_is_placed_next_to_the_task_whose_network_it_shares_once_that_task_runs() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(job("j", groups(3)))
     cluster.plan()
@@ -53,7 +53,7 @@ def test_task_is_placed_on_its_network_partners_node_once_the_partner_runs() -> 
     assert {vpn for _, vpn in found} == {"a", "b", "c"}
 
 
-def test_task_follows_its_network_partner_to_another_node() -> None:
+def test_task_follows_the_task_whose_network_it_shares_to_another_node() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(job("j", groups()))
     cluster.settle()
@@ -64,7 +64,7 @@ def test_task_follows_its_network_partner_to_another_node() -> None:
     assert client == vpn != node
 
 
-def test_task_follows_its_network_partner_even_if_the_move_was_not_observed() -> None:
+def test_tasks_sharing_a_network_are_reunited_even_if_the_leader_missed_the_move() -> None:
     """A leader that is elected after the move finds the two tasks running on different nodes."""
     cluster = Cluster("a", "b")
     cluster.submit(job("j", groups()))
@@ -81,7 +81,7 @@ def test_task_follows_its_network_partner_even_if_the_move_was_not_observed() ->
     assert client == vpn != node
 
 
-def test_volume_of_one_network_partner_pins_both_to_its_node() -> None:
+def test_volume_of_one_task_pins_both_tasks_sharing_a_network_to_its_node() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(job("j", groups(1, DATA)))
     cluster.settle()
@@ -97,7 +97,7 @@ def test_volume_of_one_network_partner_pins_both_to_its_node() -> None:
     assert node_pairs(cluster) == [(node, node)]
 
 
-def test_task_stops_when_its_network_partner_is_removed_by_scaling_down() -> None:
+def test_task_stops_when_scaling_down_removes_the_task_whose_network_it_shares() -> None:
     cluster = Cluster("a")
     cluster.submit(job("j", groups(2)))
     cluster.settle()
@@ -107,7 +107,7 @@ def test_task_stops_when_its_network_partner_is_removed_by_scaling_down() -> Non
 
 
 @pytest.mark.parametrize("type_", [JobType.SYSTEM, JobType.SERVICE])
-def test_per_node_network_partners_both_run_on_every_node(type_: JobType) -> None:
+def test_per_node_groups_sharing_a_network_both_run_on_every_node(type_: JobType) -> None:
     cluster = Cluster("a", "b")
     everywhere = type_ is JobType.SERVICE
     per_node_groups = {

@@ -183,7 +183,7 @@ def test_task_holding_a_needed_host_port_is_preempted() -> None:
     assert cluster.where("high") == {0: "a"}
 
 
-def test_preemption_does_not_cascade_to_higher_priority_tasks() -> None:
+def test_preempting_the_lowest_priority_task_leaves_a_middle_priority_task_running() -> None:
     cluster = preempting_cluster("a", "b")
     cluster.submit(spec("low", 10, resources=BIG))
     cluster.submit(spec("middle", 50, resources=BIG))

@@ -138,7 +138,7 @@ def test_rebalance_limits_concurrent_moves_and_keeps_all_replicas_serving() -> N
     assert all(sorted(counts(cluster, f"web-{number}")) == [1, 1, 2] for number in range(6))
 
 
-def test_rebalance_evens_out_node_usage_when_no_group_is_crowded() -> None:
+def test_rebalance_evens_out_node_usage_even_if_every_group_has_a_single_task() -> None:
     cluster = cluster_with_new_node(
         *(spec(f"one-{number}", 1, resources=Resources(1000, 1, 0)) for number in range(8))
     )

@@ -275,7 +275,7 @@ def test_paused_rollout_makes_no_progress_until_resumed() -> None:
     assert versions(cluster) == [2, 2, 2]
 
 
-def test_stale_failure_verdict_does_not_fail_a_paused_deployment() -> None:
+def test_stale_plan_cannot_fail_a_deployment_that_has_since_been_paused() -> None:
     cluster = three()
     cluster.submit(web(update=STOP_FIRST, command=("two",)))
     found = cluster.state.jobs[cluster.state.job_names["web"]]
@@ -376,7 +376,7 @@ def test_first_deployment_fails_on_task_failure_but_can_still_recover() -> None:
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL, "it came up on another node"
 
 
-def test_first_deployment_retries_failed_group_after_others_had_time_to_start() -> None:
+def test_first_deployment_tolerates_a_task_failure_only_while_groups_are_starting() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(job("web", {"db": group(), "g": group()}))
     cluster.plan()

@@ -77,7 +77,7 @@ def test_explanation_reports_tasks_waiting_for_the_first_user_of_a_shared_volume
     assert "the first task that mounts data has no node yet" in summaries, summaries
 
 
-def test_shared_volume_record_is_retired_with_its_job() -> None:
+def test_shared_volume_record_is_kept_as_retired_after_its_job_is_deleted() -> None:
     cluster = Cluster("a")
     cluster.submit(reader_writer_job())
     cluster.settle()

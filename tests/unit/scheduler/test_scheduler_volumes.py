@@ -163,7 +163,7 @@ def test_task_is_not_placed_when_its_volumes_are_on_different_nodes() -> None:
     assert cluster.where("web") == {0: first}
 
 
-def test_volume_is_retired_when_no_retained_job_version_mounts_it() -> None:
+def test_volume_binding_is_dropped_when_no_retained_job_version_mounts_the_volume() -> None:
     cluster = Cluster("a", "b")
     for number in range(30):
         cluster.submit(shop(1, f"v{number}"))

@@ -88,7 +88,7 @@ def test_oom_kills_appear_in_task_message_only_while_it_runs() -> None:
     assert explanations(world)[0].kind != "memory"
 
 
-def test_summary_and_full_slot_view_agree_on_out_of_memory_count() -> None:
+def test_job_summary_and_full_slot_list_count_the_same_tasks_with_oom_kills() -> None:
     world = World()
     tasks = world.running(job_spec(web={"count": 3}))
     slots = SlotsOfJobs()

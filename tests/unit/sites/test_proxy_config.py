@@ -72,7 +72,7 @@ def test_site_upstreams_use_host_ports_without_a_mesh() -> None:
     assert upstreams(cluster) == {"shop.org": (f"10.0.0.1:{task.ports[0].host}",)}
 
 
-def test_only_proxies_share_a_network_with_other_jobs_sites() -> None:
+def test_groups_serving_sites_share_a_network_with_the_proxy_but_not_with_other_jobs() -> None:
     cluster = MeshCluster("a")
     for name in ("shop", "blog"):
         cluster.submit(job(name, {"web": web(f"{name}.org"), "db": container(ports={"sql": SQL})}))

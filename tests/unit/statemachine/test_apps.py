@@ -90,7 +90,7 @@ def machine() -> Machine:
     return machine
 
 
-def test_every_spec_field_and_command_is_classified() -> None:
+def test_every_spec_field_and_command_is_classified_for_application_isolation() -> None:
     for struct, lists in FIELDS.items():
         assert set(struct.__struct_fields__) == set(" ".join(lists).split())
     commands = {command_type.__name__ for command_type in get_args(c.Body)}
@@ -306,7 +306,7 @@ def test_restarted_job_does_not_fall_back_to_version_with_revoked_grant(
         config("shop-eu.conf", "shop-eu"),
     ],
 )
-def test_project_whose_name_extends_an_applications_name_cannot_use_its_resources(
+def test_project_cannot_use_resources_of_an_application_whose_name_is_its_prefix(
     machine: Machine, body: c.Body
 ) -> None:
     mounts = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_eu_data"),)

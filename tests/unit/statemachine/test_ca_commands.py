@@ -121,7 +121,7 @@ def test_same_secret_under_old_or_new_key_creates_no_new_version(machine: Machin
 
 
 @pytest.mark.parametrize("name", ["db", "gone"])
-def test_resealing_does_not_overwrite_a_secret_changed_in_the_meantime(
+def test_reencrypting_secrets_does_not_overwrite_one_changed_in_the_meantime(
     machine: Machine, name: str
 ) -> None:
     advance_to_reseal(machine)
@@ -170,7 +170,7 @@ def test_invalid_command_to_start_a_ca_rotation_is_rejected(
     assert machine.state.trust.rotation is None
 
 
-def test_ca_rotation_blocks_another_and_cannot_be_replaced_once_all_nodes_have_its_key(
+def test_second_ca_rotation_is_rejected_while_one_is_in_progress(
     machine: Machine,
 ) -> None:
     third = "0d0d0d0d"

@@ -201,11 +201,12 @@ def test_drain_deadline_uses_leaders_clock_and_drain_can_be_cancelled() -> None:
 
 
 @pytest.mark.parametrize(("reason", "later_ms"), [("no heartbeat for 3s", 0), (BRAKED, 1_000)])
-def test_new_status_reason_resets_status_time_only_for_the_mass_failure_brake(
+def test_new_status_reason_resets_status_time_only_if_the_reason_is_a_mass_failure(
     reason: str, later_ms: int
 ) -> None:
-    """Under the mass failure brake, a node may hold leases until the time when it would otherwise
-    have been marked down. That time is therefore recorded.
+    """When most nodes fail at once, the leader keeps them suspect instead of marking them down.
+    Such a node may hold leases until the time when it would otherwise have been marked down. That
+    time is therefore recorded.
     """
     machine = Machine("n1")
     machine.do(c.SetNodeStatus(1, N1, NodeStatus.SUSPECT, "gossip says dead"))
@@ -229,7 +230,7 @@ def test_node_cannot_be_removed_while_a_singleton_task_may_still_run_on_it() -> 
     assert machine.do(c.RemoveNode(N1)) == Done()
 
 
-def test_node_kept_suspect_only_by_the_mass_failure_brake_can_be_removed() -> None:
+def test_node_kept_suspect_instead_of_down_during_a_mass_failure_can_be_removed() -> None:
     machine = Machine("n1", "n2")
     machine.do(c.SetNodeStatus(1, N1, NodeStatus.SUSPECT, BRAKED))
     assert machine.do(c.RemoveNode(N1)) == Done()

@@ -161,7 +161,8 @@ def test_image_pushed_after_submission_is_used_once_the_job_is_resubmitted() -> 
     machine.submit(spec())
     machine.place("shop", "web", (0, "a", ()))
     [task] = machine.state.tasks.values()
-    machine.report(task.id, "preparing", image_digest=ONE)  # from a registry
+    # the node pulled this digest from an external registry
+    machine.report(task.id, "preparing", image_digest=ONE)
     push(machine, TWO)
     machine.do(c.ScaleJob("shop", {"web": 2}))
     assert shop(machine).versions[-1].digests == {WEB: ONE}
@@ -305,7 +306,7 @@ def test_rollback_restores_the_external_image_digest_that_ran() -> None:
     assert shop(machine).versions[-1].digests == {EXTERNAL: ONE}
 
 
-def test_restart_can_resolve_cluster_tags_again() -> None:
+def test_job_restart_can_pin_the_latest_digest_of_a_tag_in_the_cluster_registry() -> None:
     machine = submitted()
     push(machine, TWO)
     machine.do(c.RestartJob("shop", asks_anew=True))

@@ -58,10 +58,11 @@ class SkewedCluster(Crontab):
         assert self.state.now_ms == self.now_ms
         assert violations(self.state) == []
         assert digest(load(dump(self.state))) == digest(self.state)
+        # Caches use the identity of a job's task id set as a key, so changed tasks need a new set.
         for (
             job_id,
             ids,
-        ) in before.tasks_by_job.items():  # Readers use the identity of the id set as a cache key.
+        ) in before.tasks_by_job.items():
             if self.state.tasks_by_job[job_id] is ids:
                 assert before.tasks_of_job(job_id) == self.state.tasks_of_job(job_id)
 
@@ -135,7 +136,7 @@ def test_time_correction_shifts_all_timestamps_if_clock_was_always_ahead(
 def test_cron_job_neither_stalls_nor_runs_twice_after_time_correction(
     schedule: str, ahead_ms: int, ran_again_after_ms: int
 ) -> None:
-    """The jump happens when the wrong clock is exactly on the hour."""
+    """The test times the forward jump so that the wrong clock lands exactly on the hour."""
     cluster = SkewedCluster()
     cluster.submit(nightly(schedule, Overlap.ALLOW))
     cluster.now_ms += HOUR_MS - ahead_ms % HOUR_MS
@@ -201,7 +202,9 @@ def test_time_correction_is_ignored_if_small_or_from_another_term() -> None:
 
 
 def test_time_correction_covers_every_timestamp_field_in_the_state() -> None:
-    """Every new timestamp field must be added to STAMPS or DUE."""
+    """A time correction shifts only the fields listed in STAMPS and DUE in
+    cube.statemachine.handlers.timekeeping. Every new timestamp field must be added to one of them.
+    """
     listed = {
         (kind.__name__, name)
         for at in (STAMPS, DUE)

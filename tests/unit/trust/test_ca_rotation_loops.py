@@ -147,7 +147,7 @@ def test_new_cluster_key_lost_in_a_crash_is_replaced_after_a_timeout() -> None:
     run_virtual(main())
 
 
-def test_many_secrets_are_resealed_across_several_log_entries(
+def test_many_secrets_are_reencrypted_across_several_log_entries(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def main() -> None:

@@ -24,7 +24,8 @@ ALIVE = MemberState.ALIVE
 KEY, NEXT_KEY = b"k" * 32, b"n" * 32
 
 
-# Between a quarter and a half of all restarts need no greeting, so the test tries many restarts.
+# A greeting is a packet that notifies a peer of a restart. Between a quarter and a half of all
+# restarts need no greeting, so the test tries many restarts.
 RESTARTS = 30
 
 
@@ -88,17 +89,19 @@ async def test_restarted_member_exchanges_packets_with_all_members_again(
     await c.loop.stop()
     await c.start(a.socket.address)
     await until(lambda: all_alive(members))
-    # Member c rejoined through a, so b learns of the restart only when c greets or probes b.
+    # Member c rejoined through a, so b learns of the restart only when c notifies or probes b.
     await until(lambda: c.loop.heard_ms(NodeId("b")) > 0 and c.loop.heard_ms(NodeId("a")) > 0)
     bad = [m.loop.counts["bad"] for m in (a, b)]
     await until(lambda: c.loop.counts["sent"] > 10)
     assert [m.loop.counts["bad"] for m in (a, b)] == bad
 
 
-async def test_restarted_member_greets_peers_whose_packets_look_stale(
+async def test_restarted_member_announces_its_restart_to_peers_whose_packets_look_replayed(
     members: list[Member],
 ) -> None:
-    """The member restarts without any join addresses, so the first packets that it receives may be replays.
+    """The member restarts without any join addresses, so it cannot tell the first packets that it
+    receives from replays. It answers them with a greeting, which notifies the sender of the
+    restart.
 
     No greeting is needed if another member happens to probe the restarted member at that moment.
     """

@@ -114,7 +114,8 @@ def test_good_certificate_is_not_replaced_when_local_clock_is_behind() -> None:
         runs = asyncio.create_task(renewal.run())
         await asyncio.sleep(60)
         assert node.certificate == good and not runs.done()
-        is_sure = True  # other nodes confirm the clock, so the certificate is wrong
+        # other nodes confirm this node's clock, so the certificate's dates must be wrong
+        is_sure = True
         await asyncio.sleep(60)
         assert len(node.renewed_ms) == 1
 

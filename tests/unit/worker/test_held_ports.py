@@ -129,8 +129,8 @@ def test_listener_is_detected_even_if_it_is_not_on_the_nodes_address(
 
 
 def test_port_reserved_on_loopback_does_not_mask_a_listener_on_the_nodes_address() -> None:
-    """If a task passed this check, it would be mistaken for the existing listener. Its job could
-    then publish the port.
+    """If a task could start on a port that another program listens on, Cube would mistake that
+    program's listener for the task's. The task's job could then publish the port.
     """
     [port] = free_ports(1)
     key = (Protocol.TCP, port)

@@ -47,7 +47,7 @@ def launch_network(machine: MeshCluster) -> LaunchNetwork | None:
 
 
 def test_mesh_task_gets_an_address_a_gateway_and_its_dns_names() -> None:
-    machine = networked("b", "a")  # the second node
+    machine = networked("b", "a")  # node "a" registers second, so its subnet is 10.212.2.x
     found = launch_network(machine)
     assert found is not None
     assert (found.gateway, found.parent) == ("10.212.2.1", "cube2p")
@@ -62,7 +62,7 @@ def test_task_placed_before_the_network_was_enabled_gets_no_network() -> None:
     assert launch_network(machine) is None  # only its replacement will get an address
 
 
-def test_node_without_mesh_uses_engine_networks_or_none() -> None:
+def test_node_without_mesh_uses_docker_networks_only_if_it_supports_them() -> None:
     machine = networked("a", settings=NetworkSettings())
     for kind, expected in ((MeshKind.ENGINE, REQUESTED), (MeshKind.NONE, None)):
         machine.do(c.RegisterNode(msgspec.structs.replace(in_mesh("a"), mesh=Mesh(kind))))

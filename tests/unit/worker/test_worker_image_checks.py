@@ -98,7 +98,7 @@ def test_job_checks_override_image_healthcheck_even_when_changed_in_place() -> N
     in_world(scenario)
 
 
-def test_restarted_agent_follows_image_healthcheck_except_for_legacy_tasks() -> None:
+def test_restarted_agent_ignores_image_healthcheck_only_for_tasks_of_older_releases() -> None:
     async def scenario(world: World) -> None:
         [new] = world.run("new", **CHECKED)
         [old] = world.run("old")  # as if started by a release that ignored HEALTHCHECK

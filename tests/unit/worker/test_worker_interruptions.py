@@ -54,7 +54,7 @@ def test_interrupted_task_restarts_promptly_regardless_of_restart_policy(
     in_world(scenario, EXACT)
 
 
-def test_interruption_found_at_agent_start_does_not_count_as_a_failure() -> None:
+def test_task_stopped_externally_while_agent_was_down_does_not_count_as_a_failure() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(type=JobType.BATCH, restart=RestartPolicy(attempts=1))
         await world.until_state(id_, S.RUNNING)
@@ -167,6 +167,6 @@ def test_only_exit_codes_in_the_signal_range_are_reported_as_signals(
     assert cause_of(observation).message == message
 
 
-def test_exit_code_is_appended_even_if_its_digits_occur_in_another_number_in_message() -> None:
+def test_exit_code_1_is_appended_to_a_message_that_mentions_port_8001() -> None:
     assert with_exit_code("failed: port 8001", 1, "") == "failed: port 8001 (exit code 1)"
     assert with_exit_code("exited with code 255", 255, "") == "exited with code 255"

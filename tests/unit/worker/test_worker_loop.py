@@ -197,7 +197,7 @@ def make_driver(cls: type[FakeDriver] = FakeDriver) -> FakeDriver:
     return cls(ClusterId("c"), NodeId("n"), FakeHost(), VirtualClock())
 
 
-def test_driver_facts_are_reported_initially_and_then_only_on_change() -> None:
+def test_driver_status_is_reported_initially_and_then_only_on_change() -> None:
     async def main() -> None:
         driver = make_driver(Facts)
         assert isinstance(driver, Facts)
@@ -317,7 +317,7 @@ def test_driver_receives_the_restrictions_of_the_jobs_application(is_granted: bo
     in_world(scenario)
 
 
-def test_jobs_volume_claim_is_still_checked_after_the_volume_is_released() -> None:
+def test_driver_still_gets_a_volumes_owner_after_the_application_releases_the_volume() -> None:
     async def scenario(world: World) -> None:
         world.states.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
         world.run("shop", mounts=(MountSpec(MountType.VOLUME, "/d", "shop_db"),))

@@ -106,7 +106,7 @@ def test_placed_task_is_prepared_started_and_reported_as_running() -> None:
     assert (report.state, report.handle, report.attempt) == (S.RUNNING, "h1", 1)
 
 
-def test_worker_does_nothing_while_its_assignments_are_incomplete() -> None:
+def test_worker_does_nothing_while_its_list_of_assigned_tasks_may_be_incomplete() -> None:
     worker = Worker(
         settings=WorkerSettings(),
         cluster_id=ClusterId("c"),

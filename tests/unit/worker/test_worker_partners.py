@@ -31,7 +31,7 @@ def network_of(world: World, task_id: TaskId) -> str:
     return world.host.attempts[NODE, task_id].launch.partner
 
 
-def test_task_waits_for_partner_container_and_joins_its_network() -> None:
+def test_task_waits_for_the_container_whose_network_it_shares_and_then_joins_it() -> None:
     async def scenario(world: World) -> None:
         [client] = placed(world, "client")
         await world.until(lambda: world.task(client).reason == "no_partner")
@@ -45,7 +45,7 @@ def test_task_waits_for_partner_container_and_joins_its_network() -> None:
     in_world(scenario)
 
 
-def test_task_restarts_with_its_network_partner_without_counting_a_failure() -> None:
+def test_task_restarts_with_the_task_whose_network_it_shares_without_a_failure() -> None:
     async def scenario(world: World) -> None:
         vpn, client = placed(world, "vpn", "client")
         await world.until_state(client, S.RUNNING)
@@ -59,14 +59,14 @@ def test_task_restarts_with_its_network_partner_without_counting_a_failure() -> 
     in_world(scenario)
 
 
-def test_agent_restart_leaves_task_and_its_network_partner_running() -> None:
+def test_agent_restart_leaves_both_tasks_that_share_a_network_running() -> None:
     async def scenario(world: World) -> None:
         vpn, client = placed(world, "vpn", "client")
         await world.until_state(client, S.RUNNING)
         await world.restart_agent()
         await world.pass_ms(60_000)
         assert (world.starts(vpn), world.starts(client)) == (1, 1)
-        # The partner's container exits while the agent is down again.
+        # The `vpn` container exits while the agent is down again.
         await world.kill_agent()
         world.host.end(NODE, vpn, 1, VirtualClock().now_ms())
         world.start_agent()

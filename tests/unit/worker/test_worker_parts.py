@@ -182,7 +182,7 @@ def check(**changes: Any) -> CheckSpec:
     return CheckSpec("c", CheckType.EXEC, command=("x",), **changes)
 
 
-def test_early_probes_do_not_count_towards_the_failure_threshold() -> None:
+def test_extra_probes_before_the_first_interval_do_not_count_as_failures() -> None:
     state = fresh_checks(builders.group(checks=(check(interval_ms=10_000),)), 0)["c"]
     counted = []
     while state.status is Health.UNKNOWN:
@@ -211,7 +211,7 @@ def test_health_check_reports_becoming_unhealthy_only_once_and_can_recover() -> 
     assert state.status is Health.HEALTHY
 
 
-def test_adopted_healthy_check_stays_healthy_without_a_start_period() -> None:
+def test_check_of_an_adopted_healthy_task_starts_healthy_and_gets_no_start_period() -> None:
     group = builders.group(checks=(check(unhealthy_after=1, start_period_ms=60_000),))
     state = adopted_checks(group, Health.HEALTHY, 100)["c"]
     assert (state.status, overall({"c": state})) == (Health.HEALTHY, Health.HEALTHY)

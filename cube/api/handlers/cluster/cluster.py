@@ -47,7 +47,8 @@ async def show_status(call: Call) -> Reply[StatusView]:
     return call.json(msgspec.structs.replace(view, caller=_caller(call)))
 
 
-# A caller without a token is reported as having the equivalent token role.
+# Nodes and callers of an insecure cluster have no token, so report the token role that matches
+# their permissions.
 _ROLES = {CallerKind.TRUSTED: CallerKind.OPERATOR, CallerKind.NODE: CallerKind.VIEWER}
 
 

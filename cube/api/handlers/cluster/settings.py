@@ -21,7 +21,8 @@ from cube.model.outcome import Done
 from cube.model.units import exact_duration, format_duration, parse_duration_ms
 from cube.model.views.cluster import SettingsChanged, SettingsView
 
-AUTO, HOLD = "auto", "hold"  # values of the `level` setting
+# values of the `level` setting; `hold` keeps the cluster at its current feature level
+AUTO, HOLD = "auto", "hold"
 _EMAIL = re.compile(r"[^\s@,]{1,200}@[^\s@,]{1,253}")
 _DIRECTORY = re.compile(r"https://[\x21-\x7e]{1,1000}")
 _CERTIFICATES = re.compile(

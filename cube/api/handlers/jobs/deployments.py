@@ -54,7 +54,7 @@ async def list_deployments(call: Call) -> Reply[Page[DeploymentView]]:
     def answer() -> Reply[Page[DeploymentView]]:
         tasks = {
             job.id: state.tasks_of_job(job.id) for _, job, _ in page
-        }  # looked up once per job, not per version
+        }  # tasks are looked up once per job, not per version
         views = tuple(
             deployment_view(state, job, deployment, tasks[job.id]) for _, job, deployment in page
         )

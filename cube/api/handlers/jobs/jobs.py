@@ -140,7 +140,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
 
 
 def _origin(call: Call) -> str:
-    """Return the job's origin as reported by the client (see JobVersion.origin)."""
+    """Return how the client says the job was submitted: `command`, `api` or `files PROJECT`."""
     text = call.query.get("origin", API)
     if not is_origin(text):
         raise Problem("bad_parameter", "origin: must be command, api or files PROJECT")

@@ -21,7 +21,8 @@ from cube.model.units import plural
 if TYPE_CHECKING:
     from cube.agent.offline.recovery import Findings, Recovery
 
-UNPROVED_SHOWN = 10  # maximum number of entries to list; the total count is always shown
+# maximum number of possibly uncommitted log entries to list; the total count is always shown
+UNPROVED_SHOWN = 10
 
 
 @command("recover")

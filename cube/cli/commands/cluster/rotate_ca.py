@@ -78,7 +78,8 @@ def rotate(
     """
     status = settings.client.rotate_ca(reason, compromised=compromised)
     settings.follow_ca()  # nodes will soon stop presenting certificates from the old CA
-    if keep is not None:  # until now, an attacker could pose as a node and create tokens
+    # revoke tokens now, because until this point an attacker could pose as a node and create tokens
+    if keep is not None:
         revoke_others(settings.client, keep)
         list_recent_nodes(settings.client)
     print_json_result(settings, status)

@@ -116,7 +116,10 @@ def stop(settings: Settings, name: str, detach: bool) -> None:
 
 
 def _wait_until_stopped(settings: Settings, job: JobView, desired: str = "") -> None:
-    """Wait until the job's tasks have stopped. `desired` is passed to `tasks_gone`."""
+    """Wait until the job's tasks have stopped.
+
+    If `desired` is given, wait only for the tasks with that desired state (see `tasks_gone`).
+    """
 
     def are_gone() -> bool:
         return tasks_gone(settings.client, job.name, desired)

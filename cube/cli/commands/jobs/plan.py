@@ -90,7 +90,8 @@ def _plan_job(settings: Settings, files: JobFiles) -> int:
         settings.client, submission_of(files, read, is_built=bool(read.builds))
     )
     found = settings.client.plan_job(read.data, read.content_type, plan_to_store(values))
-    warnings = [files.advice(warning) for warning in found.warnings]  # `_show` prints these later
+    # `_show` prints these warnings later
+    warnings = [files.advice(warning) for warning in found.warnings]
     for sentence in () if loss is None else loss.sentences:
         if sentence not in warnings:
             note(clean(f"warning: {sentence}"))

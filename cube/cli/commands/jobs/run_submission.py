@@ -68,7 +68,9 @@ def submission_of(files: JobFiles, read: ReadJob, *, is_built: bool) -> Submissi
 
 
 class Loss(NamedTuple):
-    """A change that needs confirmation. `instead` lists commands that the user may have meant."""
+    """A destructive change that needs confirmation. `instead` lists commands that the user may have
+    meant.
+    """
 
     action: str
     sentences: tuple[str, ...]
@@ -103,7 +105,8 @@ def review(client: Client, new: Submission) -> Review:
         if problem.status != 404:
             raise
         if any(item.stored is not None for item in values) and (spec := _spec_of(tree)):
-            sentences += copy_conflicts(client, None, spec, values)  # volumes left by a removed job
+            # the job does not exist, but a removed job with this name may have left volumes
+            sentences += copy_conflicts(client, None, spec, values)
         loss = Loss("replace these values", tuple(sentences))
         return Review(0, values, loss if sentences else None)
     old, spec = _spec_of(job.spec), _spec_of(tree)
@@ -150,7 +153,7 @@ def _signs_of_unrelated_job(
 
 
 def _undone_changes(job: JobView, old: JobSpec, new: JobSpec) -> list[str]:
-    """Describe the `cube update` changes and the storage that the new spec would discard."""
+    """Describe the `cube update` edits that the new spec would undo, and the mounted data it would lose."""
     from cube.jobfile.update import reverted_edits
     from cube.model.storage.volumes import storage_changes
 

@@ -26,7 +26,7 @@ STILL_RUNNING = (
 @click.pass_context
 def node(ctx: click.Context) -> None:
     """Manage the nodes of the cluster."""
-    # A bare `cube node` lists the nodes, as in the book that Cube is based on.
+    # A bare `cube node` lists the nodes, as in the book "Build an Orchestrator in Go".
     if ctx.invoked_subcommand is None:
         settings = ctx.find_object(Settings)
         assert settings is not None

@@ -146,7 +146,8 @@ def _task_filters(selector: Wanted, tasks: list[TaskView]) -> dict[str, str]:
         found["slot"] = str(selector.slot)
     if selector.version is not None:
         return found | {"version": str(selector.version)}
-    # Use the time of the latest change, because the local clock may differ from the cluster's.
+    # Identify the current tasks by the time of their latest change, because the local clock may
+    # differ from the cluster's.
     times = (at or "" for task in tasks for at in (task.created_at, task.finished_at))
     return found | {"current_at": max(times, default="")}
 

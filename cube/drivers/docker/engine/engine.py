@@ -75,8 +75,8 @@ class Engine:
         self._probe: asyncio.Task[str] | None = None
         self._probed_at = 0.0
         self._is_closed = False
-        # Ids of the execs that this process manages. Any other exec that carries the agent's marker
-        # was left behind by an agent that was killed.
+        # Ids of the execs that this process manages. Any other exec with the agent's detach keys
+        # (see exec.py) was left behind by an agent that was killed.
         self.commands: set[str] = set()
 
     async def call(self, what: Callable[[Client], T], timeout_ms: int = 0) -> T:
@@ -127,7 +127,7 @@ class Engine:
         return await asyncio.shield(self._probe)
 
     async def facts(self) -> dict[str, str]:
-        """Return the engine's facts for placement constraints.
+        """Return the engine's attributes (its facts), for use in placement constraints.
 
         They are refreshed once a minute and after each reconnection.
         """

@@ -17,7 +17,8 @@ class DockerSettings(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     host: str | None = None
-    allow: tuple[str, ...] = ()  # values from cube.model.security.privileges.ALLOW_WORDS
+    # privileges that tasks may request (cube.model.security.privileges.ALLOW_WORDS)
+    allow: tuple[str, ...] = ()
     # create and start take seconds under load; a longer call means that the engine hangs
     call_timeout_ms: int = 30_000
     ping_timeout_ms: int = 2_000  # a healthy engine answers a ping in about a millisecond

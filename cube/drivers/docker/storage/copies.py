@@ -138,13 +138,15 @@ class _Volume:
             if manifest is None and self.owner != (0, 0):
                 session.add(".", None, session.mode("."), self.owner)
             for name in obsolete:
-                if _is_obsolete(session.read(name), base[name]):  # the image has no rm
+                # The file is still there if the image has no `rm`, so empty it instead.
+                if _is_obsolete(session.read(name), base[name]):
                     session.add(name, b"", 0o644, self.owner)
             copied = dict(wanted)
             for name, file in files.items():
                 if base.get(name) != wanted[name] and not self._copy(session, name, file, base):
                     log.warning("copy_skipped volume=%s file=%r", self.mount.source, name)
-                    copied[name] = base.get(name, "")  # the next start tries again
+                    # Record the old digest, so that the next start retries the copy.
+                    copied[name] = base.get(name, "")
             session.add(MANIFEST, msgspec.json.encode(copied), 0o600, (0, 0))
             session.flush()
 

@@ -29,7 +29,7 @@ class FileMounts:
         self._marks = marks
         self._files = files
         self._scratch = asyncio.Lock()  # one scratch container at a time
-        self._owners: dict[tuple[str, str], Owner] = {}  # by image id and user
+        self._owners: dict[tuple[str, str], Owner] = {}  # cached uid and gid, by image id and user
 
     async def provide(self, engine: Engine, launch: Launch, image: str, userns: str) -> Launch:
         """Write the launch's files, and return the launch with their mounts added.

@@ -45,7 +45,7 @@ PARTS_MAX = 64  # maximum path components; each costs one request to the engine
 class _Place(msgspec.Struct, frozen=True):
     container_id: str
     api_version: str
-    path: str  # absolute
+    path: str  # absolute path in the container
 
     def target(self, **more: str) -> str:
         query = urllib.parse.urlencode({"path": self.path, **more})
@@ -55,10 +55,10 @@ class _Place(msgspec.Struct, frozen=True):
 async def open_files(
     engine: Engine, marks: NodeLabels, task_id: TaskId, attempt: int, order: FileOrder
 ) -> Session | None:
-    """Open a session that performs a FileOrder. Raise DriverFailed on failure.
+    """Open a session that copies files to or from a container, as a FileOrder specifies.
 
     Return None if the engine cannot access the path. The caller then runs the FileOrder's command
-    instead.
+    instead. Raise DriverFailed on failure.
     """
 
     def prepare(client: Client) -> tuple[_Place, FileSession | None] | None:

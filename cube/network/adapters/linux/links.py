@@ -9,7 +9,8 @@ from cube.model.network.addressing import Transport, gateway, node_network, serv
 from cube.network.adapters.linux.names import Names, mac
 from cube.network.core.values import NodeNetwork, Peer
 
-INBOUND_PORT = 7704  # UDP, inside the tunnel only
+# UDP port of the inner VXLAN that carries external traffic; used only inside the tunnel
+INBOUND_PORT = 7704
 INBOUND_BYTES = 50  # overhead per packet of the inner VXLAN encapsulation
 ROUTE_PROTOCOL = 203  # marks Cube's routes and rules; unassigned in /etc/iproute2/rt_protos
 UNRESOLVED = "0.0.0.0"  # placeholder for a peer whose host name cannot be resolved
@@ -127,7 +128,7 @@ def forwarding(wanted: NodeNetwork, names: Names) -> str:
 
 
 def remove(names: Names, current: HostState) -> str:
-    """Return the commands that remove everything except the gateway.
+    """Return the commands that remove a node's routing rules and tunnels, but not its gateway.
 
     The kernel removes routes along with their interface, and both ends of a veth pair together.
     """

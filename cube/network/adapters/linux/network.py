@@ -68,7 +68,7 @@ class LinuxNetwork:
         self._mtu = mtu
         self._lock = threading.Lock()  # a cancelled call still runs to completion in its thread
         self._applied: NodeNetwork | None = None
-        self._names: Names | None = None  # names of the applied network
+        self._names: Names | None = None  # interface names and packet marks of the applied network
         self._table: rules.Table | None = None
         self._has_tunnel = True
         self._is_tunnel_new = False  # the tunnel was just created and has no peers yet
@@ -189,7 +189,8 @@ class LinuxNetwork:
             if topology_changed:
                 self._connect(reachable, names, record)
             if before is not None and (stale := links.forget(before, wanted, names)):
-                # Errors are ignored: WireGuard has no such entries, and the interfaces may be gone.
+                # Ignore errors, because WireGuard has no VXLAN forwarding entries and the
+                # interfaces may be gone.
                 with contextlib.suppress(Unavailable):
                     run("bridge", "-force", "-batch", "-", text=stale)
             if pins := links.pin_neighbours(names, macs, None if topology_changed else self._macs):
@@ -306,7 +307,8 @@ def _unsupported_reason() -> str:
 def _was_downgraded(names: Names) -> bool:
     """Return True if the previous agent ran an older release.
 
-    The rules are checked because that release may have left network.json unchanged.
+    The nftables rules are used to detect this, because that release may have left network.json
+    unchanged.
     """
     return rules.lacks_bindings(attempt("nft", "list", "table", "inet", names.gateway).stdout)
 

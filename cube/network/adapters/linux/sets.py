@@ -168,7 +168,7 @@ def _format_endpoint(endpoint: Endpoint) -> str:
 def _balanced(
     name: str, key: str, value: str, entries: Iterable[tuple[str, tuple[Endpoint, ...]]]
 ) -> Iterator[NftSet]:
-    """Yield two load-balancing maps, indexed by key and slot.
+    """Yield two nftables maps from (key, random load-balancing slot) to an endpoint.
 
     The first map is for entries with up to 12 endpoints, and the second is for entries with more.
     """

@@ -128,7 +128,8 @@ REBOOTED = msgspec.structs.replace(EXITED, interrupted=HOST)
         (Client(live_restore=True), EXITED, ""),
         (Client(), REBOOTED, HOST),
         (Client(live_restore=True), REBOOTED, HOST),
-        (Client(DIE), REBOOTED, ""),  # the engine runs on another host
+        # the engine saw the exit, so it runs on another host than the one that rebooted
+        (Client(DIE), REBOOTED, ""),
     ],
 )
 def test_cause_of_missed_exit_is_inferred_from_engine_event_history(

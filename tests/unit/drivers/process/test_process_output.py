@@ -157,7 +157,8 @@ def test_retained_log_is_a_suffix_of_the_written_output(
             files[stream].close()
             retained = joined(read(directory, stream=stream))
             assert written[stream].endswith(retained)
-            # Otherwise the timestamp index may fill up first and force an early rotation.
+            # Check the retained size only if no time passes between writes. Otherwise the timestamp
+            # index may fill up first and force an early rotation.
             if all(passed_ms == 0 for _, _, passed_ms in writes):
                 assert len(retained) >= min(len(written[stream]), SEGMENT - 700)
             assert bool(retained) == bool(written[stream])

@@ -22,11 +22,11 @@ class Killed(Exception):
 
 
 @pytest.mark.parametrize("commands", range(4))
-def test_network_removal_deletes_the_gateway_with_the_owner_label_last(
+def test_network_removal_deletes_the_gateway_interface_last(
     commands: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """If the data directory has been emptied, the agent needs the gateway to find the rest of the
-    leftover network.
+    """The gateway interface carries the label that identifies the network's owner. If the data
+    directory has been emptied, the agent needs that label to find the rest of the leftover network.
     """
     remaining = [NAMES.inbound, NAMES.tunnel, "rules", NAMES.gateway]
     done = 0
