@@ -253,9 +253,7 @@ class Images:
         The engine makes the request, because it has the proxies and certificates and knows which
         registries need no TLS. With `is_anonymous`, the host's login is not used.
         """
-        registry, _ = docker.auth.resolve_repository_name(
-            docker.utils.parse_repository_tag(image)[0]
-        )
+        registry, _ = _repository(image)
 
         def ask(client: Client) -> str:
             response = client.get(
@@ -405,7 +403,13 @@ def _digest_among(repo_digests: Iterable[str], reference: str) -> str:
 
 def _repository(name: str) -> tuple[str, str]:
     """Return a name's normalized (registry, path)."""
-    registry, path = docker.auth.resolve_repository_name(docker.utils.parse_repository_tag(name)[0])
+    repository, _ = docker.utils.parse_repository_tag(name)
+    host, slash, path = repository.partition("/")
+    # The engine treats a first component with a capital letter as a host. The SDK does not, and
+    # would choose the login for Docker Hub.
+    if slash and host != host.lower():
+        return host, path
+    registry, path = docker.auth.resolve_repository_name(repository)
     return registry, path.removeprefix("library/") if registry == docker.auth.INDEX_NAME else path
 
 
@@ -417,7 +421,7 @@ async def _run_pull(engine: Engine, pull: Pull) -> str:
     """
     try:
         repository, tag = docker.utils.parse_repository_tag(pull.repository)
-        registry, _ = docker.auth.resolve_repository_name(repository)
+        registry, _ = _repository(pull.repository)
         async with open_stream(
             engine,
             "POST",
