@@ -6,7 +6,7 @@ import bisect
 import itertools
 import operator
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
@@ -17,6 +17,7 @@ from cube.model.views.tasks import LogLine
 
 CUBE = "cube"  # the stream name for Cube's own notices about the output
 LINE_BYTES_MAX = 64 * 1024  # longer lines are split
+BATCH_LINES_MAX = 1_000  # lines made from a chunk at once; a merge holds a batch of each task
 HELD_BYTES_MAX = 2 << 20  # memory for the newest past lines; about 10,000 typical lines
 LINE_COST_BYTES = 200  # memory overhead of a line in addition to its text
 _ENCODER = msgspec.json.Encoder()
@@ -32,6 +33,15 @@ def gap_text(chunk: LogChunk) -> str:
         f"about {format_size(chunk.dropped_bytes)} of {chunk.stream} dropped here: it was written "
         "faster than it is read"
     )
+
+
+def split_chunk(chunk: LogChunk) -> Iterator[LogChunk]:
+    """Yield a chunk in parts of at most BATCH_LINES_MAX lines."""
+    while chunk.data.count(b"\n") > BATCH_LINES_MAX:
+        rest = chunk.data.split(b"\n", BATCH_LINES_MAX)[-1]
+        yield msgspec.structs.replace(chunk, data=chunk.data[: -len(rest)])
+        chunk = msgspec.structs.replace(chunk, data=rest, dropped_bytes=0)
+    yield chunk
 
 
 class Lines:

@@ -22,6 +22,7 @@ from cube.model.views.tasks import LogLine
 
 BATCHES_WAITING_MAX = 16  # when the queue is full, all sources pause
 LINES_PER_CHUNK = 500  # lines per chunk of the response
+REMEMBERED_LINES_MAX = 5_000  # lines with the same time; further ones repeat after a reconnect
 RETRY_S, RETRY_S_MAX = 1.0, 15.0
 
 Source = Callable[[LogQuery], AsyncGenerator[Batch, None]]
@@ -220,7 +221,8 @@ class Place:
         latest = max((line.at or "" for line in found), default="")
         if latest > self._at:
             self._at, self._delivered = latest, Counter()
-        self._delivered.update(line for line in found if line.at == self._at)
+        if len(self._delivered) < REMEMBERED_LINES_MAX:
+            self._delivered.update(line for line in found if line.at == self._at)
         return found
 
     def _is_repeat(self, line: LogLine) -> bool:

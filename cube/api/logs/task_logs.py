@@ -16,7 +16,7 @@ from aiohttp import web
 from cube.api import forwarding, query
 from cube.api.call import Call
 from cube.api.errors import Problem
-from cube.api.logs.lines import Lines, encode, gap_text
+from cube.api.logs.lines import Lines, encode, gap_text, split_chunk
 from cube.api.lookup import find_placed_task, find_task
 from cube.api.render import rfc3339
 from cube.api.slots import Unplaced
@@ -139,9 +139,9 @@ async def read_lines(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator
     lines = Lines(task.name, task.id, call.api.cluster.state().name_of_node(task.node_id))
     async with contextlib.aclosing(_chunks(call, task, wanted)) as chunks:
         async for chunk in chunks:
-            found = lines.end() if chunk is None else lines.of(chunk)
-            if found:
-                yield found
+            for found in [lines.end()] if chunk is None else map(lines.of, split_chunk(chunk)):
+                if found:
+                    yield found
             if wanted.follow and chunk in (None, END_OF_PAST):
                 yield None
 

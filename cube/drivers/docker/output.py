@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from functools import partial
 from http import HTTPStatus
 
@@ -16,10 +16,13 @@ from cube.drivers.docker.engine.engine import Engine, describe
 from cube.drivers.docker.engine.failures import engine_down, refusal
 from cube.drivers.docker.labels import Found, NodeLabels, time_ms, time_ns
 from cube.drivers.last_lines import last_lines
+from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import END_OF_PAST, LogChunk
 
 TAIL_BYTES_MAX = 8 << 20  # memory limit for finding the last lines; older lines are dropped
+ALL_TAILS_BYTES_MAX = 128 << 20  # for all readers together; one request reads many tasks at once
+CHUNK_COST_BYTES = 128  # memory overhead of a chunk, so that many short lines also count
 READ_TIMEOUT_S = 30.0  # when not following, the engine has all output available
 STAMP_BYTES = 30  # "2006-01-02T15:04:05.000000000Z", then a space
 STAMP_MS_BYTES = 23  # prefix of the timestamp up to the millisecond
@@ -45,6 +48,35 @@ class Batch(msgspec.Struct, frozen=True):
     until: bytes
 
 
+class _TailMemory:
+    """One reader's share of ALL_TAILS_BYTES_MAX."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._bytes = 0
+
+    def add(self, chunk: LogChunk) -> None:
+        """Count a chunk, or raise DriverFailed if there is no room for it."""
+        size_bytes = len(chunk.data) + CHUNK_COST_BYTES
+        if self._engine.tail_bytes + size_bytes > ALL_TAILS_BYTES_MAX:
+            raise DriverFailed(
+                "too_many_streams",
+                "this node holds too much output for its readers; ask for fewer lines or for all",
+                transient=True,
+            )
+        self._change(size_bytes)
+
+    def remove(self, chunk: LogChunk) -> None:
+        self._change(-len(chunk.data) - CHUNK_COST_BYTES)
+
+    def close(self) -> None:
+        self._change(-self._bytes)
+
+    def _change(self, size_bytes: int) -> None:
+        self._bytes += size_bytes
+        self._engine.tail_bytes += size_bytes
+
+
 async def read_output(
     engine: Engine, marks: NodeLabels, task_id: TaskId, wanted: LogRequest
 ) -> AsyncIterator[LogChunk]:
@@ -58,10 +90,12 @@ async def read_output(
     since_ns, newest = wanted.since_ns, found[-1]
     past = msgspec.structs.replace(wanted, follow=False)
     if wanted.tail is not None:
-        last, until = await _last_lines(engine, found, past, wanted.tail)
-        since_ns = time_ns(until) + 1 if until else since_ns
-        for chunk in last:
-            yield chunk
+        with closing(_TailMemory(engine)) as memory:
+            last, until = await _last_lines(engine, found, past, wanted.tail, memory)
+            since_ns = time_ns(until) + 1 if until else since_ns
+            for chunk in last:
+                yield chunk
+            last.clear()  # a follower may stay for days
         if wanted.follow:
             yield END_OF_PAST
     else:
@@ -91,7 +125,7 @@ async def _containers_of(engine: Engine, marks: NodeLabels, task_id: TaskId) -> 
 
 
 async def _last_lines(
-    engine: Engine, found: list[Found], wanted: LogRequest, count: int
+    engine: Engine, found: list[Found], wanted: LogRequest, count: int, memory: _TailMemory
 ) -> tuple[list[LogChunk], str]:
     """Return the last `count` lines across all attempts, oldest first.
 
@@ -110,16 +144,21 @@ async def _last_lines(
         )
         kept: deque[LogChunk] = deque()
         lines = size_bytes = 0
-        async for batch in _read(engine, container, attempt_request):
-            until = until if chunks else batch.until
-            for chunk in batch.chunks:
-                kept.append(chunk)
-                lines += chunk.data.count(b"\n")
-                size_bytes += len(chunk.data)
-                while size_bytes > TAIL_BYTES_MAX or lines - kept[0].data.count(b"\n") > missing:
-                    dropped = kept.popleft().data
-                    lines -= dropped.count(b"\n")
-                    size_bytes -= len(dropped)
+        async with aclosing(_read(engine, container, attempt_request)) as batches:
+            async for batch in batches:
+                until = until if chunks else batch.until
+                for chunk in batch.chunks:
+                    memory.add(chunk)
+                    kept.append(chunk)
+                    lines += chunk.data.count(b"\n")
+                    size_bytes += len(chunk.data)
+                    while (
+                        size_bytes > TAIL_BYTES_MAX or lines - kept[0].data.count(b"\n") > missing
+                    ):
+                        dropped = kept.popleft()
+                        memory.remove(dropped)
+                        lines -= dropped.data.count(b"\n")
+                        size_bytes -= len(dropped.data)
         chunks = [*kept, *chunks]
     return last_lines(chunks, count), until.decode(errors="replace")
 

@@ -469,3 +469,22 @@ async def test_log_connections_to_other_nodes_are_limited() -> None:
         api.world.running(job_spec(), "n2")
         [line] = await fetch_logs(api)
         assert "0 open log connections to other nodes" in line.text
+
+
+async def test_flood_of_short_lines_is_merged_in_small_batches(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Each source holds one batch, and an empty line takes a hundred times its size in memory."""
+    sizes, fresh = [], merge.Place.fresh
+
+    def measure(place: merge.Place, lines: list[LogLine]) -> list[LogLine]:
+        sizes.append(len(lines))
+        return fresh(place, lines)
+
+    monkeypatch.setattr(merge.Place, "fresh", measure)
+    async with two_nodes() as (first, second):
+        task, _, _ = await spread_tasks(first, second)
+        texts = [str(number) if number % 7 == 0 else "" for number in range(5_000)]
+        first.local_tasks.said_by[task.id] = [chunk(0, "\n".join(texts) + "\n")]
+        assert [line.text for line in await fetch_logs(first, "?slot=0&tail=all")] == texts
+    assert max(sizes) <= 1_000

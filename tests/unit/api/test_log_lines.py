@@ -106,3 +106,12 @@ def test_resumed_log_source_does_not_repeat_lines() -> None:
     assert place.fresh(again[:1]) == []
     assert place.fresh(again[1:]) == again[2:]
     assert place.resume() == "0003"
+
+
+def test_position_remembers_a_limited_number_of_lines_with_the_same_time() -> None:
+    place = Place()
+    lines = [LogLine("t", "task", "id", "n1", "stdout", str(number)) for number in range(20_000)]
+    for start in range(0, len(lines), 500):
+        place.fresh(lines[start : start + 500])
+    place.resume()
+    assert 0 < len(lines) - len(place.fresh(lines)) <= 10_000

@@ -64,6 +64,7 @@ class Engine:
         self._slots = asyncio.Semaphore(settings.pool_size)
         self._stream_slots = asyncio.Semaphore(STREAMS_MAX)
         self._logs_slots = asyncio.Semaphore(LOGS_MAX)
+        self.tail_bytes = 0  # memory that all readers of last lines hold; see output.py
         self._client: Client | None = None
         self._client_lock = threading.Lock()
         self._facts: dict[str, str] = {}  # facts about the engine that _client is connected to

@@ -1,0 +1,46 @@
+"""Tests for the memory that readers of containers' last lines hold together."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Any, cast
+from unittest import mock
+
+import pytest
+
+from cube.drivers.docker import output
+from cube.drivers.docker.engine.engine import Engine
+from cube.drivers.docker.engine.settings import DockerSettings
+from cube.model.errors import DriverFailed
+from cube.model.ids import TaskId
+from cube.model.launch import LogChunk
+
+
+async def test_stalled_readers_of_long_tails_share_one_memory_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    line = LogChunk("stdout", b"x" * (1 << 20) + b"\n", 1)
+
+    async def read(*_args: object) -> AsyncIterator[output.Batch]:
+        yield output.Batch([line] * 7, b"")
+
+    monkeypatch.setattr(output, "_read", read)
+    monkeypatch.setattr(output, "_containers_of", mock.AsyncMock(return_value=[mock.Mock()]))
+    engine = Engine(DockerSettings(host="unix:///nonexistent"))
+
+    async def stall_readers() -> int:
+        async with contextlib.AsyncExitStack() as stack:
+            for count in range(50):
+                wanted = output.LogRequest(("stdout",), tail=1_000_000)
+                chunks = output.read_output(engine, mock.Mock(), TaskId("task"), wanted)
+                stack.push_async_callback(cast("AsyncGenerator[Any, None]", chunks).aclose)
+                try:
+                    await anext(chunks)
+                except DriverFailed:
+                    return count
+        return 50
+
+    admitted = await stall_readers()
+    assert 0 < admitted < 20
+    assert await stall_readers() == admitted  # closed and rejected readers release their memory
