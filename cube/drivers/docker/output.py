@@ -59,7 +59,7 @@ class _TailMemory:
         self._bytes = 0
 
     def add(self, chunk: LogChunk) -> None:
-        """Count a chunk, or raise DriverFailed if there is no room for it."""
+        """Count a chunk, or raise DriverFailed if it would exceed the limit."""
         size_bytes = len(chunk.data) + CHUNK_COST_BYTES
         if self._engine.tail_bytes + size_bytes > ALL_TAILS_BYTES_MAX:
             raise DriverFailed(
