@@ -118,7 +118,9 @@ def team(tmp_path: Path) -> Iterator[Team]:
         yield Team(cluster, shutil.copytree(HERE / "notes", tmp_path / "notes"))
 
 
-def test_application_is_deployed_updated_and_staged_without_losing_a_write(team: Team) -> None:
+def test_application_loses_no_write_during_rollout_rollback_and_staging_deployment(
+    team: Team,
+) -> None:
     start_the_unchanged_file(team)
     output = team.cube("run", *FILES)
     assert "all 2 tasks run on the one node that has the shared volume notes_media" in output

@@ -182,13 +182,15 @@ class DriverContract:
         assert await rig.driver.inspect(launch.task_id, 1) == observation
         assert await rig.driver.recover() == [observation]
 
-    async def test_preparing_launch_twice_succeeds_and_starts_nothing(self, rig: Rig) -> None:
+    async def test_preparing_task_twice_succeeds_and_does_not_start_it(self, rig: Rig) -> None:
         launch = rig.launch(new_task_id())
         await rig.driver.prepare(launch)
         await rig.driver.prepare(launch)
         assert (await rig.driver.inspect(launch.task_id, 1)).state is RunState.GONE
 
-    async def test_second_start_returns_the_running_attempt(self, rig: Rig) -> None:
+    async def test_starting_task_twice_returns_the_instance_that_is_already_running(
+        self, rig: Rig
+    ) -> None:
         launch = rig.launch(new_task_id())
         await rig.driver.prepare(launch)
         first = await rig.driver.start(launch)
@@ -344,7 +346,9 @@ class DriverContract:
             if isinstance(rig.driver, OutputKeeper):
                 assert await rig.driver.kept() == []
 
-    async def test_retained_logs_list_includes_only_removed_tasks(self, rig: Rig) -> None:
+    async def test_running_or_exited_task_is_not_listed_as_having_retained_logs(
+        self, rig: Rig
+    ) -> None:
         launch = rig.prints(rig.launch(new_task_id()), "said\n")
         await self._prepare_and_start(rig, launch)
         assert isinstance(rig.driver, OutputKeeper)
@@ -434,7 +438,9 @@ class DriverContract:
         assert (await stopping).state is RunState.EXITED
         assert got.startswith(b"tick\ntick\ntick\n")
 
-    async def test_following_logs_marks_the_end_of_existing_output(self, rig: Rig) -> None:
+    async def test_followed_log_stream_has_marker_between_past_and_new_output(
+        self, rig: Rig
+    ) -> None:
         launch = rig.prints_forever(rig.launch(new_task_id()), "tick")
         await self._prepare_and_start(rig, launch)
         await wait_for_output(rig, launch.task_id, "tick\ntick\n")

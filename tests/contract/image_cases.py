@@ -63,7 +63,7 @@ class ImageContract:
             entry.id for entry in await store.images()
         )
 
-    async def test_manually_pulled_image_is_not_reported_as_pulled_by_driver(
+    async def test_driver_does_not_claim_to_have_pulled_image_that_was_pulled_manually(
         self, image_rig: ImageRig
     ) -> None:
         store, pulls = record_pulls(image_rig)

@@ -149,7 +149,9 @@ async def test_agent_configured_to_join_only_itself_fails_with_clear_error(tmp_p
     assert "names only this node" in str(error)
 
 
-async def test_agent_propagates_cancellation_while_joining(tmp_path: Path) -> None:
+async def test_cancelling_agent_while_it_joins_cluster_raises_cancelled_error(
+    tmp_path: Path,
+) -> None:
     http, raft, gossip = free_ports(3)
     flags = {
         "insecure": True, "http": http, "raft": raft, "gossip": gossip,

@@ -141,7 +141,7 @@ async def place_order(
     return await rig.authority.order(order or rig.order, order_host)
 
 
-async def test_account_and_order_are_saved_before_challenge_is_answered(rig: Rig) -> None:
+async def test_acme_account_and_order_are_saved_before_challenge_is_answered(rig: Rig) -> None:
     order_host = FakeOrderHost(rig)
     issued = await place_order(rig, order_host)
     assert order_host.steps == ["account", "order", "answer"]
@@ -167,7 +167,9 @@ async def test_certificate_order_resumes_under_new_leader(rig: Rig, dies_at: str
     assert "account" not in second.steps and "order" not in second.steps
 
 
-async def test_order_unknown_to_authority_is_placed_again(rig: Rig) -> None:
+async def test_certificate_is_ordered_again_if_acme_server_does_not_know_saved_order(
+    rig: Rig,
+) -> None:
     first = FakeOrderHost(rig)
     await place_order(rig, first)
     second = FakeOrderHost(rig)
@@ -299,7 +301,7 @@ def test_agent_does_not_import_acme_library() -> None:
 # Checking a domain before ordering
 
 
-async def test_domain_precheck_predicts_result_of_acme_validation() -> None:
+async def test_domain_check_passes_only_if_domain_serves_expected_acme_challenge_response() -> None:
     answers = {"token": "answer"}
     site = Site(answers.get, HOST, free_port())
     try:

@@ -116,7 +116,7 @@ async def test_full_node_rejects_uploads_and_moves_its_blobs_to_other_nodes(
     assert all(node.has(digest) for node in others for digest in digests)
 
 
-async def test_node_reports_full_disk_until_it_has_space_for_its_share_of_blobs(
+async def test_node_reports_full_disk_until_blobs_assigned_to_it_would_fit(
     three: BlobWorld,
 ) -> None:
     first = three.nodes[0]
@@ -240,7 +240,7 @@ async def test_blob_transfer_resumes_from_another_node_when_source_dies(
     assert dead != other and (start, offset) == (0, 2 * PIECE_BYTES)
 
 
-async def test_blob_size_request_does_not_wait_for_transfers_from_same_node(
+async def test_peer_answers_blob_size_request_while_its_blob_downloads_are_stalled(
     three: BlobWorld,
 ) -> None:
     first, second, _ = three.nodes
@@ -302,7 +302,9 @@ async def test_unreferenced_blob_is_removed_after_grace_period(three: BlobWorld)
     assert three.having(digest) == []
 
 
-async def test_full_node_keeps_blob_that_might_be_one_of_only_two_copies(tmp_path: Path) -> None:
+async def test_node_with_full_disk_keeps_its_copy_of_blob_in_two_node_cluster(
+    tmp_path: Path,
+) -> None:
     async with blob_world(tmp_path, 2) as two:
         first, second = two.nodes
         digest = await push_blob(two, first, b"x")
@@ -313,7 +315,9 @@ async def test_full_node_keeps_blob_that_might_be_one_of_only_two_copies(tmp_pat
         assert first.has(digest) and second.has(digest)
 
 
-async def test_finding_blob_after_restart_does_not_wait_for_verification(three: BlobWorld) -> None:
+async def test_blob_lookup_after_restart_does_not_wait_for_digest_verification(
+    three: BlobWorld,
+) -> None:
     data = noise(PIECE_BYTES + 1)
     first = three.nodes[0]
     digest = await push_blob(three, first, data)
@@ -367,7 +371,9 @@ async def test_blob_uploaded_again_during_cleanup_is_kept(three: BlobWorld) -> N
     assert first.has(digest)
 
 
-async def test_lost_blobs_do_not_starve_other_fetches(three: BlobWorld) -> None:
+async def test_every_missing_blob_is_requested_once_before_any_failed_fetch_is_retried(
+    three: BlobWorld,
+) -> None:
     """Blobs can be lost when a cluster is restored from a saved state."""
     first = three.nodes[0]
     requests: list[str] = []
@@ -393,7 +399,7 @@ async def test_lost_blobs_do_not_starve_other_fetches(three: BlobWorld) -> None:
     assert len(requests) <= 2 * len(missing)
 
 
-async def test_existing_layers_are_copied_to_second_node_when_it_receives_a_push(
+async def test_blob_stored_on_one_node_is_copied_to_second_node_that_receives_image_push(
     tmp_path: Path,
 ) -> None:
     async with blob_world(tmp_path, 2) as two:

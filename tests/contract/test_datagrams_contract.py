@@ -155,7 +155,7 @@ async def test_closed_port_can_be_reopened() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 1, 70_000, EXCHANGE_BYTES_MAX])
-async def test_exchange_delivers_request_and_response_intact(
+async def test_gossip_transport_delivers_request_and_response_intact(
     pair: tuple[Peer, Peer], size: int
 ) -> None:
     a, b = pair
@@ -166,21 +166,21 @@ async def test_exchange_delivers_request_and_response_intact(
     assert b.asked == [request]
 
 
-async def test_oversized_exchange_is_rejected(pair: tuple[Peer, Peer]) -> None:
+async def test_oversized_gossip_request_is_rejected(pair: tuple[Peer, Peer]) -> None:
     a, b = pair
     with pytest.raises(Unavailable):
         await a.datagrams.exchange(b.address, b"x" * (EXCHANGE_BYTES_MAX + 1), 5_000)
     assert b.asked == []
 
 
-async def test_unanswered_exchange_times_out(pair: tuple[Peer, Peer]) -> None:
+async def test_unanswered_gossip_request_times_out(pair: tuple[Peer, Peer]) -> None:
     a, b = pair
     b.hold = asyncio.Event()
     with pytest.raises(Unavailable):
         await a.datagrams.exchange(b.address, b"x", 50)
 
 
-async def test_exchange_rejected_by_peer_raises_unavailable(pair: tuple[Peer, Peer]) -> None:
+async def test_gossip_request_rejected_by_peer_raises_unavailable(pair: tuple[Peer, Peer]) -> None:
     a, b = pair
 
     def refuse(_: bytes) -> bytes:
@@ -295,7 +295,7 @@ async def test_host_name_is_resolved_in_background_when_sending(real: tuple[Peer
     assert (await b.next())[1] == b"x"
 
 
-async def test_closing_endpoint_aborts_exchanges_in_progress(
+async def test_closing_gossip_endpoint_aborts_requests_in_progress(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     b = await Peer(UdpDatagrams(LOOPBACK, 0)).open()

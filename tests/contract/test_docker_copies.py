@@ -72,7 +72,7 @@ async def volume(rig: DockerRig) -> AsyncIterator[Volume]:
         rig.client.remove_volume(entry["Name"])
 
 
-async def test_malicious_image_cannot_turn_copied_file_into_host_path(
+async def test_malicious_image_cannot_use_files_copied_to_volume_to_read_host_files(
     volume: Volume, tmp_path: Path
 ) -> None:
     (tmp_path / "canary").write_text("stolen")
@@ -101,7 +101,9 @@ async def test_copy_skips_file_that_cannot_be_replaced_and_retries_later(
     assert await volume.output(second, "cat /data/sub/file") == "second"
 
 
-async def test_copied_file_and_directory_can_replace_each_other(volume: Volume) -> None:
+async def test_copy_to_volume_can_replace_file_with_directory_and_directory_with_file(
+    volume: Volume,
+) -> None:
     assert await volume.output({"x": "1"}, "cat /data/x") == "1"
     assert await volume.output({"x/y": "2"}, "cat /data/x/y") == "2"
     assert await volume.output({"x": "3"}, "cat /data/x") == "3"

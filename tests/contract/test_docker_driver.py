@@ -227,7 +227,7 @@ async def test_exited_container_removed_outside_cube_is_reported_as_gone(rig: Do
     await wait_for_report(rig, launch, RunState.GONE)
 
 
-async def test_stale_inspection_is_not_reported_after_task_removal(
+async def test_container_exit_is_not_reported_if_task_is_removed_during_inspection(
     rig: DockerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     launch = rig.launch(new_task_id())
@@ -547,7 +547,7 @@ async def test_exec_of_missing_command_exits_with_126_or_127(
     assert b"no-such-command" in result.output
 
 
-async def test_engine_call_duration_is_reported_by_operation(docker_host: str) -> None:
+async def test_docker_api_call_duration_is_reported_with_operation_name(docker_host: str) -> None:
     reported: list[tuple[str, float]] = []
     engine = Engine(DockerSettings(host=docker_host), lambda *answer: reported.append(answer))
     try:

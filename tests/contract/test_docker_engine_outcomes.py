@@ -261,7 +261,9 @@ class StubEngine:
             self._path.unlink(missing_ok=True)
 
 
-async def test_engine_upgrade_is_detected_even_if_no_call_failed(tmp_path: Path) -> None:
+async def test_driver_reports_new_docker_version_after_engine_is_upgraded_while_idle(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "docker.sock"
     engine = StubEngine(path)
     settings = DockerSettings(host=f"unix://{path}", ping_timeout_ms=PING_MS)

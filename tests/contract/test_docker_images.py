@@ -114,7 +114,7 @@ async def run_and_read(rig: DockerRig, launch: Launch) -> tuple[str, str]:
     return digest, text(await read(rig, launch.task_id))
 
 
-async def test_moved_tag_is_followed_according_to_pull_policy(
+async def test_cached_image_tag_is_updated_from_registry_only_with_pull_policy_always(
     rig: DockerRig, store: Registry
 ) -> None:
     image = f"{store.address}/app:1"
@@ -149,7 +149,7 @@ async def test_pinned_digest_is_run_even_after_tag_moves(rig: DockerRig, store: 
         await rig.driver.prepare(launch_with_image(rig, image, image_digest=first, pull="never"))
 
 
-async def test_external_changes_to_node_images_take_effect_immediately(
+async def test_driver_notices_images_pulled_retagged_or_removed_manually(
     rig: DockerRig, store: Registry
 ) -> None:
     image = f"{store.address}/app:1"
@@ -243,7 +243,7 @@ async def test_local_only_image_has_no_digest(rig: DockerRig) -> None:
     assert await rig.driver.prepare(rig.launch(new_task_id())) == ""
 
 
-async def test_private_registry_pull_uses_group_login_without_leaking_it(
+async def test_private_image_is_pulled_with_job_credentials_without_leaking_password(
     rig: DockerRig, store: Registry, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("DEBUG")
@@ -377,7 +377,7 @@ async def test_application_cannot_use_image_built_on_node(rig: DockerRig, store:
 
 
 @pytest.mark.parametrize("pull", ["missing", "always"])
-async def test_application_does_not_replace_an_image_that_was_built_on_the_node(
+async def test_image_pull_for_application_does_not_replace_local_image_of_same_name(
     rig: DockerRig, store: Registry, pull: str
 ) -> None:
     image, built = f"{store.address}/app:1", f"{store.address}/built:1"

@@ -69,7 +69,9 @@ async def test_old_container_is_stopped_again_when_started_manually(
     assert rig.containers(launch.task_id) == []
 
 
-async def test_manually_restarted_attempt_is_stopped_before_next_attempt(rig: DockerRig) -> None:
+async def test_driver_stops_manually_restarted_container_so_that_its_replacement_can_start(
+    rig: DockerRig,
+) -> None:
     """This happens with `docker restart`, which starts a container that has just exited."""
     launch = rig.launch(new_task_id())
     await run(rig, launch)

@@ -58,7 +58,9 @@ async def test_task_and_its_replacement_are_reachable_by_network_name(
     await wait_for_page(rig, client, "db", "second")
 
 
-async def test_group_name_resolves_to_all_its_tasks(rig: DockerRig) -> None:
+async def test_dns_name_of_task_group_resolves_to_addresses_of_all_its_tasks(
+    rig: DockerRig,
+) -> None:
     client, *group = (serving(rig, name, name) for name in ("web", "db", "db"))
     for launch in (client, *group):
         await run(rig, launch)
@@ -69,7 +71,7 @@ async def test_group_name_resolves_to_all_its_tasks(rig: DockerRig) -> None:
         assert joined["IPAddress"] in found.output.decode()
 
 
-async def test_container_from_older_release_gets_dns_names_only_on_next_attempt(
+async def test_container_from_older_release_joins_job_network_only_when_task_restarts(
     rig: DockerRig,
 ) -> None:
     named = serving(rig, "x", "x")
@@ -148,7 +150,7 @@ async def test_network_removed_after_prepare_is_recreated_on_start(rig: DockerRi
     assert len(networks_of(rig)) == 2
 
 
-async def test_sweep_removes_only_unused_networks_of_own_cluster(
+async def test_network_cleanup_removes_only_unused_networks_created_by_this_cluster(
     rig: DockerRig, foreign: str
 ) -> None:
     used, unused = serving(rig, "", "x"), serving(rig, "", "x", on=("gone",))

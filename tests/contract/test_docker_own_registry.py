@@ -106,7 +106,7 @@ def push(rig: OwnRig, store: Distribution, content: str, user: str = "") -> str:
     return digest
 
 
-async def test_cluster_image_is_pulled_from_node_registry_without_moving_local_tag(
+async def test_image_is_pulled_from_built_in_registry_without_changing_local_tag_of_same_name(
     rig: OwnRig, store: Distribution
 ) -> None:
     rig.client.tag(IMAGE, "shop/web", "1")  # a developer's own build
@@ -120,7 +120,7 @@ async def test_cluster_image_is_pulled_from_node_registry_without_moving_local_t
     assert [name for name in rig.names() if str(store.port) in name] == [source]
 
 
-async def test_cluster_image_already_on_engine_is_not_pulled_again(
+async def test_cached_image_is_not_pulled_again_from_built_in_registry(
     rig: OwnRig, store: Distribution
 ) -> None:
     digest = push(rig, store, "one")
@@ -149,7 +149,7 @@ async def test_layer_shared_by_two_images_is_pulled_once(rig: OwnRig, store: Dis
     assert store.blobs_sent() == 3, "another configuration"
 
 
-async def test_cluster_image_removed_outside_cube_is_pulled_again(
+async def test_manually_removed_image_is_pulled_again_from_built_in_registry(
     rig: OwnRig, store: Distribution
 ) -> None:
     launch = rig.asking(push(rig, store, "one"))
@@ -160,7 +160,7 @@ async def test_cluster_image_removed_outside_cube_is_pulled_again(
     assert text(await read(rig, launch.task_id)) == "one"
 
 
-async def test_cluster_image_is_reported_as_pulled_and_can_be_removed(
+async def test_image_from_built_in_registry_is_reported_as_pulled_and_can_be_removed(
     rig: OwnRig, store: Distribution
 ) -> None:
     driver = rig.driver
@@ -184,7 +184,7 @@ async def prepare_error(rig: OwnRig, launch: Launch) -> DriverFailed:
     return failed.value
 
 
-async def test_failed_pull_of_cluster_image_reports_the_cause(
+async def test_failed_pull_from_built_in_registry_reports_the_cause(
     rig: OwnRig, store: Distribution
 ) -> None:
     digest = push(rig, store, "one")
@@ -209,7 +209,9 @@ async def test_failed_pull_of_cluster_image_reports_the_cause(
 
 
 @pytest.mark.root
-async def test_pull_error_names_engine_that_cannot_reach_node_registry(store: Distribution) -> None:
+async def test_pull_error_names_docker_engine_that_cannot_reach_built_in_registry(
+    store: Distribution,
+) -> None:
     with private_engine(own_network=True) as engine:
         rig = OwnRig(engine.host, store.port)
         await rig.open()

@@ -73,7 +73,7 @@ async def test_volume_outlives_tasks_and_is_removed_only_on_request(rig: DockerR
                 rig.client.remove_volume(volume)
 
 
-async def test_application_mounts_volume_with_its_reserved_name_only_if_created_for_it(
+async def test_application_cannot_mount_existing_volume_that_was_not_created_for_that_application(
     rig: DockerRig,
 ) -> None:
     new, composed, forgotten = (f"test-{new_task_id()}" for _ in range(3))

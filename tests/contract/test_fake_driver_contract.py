@@ -172,7 +172,9 @@ async def test_fake_driver_fails_as_configured_by_environment_variables(rig: Fak
     assert rig.host.starts == {}
 
 
-async def test_fake_driver_fails_with_engine_down_when_engine_is_down(rig: FakeRig) -> None:
+async def test_fake_driver_is_unhealthy_and_fails_transiently_during_simulated_engine_outage(
+    rig: FakeRig,
+) -> None:
     rig.host.engine_down = True
     assert not (await rig.driver.fingerprint()).healthy
     with pytest.raises(DriverFailed) as failed:
@@ -180,6 +182,6 @@ async def test_fake_driver_fails_with_engine_down_when_engine_is_down(rig: FakeR
     assert (failed.value.code, failed.value.transient) == ("engine_down", True)
 
 
-def test_fake_rig_satisfies_rig_protocol() -> None:
+def test_fake_driver_harness_implements_driver_test_harness_interface() -> None:
     rig: Rig = FakeRig()
     assert rig.driver.name == "fake"

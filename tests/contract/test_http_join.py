@@ -61,7 +61,7 @@ def node(tmp_path: Path) -> tuple[Authority, NodeTls]:
     return ca, NodeTls(ca.node(tmp_path / "a", "a"), CLUSTER)
 
 
-async def test_enrolment_grant_and_rejection_reach_the_client(
+async def test_join_client_returns_approval_or_rejection_sent_by_server(
     node: tuple[Authority, NodeTls],
 ) -> None:
     ca, tls = node

@@ -209,7 +209,7 @@ async def test_error_detail_from_peer_is_included_in_exception(
         await peers.join(server.address, REQUEST)
 
 
-async def test_http_504_raises_outcome_unknown_only_for_remove_vote_call(
+async def test_http_504_from_peer_raises_outcome_unknown_only_when_removing_a_voter(
     peers: HttpPeers, server: Server
 ) -> None:
     """The other calls change nothing on the peer, so their callers do not expect OutcomeUnknown."""
@@ -269,7 +269,7 @@ async def test_endless_peer_response_is_cut_off(peers: HttpPeers, server: Server
     assert sent[0] < 20 * ANSWER_BYTES_MAX
 
 
-async def test_log_request_sends_position_and_limits_response_size(
+async def test_raft_log_fetch_sends_log_position_and_rejects_oversized_response(
     peers: HttpPeers, server: Server
 ) -> None:
     queries: list[dict[str, str]] = []
@@ -357,7 +357,7 @@ async def test_heartbeat_sends_local_time_and_receives_clock_offset(
     peers = HttpPeers(clock=Own())
     server.says(200, {"noted": True, "index": 1, "clock_off_ms": -7})
     assert await peers.heartbeat(server.address, NodeId("n"), 7) is None
-    server.says(200, {"noted": True, "index": 1})  # response of an older release
+    server.says(200, {"noted": True, "index": 1})  # response from an older release
     await peers.heartbeat(server.address, NodeId("n"), 7)
     await peers.close()
     assert Own.told == [-7]

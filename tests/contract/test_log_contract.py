@@ -217,7 +217,9 @@ async def test_every_pending_proposal_resolves_when_log_stops(cluster: Cluster) 
             assert times == 0
 
 
-async def test_barrier_waits_for_all_previously_committed_entries(cluster: Cluster) -> None:
+async def test_read_barrier_waits_until_follower_has_applied_all_committed_entries(
+    cluster: Cluster,
+) -> None:
     await cluster.found(3)
     for i in range(20):
         committed = await cluster.logs[0].propose(b"%d" % i, PROPOSE_MS)

@@ -78,7 +78,9 @@ async def test_flooding_dns_client_is_dropped_while_others_are_answered(
     assert await query_udp(server.port, b"mine") == b"mine"
 
 
-async def test_one_address_cannot_take_all_tcp_connections(server: AsyncNameServer) -> None:
+async def test_dns_server_limits_tcp_connections_per_client_address(
+    server: AsyncNameServer,
+) -> None:
     async def is_served(source: str) -> bool:
         reader, writer = await asyncio.open_connection(
             LOOPBACK, server.port, local_addr=(source, 0)

@@ -50,7 +50,9 @@ async def test_task_can_read_only_secret_files_owned_by_its_user(rig: ProcessRig
     assert outputs == [f"{SECRET_TEXT}65534 65534 400\n", "refused\n12345 65534 400\n"]
 
 
-async def test_session_without_cgroup_or_task_id_still_ends_with_its_task(tmp_path: Path) -> None:
+async def test_exec_session_is_killed_with_task_even_without_cgroup_or_environment_variables(
+    tmp_path: Path,
+) -> None:
     """The session is in no cgroup and has removed the task id from its environment."""
     async with process_rig(tmp_path / "tasks", settings_for("no groups", tmp_path)) as rig:
         launch = rig.launch(new_task_id())
@@ -68,6 +70,6 @@ async def test_session_without_cgroup_or_task_id_still_ends_with_its_task(tmp_pa
             await session.close()
 
 
-def test_process_rig_satisfies_rig_protocol(tmp_path: Path) -> None:
+def test_process_driver_harness_implements_driver_test_harness_interface(tmp_path: Path) -> None:
     rig: Rig = ProcessRig(tmp_path)
     assert rig.driver.name == "process"

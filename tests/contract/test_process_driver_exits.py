@@ -58,7 +58,7 @@ async def test_exit_during_host_shutdown_is_reported_as_interrupted(
 # -- child processes -------------------------------------------------------------------------------
 
 
-async def test_daemon_is_killed_when_task_command_exits(rig: ProcessRig) -> None:
+async def test_daemonized_child_is_killed_when_main_process_of_task_exits(rig: ProcessRig) -> None:
     launch = daemon_launch(rig, rig.launch(new_task_id()), "exit 3")
     await rig.driver.start(launch)
     observed = await ended(rig, launch.task_id)
@@ -67,7 +67,7 @@ async def test_daemon_is_killed_when_task_command_exits(rig: ProcessRig) -> None
     assert text(await read(rig, launch.task_id)) == "ready\n"
 
 
-async def test_daemon_is_killed_when_task_is_stopped(rig: ProcessRig) -> None:
+async def test_daemonized_child_is_killed_when_task_is_stopped(rig: ProcessRig) -> None:
     launch = daemon_launch(rig, rig.launch(new_task_id()), "sleep 1000; true")
     await rig.driver.start(launch)
     await wait_for_text(rig, launch.task_id, "ready\n")

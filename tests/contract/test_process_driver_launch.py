@@ -427,7 +427,7 @@ async def test_task_cannot_run_as_user_missing_from_node_allowlist(
 
 @needs_root
 @pytest.mark.root
-async def test_task_may_run_with_any_group_of_its_allowed_user(
+async def test_task_may_run_with_supplementary_group_of_allowlisted_user(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "getgrouplist", lambda name, gid: [gid, 7])

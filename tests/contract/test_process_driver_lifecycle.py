@@ -115,7 +115,9 @@ def leased(rig: ProcessRig, launch: Launch, lost_after_ms: int = LOST_AFTER_MS) 
 # -- identity ---------------------------------------------------------------------------------------
 
 
-async def test_task_handle_is_pid_of_command_not_supervisor(rig: ProcessRig) -> None:
+async def test_driver_reports_pid_of_task_command_rather_than_of_its_supervisor(
+    rig: ProcessRig,
+) -> None:
     launch = rig.launch(new_task_id())
     observed = await rig.driver.start(launch)
     pid = int(observed.handle)
@@ -150,7 +152,9 @@ async def test_reused_pid_is_not_mistaken_for_task(rig: ProcessRig) -> None:
         unrelated.wait()
 
 
-async def test_task_counts_as_exited_after_reboot_and_no_process_is_killed(rig: ProcessRig) -> None:
+async def test_task_is_reported_as_exited_after_reboot_without_killing_process_that_reuses_its_pid(
+    rig: ProcessRig,
+) -> None:
     launch = rig.exits(rig.launch(new_task_id()), 0)
     await rig.driver.start(launch)
     await ended(rig, launch.task_id)
@@ -305,7 +309,7 @@ async def test_exit_code_is_recorded_while_no_agent_is_running(rig: ProcessRig) 
 # -- upgrades --------------------------------------------------------------------------------------
 
 
-async def test_task_keeps_running_when_files_of_its_release_are_deleted(
+async def test_task_keeps_running_when_upgrade_deletes_source_files_of_its_supervisor(
     rig: ProcessRig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A package upgrade deletes the files, so a supervisor must load everything up front."""
@@ -335,7 +339,7 @@ async def test_task_keeps_running_when_files_of_its_release_are_deleted(
         assert log.read_text() == ""
 
 
-def test_records_of_first_release_are_readable_and_unknown_fields_ignored(
+def test_supervisor_state_files_from_older_and_newer_releases_are_readable(
     tmp_path: Path,
 ) -> None:
     """New releases may add fields to attempt records and to a supervisor's launch instructions, but
@@ -524,7 +528,7 @@ async def test_recovery_kills_processes_in_cgroup_that_has_no_task_records(
     await wait_for_no_processes(launch.task_id)
 
 
-async def test_attempt_is_not_found_while_it_is_being_removed(
+async def test_task_lookup_during_removal_finds_nothing_instead_of_reporting_a_crash(
     plain_rig: ProcessRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Partly deleted records would otherwise look like a supervisor crash."""

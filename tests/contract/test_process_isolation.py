@@ -247,7 +247,7 @@ async def test_process_task_cannot_read_secret_files_of_container(
 # -- the host ---------------------------------------------------------------------------------------
 
 
-async def test_working_directory_is_entered_with_task_permissions(
+async def test_task_fails_to_start_if_its_user_cannot_access_working_directory(
     rig: ProcessRig, everybodys: Path
 ) -> None:
     """Entering as root would expose world-readable files below a private directory.
@@ -303,7 +303,7 @@ print("swapped", flush=True)
 """
 
 
-async def test_task_removal_does_not_follow_symlink_planted_by_same_account(
+async def test_task_removal_does_not_follow_symlink_planted_by_process_with_same_uid(
     rig: ProcessRig, everybodys: Path
 ) -> None:
     """The attacker runs in the directory that root is removing and swaps in a symlink midway."""
@@ -336,7 +336,9 @@ async def test_task_removal_does_not_follow_symlink_planted_by_same_account(
     assert (everybodys / "victim").stat().st_mode & 0o777 == 0o755
 
 
-def test_tree_removal_is_safe_when_directories_are_swapped_concurrently(everybodys: Path) -> None:
+def test_recursive_delete_does_not_follow_symlinks_swapped_in_for_directories(
+    everybodys: Path,
+) -> None:
     """Directories are swapped for symlinks out of the tree, and for FIFOs that block when opened."""
     victim = everybodys / "victim"
     (victim / "below").mkdir(parents=True)
@@ -363,7 +365,7 @@ def test_tree_removal_is_safe_when_directories_are_swapped_concurrently(everybod
         swapper.start()
         try:
             while tree.exists():
-                # Retry if concurrent swaps made the removal give up.
+                # Removing the directory can fail while the task swaps its files, so retry.
                 with contextlib.suppress(OSError):
                     remove_tree(tree)
         finally:

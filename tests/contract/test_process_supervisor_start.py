@@ -37,7 +37,9 @@ print("still here")
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT])
-def test_signal_stops_command_between_fork_and_exec(tmp_path: Path, number: signal.Signals) -> None:
+def test_signal_sent_between_fork_and_exec_kills_command_but_not_supervisor(
+    tmp_path: Path, number: signal.Signals
+) -> None:
     done = subprocess.run(
         [sys.executable, "-c", SUPERVISE, str(tmp_path), str(int(number))],
         capture_output=True,

@@ -287,7 +287,7 @@ async def test_member_with_damaged_snapshot_or_journal_fails_to_start(
     assert len(await cluster.agree()) == 40
 
 
-async def test_exception_in_replica_is_fatal_and_entry_is_not_applied_again(
+async def test_exception_in_state_machine_stops_raft_member_without_retrying_the_entry(
     cluster: RealCluster,
 ) -> None:
     """Unmodified PySyncObj would retry the entry forever."""

@@ -265,7 +265,7 @@ async def test_member_can_listen_on_different_address_than_it_advertises(
     await propose_until_committed(cluster.logs[1], b"x")
 
 
-async def test_listening_beyond_loopback_requires_tls_and_dialable_address(
+async def test_raft_listener_on_all_interfaces_requires_tls_and_specific_advertised_address(
     cluster: RealCluster, tmp_path: Path
 ) -> None:
     port = free_port()

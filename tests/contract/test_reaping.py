@@ -71,7 +71,9 @@ def test_process_and_docker_drivers_can_stop_tasks_of_removed_nodes() -> None:
         assert issubclass(kind, Reaper), kind
 
 
-async def test_reaping_kills_only_processes_of_removed_nodes(rig: ProcessRig) -> None:
+async def test_cleanup_after_node_removal_kills_only_processes_of_removed_node(
+    rig: ProcessRig,
+) -> None:
     async with (
         neighbour(rig) as (removed, gone),
         neighbour(rig) as (member, lives),
@@ -103,7 +105,7 @@ async def test_reaping_kills_only_processes_of_removed_nodes(rig: ProcessRig) ->
             assert not home.exists()
 
 
-async def test_reaping_kills_tasks_whose_supervisor_is_suspended_or_dead(
+async def test_tasks_of_removed_node_are_killed_even_if_their_supervisor_is_suspended_or_dead(
     rig: ProcessRig,
 ) -> None:
     async with neighbour(rig) as (removed, launch):
@@ -214,7 +216,7 @@ def stdins_below(pid: int) -> list[str]:
 
 
 @pytest.mark.docker
-async def test_reaping_removes_only_containers_of_removed_nodes() -> None:
+async def test_cleanup_after_node_removal_deletes_only_containers_of_removed_node() -> None:
     rig = DockerRig(engine_for_tests())
     await rig.open()
     drivers: list[DockerDriver] = []

@@ -169,7 +169,7 @@ async def test_private_keys_left_by_older_release_are_removed_once_new_proxy_is_
     assert (tmp_path / "victim/file").exists()
 
 
-def test_proxy_can_use_its_directories_despite_system_service_umask(tmp_path: Path) -> None:
+def test_proxy_directories_get_required_permissions_under_restrictive_umask(tmp_path: Path) -> None:
     proxy, before = CaddyProxy(tmp_path), os.umask(0o077)
     try:
         config, admin = (Path(mount.source) for mount in proxy.mounts(b"{}"))
@@ -182,7 +182,7 @@ def test_proxy_can_use_its_directories_despite_system_service_umask(tmp_path: Pa
 
 
 @pytest.mark.parametrize("kind", ["symlink", "hard link", "fifo"])
-async def test_agent_does_not_connect_to_admin_socket_if_proxy_has_replaced_it(
+async def test_agent_refuses_to_connect_if_proxy_admin_socket_was_replaced_by_link_or_fifo(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -205,7 +205,7 @@ def test_extra_pem_header_is_stripped_from_site_private_key() -> None:
     assert read.key == CERTIFICATE.key
 
 
-async def test_redirect_from_proxy_is_not_followed(
+async def test_agent_does_not_follow_redirect_from_proxy_admin_api(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     proxy = CaddyProxy(tmp_path)

@@ -36,7 +36,9 @@ async def warnings(agent: Agent) -> str:
         return " ".join((await response.json())["warnings"])
 
 
-async def test_diverged_leader_state_is_detected_and_replaced(tmp_path: Path) -> None:
+async def test_leader_whose_state_differs_from_followers_steps_down_and_gets_correct_state(
+    tmp_path: Path,
+) -> None:
     one, two, three = (tmp_path / name for name in ("n1", "n2", "n3"))
     async with (
         running("127.0.0.1", one) as leader,

@@ -83,7 +83,7 @@ def test_dev_shm_counts_as_tmpfs_but_proc_and_root_do_not() -> None:
 
 
 @pytest.mark.parametrize("depth", [1, 2])
-def test_sweep_does_not_follow_symlink_planted_by_another_user(
+def test_secret_file_cleanup_does_not_follow_symlink_planted_by_another_user(
     memory: str, tmp_path_factory: pytest.TempPathFactory, depth: int
 ) -> None:
     """Anyone can write to /dev/shm, and a link could point to the root-owned /var/lib/docker."""
@@ -101,7 +101,7 @@ def test_sweep_does_not_follow_symlink_planted_by_another_user(
 
 
 @pytest.mark.skipif(not IS_ROOT, reason="only root can make what is another user's")
-def test_cleanup_skips_path_inside_directory_owned_by_another_user(memory: str) -> None:
+def test_secret_file_cleanup_skips_directory_owned_by_another_user(memory: str) -> None:
     home = Path(memory, f"cube-{os.geteuid()}", NODE, "docker")
     (home / "image").mkdir(parents=True)
     os.chown(home.parent.parent, 12345, -1)
@@ -173,7 +173,7 @@ def test_secrets_directory_of_node_is_removed_with_files_of_its_last_task(memory
     assert len(docker.write(launch(file("/a")), None)) == 1
 
 
-def test_cleanup_fails_transiently_when_file_descriptors_run_out(memory: str) -> None:
+def test_secret_file_cleanup_fails_transiently_when_file_descriptors_run_out(memory: str) -> None:
     files = TaskFiles(NODE, "process", [memory])
     files.write(launch(file()), None)
     with no_descriptors(), pytest.raises(DriverFailed) as failed:
@@ -181,7 +181,7 @@ def test_cleanup_fails_transiently_when_file_descriptors_run_out(memory: str) ->
     assert failed.value.transient
 
 
-def test_sweep_keeps_files_of_known_tasks(memory: str) -> None:
+def test_secret_file_cleanup_removes_only_files_of_unknown_tasks(memory: str) -> None:
     files = TaskFiles(NODE, "docker", [memory])
     for task_id in (TASK, TaskId("task-2")):
         _ = files.write(launch(file("/a"), task_id=task_id), None)
@@ -190,7 +190,9 @@ def test_sweep_keeps_files_of_known_tasks(memory: str) -> None:
     assert names == [TASK]
 
 
-def test_driver_deletes_only_its_own_secret_files_of_removed_nodes(memory: str) -> None:
+def test_cleanup_after_node_removal_keeps_secret_files_of_other_nodes_and_drivers(
+    memory: str,
+) -> None:
     gone, alive = NodeId("removed"), NodeId("alive")
     for node_id in (gone, alive):
         _ = TaskFiles(node_id, "docker", [memory]).write(launch(file("/a")), None)
@@ -213,7 +215,7 @@ def test_file_owner_is_parsed_only_from_numeric_container_user(
     assert numeric_owner(user) == owner
 
 
-def test_launch_repr_hides_secret_values() -> None:
+def test_repr_of_task_launch_spec_hides_secret_values() -> None:
     canary = msgspec.structs.replace(
         launch(file(data=b"canary")), env={"A": "canary"}, login="canary"
     )

@@ -98,7 +98,9 @@ async def test_dashboard_shows_unhealthy_task_and_lets_user_scale_job(tmp_path: 
         assert c.StopJob("shop") not in api.cluster.proposed
 
 
-async def test_changing_variable_creates_version_that_can_be_rolled_back(tmp_path: Path) -> None:
+async def test_editing_env_variable_in_dashboard_creates_job_version_that_can_be_rolled_back(
+    tmp_path: Path,
+) -> None:
     world = sample.calm()
     async with open_dashboard(world, tmp_path) as (api, browser):
         page = await browser.open(f"http://{api.address}/ui/jobs/blog")

@@ -31,7 +31,9 @@ SET_HIDDEN_JS = """(hidden) => {
 }"""
 
 
-async def test_open_pages_handle_revoked_token_lost_leader_and_hidden_tab(tmp_path: Path) -> None:
+async def test_open_dashboard_page_handles_token_revocation_leader_loss_and_hidden_browser_tab(
+    tmp_path: Path,
+) -> None:
     """The scenarios share one browser, because launching it is the slowest step."""
     async with launch_browser(tmp_path) as browser:
         await _check_token_revoked_while_dialog_is_open(browser)

@@ -17,7 +17,7 @@ VOLUME = "blog_blog-db"
 COMPOSE = str(EXAMPLES / "compose.yaml")
 
 
-def test_compose_file_runs_and_its_converted_job_file_defines_same_job(
+def test_compose_file_runs_and_converts_to_an_equivalent_job_file(
     docker_cluster: TestCluster, engine: docker.APIClient
 ) -> None:
     cluster = docker_cluster

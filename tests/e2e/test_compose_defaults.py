@@ -30,7 +30,7 @@ services:
 """
 
 
-def test_compose_app_starts_as_pid_1_without_memory_limit_after_migration(
+def test_compose_service_runs_as_pid_1_with_no_memory_limit_by_default(
     docker_cluster: TestCluster, engine: docker.APIClient, tmp_path: Path
 ) -> None:
     cluster = docker_cluster

@@ -46,7 +46,7 @@ def is_running(engine: docker.APIClient, container: str) -> bool:
         return False
 
 
-def test_shop_example_waits_for_its_cache_and_survives_node_crashes(
+def test_example_web_app_starts_after_its_cache_and_survives_node_crashes(
     docker_cluster: TestCluster, engine: docker.APIClient
 ) -> None:
     cluster = docker_cluster
@@ -155,7 +155,7 @@ def call(node: Node, method: str, path: str, body: Json | None = None) -> tuple[
         return answer.status, answer.read()
 
 
-def test_api_and_commands_from_build_an_orchestrator_in_go_still_work(
+def test_task_file_and_api_from_the_go_orchestrator_book_still_work(
     book_image: str, docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
     cluster = docker_cluster

@@ -29,7 +29,7 @@ FILE = b"""{"name": "app", "type": "service", "groups": {"web": {
     "update": {"min_healthy": "100ms"}}}}"""
 
 
-def test_unchanged_job_picks_up_moved_tag_when_pull_policy_is_always(
+def test_resubmitted_job_uses_new_digest_of_its_image_tag_when_pull_policy_is_always(
     docker_cluster: TestCluster, engine: docker.APIClient, store: Registry
 ) -> None:
     cluster, image = docker_cluster, f"{store.address}/app:1"

@@ -20,7 +20,9 @@ command = ["sleep", "1000"]
 """
 
 
-def test_single_node_can_change_address_but_its_copy_cannot_start(cluster: TestCluster) -> None:
+def test_single_node_can_change_address_but_a_clone_of_the_running_node_cannot_start(
+    cluster: TestCluster,
+) -> None:
     cluster.is_secure = True
     first = cluster.start(cluster.add("n1"))
     wait_for("it is ready", first.is_ready)

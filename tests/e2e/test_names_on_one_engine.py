@@ -114,7 +114,7 @@ publish = {port}
 """
 
 
-def test_published_port_is_bound_by_exactly_one_task_of_each_version(
+def test_only_one_replica_binds_published_port_when_nodes_share_a_docker_engine(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
     cluster, file, port = docker_cluster, tmp_path / "pub.toml", free_port()
@@ -143,7 +143,7 @@ command = ["sleep", "1000"]
 """
 
 
-def test_service_address_variable_reaches_service_or_cube_why_gives_the_reason(
+def test_env_variable_gets_address_of_another_job_or_why_command_explains_the_wait(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
     cluster, file = docker_cluster, tmp_path / "asks.toml"

@@ -189,7 +189,7 @@ def test_task_is_pinned_to_node_with_its_volume_and_waits_while_node_is_down(
     remove(nodes, "keeper", "crowd")
 
 
-def test_slow_stopping_task_leaves_node_that_no_longer_matches_constraints(
+def test_task_moves_when_its_node_stops_matching_constraints_even_if_slow_to_stop(
     nodes: TestCluster,
 ) -> None:
     slow = {

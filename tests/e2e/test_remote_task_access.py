@@ -95,7 +95,7 @@ def test_cp_copies_files_to_and_from_task_on_another_node(
     assert "No such file" in cluster.cube("cp", "shop.web.1:no", str(tmp_path), code=1).stderr
 
 
-def test_remote_task_receives_signal_and_restarts_as_next_attempt(cluster: TestCluster) -> None:
+def test_task_can_be_signalled_and_restarted_through_another_node(cluster: TestCluster) -> None:
     _, other = owner_and_other(cluster, "shop.web.0")
     cluster.cube("task", "signal", "shop.web.0", "HUP", at=other)
     wait_for("it hears", lambda: "hup" in cluster.cube("logs", "shop.web.0", at=other).stdout)

@@ -128,7 +128,7 @@ def test_agent_in_terminal_prints_join_token_and_exits_0_on_hangup(tmp_path: Pat
 
 
 @pytest.mark.parametrize("launcher", [WITH_FULL_DISK, WITH_CLOSED_PIPE], ids=["full", "pipe"])
-def test_agent_with_unwritable_output_runs_jobs_and_exits_0(
+def test_agent_runs_jobs_and_stops_cleanly_when_it_cannot_write_its_output(
     cluster: TestCluster, launcher: tuple[str, ...]
 ) -> None:
     cluster.through = launcher

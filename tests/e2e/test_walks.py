@@ -64,7 +64,7 @@ def test_agents_started_with_bootstrap_expect_form_a_single_cluster(
     cluster.leader()
 
 
-def test_hello_example_runs_and_commands_work_through_every_node(cluster: TestCluster) -> None:
+def test_cli_can_inspect_and_scale_the_example_job_through_any_node(cluster: TestCluster) -> None:
     cluster.form(3)
     done = cluster.cube("run", HELLO)
     for slot in range(3):

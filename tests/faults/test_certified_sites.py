@@ -46,7 +46,7 @@ def hosts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("hosts")
-def test_every_node_serves_site_with_trusted_acme_certificate(tmp_path: Path) -> None:
+def test_ingress_proxy_on_every_node_presents_a_trusted_acme_certificate(tmp_path: Path) -> None:
     if shutil.which("caddy") is None or not is_installed():
         pytest.skip("needs caddy and pebble")
     with networked(2) as cluster:

@@ -55,7 +55,9 @@ def voters(agent: Agent) -> set[str]:
     return {voter["name"] for voter in raft["voters"]}
 
 
-def test_leader_watch_excludes_leaderless_time_from_an_interval(tmp_path: Path) -> None:
+def test_leader_monitor_counts_only_the_time_during_which_the_cluster_had_a_leader(
+    tmp_path: Path,
+) -> None:
     watch = LeaderWatch(FaultCluster(tmp_path, Loopback()))
     watch.leaderless = [(0.0, 1.0), (2.0, 4.0)]
     assert watch.beyond(0.5, 3.0) == 1.0

@@ -135,7 +135,7 @@ def test_checker_gives_a_separate_verdict_for_each_key() -> None:
     assert found == {"good": Verdict.GOOD, "bad": Verdict.BAD}
 
 
-def test_verdict_is_undecided_when_search_exceeds_step_limit() -> None:
+def test_linearizability_check_is_undecided_when_search_exceeds_step_limit() -> None:
     assert check_key("x", GOOD["absent, written, read"], steps_max=1).verdict is Verdict.UNDECIDED
 
 

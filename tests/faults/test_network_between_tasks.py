@@ -211,7 +211,7 @@ def test_name_lookups_connections_and_published_ports_all_survive_agent_crashes(
     assert all(container.asked()[1] <= 1 for container in containers)
 
 
-def test_connections_survive_switching_the_network_transport(shop: Networked) -> None:
+def test_idle_connections_survive_switching_between_wireguard_and_vxlan(shop: Networked) -> None:
     """The transport changes from WireGuard to VXLAN and back. Connections that are idle during the
     switch must survive.
     """

@@ -198,7 +198,7 @@ def test_every_node_serves_site_and_redirects_http_to_https(shop: Shop) -> None:
     assert shop.sites[0].certificate() == shop.sites[1].certificate()
 
 
-def test_no_site_request_fails_while_tasks_or_proxies_are_replaced(shop: Shop) -> None:
+def test_no_ingress_request_fails_while_tasks_or_proxies_are_replaced(shop: Shop) -> None:
     with background_requests(shop.sites[0]) as failures:
         shop.run("two")
         shop.cluster.cube("restart", INGRESS_JOB)
@@ -218,7 +218,7 @@ def test_proxy_serves_user_supplied_certificate_and_reloads_it_when_replaced(sho
     shop.wait_shown(before)
 
 
-def test_site_is_served_and_proxy_can_restart_while_agent_is_down(shop: Shop) -> None:
+def test_reverse_proxy_serves_website_and_can_restart_while_agent_is_down(shop: Shop) -> None:
     agent, site = shop.cluster.agents[1], shop.sites[1]
     before = site.certificate()
     agent.kill()

@@ -197,7 +197,7 @@ def test_bridge_container_cannot_pose_as_another_node(lab: Lab) -> None:
             raw.sendto(datagram(lab.address(2), target, TUNNEL_PORT, forged), (target, 0))
 
 
-def test_packets_from_zero_address_are_dropped_while_a_peer_is_unresolved(lab: Lab) -> None:
+def test_tunnel_packet_from_0_0_0_0_is_dropped_while_a_peers_address_is_unknown(lab: Lab) -> None:
     """An unresolved peer has the placeholder address 0.0.0.0. The kernel accepts that source in
     broadcasts because DHCP needs it.
     """
@@ -334,7 +334,9 @@ def test_task_cannot_take_its_neighbours_address(lab: Lab) -> None:
     assert lab.ask_udp("2t2", WEB, timeout_s=SILENCE_S) == f"1t2 saw {DB2}"
 
 
-def test_interface_filter_blocks_task_even_if_it_knows_its_neighbours_mac(lab: Lab) -> None:
+def test_egress_filter_drops_spoofed_frame_sent_directly_to_another_tasks_mac_address(
+    lab: Lab,
+) -> None:
     victim, gate = mac_of(lab, "1t2"), mac_of(lab, 1, lab.names(1).gateway)
     lab.confine(1, 4)
     with nothing_arrives(lab), open_socket(lab, "1t4", socket.AF_PACKET, socket.SOCK_RAW) as raw:
@@ -362,7 +364,9 @@ def test_private_host_port_is_reachable_only_from_its_own_host(lab: Lab) -> None
         assert set(lab.ask(source, lab.address(1), 9002)) == {"ConnectionRefusedError"}
 
 
-def test_private_host_port_is_open_to_node_outside_the_task_network(lab: Lab) -> None:
+def test_private_host_port_accepts_cluster_nodes_that_are_outside_the_overlay_network(
+    lab: Lab,
+) -> None:
     """The proxy on a node outside the task network has no other route to a site's tasks."""
     port = HostPort(Protocol.TCP, 9002, Endpoint(WEB, PORT), is_private=True)
     lab.cluster.host_ports = {1: (port,)}

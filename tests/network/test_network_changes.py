@@ -92,7 +92,7 @@ def test_service_stays_reachable_as_it_grows_to_many_endpoints_and_shrinks_again
     assert {one.split()[0] for one in lab.ask("1t2", SERVICE, times=12)} == {"2t2"}
 
 
-def test_reapplying_the_same_network_plan_does_not_break_connections(lab: Lab) -> None:
+def test_reapplying_unchanged_network_configuration_does_not_break_connections(lab: Lab) -> None:
     set_endpoints(lab, *BOTH)
     with contextlib.ExitStack() as stack:
         held = [stack.enter_context(lab.connection("1t2", SERVICE)) for _ in range(8)]

@@ -44,7 +44,7 @@ def tables(lab: Lab, host: int) -> str:
     return "\n".join(line for line in output.splitlines() if "fe80::" not in line)
 
 
-def test_plain_transport_works_with_two_nodes_on_one_host(tmp_path: Path) -> None:
+def test_overlay_network_without_wireguard_works_with_two_nodes_on_one_host(tmp_path: Path) -> None:
     """Nodes 1 and 2 share a host, and node 3 is on another. WireGuard is not used. Taking the nodes
     down must restore their host's original network configuration.
     """
@@ -89,7 +89,7 @@ def test_plain_transport_works_with_two_nodes_on_one_host(tmp_path: Path) -> Non
         lab.close()
 
 
-def test_idle_connection_survives_switch_to_plain_transport_and_back(lab: Lab) -> None:
+def test_idle_connection_survives_turning_wireguard_off_and_on_again(lab: Lab) -> None:
     """Hosts switch one at a time. Meanwhile, hosts that use different transports cannot reach each
     other.
     """
@@ -128,7 +128,7 @@ def test_tasks_on_one_host_reach_each_other_without_wireguard_tools(tmp_path: Pa
         lab.close()
 
 
-def test_network_status_explains_why_only_when_wireguard_runs_in_userspace(lab: Lab) -> None:
+def test_network_status_includes_a_reason_only_if_wireguard_runs_in_userspace(lab: Lab) -> None:
     mesh = lab.look(1)
     assert mesh.kind in (MeshKind.KERNEL, MeshKind.USERSPACE)
     assert mesh.mtu == MTU

@@ -46,7 +46,9 @@ def test_tasks_without_a_shared_network_cannot_connect_regardless_of_host(lab: L
     assert set(replies) == {"ConnectionRefusedError"}
 
 
-def test_new_task_connects_as_soon_as_the_other_host_learns_of_it(lab: Lab) -> None:
+def test_first_connection_of_new_task_succeeds_even_if_target_host_is_updated_late(
+    lab: Lab,
+) -> None:
     """The other host may learn of the new task a few milliseconds late. It must not refuse the
     task's first connection in the meantime.
     """

@@ -142,7 +142,7 @@ def test_certificate_forged_with_old_ca_is_rejected_once_rotation_begins() -> No
     assert forged("id-b") == "not the key of node b"
 
 
-def test_connection_authenticated_by_old_ca_is_still_rejected_in_second_rotation() -> None:
+def test_certificate_from_original_ca_stays_rejected_during_a_second_ca_rotation() -> None:
     world = World()
     a = world.nodes["a"]
     for _ in range(2):
@@ -156,7 +156,9 @@ def test_connection_authenticated_by_old_ca_is_still_rejected_in_second_rotation
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_rotation_generates_another_key_when_the_new_key_is_lost(name: str) -> None:
+def test_ca_rotation_generates_another_key_if_the_new_key_is_lost_before_distribution(
+    name: str,
+) -> None:
     """Until it is distributed, the new key exists only in the memory of the node that generated it."""
     world = World()
     node = world.nodes[name]

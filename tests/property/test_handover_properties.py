@@ -101,7 +101,7 @@ class World(Cluster):
 
 @given(event_lists)
 @settings(max_examples=examples(100), deadline=None, suppress_health_check=list(HealthCheck))
-def test_new_task_waits_for_conflicting_old_task_and_eventually_runs(
+def test_jobs_reach_their_desired_task_count_after_any_sequence_of_task_replacements(
     steps: list[tuple[Any, ...]],
 ) -> None:
     # Use a single node. With more, a slot could need volumes on two different nodes and wait

@@ -49,7 +49,7 @@ def check(state: ClusterState, now_ms: int, name: str) -> int:
 
 
 @pytest.mark.parametrize("seed", range(examples(60)))
-def test_following_a_why_command_suggestion_places_the_promised_tasks(seed: int) -> None:
+def test_applying_the_fix_suggested_by_why_command_lets_pending_tasks_be_placed(seed: int) -> None:
     rng = random.Random(seed)
     past = random_cluster(rng)
     for _ in range(4):

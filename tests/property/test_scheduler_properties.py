@@ -404,7 +404,7 @@ def test_placements_match_naive_scheduler_when_tasks_outnumber_nodes(
 
 @settings(max_examples=examples(60), deadline=None)
 @given(seeds, specs, st.sets(node_ids, max_size=4))
-def test_placer_ranks_failing_nodes_last_as_the_naive_scheduler_does(
+def test_scheduler_ranks_failing_nodes_last_like_the_reference_implementation(
     nodes: list[c.RegisterNode], spec: JobSpec, trouble: set[NodeId]
 ) -> None:
     machine = Machine()

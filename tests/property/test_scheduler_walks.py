@@ -141,7 +141,7 @@ def check_columns(state: ClusterState, now_ms: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(examples(30)))
-def test_scheduler_invariants_hold_over_long_random_walk(seed: int) -> None:
+def test_scheduler_invariants_hold_over_a_long_sequence_of_random_events(seed: int) -> None:
     """After each event, placements must match those of the naive scheduler. Caching must not change
     the plan, with or without change notifications. No placement may be rejected, and no resource
     may be assigned twice.

@@ -324,7 +324,7 @@ ACTIONS = st.one_of(
 
 @settings(max_examples=examples(150), deadline=None, suppress_health_check=list(HealthCheck))
 @given(RATES, st.lists(ACTIONS, min_size=4, max_size=40))
-def test_at_most_one_task_runs_during_faults_and_exactly_one_after_recovery(
+def test_singleton_job_has_at_most_one_task_during_faults_and_exactly_one_afterwards(
     rates: tuple[float, ...], actions: list[tuple[str, int]]
 ) -> None:
     world = World(rates, lost_after_ms=5_000)

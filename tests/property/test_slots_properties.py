@@ -14,7 +14,9 @@ from tests.support.examples import examples
 
 @settings(max_examples=examples(100), deadline=None)
 @given(histories())
-def test_cached_slot_summary_matches_full_computation(entries: list[c.Entry]) -> None:
+def test_cached_job_status_summary_matches_one_computed_from_scratch(
+    entries: list[c.Entry],
+) -> None:
     state, cache = ClusterState(), SlotsOfJobs()
     for entry in entries:
         state = apply(state, entry).state

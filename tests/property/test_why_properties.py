@@ -89,7 +89,9 @@ def apply_step(cluster: Cluster, step: str, number: int) -> None:
 
 @settings(max_examples=examples(150), deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(PLANNED), st.integers(0, 40)), max_size=25))
-def test_planned_changes_are_never_reported_as_failures(steps: list[tuple[str, int]]) -> None:
+def test_why_command_never_reports_intentional_job_changes_as_failures(
+    steps: list[tuple[str, int]],
+) -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(2))
     for step, number in steps:
@@ -101,7 +103,7 @@ def test_planned_changes_are_never_reported_as_failures(steps: list[tuple[str, i
         )
 
 
-def test_new_run_waiting_to_replace_an_older_run_is_not_a_failure() -> None:
+def test_why_command_reports_job_run_blocked_by_an_older_run_as_waiting_not_failing() -> None:
     """The new run's tasks wait until the older run's tasks have exited."""
     from cube.scheduler.why.empty_slots import waiting
     from cube.scheduler.why.group import GroupView

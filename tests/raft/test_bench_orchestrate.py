@@ -10,7 +10,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_orchestrate_benchmark_completes_on_a_small_cluster() -> None:
+def test_orchestration_benchmark_completes_with_10_nodes_and_300_tasks() -> None:
     done = subprocess.run(
         [sys.executable, ROOT / "scripts" / "bench", "orchestrate", "--sizes", "10:300"],
         stdout=subprocess.PIPE,

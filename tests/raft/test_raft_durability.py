@@ -158,7 +158,9 @@ def test_kill_during_log_compaction_keeps_the_remaining_entries(
 
 
 @XFAIL_ON_STOCK
-def test_stock_library_keeps_later_entries_when_starting_from_a_snapshot(tmp_path: Path) -> None:
+def test_unpatched_pysyncobj_keeps_later_log_entries_when_starting_from_a_snapshot(
+    tmp_path: Path,
+) -> None:
     stock = stock_with_journal(tmp_path / "journal")
     journal = stock._SyncObj__raftLog
     for index in range(2, 11):
@@ -207,7 +209,9 @@ def member(directory: Path) -> RaftNode:
 
 
 @XFAIL_ON_STOCK
-def test_stock_library_rejects_a_compacted_log_without_its_snapshot(tmp_path: Path) -> None:
+def test_unpatched_pysyncobj_rejects_a_compacted_log_whose_snapshot_is_missing(
+    tmp_path: Path,
+) -> None:
     log = Log("stock", tmp_path)
     log.fill(20)
     log.drop_until(15)

@@ -28,7 +28,9 @@ async def found_and_recover(cluster: RealCluster) -> None:
     start_recovery(directory, order, cluster.directory / "copy")
 
 
-async def test_recovered_member_becomes_sole_leader_and_keeps_its_log(tmp_path: Path) -> None:
+async def test_member_recovered_from_quorum_loss_leads_as_sole_voter_and_keeps_its_log(
+    tmp_path: Path,
+) -> None:
     cluster = RealCluster(tmp_path)
     await found_and_recover(cluster)
     log = await cluster.start(0)
@@ -55,7 +57,7 @@ async def test_recovered_member_becomes_sole_leader_and_keeps_its_log(tmp_path: 
     await cluster.close()
 
 
-async def test_recovered_member_and_old_majority_ignore_each_other(
+async def test_force_recovered_cluster_and_the_original_cluster_ignore_each_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nothing can prevent the old members from forming a second cluster.

@@ -70,7 +70,7 @@ class NewRelease(OldRelease):
 
 
 @XFAIL_ON_STOCK
-def test_stock_pysyncobj_applies_old_entry_to_same_method_after_a_method_is_added() -> None:
+def test_unpatched_pysyncobj_replays_old_entry_correctly_after_a_method_is_added() -> None:
     entry = library_pickle.dumps(OldRelease()._methodToID["stop_job_v0"])
     later = NewRelease()
     later._SyncObj__doApplyCommand(b"\x00" + entry)
@@ -95,7 +95,7 @@ def stock_with_journal(path: Path) -> Any:
 
 
 @XFAIL_ON_STOCK
-def test_stock_library_ignores_a_stored_commit_index_beyond_the_log(tmp_path: Path) -> None:
+def test_unpatched_pysyncobj_ignores_a_stored_commit_index_beyond_the_log(tmp_path: Path) -> None:
     stock = stock_with_journal(tmp_path / "journal")
     stock._SyncObj__raftLog.setRaftCommitIndex(50)
     stock._SyncObj__raftLog.onOneSecondTimer()
@@ -262,7 +262,7 @@ def test_restarted_member_ignores_replies_to_commands_sent_before_the_restart(
     assert settled == [Reason.NOT_LEADER]
 
 
-def test_forwarded_command_fails_when_the_follower_abandons_the_leader(
+def test_command_forwarded_to_leader_fails_when_follower_votes_for_another_candidate(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A follower also abandons its leader by voting for another candidate. It then ignores the old
@@ -359,7 +359,7 @@ def stock_leader() -> Bench:
 
 
 @XFAIL_ON_STOCK
-def test_stock_library_adds_voters_one_at_a_time_and_only_if_reachable() -> None:
+def test_unpatched_pysyncobj_adds_voters_one_at_a_time_and_only_if_reachable() -> None:
     stock = stock_leader()
     for port in (21, 22):
         stock.member.addNodeToCluster(Node(f"127.0.0.1:{port}"))
@@ -369,7 +369,7 @@ def test_stock_library_adds_voters_one_at_a_time_and_only_if_reachable() -> None
 
 
 @XFAIL_ON_STOCK
-def test_stock_library_fails_a_command_immediately_when_it_cannot_be_sent() -> None:
+def test_unpatched_pysyncobj_fails_a_command_immediately_if_it_cannot_be_sent() -> None:
     stock = Bench(StockCounter(), lambda _index: NO_OP)
     stock.append(2)
     stock.member._SyncObj__transport.send = lambda _node, _message: False
@@ -380,7 +380,7 @@ def test_stock_library_fails_a_command_immediately_when_it_cannot_be_sent() -> N
 
 
 @XFAIL_ON_STOCK
-def test_stock_library_ignores_vote_requests_while_it_hears_from_the_leader() -> None:
+def test_unpatched_pysyncobj_ignores_vote_requests_while_it_hears_from_the_leader() -> None:
     stock = Bench(StockCounter(), lambda _index: NO_OP)
     stock.append(2)
     log_end = {"last_log_index": 9, "last_log_term": 9}

@@ -37,7 +37,7 @@ REMOVED_MESSAGES = ("FetchRequest", "Fetched", "Part")
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
-def test_every_schema_addition_since_a_release_has_a_feature_level(release: Release) -> None:
+def test_wire_schema_stays_compatible_with_every_earlier_release(release: Release) -> None:
     old = release.schema()
     now = describe(LEVEL)
     added, broken = changes(old, now)
@@ -66,7 +66,7 @@ def test_every_schema_addition_since_a_release_has_a_feature_level(release: Rele
     )
 
 
-def test_feature_levels_refer_to_existing_names_and_do_not_exceed_current_level() -> None:
+def test_schema_version_table_lists_only_existing_fields_and_no_future_versions() -> None:
     schema = describe(LEVEL)
     for name, level in SINCE.items():
         owner, _, part = name.partition(".")
@@ -89,7 +89,7 @@ def test_on_disk_formats_allow_unknown_fields_so_that_downgrades_work(
     assert not kind.__struct_config__.forbid_unknown_fields
 
 
-def test_release_0_2_0_decodes_a_command_and_ignores_its_notes() -> None:
+def test_release_0_2_0_can_decode_a_raft_command_that_carries_audit_notes() -> None:
     class Old(msgspec.Struct, frozen=True, array_like=True):
         id: str
         body: Noop

@@ -32,7 +32,9 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
 
 
 @pytest.mark.parametrize("one", ATTACKS, ids=lambda one: one.name)
-def test_attack_fails_and_cluster_stays_healthy(target: Target, one: Attack) -> None:
+def test_each_simulated_attack_fails_and_leaves_the_cluster_healthy(
+    target: Target, one: Attack
+) -> None:
     target.bring_back()
     target.check_healthy()
     print(one.attempt(target))

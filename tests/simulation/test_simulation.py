@@ -63,6 +63,6 @@ def test_simulator_reports_a_planted_bug() -> None:
 @pytest.mark.campaign
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", [one.__name__ for one in PLANTED])
-def test_every_planted_bug_is_found(name: str) -> None:
+def test_simulator_detects_every_deliberately_injected_bug(name: str) -> None:
     code, _, _ = simulate("--planted", name, "--seeds", SEEDS_MAX)
     assert code == FAILED

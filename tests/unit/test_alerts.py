@@ -219,7 +219,9 @@ def scenario(name: str, series: Mapping[str, str], tests: list[dict[str, Any]]) 
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool (Debian: prometheus)")
-def test_each_alert_fires_when_it_should_and_not_for_a_failover(tmp_path: Path) -> None:
+def test_prometheus_alerts_fire_in_their_failure_scenarios_but_not_on_leader_failover(
+    tmp_path: Path,
+) -> None:
     tests = {"rule_files": [str(ALERTS)], "evaluation_interval": "1m", "tests": list(scenarios())}
     (tmp_path / "tests.yml").write_text(json.dumps(tests))  # JSON is valid YAML
     for command in (

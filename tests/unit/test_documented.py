@@ -62,7 +62,7 @@ def test_failing_example_or_wrong_output_is_reported_with_its_line(tmp_path: Pat
     ]
 
 
-def test_correct_page_reports_no_problems(tmp_path: Path) -> None:
+def test_docs_checker_finds_no_problems_in_a_page_with_correct_examples(tmp_path: Path) -> None:
     assert (
         run(
             PAGE.replace("false  ", "true  ")

@@ -92,7 +92,7 @@ def busybox_tools(directory: Path) -> Path:
     return directory
 
 
-def test_first_start_unpacks_and_later_starts_reuse_the_copy(host: Host) -> None:
+def test_executable_unpacks_itself_on_first_start_and_reuses_the_files_later(host: Host) -> None:
     assert host.run("ps", "two words") == (host.output("ps", "two words"), "")
     (host.programs / host.name / "lib" / "big").unlink()
     assert host.run("ps") == (host.output("ps"), "")
@@ -224,7 +224,9 @@ def test_full_noexec_or_read_only_unpack_directory_is_reported(
     assert "error: cube cannot unpack itself" in result.stderr and reason in result.stderr
 
 
-def test_only_unused_copies_of_cube_are_deleted(tmp_path: Path) -> None:
+def test_cleanup_deletes_only_unpacked_copies_of_the_executable_that_are_not_in_use(
+    tmp_path: Path,
+) -> None:
     sleep = shutil.which("sleep")
     assert sleep is not None
     new, used, old, foreign, linked = (f"0.2.0-{digit * 12}" for digit in "12345")

@@ -117,7 +117,9 @@ def test_developer_environment_variables_do_not_reach_tests() -> None:
         ("tests/unit/test_a.py::test_b[c/d]", ["tests/unit/test_a.py::test_b[c/d]"]),
     ],
 )
-def test_arguments_select_tests_and_workers(given: str, expected: list[str]) -> None:
+def test_runner_translates_its_arguments_into_pytest_arguments(
+    given: str, expected: list[str]
+) -> None:
     assert pytest_arguments(*parse(given.split()), cores=2) == expected
 
 

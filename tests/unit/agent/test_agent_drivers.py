@@ -38,7 +38,7 @@ def test_process_driver_is_enabled_only_explicitly_or_in_insecure_mode(
     assert ("process" in drivers) is is_there
 
 
-async def test_process_driver_set_to_auto_keeps_existing_tasks_but_rejects_new_ones(
+async def test_default_config_keeps_existing_process_tasks_but_accepts_no_new_ones(
     tmp_path: Path,
 ) -> None:
     """Earlier releases enabled the process driver by default, so process tasks may still exist."""

@@ -28,7 +28,7 @@ REACHABLE = {"bind": {"advertise": "10.0.0.1"}}
         ({"drivers": {"docker": {"host": "unix:///nowhere/docker.sock"}}}, {}, MeshKind.NONE),
     ],
 )
-def test_host_network_setup_is_skipped_if_disabled_or_no_engine_is_usable(
+def test_overlay_network_is_not_set_up_if_disabled_or_docker_is_unusable(
     tree: dict[str, object], flags: dict[str, object], kind: MeshKind
 ) -> None:
     found = mesh_if_unsupported(build(REACHABLE | tree, {}, flags), {}, lambda: False)
@@ -37,7 +37,7 @@ def test_host_network_setup_is_skipped_if_disabled_or_no_engine_is_usable(
     assert found.reason
 
 
-def test_host_with_a_local_engine_joins_the_task_network(tmp_path: Path) -> None:
+def test_overlay_network_is_enabled_on_a_host_with_a_local_docker_engine(tmp_path: Path) -> None:
     socket = tmp_path / "docker.sock"
     socket.touch()
     config = build(REACHABLE, {}, {})

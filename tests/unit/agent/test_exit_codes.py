@@ -16,7 +16,7 @@ from cube.model.ids import ClusterId
 from cube.raft.log import EXIT_CODE_BUG
 
 
-def test_command_from_a_newer_release_raises_too_old_error() -> None:
+def test_applying_a_raft_command_from_a_newer_release_reports_that_the_node_is_too_old() -> None:
     with pytest.raises(TooOld, match="too old for its cluster"):
         StateFeed().apply(1, 1, 0, b"\x01what is this")
 
@@ -61,7 +61,7 @@ def test_agent_exits_with_non_retryable_code_when_data_is_from_another_cluster()
     ("flags", "is_final"),
     [({"http": 0}, True), ({"advertise": "192.0.2.9"}, False)],
 )
-def test_missing_host_address_is_retryable_but_invalid_config_is_not(
+def test_exit_code_allows_restart_for_missing_host_address_but_not_for_invalid_config(
     flags: dict[str, object], is_final: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "environ", {})

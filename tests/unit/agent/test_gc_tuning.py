@@ -50,7 +50,9 @@ def clock() -> Iterator[Clock]:
     undo()
 
 
-def test_objects_that_survive_a_slow_full_collection_are_frozen(clock: Clock) -> None:
+def test_objects_surviving_a_slow_garbage_collection_are_excluded_from_later_ones(
+    clock: Clock,
+) -> None:
     survivors = [[number] for number in range(5_000)]
     before = gc.get_freeze_count()
     assert before > 0, "what was there at the start is"
@@ -88,7 +90,7 @@ class Connection:
 
 
 @pytest.mark.parametrize(("frozen_max", "left"), [(sys.maxsize, 0), (0, 100)])
-def test_frozen_garbage_cycles_are_collected_unless_too_many_objects_are_frozen(
+def test_periodic_gc_frees_cycles_in_permanent_generation_unless_it_is_too_large(
     clock: Clock, monkeypatch: pytest.MonkeyPatch, frozen_max: int, left: int
 ) -> None:
     clock.step_s = 2 * SLOW_COLLECTION_S

@@ -87,7 +87,7 @@ def registering(
     run_virtual(main())
 
 
-def test_node_registers_its_facts_at_startup_and_when_they_change() -> None:
+def test_node_registers_at_startup_and_again_when_its_attributes_change() -> None:
     propose = FakePropose()
 
     async def test(registration: Registration, now: list[NodeFacts]) -> None:
@@ -103,7 +103,7 @@ def test_node_registers_its_facts_at_startup_and_when_they_change() -> None:
     registering(propose, test)
 
 
-def test_node_registers_again_when_the_feature_level_rises() -> None:
+def test_node_registers_again_when_the_cluster_enables_features_of_a_newer_release() -> None:
     propose, level = FakePropose(), [1]
 
     async def test(_registration: Registration, _now: list[NodeFacts]) -> None:
@@ -298,7 +298,7 @@ def test_leader_grants_itself_a_lease_only_when_its_leadership_is_confirmed(
     run_virtual(main())
 
 
-async def test_lease_is_saved_before_use_and_still_granted_if_saving_fails(
+async def test_lease_is_written_to_disk_before_use_but_is_used_even_if_the_write_fails(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     order: list[object] = []
@@ -390,7 +390,7 @@ def test_extra_gossip_metadata_fields_from_a_newer_release_are_ignored() -> None
     [("alive", "", "n2", True), ("alive", "b", "n2", True), ("alive", "a", "n2", False),
      ("dead", "", "n2", False), ("alive", "", "", False)],
 )  # fmt: skip
-def test_warning_names_live_nodes_from_another_recovered_copy_of_the_cluster(
+def test_split_brain_warning_names_live_nodes_of_a_separately_recovered_cluster(
     state: str, lineage: str, name: str, is_told: bool
 ) -> None:
     member = MemberView(

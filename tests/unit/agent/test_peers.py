@@ -151,7 +151,7 @@ def test_leader_answers_join_request_with_cluster_id_voters_and_gossip_seeds() -
     run_virtual(main())
 
 
-def test_heartbeat_records_nodes_log_progress_even_without_a_running_leader_loop() -> None:
+def test_log_index_in_a_heartbeat_is_recorded_even_before_the_leader_loop_runs() -> None:
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")
         await node.start()
@@ -317,7 +317,7 @@ def test_follower_rejects_join_request_and_provides_the_leaders_address() -> Non
 # The API's view of the node
 
 
-def test_cluster_view_reports_why_the_node_has_not_joined_yet() -> None:
+def test_requests_to_a_node_that_has_not_joined_yet_fail_with_the_reason() -> None:
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")
         view = node.view

@@ -137,7 +137,7 @@ async def test_each_identity_can_use_exactly_the_routes_that_its_role_allows(
     assert not wrong
 
 
-def test_access_table_covers_every_identity_and_role() -> None:
+def test_authorization_test_cases_cover_every_kind_of_caller_and_every_role() -> None:
     assert {route.role for route in ROUTES} == set(Role)
     assert set(ALLOWED_ROLES) == set(HEADERS_BY_IDENTITY)
 

@@ -39,7 +39,7 @@ EVENT: Json = {
 }
 
 
-async def test_book_api_creates_lists_and_deletes_a_task() -> None:
+async def test_legacy_task_api_creates_lists_and_deletes_a_task() -> None:
     async with served() as api:
         async with api.client.post("/tasks", json=EVENT) as response:
             created: Json = await read(response, 201)
@@ -69,7 +69,7 @@ def _list(value: object) -> list[Json]:
     return value
 
 
-async def test_book_api_lists_and_stops_tasks_of_regular_jobs() -> None:
+async def test_legacy_task_api_lists_and_stops_tasks_of_regular_jobs() -> None:
     async with served() as api:
         first, second = api.world.running(job_spec(web={"count": 2}))
         api.world.report(second, TaskState.FAILED)
@@ -80,7 +80,7 @@ async def test_book_api_lists_and_stops_tasks_of_regular_jobs() -> None:
         assert api.world.state.tasks[first.id].desired.value == "stop"
 
 
-async def test_book_api_errors_for_invalid_tasks_use_the_books_field_names() -> None:
+async def test_legacy_task_api_names_the_invalid_field_in_its_errors() -> None:
     async with served() as api:
         api.world.submit(job_spec("taken"))
         for task, status, word in (
@@ -99,7 +99,7 @@ async def test_book_api_errors_for_invalid_tasks_use_the_books_field_names() -> 
         await api.problem("POST", "/tasks", 400, data=b"{", headers=json)
 
 
-async def test_book_api_returns_nodes_and_stats_with_the_books_field_names() -> None:
+async def test_legacy_api_returns_nodes_and_stats_with_their_original_field_names() -> None:
     async with served() as api:
         api.world.running(job_spec())
         nodes = _list(await api.get("/nodes"))
@@ -142,7 +142,7 @@ async def test_leader_handles_join_heartbeat_and_bootstrap_requests() -> None:
         await api.problem("POST", "/v1/internal/heartbeat", 422, json={"node": "n9"})
 
 
-async def test_follower_error_includes_the_leader_if_known() -> None:
+async def test_follower_rejects_joins_and_heartbeats_with_the_leaders_address_if_known() -> None:
     async with served() as api:
         api.cluster.leader, api.peers.leads = "n2", False
         for path, body in (

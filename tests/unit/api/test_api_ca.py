@@ -97,7 +97,7 @@ async def test_ca_rotation_rejects_a_multiline_reason(api: Served) -> None:
     assert api.world.state.trust.rotation is None
 
 
-async def test_revocation_keeps_the_callers_token_and_rejects_in_flight_requests(
+async def test_revoking_all_tokens_spares_only_the_token_of_the_caller(
     api: Served,
 ) -> None:
     await call(api, "POST", "/v1/cluster/revoke-tokens", 200, {})
@@ -107,7 +107,9 @@ async def test_revocation_keeps_the_callers_token_and_rejects_in_flight_requests
     assert (set(trust.tokens), trust.all_join_tokens()) == ({IDS["operator"]}, ())
 
 
-async def test_token_cannot_be_recomputed_from_the_log_and_the_cluster_key(api: Served) -> None:
+async def test_api_token_cannot_be_derived_from_the_raft_log_and_the_cluster_key(
+    api: Served,
+) -> None:
     headers = {**OPERATOR, "Idempotency-Key": "only-the-client-knows"}
     async with api.client.post("/v1/tokens", json={"role": "viewer"}, headers=headers) as response:
         created = await response.json()
@@ -130,7 +132,7 @@ async def test_revoking_with_keep_tokens_option_removes_only_the_initial_operato
 
 
 @pytest.mark.parametrize("place", ["context", "data directory", "stolen data directory"])
-async def test_new_token_replaces_the_saved_token_except_on_a_compromised_node(
+async def test_cli_saves_replacement_operator_token_except_on_a_compromised_node(
     api: Served,
     place: str,
     tmp_path: Path,
@@ -168,7 +170,7 @@ async def test_new_token_replaces_the_saved_token_except_on_a_compromised_node(
     assert is_stolen or file.stat().st_mode & 0o777 == 0o600
 
 
-async def test_restarted_ca_rotation_keeps_its_compromised_flag(api: Served) -> None:
+async def test_restarted_ca_rotation_still_treats_the_old_ca_as_compromised(api: Served) -> None:
     await call(api, "POST", "/v1/cluster/rotate-ca", 202, {"compromised": True})
     first = api.world.state.trust.rotation
     assert first is not None

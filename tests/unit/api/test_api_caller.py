@@ -33,7 +33,7 @@ async def test_status_reports_the_role_and_description_of_the_callers_token(
         assert found["caller"] == {"name": "ana", "role": role.value, "actor": actor}
 
 
-async def test_status_reports_nodes_as_viewers_and_insecure_callers_as_operators() -> None:
+async def test_status_shows_viewer_role_for_nodes_and_operator_role_when_auth_is_disabled() -> None:
     async with served(access=Access(tokens=True, node_of=node_of)) as api:
         found: Json = await api.get("/v1/status", 200, **{NODE_HEADER: "some-node"})
         assert found["caller"] == {"name": "", "role": "viewer", "actor": "node:some-node"}

@@ -82,7 +82,7 @@ async def test_task_that_is_not_running_lists_its_checks_without_results() -> No
         assert found["checks"][0] == UP | {"target": "GET :80/healthz"}
 
 
-async def test_image_healthcheck_is_reported_with_the_engines_result() -> None:
+async def test_task_details_include_the_result_of_the_images_docker_healthcheck() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
         found: Json = await api.get(f"/v1/tasks/{task.id}")

@@ -122,7 +122,7 @@ async def test_exec_session_ends_with_a_reason_when_its_task_exits() -> None:
         assert last["exit_code"] == 137 and "has finished" in last["reason"]
 
 
-async def test_exec_session_closes_when_the_tasks_node_goes_down() -> None:
+async def test_exec_session_closes_when_the_node_running_the_task_goes_down() -> None:
     async with two_nodes() as (first, _):
         [task] = first.world.running(job_spec(), "n2")
         async with command(first, task.id, "hang") as socket:

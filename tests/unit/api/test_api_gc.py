@@ -69,7 +69,9 @@ async def test_gc_plan_is_returned_as_json_without_removing_anything() -> None:
         assert (await api.get("/v1/nodes/n1/gc"))["disk"] is None  # type: ignore[index]
 
 
-async def test_post_to_gc_route_collects_garbage_and_rejects_bad_requests() -> None:
+async def test_post_request_runs_garbage_collection_on_a_node_only_if_the_request_is_valid() -> (
+    None
+):
     async with served() as api:
         api.node_gc.answers = [Cleaned(images=(OLD,), freed_bytes=9, is_more=True)]
         async with api.client.post("/v1/nodes/n1/gc") as response:

@@ -130,7 +130,7 @@ async def test_an_image_is_removed_unless_a_job_needs_it() -> None:
         assert [item["digest"] for item in page["items"]] == [ONE]
 
 
-async def test_plan_replaces_only_the_group_whose_image_was_pushed_again() -> None:
+async def test_job_plan_replaces_only_the_task_group_whose_image_tag_was_pushed_again() -> None:
     spec = render(job_spec("shop", web=WEB, db={}))
     world = World()
     push(world, ONE)
@@ -179,7 +179,7 @@ async def test_editing_a_job_keeps_its_image_digest_unless_image_parameter_is_gi
         (f"shop/web@{THREE}", ""),
     ],
 )
-async def test_plan_warns_when_the_clusters_repository_lacks_the_tag(
+async def test_job_plan_warns_when_the_image_tag_is_missing_from_the_built_in_registry(
     image: str, warned: str
 ) -> None:
     spec = render(job_spec("shop", web={**WEB, "image": image}))
@@ -191,7 +191,7 @@ async def test_plan_warns_when_the_clusters_repository_lacks_the_tag(
     assert found["warnings"] == ([f"groups.web.image: {warned}"] if warned else [])
 
 
-async def test_plan_does_not_warn_about_a_removed_tag_that_the_job_has_pinned() -> None:
+async def test_job_plan_does_not_warn_about_a_deleted_image_tag_that_the_job_already_uses() -> None:
     async with served(with_shop()) as api:
         await remove(api, "shop/web:1", 200)
         push(api.world, TWO, "2")

@@ -96,7 +96,7 @@ async def test_foreign_origins_are_rejected_without_cors_headers(origin: str) ->
             assert await request_from(api, origin, "OPTIONS", **PREFLIGHT) == (403, None)
 
 
-def test_origin_is_trusted_only_while_a_node_has_that_address() -> None:
+def test_cors_origin_is_trusted_only_while_it_is_the_address_of_a_cluster_node() -> None:
     world = World()
     origin, other = "http://127.0.0.1:7702", world.state.node_names["n2"]
     guarded = pages(world, later_ms=DEAD_NODE_ORIGIN_GRACE_MS)
@@ -136,7 +136,7 @@ async def test_content_security_policy_allows_connections_to_other_nodes() -> No
         assert "Access-Control-Allow-Origin" not in response.headers
 
 
-def test_content_security_policy_of_large_cluster_lists_evenly_spaced_nodes() -> None:
+def test_content_security_policy_of_a_large_cluster_lists_only_a_sample_of_the_nodes() -> None:
     world = World(*(node_facts(f"n{number:03}", number) for number in range(1, 201)))
     found = pages(world).others(world.state.node_names["n001"])
     assert 8 <= len(found) <= PAGE_NODES_MAX

@@ -45,7 +45,7 @@ async def test_plan_for_a_new_job_lists_its_changes_and_placements() -> None:
         assert found["index"] == api.world.state.index
 
 
-async def test_plan_stops_the_tasks_of_removed_groups() -> None:
+async def test_job_plan_shows_that_tasks_of_removed_groups_would_be_stopped() -> None:
     world = World()
     world.running(job_spec("shop", "service", web={"count": 2}, old={"count": 3}))
     async with served(world) as api:
@@ -54,7 +54,7 @@ async def test_plan_stops_the_tasks_of_removed_groups() -> None:
         assert counted == {"front": (2, 0), "old": (0, 3), "web": (0, 2)}
 
 
-async def test_plan_counts_each_kind_of_change_separately() -> None:
+async def test_job_plan_counts_created_stopped_updated_and_replaced_tasks_separately() -> None:
     world = World()
     before: Json = {"web": {"count": 2}, "db": {"count": 2}, "old": {}, "same": {}}
     world.running(job_spec("shop", "service", **before))
@@ -126,7 +126,9 @@ async def test_plan_rejects_invalid_jobs_and_changes_of_job_type() -> None:
         assert problem["code"] == "refused"
 
 
-async def test_plan_returns_503_when_the_node_is_behind_min_index() -> None:
+async def test_job_plan_returns_503_when_the_node_has_not_reached_the_requested_raft_index() -> (
+    None
+):
     async with served() as api:
         ahead = f"/v1/jobs/plan?min_index={api.world.state.index + 1}"
         problem = await api.problem("POST", ahead, 503, json=render(job_spec("shop")))

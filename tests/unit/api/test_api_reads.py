@@ -153,7 +153,7 @@ async def test_task_list_can_be_filtered_by_job_group_node_and_state(
         assert paged_names == names
 
 
-async def test_unplaced_slots_are_listed_as_pending_tasks_with_a_reason() -> None:
+async def test_unscheduled_replicas_are_listed_as_pending_tasks_with_a_reason() -> None:
     async with served() as api:
         api.world.submit(job_spec(web={"count": 2}))
         api.world.assign("shop", "web", [1])
@@ -180,7 +180,7 @@ async def test_unplaced_slots_are_listed_as_pending_tasks_with_a_reason() -> Non
         assert job["groups"]["web"]["pending"] == 2 and job["status"] == "pending"
 
 
-async def test_task_name_resolves_to_the_newest_active_task_in_its_slot() -> None:
+async def test_task_name_resolves_to_the_newest_active_task_with_that_name() -> None:
     async with served() as api:
         [first] = api.world.running(job_spec())
         assert (await _id(api, "shop.web.0")) == first.id
@@ -279,7 +279,7 @@ async def test_consistent_read_waits_for_a_raft_read_barrier() -> None:
         assert api.cluster.barriers == 1
 
 
-async def test_read_with_min_index_times_out_when_the_node_is_behind() -> None:
+async def test_read_times_out_when_the_node_has_not_reached_the_requested_raft_index() -> None:
     async with served() as api:
         now = api.world.state.index
         await api.get(f"/v1/jobs?min_index={now}")
@@ -340,7 +340,7 @@ async def test_raft_and_gossip_routes_list_the_cluster_members() -> None:
         assert gossip["items"][0]["stats"]["cpu_cores"] == 4
 
 
-async def test_raft_route_shows_each_voters_lag_as_the_leader_sees_it() -> None:
+async def test_raft_status_shows_how_far_each_voter_lags_behind_the_leader() -> None:
     async with served() as api:
         api.cluster.seen = (Progress("127.0.0.1:8702", 5, 3, 1_250),)
         raft: Json = await api.get("/v1/raft")

@@ -12,7 +12,7 @@ from tests.security.route_roles import RIGHTS
 from tests.support.builders import TERM, World, job_spec
 
 
-def test_every_route_is_listed_with_its_role_in_the_rights_table() -> None:
+def test_every_api_route_requires_the_expected_role() -> None:
     """Add each new route to tests/security/route_roles.py after deciding which role may use it."""
     table = [f"{route.method} {route.path}" for route in ROUTES]
     assert len(table) == len(set(table))
@@ -36,7 +36,7 @@ def test_only_expected_routes_are_public_and_viewer_routes_are_read_only() -> No
             assert route.path in (*harmless, "/v1/sign-in/codes")
 
 
-async def test_cached_job_slots_are_recomputed_only_after_a_change() -> None:
+async def test_cached_replica_counts_are_recomputed_only_after_a_job_or_node_changes() -> None:
     world, slots = World(), SlotsOfJobs()
     world.submit(job_spec("each", "system"))
     world.submit(job_spec("shop"))

@@ -59,7 +59,7 @@ async def test_cron_runs_are_listed_newest_first() -> None:
         assert [len(one["runs"]) for one in jobs["items"]] == [1]
 
 
-async def test_slots_of_a_failed_cron_run_are_counted_as_failed() -> None:
+async def test_tasks_of_a_failed_cron_run_are_counted_as_failed_and_not_as_pending() -> None:
     cluster = two_runs()
     cluster.finish(2, exit_code=3)
     cluster.now_ms += 1_000
@@ -92,7 +92,7 @@ async def test_cron_runs_are_not_listed_as_jobs_and_their_tasks_belong_to_the_cr
         await api.problem("GET", "/v1/jobs/nightly.000001", 404)
 
 
-async def test_unplaced_slot_of_a_cron_run_is_shown_as_a_pending_task() -> None:
+async def test_unscheduled_replica_of_a_cron_run_is_shown_as_a_pending_task() -> None:
     cluster = Crontab()
     cluster.submit(nightly(ports={"http": PortSpec(host=99)}, count=2))
     cluster.after(MINUTE_MS)
@@ -110,7 +110,7 @@ async def test_unplaced_slot_of_a_cron_run_is_shown_as_a_pending_task() -> None:
         ]
 
 
-async def test_manual_cron_run_is_idempotent_and_conflicts_are_explained() -> None:
+async def test_triggering_a_cron_job_twice_with_the_same_idempotency_key_starts_one_run() -> None:
     cluster = Crontab("n1")
     cluster.submit(nightly("0 0 1 1 *", Overlap.FORBID))
     cluster.submit(job_spec())

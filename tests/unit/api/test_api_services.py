@@ -14,7 +14,7 @@ from tests.unit.sites.test_certificate_orders import DAY, SHOP, WWW, cert, state
 Json = Any
 
 
-def test_site_view_shows_certificate_expiry_or_why_the_certificate_is_pending() -> None:
+def test_ingress_host_status_shows_certificate_expiry_or_why_the_certificate_is_pending() -> None:
     known = state(
         cert(SHOP, "valid", until_ms=NOW + DAY),
         cert(WWW, "waiting", message="it has no address"),

@@ -63,7 +63,7 @@ async def test_retention_settings_for_finished_tasks_can_be_changed() -> None:
         assert (await change(api, {"finished_for": 0}))["settings"]["finished_for"] == "0s"
 
 
-async def test_enabling_the_task_network_assigns_a_range_that_cannot_change() -> None:
+async def test_enabling_the_task_network_assigns_an_ip_range_that_cannot_be_changed() -> None:
     async with served() as api:
         on = {"network": True, "network_range": "10.212.0.0/14"}
         assert (await change(api, {"network": True}))["settings"] == DEFAULTS | on
@@ -73,7 +73,7 @@ async def test_enabling_the_task_network_assigns_a_range_that_cannot_change() ->
         }
 
 
-async def test_network_transport_can_switch_between_wireguard_and_plain() -> None:
+async def test_task_network_can_switch_between_wireguard_and_unencrypted_transport() -> None:
     async with served() as api:
         on = DEFAULTS | {"network": True, "network_range": "10.212.0.0/14"}
         await change(api, {"network": True})
@@ -122,7 +122,7 @@ async def test_invalid_settings_are_rejected_and_change_nothing(body: Any) -> No
         assert await show(api) == DEFAULTS
 
 
-async def test_feature_level_can_be_pinned_and_set_back_to_auto() -> None:
+async def test_automatic_upgrade_of_the_cluster_feature_level_can_be_turned_off_and_on() -> None:
     async with served() as api:
         assert (await change(api, {"level": "hold"}))["settings"] == DEFAULTS | {"level": "hold"}
         assert api.world.state.settings.hold_level

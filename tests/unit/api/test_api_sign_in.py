@@ -49,7 +49,7 @@ async def test_sign_in_code_is_rejected_after_expiry_or_token_removal(end: str) 
         assert status == 409
 
 
-async def test_sign_in_code_is_empty_when_tokens_are_disabled() -> None:
+async def test_sign_in_code_is_empty_when_authentication_is_disabled() -> None:
     async with served() as api:
         assert await post(api, "/v1/sign-in/codes") == (200, {"code": "", "expires_in": 0})
 

@@ -35,7 +35,9 @@ async def test_settings_update_on_a_lagging_node_keeps_newer_settings() -> None:
         assert api.world.state.settings.certificates.email == "me@shop.example"
 
 
-async def test_lagging_node_can_delete_a_new_task_through_the_book_api() -> None:
+async def test_lagging_node_can_delete_a_newly_created_task_through_the_unversioned_tasks_api() -> (
+    None
+):
     async with served() as api:
         before = api.world.state
         async with api.client.post("/tasks", json=story.BOOK_TASK) as response:
@@ -64,7 +66,9 @@ async def test_lagging_node_validates_writes_against_the_latest_state() -> None:
                 assert (changed["id"], changed["changed"]) == (task.id, True)
 
 
-async def test_book_api_on_lagging_node_rejects_name_taken_by_a_newly_created_job() -> None:
+async def test_creating_a_task_on_a_lagging_node_returns_409_if_a_new_job_has_the_same_name() -> (
+    None
+):
     async with served() as api:
         before = api.world.state
         api.world.submit(job_spec("hello", web={}))

@@ -260,7 +260,7 @@ async def test_following_logs_stops_when_the_task_exits_or_the_client_disconnect
         await until(lambda: not api.shared.lasting)
 
 
-async def test_following_logs_continues_into_the_next_attempt_without_duplicates() -> None:
+async def test_following_logs_continues_after_a_task_restart_without_duplicate_lines() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
         set_log_output(api, "first\n")

@@ -85,7 +85,9 @@ async def test_token_created_with_a_lifetime_has_an_expiry_time(api: Served) -> 
     assert created["expires_at"] is not None
 
 
-async def test_repeated_token_request_returns_the_same_secret(api: Served) -> None:
+async def test_creating_a_token_twice_with_the_same_idempotency_key_returns_the_same_secret(
+    api: Served,
+) -> None:
     """Otherwise, a client that retries after an unknown outcome would receive an invalid token."""
     body = {"role": "deployer"}
     first = await post(api, "/v1/tokens", body, "key-1")
@@ -154,7 +156,7 @@ async def test_join_tokens_can_be_created_listed_and_removed(api: Served) -> Non
         assert response.status == 404
 
 
-async def test_rotation_can_create_an_unlimited_join_token_and_revokes_all_others(
+async def test_join_token_rotation_replaces_all_join_tokens_with_the_new_one(
     api: Served,
 ) -> None:
     await post(api, "/v1/cluster/join-tokens", {})

@@ -31,7 +31,9 @@ async def remove(api: Served, status: int, name: str = "data", node: str = "n1")
         return await read(response, status)
 
 
-async def test_volumes_are_listed_with_their_slot_and_the_tasks_using_them() -> None:
+async def test_volumes_are_listed_with_the_replica_that_owns_them_and_the_tasks_using_them() -> (
+    None
+):
     async with served() as api:
         with_shop(api.world)
         page: Json = await api.get("/v1/volumes?limit=1")
@@ -49,7 +51,7 @@ async def test_volumes_are_listed_with_their_slot_and_the_tasks_using_them() -> 
 
 
 @pytest.mark.parametrize("is_behind", [False, True])
-async def test_volume_claimed_by_a_slot_cannot_be_removed(is_behind: bool) -> None:
+async def test_volume_that_belongs_to_an_existing_job_cannot_be_removed(is_behind: bool) -> None:
     """The removal must be rejected even if the node that handles the request has not seen the job yet."""
     async with served() as api:
         before = api.world.state

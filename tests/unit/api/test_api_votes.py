@@ -82,7 +82,7 @@ async def test_cluster_status_includes_warnings() -> None:
         assert raft["learners"] == []
 
 
-async def test_node_is_not_removed_while_an_at_most_one_task_may_run_on_it() -> None:
+async def test_node_cannot_be_removed_while_it_may_still_be_running_a_singleton_task() -> None:
     """Removing the node would delete the task's record, so a second instance would start."""
     async with served() as api:
         [task] = api.world.running(
@@ -109,7 +109,7 @@ async def test_compromised_leader_is_removed_even_though_it_is_up() -> None:
 
 
 @pytest.mark.parametrize(("name", "reason"), [("n1", "itself"), ("n2", "no quorum")])
-async def test_compromised_node_cannot_remove_itself_or_be_removed_if_quorum_needs_it(
+async def test_removal_of_compromised_node_is_rejected_if_sent_to_that_node_or_it_breaks_quorum(
     name: str, reason: str
 ) -> None:
     async with served() as api:

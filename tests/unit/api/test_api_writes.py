@@ -452,7 +452,7 @@ async def test_missing_dependency_gives_a_warning_and_dependency_cycle_is_reject
         assert api.world.state.job_named("b") is None
 
 
-async def test_editing_a_job_keeps_the_record_of_its_source_files_and_their_format() -> None:
+async def test_editing_a_job_preserves_the_metadata_about_which_files_it_was_created_from() -> None:
     async with served() as api:
         job = render(job_spec("shop", "service", web={}))
 

@@ -183,7 +183,7 @@ async def test_requests_rejected_before_raft_log_are_audited_by_the_node() -> No
     assert "hunter2" not in str(notes)
 
 
-async def test_token_sent_in_place_of_its_id_does_not_leak_into_audit_trail() -> None:
+async def test_api_token_mistakenly_sent_as_a_token_id_does_not_leak_into_the_audit_trail() -> None:
     async with guarded() as (api, notes):
         operator = bearer(IDS["operator"])
         token = operator["Authorization"].removeprefix("Bearer ")
@@ -234,7 +234,7 @@ async def test_write_with_transient_error_is_audited_only_if_it_was_committed(
         assert notes == [] and [event.kind for event in events(api.world)] == told
 
 
-def test_audit_records_are_published_as_readable_events_without_changing_state() -> None:
+def test_committed_audit_records_are_published_as_human_readable_events() -> None:
     world = World()
     [task] = world.running(job_spec())
     world.do(

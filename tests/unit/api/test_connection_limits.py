@@ -93,7 +93,7 @@ def test_connection_with_a_new_request_is_no_longer_idle() -> None:
     assert tracker.opened(9, "a") == 0
 
 
-def test_updates_for_a_closed_connection_are_ignored() -> None:
+def test_connection_tracker_ignores_updates_for_a_closed_connection() -> None:
     tracker = limits("a")
     tracker.closed(0)
     tracker.identified(0, "token:x")
@@ -130,7 +130,7 @@ def test_connections_use_at_most_half_of_the_file_descriptor_limit(
         ("", "10.0.0.1", False),
     ],
 )
-def test_addresses_that_one_client_can_control_share_a_limit(
+def test_ip_addresses_that_one_client_can_control_share_a_connection_limit(
     one: str, other: str, are_same: bool
 ) -> None:
     assert (address_key(one) == address_key(other)) is are_same

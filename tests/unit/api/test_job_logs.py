@@ -144,7 +144,7 @@ async def test_job_logs_can_be_filtered_by_group_stream_and_version() -> None:
             await api.problem("GET", f"{PATH}?{wrong}", 400)
 
 
-async def test_slot_and_task_tail_parameters_are_forwarded_to_other_nodes() -> None:
+async def test_replica_filter_and_per_task_line_limit_apply_to_logs_from_other_nodes() -> None:
     async with two_nodes() as (first, second):
         tasks = await spread_tasks(first, second)
         for slot, task in enumerate(tasks):
@@ -190,7 +190,7 @@ async def test_merging_log_history_buffers_only_one_batch_per_source() -> None:
     await sources.close()
 
 
-async def test_current_at_parameter_excludes_logs_of_replaced_tasks() -> None:
+async def test_job_logs_can_exclude_tasks_that_were_replaced_before_a_given_time() -> None:
     async with served() as api:
         [old] = api.world.running(job_spec(), "n2")
         api.world.report(old, TaskState.FAILED, released=True)
@@ -202,7 +202,7 @@ async def test_current_at_parameter_excludes_logs_of_replaced_tasks() -> None:
         assert {line.node for line in earlier} == {"n1", "n2"}
 
 
-async def test_following_stopped_job_with_until_done_sends_remote_logs_and_then_ends() -> None:
+async def test_following_logs_until_job_ends_delivers_the_last_lines_from_other_nodes() -> None:
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec(), "n2")
         second.local_tasks.chunks = [chunk(1, "last words\n")]
@@ -213,7 +213,7 @@ async def test_following_stopped_job_with_until_done_sends_remote_logs_and_then_
         assert [line.text for line in lines] == ["last words"]
 
 
-async def test_until_done_parameter_ends_stream_even_if_a_node_is_down() -> None:
+async def test_following_logs_until_job_ends_does_not_wait_for_a_node_that_is_down() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec(), "n2")
         api.world.do(c.StopJob("shop"))

@@ -28,7 +28,7 @@ def split_lines(*chunks: tuple[str, bytes, int]) -> list[tuple[str, str, str]]:
     return said([*found, *lines.end()])
 
 
-def test_log_line_has_timestamp_of_first_chunk_and_streams_do_not_mix() -> None:
+def test_log_chunks_are_joined_into_lines_separately_for_stdout_and_stderr() -> None:
     chunks = (
         ("stdout", b"a", 1),
         ("stderr", b"x\ny", 2),
@@ -88,7 +88,7 @@ def test_newest_log_lines_are_kept_in_time_order(said: list[tuple[str, int]], co
     assert newest.in_order() == merged[max(0, len(merged) - count) :]
 
 
-def test_log_buffer_drops_oldest_lines_at_byte_limit_but_keeps_node_notices(
+def test_full_log_buffer_drops_the_oldest_lines_but_keeps_node_down_messages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(log_lines, "HELD_BYTES_MAX", 3 * (log_lines.LINE_COST_BYTES + 100))
@@ -108,7 +108,7 @@ def test_resumed_log_source_does_not_repeat_lines() -> None:
     assert place.resume() == "0003"
 
 
-def test_position_remembers_a_limited_number_of_lines_with_the_same_time() -> None:
+def test_log_deduplication_remembers_a_limited_number_of_lines_with_the_same_timestamp() -> None:
     place = Place()
     lines = [LogLine("t", "task", "id", "n1", "stdout", str(number)) for number in range(20_000)]
     for start in range(0, len(lines), 500):

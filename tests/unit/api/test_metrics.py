@@ -67,7 +67,7 @@ async def test_leader_exports_cluster_metrics_and_every_node_exports_node_metric
         assert answer[sample_key("cube_node_memory_bytes", kind="used")] == 2 << 30
 
 
-async def test_requests_are_counted_by_route_and_timed_by_kind() -> None:
+async def test_http_request_metrics_record_count_per_route_and_latency_per_request_type() -> None:
     async with served() as api:
         await api.problem("GET", "/v1/jobs/none", 404)
         await api.problem("GET", "/nowhere/at/all", 404)
@@ -180,7 +180,7 @@ def measured(measures: Measures, name: str, **labels: str) -> float | None:
     return measures.registry.get_sample_value(name, labels)
 
 
-def test_restart_and_oom_kill_counters_follow_task_reports() -> None:
+def test_restart_and_oom_kill_counters_are_updated_from_task_status_reports() -> None:
     world, measures = World(), Measures()
     [task] = world.running(job_spec())
 

@@ -88,7 +88,7 @@ def test_every_openapi_operation_has_a_short_summary(
     assert len(summary) <= SUMMARY_CHARS_MAX, summary
 
 
-def test_every_parameter_is_documented_and_no_description_is_unused() -> None:
+def test_openapi_parameter_descriptions_match_the_parameters_that_routes_accept() -> None:
     """Describe new parameters in cube/api/openapi/parameters.py."""
     used = set()
     for route in described(ROUTES):

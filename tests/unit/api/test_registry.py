@@ -185,7 +185,7 @@ async def test_manifest_referenced_only_by_an_index_is_served(api: Served) -> No
     )
 
 
-async def test_empty_zstd_nested_cache_and_foreign_layer_images_can_be_pushed(
+async def test_registry_accepts_images_with_unusual_layers_or_index_structures(
     api: Served, blobs: FakeBlobs
 ) -> None:
     zstd = "application/vnd.oci.image.layer.v1.tar+zstd"
@@ -585,7 +585,7 @@ async def test_node_without_blob_store_returns_explanatory_503() -> None:
         assert message == "this node does not store images"
 
 
-async def test_unknown_registry_routes_are_rejected_and_docker_manifests_are_accepted(
+async def test_registry_returns_unsupported_error_for_unknown_paths_and_methods(
     api: Served,
 ) -> None:
     await expect_error(api.client, "GET", "/v2/web/nothing", 404, "UNSUPPORTED")

@@ -127,7 +127,7 @@ def ticket(first: Served, second: Served, request_path: str, **changes: object) 
         ({"made_at_ms": TICKET_LIFETIME_MS + 1_000}, 403, "clocks"),
     ],
 )
-async def test_forwarding_ticket_is_valid_only_for_its_own_request_sender_and_recipient(
+async def test_forwarded_request_credential_is_bound_to_one_request_sender_and_recipient(
     changes: dict[str, object], status: int, said: str
 ) -> None:
     async with two_guarded() as (first, second, _):
@@ -145,13 +145,13 @@ async def test_forwarding_ticket_is_valid_only_for_its_own_request_sender_and_re
 @pytest.mark.parametrize(
     "text", ["", ".", "a.b", "a", "e30=.", "e30=.AAAA", "x" * (TICKET_CHARS_MAX + 1), "W1td.e30="]
 )
-async def test_malformed_forwarding_ticket_is_rejected(text: str) -> None:
+async def test_malformed_credential_on_a_forwarded_request_is_rejected(text: str) -> None:
     async with two_guarded() as (first, second, _):
         headers = {FORWARDED: first.cluster.id, TICKET: text}
         await second.problem("GET", "/v1/nodes", 403, headers=headers)
 
 
-async def test_forwarding_ticket_is_rejected_without_a_valid_node_certificate() -> None:
+async def test_forwarded_request_is_rejected_without_a_valid_node_certificate() -> None:
     async with two_guarded() as (first, second, _):
         [task] = first.world.running(job_spec(), "n2")
         path = f"/v1/tasks/{task.id}/signal"
@@ -164,7 +164,7 @@ async def test_forwarding_ticket_is_rejected_without_a_valid_node_certificate() 
         await second.problem("POST", path, 403, data=b'{"signal":"HUP"}', headers=headers)
 
 
-async def test_ticket_signing_key_of_legacy_token_is_stored_on_first_forwarded_request() -> None:
+async def test_forwarding_a_request_stores_the_missing_signing_key_of_an_older_api_token() -> None:
     async with two_guarded() as (first, second, _):
         [task] = first.world.running(job_spec(), "n2")
         old = c.CreateToken("0000000f", secret_hash(SECRET), TokenRole.OPERATOR)
@@ -184,7 +184,9 @@ async def test_ticket_signing_key_of_legacy_token_is_stored_on_first_forwarded_r
         assert found["code"] == "unavailable"
 
 
-async def test_node_without_the_key_to_verify_a_ticket_returns_retryable_503() -> None:
+async def test_node_that_lacks_the_key_to_verify_a_forwarded_request_returns_retryable_503() -> (
+    None
+):
     async with two_guarded() as (first, second, _):
         [task] = first.world.running(job_spec(), "n2")
         first.world.do(c.CreateToken("0000000f", secret_hash(SECRET), TokenRole.OPERATOR))

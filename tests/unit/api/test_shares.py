@@ -24,7 +24,7 @@ def shares() -> Shares:
     return Shares(dict.fromkeys(Lane, CAPACITY))
 
 
-def test_one_token_can_use_at_most_half_of_the_stream_limit() -> None:
+def test_one_api_token_can_open_at_most_half_of_the_allowed_streaming_responses() -> None:
     limits = shares()
     for _ in range(CAPACITY // 2):
         assert limits.take(Lane.LOGS, "a", is_operator=False) is None

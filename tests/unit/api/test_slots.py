@@ -184,7 +184,7 @@ CASES: list[Case] = [
     CASES,
     ids=[f"{case[0].type}-{case[1].__name__}" for case in CASES],
 )
-async def test_job_status_and_slot_counts_reflect_task_history(
+async def test_job_status_and_replica_counts_reflect_task_history(
     spec: JobSpec,
     history: Callable[[World], None],
     status: str,

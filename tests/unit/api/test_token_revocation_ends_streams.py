@@ -147,7 +147,7 @@ async def test_blocking_query_returns_401_when_token_is_removed() -> None:
             assert await query == 401
 
 
-async def test_event_stream_stays_open_when_tokens_are_disabled() -> None:
+async def test_event_stream_stays_open_when_authentication_is_disabled() -> None:
     settings = msgspec.structs.replace(SETTINGS, stream_poll_ms=1)
     async with served(settings=settings) as api, api.client.get("/v1/events") as response:
         api.clock.advance(10_000_000_000)

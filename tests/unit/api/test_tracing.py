@@ -49,7 +49,7 @@ def test_duplicate_traceparent_is_ignored_and_tracestates_are_joined() -> None:
     assert long is not None and long.state == ""
 
 
-def test_request_id_falls_back_from_header_to_trace_id_to_default() -> None:
+def test_request_id_is_the_header_value_or_else_the_trace_id_or_else_a_generated_id() -> None:
     assert context_of(CIMultiDict(), "ours").request_id == "ours"
     assert context_of(CIMultiDict(traceparent=GOOD), "ours").request_id == TRACE
     both = CIMultiDict({"traceparent": GOOD, "X-Request-Id": "theirs"})

@@ -67,7 +67,7 @@ def test_config_edit_is_rejected_with_a_hint_unless_the_setting_is_one_simple_li
     assert 'join = ["b"] in [cluster]' in raised.value.hint
 
 
-def test_flags_map_to_config_keys_and_labels_are_merged() -> None:
+def test_install_flags_are_converted_to_agent_config_settings() -> None:
     flags: dict[str, Any] = {"join": (), "name": None, "http": 7800, "label": ("disk=ssd",)}
     assert values_of(flags, "[node]\nlabels = { zone = 'a' }\n") == {
         "bind.http": 7800, "node.labels": {"zone": "a", "disk": "ssd"},
@@ -111,7 +111,9 @@ def test_unit_for_non_root_user_runs_setup_steps_as_root() -> None:
         ("/etc/cube", "nobody", "owner of all its files"),
     ],
 )
-def test_shared_data_directory_is_rejected(directory: str, user: str, why: str) -> None:
+def test_install_rejects_a_data_directory_that_is_not_dedicated_to_the_agent(
+    directory: str, user: str, why: str
+) -> None:
     check_data_directory(Path("/not-there/cube"), user, Path(FILE))
     with pytest.raises(CommandError) as raised:
         check_data_directory(Path(directory), user, Path(FILE))
@@ -172,7 +174,9 @@ def test_install_reports_pid_of_manually_started_agent(tmp_path: Path) -> None:
     assert f"kill {os.getpid()} " in raised.value.hint
 
 
-def test_file_is_rewritten_only_when_changed_and_keeps_its_mode(tmp_path: Path) -> None:
+def test_installer_rewrites_a_file_only_if_its_content_changed_and_keeps_its_permissions(
+    tmp_path: Path,
+) -> None:
     path = tmp_path / "cube" / "join-token"
     assert host.write(str(path), "a", 0o600)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
@@ -183,7 +187,7 @@ def test_file_is_rewritten_only_when_changed_and_keeps_its_mode(tmp_path: Path) 
     assert [one.name for one in path.parent.iterdir()] == ["join-token"]
 
 
-def test_service_uses_the_executable_path_that_upgrades_replace(
+def test_systemd_service_uses_a_version_independent_path_to_the_cube_executable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     typed = tmp_path / "venv" / "cube"

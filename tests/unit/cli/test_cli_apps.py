@@ -74,7 +74,7 @@ async def succeed(api: Served, line: str, stdin: str | bytes = b"") -> str:
     return out
 
 
-async def test_app_token_can_push_deploy_inspect_and_roll_back(api: Served) -> None:
+async def test_application_scoped_token_can_push_deploy_inspect_and_roll_back(api: Served) -> None:
     await succeed(api, "image push -", older("shop/web:1"))
     # exit code 1 means that the plan has changes
     assert (await as_shop(api, "plan -", JOB)).code == 1
@@ -98,7 +98,7 @@ async def test_app_token_can_push_deploy_inspect_and_roll_back(api: Served) -> N
     assert api.world.state.job_named("shop") is None
 
 
-async def test_app_token_can_run_compose_project_with_files_and_volume(
+async def test_application_scoped_token_can_run_a_compose_project_with_files_and_a_volume(
     api: Served, tmp_path: Path
 ) -> None:
     for name, text in (("compose.yaml", COMPOSE), ("site.conf", "a"), ("password.txt", "b")):
@@ -135,7 +135,7 @@ async def test_app_token_can_run_compose_project_with_files_and_volume(
     ],
     ids=lambda value: value if isinstance(value, str) and "\n" not in value else "",
 )
-async def test_command_outside_the_application_fails_and_changes_nothing(
+async def test_application_scoped_token_cannot_run_commands_outside_its_scope(
     api: Served, line: str, stdin: str | bytes, code: int
 ) -> None:
     before = api.world.state
@@ -176,7 +176,7 @@ async def test_push_via_loopback_may_skip_a_blob_that_the_cluster_already_has(ap
             assert response.status == 201
 
 
-def test_applications_guide_passes_build_flag_to_cube_run() -> None:
+def test_application_docs_show_cube_run_with_the_build_flag() -> None:
     # Without --build, the first run fails and later runs deploy the old image.
     guide = (Path(__file__).parents[3] / "docs" / "applications.md").read_text()
     assert "cube run --build compose.yaml" in guide

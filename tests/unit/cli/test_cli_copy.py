@@ -157,7 +157,7 @@ def test_huge_tar_header_is_rejected_before_it_is_read(tmp_path: Path, kind: byt
         unpack(stream, tmp_path, "y")
 
 
-def test_sparse_maps_are_rejected_without_being_read(tmp_path: Path) -> None:
+def test_sparse_tar_entries_are_rejected_before_their_metadata_is_read(tmp_path: Path) -> None:
     """Both formats are tested. Old GNU sparse maps span several header blocks, and PAX sparse maps
     are stored at the start of the file data.
     """

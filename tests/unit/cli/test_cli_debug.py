@@ -124,7 +124,7 @@ async def test_existing_bundle_file_is_reported_before_contacting_the_cluster(
     assert code == 5, err
 
 
-def test_redacted_spec_keeps_names_and_numbers() -> None:
+def test_redacting_a_job_spec_keeps_image_names_secret_names_and_counts_visible() -> None:
     spec = render(parse_toml(WHOLE_PAGE.read_bytes()))
     shown = json.dumps(Redactor().spec(spec))
     for text in (
@@ -160,7 +160,7 @@ def test_text_that_looks_like_a_secret_is_redacted(text: str, shown: str) -> Non
     assert Redactor().text(text) == shown
 
 
-def test_debug_bundle_hides_env_values_in_all_text_except_common_words_ports_and_paths() -> None:
+def test_debug_bundle_redacts_env_values_unless_they_are_common_words_ports_or_paths() -> None:
     redactor = Redactor()
     redactor.spec({"env": {"A": 'pa"ss-7', "B": "postgres", "C": "8080", "D": "/var/lib/data"}})
     text = 'pa"ss-7 postgres:8080 /var/lib/data ' + json.dumps('x pa"ss-7')
@@ -168,6 +168,6 @@ def test_debug_bundle_hides_env_values_in_all_text_except_common_words_ports_and
 
 
 @pytest.mark.parametrize("start", ["last failure: check db: ", "exited with code 127 "])
-def test_task_output_is_hidden_at_any_depth_of_a_bundle_file(start: str) -> None:
+def test_debug_bundle_redacts_task_output_in_nested_json_fields(start: str) -> None:
     tree = [{"history": [{"message": f"{start}(first\nsecond)"}]}]
     assert without_output(tree) == [{"history": [{"message": start + HIDDEN}]}]

@@ -286,7 +286,7 @@ def test_rollout_summary_shows_status_and_progress(changes: dict[str, Any], told
     assert rollout_summary(msgspec.structs.replace(ROLLOUT, groups=groups, **changes)) == told
 
 
-def test_failing_tasks_warning_always_names_a_task(
+def test_deployment_warning_names_the_failed_task_even_after_it_was_replaced(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A failed task may already have been replaced by one that is serving. The warning must still

@@ -61,7 +61,7 @@ def cluster(*polls: list[TaskView], **answers: Any) -> FakeClient:
     ],
     ids=["moved", "over", "no place", "placed a moment later"],
 )  # fmt: skip
-def test_drained_task_counts_as_moved_only_once_another_node_has_it(
+def test_drain_command_counts_a_task_as_moved_only_after_it_is_placed_on_another_node(
     then: list[list[TaskView]], left: DrainOutcome, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(drain, "POLL_S", 0)

@@ -118,7 +118,7 @@ def test_push_summary_says_image_is_on_two_nodes_only_when_that_is_confirmed(
     ]  # fmt: skip
 
 
-def test_connection_closed_by_its_client_is_not_trusted() -> None:
+def test_local_registry_does_not_trust_the_owner_uid_of_a_closed_client_socket() -> None:
     """The kernel reports root as the owner of a closed socket, even though data sent through that
     socket may still be waiting to be read.
     """

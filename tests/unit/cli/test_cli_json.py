@@ -56,7 +56,7 @@ OTHERS = {
 
 
 @pytest.mark.parametrize("is_busy", [True, False], ids=["busy", "empty"])
-async def test_json_output_is_valid_or_empty_on_error(
+async def test_commands_in_json_mode_print_only_valid_json_to_stdout(
     is_busy: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cube.cli.commands.tasks.top.SAMPLE_S", 0.01)

@@ -42,7 +42,9 @@ WAITING = {
 
 
 @pytest.mark.parametrize(("words", "refused"), WAITING.items(), ids=str)
-async def test_last_json_line_is_the_outcome(words: str, refused: str, tmp_path: Path) -> None:
+async def test_last_line_of_json_progress_output_reports_the_result_and_exit_code(
+    words: str, refused: str, tmp_path: Path
+) -> None:
     spec = job_spec("shop", web={"count": 2})
     file = tmp_path / "job.json"
     file.write_text(json.dumps(render(spec)))
@@ -91,7 +93,7 @@ def test_json_task_line_is_printed_only_when_state_changes(
     ]  # fmt: skip
 
 
-def test_aborted_prompt_prints_an_interrupted_outcome_line(
+def test_aborting_a_prompt_in_json_mode_reports_the_command_as_interrupted(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     json_lines.JsonReport(is_told=True).failed(click.Abort(), has_address=True)

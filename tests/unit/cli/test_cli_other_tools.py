@@ -111,7 +111,7 @@ def test_help_command_shows_usage_of_the_given_command(capsys: pytest.CaptureFix
     assert "cube status" in capsys.readouterr().err
 
 
-def test_help_command_with_extra_argument_suggests_help_for_the_command(
+def test_help_command_with_extra_argument_suggests_using_the_help_flag(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert root.run(["help", "ps", "web"]) == 2

@@ -69,7 +69,7 @@ async def test_plan_of_a_new_job_shows_settings_and_placements(tmp_path: Path) -
         ]
 
 
-async def test_plan_command_shows_diff_and_suggested_command_fails_if_job_has_changed(
+async def test_plan_command_shows_the_diff_between_the_running_job_and_the_job_file(
     tmp_path: Path,
 ) -> None:
     world = World()

@@ -117,7 +117,7 @@ def test_each_task_gets_its_own_progress_line_when_there_are_few_tasks(
     assert len(capsys.readouterr().err.splitlines()) == 3
 
 
-def test_countdown_in_task_message_does_not_print_a_new_line(
+def test_progress_line_is_not_reprinted_when_only_a_countdown_in_the_task_status_changes(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     lines = Lines()
@@ -311,7 +311,7 @@ def test_placement_reason_includes_required_and_available_amounts(
     assert "not enough cpu (needs 0.1, 0.067 free)" in capsys.readouterr().out
 
 
-def test_placement_reason_omits_the_nodes_value_if_the_message_already_contains_it(
+def test_scheduling_failure_message_does_not_repeat_the_value_of_a_node_attribute(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     message = "constraint node.name == c is not met"
@@ -537,7 +537,7 @@ def test_printed_lines_and_tables_are_sanitized_on_a_terminal() -> None:
         shows(f"DESCRIPTION\r\n{SANITIZED}\r\n")
 
 
-def test_raw_values_are_sanitized_only_on_a_terminal(
+def test_control_characters_in_raw_output_are_replaced_only_on_a_terminal(
     capfdbinary: pytest.CaptureFixture[bytes],
 ) -> None:
     """Outside a terminal, `cube config show` and `-o json` write their bytes unchanged."""
@@ -557,7 +557,7 @@ def test_tar_errors_from_a_task_are_sanitized_on_a_terminal() -> None:
         shows("tar: ?]0;title?\r\nno such file\r\n")
 
 
-def test_placement_reason_includes_amounts_only_when_numeric() -> None:
+def test_scheduling_failure_message_shows_needed_and_available_values_only_if_numeric() -> None:
     reason = ReasonView("driver", "no process driver: switched off", "process", "none")
     assert _format_reason(reason) == "no process driver: switched off"
     reason = ReasonView("cpu", "not enough cpu", "0.1", "0.067 free")
@@ -571,7 +571,7 @@ def test_agent_prints_data_directory_as_absolute_path_for_use_in_other_terminals
     assert hint.endswith(f"export CUBE_DATA_DIR={Path.cwd() / 'd1'}")
 
 
-def test_suggested_first_job_uses_an_available_driver() -> None:
+def test_getting_started_hint_suggests_a_job_that_uses_an_available_driver() -> None:
     """An agent installed as a service does not run process tasks unless its configuration enables them."""
     works, fails = DriverView(True, "", {}), DriverView(False, "not responding", {})
     assert first_job([{"docker": works}, {}]) == "cube job init --driver docker > job.toml"

@@ -117,7 +117,7 @@ async def test_existing_volume_keeps_the_name_that_an_older_release_gave_it(
         ("./conf:/data:ro", "other:/other", False),
     ],
 )
-async def test_run_command_asks_for_confirmation_before_switching_a_mount_to_other_storage(
+async def test_run_command_asks_for_confirmation_before_changing_the_source_of_a_mount(
     tmp_path: Path, before: str, after: str, asks: bool
 ) -> None:
     (tmp_path / "conf").mkdir()
@@ -131,7 +131,7 @@ async def test_run_command_asks_for_confirmation_before_switching_a_mount_to_oth
         assert codes == [0, 2 if asks else 0]
 
 
-async def test_run_command_asks_for_confirmation_if_file_in_leftover_volume_has_changed(
+async def test_rerunning_a_deleted_job_needs_confirmation_if_a_file_copied_to_its_volume_changed(
     tmp_path: Path,
 ) -> None:
     checkout(

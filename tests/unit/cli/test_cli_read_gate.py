@@ -115,7 +115,7 @@ def test_first_compose_file_is_rejected_if_it_links_into_another_project(
         ("..", "base/other/compose.yaml base/shop/over.yaml"),
     ],
 )
-def test_link_into_another_project_is_rejected_regardless_of_file_names(
+def test_compose_file_symlinked_into_another_project_is_rejected_whatever_its_name(
     project: Path, target: str, names: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (project.parent / "other/sub").mkdir(parents=True)
@@ -149,7 +149,7 @@ def test_compose_files_in_sibling_or_linked_directories_are_merged(
     assert b"merged" in read_job(JobFiles(tuple(names.split()))).data
 
 
-def test_parent_compose_file_is_merged_from_a_linked_working_directory(
+def test_compose_file_in_parent_directory_is_found_when_working_directory_is_a_symlink(
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     compose(project, "")
@@ -307,7 +307,9 @@ def test_run_command_rejects_build_context_outside_the_project(project: Path) ->
 
 
 @pytest.mark.parametrize("variable", ["COMPOSE_FILE", "COMPOSE_ENV_FILES"])
-def test_dotenv_cannot_load_additional_files(project: Path, variable: str) -> None:
+def test_dotenv_file_cannot_make_the_cli_read_files_outside_the_project(
+    project: Path, variable: str
+) -> None:
     (project.parent / "outside").write_text("A=canary\n")
     (project / ".env").write_text(f"{variable}=../outside\n")
     job = read_job(compose(project, "environment: ['B=${A:-unset}']"))

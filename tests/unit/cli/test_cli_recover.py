@@ -79,7 +79,9 @@ def test_recover_command_shows_what_is_kept_and_what_is_removed(tmp_path: Path) 
     assert "raft.before-recover-" in done.err
 
 
-def test_recovered_state_keeps_all_jobs_but_only_the_surviving_node(tmp_path: Path) -> None:
+def test_recover_command_keeps_all_jobs_and_removes_all_nodes_except_the_survivor(
+    tmp_path: Path,
+) -> None:
     directory = make_data_dir(tmp_path / "n1")
     before = files(directory / "raft")
     report = json.loads(recover(directory, "--yes", "-o", "json").out.splitlines()[-1])

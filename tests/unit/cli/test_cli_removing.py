@@ -24,7 +24,7 @@ from tests.unit.cli.test_cli_progress_output import TASK
         ("running", "run", True),  # the task belongs to a new job with the same name
     ],
 )
-def test_job_removal_finishes_when_its_own_tasks_have_stopped(
+def test_job_removal_waits_until_the_tasks_of_the_removed_job_have_stopped(
     state: str, desired: str, is_gone: bool
 ) -> None:
     client = FakeClient(tasks=[msgspec.structs.replace(TASK, state=state, desired=desired)])

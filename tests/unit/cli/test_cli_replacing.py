@@ -62,7 +62,9 @@ async def submit_front(api: Served, tmp_path: Path) -> str:
     return file
 
 
-async def test_ad_hoc_run_needs_confirmation_to_replace_a_job_from_a_file(tmp_path: Path) -> None:
+async def test_replacing_a_file_defined_job_with_an_ad_hoc_command_needs_confirmation(
+    tmp_path: Path,
+) -> None:
     async with served() as api:
         await submit_front(api, tmp_path)
         code, err = await run(api, "--name", "front", "--", "sleep", "9")
@@ -108,7 +110,7 @@ async def test_another_checkout_of_a_project_updates_its_job_without_confirmatio
         assert newest(api).version == 2
 
 
-async def test_renaming_a_group_needs_confirmation_but_resubmitting_unchanged_does_not(
+async def test_resubmitting_a_job_with_a_renamed_task_group_needs_confirmation(
     tmp_path: Path,
 ) -> None:
     async with served() as api:
@@ -211,7 +213,7 @@ def test_job_origin_is_derived_from_the_git_remote(tmp_path: Path, url: str) -> 
     assert origin_of(write_job_file(worktree)) == "files shop"
 
 
-def test_job_file_outside_any_project_has_a_generic_origin(
+def test_job_file_outside_any_project_is_recorded_without_a_project_name(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", str(tmp_path / "ann"))

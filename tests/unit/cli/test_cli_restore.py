@@ -394,7 +394,7 @@ def test_restore_from_directory_skips_forged_backups_even_with_yes_flag(tmp_path
     assert ("newest" in state.job_names, state.trust.tokens) == (True, {})
 
 
-def test_unsigned_file_is_restored_only_after_confirmation(tmp_path: Path) -> None:
+def test_unsigned_snapshot_is_restored_only_after_confirmation(tmp_path: Path) -> None:
     file, directory = save(tmp_path / "s", a_world().state, None), tmp_path / "data"
     keys = keys_file(tmp_path / "k")
     command = ("cluster", "restore", file, "--keys", keys, "--data-dir", directory)

@@ -61,7 +61,7 @@ def resolve(name: str, services: Sequence[ServiceView] = ALL) -> None:
     service_resolve.callback(settings=settings, name=name)
 
 
-def test_service_addresses_are_printed_one_per_line_and_published_ports_noted_once(
+def test_service_addresses_are_printed_one_per_line(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     admin = msgspec.structs.replace(
@@ -145,7 +145,9 @@ def test_resolve_command_explains_why_a_service_is_unreachable(
     assert "cube service resolve db" in caught.value.hint
 
 
-def test_resolving_a_full_port_name_lists_its_endpoints(capsys: pytest.CaptureFixture[str]) -> None:
+def test_resolve_command_prints_host_and_port_for_a_fully_qualified_port_name(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     resolve("shop.web.80")
     assert capsys.readouterr().out == "h1:20001\n"
 

@@ -36,7 +36,7 @@ def newest(api: Served, key: str) -> int:
     return api.world.state.stored[key].newest.version
 
 
-async def test_run_command_stores_compose_values_and_deploys_changes_as_one_version(
+async def test_changing_both_a_config_and_the_compose_file_creates_only_one_new_job_version(
     tmp_path: Path,
 ) -> None:
     file = project(tmp_path)
@@ -136,7 +136,7 @@ async def test_changed_config_is_not_stored_when_the_job_is_rejected(tmp_path: P
     ("kind", "name"), [("secret", "shop_password"), ("config", "shop_settings")]
 )
 @pytest.mark.parametrize("is_removed", [False, True])
-async def test_run_command_asks_before_replacing_a_manually_set_value(
+async def test_run_command_asks_before_overwriting_a_manually_set_secret_or_config(
     tmp_path: Path, kind: str, name: str, is_removed: bool
 ) -> None:
     file = project(tmp_path)
@@ -155,7 +155,7 @@ async def test_run_command_asks_before_replacing_a_manually_set_value(
         assert newest(api, f"{kind}/{name}") == 3
 
 
-async def test_secret_file_matching_a_manually_set_value_needs_no_confirmation(
+async def test_run_command_does_not_prompt_when_secret_file_equals_the_manually_set_secret(
     tmp_path: Path,
 ) -> None:
     file = project(tmp_path)

@@ -124,7 +124,9 @@ def test_unknown_context_error_lists_the_known_contexts(contexts: Contexts) -> N
     assert caught.value.why == "known: lab, shop"
 
 
-def test_context_token_is_not_used_with_another_ca(contexts: Contexts) -> None:
+def test_token_saved_in_cli_context_is_not_used_when_a_different_ca_file_is_given(
+    contexts: Contexts,
+) -> None:
     target = choose(contexts, addr=None, context_name=None)
     assert credentials(contexts, target, token=None, ca_file="other.crt").token is None
 

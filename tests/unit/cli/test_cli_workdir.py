@@ -44,7 +44,7 @@ def listening(monkeypatch: pytest.MonkeyPatch, *owners: int) -> None:
     monkeypatch.setattr(run_directory, "_listener_uids", lambda _ports: set(owners))
 
 
-def test_command_runs_in_current_directory_on_the_users_own_cluster(
+def test_process_job_runs_in_current_directory_when_local_agent_runs_as_the_same_user(
     here: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listening(monkeypatch, 1000)
@@ -53,7 +53,7 @@ def test_command_runs_in_current_directory_on_the_users_own_cluster(
     assert message == f"the command runs in {here}"
 
 
-def test_private_directory_is_not_used_when_agent_runs_as_root(
+def test_process_job_does_not_inherit_private_working_directory_when_agent_runs_as_root(
     here: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listening(monkeypatch, 0, 1000)
@@ -63,7 +63,7 @@ def test_private_directory_is_not_used_when_agent_runs_as_root(
     assert f"cannot read {here}" in message
 
 
-def test_world_readable_directory_is_used_when_agent_runs_as_root(
+def test_process_job_inherits_world_readable_working_directory_when_agent_runs_as_root(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     listening(monkeypatch, 0)
@@ -73,7 +73,7 @@ def test_world_readable_directory_is_used_when_agent_runs_as_root(
     assert directory_of(run_here(LOCAL, PROCESS)[0]) is None
 
 
-def test_current_directory_is_not_used_when_cluster_has_remote_nodes(
+def test_job_does_not_inherit_the_current_directory_when_cluster_has_remote_nodes(
     here: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     listening(monkeypatch, 1000)

@@ -53,7 +53,9 @@ def test_cleanup_skips_a_running_dev_cluster(folder: Path, agent: subprocess.Pop
     os.close(lock_fd)
 
 
-def test_cleanup_skips_a_dev_directory_kept_on_purpose(folder: Path) -> None:
+def test_cleanup_of_abandoned_dev_clusters_skips_a_directory_the_user_chose_to_keep(
+    folder: Path,
+) -> None:
     dev_leftovers.clean_up_abandoned_clusters()
     assert folder.exists()
 

@@ -117,7 +117,7 @@ def test_client_with_credentials_sends_nothing_in_clear_text(
     assert not any(word in data for data in told for word in (b"/v1/", TOKEN.encode(), SECRET))
 
 
-def test_explicit_http_is_honored_but_discovered_token_is_not_sent(
+def test_token_read_from_the_data_directory_is_not_sent_to_an_explicit_http_address(
     protected: dict[str, Credentials],
 ) -> None:
     with impostor("200 OK", body="{}") as server:

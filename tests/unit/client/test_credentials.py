@@ -96,7 +96,7 @@ async def with_server(
         await runner.cleanup()
 
 
-async def test_discovered_token_is_sent_only_to_nodes_of_its_cluster(
+async def test_token_read_from_the_data_directory_is_sent_only_to_nodes_of_the_same_cluster(
     authority: Authority, tmp_path: Path
 ) -> None:
     directory = data_dir(authority, tmp_path / "d", has_token=True)

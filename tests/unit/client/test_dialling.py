@@ -75,7 +75,7 @@ def test_dial_with_no_addresses_returns_no_connection() -> None:
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1"])
-def test_hostname_with_several_ip_addresses_counts_as_one_target(host: str) -> None:
+def test_dialling_a_hostname_succeeds_if_any_of_its_ip_addresses_is_reachable(host: str) -> None:
     with listening() as (_, port):
         found = dial([(host, port)], TIMEOUT_S)
         assert found.winner == 0 and found.failures == {} and found.connection is not None

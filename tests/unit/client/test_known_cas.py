@@ -59,7 +59,9 @@ def test_ca_file_in_an_agent_data_directory_is_not_modified(tmp_path: Path) -> N
     assert sync_ca_file(file, BOTH, never) == ""
 
 
-def test_ca_file_is_unchanged_when_response_lacks_the_new_ca(tmp_path: Path) -> None:
+def test_client_ca_file_is_unchanged_when_the_server_does_not_supply_the_new_ca(
+    tmp_path: Path,
+) -> None:
     file = tmp_path / "ca.crt"
     file.write_text(OLD)
     assert sync_ca_file(file, BOTH, lambda: OLD) == ""

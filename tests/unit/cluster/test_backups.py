@@ -187,7 +187,7 @@ def test_backup_warning_groups_failing_nodes_by_reason() -> None:
     assert failed_backups(failing) == ["no new backups from n1, n2: /b is full"]
 
 
-def test_warning_names_the_node_that_still_has_entries_that_the_leader_lost() -> None:
+def test_warning_names_the_node_that_holds_log_entries_lost_by_the_leader() -> None:
     """The only voter's disk was rolled back after a learner had replicated the newer entries."""
     cluster = FakeCluster(World())
     status, index = cluster.log_status(), cluster.log_status().commit_index

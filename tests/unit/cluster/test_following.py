@@ -45,7 +45,7 @@ def ranking(me: str, candidates: list[Source]) -> list[str]:
         ([Source("node", is_voter=False)], "node"),
     ],
 )
-def test_learner_prefers_live_voter_then_leader_then_any_voter(
+def test_learner_prefers_to_fetch_the_log_from_a_live_voter_other_than_the_leader(
     candidates: list[Source], expected: str | None
 ) -> None:
     for order in (candidates, candidates[::-1]):
@@ -53,7 +53,7 @@ def test_learner_prefers_live_voter_then_leader_then_any_voter(
         assert choice == (None if expected is None else Choice(expected, 7))
 
 
-def test_learners_spread_evenly_over_voters_and_move_only_when_their_voter_dies() -> None:
+def test_only_learners_that_replicate_from_a_dead_voter_switch_to_another_voter() -> None:
     learners = [f"id-{n}" for n in range(300)]
     before = {me: address(Sources(me), VOTERS) for me in learners}
     counts = Counter(before.values())
@@ -74,7 +74,7 @@ def test_learner_switches_log_source_on_failure_and_switches_back_later() -> Non
     assert address(sources, VOTERS, 100 + PENALTY_MS_MIN) == first
 
 
-def test_source_backoff_grows_on_failures_and_resets_on_success() -> None:
+def test_learner_backs_off_exponentially_from_a_failing_voter_until_a_fetch_succeeds() -> None:
     first = ranking("me", VOTERS)[0]
     sources, now_ms, waits = Sources("me"), 0, []
     for _ in range(10):
@@ -90,7 +90,7 @@ def test_source_backoff_grows_on_failures_and_resets_on_success() -> None:
     assert address(sources, VOTERS, now_ms + PENALTY_MS_MIN) == first
 
 
-def test_learner_retries_all_sources_in_turn_when_all_fail() -> None:
+def test_learner_keeps_retrying_every_voter_when_all_log_fetches_fail() -> None:
     sources, now_ms = Sources("me"), 0
     tried = []
     for _ in range(40):
@@ -103,7 +103,7 @@ def test_learner_retries_all_sources_in_turn_when_all_fail() -> None:
     assert set(tried[-15:]) == {source.address for source in VOTERS}
 
 
-def test_learner_abandons_a_log_source_that_stays_without_a_leader() -> None:
+def test_learner_stops_fetching_the_log_from_a_node_that_stays_without_a_leader() -> None:
     first, second, *_ = ranking("me", VOTERS)
     sources = Sources("me")
     sources.on_result(first, STALE, 0)
@@ -138,7 +138,7 @@ def test_learner_follows_a_non_voters_redirect_to_the_leader() -> None:
     assert address(sources, seeds, 30) == "told"
 
 
-def test_learner_keeps_its_source_during_a_snapshot_transfer() -> None:
+def test_learner_does_not_switch_to_another_node_during_a_snapshot_transfer() -> None:
     first, second, *_ = ranking("me", VOTERS)
     sources = Sources("me")
     kept = sources.choose(VOTERS, 0, keep=second)

@@ -25,7 +25,7 @@ def test_leader_clock_normally_matches_the_wall_clock() -> None:
     assert leader.now_ms() == START_MS + 5
 
 
-def test_leader_clock_runs_slow_until_a_slightly_lagging_wall_clock_catches_up() -> None:
+def test_leader_timestamps_advance_slowly_until_a_lagging_wall_clock_catches_up() -> None:
     """A previous leader's last timestamp is ahead of this node's clock."""
     clock = FakeClock()
     leader = LeaderClock(clock, lambda: START_MS + 900)
@@ -38,7 +38,7 @@ def test_leader_clock_runs_slow_until_a_slightly_lagging_wall_clock_catches_up()
     assert leader.now_ms() == START_MS + 9_000
 
 
-def test_leader_clock_follows_large_corrections_in_both_directions() -> None:
+def test_leader_timestamps_follow_large_wall_clock_jumps_forward_and_backward() -> None:
     clock = FakeClock()
     leader = LeaderClock(clock, lambda: START_MS + 2 * HOUR_MS)
     # A CorrectTime command later adjusts the timestamps in the state.
@@ -50,7 +50,7 @@ def test_leader_clock_follows_large_corrections_in_both_directions() -> None:
     assert leader.now_ms() == START_MS
 
 
-def test_unconfirmed_wall_clock_does_not_make_leader_clock_jump() -> None:
+def test_leader_timestamps_do_not_jump_ahead_until_the_wall_clock_is_known_to_be_right() -> None:
     clock, sure = FakeClock(), [False]
     clock.wall_ms += 2 * HOUR_MS
     leader = LeaderClock(clock, lambda: START_MS, lambda: sure[0])

@@ -97,7 +97,7 @@ def run_with_follower(test: Callable[[World], Coroutine[Any, Any, None]]) -> Non
     run_virtual(main())
 
 
-def test_learner_starts_at_its_join_address_and_switches_to_a_non_leader_voter() -> None:
+def test_new_learner_fetches_the_log_from_its_join_address_then_from_a_non_leader_voter() -> None:
     async def test(world: World) -> None:
         await until(world.has_all)
         assert world.asked[0] == "n1:7700"
@@ -184,7 +184,7 @@ def test_learner_follows_a_redirect_to_the_leader() -> None:
     run_with_follower(test)
 
 
-def test_voter_fetches_the_log_only_after_losing_its_leader_for_a_while() -> None:
+def test_voter_polls_peers_for_log_entries_only_after_a_period_without_a_leader() -> None:
     async def test(world: World) -> None:
         await until(world.has_all)
         await world.logs["n1"].add_voter("me:7701", 1_000)
@@ -220,7 +220,9 @@ def test_removed_node_reports_its_removal_and_retries_slowly() -> None:
 
 
 @pytest.mark.parametrize("is_awaited", [True, False])
-def test_learner_fetches_own_writes_immediately_and_batches_others(is_awaited: bool) -> None:
+def test_learner_batches_log_fetches_unless_it_is_waiting_for_its_own_write(
+    is_awaited: bool,
+) -> None:
 
     async def test(world: World) -> None:
         await until(world.has_all)

@@ -46,7 +46,7 @@ def test_cluster_time_follows_the_majority_of_clocks(
         ((2 * HOUR_MS, 90_000, 90_000), 90_000),
     ],
 )
-def test_cluster_time_after_outage_uses_earliest_clock_not_behind_the_last_event(
+def test_time_after_outage_comes_from_the_earliest_node_clock_not_behind_the_last_event(
     offs_ms: tuple[int, ...], right_ms: int
 ) -> None:
     clocks = Clocks(offs_ms[0])

@@ -123,14 +123,14 @@ def test_stale_status_change_does_not_cancel_a_planned_restart() -> None:
     assert cluster.state.nodes[N2].restarting_until_ms == 0
 
 
-def test_registering_again_ends_a_planned_restart() -> None:
+def test_node_is_no_longer_marked_as_restarting_once_it_registers_again() -> None:
     cluster = restarting()
     cluster.do(c.RegisterNode(facts("n2")))
     assert cluster.state.nodes[N2].restarting_until_ms == 0
     assert cluster.do(c.SetNodeStatus(1, N2, NodeStatus.READY)) == Done()
 
 
-def test_restart_announcement_is_validated_and_ignored_for_a_down_node() -> None:
+def test_invalid_node_restart_announcement_is_rejected() -> None:
     cluster = restarting()
     for within_ms in (0, -1, AWAY_MS_MAX + 1):
         assert isinstance(cluster.do(AnnounceRestart(N2, within_ms)), Rejected)
@@ -177,7 +177,7 @@ def leased(**changes: object) -> JobSpec:
     return job_spec("one", web={"at_most_one": True, **changes})
 
 
-def test_announced_restart_time_is_capped_by_task_leases() -> None:
+def test_node_announces_a_shorter_restart_deadline_when_it_runs_a_task_with_a_lease() -> None:
     async def main() -> None:
         world = World()
         cluster = FakeCluster(world)

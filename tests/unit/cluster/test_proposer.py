@@ -160,7 +160,7 @@ def test_proposal_is_retried_at_once_if_leader_changed_during_attempt() -> None:
         ((unavailable, unknown, unavailable), OutcomeUnknown),
     ],
 )
-def test_timed_out_proposal_distinguishes_unavailable_from_unknown_outcome(
+def test_proposal_timeout_error_says_whether_the_command_may_have_been_committed(
     answers: tuple[Answer, ...], raised: type[Exception]
 ) -> None:
     async def main() -> None:
@@ -215,7 +215,7 @@ def test_number_of_pending_proposals_is_limited(monkeypatch: pytest.MonkeyPatch)
     run_virtual(main())
 
 
-def test_command_with_lost_outcome_takes_effect_only_once() -> None:
+def test_command_retried_after_a_lost_response_takes_effect_only_once() -> None:
     """The log commits the command, but the proposer does not receive the result."""
 
     async def main() -> None:

@@ -66,7 +66,7 @@ async def test_applying_an_entry_updates_state_and_returns_its_outcome() -> None
     assert (applied.index, feed.state.index, feed.state.term, feed.state.now_ms) == (1, 1, 1, 1001)
 
 
-async def test_duplicate_command_returns_the_index_of_the_original() -> None:
+async def test_applying_a_duplicate_command_returns_the_log_index_of_the_original() -> None:
     feed, writer = opened()
     data = encode_command(c.Command(CommandId("same"), c.SubmitJob(job("a"), JobId("j"))))
     first = feed.apply(1, 1, 1, data)
@@ -96,7 +96,7 @@ async def test_event_loop_waiters_see_entries_applied_by_another_thread() -> Non
     assert indexes(feed, 0) == list(range(1, 301))
 
 
-async def test_only_large_entries_wait_for_the_planner_lock(
+async def test_applying_a_log_entry_waits_for_the_scheduler_only_if_the_entry_is_large(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(state_feed, "LARGE_PLACEMENTS", 3)
@@ -131,7 +131,7 @@ async def test_wait_index_returns_when_index_is_reached_or_deadline_passes() -> 
     assert await waiting
 
 
-async def test_events_are_published_one_loop_iteration_after_the_state() -> None:
+async def test_events_are_published_one_event_loop_iteration_after_the_state_changes() -> None:
     feed, writer = opened()
     writer.job("a")
     assert feed.state.index == 1
@@ -140,7 +140,7 @@ async def test_events_are_published_one_loop_iteration_after_the_state() -> None
     assert indexes(feed, 0) == [1]
 
 
-async def test_entries_without_events_are_not_retained() -> None:
+async def test_event_history_omits_log_entries_that_produced_no_events() -> None:
     feed, writer = opened()
     writer.apply(c.Noop())
     writer.job("a")
@@ -151,7 +151,7 @@ async def test_entries_without_events_are_not_retained() -> None:
     assert [entry.index for entry in feed.events_kept()] == [2]
 
 
-async def test_event_feed_resumes_in_the_middle_of_an_entry() -> None:
+async def test_event_feed_can_resume_between_two_events_of_the_same_log_entry() -> None:
     feed, writer = opened()
     writer.apply(writer.plan_of_three())
     await settled()
@@ -332,7 +332,7 @@ async def test_entries_are_still_applied_after_the_event_loop_closes() -> None:
     assert feed.state.index == 2
 
 
-async def test_tracker_returns_all_events_between_two_polls() -> None:
+async def test_state_change_tracker_returns_all_events_since_the_previous_poll() -> None:
     feed, writer = opened()
     writer.job("before")
     with feed.tracker() as tracker:
@@ -347,7 +347,7 @@ async def test_tracker_returns_all_events_between_two_polls() -> None:
         assert tracker.look() == (feed.state, feed.state, [])
 
 
-async def test_tracker_reports_a_gap_when_events_were_missed(
+async def test_state_change_tracker_reports_a_gap_when_events_were_missed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(state_feed, "TRACKED_STEPS_MAX", 2)

@@ -138,7 +138,7 @@ class World:
         return {digest(node.feed.state) for node in self.nodes}
 
 
-async def test_diverged_state_is_replaced_and_the_repair_is_reported_for_a_day() -> None:
+async def test_node_whose_state_diverged_replaces_it_with_the_state_of_the_leader() -> None:
     world = World(3, 3)
     diverged = world.nodes[2]
     world.work()
@@ -186,7 +186,7 @@ async def test_leader_with_diverged_state_transfers_leadership_before_repair() -
     assert len(world.digests) == 1
 
 
-async def test_no_state_is_replaced_without_a_majority_digest() -> None:
+async def test_diverged_state_is_not_repaired_unless_a_majority_agrees_on_a_state_digest() -> None:
     world = World(2, 1)
     world.nodes[1].plant()
     world.work()
@@ -284,7 +284,7 @@ async def test_replacement_state_is_rejected_if_later_entries_cannot_be_replayed
     assert diverged.told == ""  # the repair may be retried
 
 
-async def test_equal_states_with_different_digests_raise_no_alarm(
+async def test_digest_mismatch_is_not_reported_when_the_node_states_are_actually_equal(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     world = World(3, 3)

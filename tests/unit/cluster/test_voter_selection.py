@@ -172,7 +172,7 @@ def handed_to(view: LeaderView) -> str | None:
         ({"A": {"is_resting": True}, "B": {"silent_ms": 2_000}}, False, "C"),
     ],
 )  # fmt: skip
-def test_unfit_leader_tries_once_to_transfer_leadership_to_a_fit_voter(
+def test_leader_that_should_step_down_tries_only_once_to_transfer_leadership(
     changes: dict[str, dict[str, object]], tried: bool, to: str | None
 ) -> None:
     view = make_view("ABC", has_tried_handover=tried)
@@ -181,7 +181,7 @@ def test_unfit_leader_tries_once_to_transfer_leadership_to_a_fit_voter(
     assert handed_to(view) == to
 
 
-def test_unfit_leader_repairs_the_voter_set_before_transferring_leadership() -> None:
+def test_leader_that_should_step_down_removes_a_dead_voter_before_transferring_leadership() -> None:
     view = with_member(make_view("ABc", "D"), "A", is_resting=True)
     assert removed(view) == "C"
     # a learner cannot become leader
@@ -207,7 +207,7 @@ def test_requested_leader_transfer_needs_a_live_up_to_date_voter(
     assert (may_transfer(view, address) or "") == refusal
 
 
-def test_requested_leader_transfer_picks_an_unfit_voter_only_as_a_last_resort() -> None:
+def test_requested_leader_transfer_prefers_a_voter_that_would_not_have_to_step_down() -> None:
     view = with_member(make_view("ABC"), "B", is_resting=True)
     assert choose_successor(view) == "C"
     assert choose_successor(with_member(view, "C", lag=None)) == "B"
@@ -231,7 +231,7 @@ def test_new_leader_waits_for_responses_before_reporting_lost_quorum() -> None:
     assert "no quorum" in decide(late).why
 
 
-def test_voter_that_has_not_answered_the_current_leader_is_not_live() -> None:
+def test_voter_counts_as_live_only_after_answering_the_current_leader() -> None:
     """A new leader counts a voter's silence from the time of the election, so 0 ms of silence does
     not prove that the voter is alive.
     """

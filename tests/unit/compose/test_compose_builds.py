@@ -62,14 +62,14 @@ def test_service_runs_the_image_that_its_build_produces() -> None:
     assert not found.warnings
 
 
-def test_parsed_build_records_buildkit_only_keys_and_hides_secret_values() -> None:
+def test_parsed_compose_build_hides_secret_values_in_its_repr() -> None:
     found = built({"secrets": ["npm"], "ssh": "default", "args": {"A": "b"}})
     assert found.buildkit == ("services.web.build.secrets", "services.web.build.ssh")
     assert "canary" not in repr(built({"secrets": ["key"]}))
     assert built({"secrets": ["key"]}).variables == (("CUBE_SECRET_KEY", "canary"),)
 
 
-def test_shared_build_runs_once_and_base_images_are_built_first() -> None:
+def test_services_with_identical_build_sections_share_one_image_build() -> None:
     app = {"build": {"context": ".", "additional_contexts": {"base": "service:base"}}}
     file = {"services": {"web": app, "worker": {**app, "image": "w:2"}, "base": {"build": "base"}}}
     base, both = composed(file).builds
@@ -94,7 +94,7 @@ def test_invalid_build_section_is_reported_by_path(tree: object, path: str, prob
     assert problem in errors(file)[f"services.web.build.{path}"]
 
 
-def test_build_section_is_merged_across_files_and_included_paths_are_adjusted() -> None:
+def test_build_sections_from_several_compose_files_are_merged() -> None:
     found = read(
         {"a.yaml": "services: { web: { build: . } }",
          "b.yaml": "services: { web: { build: { args: { A: b } } } }"}

@@ -62,7 +62,7 @@ def test_bind_mount_of_missing_or_empty_directory_becomes_a_volume(
     )
 
 
-def test_read_only_files_become_configs_and_private_files_become_secrets() -> None:
+def test_bind_mounted_file_becomes_a_secret_if_private_and_a_config_otherwise() -> None:
     found = composed(
         web("./nginx.conf:/etc/nginx/nginx.conf:ro", "./key:/key:ro", "./run.sh:/run.sh:ro"),
         mounted(nginx_conf=file(), key=file(b"\0", 0o600), run_sh=file(b"#!", 0o755)),
@@ -81,7 +81,7 @@ def test_read_only_files_become_configs_and_private_files_become_secrets() -> No
     assert not any("volumes" in note for note in found.notes)
 
 
-def test_mounted_directory_hides_image_contents_and_file_mounts_override_it() -> None:
+def test_bind_mounted_file_overrides_the_same_path_in_a_bind_mounted_directory() -> None:
     conf = LocalFiles({"a.conf": LocalFile(b"a"), "sub/b.conf": LocalFile(b"b")}, is_directory=True)
     found = composed(
         web("./conf.d:/etc/conf.d:ro", "./own.conf:/etc/conf.d/a.conf:ro"),
@@ -143,7 +143,7 @@ def test_path_that_one_service_writes_to_becomes_a_volume_shared_by_all_services
         (None, ":ro", 'there is no "x" in /srv/shop'),
     ],
 )
-def test_local_data_that_cannot_be_shipped_to_nodes_is_rejected(
+def test_bind_mount_of_local_files_that_cannot_be_copied_to_nodes_is_rejected(
     there: LocalFiles | None, option: str, problem: str
 ) -> None:
     found = errors(web(f"./x:/x{option}"), mounted(x=there))["services.web.volumes[0]"]
@@ -188,7 +188,7 @@ def test_relative_mounts_are_rejected_when_submitted_through_the_api() -> None:
         ),
     ],
 )
-def test_host_directory_is_created_only_for_likely_data_mounts(
+def test_missing_bind_mount_source_is_created_only_if_it_looks_like_a_data_directory(
     volume: object, is_made: bool
 ) -> None:
     found = composed(web(volume))

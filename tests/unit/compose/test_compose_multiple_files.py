@@ -115,7 +115,9 @@ CYCLE = {
         ),
     ],
 )
-def test_unresolvable_extends_is_reported_by_path(extends: Any, path: str, problem: str) -> None:
+def test_unresolvable_compose_extends_is_reported_with_the_yaml_key_at_fault(
+    extends: Any, path: str, problem: str
+) -> None:
     beside = {
         "b.yaml": "services:\n  b: {image: b}\n  cc: {image: c}\n  bad: {image: b, cpus: many}\n"
         "  loop: {extends: {service: loop, file: b.yaml}}\n  unset: {image: '${X:?why}'}\n",
@@ -163,7 +165,7 @@ def test_total_size_of_all_compose_files_is_limited() -> None:
     assert "f1.yaml" not in found
 
 
-def test_error_in_a_base_service_is_reported_once_at_its_own_path() -> None:
+def test_error_in_a_base_service_is_not_repeated_for_the_services_that_extend_it() -> None:
     bad = {"image": "a", "use_api_socket": True, "ports": ["80", "x"]}
     services = {"base": bad, "a": {"extends": "base"}, "b": {"extends": "base", "ports": ["y"]}}
     with pytest.raises(BadConfig) as caught:
@@ -298,7 +300,9 @@ INCLUDED = {
         (["api.yaml"], "api.yaml: services.db.use_api_socket", "no access to the engine"),
     ],
 )
-def test_invalid_include_is_reported_by_path(include: Any, path: str, problem: str) -> None:
+def test_invalid_compose_include_is_reported_with_the_yaml_key_at_fault(
+    include: Any, path: str, problem: str
+) -> None:
     main = text({"web": {"image": "nginx"}}, include=include, volumes={"data": {"name": "mine"}})
     assert problem in read_errors({MAIN: main}, INCLUDED)[path]
 
@@ -407,7 +411,7 @@ def test_ports_from_two_compose_files_are_merged_without_duplicates(
         assert read_ports() == ports
 
 
-def test_merging_appends_lists_and_replaces_matching_items_in_place() -> None:
+def test_compose_override_appends_new_list_items_and_replaces_matching_ones() -> None:
     found = over(
         "    cap_add: [NET_ADMIN]\n    dns: 10.0.0.1\n    tmpfs: /a\n"
         "    extra_hosts: ['h:10.0.0.1', 'i:10.0.0.2']\n"
@@ -594,7 +598,7 @@ def test_messages_about_an_inactive_service_list_its_profiles() -> None:
     )
 
 
-def test_single_file_project_gives_the_same_result_as_parsing_the_file() -> None:
+def test_parsing_a_one_file_compose_project_equals_parsing_that_file_directly() -> None:
     file = text({"a": {"image": "a", "mem_limit": "64m"}})
     assert read({MAIN: file}) == composed(file)
     found = parse_project((ComposeFile(file.encode()),), around(files={".env": None}))

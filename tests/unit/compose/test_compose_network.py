@@ -42,7 +42,7 @@ def test_ipv4_and_ipv6_bindings_of_a_port_are_merged() -> None:
     assert ports == {"80": PortSpec(80, publish=80), "80-udp": PortSpec(80, 0, Protocol.UDP, 80)}
 
 
-def test_replicas_can_share_a_published_port_but_services_cannot() -> None:
+def test_two_compose_services_cannot_publish_the_same_port_and_protocol() -> None:
     both = {"ports": ["53:53", "53:53/udp"], "deploy": {"replicas": 2}}
     assert not service(both).lives_alone
     dns = {"a": {**WEB, "ports": ["53:53"]}, "b": {**WEB, "ports": ["53:53/udp"]}}
@@ -78,7 +78,7 @@ def test_service_on_a_named_docker_network_publishes_ports_on_its_node_only() ->
     )
 
 
-def test_every_name_of_a_service_becomes_an_alias() -> None:
+def test_compose_container_name_hostname_and_link_names_become_network_aliases() -> None:
     found, notes = groups(
         {
             "my_db": {

@@ -32,7 +32,7 @@ def test_healthcheck_restarts_the_task_when_x_cube_requests_it() -> None:
         ({"x-cube": {"restart": {"policy": "on-failure"}}}, "on-failure"),
     ],
 )
-def test_migration_is_retried_only_with_an_explicit_restart_policy(
+def test_one_shot_compose_service_is_retried_only_with_an_explicit_restart_policy(
     keys: dict[str, Any], policy: str
 ) -> None:
     waits = {"migrate": {"condition": "service_completed_successfully"}}

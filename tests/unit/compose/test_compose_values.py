@@ -140,7 +140,7 @@ services:
     assert errors("services: {web: {image: x}}", API)["name"].startswith("is required by the API")
 
 
-def test_parser_requests_env_files_before_it_returns_the_job() -> None:
+def test_compose_parser_asks_its_caller_for_the_contents_of_each_env_file() -> None:
     data = b"services: {web: {image: 'x:$T', env_file: ['$F'], mem_limit: 9m}}"
     surroundings = Surroundings("/srv", "", "shop", {})
     assert parse_compose(data, surroundings) == FilesWanted((".env",))

@@ -61,7 +61,7 @@ def test_default_config_has_expected_ports_and_timeouts() -> None:
     assert not DEFAULT.insecure
 
 
-def test_raft_config_defaults_match_raft_settings_defaults() -> None:
+def test_raft_timing_defaults_in_agent_config_match_those_of_the_raft_implementation() -> None:
     settings_defaults, section_defaults = RaftSettings(), RaftSection()
     for field in ("heartbeat_ms", "election_min_ms", "election_max_ms", "snapshot_every"):
         assert getattr(settings_defaults, field) == getattr(section_defaults, field)
@@ -294,7 +294,7 @@ def test_bind_address_defaults_to_the_advertised_address() -> None:
     assert (bind.address, bind.advertise) == ("127.0.0.2", "127.0.0.2")
 
 
-def test_addresses_that_depend_on_the_host_are_left_for_the_agent_to_resolve() -> None:
+def test_config_leaves_bind_or_advertise_address_empty_when_it_must_be_auto_detected() -> None:
     bind = build({}, {}, {"advertise": "host.example"}).bind
     assert (bind.address, bind.advertise) == ("", "host.example")
     bind = build({}, {}, {"bind": "0.0.0.0"}).bind

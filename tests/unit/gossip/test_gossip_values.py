@@ -80,7 +80,7 @@ def test_largest_possible_member_record_fits_in_one_datagram() -> None:
     assert len(queue.take(available_bytes, 3, NOBODY)) == 1
 
 
-def test_rumour_queue_prioritises_membership_over_stats_then_least_sent_rumours() -> None:
+def test_gossip_queue_sends_membership_changes_before_the_least_sent_stats() -> None:
     queue = RumourQueue(S)
     for name in "abc":
         queue.add_stats(Member(NodeId(name), stats_version=1, stats=b"s" * 100))
@@ -91,7 +91,7 @@ def test_rumour_queue_prioritises_membership_over_stats_then_least_sent_rumours(
     assert second == ["d", "b"]
 
 
-def test_node_is_not_sent_rumours_about_itself_and_queue_still_drains() -> None:
+def test_gossip_queue_drops_a_rumour_instead_of_sending_it_to_the_node_it_is_about() -> None:
     queue = RumourQueue(S)
     queue.add_stats(Member(A, stats_version=1))
     for _ in range(10):
@@ -99,7 +99,7 @@ def test_node_is_not_sent_rumours_about_itself_and_queue_still_drains() -> None:
     assert len(queue) == 0
 
 
-def test_new_member_state_replaces_queued_accusations() -> None:
+def test_alive_rumour_replaces_queued_suspect_rumours_about_the_same_member() -> None:
     queue = RumourQueue(S)
     suspect = Member(A, "a:1", 1, SUSPECT)
     queue.add_life(suspect, NodeId("x"), with_meta=False)
@@ -132,7 +132,7 @@ def test_suspicion_timeout_grows_with_cluster_size_and_shrinks_with_accusers(
     assert suspicion.deadline_ms == pytest.approx(timeout_ms, abs=1)
 
 
-def test_suspicion_counts_each_accuser_once_up_to_the_required_number() -> None:
+def test_repeated_or_surplus_confirmations_of_a_suspected_member_are_not_counted() -> None:
     suspicion = Suspicion(S, 0, 10, NodeId("a"))
     counted = [suspicion.confirm(NodeId(name)) for name in ("a", "b", "b", "c", "d")]
     assert counted == [False, True, False, True, False]

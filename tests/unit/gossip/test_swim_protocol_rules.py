@@ -297,7 +297,7 @@ def test_only_distinct_accusers_shorten_the_suspicion_timeout() -> None:
         assert (node.state("e") is DEAD) is is_dead
 
 
-def test_accusation_from_an_additional_accuser_is_gossiped() -> None:
+def test_second_nodes_suspicion_of_an_already_suspect_member_is_also_gossiped() -> None:
     node = SwimHarness("a", "b", "c", "d", "e")
     node.hear(claim("e", SUSPECT, accuser="a"))
     node.hear(claim("e", SUSPECT, accuser="b"))
@@ -370,7 +370,7 @@ def test_stats_of_an_unknown_member_are_ignored() -> None:
     assert node.state("x") is None
 
 
-def test_live_member_listed_as_dead_in_a_sync_only_becomes_suspect() -> None:
+def test_live_member_that_a_peer_lists_as_dead_is_marked_suspect_rather_than_dead() -> None:
     node = SwimHarness("a", "b")
     table = (claim("b", DEAD).member,)
     node.did += node.swim.on_exchange(node.now_ms, "a:1", Sync(nid("a"), table))[1]
@@ -474,7 +474,7 @@ def test_join_addresses_are_retried_until_they_answer_and_own_address_is_skipped
     assert node.did == []
 
 
-def test_repeated_pings_from_an_unknown_node_trigger_a_single_sync() -> None:
+def test_repeated_pings_from_an_unknown_node_trigger_one_member_table_exchange() -> None:
     node = SwimHarness()
     for _ in range(5):
         packet = Ping(nid("x"), nid("me"), 1)
@@ -505,7 +505,7 @@ def test_rumour_is_retransmitted_a_bounded_number_of_times() -> None:
     assert len(rumours) == 7
 
 
-def test_newest_member_stats_win_and_emit_no_member_changed_event() -> None:
+def test_member_stats_are_replaced_only_by_a_newer_version() -> None:
     node = SwimHarness("a")
     for version, stats in ((5, b"new"), (4, b"old")):
         node.hear(Rumour(Member(nid("a"), stats_version=version, stats=stats)))

@@ -36,7 +36,7 @@ def manager(heard: socket.socket, **env: str) -> ServiceManager:
     return ServiceManager({"NOTIFY_SOCKET": heard.getsockname(), **env})
 
 
-def test_notification_is_one_datagram_and_notify_variables_are_not_inherited(
+def test_systemd_notification_is_sent_as_a_single_datagram(
     heard: socket.socket,
 ) -> None:
     env = {"NOTIFY_SOCKET": heard.getsockname(), "WATCHDOG_USEC": "30000000", "PATH": "/bin"}
@@ -46,7 +46,7 @@ def test_notification_is_one_datagram_and_notify_variables_are_not_inherited(
     assert heard.recv(1_000) == b"READY=1\nSTATUS=no quorum: 2 of 3 voters"
 
 
-def test_notification_reaches_an_abstract_socket() -> None:
+def test_systemd_notification_reaches_an_abstract_unix_socket() -> None:
     name = f"cube-test-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.bind(f"\0{name}")
@@ -69,7 +69,7 @@ def test_missing_or_unsupported_notify_socket_is_ignored(env: dict[str, str]) ->
         ({"WATCHDOG_USEC": "soon"}, 0.0),
     ],
 )
-def test_watchdog_is_enabled_only_by_valid_settings_for_this_process(
+def test_systemd_watchdog_is_enabled_only_by_valid_environment_variables_for_this_pid(
     env: dict[str, str], watchdog_s: float
 ) -> None:
     assert ServiceManager(env).watchdog_s == watchdog_s

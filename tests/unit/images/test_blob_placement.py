@@ -112,7 +112,7 @@ def test_disk_stays_marked_full_if_refetching_blobs_would_fill_it_again() -> Non
 
 
 @pytest.mark.parametrize("count", [10, 100])
-def test_each_node_is_the_blob_source_for_at_most_one_other_node(count: int) -> None:
+def test_concurrent_downloads_of_an_image_blob_each_use_a_different_source_node(count: int) -> None:
     spread, nodes = Spread(), [NodeId(f"{number:03d}") for number in range(count)]
     have, clients = nodes[:2], nodes[2:]
     sent = Counter(spread.choose(client, have, frozenset()) for client in clients)

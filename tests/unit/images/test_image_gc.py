@@ -116,7 +116,7 @@ async def test_images_of_tasks_on_this_host_are_kept_even_after_the_tasks_exit()
     assert local_images(rig) == ["r.test/mine:1", "r.test/neighbours:1"]
 
 
-async def test_no_image_is_removed_until_the_node_has_caught_up() -> None:
+async def test_no_image_is_removed_until_the_node_has_the_current_cluster_state() -> None:
     rig = GcNode()
     await rig.pull("r.test/a:1")
     rig.clock.advance(2 * DAY_MS)
@@ -209,7 +209,7 @@ async def test_unresponsive_engine_is_logged_once_and_retried(
     assert caplog.text.count("images_not_seen") == 1
 
 
-async def test_engine_is_not_queried_when_cube_pulled_none_of_its_images() -> None:
+async def test_image_gc_does_not_query_docker_when_cube_has_pulled_no_images() -> None:
     rig = GcNode()
     engine = RejectingEngine("theirs")
     engine.is_hung = True

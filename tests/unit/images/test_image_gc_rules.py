@@ -133,7 +133,7 @@ def test_image_idle_time_is_measured_from_its_last_use() -> None:
     assert (verdict.keep, verdict.used_at_ms) == ("", start_ms + DAY_MS)
 
 
-def test_verdicts_list_removable_images_oldest_first_and_kept_images_last() -> None:
+def test_image_gc_lists_removable_images_oldest_first_and_kept_images_last() -> None:
     image_memory = ImageMemory((), DAY_MS)
     for number, days in ((1, 3), (2, 5), (3, 4), (4, 0)):
         image_memory.pulled(pulled(f"i{number}", f"a:{number}"), NOW_MS - days * DAY_MS)
@@ -150,7 +150,7 @@ def test_deleted_image_that_is_pulled_again_manually_is_not_removed() -> None:
     assert verdict.keep == "not pulled by Cube on this node"
 
 
-def test_image_pulled_while_images_are_being_listed_keeps_its_record() -> None:
+def test_image_gc_does_not_forget_an_image_pulled_while_images_are_being_listed() -> None:
     image_memory = memory(pulled(), at_ms=NOW_MS)
     assert image_memory.look([], NONE_WANTED, NOW_MS, NOW_MS + 5) == []
     assert [record.id for record in image_memory.records] == ["i1"]

@@ -70,7 +70,9 @@ def test_default_job_settings_produce_no_warnings(name: str) -> None:
         ),
     ],
 )
-def test_each_job_key_that_is_not_honoured_produces_a_warning(text: str, paths: list[str]) -> None:
+def test_each_job_setting_that_will_not_work_as_written_produces_a_warning(
+    text: str, paths: list[str]
+) -> None:
     found = warnings(parse_toml(text.encode()))
     assert [warning.partition(": ")[0] for warning in found] == paths
     assert all(warning.partition(": ")[2] for warning in found)

@@ -84,7 +84,7 @@ def test_batch_and_cron_jobs_default_to_restart_on_failure(job_type: str) -> Non
         assert spec.cron == CronSpec("0 3 * * MON-FRI", "Europe/Berlin")
 
 
-def test_process_port_needs_no_target_and_enables_a_default_shutdown_delay() -> None:
+def test_process_group_with_a_port_gets_a_default_shutdown_delay() -> None:
     spec = parse_toml((EXAMPLES / "hello.toml").read_bytes())
     group = spec.groups["web"]
     assert group.shutdown_delay_ms == 2_000
@@ -171,7 +171,7 @@ def test_health_check_without_a_port_uses_the_only_tcp_port() -> None:
     assert [check.port for check in job.groups["g"].checks] == ["web", ""]
 
 
-def test_default_update_deadline_grows_with_start_period_and_min_healthy() -> None:
+def test_default_update_deadline_grows_with_check_start_period_and_minimum_healthy_time() -> None:
     start = 'ports.p.target = 80\nchecks = [{ type = "tcp", start_period = "10m" }]'
     for key, minutes in (
         ("", 5),

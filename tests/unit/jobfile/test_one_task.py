@@ -56,7 +56,7 @@ def problems(task: dict[str, Any] | object) -> dict[str, str]:
     return {error.path: f"{error.problem} {error.hint}" for error in caught.value.errors}
 
 
-def test_book_format_task_event_is_converted_to_a_job() -> None:
+def test_single_task_json_request_is_converted_to_a_job() -> None:
     event = {"ID": "6be4cb6b-61d1-40cb-bc7b-9cacefefa60c", "State": 2, "Task": TASK}
     spec = book_task(json.dumps(event).encode())
     assert (spec.name, spec.type) == ("test-chapter-9-1", JobType.SERVICE)
@@ -82,14 +82,14 @@ def test_book_format_task_event_is_converted_to_a_job() -> None:
         ("", JobType.BATCH, RestartCondition.NEVER),
     ],
 )
-def test_book_restart_policy_determines_job_type_and_restart_condition(
+def test_restart_policy_in_single_task_json_sets_job_type_and_restart_condition(
     policy: str, job_type: JobType, restart: RestartCondition
 ) -> None:
     spec = book_task({"Task": {"Name": "x", "Image": "i", "RestartPolicy": policy}})
     assert (spec.type, spec.groups[GROUP].restart.policy) == (job_type, restart)
 
 
-def test_minimal_book_format_task_gets_defaults() -> None:
+def test_minimal_single_task_json_gets_a_default_name_and_resources() -> None:
     spec = book_task({"ID": "7", "Image": "i", "Cpu": 0, "Memory": 0, "Disk": 0, "State": 0})
     assert spec.name == "task-7"
     assert spec.groups[GROUP].resources == Resources(100, 64 << 20, 0)
@@ -121,7 +121,7 @@ def test_minimal_book_format_task_gets_defaults() -> None:
         ({"State": 3}, "State", "DELETE /tasks/{id}"),
     ],
 )  # fmt: skip
-def test_errors_in_book_format_task_use_its_own_field_names(
+def test_errors_in_single_task_json_name_the_submitted_field(
     change: dict[str, Any], path: str, words: str
 ) -> None:
     found = problems({**TASK, **change})
@@ -129,7 +129,7 @@ def test_errors_in_book_format_task_use_its_own_field_names(
     assert words in found[path]
 
 
-def test_every_task_state_maps_to_a_book_state_number() -> None:
+def test_every_task_state_maps_to_a_numeric_state_of_the_single_task_api() -> None:
     assert set(BOOK_STATES) == {state.value for state in TaskState}
     for state, number in [
         ("pending", PENDING), ("starting", SCHEDULED), ("running", RUNNING),
@@ -196,7 +196,7 @@ def test_resource_options_of_run_command_set_reservations_and_limits() -> None:
         ({"image": "i", "count": -1}, "groups.main.count"),
     ],
 )
-def test_invalid_arguments_to_run_command_are_reported_by_path(
+def test_invalid_run_command_argument_produces_an_error_naming_the_field(
     arguments: dict[str, Any], path: str
 ) -> None:
     with pytest.raises(BadConfig) as caught:

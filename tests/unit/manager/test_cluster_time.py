@@ -317,7 +317,7 @@ def test_one_correct_clock_is_enough_to_restore_cluster_time_after_an_outage(off
     run_virtual(main())
 
 
-def test_leader_with_known_offset_ignores_a_single_slow_clock() -> None:
+def test_new_leader_that_knows_the_cluster_time_ignores_one_node_with_a_slow_clock() -> None:
     """The old leader dies after an idle hour. The new leader knows the correct time and hears from
     one node whose clock is slow.
     """
@@ -340,7 +340,7 @@ def test_leader_with_known_offset_ignores_a_single_slow_clock() -> None:
     run_virtual(main())
 
 
-def test_unconfirmed_leader_time_is_discarded_after_the_clock_is_corrected() -> None:
+def test_reelected_leader_does_not_reuse_the_wrong_time_from_its_earlier_term() -> None:
     """A node with a wrong clock is briefly the leader, without hearing from any other node.
 
     The clock is corrected, and the node is then re-elected. Log entries in the new term must not

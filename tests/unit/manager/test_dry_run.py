@@ -130,7 +130,7 @@ def test_dry_run_leaves_task_unplaced_when_its_dependency_is_missing() -> None:
     assert effect.explanations[0].reasons[0].code == "depends_on"
 
 
-def test_dry_run_starts_batch_groups_that_wait_for_another_to_complete() -> None:
+def test_dry_run_starts_a_batch_group_that_depends_on_another_batch_group() -> None:
     cluster = Cluster("a")
     groups = {"first": group(count=2), "then": group(depends_on=("first",))}
     result = plan(cluster, job("work", groups, type=JobType.BATCH))

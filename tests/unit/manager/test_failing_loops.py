@@ -17,7 +17,7 @@ from tests.support.virtual_time import run_virtual
 from tests.support.waiting import until
 
 
-def test_leader_loop_import_failure_is_reported_until_the_library_loads() -> None:
+def test_import_error_in_the_leader_loop_is_reported_until_the_import_succeeds() -> None:
     """The failure is still reported while another node is the leader. Otherwise it would stay
     hidden until the next election.
     """

@@ -83,7 +83,7 @@ class NotReadyYet(FakeLog):
         )
 
 
-def test_leader_starts_planning_once_log_is_ready_even_without_notification() -> None:
+def test_leader_starts_scheduling_once_the_raft_log_is_ready_without_being_notified() -> None:
     async def test(leader: Leader) -> None:
         await leader.with_job()
         await asyncio.sleep(0.9)
@@ -251,7 +251,7 @@ def test_leader_warns_and_marks_no_node_down_while_most_nodes_are_unresponsive()
 # Leases
 
 
-def test_lease_returns_the_index_committed_at_request_time() -> None:
+def test_lease_request_returns_the_raft_index_committed_at_request_time() -> None:
     async def test(leader: Leader) -> None:
         await leader.with_job()
         await until(lambda: bool(leader.feed.state.tasks))
@@ -299,7 +299,7 @@ def test_deposed_leader_grants_no_lease() -> None:
     run_virtual(main())
 
 
-def test_lease_waits_until_an_in_flight_plan_is_applied() -> None:
+def test_lease_request_waits_until_an_in_flight_scheduling_plan_is_applied() -> None:
     async def test(leader: Leader) -> None:
         propose = leader.loop._propose
         order: list[str] = []

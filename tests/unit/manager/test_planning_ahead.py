@@ -88,7 +88,9 @@ def test_next_plan_is_made_while_the_previous_one_is_being_committed(
     run_with_leader(test, SlowLog)
 
 
-def test_large_log_entries_are_not_applied_during_planning(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_raft_entries_are_not_applied_while_the_scheduler_is_planning(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     held: list[bool] = []
     plan = Scheduler.plan
 
@@ -148,7 +150,7 @@ def test_planning_ahead_is_disabled_when_preemption_is_enabled(
     run_with_leader(test, SlowLog)
 
 
-def test_lease_is_granted_before_the_planning_backlog_is_finished(
+def test_leader_grants_a_lease_without_waiting_for_all_queued_jobs_to_be_scheduled(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def test(leader: Leader) -> None:
@@ -163,7 +165,7 @@ def test_lease_is_granted_before_the_planning_backlog_is_finished(
     run_with_leader(test, SlowLog)
 
 
-def test_full_job_scan_continues_without_pause_when_nothing_needs_placing(
+def test_new_leader_scans_already_placed_jobs_without_pausing_between_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A new leader scans 30 jobs in ten batches. It must not wait for a tick between batches."""

@@ -120,7 +120,7 @@ def test_why_command_suggests_widening_dropping_or_satisfying_a_constraint() -> 
     ]
 
 
-def test_why_command_omits_fixes_that_need_more_than_one_change() -> None:
+def test_why_command_suggests_only_a_new_node_if_the_existing_node_has_several_problems() -> None:
     """The only node fails two constraints, is cordoned and is too small."""
     cluster = Cluster("a")
     cluster.do(c.SetEligibility(cluster.node("a"), False))
@@ -256,7 +256,7 @@ def test_why_command_does_not_suggest_a_new_node_for_a_node_name_constraint() ->
     assert NodeId("dry-run-node") not in cluster.state.nodes
 
 
-def test_why_command_suggests_labels_when_a_tasks_node_no_longer_matches() -> None:
+def test_why_command_suggests_restoring_a_node_label_required_by_a_running_task() -> None:
     cluster = Cluster("a", "b")
     cluster.do(c.SetLabels(cluster.node("a"), {"zone": "a"}))
     cluster.submit(web(1, placement=Placement(constraints=(ZONE,))))

@@ -256,7 +256,7 @@ def test_leadership_transfer_waits_briefly_for_a_voter_to_respond(name: str | No
     run_in_world(test)
 
 
-def test_follower_forwards_transfer_and_progress_requests_to_the_leader() -> None:
+def test_follower_forwards_leadership_transfer_and_replication_status_requests() -> None:
     async def test(world: World) -> None:
         await world.join("n1", "n2", "n3")
         await until(lambda: len(world.voters) == 3)
@@ -348,7 +348,7 @@ def test_lagging_or_silent_learner_is_not_promoted() -> None:
     run_in_world(test)
 
 
-def test_redirect_during_voter_removal_is_a_transient_error() -> None:
+def test_redirect_of_a_forwarded_voter_removal_raises_unavailable() -> None:
     class RedirectingRemote(FakeRemote):
         async def remove_vote(self, address: str, node_id: NodeId) -> None:
             raise Redirected("n9:7700")

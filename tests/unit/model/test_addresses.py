@@ -18,7 +18,9 @@ from cube.model.parsing.addresses import join_address, split_address
         ("fe80::1%eth0", 80, "[fe80::1%eth0]:80"),
     ],
 )
-def test_host_and_port_round_trip_through_an_address(host: str, port: int, address: str) -> None:
+def test_joining_and_splitting_an_address_preserves_host_and_port(
+    host: str, port: int, address: str
+) -> None:
     assert join_address(host, port) == address
     assert split_address(address) == (host, port)
 
@@ -39,7 +41,7 @@ def test_splitting_an_invalid_address_raises_value_error(text: str) -> None:
 
 
 @given(st.text(max_size=20))
-def test_arbitrary_text_splits_as_an_address_or_raises_value_error(text: str) -> None:
+def test_arbitrary_text_parses_into_host_and_port_or_raises_value_error(text: str) -> None:
     try:
         host, port = split_address(text)
     except ValueError:

@@ -75,5 +75,5 @@ def test_disallowed_user_error_names_the_account_and_the_config_key() -> None:
         ("", False),
     ],
 )
-def test_paths_into_proc_or_dev_fd_are_recognised_as_kernel_paths(path: str, is_it: bool) -> None:
+def test_paths_under_proc_or_dev_fd_are_detected(path: str, is_it: bool) -> None:
     assert is_proc_path(path) is is_it

@@ -32,7 +32,7 @@ def test_three_way_comparison_decides_whether_to_write_keep_or_delete_a_file(
     assert copy_step(base, present, wanted) is step
 
 
-def test_copy_manifest_cannot_name_files_outside_its_volume() -> None:
+def test_manifest_of_files_copied_into_a_volume_ignores_paths_outside_the_volume() -> None:
     names = ["ok/file", "../x", "/etc/passwd", "a/../../x", "", "a\0b"]
     assert list(parse_manifest(json.dumps(dict.fromkeys(names, "d")).encode())) == ["ok/file"]
     assert parse_manifest(b"[1") == {}
@@ -50,7 +50,7 @@ def test_copy_manifest_cannot_name_files_outside_its_volume() -> None:
         ("data.cube-file", "/etc/file", ""),
     ],
 )
-def test_config_copy_without_a_matching_volume_is_rejected(
+def test_config_mount_is_rejected_if_its_copy_destination_is_not_in_a_volume(
     volume: str, target: str, copy_to: str
 ) -> None:
     mounts = [

@@ -147,7 +147,7 @@ def test_deeply_nested_manifest_raises_value_error_instead_of_overflowing() -> N
         parse_manifest(b'{"x":' + b"[" * 100_000 + b"]" * 100_000 + b"}", OCI_IMAGE)
 
 
-def test_platform_is_read_only_from_a_valid_image_config() -> None:
+def test_image_platform_is_empty_unless_the_image_config_is_valid() -> None:
     good = b'{"os":"linux","architecture":"amd64","rootfs":{}}'
     assert platform_of(good, CONFIG) == "linux/amd64"
     assert platform_of(good, "application/vnd.oci.empty.v1+json") == ""

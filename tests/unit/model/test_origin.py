@@ -41,13 +41,13 @@ def test_project_name_omits_path_parts_that_differ_between_checkouts(
         ("files shop", "files", False),  # submitted from /tmp or a home directory
     ],
 )
-def test_job_origins_differ_when_their_kind_or_project_differs(
+def test_job_submission_sources_differ_when_their_method_or_project_differs(
     old: str, new: str, expected: bool
 ) -> None:
     assert origins_differ(old, new) is expected
 
 
-def test_only_well_formed_job_origins_are_accepted() -> None:
+def test_malformed_job_submission_source_is_rejected() -> None:
     for text in ("command", "api", "files", "files shop/deploy", files_of("x" * 150)):
         assert is_origin(text), text
     for text in ("", "somewhere", "command x", "files a\nb", "files " + "x" * ORIGIN_CHARS_MAX):

@@ -26,14 +26,14 @@ def tree(*values: str) -> dict[str, object]:
     return {"name": "x", "type": "service", "groups": {"a": common}}
 
 
-def test_pattern_with_catastrophic_backtracking_finishes() -> None:
+def test_regex_prone_to_catastrophic_backtracking_does_not_hang() -> None:
     assert not patterns.found_in(CATASTROPHIC, "7f3a0c12-0000-4000-8000-00000000000f" * 7)
     assert patterns.found_in("^web-[0-9]+$", "web-12")
     assert not patterns.found_in("^web-[0-9]+$", "web-x")
 
 
 @pytest.mark.parametrize("pattern", [*UNSUPPORTED, "(", "(a{100}){10}b{900}", "\ud800", "x" * 257])
-def test_unsupported_pattern_matches_nothing_and_is_rejected_in_a_job(
+def test_job_with_an_unsupported_regex_in_a_constraint_is_rejected(
     pattern: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert not patterns.found_in(pattern, "ab")
@@ -46,14 +46,14 @@ def test_unsupported_pattern_matches_nothing_and_is_rejected_in_a_job(
     assert capfd.readouterr() == ("", ""), "the library has a mouth of its own"
 
 
-def test_combined_size_of_a_jobs_patterns_is_limited() -> None:
+def test_combined_size_of_all_regexes_in_a_job_is_limited() -> None:
     large = "((a?){9}){8}"
     parse_tree(tree(*[large] * 9))  # identical patterns count only once
     with pytest.raises(BadConfig, match="too large together"):
         parse_tree(tree(*[f"{large}{number}" for number in range(9)]))
 
 
-def test_stored_job_with_now_unsupported_pattern_stays_unplaced_with_a_reason() -> None:
+def test_stored_job_whose_regex_is_no_longer_supported_stays_unplaced_with_a_reason() -> None:
     cluster = Cluster()
     cluster.do(c.RegisterNode(facts("n1", id=NodeId("7f3a0c12-0000-4000-8000-00000000000f"))))
     for name, pattern in (("old", r"(a)\1"), ("endless", CATASTROPHIC)):

@@ -15,7 +15,7 @@ def claims(world: World, node: str, name: str = "data") -> tuple[str, ...]:
     return claims_of(world.state, world.state.node_names[node], name)
 
 
-def test_slot_claims_its_volume_only_on_its_own_node() -> None:
+def test_replica_volume_is_claimed_only_on_the_node_where_the_replica_is_placed() -> None:
     world = World()
     world.submit(job_spec("shop", db={**MOUNTS, "count": 2}))
     assert claims(world, "n1") == (), "nothing was placed yet"
@@ -29,7 +29,7 @@ def test_slot_claims_its_volume_only_on_its_own_node() -> None:
     }
 
 
-def test_volume_claims_survive_scale_down_and_stop_until_job_is_deleted() -> None:
+def test_volume_claims_are_released_by_deleting_the_job_but_not_by_scaling_or_stopping() -> None:
     world = World()
     world.submit(job_spec("shop", db={**MOUNTS, "count": 2}))
     world.assign("shop", "db", [0, 1], "n1")

@@ -71,7 +71,7 @@ FAILURE = Mesh(MeshKind.ENGINE, reason="nft failed")
         ([FAILURE] * INSPECTIONS_MAX, True, MeshKind.ENGINE),
     ],
 )
-async def test_host_inspection_is_retried_after_timeout_or_if_network_worked_before(
+async def test_network_support_check_is_retried_after_timeout_or_if_network_worked_before(
     answers: list[Mesh | Unavailable],
     had_network: bool,
     kind: MeshKind,

@@ -36,7 +36,7 @@ def test_published_port_is_shown_with_the_address_of_the_queried_node() -> None:
     assert [address.url for address in shop_addresses(cluster, "n3")] == ["http://host-n3:8080/"]
 
 
-def test_nodes_that_cannot_serve_a_published_port_are_listed_as_missing() -> None:
+def test_external_address_lists_the_nodes_that_cannot_serve_its_published_port() -> None:
     taken = mesh_facts("n1").mesh
     taken = msgspec.structs.replace(taken, ports_taken=(port_key(8080, Protocol.TCP),))
     cluster = MeshCluster(mesh_facts("n1", mesh=taken), "n2", mesh_facts("n3", mesh=ENGINE))

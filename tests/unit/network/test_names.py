@@ -126,7 +126,9 @@ def test_host_process_resolves_only_fully_qualified_cluster_names(names: Names) 
             assert names.ask(client, name) == "upstream", (client, name)
 
 
-def test_dns_names_with_a_tasks_or_slot_prefix_resolve_to_task_addresses(names: Names) -> None:
+def test_dns_name_prefixed_with_tasks_or_a_replica_number_resolves_to_task_addresses(
+    names: Names,
+) -> None:
     for suffix in ("db", "store", "db.shop", "db.shop.cube"):
         assert names.ask(names.web, f"tasks.{suffix}") == sorted(names.db), suffix
         assert names.ask(names.web, f"0.{suffix}") == [names.db[0]], suffix
@@ -182,7 +184,7 @@ def test_unknown_names_are_forwarded_upstream_unless_they_are_in_the_cube_domain
     assert answer(chaos.to_wire(), names.web, names.table) is Forward.UPSTREAM
 
 
-def test_job_or_group_named_cube_or_tasks_still_resolves() -> None:
+def test_dns_resolves_jobs_and_groups_whose_names_are_reserved_dns_labels() -> None:
     names = Names()
     names.cluster.submit(job("cube", {"cube": container(), "tasks": container(networks=("shop",))}))
     (task,) = names.cluster.run("cube", "cube", "n1")
@@ -202,7 +204,7 @@ def test_escaped_dot_in_a_dns_label_is_not_a_separator(names: Names) -> None:
     assert names.ask(names.web, r"db\.shop") == "upstream"
 
 
-def test_task_unknown_to_this_node_gets_servfail_so_that_it_retries(names: Names) -> None:
+def test_dns_query_for_a_service_from_an_unknown_task_address_gets_servfail(names: Names) -> None:
     new = "10.212.2.77"
     assert names.ask(new, "db") == names.ask(new, "db.shop") == "SERVFAIL"
     assert names.ask(new, "db.shop.cube") == "SERVFAIL"

@@ -24,7 +24,7 @@ async def bring_network_up(world: World) -> None:
     assert world.loop.real is not None
 
 
-def test_host_network_is_untouched_until_the_node_has_caught_up() -> None:
+def test_host_network_is_untouched_until_the_node_has_the_current_cluster_state() -> None:
     async def main() -> None:
         world = World(networked("a", "b"))
         await asyncio.sleep(10)
@@ -168,7 +168,7 @@ def test_leftover_network_is_removed_once_when_networking_is_disabled() -> None:
     run_virtual(main())
 
 
-def test_published_port_used_by_another_program_is_skipped() -> None:
+def test_port_used_by_another_program_is_not_published() -> None:
     async def main() -> None:
         machine = networked("a")
         ports = {"ssh": PortSpec(22, publish=22), "web": PortSpec(80, publish=80)}
@@ -197,7 +197,7 @@ def test_agent_does_not_reserve_a_port_that_a_task_listens_on_directly() -> None
     run_virtual(main())
 
 
-def test_task_waits_for_its_network_with_a_timeout() -> None:
+def test_task_start_times_out_with_a_transient_error_if_its_network_is_not_ready() -> None:
     async def main() -> None:
         world = World(networked("a"))
         address = "10.212.1.2"
@@ -218,7 +218,7 @@ def test_task_waits_for_its_network_with_a_timeout() -> None:
     run_virtual(main())
 
 
-def test_loopback_port_is_skipped_if_in_use_and_reserved_if_free() -> None:
+def test_loopback_port_is_forwarded_only_if_no_other_program_uses_it() -> None:
     async def main() -> None:
         machine = networked("a")
         ports = {f"p{n}": PortSpec(n, n, address="127.0.0.1") for n in (5432, 6379)}
@@ -255,7 +255,9 @@ def test_loopback_port_is_reserved_on_the_address_used_in_its_nft_rule(
 
 
 @pytest.mark.parametrize("state", ["scheduled", "preparing", "starting", "running"])
-def test_old_task_on_a_host_port_does_not_mask_a_conflict_with_another_program(state: str) -> None:
+def test_port_used_by_another_program_is_not_published_even_if_an_old_task_uses_it(
+    state: str,
+) -> None:
     """The job's old task uses host port 22 and keeps running during the rollout. The new version
     publishes port 22, which sshd also uses.
 

@@ -33,7 +33,7 @@ def why(state: ClusterState) -> list[str]:
     return [f"{one.summary} {one.suggestions}" for one in network.explain(state, shop)]
 
 
-def test_every_peer_is_probed_in_turn_at_a_bounded_cost() -> None:
+def test_network_probes_cover_all_peers_with_a_limited_number_per_round() -> None:
     peers = list(range(1, 101))
     rounds = [next_targets(peers, {}, turn) for turn in range(34)]
     assert set().union(*rounds) == set(peers)
@@ -103,7 +103,7 @@ def test_why_command_names_a_task_that_started_before_its_node_had_a_network() -
         (PortSpec(80), (), False),
     ],
 )
-def test_host_port_behind_a_site_or_published_port_is_private(
+def test_host_port_is_marked_private_if_it_is_served_through_ingress_or_a_published_port(
     port: PortSpec, ingress: tuple[str, ...], is_private: bool
 ) -> None:
     cluster = MeshCluster("n1")

@@ -47,7 +47,7 @@ def endpoints(*addresses: str) -> set[Endpoint]:
 @pytest.mark.parametrize(
     "mesh", [Mesh(), Mesh(MeshKind.ENGINE), Mesh(MeshKind.NONE, "key", 7703, 1420, "no nft")]
 )
-def test_node_without_mesh_support_has_no_plan_and_is_not_a_peer(mesh: Mesh) -> None:
+def test_node_without_mesh_support_is_left_out_of_the_overlay_network(mesh: Mesh) -> None:
     cluster = MeshCluster("n1", mesh_facts("n2", mesh=mesh))
     assert cluster.maybe_plan("n2") is None
     assert cluster.plan("n1").peers == ()
@@ -130,7 +130,7 @@ def test_stopped_job_keeps_its_names_and_address_but_has_no_endpoints() -> None:
     assert service.endpoints == ()
 
 
-def test_deleted_job_keeps_its_address_until_its_last_task_is_released() -> None:
+def test_deleted_job_keeps_its_service_address_until_its_last_task_is_cleaned_up() -> None:
     cluster = shop("n1")
     (task,) = cluster.run("shop", "db", "n1")
     old = cluster.service("n1", "shop", "db")
@@ -158,7 +158,7 @@ def test_removed_group_keeps_its_service_while_it_has_tasks() -> None:
     assert {one.group for one in cluster.plan("n1").services} == {"sql", "web"}
 
 
-def test_alias_belongs_to_one_group_and_never_shadows_a_group_name() -> None:
+def test_service_alias_is_ignored_if_another_group_already_has_that_name_or_alias() -> None:
     cluster = MeshCluster("n1")
     cluster.submit(
         job("shop", {"a": container(aliases=("b", "x")), "b": container(aliases=("x", "y"))})
@@ -167,7 +167,7 @@ def test_alias_belongs_to_one_group_and_never_shadows_a_group_name() -> None:
     assert cluster.service("n1", "shop", "b").names == ("b", "y")
 
 
-def test_slot_lists_its_healthy_task_first_during_a_replacement() -> None:
+def test_service_lists_the_healthy_task_first_while_a_replica_is_being_replaced() -> None:
     cluster = shop("n1", "n2")
     (old,) = cluster.run("shop", "web", "n1")
     found = cluster.state.job_named("shop")
@@ -232,7 +232,7 @@ def test_process_tasks_are_reached_through_their_host_ports() -> None:
     assert cluster.plan("n1").clients == {}
 
 
-def test_container_ports_without_a_target_are_listed_per_slot() -> None:
+def test_service_lists_each_replicas_host_port_when_no_container_port_is_specified() -> None:
     cluster = MeshCluster("n1")
     cluster.submit(job("api", {"g": container(ports={"http": PortSpec()})}))
     one, two = cluster.run("api", "g", "n1", "n1")
@@ -329,7 +329,7 @@ def test_node_keeps_its_local_network_plan_while_marked_down() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 5, 12, 13, 100, 240, 300])
-def test_endpoints_get_equal_load_balancer_slots_when_summed_over_all_nodes(count: int) -> None:
+def test_endpoints_get_equal_load_balancer_weight_when_summed_over_all_nodes(count: int) -> None:
     names = [f"n{number}" for number in range(1, 11)]
     cluster = MeshCluster(*names)
     cluster.submit(job("shop", {"db": container()}))

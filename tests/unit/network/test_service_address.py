@@ -67,7 +67,7 @@ def test_container_on_a_docker_network_gets_the_service_dns_name() -> None:
     assert "not on a network of its engine" in resolve_service(machine, "p.http", container())
 
 
-def test_without_mesh_a_process_gets_a_fixed_host_port_only_on_a_single_host() -> None:
+def test_without_mesh_service_resolves_to_its_host_port_only_in_a_single_host_cluster() -> None:
     fixed = container(ports={"sql": PortSpec(target=5432, host=6000)})
     machine = cluster_without_mesh("10.0.0.1", "10.0.0.1")
     machine.submit(job("shop", shop(fixed=fixed)))

@@ -203,7 +203,9 @@ def test_journal_tail_torn_at_any_byte_is_truncated(tmp_path: Path) -> None:
     assert journal_at(tmp_path).last_index == 4
 
 
-def test_last_batch_with_a_hole_is_discarded_entirely(tmp_path: Path) -> None:
+def test_last_journal_batch_is_discarded_entirely_if_one_disk_block_was_not_written(
+    tmp_path: Path,
+) -> None:
     """When power fails, a disk may have written a batch's later blocks but not its earlier ones."""
     journal = write(tmp_path, 3)
     start = len(content(journal))
@@ -237,7 +239,7 @@ def test_corruption_at_any_byte_before_the_last_batch_is_rejected(tmp_path: Path
     assert journal_at(tmp_path).last_index == 6
 
 
-def test_idle_journal_marks_its_last_batch_as_synced_so_corruption_is_detected(
+def test_corruption_in_the_last_batch_is_detected_once_the_journal_has_been_idle(
     tmp_path: Path,
 ) -> None:
     journal = write(tmp_path, 4)

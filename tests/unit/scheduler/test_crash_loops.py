@@ -142,7 +142,7 @@ def test_task_rejected_by_every_node_is_rescheduled_at_a_bounded_rate() -> None:
         ({"FAKE_OOM": "1"}, 137, True, "out of memory"),
     ],
 )
-def test_crash_cause_appears_in_task_record_and_history_and_in_the_explanation(
+def test_crash_cause_appears_in_task_status_task_history_and_job_diagnosis(
     env: dict[str, str], exit_code: int, oom_killed: bool, said: str
 ) -> None:
     async def scenario(world: LedWorld) -> None:

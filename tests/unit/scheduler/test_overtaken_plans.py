@@ -31,7 +31,7 @@ def web(**changes: object) -> c.SubmitJob:
     ],
 )
 @pytest.mark.parametrize("is_overtaken", [True, False])
-def test_planned_stop_is_dropped_if_its_cause_is_reverted_before_commit(
+def test_task_is_not_stopped_if_the_triggering_change_is_undone_before_the_plan_commits(
     change: c.Body, back: c.Body, is_overtaken: bool
 ) -> None:
     machine = Machine("n1", "n2")

@@ -50,7 +50,7 @@ def test_rollout_with_starting_tasks_skips_full_reconciliation_until_its_deadlin
     assert reconcile(machine.state, only_job, machine.now_ms).verdict is not None
 
 
-def test_truncated_plan_is_continued_with_the_remaining_jobs(
+def test_scheduler_pass_that_hits_its_work_limit_leaves_remaining_jobs_to_the_next_pass(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """There are ten jobs with five tasks each, and each plan scans twenty tasks.
@@ -84,7 +84,7 @@ def test_many_small_jobs_are_placed_across_several_plans(monkeypatch: pytest.Mon
     assert placed == [3, 3, 1]
 
 
-def test_evaluating_a_new_constraint_counts_against_the_plan_budget(
+def test_evaluating_a_new_constraint_counts_against_the_work_limit_of_a_scheduler_pass(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """If two jobs have the same constraint, only the first evaluation counts against the budget."""
@@ -168,7 +168,9 @@ def test_pending_plan_reserves_its_capacity_and_ports(
     ]
 
 
-def test_job_in_a_pending_plan_is_skipped_by_the_next_plan(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_scheduler_skips_a_job_whose_previous_placements_are_not_yet_committed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(plan_draft, "PLANNED_MAX", 20)
     machine = Machine()
     machine.do(c.RegisterNode(facts("a", capacity=Resources(64_000, 64 * GIB, GIB))))

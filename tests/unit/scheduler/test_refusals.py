@@ -97,7 +97,7 @@ def test_task_rejected_by_one_node_is_placed_on_another() -> None:
     assert status(cluster, "work") == "running"
 
 
-def test_rejected_task_stays_pending_while_an_untried_node_is_full() -> None:
+def test_task_rejected_by_one_node_stays_pending_until_the_other_node_has_capacity() -> None:
     cluster = Cluster("a", "b")
     node = cluster.state.nodes[cluster.node("b")]
     cluster.submit(job("big", one(resources=node.facts.capacity)))
@@ -194,7 +194,7 @@ def test_transient_errors_on_other_nodes_give_a_failing_task_no_extra_attempts()
     {"everywhere": True},
     {"mounts": (MountSpec(MountType.VOLUME, "/data", "data"),)},
 ])  # fmt: skip
-def test_rejected_task_that_is_tied_to_its_node_does_not_wait_for_another(
+def test_batch_task_pinned_to_a_node_fails_when_that_node_rejects_it(
     changes: dict[str, object],
 ) -> None:
     cluster = Cluster("a", "b")
@@ -237,7 +237,7 @@ def test_update_is_rolled_back_when_its_new_task_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("type_", [JobType.SERVICE, JobType.BATCH])
-def test_explanation_for_a_waiting_group_names_its_dependencys_failure(type_: JobType) -> None:
+def test_explanation_for_a_waiting_group_says_why_its_dependency_failed(type_: JobType) -> None:
     cluster = Cluster("a")
     groups = one(reschedule=ONCE_MORE) | {"web": group(depends_on=("g",))}
     cluster.submit(job("shop", groups, type=type_))

@@ -76,7 +76,7 @@ def test_cron_schedule_is_evaluated_and_displayed_in_its_time_zone() -> None:
     assert cron.local_time(spec, utc_ms("2025-06-01T21:30")) == "2025-06-02 03:00 IST"
 
 
-def test_due_times_exclude_the_interval_start_and_include_now() -> None:
+def test_cron_due_times_exclude_the_previous_check_time_and_include_the_current_time() -> None:
     spec, at = CronSpec("* * * * *"), utc_ms("2025-06-01T12:00")
     assert cron.due_since(spec, at, at) == cron.Due(0, 0, 0, at + MINUTE_MS)
     assert cron.due_since(spec, at - 1, at) == cron.Due(1, at, 0, at + MINUTE_MS)
@@ -88,7 +88,7 @@ def test_due_times_exclude_the_interval_start_and_include_now() -> None:
 @pytest.mark.parametrize(
     ("schedule", "days"), [("* * * * *", 5), ("*/7 0-5 * * *", 50), ("* * 1 * *", 100)]
 )
-def test_due_count_is_capped_after_a_long_outage_but_latest_due_times_are_found(
+def test_count_of_overdue_cron_runs_is_capped_but_the_latest_due_times_are_exact(
     schedule: str, days: int
 ) -> None:
     spec, at = CronSpec(schedule, "Europe/Berlin"), utc_ms("2025-01-15T12:34")
@@ -197,7 +197,7 @@ def test_cron_run_honours_group_dependencies_qualified_with_the_job_name() -> No
 # Overlap
 
 
-def test_forbid_overlap_policy_skips_due_runs_and_records_them_in_one_entry() -> None:
+def test_cron_runs_skipped_to_avoid_overlap_share_one_history_entry() -> None:
     cluster = Crontab()
     cluster.submit(nightly(overlap=Overlap.FORBID))
     for _ in range(4):
@@ -282,7 +282,7 @@ def test_runs_due_while_a_cron_job_was_stopped_are_not_started_later() -> None:
     assert (plan.command, plan.wake_at_ms) == (None, cluster.now_ms - 1 + MINUTE_MS)
 
 
-def test_schedule_change_resets_due_times_but_other_job_changes_keep_them() -> None:
+def test_overdue_cron_run_is_dropped_by_a_schedule_change_but_not_by_other_job_changes() -> None:
     cluster = Crontab()
     cluster.submit(nightly("0 0 1 1 *"))
     cluster.now_ms += 90_000
@@ -330,7 +330,7 @@ def test_only_the_most_recent_cron_runs_and_their_tasks_are_kept() -> None:
     assert cluster.plan().command is None
 
 
-def test_expired_cron_run_is_removed_only_after_its_down_node_releases_the_task() -> None:
+def test_old_cron_run_stays_in_history_until_its_down_node_confirms_the_task_is_gone() -> None:
     cluster = Crontab("a", "b")
     cluster.submit(nightly())
     cluster.after(MINUTE_MS)

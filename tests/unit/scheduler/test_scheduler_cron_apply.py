@@ -161,7 +161,7 @@ def test_dependencies_that_may_never_be_satisfied_produce_warnings() -> None:
     assert "job seed is stopped" in dependencies.warnings(cluster.state, spec)[2]
 
 
-def test_at_most_one_setting_applies_across_runs_of_a_cron_job() -> None:
+def test_singleton_cron_run_waits_for_the_previous_runs_task_on_an_unreachable_node() -> None:
     """If the old run's node is unreachable, the new run waits like any replacement task."""
     cluster = Crontab("a", "b")
     cluster.submit(
@@ -233,7 +233,7 @@ def test_cron_schedules_are_evaluated_in_bounded_batches(monkeypatch: pytest.Mon
     assert cluster.plan().wake_at_ms == cluster.now_ms + MINUTE_MS
 
 
-def test_placement_for_a_cron_job_rather_than_its_run_is_rejected() -> None:
+def test_placing_a_task_directly_under_a_cron_job_instead_of_a_run_is_rejected() -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     outcome = cluster.place("nightly", "g", (0, "a", ()))

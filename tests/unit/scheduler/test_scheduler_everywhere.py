@@ -202,7 +202,7 @@ def test_per_node_group_with_a_volume_cannot_switch_to_a_fixed_count() -> None:
     assert isinstance(cluster.submit(counted), Rejected)
 
 
-def test_per_node_canaries_run_on_the_first_nodes_until_promoted() -> None:
+def test_per_node_group_runs_new_version_only_on_canary_nodes_until_promoted() -> None:
     cluster = Cluster("a", "b", "c")
     update = UpdatePolicy(canaries=2, min_healthy_ms=0)
     cluster.submit(stack(update=update))

@@ -58,7 +58,7 @@ def test_node_with_five_failures_in_five_minutes_is_avoided_until_the_failures_e
     assert list(cluster.where("web").values()).count("a") == 1
 
 
-def test_avoided_node_is_used_for_tasks_that_fit_nowhere_else() -> None:
+def test_node_with_many_task_failures_still_gets_tasks_that_fit_nowhere_else() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(4, resources=Resources(1000, 1, 0), reschedule=SOON))
     cluster.settle()
@@ -104,7 +104,7 @@ def test_node_failure_counts_reset_only_when_an_update_changes_the_container_spe
     assert failure_counts(cluster) == {}
 
 
-def test_reaping_keeps_failed_tasks_that_still_count_against_a_node() -> None:
+def test_task_history_cleanup_keeps_recent_failures_needed_to_detect_failing_nodes() -> None:
     """A single slot alternates between two nodes. The record of each failure must be kept until the
     failure expires.
     """

@@ -134,7 +134,7 @@ def test_running_jobs_may_share_a_volume_or_directory(shared: dict[str, Any]) ->
     assert [len(cluster.live(name, "db")) for name in ("one", "two", "three")] == [1, 1, 1]
 
 
-def test_group_does_not_wait_for_its_own_stopping_slots_to_release_a_directory() -> None:
+def test_new_task_does_not_wait_for_a_stopping_replica_that_mounts_the_same_directory() -> None:
     cluster = Cluster("a")
     cluster.submit(shop(count=3, **FOLDER))
     cluster.settle()
@@ -311,7 +311,7 @@ def test_recreated_singleton_waits_for_its_old_task_to_stop(name: str) -> None:
 
 @pytest.mark.parametrize("is_removed", [True, False])
 @pytest.mark.parametrize("name", ["db", "renamed"])
-def test_singleton_lease_still_applies_after_job_deletion_or_group_rename(
+def test_singleton_of_recreated_job_or_renamed_group_waits_for_old_lease_to_expire(
     name: str, is_removed: bool
 ) -> None:
     cluster = Cluster("a", "b")

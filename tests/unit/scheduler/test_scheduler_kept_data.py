@@ -73,7 +73,9 @@ def test_task_waits_for_a_lost_volume_until_it_is_recovered(mount: MountSpec, to
 
 
 @pytest.mark.parametrize("is_removed_first", [False, True])
-def test_removing_the_job_does_not_forget_that_its_volume_is_lost(is_removed_first: bool) -> None:
+def test_recreated_job_stays_pending_if_the_node_with_its_volume_was_removed(
+    is_removed_first: bool,
+) -> None:
     cluster = on_node_c(web(1, mounts=(DATA,)))
     if is_removed_first:
         cluster.do(c.DeleteJob("web"))
@@ -94,7 +96,7 @@ def test_volume_in_use_cannot_be_relocated() -> None:
 @pytest.mark.parametrize("mount", [DATA, SHARED, DIRECTORY])
 @pytest.mark.parametrize("name", ["g", "renamed"])
 @pytest.mark.parametrize("between", ["nothing", "removal", "many versions"])
-def test_job_returns_to_its_volumes_node_after_rename_removal_or_updates(
+def test_task_returns_to_node_with_its_volume_after_job_is_recreated_or_changed(
     mount: MountSpec, name: str, between: str
 ) -> None:
     cluster = on_node_c(web(1, mounts=(mount,)))

@@ -238,7 +238,7 @@ def test_no_node_is_marked_down_when_over_half_of_the_nodes_fail(
         assert brake_warning(world.nodes) is None
 
 
-def test_recently_down_nodes_count_towards_pausing_the_marking_of_nodes_as_down() -> None:
+def test_nodes_recently_marked_down_count_towards_detecting_a_mass_failure() -> None:
     world = World(5)
     world.run(10_000)
     world.kill(1, 2)

@@ -248,7 +248,7 @@ def test_node_label_change_does_not_fail_an_unrelated_rollout() -> None:
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
 
 
-def test_misplaced_tasks_are_not_moved_if_batch_or_one_shot_or_using_a_volume() -> None:
+def test_batch_one_shot_and_volume_tasks_stay_on_a_node_that_violates_their_constraints() -> None:
     data = MountSpec(MountType.VOLUME, "/data", "data")
     cases: list[tuple[dict[str, Any], JobType, str]] = [
         ({"mounts": (data,)}, JobType.SERVICE, "volume data cannot move"),
@@ -404,7 +404,7 @@ def test_free_capacity_is_not_promised_to_misplaced_tasks_of_two_jobs() -> None:
     assert sum(task.node_id == cluster.node("b") for task in serving(cluster)) == 2
 
 
-def test_capacity_promised_by_an_in_flight_plan_is_not_promised_again() -> None:
+def test_task_is_not_moved_into_capacity_reserved_by_an_uncommitted_plan() -> None:
     cluster = Cluster("a", "b")
     label(cluster, "a", zone="east")
     for name in ("one", "two"):

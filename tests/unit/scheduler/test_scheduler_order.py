@@ -160,7 +160,7 @@ def finished_task_ids(cluster: Cluster) -> list[str]:
     return [task.id for task in sorted(ended, key=lambda task: task.created_at_ms)]
 
 
-def test_changing_the_finished_per_slot_setting_takes_effect_immediately() -> None:
+def test_changing_the_task_history_limit_takes_effect_immediately() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1))
     cluster.settle()

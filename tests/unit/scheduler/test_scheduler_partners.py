@@ -36,7 +36,7 @@ def node_pairs(cluster: Cluster) -> list[tuple[str, str]]:
     ]
 
 
-def test_task_is_placed_next_to_the_task_whose_network_it_shares_once_that_task_runs() -> None:
+def test_task_joining_another_tasks_network_waits_for_it_and_runs_on_the_same_node() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(job("j", groups(3)))
     cluster.plan()
@@ -81,7 +81,7 @@ def test_tasks_sharing_a_network_are_reunited_even_if_the_leader_missed_the_move
     assert client == vpn != node
 
 
-def test_volume_of_one_task_pins_both_tasks_sharing_a_network_to_its_node() -> None:
+def test_tasks_sharing_a_network_both_stay_on_the_node_where_one_has_a_volume() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(job("j", groups(1, DATA)))
     cluster.settle()

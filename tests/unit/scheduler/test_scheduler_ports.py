@@ -65,14 +65,16 @@ def test_tcp_and_udp_port_ranges_are_exhausted_independently() -> None:
     assert ports.give(node("y", "h2", first=5, last=4), tcp) is None
 
 
-def test_first_dynamic_port_depends_on_the_plan_seed() -> None:
+def test_first_dynamic_port_is_determined_by_the_schedulers_random_seed() -> None:
     spec = group(ports={"p": PortSpec()})
     wide = node("x", "h", 20000, 29999)
     assert len({book(f"seed-{n}").give(wide, spec) for n in range(20)}) > 10
     assert book("same").give(wide, spec) == book("same").give(wide, spec)
 
 
-def test_dynamic_allocation_uses_ports_requested_by_jobs_only_as_a_last_resort() -> None:
+def test_port_that_a_job_declares_as_static_is_allocated_dynamically_only_as_a_last_resort() -> (
+    None
+):
     """This must be true for every random seed. Otherwise the job that needs the port could not be
     placed.
     """

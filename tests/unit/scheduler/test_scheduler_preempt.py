@@ -183,7 +183,7 @@ def test_task_holding_a_needed_host_port_is_preempted() -> None:
     assert cluster.where("high") == {0: "a"}
 
 
-def test_preempting_the_lowest_priority_task_leaves_a_middle_priority_task_running() -> None:
+def test_preemption_stops_the_low_priority_task_and_spares_the_medium_priority_task() -> None:
     cluster = preempting_cluster("a", "b")
     cluster.submit(spec("low", 10, resources=BIG))
     cluster.submit(spec("middle", 50, resources=BIG))
@@ -212,7 +212,7 @@ def test_number_of_preemption_victims_is_limited_per_task_and_per_plan() -> None
     assert len(cluster.live("high")) == 150
 
 
-def test_younger_of_two_equal_tasks_is_the_only_one_preempted() -> None:
+def test_preemption_stops_only_the_newer_of_two_tasks_with_equal_priority() -> None:
     for first, second in (("a", "b"), ("b", "a")):
         cluster = preempting_cluster("a", "b")
         cluster.do(c.SetEligibility(cluster.node(second), False))

@@ -54,7 +54,7 @@ def test_published_port_is_bound_on_every_host_with_a_task() -> None:
     assert ports(cluster) == [8080, 8080]
 
 
-def test_no_task_binds_the_published_port_with_kernel_mesh() -> None:
+def test_no_task_binds_the_published_port_when_the_mesh_network_runs_in_the_kernel() -> None:
     cluster = one_host("a", kind=MeshKind.KERNEL)
     cluster.submit(publishing())
     cluster.settle()
@@ -130,7 +130,7 @@ def test_changing_aliases_or_networks_replaces_the_container(field: str) -> None
     assert new.id != old.id
 
 
-def test_plan_cannot_assign_published_port_to_task_with_kernel_mesh() -> None:
+def test_placement_binding_a_published_port_is_rejected_when_the_mesh_runs_in_the_kernel() -> None:
     cluster = one_host("a", kind=MeshKind.KERNEL)
     cluster.submit(publishing())
     cluster.place("web", "g", (0, "a", (8080,)))

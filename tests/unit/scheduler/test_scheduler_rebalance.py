@@ -167,7 +167,7 @@ def test_rebalance_skips_moves_with_too_little_gain() -> None:
         {"placement": Placement(policy=PlacementPolicy.GREEDY)},
     ],
 )
-def test_rebalance_skips_batch_and_packed_tasks_and_tasks_with_volumes_or_fixed_ports(
+def test_rebalance_skips_batch_and_binpack_tasks_and_tasks_with_volumes_or_fixed_ports(
     changes: dict[str, Any],
 ) -> None:
     cluster = cluster_with_new_node(spec("web", changes.pop("count", 6), **changes))

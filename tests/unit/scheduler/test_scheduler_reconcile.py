@@ -30,7 +30,7 @@ from tests.support.builders import facts, group, job
 # Service jobs
 
 
-def test_replicas_are_spread_and_next_plan_is_empty() -> None:
+def test_replicas_of_a_new_job_are_placed_on_different_nodes() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web())
     cluster.settle()
@@ -173,7 +173,7 @@ def test_reschedule_attempts_are_limited_and_reset_by_a_new_version() -> None:
     assert sorted(cluster.live("web")) == [0]
 
 
-def test_rejected_task_moves_immediately_and_retries_same_node_after_delay() -> None:
+def test_rejected_task_is_retried_at_once_on_another_node_but_later_on_the_same_node() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(1))
     cluster.plan()
@@ -410,7 +410,7 @@ def test_drain_deadline_stops_system_and_batch_tasks() -> None:
 # Dependencies
 
 
-def test_dependency_delays_only_the_first_start() -> None:
+def test_task_waits_for_its_dependency_on_first_start_but_not_when_rescheduled() -> None:
     cluster = Cluster("a")
     cluster.submit(job("shop", {"db": group(), "web": group(count=2, depends_on=("db",))}))
     cluster.plan()

@@ -138,7 +138,7 @@ DATA = (MountSpec(MountType.VOLUME, "/data", "data"),)
 
 
 @pytest.mark.parametrize("changes", [{"mounts": DATA}, {"at_most_one": True}])
-def test_renamed_singleton_or_group_with_a_volume_never_overlaps_the_old_group(
+def test_renamed_group_that_is_a_singleton_or_has_a_volume_waits_for_old_tasks_to_stop(
     changes: dict[str, Any],
 ) -> None:
     cluster = running("a", "b", web=checked_group(**changes))
@@ -239,7 +239,7 @@ def test_removed_group_frees_capacity_when_all_nodes_are_full() -> None:
     assert cluster.deployment("shop").status is DeploymentStatus.SUCCESSFUL
 
 
-def test_choice_between_equal_nodes_for_freeing_capacity_is_deterministic() -> None:
+def test_old_task_stopped_to_make_room_for_a_renamed_group_is_chosen_deterministically() -> None:
     """The iteration order of the state's maps differs between processes."""
     size = Resources(3000, 64 << 20)
     names = [f"n{number:02}" for number in range(20)]
@@ -266,7 +266,7 @@ def test_removed_group_keeps_running_if_stopping_it_frees_too_little_capacity() 
     assert serving(cluster, "web") == 1
 
 
-def test_only_one_old_task_is_stopped_for_capacity_while_new_version_fails() -> None:
+def test_failing_rollout_stops_at_most_one_old_task_to_make_room_for_a_renamed_group() -> None:
     cluster = running("a", "b", "c", web=checked_group(count=3, resources=HALF))
     cluster.submit(shop(front=checked_group(count=3, resources=HALF, command=("broken",))))
     for _ in range(20):

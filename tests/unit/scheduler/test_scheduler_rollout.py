@@ -158,7 +158,7 @@ def test_fixed_port_and_singleton_tasks_are_always_stopped_before_being_replaced
         assert plan.command.placements == ()
 
 
-def test_tasks_that_were_never_healthy_are_replaced_immediately() -> None:
+def test_rollout_replaces_all_old_tasks_at_once_if_they_were_never_healthy() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(update=STOP_FIRST, command=("broken",)))
     cluster.plan()
@@ -451,7 +451,7 @@ def test_manual_rollback_creates_new_version_with_the_old_spec() -> None:
     assert found.spec == found.versions[0].spec
 
 
-def test_rolling_back_a_restart_keeps_tasks_not_yet_restarted() -> None:
+def test_rolling_back_a_job_restart_does_not_replace_tasks_that_were_not_yet_restarted() -> None:
     cluster = three()
     before = {task.id for task in serving(cluster)}
     cluster.do(c.RestartJob("web"))

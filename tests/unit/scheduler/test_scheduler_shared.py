@@ -67,7 +67,7 @@ def test_sharing_volumes_that_are_on_different_nodes_is_reported_as_a_conflict()
     assert violations(cluster.state) == []
 
 
-def test_explanation_reports_tasks_waiting_for_the_first_user_of_a_shared_volume() -> None:
+def test_why_command_reports_waiting_for_first_task_with_a_shared_volume_to_be_placed() -> None:
     cluster = Cluster("a")
     cluster.submit(reader_writer_job(memory_mib=1 << 20))
     cluster.settle()
@@ -77,7 +77,7 @@ def test_explanation_reports_tasks_waiting_for_the_first_user_of_a_shared_volume
     assert "the first task that mounts data has no node yet" in summaries, summaries
 
 
-def test_shared_volume_record_is_kept_as_retired_after_its_job_is_deleted() -> None:
+def test_location_of_a_shared_volume_is_remembered_after_its_job_is_deleted() -> None:
     cluster = Cluster("a")
     cluster.submit(reader_writer_job())
     cluster.settle()

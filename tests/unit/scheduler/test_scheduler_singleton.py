@@ -47,7 +47,9 @@ class ClusterWithLiveness(Cluster):
     "leased",
     [{"at_most_one": True}, {"on_partition": STOP}, {"at_most_one": True, "on_partition": STOP}],
 )
-def test_lost_leased_task_is_replaced_once_it_has_certainly_stopped(leased: dict[str, Any]) -> None:
+def test_task_on_a_down_node_is_replaced_only_after_its_lease_has_expired(
+    leased: dict[str, Any],
+) -> None:
     cluster = ClusterWithLiveness("a", "b")
     lost = cluster.lose(**leased)
     for silent_ms in (0, 30_000, WAIT_MS - 1):
@@ -94,7 +96,7 @@ def test_lost_leased_task_is_replaced_as_soon_as_its_node_reports_the_exit() -> 
     assert new.reschedules == 0
 
 
-def test_leased_slot_waits_for_report_instead_of_timeout_when_node_returns() -> None:
+def test_lost_singleton_is_not_replaced_while_its_returned_node_has_yet_to_report_on_it() -> None:
     cluster = ClusterWithLiveness("a", "b")
     lost = cluster.lose(at_most_one=True)
     cluster.do(c.SetNodeStatus(cluster.term, lost.node_id, NodeStatus.READY))
@@ -124,7 +126,7 @@ def test_singleton_slot_waits_indefinitely_for_an_old_task_that_has_no_lease() -
     assert "without a lease" in why.summary
 
 
-def test_lease_wait_uses_the_longest_timeout_of_all_job_versions() -> None:
+def test_wait_before_replacing_a_lost_singleton_uses_longest_stop_timeout_of_any_version() -> None:
     """The node may not have received the version with the shorter timeout."""
     cluster = ClusterWithLiveness("a", "b")
     cluster.submit(web(1, at_most_one=True, stop_timeout_ms=60_000))
@@ -193,7 +195,7 @@ def test_node_silence_counts_from_last_heartbeat_or_start_of_leadership() -> Non
     assert liveness.silent_ms(cluster.state.nodes, 81_000) == {"id-b": 1_000, "id-c": 1_000}
 
 
-def test_lost_task_of_earlier_cron_run_keeps_the_lease_of_that_run() -> None:
+def test_new_cron_run_waits_for_a_lost_task_using_the_earlier_runs_lease_duration() -> None:
     """The runs of a cron job are separate jobs, but at_most_one applies across all of them."""
     cluster = ClusterWithLiveness("a", "b")
     cluster.submit(job("early", {"g": group(at_most_one=True, lost_after_ms=60_000)}))

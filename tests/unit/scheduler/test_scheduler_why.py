@@ -167,7 +167,7 @@ def test_why_command_lists_every_reason_for_every_node() -> None:
     ]
 
 
-def test_why_command_reports_max_per_node_for_partly_placed_group() -> None:
+def test_why_command_reports_that_the_per_node_task_limit_blocks_a_replica() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(3, placement=Placement(max_per_node=1)))
     cluster.settle()

@@ -72,7 +72,7 @@ def test_raising_memory_limit_is_not_suggested_once_it_has_been_changed() -> Non
     ] == [()]
 
 
-def test_oom_kills_appear_in_task_message_only_while_it_runs() -> None:
+def test_status_message_mentions_oom_kills_only_while_the_task_is_running() -> None:
     world = World()
     [task] = world.running(job_spec(web={"resources": {"memory_max": "64MiB"}}))
     task = world.report(
@@ -88,7 +88,7 @@ def test_oom_kills_appear_in_task_message_only_while_it_runs() -> None:
     assert explanations(world)[0].kind != "memory"
 
 
-def test_job_summary_and_full_slot_list_count_the_same_tasks_with_oom_kills() -> None:
+def test_job_summary_and_job_details_agree_on_the_number_of_tasks_with_oom_kills() -> None:
     world = World()
     tasks = world.running(job_spec(web={"count": 3}))
     slots = SlotsOfJobs()

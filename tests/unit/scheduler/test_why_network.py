@@ -38,7 +38,7 @@ def test_why_command_names_the_node_where_another_program_uses_the_port() -> Non
     ]
 
 
-def test_why_command_reports_a_reference_to_a_job_that_shares_no_network() -> None:
+def test_why_command_reports_env_var_naming_a_service_with_no_network_in_common() -> None:
     cluster = MeshCluster("n1")
     cluster.submit(job("shop", {"db": container(aliases=("database",))}))
     env = {"URL": "postgres://u:p@database.shop:5432/app", "SITE": "https://www.shop.example.com"}

@@ -142,7 +142,7 @@ def test_failed_order_backoff_doubles_from_one_hour_up_to_one_day() -> None:
     assert rate_limited.retry_at_ms == NOW + 3 * DAY
 
 
-def test_order_requires_domain_to_point_to_the_cluster_unless_probes_get_no_answer() -> None:
+def test_certificate_is_ordered_only_if_domain_points_to_cluster_or_stays_unreachable() -> None:
     certificate = machine.waiting(None, SHOP, "", NOW)
     silent = partial(machine.may_order, certificate, leads_here=False, is_answered=False)
     assert machine.may_order(certificate, NOW, leads_here=True, is_answered=True)

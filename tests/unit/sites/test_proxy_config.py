@@ -36,7 +36,7 @@ def test_site_name_splits_into_lowercase_host_and_path(text: str, host: str, pat
     assert site_name(text) == (host, path)
 
 
-def test_site_upstream_is_the_service_address_regardless_of_tasks() -> None:
+def test_proxy_routes_a_site_to_its_service_address_whether_or_not_tasks_are_running() -> None:
     cluster = MeshCluster("a", "b")
     cluster.submit(
         job("shop", {"web": web("shop.org", "shop.org/cart", "a.org/x"), "db": container()})
@@ -50,7 +50,7 @@ def test_site_upstream_is_the_service_address_regardless_of_tasks() -> None:
     assert planner.plan(cluster.state) is before
 
 
-def test_process_task_is_an_upstream_on_its_host_port_while_serving() -> None:
+def test_proxy_routes_to_the_host_port_of_a_process_task_only_while_the_task_is_running() -> None:
     cluster = MeshCluster("a", "b")
     spec = web(
         "shop.org", driver=DriverName.PROCESS, image="", command=("x",), ports={"http": PortSpec()}
@@ -99,7 +99,7 @@ def test_groups_serving_sites_share_a_network_with_the_proxy_but_not_with_other_
 # Site ownership
 
 
-def test_site_belongs_to_one_job_until_that_job_is_deleted() -> None:
+def test_ingress_route_cannot_be_taken_by_another_job_until_the_owning_job_is_deleted() -> None:
     cluster = MeshCluster("a")
     cluster.submit(job("shop", {"web": web("shop.org", "a.org/x")}))
     outcome = cluster.submit(job("blog", {"web": web("blog.org", "a.org/x/")}))
@@ -183,7 +183,7 @@ def test_proxy_job_declares_every_port_its_config_listens_on() -> None:
     assert {port.protocol for port in ports.values()} == {Protocol.TCP}
 
 
-def test_site_routes_to_old_group_until_the_renamed_group_serves() -> None:
+def test_proxy_keeps_routing_to_old_tasks_until_a_renamed_group_takes_over() -> None:
     cluster = MeshCluster("a")
     cluster.submit(job("shop", {"web": web("shop.org")}))
     [old] = cluster.run("shop", "web", "a")

@@ -48,7 +48,7 @@ class ProxyManagingCluster(MeshCluster):
         self.submit(msgspec.structs.replace(found.spec, **changes))
 
 
-def test_proxy_job_is_created_with_first_site_and_deleted_when_idle() -> None:
+def test_proxy_job_is_created_for_the_first_site_and_deleted_a_while_after_the_last_site() -> None:
     cluster = ProxyManagingCluster("a")
     assert cluster.step(IDLE_MS) == ""
     cluster.submit(job("shop", {"web": SITE}))
@@ -68,7 +68,7 @@ def test_proxy_job_changed_by_a_user_is_left_alone() -> None:
     assert cluster.step(IDLE_MS) == ""
 
 
-def test_proxy_job_follows_image_setting_even_after_manual_restart() -> None:
+def test_changing_proxy_image_setting_updates_the_proxy_job_even_after_a_manual_restart() -> None:
     cluster = ProxyManagingCluster("a")
     cluster.submit(job("shop", {"web": SITE}))
     cluster.step()

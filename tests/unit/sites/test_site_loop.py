@@ -173,7 +173,7 @@ def test_only_proxy_tasks_mount_the_directory_with_the_current_site_config() -> 
         world.loop.ready(launch(INGRESS_JOB))
 
 
-def test_proxy_job_from_a_deployer_before_feature_level_4_gets_no_config_directory() -> None:
+def test_proxy_job_submitted_by_a_non_operator_in_an_older_cluster_fails_to_start() -> None:
     world = World()
     world.cluster.state = msgspec.structs.replace(world.cluster.state, level=3)
     world.cluster.do(c.SubmitJob(ingress_job("evil"), JobId("evil")), actor="token:deployer")
@@ -182,7 +182,7 @@ def test_proxy_job_from_a_deployer_before_feature_level_4_gets_no_config_directo
         world.loop.ready(launch(INGRESS_JOB, task.id))
 
 
-async def test_proxy_of_earlier_release_is_restarted() -> None:
+async def test_proxy_task_started_by_an_earlier_cube_release_is_restarted() -> None:
     world = World()
     world.cluster.submit(ingress_job("caddy:2"))
     [task] = world.cluster.run(INGRESS_JOB, "proxy", "a")

@@ -186,7 +186,7 @@ def test_capacity_check_ignores_resources_the_task_does_not_request() -> None:
         (PortSpec(host=80), 20000, False),
     ],
 )
-def test_host_port_must_be_the_static_port_or_in_the_nodes_range(
+def test_placement_is_rejected_unless_host_port_is_the_declared_one_or_in_dynamic_range(
     port: PortSpec, host: int, is_given: bool
 ) -> None:
     machine = with_web(group(ports={"http": port}))
@@ -224,7 +224,7 @@ def test_same_host_port_twice_in_one_task_is_rejected() -> None:
     assert [(p.name, p.host) for p in task.ports] == [("a", 20001), ("b", 20000)]
 
 
-def test_host_port_is_free_only_after_its_task_is_released() -> None:
+def test_host_port_of_a_failed_task_is_reusable_only_after_its_node_confirms_cleanup() -> None:
     machine = with_web(group(count=2, ports={"a": PortSpec(host=80)}))
     assert plan(machine, ports=((80,),)) == PlanApplied(1)
     (task,) = machine.state.tasks.values()
@@ -344,7 +344,7 @@ def test_reschedule_counter_counts_consecutive_failures(
     assert [*reschedules, newest.reschedules] == counted
 
 
-def test_plan_applies_only_the_stops_and_reaps_that_are_still_valid() -> None:
+def test_plan_skips_task_stops_and_deletions_that_are_no_longer_valid() -> None:
     machine = with_web()
     plan(machine, slots=(0, 1), node_at=(0, 0))
     first, second = sorted(machine.state.tasks)

@@ -306,7 +306,7 @@ def test_restarted_job_does_not_fall_back_to_version_with_revoked_grant(
         config("shop-eu.conf", "shop-eu"),
     ],
 )
-def test_project_cannot_use_resources_of_an_application_whose_name_is_its_prefix(
+def test_resources_claimed_by_an_application_are_denied_to_a_similarly_named_project(
     machine: Machine, body: c.Body
 ) -> None:
     mounts = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_eu_data"),)
@@ -336,7 +336,7 @@ def test_public_registry_needs_no_grant(machine: Machine) -> None:
 
 
 @pytest.mark.parametrize("action", [AppAction.ASSIGN, AppAction.RELEASE])
-def test_volume_stays_claimed_until_an_operator_assigns_or_releases_it(
+def test_application_keeps_its_claim_on_a_volume_until_an_operator_assigns_or_releases_it(
     machine: Machine, action: AppAction
 ) -> None:
     machine.do(submit("shop", mounts=SHOP_DB), actor=SHOP)

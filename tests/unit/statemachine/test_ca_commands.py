@@ -110,7 +110,9 @@ def advance_to_reseal(machine: Machine) -> None:
     assert end(machine, RotationPhase.SPREAD) == Done()
 
 
-def test_same_secret_under_old_or_new_key_creates_no_new_version(machine: Machine) -> None:
+def test_resubmitting_an_unchanged_secret_during_key_rotation_creates_no_new_version(
+    machine: Machine,
+) -> None:
     advance_to_reseal(machine)
     value = ResealedValue("db", 1, b"f" * 32, sealed(NEW), b"n" * 32)
     _ = machine.do(c.ResealSecrets(NEW, (value,)))
@@ -186,6 +188,6 @@ def test_ca_rotation_is_rejected_in_a_cluster_without_a_ca() -> None:
     assert isinstance(Machine().do(BEGIN), Rejected)
 
 
-def test_id_of_the_encryption_key_can_be_read_from_an_envelope() -> None:
+def test_encrypted_secret_identifies_the_key_that_encrypted_it() -> None:
     assert sealed_with(sealed(NEW)) == NEW
     assert sealed_with(b"\x01" + bytes(40)) == sealed_with(b"") == ""

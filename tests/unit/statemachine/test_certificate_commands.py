@@ -161,7 +161,9 @@ def test_changing_certificate_settings_resets_failure_backoff() -> None:
 
 
 @pytest.mark.parametrize("stage", ["failed", "waiting"])
-def test_existing_certificate_is_kept_after_switching_back_from_failed_ca(stage: str) -> None:
+def test_certificate_is_not_reissued_when_a_failed_switch_to_another_ca_is_reverted(
+    stage: str,
+) -> None:
     machine = Machine()
     machine.submit(job("shop", {"web": group(ingress=(NAME,))}))
     day_ms = 86_400_000

@@ -58,7 +58,7 @@ def verdicts(reported: str, voters: str, waited_ms: int = 0, own: str = "1") -> 
         ("1a 2a", "1", 0, "1:same 2:same"),
     ],
 )
-def test_divergence_verdict_follows_the_majority_of_voters(
+def test_majority_of_raft_voters_decides_whether_a_nodes_state_has_diverged(
     told: str, voters: str, waited_ms: int, expected: str
 ) -> None:
     assert verdicts(told, voters, waited_ms) == expected

@@ -46,7 +46,7 @@ def machine_with_tasks() -> tuple[Machine, list[Task]]:
     return machine, tasks_by_slot(machine)
 
 
-def test_first_reported_digest_is_pinned_and_later_digests_affect_only_their_own_task() -> None:
+def test_job_version_is_pinned_to_the_first_image_digest_that_a_task_reports() -> None:
     machine, (first, second) = machine_with_tasks()
     assert machine.state.digest_for(first) == ""
     machine.report(first.id, "preparing", image_digest=ONE)
@@ -65,7 +65,7 @@ def test_malformed_image_digest_is_ignored() -> None:
     assert tasks_by_slot(machine)[0].image_digest == ""
 
 
-def test_digest_in_image_reference_is_used_without_a_report() -> None:
+def test_image_specified_by_digest_is_pinned_before_any_node_reports_a_digest() -> None:
     machine = Machine("a")
     machine.do(c.SubmitJob(job("web", {"g": group(image=f"app@{ONE}")}), JobId("job-web")))
     machine.place("web", "g", (0, "a", ()))
@@ -88,7 +88,7 @@ def test_new_version_keeps_pinned_digest_unless_containers_are_replaced() -> Non
     assert digests(machine)[5] == {}
 
 
-def test_late_digest_report_also_pins_later_versions_with_same_container() -> None:
+def test_reported_image_digest_also_pins_newer_job_versions_with_the_same_container_spec() -> None:
     machine, (first, _) = machine_with_tasks()
     machine.do(spec(count=3))
     machine.do(spec(count=3, env={"A": "b"}))

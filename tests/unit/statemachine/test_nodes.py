@@ -50,7 +50,7 @@ def test_renamed_node_frees_its_old_name() -> None:
     assert register(machine, "b", "one") == "one"
 
 
-def test_node_can_be_renamed_to_its_assigned_name() -> None:
+def test_node_reregistering_under_its_suffixed_name_gets_no_second_suffix() -> None:
     machine = Machine()
     register(machine, "a", "web")
     assert register(machine, "b", "web") == "web-2"
@@ -122,7 +122,7 @@ def test_cordon_and_drain_events_describe_the_effect_on_the_node() -> None:
 @pytest.mark.parametrize(
     ("actor", "is_told"), [(f"leader:{N1}", True), ("leader:x", False), (N1, False)]
 )
-def test_noop_emits_leader_event_only_when_proposed_by_a_known_leader(
+def test_raft_noop_emits_a_new_leader_event_only_if_proposed_by_a_registered_node(
     actor: str, is_told: bool
 ) -> None:
     machine = Machine("n1")
@@ -201,7 +201,7 @@ def test_drain_deadline_uses_leaders_clock_and_drain_can_be_cancelled() -> None:
 
 
 @pytest.mark.parametrize(("reason", "later_ms"), [("no heartbeat for 3s", 0), (BRAKED, 1_000)])
-def test_new_status_reason_resets_status_time_only_if_the_reason_is_a_mass_failure(
+def test_status_timestamp_of_a_suspect_node_is_reset_only_by_a_mass_failure(
     reason: str, later_ms: int
 ) -> None:
     """When most nodes fail at once, the leader keeps them suspect instead of marking them down.

@@ -57,7 +57,7 @@ def test_logs_of_earlier_releases_cover_every_part_of_the_state(log: Path) -> No
     assert any(job.cron is not None for state in saved for job in state.jobs.values())
 
 
-def test_recording_release_histories_is_deterministic(tmp_path: Path) -> None:
+def test_recording_generated_command_logs_twice_produces_identical_files(tmp_path: Path) -> None:
     for name in ("one", "two"):
         record(tmp_path / name, 3)
     assert (tmp_path / "one").read_bytes() == (tmp_path / "two").read_bytes()

@@ -33,7 +33,9 @@ class Shop(Machine):
                 self.report(task.id, "running")
 
 
-def test_scaling_and_restarting_keep_the_origin_and_edits_of_a_job_version() -> None:
+def test_scaling_or_restarting_a_job_keeps_its_submission_source_and_list_of_edited_fields() -> (
+    None
+):
     shop = Shop()
     shop.send("two", "files shop", ("groups.g.command",))
     for command in (c.ScaleJob("shop", {"g": 2}), c.RestartJob("shop")):
@@ -43,14 +45,14 @@ def test_scaling_and_restarting_keep_the_origin_and_edits_of_a_job_version() -> 
     assert (shop.newest.origin, shop.newest.edits) == ("command", ())
 
 
-def test_rollback_restores_the_origin_of_the_older_version() -> None:
+def test_job_rollback_restores_the_record_of_how_the_older_version_was_submitted() -> None:
     shop = Shop()
     shop.send("two", "command")
     shop.do(c.RollBackJob("shop", 1))
     assert shop.newest.origin == "files shop"
 
 
-def test_failed_deployment_restores_a_renamed_group_and_its_origin() -> None:
+def test_rollback_of_a_failed_deployment_undoes_the_renaming_of_a_task_group() -> None:
     shop = Shop()
     shop.serve()
     shop.send("broken", "command", name="h")

@@ -13,7 +13,9 @@ from tests.support.builders import Machine, job
 from tests.support.invariants import violations
 
 
-def test_oldest_outcome_is_evicted_at_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_oldest_command_result_is_evicted_when_the_deduplication_cache_is_full(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(apply_module, "OUTCOMES_MAX", 3)
     machine = Machine()
     for number in range(5):

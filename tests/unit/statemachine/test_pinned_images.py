@@ -265,7 +265,7 @@ def resubmit(machine: Machine, spec: JobSpec, digest: str = "", **changes: Any) 
     return changed(machine.do(c.SubmitJob(spec, JobId("x"), tags=tags, **changes)))
 
 
-def test_moved_registry_tag_turns_an_unchanged_spec_into_a_new_version() -> None:
+def test_resubmitting_a_job_creates_a_new_version_if_its_image_tag_has_a_new_digest() -> None:
     machine = Machine("a")
     machine.submit(external_job())
     assert not resubmit(machine, external_job(), TWO), "what has not run yet is not old"
@@ -297,7 +297,7 @@ def test_restart_or_spec_change_makes_nodes_resolve_the_tag_again() -> None:
     assert shop(machine).versions[-1].digests == {}
 
 
-def test_rollback_restores_the_external_image_digest_that_ran() -> None:
+def test_rollback_pins_an_external_image_to_the_digest_that_the_older_version_ran() -> None:
     machine = Machine("a")
     machine.submit(external_job())
     running(machine, ONE)

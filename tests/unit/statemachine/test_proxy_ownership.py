@@ -103,7 +103,9 @@ def test_only_operators_can_change_certificates_or_acme_account_from_feature_lev
 
 
 @pytest.mark.parametrize("level", [OWNERSHIP - 1, OWNERSHIP])
-def test_image_pushed_by_deployer_never_gets_site_keys(level: int) -> None:
+def test_proxy_image_pushed_by_a_deployer_is_never_trusted_with_tls_private_keys(
+    level: int,
+) -> None:
     cluster = cluster_at(level)
     cluster.do(push("team/caddy"), actor=DEPLOYER)
     outcome = cluster.do(c.SubmitJob(ingress_job("team/caddy:2"), JobId("proxy")))
@@ -118,7 +120,7 @@ def test_image_pushed_by_deployer_never_gets_site_keys(level: int) -> None:
 @pytest.mark.parametrize(
     "site", ["a.org.", "a.org./x", "a%2eorg", "a.org/%6cogin", "a.org:443", "*.org", "a.org/*"]
 )
-def test_noncanonical_site_spelling_is_rejected_in_job_file(site: str) -> None:
+def test_job_file_with_a_noncanonical_ingress_address_is_rejected(site: str) -> None:
     text = 'name = "a"\ntype = "service"\n[groups.a]\nimage = "a"\n'
     text += 'ports.http.target = 80\ningress = "{}"\n'
     parse_toml(text.format("a.org").encode())
@@ -171,7 +173,7 @@ def test_only_an_operator_can_add_a_site_under_a_stopped_jobs_hostname(
     assert not isinstance(cluster.do(with_sites("blog", second)), Rejected)
 
 
-def test_job_sharing_a_hostname_keeps_its_path_but_cannot_add_another_path() -> None:
+def test_deployer_can_keep_but_not_add_ingress_paths_on_another_jobs_hostname() -> None:
     cluster = cluster_at(OWNERSHIP - 1)
     cluster.do(with_sites("shop", "a.org"), actor=DEPLOYER)
     cluster.do(with_sites("blog", "a.org/blog"), actor=DEPLOYER)

@@ -105,7 +105,7 @@ def test_a_node_cannot_declare_its_own_task_lost() -> None:
     assert oldest_task(machine).state is TaskState.RUNNING
 
 
-def test_finished_task_can_only_change_by_being_released() -> None:
+def test_later_reports_do_not_change_the_exit_code_or_reason_of_a_finished_task() -> None:
     machine = running()
     task_id = oldest_task(machine).id
     machine.report(task_id, "failed", exit_code=3, reason="exited")
@@ -116,7 +116,7 @@ def test_finished_task_can_only_change_by_being_released() -> None:
     assert machine.steps[-1].outcome == Done(changed=False)
 
 
-def test_unfinished_task_cannot_be_released() -> None:
+def test_report_cannot_release_the_resources_of_an_unfinished_task() -> None:
     machine = running()
     machine.report(oldest_task(machine).id, "stopping", released=True)
     assert not oldest_task(machine).released
@@ -143,7 +143,7 @@ def test_reported_health_is_ignored_for_groups_without_checks() -> None:
     assert oldest_task(machine).serving
 
 
-def test_report_predating_new_checks_does_not_reset_health_to_none() -> None:
+def test_task_report_sent_before_health_checks_were_added_leaves_health_unknown() -> None:
     machine = running()
     task = oldest_task(machine)
     machine.submit(job("web", {"g": CHECKED}))

@@ -115,7 +115,7 @@ def test_images_used_by_any_version_of_a_job_are_kept() -> None:
     assert stored_images(machine) == {5: "5", 6: "6"}
 
 
-def test_same_image_name_from_external_registry_does_not_retain_cluster_image() -> None:
+def test_cluster_image_is_pruned_even_if_a_job_uses_an_external_image_of_the_same_name() -> None:
     machine = Machine()
     push(machine, 1, "a")
     machine.submit(job("shop", {"web": group(image=f"docker.io/shop/web@{digest(1)}")}))

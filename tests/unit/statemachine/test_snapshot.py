@@ -45,7 +45,7 @@ class Reason(enum.StrEnum):
     NONE = ""
 
 
-def test_digest_covers_only_fields_that_differ_from_their_default() -> None:
+def test_state_hash_ignores_fields_that_have_their_default_value() -> None:
     """Defaults are compared by equality, because a decoded value may be a different object."""
 
     def digest_with(value: object) -> str:

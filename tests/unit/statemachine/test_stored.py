@@ -281,7 +281,7 @@ def test_new_secret_version_replaces_only_groups_that_use_it() -> None:
     assert job_of(machine).same_container("plain", 1, 2)
 
 
-def test_new_registry_secret_version_replaces_no_containers() -> None:
+def test_changing_a_registry_login_secret_does_not_redeploy_the_jobs_that_use_it() -> None:
     machine = Machine()
     _ = put(machine, "1", "login")
     docker = DockerOptions(registry_secret="login")
@@ -313,7 +313,7 @@ def test_failed_rollout_of_a_new_secret_rolls_back_to_the_old_value() -> None:
     assert isinstance(outcome, JobAccepted) and not outcome.changed
 
 
-def test_rollback_restores_old_secret_version_unless_it_was_removed() -> None:
+def test_job_rollback_restores_the_old_secret_version_or_fails_if_the_secret_was_removed() -> None:
     machine = Machine()
     _ = put(machine, "1"), machine.submit(job_using_secret()), put(machine, "2")
     assert isinstance(machine.do(c.RollBackJob("web", 1)), JobAccepted)

@@ -149,7 +149,7 @@ def test_gossip_keys_are_installed_used_and_removed_in_that_order() -> None:
     assert rejection_reason(machine.do(c.InstallGossipKey(key(9)))) is RejectReason.LIMIT
 
 
-def test_late_ca_initialization_keeps_the_existing_gossip_key() -> None:
+def test_initializing_the_ca_keeps_a_gossip_key_that_is_already_installed() -> None:
     machine = Machine()
     machine.do(c.InstallGossipKey(key(1)))
     assert rejection_reason(machine.do(INIT)) is RejectReason.REFUSED

@@ -132,7 +132,7 @@ def test_non_ascii_or_too_many_host_names_are_rejected(names: list[str]) -> None
 
 
 @given(st.text(max_size=300))
-def test_reading_arbitrary_text_as_a_certificate_raises_bad_packet(text: str) -> None:
+def test_parsing_arbitrary_text_as_a_certificate_raises_a_bad_packet_error(text: str) -> None:
     for read in (read_node_certificate, fingerprint):
         with pytest.raises(BadPacket):
             read(text)

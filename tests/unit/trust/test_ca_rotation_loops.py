@@ -87,7 +87,7 @@ def begin_rotation(world: World, name: str) -> None:
     world.commit(node.tokens.new_ca("theft"))
 
 
-def test_leader_gets_new_cluster_key_from_its_creator_and_distributes_it() -> None:
+def test_leader_distributes_a_new_cluster_key_that_another_node_generated() -> None:
     async def main() -> None:
         world = World()
         loops = Loops(world)

@@ -54,7 +54,7 @@ def assert_rejects(seal: Seal, *packets: bytes) -> None:
 
 @given(st.binary(max_size=2000))
 @settings(max_examples=examples(50))
-def test_sealed_packet_can_be_opened_by_a_peer_exactly_once(data: bytes) -> None:
+def test_encrypted_gossip_packet_is_accepted_once_and_rejected_when_replayed(data: bytes) -> None:
     a, b = make_seal("a"), make_seal("b")
     packet = a.seal(data)
     assert data == b"" or len(data) < 4 or data not in packet
@@ -63,13 +63,13 @@ def test_sealed_packet_can_be_opened_by_a_peer_exactly_once(data: bytes) -> None
     assert a.open(b.seal(data)) == data
 
 
-def test_seal_overhead_is_within_the_declared_maximum() -> None:
+def test_gossip_encryption_overhead_is_within_the_declared_maximum() -> None:
     longest = make_seal("x" * SENDER_BYTES_MAX)
     assert len(longest.seal(b"data")) == len(b"data") + SEAL_BYTES_MAX
     assert SENDER_BYTES_MAX >= 36
 
 
-def test_any_flipped_bit_or_changed_length_is_rejected() -> None:
+def test_gossip_packet_with_a_flipped_bit_or_changed_length_is_rejected() -> None:
     a, b = make_seal("a"), make_seal("b")
     packet = a.seal(b"data")
     for at in range(len(packet)):
@@ -84,11 +84,11 @@ def test_any_flipped_bit_or_changed_length_is_rejected() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_arbitrary_bytes_are_rejected_as_a_sealed_packet(data: bytes) -> None:
+def test_gossip_decryption_rejects_arbitrary_bytes(data: bytes) -> None:
     assert_rejects(make_seal("b"), data, b"\x02" + data)
 
 
-def test_foreign_unsealed_and_reflected_packets_are_rejected() -> None:
+def test_gossip_packet_is_rejected_if_unencrypted_from_another_cluster_or_sent_by_self() -> None:
     b = make_seal("b")
     assert_rejects(
         b,

@@ -96,7 +96,7 @@ async def test_restarted_member_exchanges_packets_with_all_members_again(
     assert [m.loop.counts["bad"] for m in (a, b)] == bad
 
 
-async def test_restarted_member_announces_its_restart_to_peers_whose_packets_look_replayed(
+async def test_restarted_gossip_member_announces_its_restart_when_it_cannot_rule_out_a_replay(
     members: list[Member],
 ) -> None:
     """The member restarts without any join addresses, so it cannot tell the first packets that it

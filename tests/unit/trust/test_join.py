@@ -47,7 +47,7 @@ def host_views(*views: BootstrapView | None) -> Views:
         (None, host_views(None, view(B, cluster="x"), None), JoinThrough("h1")),
     ],
 )
-def test_bootstrapping_node_decides_whether_to_choose_a_founder_create_or_join(
+def test_next_bootstrap_step_of_a_node_depends_on_what_its_peers_report(
     vouches_for: NodeId | None, views: Views, step: object
 ) -> None:
     assert bootstrap_step(A, 3, vouches_for, views) == step
@@ -93,7 +93,7 @@ def test_node_never_changes_its_choice_of_cluster_founder() -> None:
 # The node record on disk
 
 
-def test_node_record_is_created_once_and_survives_a_restart() -> None:
+def test_node_id_stored_on_disk_is_kept_after_a_restart() -> None:
     disk = FakeDisk()
     first = Records(disk, NodeRecord(node_id=A, raft_address="a:1"))
     first.update(vouches_for=B)
@@ -229,7 +229,7 @@ def test_join_retries_after_transient_errors(error: Exception) -> None:
     assert len(joiner.remote.asked) == 4
 
 
-def test_join_grant_without_a_cluster_id_is_ignored() -> None:
+def test_joining_node_retries_when_the_join_response_has_no_cluster_id() -> None:
     """A cluster that is being created elects a leader before its first log entry exists."""
     joiner = Newcomer()
     grants = iter([JoinGrant(cluster_id="", cluster_name="", voters=(), gossip_seeds=()), GRANT])
@@ -250,7 +250,7 @@ def test_join_without_any_address_reports_the_problem() -> None:
     run_virtual(main())
 
 
-def test_created_cluster_is_stored_before_it_is_advertised() -> None:
+def test_node_that_creates_a_cluster_saves_the_cluster_id_before_advertising_it() -> None:
     joiner = Newcomer()
     joiner.joiner.create("id", "name")
     record = Records(joiner.disk, NodeRecord(node_id=C, raft_address="")).now

@@ -75,7 +75,7 @@ def test_keys_are_not_used_if_they_cannot_be_saved() -> None:
     assert keyring.now is None
 
 
-def test_envelope_opens_only_with_its_key_and_purpose() -> None:
+def test_encrypted_key_can_be_decrypted_only_with_the_same_cluster_key_and_purpose_label() -> None:
     envelope = seal_envelope(CLUSTER_KEY, "gossip-key", ONE)
     assert ONE not in envelope
     assert open_envelope(CLUSTER_KEY, "gossip-key", envelope) == ONE

@@ -61,7 +61,7 @@ def file(ref: StoredRef, version: int = 1) -> LaunchFile:
     return LaunchFile(value=LaunchValue(ref, version), target="/f", mode=0o400)
 
 
-def test_launch_receives_the_secret_and_config_versions_it_references() -> None:
+def test_task_receives_the_secret_and_config_versions_it_references() -> None:
     world = World()
     for value in (b"one", b"two"):
         world.put(value)
@@ -79,7 +79,7 @@ def test_launch_receives_the_secret_and_config_versions_it_references() -> None:
     assert (found.login, found.login_from, found.env_from) == ("two", None, {})
 
 
-def test_launch_without_secrets_is_returned_unchanged() -> None:
+def test_resolving_secrets_leaves_a_task_start_request_without_secrets_unchanged() -> None:
     plain = launch(env={"A": "b"})
     assert World().values.complete(plain) is plain
     assert World().values.with_login(plain) is plain
@@ -154,7 +154,7 @@ def test_secret_fingerprints_match_only_for_the_same_name_value_and_key() -> Non
     assert b"value" not in first
 
 
-def test_largest_allowed_secret_fits_the_envelope_size_limit() -> None:
+def test_largest_allowed_secret_fits_the_size_limit_after_encryption() -> None:
     data, _ = World().values.seal("db", bytes(SECRET_BYTES_MAX))
     assert len(data) <= SEALED_BYTES_MAX
 
@@ -167,7 +167,7 @@ def test_node_without_keys_cannot_encrypt_secrets() -> None:
         _ = values.seal("db", b"value")
 
 
-def test_launch_repr_does_not_reveal_secret_values() -> None:
+def test_repr_of_a_task_start_request_does_not_reveal_secret_values() -> None:
     world = World()
     world.put(b"canary")
     found = world.values.complete(

@@ -242,7 +242,7 @@ def test_invalid_exec_audit_record_is_rejected_and_changes_nothing(
     assert world.state.tasks == before
 
 
-def test_exec_records_are_limited_per_task_and_emit_an_event_even_for_unknown_tasks() -> None:
+def test_only_the_newest_exec_audit_records_of_a_task_are_kept() -> None:
     world = World()
     [task] = world.running(job_spec())
     body = NoteExec(task_id=task.id, task="t", job="j", node_id=NodeId("n"), attempt=1, program="p")

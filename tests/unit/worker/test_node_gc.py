@@ -57,7 +57,7 @@ async def test_gc_preview_lists_every_item_with_its_reason_and_removes_nothing()
     assert (rig.host.images.seen(), dict(rig.host.output)) == before
 
 
-async def test_gc_removes_eligible_items_regardless_of_free_space_and_reports_once() -> None:
+async def test_manual_gc_removes_unused_images_and_task_output_regardless_of_free_space() -> None:
     rig = GcNode()
     await rig.pull("r.test/a:1")
     rig.host.images.pull("r.test/theirs:1", "")
@@ -88,7 +88,7 @@ async def test_gc_removes_nothing_until_the_node_has_caught_up() -> None:
 
 
 @pytest.mark.parametrize(("path", "is_told"), [("/engine", True), ("", False)])
-async def test_gc_reports_a_down_engine_once_and_only_if_the_node_has_one(
+async def test_gc_reports_an_unreachable_container_engine_only_if_one_is_installed(
     path: str, is_told: bool
 ) -> None:
     rig = GcNode(path=path)
@@ -116,7 +116,7 @@ class Slow(FakeDriver):
         return await super().remove_image(image_id, names)
 
 
-def test_slow_gc_responds_in_time_and_reports_remaining_removals_in_later_responses() -> None:
+def test_slow_gc_returns_partial_results_and_reports_the_rest_on_later_requests() -> None:
     async def main() -> list[tuple[list[str], bool]]:
         rig = GcNode()
         slow = Slow(CLUSTER, N1, rig.host, rig.clock)

@@ -41,7 +41,7 @@ class Recorder:
         return 1
 
 
-def test_orphans_are_stopped_after_each_node_removal_and_periodically(
+def test_tasks_of_removed_nodes_are_stopped_after_each_removal_and_periodically(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "cube.worker.orphans")

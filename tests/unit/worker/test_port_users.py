@@ -82,7 +82,7 @@ def test_task_using_a_port_is_identified_by_its_sanitized_name() -> None:
         program.end()
 
 
-def test_account_name_is_reported_when_the_process_using_a_port_is_not_found(
+def test_port_owner_lookup_falls_back_to_the_unix_user_if_the_process_is_not_found(
     stranger: OtherProgram, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(port_users, "SCANNED_FILES_MAX", 0)

@@ -74,7 +74,7 @@ def test_task_stopped_externally_while_agent_was_down_does_not_count_as_a_failur
     in_world(scenario, EXACT)
 
 
-def test_interrupted_task_that_should_stop_is_completed_not_restarted() -> None:
+def test_externally_stopped_task_is_not_restarted_if_the_cluster_also_asked_it_to_stop() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         await world.until_state(id_, S.RUNNING)
@@ -89,7 +89,7 @@ def test_interrupted_task_that_should_stop_is_completed_not_restarted() -> None:
     in_world(scenario)
 
 
-def test_engine_outage_uses_up_no_attempts_but_task_is_rejected_if_outage_is_long() -> None:
+def test_task_waiting_to_restart_is_rejected_only_after_a_long_container_engine_outage() -> None:
     async def scenario(world: World) -> None:
         [id_, other] = world.run(count=2, restart=RestartPolicy(attempts=1))
         for task_id in (id_, other):
@@ -133,7 +133,7 @@ def test_rejected_task_is_not_restarted_when_the_engine_returns() -> None:
     in_world(scenario)
 
 
-def test_task_without_group_spec_is_stopped_with_its_containers_signal() -> None:
+def test_task_whose_spec_is_gone_does_not_override_the_stop_signal_of_its_container() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         forgotten = local_of(AssignedTask(world.task(id_), None, JobType.SERVICE))

@@ -41,7 +41,7 @@ def test_oom_kill_count_resets_after_an_hour_without_kills() -> None:
     assert kills.current(0, due_ms + 5) == 1, "the old ones are not told again"
 
 
-def test_oom_report_is_due_exactly_when_the_reported_count_changes() -> None:
+def test_increased_oom_kill_count_is_reported_only_after_the_report_delay() -> None:
     kills = Kills()
     assert kills.due_ms(0) is None
     kills.see(1, 10)
@@ -82,7 +82,7 @@ def test_constant_oom_kills_produce_only_occasional_reports() -> None:
     in_world(scenario)
 
 
-def test_restarted_agent_does_not_report_expired_oom_kills() -> None:
+def test_restarted_agent_does_not_report_old_oom_kills_again_after_the_count_was_reset() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         await world.until_state(id_, TaskState.RUNNING)

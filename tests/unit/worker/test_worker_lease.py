@@ -62,7 +62,7 @@ def test_leased_task_starts_only_after_a_leader_acknowledges_the_node() -> None:
     in_world(scenario)
 
 
-def test_lease_takes_effect_only_once_the_replica_reaches_its_log_index() -> None:
+def test_task_does_not_start_until_its_node_has_applied_the_log_up_to_the_lease_index() -> None:
     """If the leader has already replaced the task, the replacement is visible in the state at that
     index.
     """

@@ -215,7 +215,9 @@ def test_task_is_rejected_when_the_node_forbids_or_cannot_run_it(code: str) -> N
         ("port_taken", S.REJECTED),
     ],
 )
-def test_second_rejection_counts_as_a_failure_unless_it_is_temporary(error: str, state: S) -> None:
+def test_replacement_task_that_cannot_start_is_marked_failed_unless_the_error_is_temporary(
+    error: str, state: S
+) -> None:
     """Otherwise a task that no node can start would be retried forever."""
 
     async def scenario(world: World) -> None:
@@ -236,7 +238,7 @@ def test_task_is_rejected_when_the_node_lacks_its_driver() -> None:
     in_world(scenario)
 
 
-def test_task_whose_driver_was_removed_completes_when_asked_to_stop() -> None:
+def test_stopping_a_task_whose_driver_was_removed_marks_it_completed() -> None:
     """The slot must not wait for an exit that no driver can report."""
 
     async def scenario(world: World) -> None:
@@ -346,7 +348,7 @@ def test_deleting_the_job_cuts_the_shutdown_delay_short() -> None:
     in_world(scenario)
 
 
-def test_task_ignoring_sigterm_is_killed_after_stop_timeout_and_completes() -> None:
+def test_task_ignoring_sigterm_is_killed_after_the_stop_timeout() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(stop_timeout_ms=3000, env={"FAKE_IGNORE_SIGTERM": "1"})
         await world.until_state(id_, S.RUNNING)

@@ -99,7 +99,7 @@ def test_error_while_checking_a_port_is_treated_as_port_in_use() -> None:
     in_world(scenario)
 
 
-def test_privileged_port_is_left_for_the_engine_to_bind() -> None:
+def test_task_starts_even_if_the_agent_lacks_permission_to_bind_its_port() -> None:
     async def scenario(world: World) -> None:
         world.ports.error = PermissionError("below 1024")
         [id_] = world.run(host_ports=(20_001,), ports={"http": PortSpec(80)})
@@ -108,7 +108,7 @@ def test_privileged_port_is_left_for_the_engine_to_bind() -> None:
     in_world(scenario)
 
 
-def test_every_check_result_is_passed_to_the_callback() -> None:
+def test_worker_passes_every_health_check_result_to_its_on_checked_callback() -> None:
     async def scenario(world: World) -> None:
         results: list[tuple[str, bool | None]] = []
         assert world.loop is not None
@@ -298,7 +298,7 @@ def test_secrets_are_redacted_from_check_output_in_the_state(value: str, printed
 
 
 @pytest.mark.parametrize("is_granted", [False, True])
-def test_driver_receives_the_restrictions_of_the_jobs_application(is_granted: bool) -> None:
+def test_driver_is_told_the_registry_and_volume_permissions_of_a_task(is_granted: bool) -> None:
     async def scenario(world: World) -> None:
         world.states.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
         if is_granted:
@@ -317,7 +317,7 @@ def test_driver_receives_the_restrictions_of_the_jobs_application(is_granted: bo
     in_world(scenario)
 
 
-def test_driver_still_gets_a_volumes_owner_after_the_application_releases_the_volume() -> None:
+def test_driver_is_told_the_former_owner_of_a_volume_whose_ownership_was_released() -> None:
     async def scenario(world: World) -> None:
         world.states.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
         world.run("shop", mounts=(MountSpec(MountType.VOLUME, "/d", "shop_db"),))

@@ -132,7 +132,7 @@ def test_adopting_an_unchanged_task_issues_no_instructions_or_reports() -> None:
     assert bench.step(after_ms=50_000) == []
 
 
-def test_unreported_new_attempt_is_adopted_with_its_attempt_number() -> None:
+def test_worker_reports_the_attempt_number_of_a_restarted_container_it_finds_at_startup() -> None:
     bench = Bench(make_task(S.RUNNING), found=(seen(RunState.RUNNING, attempt=2),))
     [report] = bench.reported()
     assert (report.attempt, report.state, report.handle) == (2, S.RUNNING, "h2")
@@ -202,7 +202,7 @@ def test_container_is_killed_when_removal_fails_because_it_still_runs() -> None:
     assert bench.worker.tasks[ID].view.released
 
 
-def test_exit_notification_triggers_an_inspection_whose_result_takes_precedence() -> None:
+def test_exit_notification_is_ignored_if_inspection_shows_the_container_still_running() -> None:
     bench = Bench(make_task(S.RUNNING, handle="h1"), found=(seen(RunState.RUNNING),))
     [inspect] = bench.step(i.Observed("fake", seen(RunState.EXITED, exit_code=1)))
     assert inspect == do.Inspect(inspect.token, "fake", ID, 1)
@@ -361,7 +361,9 @@ def test_worker_schedules_a_new_wakeup_after_its_timer_fires() -> None:
     assert wake == do.WakeAt(at_ms + 1000)
 
 
-def test_prepare_and_start_instructions_describe_their_task_and_attempt() -> None:
+def test_descriptions_of_prepare_and_start_operations_include_task_name_and_attempt_number() -> (
+    None
+):
     bench = Bench(make_task())
     [prepare] = bench.first
     assert prepare.describe() == "prepare web.g.0 attempt 1"

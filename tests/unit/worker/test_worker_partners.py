@@ -45,7 +45,7 @@ def test_task_waits_for_the_container_whose_network_it_shares_and_then_joins_it(
     in_world(scenario)
 
 
-def test_task_restarts_with_the_task_whose_network_it_shares_without_a_failure() -> None:
+def test_task_using_the_network_of_another_task_restarts_whenever_that_task_restarts() -> None:
     async def scenario(world: World) -> None:
         vpn, client = placed(world, "vpn", "client")
         await world.until_state(client, S.RUNNING)

@@ -92,14 +92,16 @@ def test_ipv6_address_in_task_environment_is_bracketed() -> None:
 
 @pytest.mark.parametrize(("most", "limit"), [(0, 0), (128 << 20, 128 << 20)])
 @pytest.mark.parametrize("driver", ["docker", "process"])
-def test_reserved_resources_are_not_used_as_limits(driver: str, most: int, limit: int) -> None:
+def test_cpu_and_memory_reservations_are_passed_to_the_driver_separately_from_limits(
+    driver: str, most: int, limit: int
+) -> None:
     launch = launch_of(driver, memory_max_bytes=most, cpu_max_milli=500, pids=7)
     assert (launch.memory_bytes, launch.memory_limit_bytes) == (64 << 20, limit)
     assert (launch.cpu_milli, launch.cpu_max_milli, launch.pids_limit) == (100, 500, 7)
     assert launch.attempt == 3
 
 
-def test_launch_is_rejected_if_job_version_lacks_a_secret_or_config() -> None:
+def test_task_cannot_start_if_a_secret_or_config_it_references_is_missing() -> None:
     group = builders.group(env={"P": SecretRef("db")})
     for uses in ({}, {"secret/db": 0}, {"config/db": 1}):
         result = build_launch(make_task(), group, 1, NODE, uses=uses)
@@ -112,7 +114,7 @@ def test_launch_is_rejected_if_job_version_lacks_a_secret_or_config() -> None:
     assert result.code == "config_missing"
 
 
-def test_launch_references_secrets_and_configs_without_their_values() -> None:
+def test_task_start_request_references_secrets_and_configs_without_their_values() -> None:
     mounts = (
         MountSpec(MountType.SECRET, "/run/secrets/key", "tls", True, 0, 0o440, 101, 0),
         MountSpec(MountType.CONFIG, "/etc/app.toml", "app", True, 0, 0o444),

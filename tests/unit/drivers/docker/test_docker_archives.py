@@ -28,7 +28,7 @@ def test_relative_path_is_resolved_against_the_working_directory(
     assert absolute(path, directory) == found
 
 
-def test_tmpfs_and_kernel_paths_are_visible_only_inside_the_container() -> None:
+def test_tmpfs_proc_and_sys_paths_are_recognized_as_unreachable_by_docker_cp() -> None:
     inspected = {
         "HostConfig": {"Tmpfs": {"/run": ""}},
         "Mounts": [

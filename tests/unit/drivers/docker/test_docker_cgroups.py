@@ -26,7 +26,7 @@ COUNTS = {"v1": "oom_kill_disable 0\nunder_oom 0\noom_kill 4\n", "v2": "low 0\no
         ("", "elsewhere", 0),
     ],
 )  # fmt: skip
-def test_oom_kills_are_read_only_from_the_containers_own_cgroup(
+def test_oom_kill_count_comes_only_from_the_cgroup_of_the_container_itself(
     told: str, file: str, count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(

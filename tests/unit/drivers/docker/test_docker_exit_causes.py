@@ -59,7 +59,7 @@ def event(
         (signal.SIGUSR1, 5, True),  # the stop signal of haproxy
     ],
 )
-def test_exit_soon_after_a_signal_is_attributed_to_the_sender(
+def test_container_exit_soon_after_an_external_signal_counts_as_an_external_stop(
     number: int, heeded_after_s: float, is_theirs: bool
 ) -> None:
     end = End(1)
@@ -71,7 +71,7 @@ def test_exit_soon_after_a_signal_is_attributed_to_the_sender(
     assert not end.by_others, "the signal was for the run before"
 
 
-def test_only_signals_from_outside_the_agent_count_as_interruptions() -> None:
+def test_container_exit_counts_as_an_external_stop_only_if_agent_did_not_send_the_signal() -> None:
     end = End(1, asked=1)
     end.take(event("kill", 1, signal.SIGHUP))
     end.take(event("kill", 9, signal.SIGTERM))
@@ -195,7 +195,9 @@ async def test_exit_event_received_just_before_engine_outage_is_remembered() -> 
         ends.on_lost()
 
 
-async def test_container_stopped_by_agent_during_event_outage_is_not_seen_as_interrupted() -> None:
+async def test_stop_requested_by_agent_while_docker_events_are_down_is_not_seen_as_external() -> (
+    None
+):
     engine: Any = Engine(OLDER, KILL, DIE)
     ends = ExitTracker(lambda: engine, lambda: (START_S + 60) * 1000)
     with ends.asked(EXITED.task_id, 1):

@@ -42,7 +42,7 @@ async def test_failing_credential_helper_raises_login_failed(
     assert failed.value.code == "login_failed"
 
 
-async def test_hung_login_lookup_can_be_cancelled_and_counts_against_the_lookup_limit(
+async def test_hung_registry_credential_lookup_still_uses_a_concurrency_slot_after_cancellation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     resume = threading.Event()

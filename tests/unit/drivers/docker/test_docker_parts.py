@@ -52,7 +52,7 @@ def config_of(log_driver: str = "json-file", **changes: Any) -> dict[str, Any]:
 MESH = LaunchNetwork(("db",), ("shop",), "10.212.3.7", "10.212.3.1", "cube3p")
 
 
-def test_mesh_task_gets_its_own_address_and_no_docker_port_bindings() -> None:
+def test_task_on_the_cluster_network_gets_its_own_ip_and_no_docker_port_bindings() -> None:
     port = LaunchPort("http", 20_000, 80, Protocol.TCP, "10.0.0.1")
     config = config_of(network=MESH, ports=(port,))
     assert config["HostConfig"]["NetworkMode"] == "cube3p"
@@ -61,7 +61,7 @@ def test_mesh_task_gets_its_own_address_and_no_docker_port_bindings() -> None:
     assert config["NetworkingConfig"] == {"EndpointsConfig": endpoints}
 
 
-def test_mesh_task_uses_gateway_for_dns_unless_it_mounts_its_own_resolv_conf() -> None:
+def test_task_on_the_cluster_network_uses_gateway_for_dns_unless_it_mounts_resolv_conf() -> None:
     launch = msgspec.structs.replace(LAUNCH, network=MESH)
     [file] = mesh.with_resolver(launch).files
     assert (file.target, file.data.split()[:2]) == (
@@ -420,7 +420,7 @@ END = "1970-01-01T00:00:02Z"
                                           handle="abc", reason="paused", started_at_ms=1000)),
     ],
 )  # fmt: skip
-def test_container_inspection_is_converted_to_an_observation(
+def test_docker_inspect_output_is_converted_to_the_observed_task_status(
     said: dict[str, Any], wanted: Observation
 ) -> None:
     assert observe(said, TASK, 1) == wanted

@@ -100,7 +100,7 @@ async def test_container_that_starts_during_recovery_is_not_removed() -> None:
     assert engine.removed == []
 
 
-async def test_recovered_container_gets_its_network_interface_filter() -> None:
+async def test_recovered_container_is_restricted_to_its_assigned_ip_address() -> None:
     class NetworkedEngine(Engine):
         def inspect_container(self, name: str) -> dict[str, Any]:
             inspected = super().inspect_container(name)

@@ -17,7 +17,7 @@ from cube.model.ids import TaskId
 from cube.model.launch import LogChunk
 
 
-async def test_stalled_readers_of_long_tails_share_one_memory_limit(
+async def test_stalled_readers_of_large_container_logs_share_one_memory_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     line = LogChunk("stdout", b"x" * (1 << 20) + b"\n", 1)

@@ -121,7 +121,7 @@ def test_task_over_its_disk_limit_is_killed_and_failed_kills_are_retried(tmp_pat
     asyncio.run(main())
 
 
-def test_task_under_disk_limit_survives_and_slow_scan_delays_the_next_one(
+def test_slow_disk_usage_scan_delays_the_next_scan(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main() -> None:

@@ -57,7 +57,7 @@ def test_log_files_preserve_timestamps_and_stream_names(tmp_path: Path) -> None:
     assert joined(read(tmp_path, tail=2)) == b"two\nthree\n"
 
 
-def test_writes_in_quick_succession_share_one_timestamp(tmp_path: Path) -> None:
+def test_log_writes_in_quick_succession_share_one_timestamp(tmp_path: Path) -> None:
     out = StreamFiles(str(tmp_path), "stdout", SEGMENT, 2)
     for ms in (1000, 1003, 1009, 1010):
         out.write(b"x\n", ms)
@@ -74,7 +74,7 @@ def test_log_order_is_preserved_when_the_clock_goes_backwards(tmp_path: Path) ->
     assert joined(read(tmp_path)) == b"first\nsecond\n"
 
 
-def test_next_attempt_appends_to_the_existing_log(tmp_path: Path) -> None:
+def test_restarted_task_appends_to_its_existing_log_file(tmp_path: Path) -> None:
     first = StreamFiles(str(tmp_path), "stdout", SEGMENT, 2)
     first.write(b"first\n", 1000)
     first.close()

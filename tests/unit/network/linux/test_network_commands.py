@@ -87,7 +87,7 @@ def test_tunnel_that_does_not_match_the_plan_is_deleted(
     assert ("link del cube1w" in script) is is_replaced
 
 
-def test_existing_routes_and_rules_are_kept_unless_they_are_stale_and_owned_by_cube() -> None:
+def test_network_setup_deletes_only_stale_routes_and_ip_rules_that_cube_created() -> None:
     """The input is real output of `ip -json -N` from iproute2 6.1."""
     text = links.connect(plan(FAR), NAMES, HostState())
     assert text.count("rule add") == 4
