@@ -122,8 +122,8 @@ class Replica(Protocol):
     def dump(self) -> Callable[[], Iterator[bytes]]:
         """Capture the state as of the last applied entry, without copying, and return an encoder.
 
-        The encoder may run on any thread and yields a slice after about a millisecond of work. The
-        log pauses between slices, because a CPU-bound thread would stall all other threads.
+        The encoder may run on any thread, and yields a chunk of bytes after about a millisecond of
+        work. The encoding thread sleeps between chunks, so that it does not stall other threads.
         """
         ...
 
