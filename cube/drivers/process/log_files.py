@@ -22,6 +22,8 @@ CHUNK_BYTES = 64 * 1024  # maximum size of a LogChunk
 TAIL_BYTES_MAX = 8 << 20  # how much output is searched for the last lines; older lines are dropped
 # Limit on the pieces searched for the last lines, because frequent small writes create many pieces.
 TAIL_PIECES_MAX = 65_536
+CHUNK_COST_BYTES = 128  # memory overhead of a chunk, so that many small writes also count
+INDEX_READ_BYTES = 256 * INDEX_BYTES  # the part of an index that a stalled reader holds
 STREAMS = ("stdout", "stderr")
 
 
@@ -65,6 +67,13 @@ class StreamReader:
                 self._enter(number, numbers[0])
             yield from self._segment_pieces()
 
+    def rewind(self, pieces: list[Piece]) -> None:
+        """Go back to this stream's oldest piece among `pieces`, which are newest first."""
+        piece = next((p for p in reversed(pieces) if p.stream == self._stream), None)
+        if piece is not None:
+            self._segment, self._offset = piece.segment, piece.offset
+            self._entries, self._at_ms, self._dropped = 0, 0, piece.dropped_bytes
+
     def _enter(self, number: int, oldest: int) -> None:
         """Advance to the next existing segment, and count any output that was missed."""
         # the current segment was deleted before it was fully read
@@ -84,18 +93,14 @@ class StreamReader:
         try:
             # Read the size before the index, so that the index covers every byte up to that size.
             size = os.stat(path + ".log").st_size
-            with open(path + ".idx", "rb") as index:
-                index.seek(self._entries * INDEX_BYTES)
-                entries = index.read()
         except FileNotFoundError:
             return
         self._largest = max(self._largest, size)
-        for start in range(0, len(entries) - INDEX_BYTES + 1, INDEX_BYTES):
-            entry_offset = int.from_bytes(entries[start : start + 8], "big")
+        for entry_offset, at_ms in _index_entries(path + ".idx", self._entries):
             if entry_offset > size:
                 break
             yield from self._up_to(entry_offset)
-            self._at_ms = int.from_bytes(entries[start + 8 : start + INDEX_BYTES], "big")
+            self._at_ms = at_ms
             self._entries += 1
         yield from self._up_to(size)
 
@@ -125,13 +130,12 @@ class LogReader:
         # read() runs on a thread that may outlive a cancelled call, so its files must not be closed
         # while it runs.
         self._files_lock = threading.Lock()
-        self._upcoming = self._scan()
-        self._waiting: list[Piece] = []  # pieces of the tail, in reverse order
-        # the remainder of the tail's first piece, if the tail starts in the middle of that piece
-        self._cut = b""
         if tail is not None:
-            self._waiting = _tail_pieces(self._upcoming)
-            self._keep_last(tail)
+            # Keep only the positions, because a stalled client would otherwise hold every piece.
+            pieces = self._last_lines(_tail_pieces(self._scan()), tail)
+            for reader in self._readers:
+                reader.rewind(pieces)
+        self._upcoming = self._scan()
 
     def read(self, bytes_max: int) -> list[LogChunk]:
         """Return the next chunks, about `bytes_max` in total, or [] if there is no new output."""
@@ -142,19 +146,19 @@ class LogReader:
         chunks: list[LogChunk] = []
         total = 0
         while total < bytes_max:
-            piece = self._waiting.pop() if self._waiting else next(self._upcoming, None)
+            piece = next(self._upcoming, None)
             if piece is None:
                 self._upcoming = self._scan()
                 piece = next(self._upcoming, None) if not chunks else None
             if piece is None:
                 break
-            data, self._cut = self._cut or self._data(piece), b""
+            data = self._data(piece)
             dropped = piece.dropped_bytes + self._lost.pop(piece.stream, 0)
             if data:
                 chunks.append(LogChunk(piece.stream, data, piece.at_ms, dropped))
+                total += len(data) + CHUNK_COST_BYTES
             elif dropped or piece.length:
                 self._lost[piece.stream] = dropped + piece.length
-            total += len(data)
         return chunks
 
     def close(self) -> None:
@@ -168,27 +172,28 @@ class LogReader:
         merged = heapq.merge(*(_timed(r.new_pieces()) for r in self._readers), key=lambda p: p[0])
         return (piece for _, piece in merged if piece.at_ms >= self._since_ms)
 
-    def _keep_last(self, lines: int) -> None:
-        """Trim the pending pieces to the last `lines` lines.
+    def _last_lines(self, pieces: list[Piece], lines: int) -> list[Piece]:
+        """Return the pieces of the last `lines` lines. Both lists are newest first.
 
         A line is counted where it ends, at a newline or at the end of its stream.
         """
         left, at_end = lines, set(STREAMS)
-        for position, piece in enumerate(self._waiting):
+        for position, piece in enumerate(pieces):
             data = self._data(piece)
             if data and piece.stream in at_end:
                 at_end.remove(piece.stream)
                 left -= not data.endswith(b"\n")
             if left < 0 or lines == 0:
-                del self._waiting[position:]
-                return
+                return pieces[:position]
             end = len(data)
             while (end := data.rfind(b"\n", 0, end)) >= 0:
                 if left == 0:
-                    self._cut = data[end + 1 :]
-                    del self._waiting[position + (1 if self._cut else 0) :]
-                    return
+                    rest = msgspec.structs.replace(
+                        piece, offset=piece.offset + end + 1, length=len(data) - end - 1
+                    )
+                    return pieces[:position] + ([rest] if rest.length else [])
                 left -= 1
+        return pieces
 
     def _data(self, piece: Piece) -> bytes:
         """Return a piece's data, or b"" if its segment has been deleted."""
@@ -202,6 +207,23 @@ class LogReader:
             for old in [k for k in self._files if k[0] == key[0] and k[1] < key[1] - 4]:
                 os.close(self._files.pop(old))
         return os.pread(self._files[key], piece.length, piece.offset)
+
+
+def _index_entries(path: str, first: int) -> Iterator[tuple[int, int]]:
+    """Yield an index's (offset, time in ms) entries from number `first`, without keeping it open."""
+    while True:
+        try:
+            with open(path, "rb") as index:
+                index.seek(first * INDEX_BYTES)
+                entries = index.read(INDEX_READ_BYTES)
+        except FileNotFoundError:
+            return
+        for start in range(0, len(entries) - INDEX_BYTES + 1, INDEX_BYTES):
+            entry = entries[start : start + INDEX_BYTES]
+            yield int.from_bytes(entry[:8], "big"), int.from_bytes(entry[8:], "big")
+            first += 1
+        if len(entries) < INDEX_READ_BYTES:
+            return
 
 
 def _tail_pieces(pieces: Iterator[Piece]) -> list[Piece]:

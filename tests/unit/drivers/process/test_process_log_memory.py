@@ -1,0 +1,46 @@
+"""Tests for the memory that a stalled reader of a process task's output holds."""
+
+from __future__ import annotations
+
+import tracemalloc
+from pathlib import Path
+
+import pytest
+
+from cube.drivers.process.log_files import LogReader
+from cube.drivers.process.output import segment_path
+
+WRITES = 20_000
+
+
+@pytest.mark.parametrize("tail", [None, 10_000, 1_000_000])
+def test_stalled_reader_of_many_small_writes_holds_little_memory(
+    tail: int | None, tmp_path: Path
+) -> None:
+    path = segment_path(str(tmp_path), "stdout", 1)
+    Path(f"{path}.log").write_bytes(b"x\n" * WRITES)
+    Path(f"{path}.idx").write_bytes(
+        b"".join((2 * n).to_bytes(8) + (10 * n).to_bytes(8) for n in range(WRITES))
+    )
+    tracemalloc.start()
+    try:
+        reader = LogReader(tmp_path, ("stdout",), tail, 0)
+        chunks = reader.read(1)
+        held_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    while more := reader.read(1 << 20):
+        chunks += more
+    reader.close()
+    assert held_bytes < 64 * 1024
+    assert [chunk.at_ms for chunk in chunks] == list(range(0, 10 * WRITES, 10))[-(tail or WRITES) :]
+
+
+def test_one_read_of_many_small_writes_returns_few_chunks(tmp_path: Path) -> None:
+    path = segment_path(str(tmp_path), "stdout", 1)
+    Path(f"{path}.log").write_bytes(b"x" * WRITES)
+    Path(f"{path}.idx").write_bytes(b"".join(n.to_bytes(8) * 2 for n in range(WRITES)))
+    reader = LogReader(tmp_path, ("stdout",), None, 0)
+    chunks = reader.read(256 * 1024)
+    reader.close()
+    assert 0 < len(chunks) <= 2_048
