@@ -208,8 +208,9 @@ class Place:
 
     def __init__(self) -> None:
         self._at = ""
-        self._delivered: Counter[LogLine] = Counter()
-        self._expected_repeats: Counter[LogLine] = Counter()
+        # Lines are counted by hash, because each can hold 64 KiB of text.
+        self._delivered: Counter[int] = Counter()
+        self._expected_repeats: Counter[int] = Counter()
 
     def resume(self) -> str:
         """Return the timestamp to resume from, or "" if no line has been read yet."""
@@ -227,11 +228,11 @@ class Place:
         if latest > self._at:
             self._at, self._delivered = latest, Counter()
         if len(self._delivered) < REMEMBERED_LINES_MAX:
-            self._delivered.update(line for line in found if line.at == self._at)
+            self._delivered.update(hash(line) for line in found if line.at == self._at)
         return found
 
     def _is_repeat(self, line: LogLine) -> bool:
-        if not self._expected_repeats[line]:
+        if not self._expected_repeats[hash(line)]:
             return False
-        self._expected_repeats[line] -= 1
+        self._expected_repeats[hash(line)] -= 1
         return True

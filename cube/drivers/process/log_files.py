@@ -15,6 +15,7 @@ from pathlib import Path
 
 import msgspec
 
+from cube.drivers.process.failures import transient
 from cube.drivers.process.output import INDEX_BYTES, segment_numbers, segment_path
 from cube.model.launch import LogChunk
 
@@ -24,6 +25,7 @@ TAIL_BYTES_MAX = 8 << 20  # how much output is searched for the last lines; olde
 TAIL_PIECES_MAX = 65_536
 CHUNK_COST_BYTES = 128  # memory overhead of a chunk, so that many small writes also count
 INDEX_READ_BYTES = 256 * INDEX_BYTES  # the part of an index that a stalled reader holds
+READERS_MAX = 256  # for all tasks together; one request reads many tasks at once
 STREAMS = ("stdout", "stderr")
 
 
@@ -110,6 +112,24 @@ class StreamReader:
             self._offset += length
             dropped, self._dropped = self._dropped, 0
             yield Piece(self._at_ms, self._stream, self._segment, offset, length, dropped)
+
+
+class ReaderSlots:
+    """A limit on concurrent readers, because each holds a batch of output and open files."""
+
+    def __init__(self) -> None:
+        self._taken = 0
+
+    @contextlib.contextmanager
+    def take(self) -> Iterator[None]:
+        """Reserve a slot for the duration of the block, or raise DriverFailed if none is free."""
+        if self._taken >= READERS_MAX:
+            raise transient("too_many_streams", f"this node is already reading {READERS_MAX} logs")
+        self._taken += 1
+        try:
+            yield
+        finally:
+            self._taken -= 1
 
 
 class LogReader:

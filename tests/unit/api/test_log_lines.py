@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -115,3 +117,10 @@ def test_position_remembers_a_limited_number_of_lines_with_the_same_time() -> No
         place.fresh(lines[start : start + 500])
     place.resume()
     assert 0 < len(lines) - len(place.fresh(lines)) <= 10_000
+
+
+def test_position_does_not_keep_the_text_of_lines() -> None:
+    place, text = Place(), "x".ljust(64 * 1024)
+    references = sys.getrefcount(text)
+    place.fresh([LogLine("t", "task", "id", "n1", "stdout", text)])
+    assert sys.getrefcount(text) == references

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import tracemalloc
+from collections.abc import AsyncGenerator
 from pathlib import Path
+from typing import Any, cast
+from unittest import mock
 
 import pytest
 
+from cube.drivers.process.driver import ProcessDriver
 from cube.drivers.process.log_files import LogReader
 from cube.drivers.process.output import segment_path
+from cube.model.errors import DriverFailed
+from cube.model.ids import ClusterId, NodeId, TaskId
 
 WRITES = 20_000
 
@@ -44,3 +51,20 @@ def test_one_read_of_many_small_writes_returns_few_chunks(tmp_path: Path) -> Non
     chunks = reader.read(256 * 1024)
     reader.close()
     assert 0 < len(chunks) <= 2_048
+
+
+async def test_stalled_readers_are_limited_and_release_their_slots(tmp_path: Path) -> None:
+    driver = ProcessDriver(ClusterId("c"), NodeId("n"), tmp_path, mock.Mock(), files=mock.Mock())
+
+    async def stall_readers() -> int:
+        async with contextlib.AsyncExitStack() as stack:
+            for count in range(300):
+                chunks = driver.logs(TaskId("t"), streams=(), tail=1, since_ms=0, follow=True)
+                stack.push_async_callback(cast("AsyncGenerator[Any, None]", chunks).aclose)
+                try:
+                    await anext(chunks)
+                except DriverFailed:
+                    return count
+        return 300
+
+    assert [await stall_readers(), await stall_readers()] == [256, 256]
