@@ -17,10 +17,15 @@ from cube.model.ids import TaskId
 from cube.model.launch import LogChunk
 
 
+@pytest.mark.parametrize(
+    ("data", "readers_max"),
+    [(b"x" * (1 << 20) + b"\n", 19), (b"\n" * 1_000, 256)],
+    ids=["long lines", "empty lines"],
+)
 async def test_stalled_readers_of_long_tails_share_one_memory_limit(
-    monkeypatch: pytest.MonkeyPatch,
+    data: bytes, readers_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    line = LogChunk("stdout", b"x" * (1 << 20) + b"\n", 1)
+    line = LogChunk("stdout", data, 1)
 
     async def read(*_args: object) -> AsyncIterator[output.Batch]:
         yield output.Batch([line] * 7, b"")
@@ -31,7 +36,7 @@ async def test_stalled_readers_of_long_tails_share_one_memory_limit(
 
     async def stall_readers() -> int:
         async with contextlib.AsyncExitStack() as stack:
-            for count in range(50):
+            for count in range(300):
                 wanted = output.LogRequest(("stdout",), tail=1_000_000)
                 chunks = output.read_output(engine, mock.Mock(), TaskId("task"), wanted)
                 stack.push_async_callback(cast("AsyncGenerator[Any, None]", chunks).aclose)
@@ -39,8 +44,8 @@ async def test_stalled_readers_of_long_tails_share_one_memory_limit(
                     await anext(chunks)
                 except DriverFailed:
                     return count
-        return 50
+        return 300
 
     admitted = await stall_readers()
-    assert 0 < admitted < 20
+    assert 0 < admitted <= readers_max
     assert await stall_readers() == admitted  # closed and rejected readers release their memory
