@@ -63,8 +63,7 @@ log = logging.getLogger(__name__)
 PENDING_MAX = 1_000  # maximum unhandled events; beyond this, all containers are rescanned instead
 CONCURRENT_INSPECTS = 4  # used in recover(); leaves half of the engine's threads for other calls
 INSPECT_RETRY_S = 1.0  # delay after a failed inspection
-# Delay before an unused network is removed. This gives the tasks of a job's next version time to
-# join the network.
+# Delay before an unused network is removed, so that a job's next version has time to join it.
 SWEEP_DELAY_S = 60.0
 # a user is waiting, possibly through another node with a 30 s timeout
 LIST_IMAGES_TIMEOUT_MS = 20_000
