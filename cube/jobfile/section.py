@@ -20,7 +20,7 @@ Tree = dict[str, object]
 
 # the `default_note` of a key that is usually required, depending on other keys
 REQUIRED = "required"
-ONLY_CONTAINERS = None  # the `process_help` of a key that applies only to containers
+ONLY_CONTAINERS = None  # reference text for a job file key that processes do not support
 
 _LINK = re.compile(r" ?\(?\[([^\]]+)\]\([^)]*\)\)?")
 

@@ -56,7 +56,7 @@ class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
     from_ms: int = 0
     until_ms: int = 0
     authority: str = ""
-    # number of times the key was stolen; used to reject orders that started before a theft
+    # times the private key was reported stolen; ACME orders begun before a theft are rejected
     thefts: int = 0
 
 
