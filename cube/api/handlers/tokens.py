@@ -102,7 +102,7 @@ async def remove_token(call: Call) -> Reply[TokenChanged]:
 
 
 async def revoke_tokens(call: Call) -> Reply[TokenChanged]:
-    """Remove all join tokens and API tokens, except the caller's token and the tokens listed in `keep`."""
+    """Remove all join tokens and API tokens, except the caller's token and those in `keep`."""
     body, data = await read_json(call, RevokeBody)
     own = call.identity.token_id
     await call.catch_up()
