@@ -78,7 +78,7 @@ _PATTERNS = tuple(
 # Messages quote task output after the name of a check or after an exit code. The quotation may be
 # truncated when one message is embedded in another, so all text after that point is hidden.
 _QUOTE = (
-    r"(\bcheck [^\s:]+: |\bexit code -?\d+: |(?:exited with code|killed by signal) \d+ (?=\()"
+    r"(\bcheck [^\n]+?: |\bexit code -?\d+: |(?:exited with code|killed by signal) \d+ (?=\()"
     r"|\[FATAL tini[^\]]*\] )"
 )
 _QUOTED_IN_MESSAGE, _QUOTED_IN_LOG = re.compile(_QUOTE + ".*", re.DOTALL), re.compile(_QUOTE + ".*")

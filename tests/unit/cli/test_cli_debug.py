@@ -167,7 +167,10 @@ def test_debug_bundle_redacts_env_values_unless_they_are_common_words_ports_or_p
     assert redactor.text(text) == f'{HIDDEN} postgres:8080 /var/lib/data "x {HIDDEN}"'
 
 
-@pytest.mark.parametrize("start", ["last failure: check db: ", "exited with code 127 "])
+@pytest.mark.parametrize(
+    "start",
+    ["last failure: check db: ", "check db login: ", "check db:5432: ", "exited with code 127 "],
+)
 def test_debug_bundle_redacts_task_output_in_nested_json_fields(start: str) -> None:
     tree = [{"history": [{"message": f"{start}(first\nsecond)"}]}]
     assert without_output(tree) == [{"history": [{"message": start + HIDDEN}]}]
