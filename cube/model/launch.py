@@ -111,6 +111,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     # If True, the job must prove to the registry that it may pull the image, and cannot rely on the
     # node's cached images or logins.
     must_prove_access: bool = False
+    clears_image_labels: bool = False  # the container gets the image's labels with empty values
     # For each volume name, the application that the volume must have been created for; see
     # App.claimed.
     volume_claims: dict[str, str] = {}

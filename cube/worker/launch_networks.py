@@ -73,10 +73,28 @@ class LaunchNetworks:
 
         May raise DriverFailed.
         """
+        wants_network = launch.network is not None
         launch = self.complete(self._with_services(launch))
+        if wants_network and launch.network is None:
+            self._check_may_use_bridge()
         if launch.network is not None and launch.network.address and self._loop is not None:
             await self._loop.wait_until_connected(launch.network.address)
         return launch if self._sites is None else self._sites.ready(launch)
+
+    def _check_may_use_bridge(self) -> None:
+        """Raise DriverFailed if a container without an address must not use the default bridge.
+
+        Every container on the node can reach that bridge. An application could otherwise use up
+        the node's addresses to expose other jobs' new containers there.
+        """
+        state = self._states.state
+        node = state.nodes.get(self._node_id)
+        if state.apps and node is not None and in_mesh(state.settings, node):
+            message = (
+                "this task got no address in the network between tasks; if its replacement gets "
+                f"none either, run fewer containers on node {node.name}"
+            )
+            raise DriverFailed("not_allowed", message, transient=False)
 
     def _with_services(self, launch: Launch) -> Launch:
         """Return the launch with environment variables for stable service addresses."""

@@ -13,6 +13,8 @@ import pytest
 from cube.model.job import DockerOptions
 from cube.model.launch import Launch, Observation, RunState
 from cube.model.lifecycle import Health
+from cube.model.security.apps import App
+from cube.worker.core.launch import with_app_limits
 from tests.contract.docker_rig import IMAGE, DockerRig, run, shell
 from tests.contract.driver_cases import new_task_id, read, text, until
 
@@ -28,6 +30,7 @@ IMAGE_CONFIG = {
     },
     "StopSignal": "SIGQUIT",
     "Volumes": {"/data": {}},
+    "Labels": {"traefik.enable": "true"},
 }
 SCRIPT = (
     "trap 'echo got QUIT; exit' QUIT; trap 'echo got TERM; exit' TERM; while :; do sleep 0.1; done"
@@ -110,3 +113,16 @@ async def test_image_stop_signal_is_used_unless_job_overrides_it(
         await rig.driver.remove(launch.task_id, keep_logs=False)
     left = {entry["Name"] for entry in rig.client.volumes()["Volumes"] or ()}
     assert not volumes & left, "nobody else would remove it"
+
+
+@pytest.mark.parametrize(("granted", "value"), [((), ""), (("allow=labels",), "true")])
+async def test_application_needs_a_grant_to_set_labels_through_its_image(
+    rig: DockerRig, image: str, granted: tuple[str, ...], value: str
+) -> None:
+    launch = msgspec.structs.replace(rig.launch(new_task_id()), image=image)
+    app = App(owned=(f"job={launch.job}",), granted=("registry=local", *granted))
+    launch = with_app_limits(launch, {"shop": app})
+    await rig.driver.prepare(launch)
+    started = await rig.driver.start(launch)
+    labels = rig.client.inspect_container(started.handle)["Config"]["Labels"]
+    assert (labels["traefik.enable"], labels["cube.task"]) == (value, launch.task_id)

@@ -180,11 +180,20 @@ def start(
     three requests.
     """
     older = [] if is_first else _earlier_attempts(client, marks, launch)
+    if launch.clears_image_labels:
+        config = _with_image_labels_cleared(client, config)
     container_id, status = _create(client, marks, launch, config)
     if status == "created":
         _retire(client, older)
         _start_created(client, container_id, launch)
     return look(client, marks, launch.task_id, launch.attempt)
+
+
+def _with_image_labels_cleared(client: Client, config: Raw) -> Raw:
+    """Override each of the image's labels with an empty value, since the engine cannot omit a label."""
+    image: Raw = client.inspect_image(config["Image"])  # type: ignore[no-untyped-call]
+    inherited = (image.get("Config") or {}).get("Labels") or {}
+    return {**config, "Labels": {**dict.fromkeys(inherited, ""), **config["Labels"]}}
 
 
 def _create(client: Client, marks: NodeLabels, launch: Launch, config: Raw) -> tuple[str, str]:

@@ -15,7 +15,7 @@ from cube.model.job import DriverName, GroupSpec, JobSpec, MountType, Protocol
 from cube.model.network.ingress import sites_of
 from cube.model.network.service_names import split
 from cube.model.security.apps import NODE_IMAGES, NameKind
-from cube.model.security.privileges import required_privileges
+from cube.model.security.privileges import required_privileges, required_process_privileges
 from cube.model.storage.stored_values import refs_of
 
 # The default job priority. A higher priority needs a grant, because it preempts other jobs' tasks.
@@ -91,6 +91,7 @@ def _host_names(group: GroupSpec) -> Iterator[str]:
     yield from map(NameKind.ALLOW.of, required_privileges(group.docker, group.mounts))
     if group.driver is DriverName.PROCESS:
         yield NameKind.ALLOW.of("process")
+        yield from map(NameKind.ALLOW.of, required_process_privileges(group.user))
     if group.docker.network_mode in ("bridge", "default"):
         yield NameKind.ALLOW.of("bridge")
     if group.docker.labels:  # programs such as Traefik are configured through labels

@@ -13,7 +13,7 @@ import re
 
 import msgspec
 
-from cube.model.security.privileges import ALLOW_WORDS
+from cube.model.security.privileges import ALLOW_WORDS, AS_USER, PROCESS_ALLOW_WORDS
 
 APPS_MAX = 500
 # separate limits for owned and for granted names; all names are stored in every snapshot
@@ -125,9 +125,10 @@ def name_error(name: str, action: AppAction) -> str:
     kind, _, value = name.partition("=")
     if kind not in kinds or not re.fullmatch(rf"[!-~]{{1,{VALUE_CHARS_MAX}}}", value):
         return f"write KIND=NAME, where KIND is one of {', '.join(kinds)}"
-    allowed = sorted({*ALLOW_WORDS, *APP_ALLOW_WORDS} - {"volumes"})
-    if kind == NameKind.ALLOW and value not in allowed:
-        return f"allow takes one of {', '.join(allowed)}"
+    allowed = sorted({*ALLOW_WORDS, *PROCESS_ALLOW_WORDS, *APP_ALLOW_WORDS} - {"volumes"})
+    is_account = value.startswith(AS_USER) and value != AS_USER
+    if kind == NameKind.ALLOW and value not in allowed and not is_account:
+        return f"allow takes one of {', '.join(allowed)}, or {AS_USER}ACCOUNT"
     if kind == NameKind.PORT and not _PORT.fullmatch(value):
         return "write port=8080 or port=8080/udp"
     if kind == NameKind.JOB and value.startswith("cube-"):

@@ -128,7 +128,11 @@ def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
         claims |= {one: app for one in volumes if not apps[app].may_use(NameKind.VOLUME.of(one))}
     must_prove_access = bool(app) and not apps[app].may_use(NODE_IMAGES)
     return msgspec.structs.replace(
-        launch, app=app, must_prove_access=must_prove_access, volume_claims=claims
+        launch,
+        app=app,
+        must_prove_access=must_prove_access,
+        clears_image_labels=bool(app) and not apps[app].may_use(NameKind.ALLOW.of("labels")),
+        volume_claims=claims,
     )
 
 

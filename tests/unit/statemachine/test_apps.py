@@ -28,8 +28,8 @@ SHOP_DB = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_db"),)
 FIELDS: dict[Any, tuple[str, str]] = {
     s.JobSpec: ("name groups priority", "type meta cron"),
     s.GroupSpec: (
-        "driver image env depends_on ports mounts docker networks ingress env_services",
-        """count command entrypoint user working_dir stop_signal stop_timeout_ms shutdown_delay_ms
+        "driver image env depends_on ports mounts docker networks ingress env_services user",
+        """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms
         at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
         reschedule update placement ulimits aliases one_shot everywhere""",
     ),
@@ -168,6 +168,29 @@ def test_job_needs_a_grant_to_use_resources_outside_its_application(
     machine.do(submit("shop"), actor=SHOP)
     machine.do(ChangeApp("shop", AppAction.REVOKE, (name,)))
     assert is_forbidden(machine.do(c.RollBackJob("shop"), actor=SHOP))
+
+
+@pytest.mark.parametrize(
+    ("user", "name"),
+    [
+        ("root", "allow=root"),
+        ("0", "allow=root"),
+        ("ann:root", "allow=root"),
+        ("postgres", "allow=user:postgres"),
+        ("70001", "allow=user:70001"),
+        ("ann:docker", "allow=user:ann:docker"),
+    ],
+)
+def test_process_needs_a_grant_for_the_host_account_that_it_requests(
+    machine: Machine, user: str, name: str
+) -> None:
+    assert not isinstance(machine.do(submit("shop-web", user=user), actor=SHOP), Rejected)
+    machine.do(ChangeApp("shop", AppAction.GRANT, ("allow=process",)))
+    machine.do(ChangeApp("shop", AppAction.GRANT, ("allow=user:ann",)))
+    body = submit("shop", driver=s.DriverName.PROCESS, user=user)
+    assert is_forbidden(machine.do(body, actor=SHOP))
+    machine.do(ChangeApp("shop", AppAction.GRANT, (name,)))
+    assert not isinstance(machine.do(body, actor=SHOP), Rejected)
 
 
 def test_command_from_removed_token_is_rejected(machine: Machine) -> None:

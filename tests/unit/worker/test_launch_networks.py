@@ -17,6 +17,8 @@ from cube.model.network.addressing import (
     MeshKind,
     NetworkSettings,
 )
+from cube.model.resources import Resources
+from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.task import Task
 from cube.worker.launch_networks import LaunchNetworks
 from tests.fakes.mesh_cluster import ON, MeshCluster
@@ -95,3 +97,21 @@ def test_node_that_is_out_of_addresses_still_accepts_tasks() -> None:
     assert len(numbers) == count + 1
     given = [number for number in numbers if number]
     assert len(given) == len(set(given)) == TASK_NUMBER_MAX - TASK_NUMBER_MIN + 1
+
+
+@pytest.mark.parametrize("name", ["many", "victim"])
+async def test_container_without_an_address_stays_off_the_default_bridge_if_applications_exist(
+    name: str,
+) -> None:
+    machine = networked("a")
+    count = TASK_NUMBER_MAX - TASK_NUMBER_MIN + 2
+    many = group(driver=DriverName.DOCKER, image="x", count=count, resources=Resources(0, 0, 0))
+    for job_name, slots in (("many", count), ("victim", 1)):
+        machine.submit(job(job_name, {"g": many}))
+        machine.place(job_name, "g", *((slot, "a", ()) for slot in range(slots)))
+    task = next(one for one in machine.state.tasks.values() if one.job == name and not one.number)
+    networks = LaunchNetworks(node_id=ME, states=machine, loop=None, parent_of=str)
+    assert (await networks.ready(launch_of(task))).network is None
+    machine.do(ChangeApp("many", AppAction.ASSIGN, ("job=many",)))
+    with pytest.raises(DriverFailed, match="no address"):
+        await networks.ready(launch_of(task))
