@@ -19,10 +19,10 @@ from cube.model.parsing.tree_reader import kind, shown
 _SERVICE = "service:"  # prefix in additional_contexts for an image that another service builds
 _REMOTE = re.compile(rf"(https?|git|ssh|oci-layout|docker-image)://|git@|github\.com/|{_SERVICE}")
 _GIT = re.compile(r"https?://.*\.git(#|$)|git://|git@|github\.com/")
+_LOCAL_CACHES = (["type=local"], ["type=inline"])
 _NEEDS_BUILDKIT = frozenset(
     {
         "additional_contexts",
-        "cache_to",
         "entitlements",
         "no_cache_filter",
         "platforms",
@@ -60,6 +60,8 @@ def read_build(
         flags += ["--platform", platform]
     flags += _secrets(section, secrets, variables)
     buildkit = [key for key in sorted(_NEEDS_BUILDKIT) if section.raw(key)]
+    if "--cache-to" in flags:
+        buildkit.append("cache_to")
     # the classic builder would clone the repository with the user's credentials
     if _GIT.match(context):
         buildkit.append("context")
@@ -99,17 +101,44 @@ def _flags(section: ComposeSection, context: str) -> list[str]:
             found.append(flag)
     for key, flag in (
         ("cache_from", "--cache-from"),
-        ("cache_to", "--cache-to"),
         ("entitlements", "--allow"),
         ("no_cache_filter", "--no-cache-filter"),
     ):
         for entry in section.words(key) or ():
             found += [flag, entry]
+    found += _cache_exports(section)
     if platforms := section.words("platforms"):
         found += ["--platform", ",".join(platforms)]
     for name, value in _pairs(section, "ssh"):
         found += ["--ssh", f"{name}={value}" if value else name]
     return found + _ulimits(section)
+
+
+def _cache_exports(section: ComposeSection) -> list[str]:
+    """Return the --cache-to flags for caches on this machine, and warn about all other caches.
+
+    A remote cache would let the file's author push with the user's registry logins.
+    """
+    flags = []
+    for entry in section.words("cache_to") or ():
+        if _is_local_cache(entry):
+            flags += ["--cache-to", entry]
+        else:
+            section.reading.note(
+                section.at("cache_to"),
+                "a remote cache is ignored, because it would be written with your logins; "
+                "use type=local or type=inline",
+            )
+    return flags
+
+
+def _is_local_cache(entry: str) -> bool:
+    # Docker parses the entry as CSV, in which quotes and line breaks could hide or add a type.
+    if any(sign in entry for sign in '"\r\n'):
+        return False
+    fields = entry.split(",")
+    types = [field for field in fields if field.partition("=")[0].strip().lower() == "type"]
+    return types in _LOCAL_CACHES
 
 
 def _build_args(section: ComposeSection) -> list[str]:

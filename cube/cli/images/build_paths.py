@@ -138,7 +138,7 @@ def _paths(build: Build) -> Iterator[str]:
             yield from (path or os.environ.get("SSH_AUTH_SOCK", "") for path in paths)
         elif flag == "--secret":
             yield from _field_paths(flag, value)
-        elif flag in ("--cache-from", "--cache-to") and _S3_CACHE.search(value):
+        elif flag == "--cache-from" and _S3_CACHE.search(value):
             # An S3 cache counts as reading the user's AWS credentials, because buildx sends them to
             # a builder that the project controls.
             yield os.path.expanduser("~/.aws")

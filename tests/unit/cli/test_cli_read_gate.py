@@ -212,7 +212,7 @@ def test_cube_token_variable_is_hidden_from_compose_files(
         # the path ends at the first colon
         "additional_contexts: {a: 'oci-layout://conf:1:2@sha256:3'}",
         "cache_from: ['type=s3,bucket=a']",  # buildx adds the user's AWS credentials
-        "cache_to: ['bucket=a,TYPE=s3']",
+        "cache_from: ['bucket=a,TYPE=s3']",
     ],
 )
 def test_build_path_outside_the_project_is_rejected(
