@@ -10,7 +10,13 @@ def main() -> None:
 
         # do this first, because other users can read the arguments until they are concealed
         conceal_arguments()
-        from cube.cli.inherited import ignore_write_errors, reset_signals
+        from cube.cli.inherited import (
+            drop_relative_path_entries,
+            ignore_write_errors,
+            reset_signals,
+        )
+
+        drop_relative_path_entries()  # some modules read PATH when they are imported
         from cube.cli.root import run
 
         reset_signals()

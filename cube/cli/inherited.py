@@ -1,8 +1,9 @@
-"""Repair the standard streams and signal state that the process inherited."""
+"""Repair the standard streams, signal state and PATH that the process inherited."""
 
 from __future__ import annotations
 
 import io
+import os
 import signal
 import sys
 from typing import TYPE_CHECKING, Literal
@@ -19,6 +20,15 @@ def reset_signals() -> None:
     """
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+
+def drop_relative_path_entries() -> None:
+    """Remove relative and empty entries from PATH, for this process and its children.
+
+    Such an entry would find programs in the current directory, which may be an untrusted project.
+    """
+    entries = filter(os.path.isabs, os.get_exec_path())
+    os.environ["PATH"] = os.pathsep.join(entries) or os.defpath
 
 
 def ignore_write_errors(name: Literal["stdout", "stderr"]) -> None:

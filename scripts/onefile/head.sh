@@ -3,6 +3,14 @@
 # archive into a directory named after its content. Later runs reuse that directory.
 name=@NAME@ lines=@LINES@ size=@SIZE@
 
+# Drop relative entries from PATH, because the current directory may be an untrusted project.
+rest=${PATH-}: absolute=
+while [ -n "$rest" ]; do
+  case $rest in /*) absolute=${absolute:+$absolute:}${rest%%:*} ;; esac
+  rest=${rest#*:}
+done
+PATH=${absolute:-/bin:/usr/bin}
+
 fail() {
   printf 'error: %s\n' "$1" >&2
   [ -z "$2" ] || printf '  why: %s\n' "$2" >&2

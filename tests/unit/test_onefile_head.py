@@ -99,6 +99,18 @@ def test_executable_unpacks_itself_on_first_start_and_reuses_the_files_later(hos
     assert not (host.programs / host.name / "lib" / "big").exists(), "unpacked again"
 
 
+@pytest.mark.parametrize("entry", [".", "", "./"])
+def test_relative_path_entry_does_not_run_a_tool_from_the_current_directory(
+    host: Host, tmp_path: Path, entry: str
+) -> None:
+    for tool in ("id", "ls", "tar", "wc"):
+        (tmp_path / tool).write_text(f"#!/bin/sh\n: > {tmp_path}/planted-ran\n")
+        (tmp_path / tool).chmod(0o755)
+    before = f"cd {tmp_path}; PATH={entry}:$PATH"
+    assert host.run("ps", before=before) == (host.output("ps"), "")
+    assert not (tmp_path / "planted-ran").exists()
+
+
 def test_concurrent_starts_share_one_unpacked_copy(host: Host) -> None:
     started = [host.start("ps") for _ in range(4)]
     results = [process.communicate(timeout=60) for process in started]

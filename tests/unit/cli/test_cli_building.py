@@ -5,7 +5,10 @@ tests/e2e/test_image_push.py covers builds with a real engine.
 
 from __future__ import annotations
 
+import itertools
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -102,3 +105,60 @@ def test_build_suggests_renaming_an_image_whose_name_includes_a_registry(directo
     with pytest.raises(CommandError, match="localhost:5000/web:1 cannot be the name") as caught:
         build(directory, {}, image="localhost:5000/web:1")
     assert caught.value.hint == "image: shop/web:1    (of the service, in the compose file)"
+
+
+@pytest.mark.parametrize(
+    "cache",
+    [
+        "ghcr.io/me/web:latest",  # a bare name means a registry
+        "type=registry,ref=ghcr.io/me/web",
+        "type=gha,url=https://example.org",
+        "type=s3,bucket=a,access_key_id=b,secret_access_key=c",
+        "type=azblob,account_url=https://example.org",
+        "type=future",
+        "ref=ghcr.io/me/web",
+        "type=local,dest=cache,TYPE=registry,ref=a",  # the last type wins
+        'type=inline,"type=registry",ref=a',
+        'type=registry,ref=a,"b=,type=local,"',
+        "ref=a\n,type=local",  # only the first line is parsed
+    ],
+)
+def test_cache_export_that_leaves_the_machine_is_ignored_with_a_warning(
+    directory: Path, cache: str
+) -> None:
+    tree: dict[str, object] = {"cache_to": [cache, "type=inline", "type=local,dest=cache,mode=max"]}
+    arguments, _ = build(directory, tree)
+    exports = [value for flag, value in itertools.pairwise(arguments) if flag == "--cache-to"]
+    assert exports == ["type=inline", "type=local,dest=cache,mode=max"]
+    warnings = composed({"services": {"web": {"build": tree}}}).warnings
+    assert any(line.startswith("services.web.build.cache_to: ") for line in warnings)
+
+
+def test_ignored_cache_export_does_not_require_buildkit(directory: Path) -> None:
+    (directory / "bin/docker").write_text(DOCKER.replace("|| exit 0", '|| exec [ "$1" != buildx ]'))
+    arguments, _ = build(directory, {"cache_to": ["ghcr.io/me/web"]})
+    assert "--cache-to" not in arguments
+
+
+@pytest.mark.parametrize("path", [".:{bin}", ":{bin}", "project/..:{bin}", "{bin}:", ".", ""])
+def test_relative_path_entry_does_not_run_a_program_from_the_project(
+    directory: Path, path: str
+) -> None:
+    """The command is replaced, to cover every program that Cube or docker looks up in PATH."""
+    (directory / "project").mkdir()
+    (directory / "planted").write_text("#!/bin/sh\necho planted\n")
+    (directory / "planted").chmod(0o755)
+    script = (
+        "import os, cube.cli, cube.cli.root;"
+        "cube.cli.root.run = lambda: os.execv('/bin/sh', ['sh', '-c', 'planted; echo $PATH']);"
+        "cube.cli.main()"
+    )
+    done = subprocess.run(
+        [sys.executable, "-c", script],
+        cwd=directory,
+        env={**os.environ, "PATH": path.format(bin=directory / "bin")},
+        capture_output=True,
+        text=True,
+        check=True,
+    )
+    assert done.stdout.split() == [str(directory / "bin") if "{bin}" in path else os.defpath]
