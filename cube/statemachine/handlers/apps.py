@@ -244,10 +244,10 @@ def free_names(state: ClusterState, app: str, names: Iterable[str], job: str = "
 
     A name does not count as taken if only `job` or the application's own jobs refer to it.
     """
-    candidates = [name for name in names if _is_reserved_for(state, app, name)]
+    own = {*state.apps.get(app, App()).owned, NameKind.JOB.of(job)}
+    candidates = [name for name in names if _is_reserved_for(state, app, own, name)]
     if not candidates:
         return []
-    own = {*state.apps.get(app, App()).owned, NameKind.JOB.of(job)}
     taken = {NameKind.IMAGE.of(name) for name in state.repositories}
     taken.update(NameKind(item.kind.value).of(item.name) for item in state.stored.values())
     for other, record in state.apps.items():
@@ -262,14 +262,21 @@ def free_names(state: ClusterState, app: str, names: Iterable[str], job: str = "
     return [name for name in candidates if name not in taken]
 
 
-def _is_reserved_for(state: ClusterState, app: str, name: str) -> bool:
-    """Return True if `app` is the longest application name with which the name starts."""
+def _is_reserved_for(state: ClusterState, app: str, own: set[str], name: str) -> bool:
+    """Return True if the name's longest prefix is the name of `app` or of one of its jobs.
+
+    The prefixes are the names of all applications and jobs, and an application wins a tie. `own`
+    holds the names that `app` owns.
+    """
     kind, value = split_name(name)
     if kind not in OWNABLE or not has_prefix(app, name) or name_error(name, AppAction.ASSIGN):
         return False
     if kind is NameKind.IMAGE and "/" in value and "." in value.partition("/")[0]:
         return False  # shop.example.com/web is an image in the registry shop.example.com
-    return not any(len(other) > len(app) and has_prefix(other, name) for other in state.apps)
+    is_own = {job.name: False for job in state.jobs.values()}
+    is_own |= {job: True for owned, job in map(split_name, own) if owned is NameKind.JOB}
+    is_own |= {other: other == app for other in (*state.apps, app)}
+    return is_own[max((prefix for prefix in is_own if has_prefix(prefix, name)), key=len)]
 
 
 def _own(draft: Draft, app: str, names: list[str], *, is_assigned: bool = False) -> Rejected | None:

@@ -316,6 +316,32 @@ def test_resources_claimed_by_an_application_are_denied_to_a_similarly_named_pro
     assert not isinstance(machine.do(submit("shop-backup", mounts=mounts)), Rejected)
 
 
+@pytest.mark.parametrize(
+    "neighbour",
+    [
+        c.CreateToken("0000000b", secret_hash(b"s"), TokenRole.DEPLOYER, app="shop-eu"),
+        submit("shop-eu"),
+    ],
+    ids=["application", "job"],
+)
+def test_new_name_belongs_to_the_application_or_job_with_the_longest_prefix(
+    machine: Machine, neighbour: c.Body
+) -> None:
+    machine.do(neighbour)
+    for body in (
+        submit("shop-eu-api"),
+        submit("shop", mounts=(s.MountSpec(s.MountType.VOLUME, "/d", "shop-eu_data"),)),
+        submit("shop", networks=("shop-eu_back",)),
+        config("shop-eu.conf"),
+        push("shop-eu"),
+        push("shop-eu/web"),
+    ):
+        assert is_forbidden(machine.do(body, actor=SHOP)), body
+    machine.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop-eu-db",)))
+    for body in (submit("shop-europe"), submit("shop-eu-db"), config("shop-eu-db.conf")):
+        assert not isinstance(machine.do(body, actor=SHOP), Rejected), body
+
+
 def test_rejection_for_another_applications_task_does_not_name_the_job() -> None:
     machine = Machine("n1")
     machine.do(c.CreateToken("0000000a", secret_hash(b"s"), TokenRole.DEPLOYER, app="shop"))
