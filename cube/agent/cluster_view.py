@@ -26,6 +26,7 @@ from cube.model.derived import Derived
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.diagnostics.path_faults import path_warnings
+from cube.model.diagnostics.unbound_tasks import unbound_warnings
 from cube.model.errors import Unavailable
 from cube.model.ids import CommandId, NodeId
 from cube.model.levels import versions
@@ -248,6 +249,7 @@ class ClusterView:
         found += self._lost_volumes.of(self._feed.state.volumes)
         found += silent_drivers(self._feed.state)
         found += without_egress(self._feed.state) or path_warnings(self._feed.state)
+        found += unbound_warnings(self._feed.state)
         rotation = self._feed.state.trust.rotation
         if rotation is not None:
             late = behind(self._feed.state.nodes.values(), rotation)

@@ -88,7 +88,7 @@ class NodeNetworking:
         return "" if is_here else f"this node's Docker Engine is at {engine}, not on its host"
 
     def facts(self) -> Mesh:
-        """Return `mesh` together with the ports that other programs on this host are using."""
+        """Return `mesh` together with the current port conflicts, probe results and unbound tasks."""
         taken = self._loop.ports_taken.items()
         users = sorted((port_key(port, protocol), user) for (protocol, port), user in taken)
         users = users[:PORTS_TAKEN_MAX]
@@ -97,7 +97,17 @@ class NodeNetworking:
             ports_taken=tuple(key for key, _ in users),
             port_users=tuple(user for _, user in users),
             path=self._probes.report,
+            unbound=self._network.unbound,
         )
+
+    async def _report_unbound_tasks(self) -> None:
+        """Send new facts whenever the set of tasks without a secret MAC address changes."""
+        real, reported = None, self.mesh.unbound
+        while True:
+            real = await self._loop.changed(real)
+            if self._network.unbound != reported:
+                reported = self._network.unbound
+                self._base.facts_changed.set()
 
     async def look(self) -> None:
         """Detect the host's network capabilities and update `mesh`.
@@ -179,6 +189,7 @@ class NodeNetworking:
             "network_begins": self._start_when_caught_up(),
             "names": self._resolver.run(),
             "path_probes": self._probes.run(),
+            "unbound_tasks": self._report_unbound_tasks(),
         }
         return {**own, **self._sites.loops(node)}
 

@@ -40,6 +40,7 @@ SINCE: dict[str, int] = {
     "JobVersion.approved": 4,
     "Firewall": 4,
     "Mesh.path": 4,
+    "Mesh.unbound": 4,
     "MountSpec.copy_to": 3,
     "PathReport": 4,
     "RelocateVolume": 3,

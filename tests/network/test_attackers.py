@@ -403,6 +403,8 @@ def test_container_started_during_a_downgrade_keeps_its_network(lab: Lab) -> Non
     That release also may not write network.json.
     """
     gate = lab.names(2).gateway
+    lab.nodes[1].send("unbound")
+    assert lab.nodes[1].answer() == []
     lab.nodes[2].kill()
     lab.run(2, "ip", "neigh", "flush", "dev", gate, "nud", "permanent")
     lab.run(2, "nft", f"flush chain inet {gate} entry; delete set inet {gate} bound")
@@ -410,6 +412,9 @@ def test_container_started_during_a_downgrade_keeps_its_network(lab: Lab) -> Non
     lab.start(2)
     lab.apply(2)
     assert set(lab.ask("1t2", DB2, timeout_s=SILENCE_S * 5)) == {f"2t2 saw {WEB}"}
+    lab.nodes[2].send("unbound")
+    adopted = sorted(task.task_id for task in lab.cluster.plan(2).local_tasks)
+    assert lab.nodes[2].answer() == adopted != []
 
 
 @pytest.mark.parametrize("other_peer", ["none", "without key", "with key"])

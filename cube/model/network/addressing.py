@@ -15,6 +15,8 @@ import zlib
 
 import msgspec
 
+from cube.model.ids import TaskId
+
 # The cluster uses the first range in which the founding node has no interface, route, peer or name
 # server.
 RANGES = ("10.212.0.0/14", "10.164.0.0/14", "10.116.0.0/14", "10.68.0.0/14")
@@ -75,7 +77,9 @@ class Mesh(msgspec.Struct, frozen=True):
 
     `public_key` is the node's WireGuard key in base64. `ports_taken` lists the published ports that
     the node cannot serve because other programs use them. It has at most PORTS_TAKEN_MAX entries,
-    each a port_key. `port_users` names those programs, in the same order.
+    each a port_key. `port_users` names those programs, in the same order. `unbound` lists the tasks
+    whose IP address is not bound to a secret MAC address, because an older release started them.
+    It has at most one entry per address in the node's subnet.
     """
 
     kind: MeshKind = MeshKind.NONE
@@ -86,6 +90,7 @@ class Mesh(msgspec.Struct, frozen=True):
     ports_taken: tuple[int, ...] = ()
     port_users: tuple[str, ...] = ()
     path: PathReport | None = None  # None if the node neither sends nor answers probes
+    unbound: tuple[TaskId, ...] = ()
 
     def user_of(self, key: int) -> str:
         """Return a suffix such as ` (nginx)` naming the program that uses a port, or "" if unknown."""

@@ -61,6 +61,7 @@ class LinuxNetwork:
         self._disk = disk
         self.identities = TaskIdentities(disk)
         self._macs: dict[str, str] = {}  # MAC addresses as last applied, by IP address
+        self.unbound: tuple[TaskId, ...] = ()  # current tasks that have no secret MAC address
         self._owner = owner[:OWNER_LENGTH_MAX]
         self._interface = interface
         self._port = port
@@ -196,6 +197,9 @@ class LinuxNetwork:
             if pins := links.pin_neighbours(names, macs, None if topology_changed else self._macs):
                 run("ip", "-batch", "-", text=pins)
             self._macs = macs
+            self.unbound = tuple(
+                sorted(task.task_id for task in wanted.local_tasks if task.address not in macs)
+            )
             if is_full_apply:
                 host.accept(names)
             if all(peer.address != links.UNRESOLVED for peer in resolved.peers):
@@ -261,6 +265,7 @@ class LinuxNetwork:
         with self._lock:
             record = self._read_record()
             self._applied = self._names = None
+            self.unbound = ()
             if record.number:
                 self._remove(Names(record.interface, record.number))
                 self._disk.delete(RECORD_FILE)
