@@ -6,6 +6,7 @@ Its services must find each other by name and stay reachable from outside the cl
 from __future__ import annotations
 
 import contextlib
+import json
 import shutil
 import socket
 from collections.abc import Iterator
@@ -14,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from cube.network.adapters.linux.network import RECORD_FILE
 from tests.faults.engines import CHECKOUT
 from tests.faults.networked import (
     INTERFACE,
@@ -254,6 +256,26 @@ def test_status_and_why_commands_identify_node_blocked_by_firewalld(shop: Networ
     finally:
         shop.run(3, "nft", "delete table inet firewalld")
     shop.wait_for("the warning is gone", lambda: "cannot" not in shop.cube("status"))
+    wait_for_web(shop)
+
+
+def test_status_names_job_with_containers_from_an_older_release_until_it_is_restarted(
+    shop: Networked,
+) -> None:
+    """Release 0.2.0 wrote network.json without the key `unbound`."""
+    wait_for_web(shop)
+    assert "impersonate" not in shop.cube("status")
+    agent = shop.agents[2]
+    agent.kill()
+    path = agent.directory / RECORD_FILE
+    record = json.loads(path.read_text())
+    del record["unbound"]
+    path.write_text(json.dumps(record))
+    shop.start(agent)
+    shop.wait_ready(agent)
+    shop.wait_for("status names the job", lambda: "cube restart shop" in shop.cube("status"))
+    shop.cube("restart", "shop")
+    shop.wait_for("the warning is gone", lambda: "impersonate" not in shop.cube("status"))
     wait_for_web(shop)
 
 
