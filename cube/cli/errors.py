@@ -114,8 +114,8 @@ def _from_api_problem(problem: ApiProblem) -> CommandError:
                 message,
                 "" if problem.detail == message else problem.detail,
                 "cube login HOST    asks for one, and keeps it; or CUBE_TOKEN, --token-file\n"
-                "cube token create  on the node that made the cluster makes one (its data directory has\n"
-                "                   the operator's: operator-token)",
+                "cube token create  makes one, if an operator runs it; the first node's data directory has\n"
+                "                   an operator-token, which is valid unless all tokens were removed",
             )
         case _:
             pass

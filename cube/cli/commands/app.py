@@ -36,6 +36,12 @@ def _change(action: str, summary: str, result: str) -> click.Command:
     def change(settings: Settings, name: str, names: tuple[str, ...]) -> None:
         print_json_result(settings, settings.client.change_app(name, action, names))
         note(f"application {name} {result} {' '.join(names)}")
+        # Any valid name creates an application, so a misspelled name would otherwise go unnoticed.
+        if action in ("grant", "assign") and all(t.app != name for t in settings.client.tokens()):
+            note(
+                f"warning: no token belongs to application {name}; check the spelling, "
+                f"or run cube token create --role deployer --app {name}"
+            )
 
     change.__doc__ = summary
     return command(action)(change)

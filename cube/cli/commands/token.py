@@ -43,7 +43,10 @@ def token_create(
         return
     out(created.token)
     until = f"until {created.expires_at}" if created.expires_at else "until it is removed"
-    note(f"token {created.id}, {role}, {until}; it is not shown again")
+    scope = f"{role} of application {app}" if app else role
+    note(f"token {created.id}, {scope}, {until}; it is not shown again")
+    if app and role == "viewer":
+        note("a viewer can only read; to deploy, create a token with --role deployer")
     note("on another machine: cube login HOST    asks for it; or CUBE_TOKEN, --token-file FILE")
     note(f"cube token rm {created.id} ends it")
 

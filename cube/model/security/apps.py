@@ -25,6 +25,7 @@ APP_ACCEPTED = "up to 40 lower-case letters, digits and hyphens, and not cube or
 APP_ALLOW_WORDS = ("bridge", "labels", "priority", "process")
 _APP = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
 _PORT = re.compile(r"[1-9][0-9]{0,4}(/udp)?")
+_SITE = re.compile(r"[^A-Z:/]+(/.*[^/])?")  # the normalized form in which a job's sites are named
 
 
 class NameKind(enum.StrEnum):
@@ -128,8 +129,14 @@ def name_error(name: str, action: AppAction) -> str:
     allowed = sorted({*ALLOW_WORDS, *APP_ALLOW_WORDS} - {"volumes"})
     if kind == NameKind.ALLOW and value not in allowed:
         return f"allow takes one of {', '.join(allowed)}"
-    if kind == NameKind.PORT and not _PORT.fullmatch(value):
-        return "write port=8080 or port=8080/udp"
+    if kind == NameKind.PORT and not _is_port(value):
+        return "write port=8080 or port=8080/udp, with a number up to 65535"
+    if kind == NameKind.SITE and not _SITE.fullmatch(value):
+        return "write site=shop.example.com or site=example.com/shop, with the host in lower case"
     if kind == NameKind.JOB and value.startswith("cube-"):
         return "jobs named cube-… belong to the cluster"
     return ""
+
+
+def _is_port(value: str) -> bool:
+    return _PORT.fullmatch(value) is not None and int(value.removesuffix("/udp")) <= 65_535

@@ -121,8 +121,9 @@ def _not_granted(app: str, names: list[str]) -> str:
 
 def not_owned(app: str, name: str) -> str:
     """Return the error for a name that the application does not own. The owner is not revealed."""
+    other = "a different name" if has_prefix(app, name) else f"a free name that begins with {app}-"
     return (
-        f"{name} does not belong to application {app}; use a free name that begins with {app}-, "
+        f"{name} does not belong to application {app}; use {other}, "
         f"or ask an operator to run `cube app assign {app} {name}`"
     )
 

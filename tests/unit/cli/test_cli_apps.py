@@ -196,3 +196,25 @@ async def test_events_tail_option_counts_only_events_visible_to_the_token(api: S
     await succeed(api, "config set shop.conf -", "x")
     api.world.do(c.StoreVersion(StoredKind.CONFIG, "bank.conf", b"newer", 5))
     assert "shop.conf" in await succeed(api, "events --tail 1")
+
+
+async def as_operator(api: Served, line: str) -> Done:
+    token = ApiToken("0000000b", b"o" * 32)
+    api.world.do(c.CreateToken(token.id, secret_hash(token.secret), TokenRole.OPERATOR))
+    return await cube(api, line, CUBE_TOKEN=format_api_token(token))
+
+
+async def test_token_create_names_the_application_and_explains_the_default_role(
+    api: Served,
+) -> None:
+    viewer = await as_operator(api, "token create --app shop")
+    assert "viewer of application shop" in viewer.err and "--role deployer" in viewer.err
+    deployer = await as_operator(api, "token create --app shop --role deployer")
+    assert "deployer of application shop" in deployer.err and "--role" not in deployer.err
+
+
+async def test_grant_warns_if_no_token_belongs_to_the_application(api: Served) -> None:
+    assert "warning" not in (await as_operator(api, "app grant shop port=80")).err
+    misspelled = await as_operator(api, "app grant shpo port=80")
+    assert misspelled.code == 0
+    assert "warning: no token belongs to application shpo" in misspelled.err

@@ -342,6 +342,15 @@ def test_new_name_belongs_to_the_application_or_job_with_the_longest_prefix(
         assert not isinstance(machine.do(body, actor=SHOP), Rejected), body
 
 
+@pytest.mark.parametrize(
+    "name", ["site=https://a.org", "site=A.org", "site=a.org:443", "site=a.org/", "port=65536"]
+)
+def test_grant_that_no_job_could_match_is_rejected(machine: Machine, name: str) -> None:
+    assert isinstance(machine.do(ChangeApp("shop", AppAction.GRANT, (name,))), Rejected)
+    valid = ("site=a.org", "site=a.org/Shop", "port=65535/udp")
+    assert not isinstance(machine.do(ChangeApp("shop", AppAction.GRANT, valid)), Rejected)
+
+
 def test_rejection_for_another_applications_task_does_not_name_the_job() -> None:
     machine = Machine("n1")
     machine.do(c.CreateToken("0000000a", secret_hash(b"s"), TokenRole.DEPLOYER, app="shop"))
