@@ -114,7 +114,7 @@ def _from_api_problem(problem: ApiProblem) -> CommandError:
                 message,
                 "" if problem.detail == message else problem.detail,
                 "cube login HOST    asks for one, and keeps it; or CUBE_TOKEN, --token-file\n"
-                "cube token create  makes one, if an operator runs it; the first node's data directory has\n"
+                "cube token create  lets an operator make one; the first node's data directory has\n"
                 "                   an operator-token, which is valid unless all tokens were removed",
             )
         case _:

@@ -225,7 +225,9 @@ _BUILD = {
     "additional_contexts": _honoured("--build-context; service:NAME is what that service builds"),
     "args": _honoured("--build-arg; a name without a value has that of the environment"),
     "cache_from": _honoured("--cache-from"),
-    "cache_to": _honoured("--cache-to, for type=local and type=inline; remote caches are ignored with a warning"),
+    "cache_to": _honoured(
+        "--cache-to, for type=local and type=inline; remote caches are ignored with a warning"
+    ),
     "context": _honoured("the directory or the address that is built; `.` without it"),
     "dockerfile": _honoured("--file, from the context"),
     "dockerfile_inline": _honoured("the Dockerfile itself"),

@@ -109,10 +109,11 @@ def revoked(draft: Draft, spec: JobSpec | None) -> str:
         return ""
     names = [name for name in names_in(spec) if split_name(name)[0] is not NameKind.IMAGE]
     missing = [name for name in names if not draft.apps[app].may_use(name)]
-    return _not_granted(app, missing) if missing else ""
+    return not_granted(app, missing) if missing else ""
 
 
-def _not_granted(app: str, names: list[str]) -> str:
+def not_granted(app: str, names: list[str]) -> str:
+    """Return the error for names that the application may not use, with the command that fixes it."""
     return (
         f"application {app} may not use {listed(names, NAMED_MAX)}; an operator can allow it "
         f"with `cube app grant {app} {' '.join(names[:NAMED_MAX])}`"
@@ -185,7 +186,7 @@ def _check_spec(draft: Draft, job: JobSpec, *, is_assigned: bool = False) -> Rej
     wanted = [name for name in names if not draft.apps[app].may_use(name)]
     free = free_names(draft.base, app, wanted, job.name)
     if missing := [name for name in wanted if name not in free]:
-        return _forbidden(_not_granted(app, missing))
+        return _forbidden(not_granted(app, missing))
     return _own(draft, app, free, is_assigned=is_assigned)
 
 

@@ -218,3 +218,11 @@ async def test_grant_warns_if_no_token_belongs_to_the_application(api: Served) -
     misspelled = await as_operator(api, "app grant shpo port=80")
     assert misspelled.code == 0
     assert "warning: no token belongs to application shpo" in misspelled.err
+
+
+async def test_plan_suggests_a_grant_for_a_secret_that_the_token_cannot_set(api: Served) -> None:
+    job = JOB + 'env = { A = { secret = "NAME" } }\n'
+    foreign = await as_shop(api, "plan -", job.replace("NAME", "smtp"))
+    assert "cube app grant shop secret=smtp" in foreign.err
+    own = await as_shop(api, "plan -", job.replace("NAME", "shop.smtp"))
+    assert "cube secret set shop.smtp" in own.err

@@ -40,7 +40,7 @@ from cube.model.views.dry_runs import (
     NodePlanView,
     PlacementView,
 )
-from cube.statemachine.handlers.apps import free_names, not_owned
+from cube.statemachine.handlers.apps import free_names, not_granted, not_owned
 
 ACTIONS = ("drain", "lose")
 # exceeds the number of secrets and configs that a job can mount
@@ -79,14 +79,18 @@ def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterSt
     """Return a state in which the caller's application owns the names that `cube run` would claim.
 
     A dry run has no actor, so it cannot claim the names itself. Raise Problem if the application
-    cannot own the job's name.
+    cannot own the job's name, or may not use one of its secrets or configs.
     """
     app, job = call.identity.app, NameKind.JOB.of(spec.name)
     known = state.apps[app]
     stored = (NameKind(one.kind.value).of(one.name) for one in state.stored.values())
-    owned = {*known.owned, *free_names(call.api.cluster.state(), app, (job, *stored))}
+    used = sorted({NameKind(ref.kind.value).of(ref.name) for ref in refs_of(spec)})
+    owned = {*known.owned, *free_names(call.api.cluster.state(), app, (job, *stored, *used))}
     if job not in owned:
         raise Problem("forbidden", not_owned(app, job))
+    # The dry run cannot see these values, so it would suggest creating them, which is not allowed.
+    if missing := [name for name in used if name not in owned and not known.may_use(name)]:
+        raise Problem("forbidden", not_granted(app, missing))
     return msgspec.structs.replace(state, apps={app: App(tuple(sorted(owned)), known.granted)})
 
 
