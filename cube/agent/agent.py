@@ -242,7 +242,7 @@ class Agent:
             node_id=base.node_id,
             clock=base.clock,
             files_max=self._task_files_max,
-            registry=own_registry(base.feed, self._registry.address),
+            registry=own_registry(base.feed, self._registry.address, self._registry.password),
             on_answer=self._measuring.measures.engine_answered,
             identities=self._networking.identities,
         )

@@ -100,9 +100,11 @@ def permit(drivers: Mapping[str, Driver], config: Config) -> None:
         docker.permit(config.drivers.docker.allow)
 
 
-def own_registry(feed: StateFeed, address: Callable[[], str]) -> OwnRegistry:
+def own_registry(feed: StateFeed, address: Callable[[], str], password: str) -> OwnRegistry:
     """Return the registry from which this node's engine pulls the cluster's images."""
-    return OwnRegistry(address, lambda image, digest: feed.state.repository_of(image, digest))
+    return OwnRegistry(
+        address, lambda image, digest: feed.state.repository_of(image, digest), password
+    )
 
 
 def runs_processes(config: Config) -> bool:

@@ -1,12 +1,15 @@
 """Serve the cluster's images to the local Docker Engine.
 
-The registry listens on loopback, where the engine does not require TLS.
+The registry listens on loopback, where the engine does not require TLS. Every account on the host
+can connect to it, so the agent gives the engine a password with each pull. The password is never
+stored, and changes whenever the agent starts.
 """
 
 from __future__ import annotations
 
 import ipaddress
 import logging
+import secrets
 
 from aiohttp import web
 
@@ -26,6 +29,7 @@ class RegistryPort:
         self._configured_port = config.images.port
         self._host = _loopback_of(config.bind.address)
         self._server: ApiServer | None = None
+        self.password = secrets.token_urlsafe()
 
     def address(self) -> str:
         """Return the registry's HOST:PORT, or "" if it is not listening."""
@@ -40,7 +44,7 @@ class RegistryPort:
         if not self._configured_port:
             return
         bind = BindSection(address=self._host, http=self._configured_port)
-        server = ApiServer(make_local_app(api), bind, None, takes_any_port=True)
+        server = ApiServer(make_local_app(api, self.password), bind, None, takes_any_port=True)
         await server.open()
         self._server = server
         if server.port != self._configured_port:

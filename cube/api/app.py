@@ -12,11 +12,11 @@ import aiohttp
 from aiohttp import web
 
 from cube.api import malformed_requests
-from cube.api.boundary import API, add_headers, boundary, make_handler
+from cube.api.boundary import API, ENGINE_PASSWORD, add_headers, boundary, make_handler
 from cube.api.call import Api, Route
 from cube.api.node_connector import NodeConnector
-from cube.api.registry.routes import LOCAL_ROUTES
-from cube.api.registry_errors import IS_LOCAL, ROOT
+from cube.api.registry.routes import REGISTRY_ROUTES
+from cube.api.registry_errors import ROOT
 from cube.api.routes import ROUTES
 
 KEEPALIVE_S = 60.0  # idle connection timeout; clients reconnect transparently
@@ -33,13 +33,14 @@ def make_app(api: Api) -> web.Application:
     return app
 
 
-def make_local_app(app: web.Application) -> web.Application:
+def make_local_app(app: web.Application, engine_password: str) -> web.Application:
     """Return the image registry application for the local Docker Engine (see registry.routes).
 
     The registry shares its state with the API application `app`, and works only while `app` runs.
+    Besides API tokens, it accepts `engine_password`, which allows reading every image.
     """
-    local = _application(app[API], LOCAL_ROUTES, malformed_requests.engines)
-    local[IS_LOCAL] = True
+    local = _application(app[API], REGISTRY_ROUTES, malformed_requests.engines)
+    local[ENGINE_PASSWORD] = engine_password
     return local
 
 

@@ -30,6 +30,8 @@ from cube.statemachine.handlers.audit import REFUSED
 log = logging.getLogger(__name__)
 
 API: web.AppKey[Api] = web.AppKey("api", Api)
+# set only on the registry's loopback port
+ENGINE_PASSWORD: web.AppKey[str] = web.AppKey("engine_password", str)
 REQUEST_ID = web.RequestKey("request_id", str)
 # "read" or "write"; set only on requests whose latency is worth measuring
 KIND = web.RequestKey("kind", str)
@@ -191,6 +193,7 @@ def make_handler(route: Route) -> Answer:
                 trust,
                 api.now_ms(),
                 route.app_role,
+                request.app.get(ENGINE_PASSWORD, ""),
             )
         except Problem as problem:
             _check_caught_up(api, request, problem)

@@ -25,7 +25,6 @@ from cube.api.limits.shares import Lane, Shares
 from cube.api.lookup import NodesAt, nodes_by_member, nodes_in_order
 from cube.api.query import flag, integer
 from cube.api.recorded_metrics import Measures
-from cube.api.registry_errors import IS_LOCAL
 from cube.api.render_tasks import RenderedTasks
 from cube.api.security import audit
 from cube.api.security.app_scope import role_for_apps, view_for
@@ -50,6 +49,7 @@ JSON = "application/json"
 INLINE_SLOTS_MAX = 4_000
 # number of recent blob uploads to remember; enough for five images of the maximum size
 SENT_BLOBS_MAX = 10_000
+DIFF_IDS_MAX = 10_000  # cached diff ids, which save unpacking a base layer for every push
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
 View = TypeVar("View")
@@ -190,6 +190,7 @@ class Api:
         self.uploads: set[str] = set()  # blob uploads that are receiving data right now
         # (application, digest) of recent uploads, which may not belong to an image yet.
         self.sent_blobs: deque[tuple[str, str]] = deque(maxlen=SENT_BLOBS_MAX)
+        self.diff_ids: dict[str, str] = {}  # by the layer's digest
         self.cluster = cluster
         self.peers = peers
         self.tokens = tokens
@@ -279,9 +280,7 @@ class Call:
         caller's application.
         """
         app = self.identity.app
-        # On loopback, every blob is readable without a login, so that an engine does not upload a
-        # blob again.
-        if not app or self.request.app.get(IS_LOCAL) or (app, digest) in self.api.sent_blobs:
+        if not app or (app, digest) in self.api.sent_blobs:
             return True
         images = (
             one for repository in self.state.repositories.values() for one in repository.images

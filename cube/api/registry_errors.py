@@ -16,13 +16,6 @@ from cube.api.errors import Problem
 ROOT = "/v2/"  # responses under this path follow the distribution specification
 VERSION = {"Docker-Distribution-API-Version": "registry/2.0"}  # older engines require this header
 BASIC = 'Basic realm="cube"'
-# The token for an engine that has not logged in. It is issued on the loopback port, where reads
-# need no login.
-ANONYMOUS = "anonymous"
-# Marks the registry's loopback port. An engine sends credentials only if its first request is
-# challenged, but a Basic challenge would prevent anonymous pulls. This port therefore asks for a
-# Bearer token, which is the user's own API token.
-IS_LOCAL: web.AppKey[bool] = web.AppKey("is_local", bool)
 
 _STATUS: Mapping[str, int] = {
     "BLOB_UNKNOWN": 404,
@@ -90,7 +83,7 @@ def answer_refusal(request: web.Request, problem: Problem) -> web.Response:
         host = request.headers.get("Host", "")
         message += f"; try: docker login {host}, any user name, and an API token as the password"
         hint = ""
-        headers["WWW-Authenticate"] = challenge(request)
+        headers["WWW-Authenticate"] = BASIC
     error = _Error(word, message, {"hint": hint} if hint else {})
     return web.Response(
         status=problem.status,
@@ -98,10 +91,3 @@ def answer_refusal(request: web.Request, problem: Problem) -> web.Response:
         content_type="application/json",
         headers=headers,
     )
-
-
-def challenge(request: web.Request) -> str:
-    """Return the WWW-Authenticate challenge. browsers.check_browser has already validated the Host."""
-    if not request.app.get(IS_LOCAL, False):
-        return BASIC
-    return f'Bearer realm="http://{request.headers.get("Host", "")}{ROOT}token",service="cube"'

@@ -297,11 +297,11 @@ class LocalTasks(Protocol):
         """
         ...
 
-    async def image_digest(self, image: str, secret: str) -> str:
+    async def image_digest(self, image: str, secret: str, *, is_anonymous: bool = False) -> str:
         """Return the digest that the image's tag currently has in its registry.
 
         `secret` names the secret with the registry login; if it is empty, the host's login is used.
-        Raise DriverFailed on failure.
+        With `is_anonymous`, no login is used. Raise DriverFailed on failure.
         """
         ...
 

@@ -28,10 +28,11 @@ class ImageStore(Protocol):
         """Return all of the engine's images, including those that Cube did not pull, sorted by id."""
         ...
 
-    async def digest_of(self, image: str, login: str) -> str:
+    async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
         """Return the digest that the image's tag currently has in its registry, without pulling.
 
-        See Launch for `login`. If it is empty, the host's login is used.
+        See Launch for `login`. If it is empty, the host's login is used. With `is_anonymous`, no
+        login is used.
         """
         ...
 

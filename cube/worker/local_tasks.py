@@ -142,11 +142,12 @@ class DriverTasks:
             duration_ms = self._clock.monotonic_ms() - started_ms
             log.info("exec_ended session=%d actor=%s lasted_ms=%d", number, actor, duration_ms)
 
-    async def image_digest(self, image: str, secret: str) -> str:
+    async def image_digest(self, image: str, secret: str, *, is_anonymous: bool = False) -> str:
         for name in sorted(self._drivers):
             driver = self._drivers[name]
             if isinstance(driver, ImageStore):
-                return await driver.digest_of(image, self._login_of(secret) if secret else "")
+                login = self._login_of(secret) if secret else ""
+                return await driver.digest_of(image, login, is_anonymous=is_anonymous)
         raise DriverFailed("no_driver", "this node has no driver that runs images", transient=False)
 
     async def volume_names(self) -> list[str]:

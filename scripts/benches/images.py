@@ -46,7 +46,7 @@ http: {{addr: "127.0.0.1:{port}"}}
 READER = """
 import http.client, sys
 link = http.client.HTTPConnection(sys.argv[1], timeout=600)
-link.request("GET", sys.argv[2])
+link.request("GET", sys.argv[2], headers={"Authorization": f"Bearer {sys.argv[4]}"})
 answer = link.getresponse()
 assert answer.status == 200, answer.read()
 size = 0
@@ -201,7 +201,7 @@ def spread(directory: Path, mib: int, hosts: int) -> dict[str, Any]:
             subprocess.Popen(
                 network.wrap(number, [
                     sys.executable, "-c", READER, f"127.0.0.1:{REGISTRY_PORT}",
-                    f"/v2/{REPOSITORY}/blobs/{digest}", str(mib << 20),
+                    f"/v2/{REPOSITORY}/blobs/{digest}", str(mib << 20), token,
                 ])
             )
             for number in range(1, hosts + 1)

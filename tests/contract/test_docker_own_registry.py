@@ -14,20 +14,31 @@ import docker.errors
 import msgspec
 import pytest
 
+from cube.agent.registry import RegistryPort
+from cube.config import Config
+from cube.config.settings import ImagesSection
 from cube.drivers.docker.driver import DockerDriver
 from cube.drivers.docker.engine.settings import OwnRegistry
 from cube.host.system_clock import SystemClock
 from cube.model.errors import DriverFailed
 from cube.model.images.references import ImagePulled
+from cube.model.images.repository import digest_of
 from cube.model.job import DockerOptions
 from cube.model.launch import Launch
+from cube.model.security.trust import TokenRole
 from cube.ports.images import ImageStore
 from tests.contract.docker_rig import IMAGE, DockerRig, shell
 from tests.contract.driver_cases import ended, new_task_id, read, text
 from tests.contract.private_engine import private_engine
+from tests.contract.test_registry_tools import layer
 from tests.e2e.registry import registry
+from tests.fakes.blobs import FakeBlobs
+from tests.fakes.served import served
+from tests.support import pushing
 from tests.support.distribution import Distribution, distribution
 from tests.support.ports import free_ports
+from tests.unit.api.passing import create_token, forwarding_access
+from tests.unit.api.test_api_auth import IDS, bearer
 
 pytestmark = pytest.mark.docker
 JOB_IMAGE = "shop/web:1"  # the image name used in job specs
@@ -38,6 +49,7 @@ class OwnRig(DockerRig):
 
     def __init__(self, host: str, port: int) -> None:
         self.port = port
+        self.password = "unused"
         self.digests: set[str] = set()
         super().__init__(host)
 
@@ -51,7 +63,7 @@ class OwnRig(DockerRig):
             self.settings,
             SystemClock(),
             registry=OwnRegistry(
-                lambda: f"127.0.0.1:{self.port}" if self.port else "", repository_of
+                lambda: f"127.0.0.1:{self.port}" if self.port else "", repository_of, self.password
             ),
         )
 
@@ -79,8 +91,8 @@ class OwnRig(DockerRig):
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Distribution]:
-    with distribution(tmp_path) as served:
-        yield served
+    with distribution(tmp_path) as found:
+        yield found
 
 
 @pytest.fixture
@@ -206,6 +218,27 @@ async def test_failed_pull_from_built_in_registry_reports_the_cause(
     off = await prepare_error(rig, rig.asking(digest))
     assert (off.code, off.transient) == ("registry_off", False)
     assert "[images] port is 0" in off.message
+
+
+async def test_engine_pulls_from_the_agents_port_only_with_the_agents_password(rig: OwnRig) -> None:
+    [rig.port] = free_ports(1)
+    content = layer("file", new_task_id().encode())
+    pushed = pushing.image(content, diff_ids=[digest_of(content)])
+    rig.digests.add(pushed.digest)
+    async with served(blobs=FakeBlobs(), access=forwarding_access()) as api:
+        api.world.do(create_token(TokenRole.DEPLOYER))
+        await pushing.push(api.client, "shop/web", "1", pushed, **bearer(IDS["deployer"]))
+        port = RegistryPort(Config(images=ImagesSection(port=rig.port)))
+        await port.open(api.server.app)
+        try:
+            await rig.restart()
+            assert "unauthorized" in (await prepare_error(rig, rig.asking(pushed.digest))).message
+            rig.password = port.password
+            await rig.restart()
+            launch = rig.asking(pushed.digest, login="user:for-another-registry")
+            assert await rig.driver.prepare(launch) == pushed.digest
+        finally:
+            await port.close()
 
 
 @pytest.mark.root

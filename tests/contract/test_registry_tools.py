@@ -1,7 +1,6 @@
 """Tests for the cluster's registry with third-party clients: skopeo and the Docker CLI.
 
-Each client is tested against two ports. The API port requires a login, and the host-local port
-allows anonymous reads.
+Each client is tested against the API port and the loopback port. Both require a login.
 """
 
 from __future__ import annotations
@@ -170,12 +169,9 @@ async def test_docker_cli_can_log_in_push_and_pull(
         argv = ("login", "-u", "me", "--password-stdin", shop.address)
         return await docker(*argv, code=code, said=token(role).encode())
 
-    allows_anonymous_reads = shop.address != shop.api.address
     name = f"{shop.address}/shop/web:1"
     await docker("import", "-", name, said=layer("file", os.urandom(3 << 20)))
-    assert ("login" if allows_anonymous_reads else "credentials") in await docker(
-        "push", name, code=1
-    )
+    assert "credentials" in await docker("push", name, code=1)
     await log_in(TokenRole.VIEWER)
     assert "requires a deployer's token" in await docker("push", name, code=1)
     await log_in(TokenRole.DEPLOYER)
@@ -186,9 +182,8 @@ async def test_docker_cli_can_log_in_push_and_pull(
     await docker("logout", shop.address)
     await docker("rmi", name)
     by_digest = f"{shop.address}/shop/web@{digest}"
-    if not allows_anonymous_reads:
-        await docker("pull", by_digest, code=1)
-        await log_in(TokenRole.VIEWER)
+    await docker("pull", by_digest, code=1)
+    await log_in(TokenRole.VIEWER)
     for wanted in (by_digest, name):
         assert f"Digest: {digest}" in await docker("pull", wanted)
     await docker("rmi", name)

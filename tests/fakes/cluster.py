@@ -249,7 +249,7 @@ class FakeLocalTasks:
         self.followers = 0
         self.volumes: dict[str, bool] = {}
         self.tags: dict[str, str] = {}  # registry digest, by image; other images fail to resolve
-        self.tags_asked: list[tuple[str, str]] = []
+        self.tags_asked: list[tuple[str, str, bool]] = []
         self.sessions: list[tuple[ExecOrder, str, FakeSession]] = []
         self.callers: list[ExecCaller] = []
         self.stats_asked = 0
@@ -259,8 +259,8 @@ class FakeLocalTasks:
         self.task_over = asyncio.Event()
         self._more: asyncio.Queue[LogChunk | None] = asyncio.Queue()
 
-    async def image_digest(self, image: str, secret: str) -> str:
-        self.tags_asked.append((image, secret))
+    async def image_digest(self, image: str, secret: str, *, is_anonymous: bool = False) -> str:
+        self.tags_asked.append((image, secret, is_anonymous))
         if image not in self.tags:
             raise DriverFailed("pull_failed", "its registry is not responding", transient=True)
         return self.tags[image]

@@ -207,7 +207,7 @@ class FakeDriver:
         self._check_engine()
         return self._host.images.seen()
 
-    async def digest_of(self, image: str, login: str) -> str:
+    async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
         self._check_engine()
         if image not in self._host.digests:
             raise DriverFailed("image_missing", f"no registry has {image}", transient=False)

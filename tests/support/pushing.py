@@ -39,9 +39,16 @@ class Image:
         return descriptor(self.data, self.type, **more)
 
 
-def image(*layers: bytes, arch: str = "amd64", layer_type: str = LAYER, **more: object) -> Image:
+def image(
+    *layers: bytes,
+    arch: str = "amd64",
+    layer_type: str = LAYER,
+    diff_ids: list[str] | None = None,
+    **more: object,
+) -> Image:
     """Build a Linux image from `layers`. `more` adds fields to its manifest."""
-    config = json.dumps({"os": "linux", "architecture": arch}).encode()
+    rootfs = {"rootfs": {"type": "layers", "diff_ids": diff_ids}} if diff_ids else {}
+    config = json.dumps({"os": "linux", "architecture": arch, **rootfs}).encode()
     tree = {
         "schemaVersion": 2,
         "mediaType": OCI_IMAGE,

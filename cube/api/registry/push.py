@@ -9,6 +9,7 @@ from aiohttp import web
 from cube.api.bodies import media_type, read_body
 from cube.api.call import Call
 from cube.api.errors import Problem
+from cube.api.registry.app_images import AppImageCheck
 from cube.api.registry.manifests import (
     DIGEST,
     blobs_of,
@@ -44,8 +45,8 @@ async def put_manifest(call: Call) -> web.StreamResponse:
     if not is_tag and reference != digest:
         raise Refusal("DIGEST_INVALID", f"what was sent is {digest}, not {reference}")
     manifest = _parsed(data, media_type(call))
-    parts = _Parts(blobs, call.may_read_blob, allows_urls=not call.identity.app)
-    await parts.add(manifest)
+    parts = _Parts(blobs, call.may_read_blob, AppImageCheck(call) if call.identity.app else None)
+    await parts.add(manifest, data)
     parts.keep(Blob(digest, len(data)))
     await blobs.put(data)
     taken = tuple(parts.found[blob_digest] for blob_digest in sorted(parts.found))
@@ -101,11 +102,12 @@ class _Parts:
     """A collector of the distinct blobs and the platforms that a manifest refers to."""
 
     def __init__(
-        self, blobs: ClusterBlobs, may_read: Callable[[str], bool], *, allows_urls: bool
+        self, blobs: ClusterBlobs, may_read: Callable[[str], bool], app_check: AppImageCheck | None
     ) -> None:
         # Application tokens may not push foreign layers (layers with URLs), because an engine would
         # use a cached copy of such a layer even if the copy came from another image.
-        self._allows_urls = allows_urls
+        self._allows_urls = app_check is None
+        self._app_check = app_check
         self._may_read = may_read
         self._blobs = blobs
         self.found: dict[str, Blob] = {}
@@ -118,14 +120,19 @@ class _Parts:
         if len(self.found) > BLOBS_MAX:
             raise Refusal("MANIFEST_INVALID", f"an image has at most {BLOBS_MAX} blobs")
 
-    async def add(self, manifest: Manifest, platform: str = "", depth: int = 1) -> None:
+    async def add(
+        self, manifest: Manifest, data: bytes, platform: str = "", depth: int = 1
+    ) -> None:
         """Collect a manifest's blobs recursively. May raise `Refusal` or Unavailable.
 
-        `platform` is the platform that the parent index declares, if any.
+        `data` is the manifest as it was sent. `platform` is the platform that the parent index
+        declares, if any.
         """
         for descriptor in manifest.blobs:
             if await self._is_stored(descriptor):
                 self.keep(descriptor.blob)
+        if self._app_check is not None:
+            await self._app_check.check(manifest, data)
         config = manifest.config
         if not platform and config is not None and config.digest in self.found:
             platform = await self._platform(config)
@@ -149,7 +156,7 @@ class _Parts:
         if one.media_type in MANIFESTS:  # build caches list layers directly in an index
             data = await read_manifest(self._blobs, one.blob)
             platform = one.platform.text if one.platform else ""
-            await self.add(_parsed(data, one.media_type), platform, depth + 1)
+            await self.add(_parsed(data, one.media_type), data, platform, depth + 1)
 
     async def _is_stored(self, one: Descriptor) -> bool:
         """Return True if the cluster has the blob, or False for a foreign layer hosted elsewhere.

@@ -1,25 +1,16 @@
 """The distribution API's routes, for the API port and for the loopback port.
 
-Engines pull from the loopback port without a login. The `{name}` in a path may contain slashes.
-
-On loopback, `GET /v2/` asks for a Bearer token even though reading does not require one. An engine
-decides from this single response whether it will ever send credentials. After a 200, the engine
-could not push. After a Basic challenge, it would not pull without a login. The Bearer token that
-the engine fetches is the user's own API token, or the string `anonymous`.
+Both ports require a login. The `{name}` in a path may contain slashes.
 """
 
 from __future__ import annotations
 
-import msgspec
-from aiohttp import web
-
-from cube.api.call import Answer, Call, Kind, Route
+from cube.api.call import Answer, Kind, Route
 from cube.api.limits.shares import Lane
 from cube.api.registry import blobs, manifests, push
-from cube.api.registry_errors import ANONYMOUS, ROOT
-from cube.api.security.auth import Role, authorization_of, identify
+from cube.api.registry_errors import ROOT
+from cube.api.security.auth import Role
 
-TOKEN_LIFETIME_S = 300  # an engine renews its token after this time, even during a push
 _MANIFEST = "/v2/{name}/manifests/{reference}"
 _BLOB = "/v2/{name}/blobs/{digest}"
 _UPLOADS = "/v2/{name}/blobs/uploads/"
@@ -50,30 +41,4 @@ REGISTRY_ROUTES = (
     _route("PATCH", _UPLOAD, _WRITE, blobs.continue_upload, Lane.IMAGES),
     _route("PUT", _UPLOAD, _WRITE, blobs.finish_upload, Lane.IMAGES),
     _route("DELETE", _UPLOAD, _WRITE, blobs.cancel_upload),
-)
-
-
-async def give_token(call: Call) -> web.StreamResponse:
-    """Return the caller's API token, or an anonymous token if the caller has not logged in.
-
-    This route (GET /v2/token) exists only on loopback. See registry_errors.IS_LOCAL.
-    """
-    authorization = authorization_of(call.request)
-    token = ANONYMOUS
-    if authorization is not None and call.api.access.tokens:
-        identify(authorization, None, call.api.cluster.state().trust, call.api.now_ms())
-        token = authorization.partition(" ")[2].strip()
-    return call.json({"token": token, "access_token": token, "expires_in": TOKEN_LIFETIME_S})
-
-
-def _local(route: Route) -> Route:
-    is_free = route.role is Role.VIEWER and route.path != ROOT
-    return msgspec.structs.replace(route, role=Role.OPEN) if is_free else route
-
-
-# On loopback, `GET /v2/` still requires a login, or engines would not send credentials when they
-# push.
-LOCAL_ROUTES = (
-    Route("GET", f"{ROOT}token", Role.OPEN, Kind.PLAIN, give_token, any_query=True),
-    *map(_local, REGISTRY_ROUTES),
 )

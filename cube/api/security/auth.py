@@ -8,6 +8,7 @@ protocols. Credentials that a browser adds automatically are never trusted.
 from __future__ import annotations
 
 import enum
+import hmac
 import ssl
 from base64 import b64decode
 from collections.abc import Callable, Mapping
@@ -16,7 +17,7 @@ import msgspec
 from aiohttp import web
 
 from cube.api.errors import Problem
-from cube.api.registry_errors import ANONYMOUS, is_registrys
+from cube.api.registry_errors import is_registrys
 from cube.api.security.browsers import token_offered
 from cube.api.security.tickets import TICKET, TICKET_LIFETIME_MS, read_ticket
 from cube.model.errors import BadPacket
@@ -103,6 +104,7 @@ class Identity(msgspec.Struct, frozen=True):
 
 NOBODY = Identity(CallerKind.NOBODY, "anonymous")
 TRUSTED = Identity(CallerKind.TRUSTED, "anonymous")
+ENGINE = Identity(CallerKind.VIEWER, "engine")  # the Docker Engine, pulling for this node's agent
 
 
 def _no_certificate(_request: web.BaseRequest) -> CertificateIdentity | None:
@@ -151,8 +153,7 @@ def identify(
 def authorization_of(request: web.BaseRequest) -> str | None:
     """Return the request's credentials as an Authorization value, or None if the request is anonymous.
 
-    Registry clients send the token as the Basic password, with any user name. Clients that have not
-    logged in send the anonymous token that this node issued.
+    Registry clients send the token as the Basic password, with any user name.
     """
     header = request.headers.get("Authorization")
     if header is None:
@@ -162,7 +163,7 @@ def authorization_of(request: web.BaseRequest) -> str | None:
         return header
     scheme, _, text = header.partition(" ")
     if scheme.lower() != "basic":
-        return None if text == ANONYMOUS else header
+        return header
     try:
         return f"Bearer {b64decode(text, validate=True).decode().partition(':')[2]}"
     except ValueError:
@@ -296,10 +297,12 @@ def identity_of(
     trust: TrustState,
     now_ms: int,
     app_role: Role | None = None,
+    engine_password: str = "",
 ) -> Identity:
     """Authenticate and authorise a request to the node `here`, and return its identity.
 
-    Raise Problem if the caller may not use a route that requires `role`.
+    Raise Problem if the caller may not use a route that requires `role`. `engine_password` is
+    empty except on the registry's loopback port.
     """
     if not access.tokens:
         return TRUSTED
@@ -309,10 +312,17 @@ def identity_of(
     ticket = request.headers.get(TICKET)
     if node is not None and ticket is not None:
         identity = identify_by_ticket(access, ticket, node, request, here, trust, now_ms)
+    elif engine_password and _has_password(request, engine_password):
+        identity = ENGINE
     else:
         identity = identify(authorization_of(request), node, trust, now_ms)
     authorise(identity, role, app_role)
     return identity
+
+
+def _has_password(request: web.BaseRequest, password: str) -> bool:
+    sent = authorization_of(request) or ""
+    return sent.isascii() and hmac.compare_digest(sent, f"Bearer {password}")
 
 
 def share_of(identity: Identity, headers: Mapping[str, str], trust: TrustState) -> tuple[str, bool]:

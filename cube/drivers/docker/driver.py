@@ -478,8 +478,8 @@ class DockerDriver:
     async def images(self) -> list[ImageSeen]:
         return await self._engine.call(image_store.images, timeout_ms=LIST_IMAGES_TIMEOUT_MS)
 
-    async def digest_of(self, image: str, login: str) -> str:
-        return await self._images.digest_of(image, login)
+    async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
+        return await self._images.digest_of(image, login, is_anonymous=is_anonymous)
 
     async def remove_image(self, image_id: str, names: Sequence[str]) -> bool:
         self._images.forget_all()  # otherwise prepare() would assume that the image is present

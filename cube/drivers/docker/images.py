@@ -77,7 +77,8 @@ class Pull(NamedTuple):
     """A request to pull an image.
 
     `image` is the name as the job gives it. `source` is the repository in this node's own registry
-    that has the image. If it is empty, the image's own registry is used with `login`.
+    that has the image. If it is empty, the image's own registry is used. `login` is for the
+    registry that is used.
     """
 
     image: str
@@ -245,7 +246,8 @@ class Images:
             # Another task may have pulled the same image during the wait.
             if may_use_local and (found := await self._find(reference)) is not None:
                 return digest or found.digest
-            digest = await self._pull_and_report(Pull(image, digest, launch.login, source))
+            login = f"engine:{self._registry.password}" if source else launch.login
+            digest = await self._pull_and_report(Pull(image, digest, login, source))
             _ = self._present.pop(reference, None)
             _ = await self._find(reference)  # validates and caches the pulled image
         return digest
@@ -420,8 +422,7 @@ def _repository(name: str) -> tuple[str, str]:
 async def _run_pull(engine: Engine, pull: Pull) -> str:
     """Pull the image, and return the digest that the engine reports, or "" if it reports none.
 
-    Cancelling the call closes the connection, which makes the engine abort the pull. No login is
-    sent to this node's own registry, because any process on the host may read from that registry.
+    Cancelling the call closes the connection, which makes the engine abort the pull.
     """
     try:
         repository, tag = docker.utils.parse_repository_tag(pull.repository)
@@ -431,7 +432,7 @@ async def _run_pull(engine: Engine, pull: Pull) -> str:
             "POST",
             "/images/create",
             query={"fromImage": repository, "tag": pull.digest or tag or "latest"},
-            headers={} if pull.source else await look_up_header(registry, pull.login),
+            headers=await look_up_header(registry, pull.login),
             idle_timeout_s=PULL_IDLE_TIMEOUT_S,
         ) as connection:
             if not connection.is_ok:

@@ -41,7 +41,9 @@ DEFAULT_REGISTRY = "docker.io"
 def split_registry(name: str) -> tuple[str, str]:
     """Split a name into its registry (empty if it has none) and the rest."""
     first, slash, rest = name.partition("/")
-    is_registry = slash and ("." in first or ":" in first or first == "localhost")
+    # A repository's path has no capital letters, so Docker treats such a component as a host.
+    is_host = "." in first or ":" in first or first == "localhost" or first != first.lower()
+    is_registry = slash and is_host
     return (first, rest) if is_registry else ("", name)
 
 

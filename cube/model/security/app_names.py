@@ -98,10 +98,8 @@ def _host_names(group: GroupSpec) -> Iterator[str]:
 
 
 def _image_names(image: str) -> Iterator[str]:
-    host, slash, _ = image.partition("/")
-    # Docker also treats a first component with a capital letter as a host name.
-    is_registry = split_registry(image)[0] or (slash and host != host.lower())
-    if is_registry and host not in PUBLIC_REGISTRIES:
+    host, _ = split_registry(image)
+    if host and host not in PUBLIC_REGISTRIES:
         yield NameKind.REGISTRY.of(host)
     elif _IMAGE_ID.fullmatch(image):
         yield NODE_IMAGES  # an image id can select any image that the engine has

@@ -11,6 +11,7 @@ from cube.model import commands as c
 from cube.model.images.repository import Blob, PushedImage
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.outcome import Done, StoredAccepted
+from cube.model.security.apps import NODE_IMAGES, AppAction, ChangeApp
 from cube.model.storage.stored_values import StoredKind
 from tests.fakes.served import Served, read, served
 from tests.support.builders import TERM, Machine, World, job_spec
@@ -249,10 +250,29 @@ async def test_unchanged_job_is_redeployed_when_its_tag_points_to_a_new_image() 
         ]
         assert (await submit(one, spec))["version"] == 2
         assert one.local_tasks.tags_asked == [], "the node that runs it is asked"
-        assert set(two.local_tasks.tags_asked) == {("r.test/web:1", "login")}
+        assert set(two.local_tasks.tags_asked) == {("r.test/web:1", "login", False)}
         count = len(two.local_tasks.tags_asked)
         other = job_spec("shop", web=FOLLOWED | {"image": "thief.test/web:1"})
         await submit(one, other, "/v1/jobs/plan")
         assert len(two.local_tasks.tags_asked) == count, "a plan sends no login elsewhere"
         world.do(c.SetNodeStatus(TERM, task.node_id, NodeStatus.SUSPECT, "silent"))
         assert (await submit(one, spec))["changed"] is False
+
+
+async def test_tag_lookup_for_application_uses_host_login_only_with_a_grant() -> None:
+    world = World()
+    world.submit(job_spec("shop", web=FOLLOWED | {"image": "web:1", "docker": {"pull": "always"}}))
+    [task] = world.assign("shop", "web", (0,), "n1")
+    world.report(task, TaskState.PREPARING, image_digest=ONE)
+    async with served(world, "n1") as api:
+
+        async def is_anonymous() -> bool:
+            async with api.client.get("/v1/jobs/shop/tags") as response:
+                assert response.status == 200
+            return api.local_tasks.tags_asked.pop()[2]
+
+        assert not await is_anonymous()
+        world.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
+        assert await is_anonymous()
+        world.do(ChangeApp("shop", AppAction.GRANT, (NODE_IMAGES,)))
+        assert not await is_anonymous()

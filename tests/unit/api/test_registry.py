@@ -48,6 +48,7 @@ from tests.unit.api.passing import create_token, forwarding_access
 from tests.unit.api.test_api_auth import IDS, bearer
 
 LAYER_1, LAYER_2 = b"layer one", b"layer two"
+ENGINE_PASSWORD = "engine-password"
 
 
 @pytest.fixture
@@ -461,7 +462,7 @@ async def guarded(blobs: FakeBlobs) -> AsyncIterator[Served]:
 @pytest.fixture
 async def local(guarded: Served) -> AsyncIterator[Client]:
     """Yield a client for the node's loopback registry port."""
-    app = make_local_app(guarded.server.app)
+    app = make_local_app(guarded.server.app, ENGINE_PASSWORD)
     async with TestClient(PlainServer(app)) as client:
         yield client
 
@@ -494,51 +495,49 @@ async def test_registry_accepts_token_as_basic_auth_password(guarded: Served) ->
     assert (await fetch(client, "GET", "/v1/nodes", headers=basic(IDS["viewer"])))[0].status == 401
 
 
-async def test_loopback_registry_allows_anonymous_reads_but_writes_need_a_token(
+READ_PATHS = (
+    "/v2/",
+    "/v2/_catalog",
+    "/v2/web/manifests/1",
+    "/v2/web/tags/list",
+    f"/v2/web/blobs/{digest_of(LAYER_1)}",
+    f"/v2/web/referrers/{digest_of(LAYER_1)}",
+)
+
+
+def engine_login(password: str = ENGINE_PASSWORD) -> dict[str, str]:
+    return {"Authorization": f"Basic {b64encode(f'engine:{password}'.encode()).decode()}"}
+
+
+async def test_loopback_registry_rejects_reads_without_valid_login(
     guarded: Served, local: Client
 ) -> None:
     await push(guarded.client, "web", "1", image(LAYER_1), **bearer(IDS["operator"]))
-    for headers in ({}, {"Authorization": "Bearer anonymous"}, basic("0000000e")):
-        for path in ("manifests/1", f"blobs/{digest_of(LAYER_1)}", "tags/list"):
-            answer, _ = await fetch(local, "GET", f"/v2/web/{path}", headers=headers)
-            assert answer.status == 200
-        for method, path in (
-            ("POST", "blobs/uploads/"),
-            ("PUT", "manifests/1"),
-            ("DELETE", "manifests/1"),
-        ):
-            sent = {"headers": headers}
-            await expect_error(local, method, f"/v2/web/{path}", 401, "UNAUTHORIZED", **sent)
+    wrong = (engine_login(password) for password in ("", "é", ENGINE_PASSWORD[:-1]))
+    for headers in ({}, {"Authorization": "Bearer anonymous"}, basic("0000000e"), *wrong):
+        for path in READ_PATHS:
+            await expect_error(local, "GET", path, 401, "UNAUTHORIZED", headers=headers)
+            assert (await fetch(local, "HEAD", path, headers=headers))[0].status in (401, 405)
     assert (await push(local, "web", "2", image(LAYER_2), **basic(IDS["deployer"]))).status == 201
     for path in ("/v1/nodes", "/v1/livez", "/ui/", "/", "/metrics"):
         assert (await fetch(local, "GET", path))[0].status == 404
 
 
-async def test_registry_token_endpoint_returns_the_token_that_the_user_sent(local: Client) -> None:
-    answer, _ = await fetch(local, "GET", "/v2/")
-    host = f"{local.host}:{local.port}"
-    wanted = f'Bearer realm="http://{host}/v2/token",service="cube"'
-    assert (answer.status, answer.headers["WWW-Authenticate"]) == (401, wanted)
-    _, body = await fetch(local, "GET", "/v2/token?scope=repository:web:pull&service=cube")
-    assert json.loads(body)["token"] == "anonymous"
-    _, body = await fetch(local, "GET", "/v2/token", headers=basic(IDS["viewer"]))
-    token = json.loads(body)["token"]
-    assert f"Bearer {token}" == bearer(IDS["viewer"])["Authorization"]
-    headers = {"Authorization": f"Bearer {token}"}
-    assert (await fetch(local, "GET", "/v2/", headers=headers))[0].status == 200
-    sent = {"headers": basic("0000000e")}
-    await expect_error(local, "GET", "/v2/token", 401, "UNAUTHORIZED", **sent)
-
-
-async def test_anonymous_loopback_clients_cannot_exhaust_the_transfer_limit(
-    guarded: Served, local: Client, blobs: FakeBlobs
+async def test_engine_password_allows_only_reads_on_the_loopback_port(
+    guarded: Served, local: Client
 ) -> None:
-    path = f"/v2/web/blobs/{await blobs.put(LAYER_1)}"
-    for _ in range(SETTINGS.streams_max // 2):
-        assert guarded.shared.shares.take(Lane.IMAGES, "", is_operator=False) is None
-    await expect_error(local, "GET", path, 429, "TOOMANYREQUESTS")
-    sent = {"headers": bearer(IDS["viewer"])}
-    assert (await fetch(guarded.client, "GET", path, **sent))[0].status == 200
+    await push(guarded.client, "web", "1", image(LAYER_1), **bearer(IDS["operator"]))
+    login = engine_login()
+    for path in READ_PATHS:
+        assert (await fetch(local, "GET", path, headers=login))[0].status == 200
+        for headers in (login, engine_login("")):
+            await expect_error(guarded.client, "GET", path, 401, "UNAUTHORIZED", headers=headers)
+    for method, path in (
+        ("POST", "blobs/uploads/"),
+        ("PUT", "manifests/1"),
+        ("DELETE", "manifests/1"),
+    ):
+        await expect_error(local, method, f"/v2/web/{path}", 403, "DENIED", headers=login)
 
 
 async def test_loopback_registry_rejects_foreign_host_and_origin_headers(local: Client) -> None:

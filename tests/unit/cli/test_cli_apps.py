@@ -150,30 +150,25 @@ async def test_application_scoped_token_cannot_run_commands_outside_its_scope(
 async def test_registry_hides_images_and_blobs_of_other_applications(api: Served) -> None:
     assert isinstance(api.shared.blobs, FakeBlobs)
     digest = await api.shared.blobs.put(b"bank/web")
-    headers = {"Authorization": f"Bearer {format_api_token(TOKEN)}"}
-    for path in ("bank/web/manifests/1", f"bank/web/blobs/{digest}", f"shop/web/blobs/{digest}"):
-        async with api.client.get(f"/v2/{path}", headers=headers) as response:
-            assert response.status == 404, path
-    mount = f"/v2/shop/web/blobs/uploads/?mount={digest}&from=bank/web"
-    async with api.client.post(mount, headers=headers) as response:
-        # the registry starts an empty upload instead of mounting the blob
-        assert response.status == 202
-
-
-async def test_push_via_loopback_may_skip_a_blob_that_the_cluster_already_has(api: Served) -> None:
-    assert isinstance(api.shared.blobs, FakeBlobs)
-    digest = await api.shared.blobs.put(b"{}")
-    part = {"mediaType": "application/vnd.oci.image.config.v1+json", "digest": digest, "size": 2}
-    manifest = {"schemaVersion": 2, "mediaType": OCI_IMAGE, "config": part, "layers": []}
     headers = {"Authorization": f"Bearer {format_api_token(TOKEN)}", "Content-Type": OCI_IMAGE}
-    path = "/v2/shop/web/manifests/1"
-    async with api.client.put(path, json=manifest, headers=headers) as response:
-        assert "MANIFEST_BLOB_UNKNOWN" in await response.text()
-    async with TestClient(TestServer(make_local_app(api.client.app))) as local:
-        async with local.head(f"/v2/shop/web/blobs/{digest}", headers=headers) as response:
-            assert response.status == 200
-        async with local.put(path, json=manifest, headers=headers) as response:
-            assert response.status == 201
+    part = {"mediaType": "a/b", "digest": digest, "size": 8}
+    manifest = {"schemaVersion": 2, "mediaType": OCI_IMAGE, "config": part, "layers": []}
+    async with TestClient(TestServer(make_local_app(api.client.app, "password"))) as local:
+        for client in (api.client, local):
+            for path in (
+                "bank/web/manifests/1",
+                f"bank/web/blobs/{digest}",
+                f"shop/web/blobs/{digest}",
+            ):
+                async with client.get(f"/v2/{path}", headers=headers) as response:
+                    assert response.status == 404, path
+            mount = f"/v2/shop/web/blobs/uploads/?mount={digest}&from=bank/web"
+            async with client.post(mount, headers=headers) as response:
+                # the registry starts an empty upload instead of mounting the blob
+                assert response.status == 202
+            path = "/v2/shop/web/manifests/1"
+            async with client.put(path, json=manifest, headers=headers) as response:
+                assert "MANIFEST_BLOB_UNKNOWN" in await response.text()
 
 
 def test_application_docs_show_cube_run_with_the_build_flag() -> None:

@@ -160,7 +160,7 @@ class RejectingEngine:
             raise DriverFailed("engine_down", "not responding", transient=True)
         return [ImageSeen(id=one, names=(f"{one}:1",)) for one in self.ids]
 
-    async def digest_of(self, image: str, login: str) -> str:
+    async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
         raise AssertionError(image)
 
     async def remove_image(self, image_id: str, names: Sequence[str]) -> bool:

@@ -4,7 +4,7 @@ An unchanged job is rolled out again if `docker.pull` is `always` and a tag now 
 different image. The lookup uses the engine of a node that runs the job, because that engine can
 reach the registry and has the host's credentials. Only the job's existing images are looked up, and
 only with the job's own secret. This prevents a plan request from sending credentials to another
-registry.
+registry. As with pulls, an application's job needs a grant to use the host's credentials.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from cube.model.images.references import digest_in
 from cube.model.images.repository import resolve_tag
 from cube.model.job import GroupSpec, JobSpec
 from cube.model.lifecycle import NodeStatus
+from cube.model.security.apps import NODE_IMAGES, NameKind, owner_of
 from cube.model.views.images import TagsView
 
 LOOKUP_TIMEOUT_S = 12.0  # total for all images; a driver's own timeout is 10 s
@@ -121,11 +122,16 @@ def _node_of(call: Call, job: Job) -> Node | None:
 async def _resolve_locally(call: Call, job: Job) -> TagsView:
     digests: dict[str, str] = {}
     failures: dict[str, str] = {}
+    apps = call.state.apps
+    app = owner_of(apps, NameKind.JOB.of(job.name))
+    may_use_host_login = not app or apps[app].may_use(NODE_IMAGES)
 
     async def resolve(image: str, group: GroupSpec) -> None:
         try:
             secret = group.docker.registry_secret
-            digests[image] = await call.api.cluster.local_tasks.image_digest(image, secret)
+            digests[image] = await call.api.cluster.local_tasks.image_digest(
+                image, secret, is_anonymous=not (secret or may_use_host_login)
+            )
         except DriverFailed as failure:
             failures[image] = failure.message
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import msgspec
 
@@ -34,8 +34,9 @@ class OwnRegistry:
 
     `address` returns the registry's address, or "" if there is no registry. It is a loopback
     address, so the engine does not require TLS. `repository_of` takes an image and a digest, like
-    ClusterState.repository_of.
+    ClusterState.repository_of. `password` lets the engine read every image in the registry.
     """
 
     address: Callable[[], str] = lambda: ""
     repository_of: Callable[[str, str], str] = lambda image, digest: ""
+    password: str = field(default="", repr=False)

@@ -13,6 +13,7 @@ import pytest
 
 from cube.drivers.docker import images
 from cube.model.errors import DriverFailed
+from cube.model.images.references import canonical
 
 HUB_LOGIN = json.dumps({"auths": {"https://index.docker.io/v1/": {"auth": "YWRhOnMz"}}})
 
@@ -50,3 +51,4 @@ async def test_docker_hub_login_is_sent_only_for_docker_hub_images(
     with contextlib.suppress(DriverFailed):
         await images._run_pull(mock.Mock(), images.Pull(image, "", login))
     assert sum("X-Registry-Auth" in headers for headers in sent) == (2 if is_hub else 0)
+    assert canonical(image).startswith("docker.io/") == is_hub

@@ -1,0 +1,73 @@
+"""Keep an application's image from referring to content that the application does not have.
+
+cube.model.images.layers explains the attack. Tokens without an application can read every image,
+so their pushes are not checked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from cube.api.call import DIFF_IDS_MAX, Call
+from cube.api.registry.manifests import blobs_of, read_manifest
+from cube.api.registry_errors import Refusal
+from cube.model.errors import Unavailable
+from cube.model.images.layers import LayerHasher, check_unambiguous, diff_ids_in
+from cube.model.images.manifests import MANIFESTS, Manifest
+
+UNPACKED_BYTES_MAX = 64 << 30  # per push; bounds the time spent on a decompression bomb
+
+
+class AppImageCheck:
+    """The checks for one push by an application's token."""
+
+    def __init__(self, call: Call) -> None:
+        self._blobs = blobs_of(call)
+        self._diff_ids = call.api.diff_ids
+        self._remaining_bytes = UNPACKED_BYTES_MAX
+
+    async def check(self, manifest: Manifest, data: bytes) -> None:
+        """Check a manifest whose blobs the caller may read. May raise `Refusal` or Unavailable."""
+        try:
+            await asyncio.to_thread(check_unambiguous, data)
+            # An engine may read an entry as a manifest, whatever type the index declares for it.
+            if any(entry.media_type not in MANIFESTS for entry in manifest.manifests):
+                raise ValueError(
+                    "an application's index can list only manifests; "
+                    "export a build cache with image-manifest=true"
+                )
+            await self._check_layers(manifest)
+        except ValueError as error:
+            raise Refusal("MANIFEST_INVALID", str(error)) from None
+
+    async def _check_layers(self, manifest: Manifest) -> None:
+        # The configuration's media type is ignored, because engines accept several generic types.
+        config = manifest.config
+        if config is None:
+            return
+        missing = await asyncio.to_thread(
+            diff_ids_in, await read_manifest(self._blobs, config.blob)
+        )
+        for layer in manifest.blobs:
+            if missing and layer.digest != config.digest:
+                missing.discard(await self._diff_id(layer.digest))
+        if missing:
+            raise ValueError(
+                f"the configuration lists the layer {min(missing)[:100]!r}, which the image does not "
+                "contain; an application's layers must be uncompressed or use gzip, not zstd"
+            )
+
+    async def _diff_id(self, digest: str) -> str:
+        if digest in self._diff_ids:
+            return self._diff_ids[digest]
+        hasher = LayerHasher(self._remaining_bytes)
+        try:
+            async for piece in self._blobs.read(digest):
+                await asyncio.to_thread(hasher.update, piece)
+        except KeyError:
+            raise Unavailable(f"no node that responds has {digest}") from None
+        self._remaining_bytes -= hasher.unpacked_bytes
+        if len(self._diff_ids) >= DIFF_IDS_MAX:
+            del self._diff_ids[next(iter(self._diff_ids))]
+        self._diff_ids[digest] = hasher.diff_id()
+        return self._diff_ids[digest]
