@@ -237,6 +237,11 @@ async def test_engine_pulls_from_the_agents_port_only_with_the_agents_password(r
             await rig.restart()
             launch = rig.asking(pushed.digest, login="user:for-another-registry")
             assert await rig.driver.prepare(launch) == pushed.digest
+            name = f"{port.address()}/shop/web:1"
+            by_address = msgspec.structs.replace(rig.asking("", "always"), image=name)
+            in_app = msgspec.structs.replace(by_address, app="bank")
+            assert "credentials" in (await prepare_error(rig, in_app)).message
+            assert await rig.driver.prepare(by_address) == pushed.digest
         finally:
             await port.close()
 

@@ -23,7 +23,7 @@ from cube.config import Config
 from cube.config.settings import ImagesSection
 from cube.model import commands as c
 from cube.model.images.manifests import OCI_INDEX
-from cube.model.security.trust import TokenRole
+from cube.model.security.trust import ApiToken, TokenRole, format_api_token, secret_hash
 from tests.fakes.blobs import FakeBlobs
 from tests.fakes.served import Served, served
 from tests.support.ports import free_port
@@ -179,6 +179,15 @@ async def test_docker_cli_can_log_in_push_and_pull(
     digest = shop.api.world.state.repositories["shop/web"].tags["1"]
     assert f"digest: {digest}" in pushed
     assert "Layer already exists" in await docker("push", name)
+    # An application's push also has its layers compared with the image's configuration.
+    limited = ApiToken("000000aa", b"s" * 32)
+    secret = secret_hash(limited.secret)
+    shop.api.world.do(c.CreateToken(limited.id, secret, TokenRole.DEPLOYER, app="bank"))
+    password = format_api_token(limited).encode()
+    await docker("login", "-u", "me", "--password-stdin", shop.address, said=password)
+    await docker("tag", name, f"{shop.address}/bank/web:1")
+    assert "Layer already exists" not in await docker("push", f"{shop.address}/bank/web:1")
+    await docker("rmi", f"{shop.address}/bank/web:1")
     await docker("logout", shop.address)
     await docker("rmi", name)
     by_digest = f"{shop.address}/shop/web@{digest}"

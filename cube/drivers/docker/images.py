@@ -246,7 +246,7 @@ class Images:
             # Another task may have pulled the same image during the wait.
             if may_use_local and (found := await self._find(reference)) is not None:
                 return digest or found.digest
-            login = f"engine:{self._registry.password}" if source else launch.login
+            login = self._login_for(launch, source)
             digest = await self._pull_and_report(Pull(image, digest, login, source))
             _ = self._present.pop(reference, None)
             _ = await self._find(reference)  # validates and caches the pulled image
@@ -274,6 +274,17 @@ class Images:
             return str(response.json()["Descriptor"]["digest"])
 
         return await self._engine.call(ask)
+
+    def _login_for(self, launch: Launch, source: str) -> str:
+        """Return the login for a pull from `source`, or from the image's registry if it is empty.
+
+        A job outside any application may use every image in the cluster, so it may also name this
+        node's registry by its address.
+        """
+        is_own_address = launch.image.startswith(f"{self._registry.address()}/")
+        if source or (is_own_address and not launch.app):
+            return f"engine:{self._registry.password}"
+        return launch.login
 
     def _source_of(self, image: str, digest: str) -> str:
         """Return the image's repository in this node's registry, or "" if it is not stored there."""
