@@ -14,14 +14,19 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.drivers.process.command import KEYCTL, KEYCTL_JOIN_SESSION_KEYRING
+from cube.drivers.process.command import (
+    KEYCTL,
+    KEYCTL_JOIN_SESSION_KEYRING,
+    LANDLOCK_CREATE_RULESET,
+)
 from cube.drivers.process.settings import ProcessSettings
 from cube.host.trees import remove_tree
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
+from cube.model.job import DockerOptions
 from cube.model.launch import Launch, RunState
 from cube.model.sessions import ExecOrder
-from tests.contract.docker_rig import DockerRig
+from tests.contract.docker_rig import DockerRig, shell
 from tests.contract.driver_cases import NEVER_MS, ended, new_task_id, read, text, wait_for_output
 from tests.contract.file_cases import SECRET_TEXT, attempt_directories, file_of, with_files
 from tests.contract.process_rig import ProcessRig, open_directory, process_rig
@@ -31,6 +36,7 @@ pytestmark = [
     pytest.mark.root,
 ]
 FIRST_UID, LAST_UID = ProcessSettings().accounts
+HAS_LANDLOCK = ctypes.CDLL(None).syscall(LANDLOCK_CREATE_RULESET, None, 0, 1) >= 2  # its version
 
 
 @pytest.fixture
@@ -204,7 +210,7 @@ async def test_task_cannot_access_files_or_processes_of_another_task(rig: Proces
     assert (await rig.driver.inspect(victim.task_id, 1)).state is RunState.RUNNING
 
 
-async def test_task_run_as_existing_host_user_can_read_environment_of_that_users_processes(
+async def test_task_run_as_existing_host_user_can_kill_that_users_processes(
     rig: ProcessRig,
 ) -> None:
     """This exposure is why `[drivers.process] users` is empty by default."""
@@ -216,8 +222,11 @@ async def test_task_run_as_existing_host_user_can_read_environment_of_that_users
         user=nobody.pw_uid,
         group=nobody.pw_gid,
     ) as victim:
-        launch = rig.shell(rig.launch(new_task_id()), f"cat /proc/{victim.pid}/environ; echo")
-        assert "canary" in await output_of(rig, changed(launch, user="nobody"))
+        script = f"cat /proc/{victim.pid}/environ; kill {victim.pid} && echo killed"
+        launch = rig.shell(rig.launch(new_task_id()), script)
+        output = await output_of(rig, changed(launch, user="nobody"))
+        assert ("canary" in output) is not HAS_LANDLOCK
+        assert "killed" in output
 
 
 @pytest.mark.docker
@@ -242,6 +251,44 @@ async def test_process_task_cannot_read_secret_files_of_container(
         _ = await docker.driver.stop(launch.task_id, 1, "SIGKILL", 0)
         await docker.driver.remove(launch.task_id, keep_logs=False)
         await docker.close()
+
+
+@pytest.mark.docker
+@pytest.mark.skipif(not HAS_LANDLOCK, reason="needs Landlock from Linux 5.19")
+@pytest.mark.parametrize("user", ["", "nobody"])
+async def test_process_task_cannot_open_device_file_of_container_with_its_uid(
+    rig: ProcessRig, docker_host: str, user: str
+) -> None:
+    """A container can create a device file for the host's disk, and only its cgroup stops it from
+    opening the file. A process task is outside that cgroup. This test uses /dev/zero instead.
+    """
+    docker = DockerRig(docker_host)
+    await docker.open()
+    thief = await start_sleeper(rig, user=user)
+    uid, gid = (await exec_script(rig, thief.task_id, "id -u; id -g")).split()
+    script = (
+        f"busybox mknod -m 666 /dev/disk c 1 5; echo 'thief:x:{uid}:{gid}::/:/bin/sh' >> /etc/passwd; "
+        "exec busybox start-stop-daemon -S -c thief -n none -a /bin/sh -- -c 'echo ready; sleep 1000'"
+    )
+    launch = shell(docker.launch(new_task_id()), script)
+    try:
+        _ = await docker.driver.start(changed(launch, docker=DockerOptions(init=False)))
+        await wait_for_output(docker, launch.task_id, "ready")
+        attack = f"head -c 4 /proc/{docker.inspected(launch.task_id)['State']['Pid']}/root/dev/disk"
+        assert "Permission denied" in await exec_script(rig, thief.task_id, attack)
+        await rig.driver.stop(thief.task_id, 1, "SIGKILL", 0)
+        second = changed(rig.shell(thief, f"{attack} 2>&1"), attempt=2)
+        assert "Permission denied" in await output_of(rig, second)
+    finally:
+        _ = await docker.driver.stop(launch.task_id, 1, "SIGKILL", 0)
+        await docker.driver.remove(launch.task_id, keep_logs=False)
+        await docker.close()
+
+
+async def test_task_can_link_its_files_into_another_directory(rig: ProcessRig) -> None:
+    """Landlock forbids this unless a rule allows it."""
+    launch = rig.shell(rig.launch(new_task_id()), "mkdir a; echo x > b; ln b a/b; cat a/b")
+    assert await output_of(rig, launch) == "x\n"
 
 
 # -- the host ---------------------------------------------------------------------------------------

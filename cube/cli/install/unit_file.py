@@ -14,9 +14,9 @@ CONFIG = "/etc/cube/cube.toml"
 _PLAIN = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789/._+-")
 
 # These settings allow only what the agent and its networking tools need. Child processes inherit
-# them, so they are not used on nodes that run process tasks. Process tasks must be able to do
-# everything that they could do without Cube (mount, trace, sandbox, run 32-bit programs), and their
-# mounts must be visible to the host.
+# them, so they are not used on nodes that run process tasks. Process tasks must be able to trace,
+# sandbox and run 32-bit programs. Tasks that run as root may also mount, and their mounts must be
+# visible to the host.
 _CONFINING = f"""\
 Environment={CONFINED}=1
 NoNewPrivileges=yes

@@ -10,6 +10,7 @@ import _signal as signal  # type: ignore[import-not-found]  # see supervisor.py
 import ctypes
 import errno
 import os
+import sys
 
 from cube.drivers.process.wire import Order, first, ignoring, write_file
 
@@ -25,6 +26,10 @@ KEYCTL = {
     "armv7l": 311,
 }
 KEYCTL_JOIN_SESSION_KEYRING = 1
+# Landlock's system calls have the same numbers on all of these architectures.
+LANDLOCK_CREATE_RULESET, LANDLOCK_ADD_RULE, LANDLOCK_RESTRICT_SELF = 444, 445, 446
+LANDLOCK_RULE_PATH_BENEATH = 1
+LANDLOCK_ACCESS_FS_REFER = 1 << 13  # moving and linking files between directories; Linux 5.19
 NEVER_STARTED = 127
 ENDING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)  # signals that a supervisor survives
 STDIN_FD = 3  # input descriptor of an interactive command
@@ -55,6 +60,8 @@ def become(order: Order) -> tuple[str, str, bool]:
             return "limits_not_set", failure, False
     try:
         if order.get("uid"):
+            if int(order["uid"][0]):
+                isolate_from_other_processes()
             os.setgroups([int(g) for g in order.get("group", [])])
             os.setgid(int(order["gid"][0]))
             os.setuid(int(order["uid"][0]))
@@ -149,6 +156,36 @@ def prctl(option: int, value: int) -> None:
     """
     with ignoring(OSError, AttributeError):
         ctypes.CDLL(None).prctl(option, value, 0, 0, 0)
+
+
+def isolate_from_other_processes() -> None:
+    """Deny this process and its children access to the memory and files of all other processes.
+
+    A container can switch to a task's uid and create a device file for the host's disk. The task
+    could open that file through /proc/PID/root, because the container's device limits do not apply
+    to it. Any Landlock ruleset closes that path, so this one allows the only right that it covers.
+    Landlock also forbids mounting.
+
+    Do nothing if Landlock is unavailable. Raise OSError if it is available but fails.
+    """
+    syscall = ctypes.CDLL(None, use_errno=True).syscall
+    access = LANDLOCK_ACCESS_FS_REFER.to_bytes(8, sys.byteorder)
+    ruleset = syscall(LANDLOCK_CREATE_RULESET, access, ctypes.c_size_t(len(access)), 0)
+    if ruleset < 0:
+        # The kernel is too old, Landlock is switched off, or a seccomp filter rejects the call.
+        if ctypes.get_errno() in (errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP, errno.EPERM):
+            return
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    # Both descriptors are closed on exec.
+    rule = access + os.open("/", os.O_PATH).to_bytes(4, sys.byteorder)
+    if syscall(LANDLOCK_ADD_RULE, ruleset, LANDLOCK_RULE_PATH_BENEATH, rule, 0) == 0:
+        if syscall(LANDLOCK_RESTRICT_SELF, ruleset, 0) == 0:
+            return
+        # Without CAP_SYS_ADMIN, as for an agent in a container, the kernel requires this flag.
+        prctl(PR_SET_NO_NEW_PRIVS, 1)
+        if syscall(LANDLOCK_RESTRICT_SELF, ruleset, 0) == 0:
+            return
+    raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def leave_keyring() -> None:
