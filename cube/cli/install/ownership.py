@@ -93,12 +93,20 @@ def replaceable_part(path: Path, checked: set[Path]) -> Path | None:
             if weak := replaceable_part(step.parent / step.readlink(), checked):
                 return weak
             continue
-        is_shared = info.st_mode & stat.S_IWOTH or (info.st_mode & stat.S_IWGRP and info.st_gid)
+        # With an ACL, the group's bits are the upper limit for all users and groups that it names.
+        is_group_shared = info.st_mode & stat.S_IWGRP and (info.st_gid or _has_acl(step))
+        is_shared = info.st_mode & stat.S_IWOTH or is_group_shared
         # In a sticky directory, other users cannot replace root's entries.
         is_sticky = step != path and info.st_mode & stat.S_ISVTX
         if is_shared and not is_sticky:
             return step
     return None
+
+
+def _has_acl(path: Path) -> bool:
+    with contextlib.suppress(OSError):  # the file system has no extended attributes
+        return "system.posix_acl_access" in os.listxattr(path)
+    return False
 
 
 def _walk(top: Path) -> Iterator[Path]:

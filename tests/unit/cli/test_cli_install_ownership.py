@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import struct
 from pathlib import Path
 
 import pytest
@@ -41,5 +42,18 @@ def test_install_rejects_path_that_another_user_can_change(
 ) -> None:
     os.chown(top / name, uid, gid)
     (top / name).chmod(mode)
+    with pytest.raises(CommandError, match="for a service of root"):
+        check_root_only(str(top / "link"), top / "cube.toml", is_one_file=True)
+
+
+@pytest.mark.parametrize("name", ["bin/cube", "bin", "cube.toml"])
+def test_install_rejects_path_that_an_acl_lets_another_user_change(top: Path, name: str) -> None:
+    # This is what `setfacl -m u:12345:rwx` writes: owner, named user, group, mask and others.
+    entries = ((1, 7, 0), (2, 7, OTHER_USER_ID), (4, 5, 0), (16, 7, 0), (32, 5, 0))
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
+    try:
+        os.setxattr(top / name, "system.posix_acl_access", acl)
+    except OSError as error:
+        pytest.skip(f"this file system has no ACLs: {error.strerror}")
     with pytest.raises(CommandError, match="for a service of root"):
         check_root_only(str(top / "link"), top / "cube.toml", is_one_file=True)
