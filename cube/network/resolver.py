@@ -83,17 +83,18 @@ class Resolver:
         reply = answer(packet, client, self._table[1], is_tcp=is_tcp)
         if not isinstance(reply, Forward):
             return reply
-        for server in self._upstreams_of(network, client)[:UPSTREAMS_MAX]:
+        for server in self._upstreams_of(*self._table, client)[:UPSTREAMS_MAX]:
             try:
                 return await self._server.ask(server, packet, is_tcp=is_tcp)
             except Unavailable as error:
                 _log.debug("upstream_failed cause=%s", error)
         return failed(packet)
 
-    def _upstreams_of(self, network: NodeNetwork, client: str) -> tuple[str, ...]:
+    def _upstreams_of(self, network: NodeNetwork, table: NameTable, client: str) -> tuple[str, ...]:
         """Return the client's upstream servers. A group's `docker.dns` overrides the node's servers."""
         task = network.clients.get(client)
         job = None if task is None else self._state().jobs.get(task.job_id)
         group = None if job is None or task is None else job.spec.groups.get(task.group)
-        group_servers = () if group is None else group.docker.dns
+        chosen = () if group is None else group.docker.dns
+        group_servers = tuple(server for server in chosen if table.may_forward(client, server))
         return group_servers or self._upstreams or self._server.upstreams()

@@ -103,6 +103,40 @@ async def test_dns_server_limits_tcp_connections_per_client_address(
             writer.close()
 
 
+async def test_dns_client_is_answered_while_many_others_hold_every_query_slot(
+    server: AsyncNameServer,
+) -> None:
+    async def answer(packet: bytes, client: str, is_tcp: bool) -> bytes | None:
+        if packet == b"flood":
+            await asyncio.Event().wait()
+        return packet
+
+    await server.listen(LOOPBACK, answer)
+    for number in range(name_server.QUERIES_MAX):
+        server.take(b"flood", (f"127.0.1.{number // QUERIES_PER_CLIENT_MAX}", 9))
+    assert await query_udp(server.port, b"mine") == b"mine"
+    assert server.dropped == 1
+
+
+async def test_dns_client_is_served_while_many_others_hold_every_tcp_connection(
+    server: AsyncNameServer,
+) -> None:
+    await server.listen(LOOPBACK, echo)
+    per_client = name_server.CONNECTIONS_PER_CLIENT_MAX
+    flood = [f"127.0.1.{1 + number // per_client}" for number in range(name_server.CONNECTIONS_MAX)]
+    readers = []
+    with contextlib.ExitStack() as stack:
+        for source in (*flood, "127.0.0.3"):
+            reader, writer = await asyncio.open_connection(
+                LOOPBACK, server.port, local_addr=(source, 0)
+            )
+            stack.callback(writer.close)
+            readers.append(reader)
+            writer.write(b"\0\1q")
+            assert await reader.read(100)
+        assert await readers[0].read() == b""
+
+
 async def test_exception_in_one_dns_query_does_not_affect_others(
     server: AsyncNameServer, caplog: pytest.LogCaptureFixture
 ) -> None:

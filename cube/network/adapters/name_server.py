@@ -7,7 +7,10 @@ import contextlib
 import ipaddress
 import logging
 import os
+from collections import Counter
+from collections.abc import Mapping
 from pathlib import Path
+from typing import TypeVar
 
 from cube.model.errors import Unavailable
 from cube.network.core.dns_interface import Answer
@@ -22,6 +25,7 @@ UPSTREAM_TIMEOUT_S = 2.0  # upstream timeout; clients retry after two seconds
 IDLE_S = 10.0  # timeout for an idle TCP connection
 LENGTH_BYTES = 2  # length prefix of each TCP message (RFC 1035, 4.2.2)
 
+_Slot = TypeVar("_Slot")
 _log = logging.getLogger(__name__)
 
 
@@ -38,8 +42,9 @@ class AsyncNameServer:
         self._streams: asyncio.Server | None = None
         self._answer: Answer | None = None
         self._in_flight: dict[asyncio.Task[None], str] = {}
-        self._count: dict[str, int] = {}
-        self._connections: list[str] = []  # client address of each open connection
+        self._count: Counter[str] = Counter()
+        # client address of each open connection, by the task that serves it
+        self._connections: dict[asyncio.Task[None], str] = {}
         self._upstreams: tuple[float, tuple[str, ...]] = (-1.0, ())
         self.dropped = 0
 
@@ -80,22 +85,29 @@ class AsyncNameServer:
     def take(self, packet: bytes, client: tuple[str, int]) -> None:
         """Start answering a UDP query, or drop it if too many are in flight."""
         host = client[0]
-        if (
-            len(self._in_flight) >= QUERIES_MAX
-            or self._count.get(host, 0) >= QUERIES_PER_CLIENT_MAX
-        ):
+        if self._count[host] >= QUERIES_PER_CLIENT_MAX:
             self.dropped += 1
             return
-        self._count[host] = self._count.get(host, 0) + 1
+        if len(self._in_flight) >= QUERIES_MAX:
+            self.dropped += 1
+            evicted = _slot_to_evict(self._in_flight, self._count, host)
+            if evicted is None:
+                return
+            self._release(evicted)
+            evicted.cancel()
+        self._count[host] += 1
         task = asyncio.get_running_loop().create_task(self._reply(packet, client))
         self._in_flight[task] = host
         task.add_done_callback(self._on_query_done)
 
+    def _release(self, task: asyncio.Task[None]) -> None:
+        if (host := self._in_flight.pop(task, None)) is not None:
+            self._count[host] -= 1
+            if not self._count[host]:
+                del self._count[host]
+
     def _on_query_done(self, task: asyncio.Task[None]) -> None:
-        host = self._in_flight.pop(task)
-        self._count[host] -= 1
-        if not self._count[host]:
-            del self._count[host]
+        self._release(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             _log.error("question_failed cause=%r", error, exc_info=error)
 
@@ -108,11 +120,12 @@ class AsyncNameServer:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         assert self._answer is not None
         host = str((writer.get_extra_info("peername") or ("",))[0])
-        is_full = len(self._connections) >= CONNECTIONS_MAX
-        if is_full or self._connections.count(host) >= CONNECTIONS_PER_CLIENT_MAX:
+        task = asyncio.current_task()
+        assert task is not None
+        if not self._make_room_for_connection(host):
             writer.close()
             return
-        self._connections.append(host)
+        self._connections[task] = host
         try:
             while True:
                 async with asyncio.timeout(IDLE_S):
@@ -125,9 +138,26 @@ class AsyncNameServer:
                     await writer.drain()
         except (OSError, EOFError):  # TimeoutError is an OSError
             return
+        except asyncio.CancelledError:
+            # An evicted connection ends normally, because asyncio logs a cancelled one as an error.
+            if task in self._connections:
+                raise
         finally:
-            self._connections.remove(host)
+            self._connections.pop(task, None)
             writer.close()
+
+    def _make_room_for_connection(self, host: str) -> bool:
+        """Return True if the client may open another connection, evicting one if necessary."""
+        counts = Counter(self._connections.values())
+        if counts[host] >= CONNECTIONS_PER_CLIENT_MAX:
+            return False
+        if len(self._connections) >= CONNECTIONS_MAX:
+            evicted = _slot_to_evict(self._connections, counts, host)
+            if evicted is None:
+                return False
+            del self._connections[evicted]
+            evicted.cancel()
+        return True
 
     # Queries to upstream servers
 
@@ -148,6 +178,17 @@ class AsyncNameServer:
         except OSError:
             return ()
         return self._upstreams[1]
+
+
+def _slot_to_evict(slots: Mapping[_Slot, str], counts: Counter[str], client: str) -> _Slot | None:
+    """Return the oldest slot of the busiest client, or None if `client` holds just as many.
+
+    Without eviction, a few containers that stay within their own limits could hold every slot.
+    """
+    most = max(counts.values())
+    if counts[client] >= most:
+        return None
+    return next(slot for slot, holder in slots.items() if counts[holder] == most)
 
 
 def name_servers(text: str) -> tuple[str, ...]:

@@ -13,6 +13,7 @@ with it. Other names are forwarded upstream, unless they end in `cube`.
 from __future__ import annotations
 
 import enum
+import ipaddress
 from collections.abc import Callable, Sequence
 from functools import cached_property
 
@@ -115,6 +116,22 @@ class NameTable:
         if not found.is_there:
             return Code.NO_SUCH_NAME
         return found.of_kind(question.kind)
+
+    def may_forward(self, address: str, server: str) -> bool:
+        """Return True if queries of the task at `address` may go to a server that its job chose.
+
+        The agent forwards from the host, which can reach its own loopback addresses and every task.
+        """
+        parsed = ipaddress.ip_address(server)
+        if isinstance(parsed, ipaddress.IPv6Address):
+            if parsed.ipv4_mapped is None:
+                return int(parsed) > 1  # :: and ::1 both lead to the host
+            parsed = parsed.ipv4_mapped
+        if int(parsed) >> _RANGE_BITS != self._range:
+            return not (parsed.is_loopback or parsed.is_unspecified)
+        client = self._clients.get(address)
+        target = self._by_address.get(str(parsed)) or self._clients.get(str(parsed))
+        return bool(client and target and set(client.networks).intersection(target.networks))
 
     def _lookup_name(
         self, name: str, client: DnsClient | None, *, is_task: bool

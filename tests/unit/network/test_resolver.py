@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
+from cube.model.job import DockerOptions
 from cube.model.network.addressing import service_address
 from cube.network.core.dns_interface import Answer
 from cube.network.resolver import Resolver
-from tests.fakes.mesh_cluster import ON
+from tests.fakes.mesh_cluster import ON, MeshCluster, address, container
 from tests.fakes.network import World, networked
+from tests.support.builders import job
 from tests.support.virtual_time import run_virtual
 
 
@@ -51,8 +55,8 @@ class Server:
 
 
 class ResolverWorld(World):
-    def __init__(self) -> None:
-        super().__init__(networked("a", "b"))
+    def __init__(self, cluster: MeshCluster | None = None) -> None:
+        super().__init__(cluster or networked("a", "b"))
         self.server = Server()
         self.resolver = Resolver(self.loop, self.server, self._state, ())
         self._answering = asyncio.get_running_loop().create_task(self.resolver.run())
@@ -106,5 +110,46 @@ def test_resolver_retries_listening_while_its_port_is_in_use() -> None:
         world.server.refuses = False
         await asyncio.sleep(30)
         assert (world.server.address, world.resolver.obstacle) == ("10.212.1.1", "")
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize(
+    ("server", "is_used"),
+    [
+        ("192.0.2.53", True),
+        ("2001:db8::53", True),
+        ("10.212.1.11", True),  # shop.db's task
+        ("{shop}", True),
+        ("10.212.1.13", False),  # blog.db's task
+        ("::ffff:10.212.1.13", False),
+        ("{blog}", False),
+        ("10.212.2.1", False),  # a gateway
+        ("127.0.0.1", False),
+        ("127.0.0.53", False),
+        ("0.0.0.0", False),
+        ("::", False),
+        ("::1", False),
+        ("::1%1", False),
+        ("::ffff:127.0.0.1", False),
+    ],
+)
+def test_group_dns_server_is_used_only_if_the_task_may_reach_it(server: str, is_used: bool) -> None:
+    async def main() -> None:
+        cluster = networked("a", "b")
+        cluster.submit(job("blog", {"db": container()}))
+        services = {
+            each.spec.name: service_address(ON.range, each.addresses["db"])
+            for each in cluster.state.jobs.values()
+        }
+        chosen = server.format(**services)
+        asker = container(docker=DockerOptions(dns=(chosen,)), networks=("shop",))
+        cluster.submit(job("asker", {"web": asker}))
+        (task,) = cluster.run("asker", "web", "a")
+        assert address(cluster.run("blog", "db", "a")[0], 1) == "10.212.1.13"
+        world = ResolverWorld(cluster)
+        await asyncio.sleep(1)
+        await world.resolver.answer(question("example.org"), address(task, 1), False)
+        assert world.server.asked == [chosen if is_used else "10.0.0.53"]
 
     run_virtual(main())
