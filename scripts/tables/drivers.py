@@ -31,13 +31,18 @@ USERS = (
     "is always allowed. `NAME` also allows that account's groups; any other group needs `NAME:GROUP`. "
     "`*` allows every account except root. A job must spell the account as it is listed here, by "
     "name or by number. Tasks that share an account can read each other's files and secrets, and kill "
-    "each other. They can do the same to any container with that uid; many images run as `nobody`."
+    "each other. They can also kill any container with that uid, and read its secrets on a kernel "
+    "without Landlock; many images run as `nobody`."
 )
 ACCOUNTS_TEXT = (
     "Tasks that specify no account run as `[drivers.process] user`. If that is empty, each task gets "
     "its own uid from this range. The uid is otherwise unused on the host and stays reserved until the "
     "task's files are deleted. The account has no name, its HOME is the task's directory, and it "
-    "cannot gain privileges, for example through `sudo`."
+    "cannot gain privileges, for example through `sudo`.\n\n"
+    "Under a root agent on Linux 5.19 or newer, Cube uses Landlock to keep every task that is not "
+    "root away from other processes' memory and files. Such a task cannot mount file systems, even in "
+    "a user namespace, and a debugger started with `cube exec` cannot attach to it. See "
+    "[Security](SECURITY.md#who-can-do-what)."
 )
 
 
