@@ -29,7 +29,7 @@ from cube.cli.commands.dev_leftovers import (
 from cube.cli.context import Count, Settings, command
 from cube.cli.exits import FAILED, CommandError, print_error
 from cube.cli.files.compose import advice_translator
-from cube.cli.files.job_files import FORMATS, JobFiles, ReadJob, read_job
+from cube.cli.files.job_files import FORMATS, JobFiles, ReadJob, check_local_processes, read_job
 from cube.cli.files.read_gate import allow_read_option
 from cube.cli.files.stored_values import store
 from cube.cli.job_state import serves
@@ -175,7 +175,9 @@ def _first_job(job: str | None) -> ReadJob | None:
         if shutil.which("python3") is None:
             text = text.replace('"python3"', f'"{sys.executable}"')
         return ReadJob(text.encode(), FORMATS["toml"])
-    return read_job(JobFiles((job,)))
+    read = read_job(JobFiles((job,)))
+    check_local_processes(read)
+    return read
 
 
 # Startup

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from cube.cli.exits import NOT_FOUND, USAGE, CommandError
-from cube.cli.files.read_gate import ReadGate, allow_read_option, allowed_paths
+from cube.cli.files.read_gate import ReadGate, allow_read_option, allowed_paths, real_path
 from cube.cli.output import note
 
 if TYPE_CHECKING:
@@ -183,6 +183,7 @@ class ReadJob(NamedTuple):
     to_store: tuple[ValueToStore, ...] = ()
     format_: str = ""
     builds: tuple[Build, ...] = ()
+    has_processes: bool = False
 
 
 def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
@@ -196,14 +197,38 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
         return ReadJob(found[0][1], FORMATS[format_])
     from cube.cli.files.compose import read_compose, with_existing_volumes
     from cube.jobfile.render import render
+    from cube.model.job import DriverName
 
     composed = read_compose(found, files.profiles, files.project)
     if client is not None:
         composed = with_existing_volumes(client, composed)
     data = json.dumps(render(composed.spec)).encode()
-    return ReadJob(
-        data, FORMATS["json"], composed.spec.name, composed.to_store, "compose", composed.builds
+    has_processes = any(
+        group.driver is DriverName.PROCESS for group in composed.spec.groups.values()
     )
+    return ReadJob(
+        data,
+        FORMATS["json"],
+        composed.spec.name,
+        composed.to_store,
+        "compose",
+        composed.builds,
+        has_processes,
+    )
+
+
+def check_local_processes(job: ReadJob) -> None:
+    """Raise CommandError if a compose file has process tasks and may not read every file.
+
+    Call this before submitting the job to an agent on the user's own machine.
+    """
+    if job.has_processes and Path("/") not in map(real_path, allowed_paths()):
+        raise CommandError(
+            USAGE,
+            f"refusing to run {job.name} on this machine",
+            "it has `driver: process`, and a process can read your files, including Cube's tokens",
+            "add --allow-read / if you trust the project with them",
+        )
 
 
 def read_spec(files: JobFiles) -> JobSpec:

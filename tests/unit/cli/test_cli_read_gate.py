@@ -9,9 +9,11 @@ import click
 import pytest
 from click.testing import CliRunner
 
+from cube.cli import root
+from cube.cli.commands import dev
 from cube.cli.context import Settings
-from cube.cli.exits import CommandError
-from cube.cli.files.job_files import JobFiles, read_job
+from cube.cli.exits import USAGE, CommandError
+from cube.cli.files.job_files import JobFiles, check_local_processes, read_job
 from cube.cli.files.read_gate import allow_read_option
 from cube.cli.images.build import ensure_images
 from cube.cli.images.build_paths import check_build
@@ -314,3 +316,32 @@ def test_dotenv_file_cannot_make_the_cli_read_files_outside_the_project(
     (project / ".env").write_text(f"{variable}=../outside\n")
     job = read_job(compose(project, "environment: ['B=${A:-unset}']"))
     assert b"unset" in job.data
+
+
+@pytest.mark.parametrize(
+    "command", [["dev", "--run"], ["run", "--yes", "--addr", "http://127.0.0.1:1"]]
+)
+def test_compose_file_cannot_run_a_process_on_this_machine(
+    project: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    command: list[str],
+) -> None:
+    monkeypatch.setattr(dev, "clean_up_abandoned_clusters", lambda: pytest.fail("agents start"))
+    file = project / "compose.yaml"
+    file.write_text("services: {a: {command: [cat, /etc/passwd], x-cube: {driver: process}}}")
+    assert root.run([*command, str(file)]) == USAGE
+    assert "--allow-read /" in capsys.readouterr().err
+
+
+def test_compose_file_can_run_a_process_if_it_may_read_everything(project: Path) -> None:
+    file = project / "compose.yaml"
+    file.write_text("services: {a: {command: [date], x-cube: {driver: process}}}")
+
+    @click.command()
+    @allow_read_option
+    def run() -> None:
+        check_local_processes(read_job(JobFiles((str(file),))))
+
+    assert CliRunner().invoke(run, ["--allow-read", "/"]).exit_code == 0
+    assert CliRunner().invoke(run, ["--allow-read", str(project.parent)]).exit_code != 0

@@ -22,6 +22,7 @@ from cube.cli.files.job_files import (
     FORMATS,
     JobFiles,
     ReadJob,
+    check_local_processes,
     default_compose_command,
     job_files,
     read_job,
@@ -98,6 +99,8 @@ def run_command(
         )
         files = resolve_job_files(before, filenames, format_, profiles, "run", project)
         read = read_job(files, client)
+        if client.scheme == "http":  # an --insecure agent, which listens only on loopback
+            check_local_processes(read)
         if read.content_type == FORMATS["json"] and _is_book_task(read.data) and not is_built:
             _run_book_task(settings, client, read.data)
             return
