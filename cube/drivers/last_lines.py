@@ -8,6 +8,9 @@ import msgspec
 
 from cube.model.launch import LogChunk
 
+TAIL_BYTES_MAX = 8 << 20  # how much output is searched for the last lines; older lines are dropped
+CHUNK_COST_BYTES = 128  # memory overhead of a chunk, so that many small writes also count
+
 
 def last_lines(chunks: Sequence[LogChunk], count: int) -> list[LogChunk]:
     """Return the last `count` lines of the chunks, oldest first.

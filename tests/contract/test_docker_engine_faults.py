@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 from cube.drivers.docker.driver import DockerDriver, DockerSettings
-from cube.drivers.docker.engine.engine import LOGS_MAX
 from cube.host.system_clock import SystemClock
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId
@@ -197,34 +196,6 @@ class TestEngineFaults:
             finally:
                 engine.start()
         await until_healthy(rig)
-
-    async def test_log_streams_are_limited_and_released_on_close(
-        self, engine: PrivateEngine, rig: DockerRig, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        monkeypatch.setattr("cube.drivers.docker.engine.engine.STREAM_WAIT_S", 0.1)
-        # The task prints only one line, so the streams wait for more output until they are closed.
-        launch = shell(rig.launch(new_task_id()), f"{TRAP_SIGTERM}echo tick; {WAIT_FOREVER}")
-        await run(rig, launch)
-        followers = [
-            rig.driver.logs(
-                launch.task_id, streams=BOTH_STREAMS, tail=None, since_ms=0, follow=True
-            )
-            for _ in range(LOGS_MAX)
-        ]
-        for follower in followers:
-            assert (await anext(follower)).data == b"tick\n"
-        with pytest.raises(DriverFailed) as failed:
-            await read(rig, launch.task_id)
-        assert (failed.value.code, failed.value.transient) == ("too_many_streams", True)
-        for follower in followers:
-            await follower.aclose()  # type: ignore[attr-defined]  # logs() returns a generator
-
-        async def is_free() -> bool:
-            with contextlib.suppress(DriverFailed):
-                return "tick" in text(await read(rig, launch.task_id))
-            return False
-
-        await until(is_free, rig.patience_s)
 
 
 async def until_down(rig: DockerRig) -> None:

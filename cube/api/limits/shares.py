@@ -18,6 +18,7 @@ class Lane(enum.StrEnum):
     WAITS = "blocking queries"
     EVENTS = "event streams"
     LOGS = "log streams"
+    READERS = "task logs"  # one stream of a job's logs reads many tasks at once
     HOPS = "log connections to other nodes"
     EXEC = "exec sessions"
     SAVES = "snapshots"

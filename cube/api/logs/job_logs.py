@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from functools import partial
 from urllib.parse import quote
 
@@ -20,8 +20,8 @@ from cube.api import forwarding, query
 from cube.api.call import Call
 from cube.api.errors import Problem, did_you_mean
 from cube.api.limits.shares import Lane
-from cube.api.logs.lines import CUBE, LINE_BYTES_MAX, Newest, encode
-from cube.api.logs.merge import LINES_PER_CHUNK, MergedLines
+from cube.api.logs.lines import CUBE, LINE_BYTES_MAX, Newest, drain_as_json
+from cube.api.logs.merge import MergedLines
 from cube.api.logs.selection import Selection
 from cube.api.logs.task_logs import (
     HEARTBEAT,
@@ -34,10 +34,11 @@ from cube.api.logs.task_logs import (
     read_query,
     read_remote,
     read_since_ms,
+    reserve,
 )
 from cube.api.lookup import find_job, shown
 from cube.api.render import rfc3339
-from cube.api.security.auth import FORWARDED, share_of
+from cube.api.security.auth import FORWARDED
 from cube.api.streams import relay
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.errors import Unavailable
@@ -48,7 +49,7 @@ from cube.model.task_ids import JobTaskIds
 from cube.model.views.answers import ProblemView
 from cube.model.views.tasks import LogLine
 
-TASKS_MAX = 50  # tasks read concurrently on one node; each holds a thread or open files
+TASKS_MAX = 50  # tasks read concurrently on one node for one request
 LINES_MAX = 10_000  # limit on a numeric `tail`, whose lines are held in memory
 TAIL_DEFAULT = 100
 JSON_LINE_BYTES_MAX = 8 * LINE_BYTES_MAX  # a control character takes six bytes in JSON
@@ -149,15 +150,15 @@ class _Output:
             self._look(log, is_first=True)
             async with contextlib.aclosing(self._past()) as past:
                 async for batch in past:
-                    for start in range(0, len(batch), LINES_PER_CHUNK):
-                        yield encode(batch[start : start + LINES_PER_CHUNK])
-                    batch.clear()
+                    for piece in drain_as_json(batch):
+                        yield piece
             if log.follow:
                 yield HEARTBEAT
                 sources.run("", self._watch_for_new_tasks())
             sources.go_on()
             while (lines := await sources.next()) is not None:
-                yield encode(lines)
+                for piece in drain_as_json(lines):
+                    yield piece
         finally:
             await sources.close()
 
@@ -172,7 +173,7 @@ class _Output:
                 else:
                     newest.add(lines)
         if newest is not None:
-            yield newest.in_order()
+            yield newest.take()
 
     async def _watch_for_new_tasks(self) -> None:
         """Read the output of new tasks from the start, until the job is removed or all selected
@@ -273,7 +274,7 @@ class _Output:
             self._call, node, path, parameters=self._parameters(log_query), lasts=log_query.follow
         )
         async with contextlib.AsyncExitStack() as stack:
-            stack.enter_context(_hop(self._call))
+            stack.enter_context(reserve(self._call, Lane.HOPS))
             try:
                 async with asyncio.timeout(ANSWER_S):
                     upstream = await stack.enter_async_context(opening)
@@ -313,21 +314,6 @@ class _Output:
 
 def _may_answer(node: Node | None) -> bool:
     return node is not None and node.status is not NodeStatus.LEFT
-
-
-@contextlib.contextmanager
-def _hop(call: Call) -> Iterator[None]:
-    """Count a connection to another node against the limit. Raise Problem if the limit is reached."""
-    shares = call.api.shares
-    trust = call.api.cluster.state().trust
-    token, is_operator = share_of(call.identity, call.request.headers, trust)
-    full = shares.take(Lane.HOPS, token, is_operator=is_operator)
-    if full is not None:
-        raise Problem("too_many_streams", full)
-    try:
-        yield
-    finally:
-        shares.give_back(Lane.HOPS, token)
 
 
 async def _raise_remote_error(node: Node, upstream: aiohttp.ClientResponse) -> None:

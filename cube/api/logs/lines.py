@@ -5,6 +5,7 @@ from __future__ import annotations
 import bisect
 import itertools
 import operator
+import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 
@@ -19,13 +20,30 @@ CUBE = "cube"  # the stream name for Cube's own notices about the output
 LINE_BYTES_MAX = 64 * 1024  # longer lines are split
 BATCH_LINES_MAX = 1_000  # maximum lines split from a chunk at once, to bound memory per task
 HELD_BYTES_MAX = 2 << 20  # memory for the newest past lines; about 10,000 typical lines
-LINE_COST_BYTES = 200  # memory overhead of a line in addition to its text
+LINE_COST_BYTES = 150  # memory overhead of a line in addition to its text
+PIECE_BYTES = 32 * 1024  # JSON passed on at once; each layer of the response keeps a copy of it
 _ENCODER = msgspec.json.Encoder()
 _KEY = operator.itemgetter(0)
 
 
-def encode(lines: Sequence[LogLine]) -> bytes:
-    return _ENCODER.encode_lines(lines)
+def drain_as_json(lines: list[LogLine]) -> Iterator[bytes]:
+    """Yield the lines as NDJSON in small pieces, which may end mid-line, and empty the list.
+
+    JSON can be seven times as large as the output, so a slow client must not hold all of it.
+    """
+    lines.reverse()
+    encoded = bytearray()
+    while lines or encoded:
+        while lines and len(encoded) < PIECE_BYTES:
+            _ENCODER.encode_into(lines.pop(), encoded, -1)
+            encoded += b"\n"
+        yield bytes(encoded[:PIECE_BYTES])
+        del encoded[:PIECE_BYTES]
+
+
+def memory_bytes(line: LogLine) -> int:
+    """Estimate a line's memory use. One emoji makes every character of the text take four bytes."""
+    return sys.getsizeof(line.text) + len(line.raw) + LINE_COST_BYTES
 
 
 def gap_text(chunk: LogChunk) -> str:
@@ -60,10 +78,14 @@ class Lines:
         if chunk.dropped_bytes:
             found = [*self._end(chunk.stream), self._line(at, CUBE, gap_text(chunk).encode())]
         began_at, start = self._open.pop(chunk.stream, (at, b""))
-        *complete, rest = (start + chunk.data).split(b"\n")
-        while len(rest) > LINE_BYTES_MAX:
-            complete.append(rest[:LINE_BYTES_MAX])
-            rest = rest[LINE_BYTES_MAX:]
+        parts = (start + chunk.data).split(b"\n")
+        if len(start) + len(chunk.data) > LINE_BYTES_MAX:
+            parts = [
+                part[offset : offset + LINE_BYTES_MAX]
+                for part in parts
+                for offset in range(0, len(part) or 1, LINE_BYTES_MAX)
+            ]
+        *complete, rest = parts
         if complete:
             found.append(self._line(began_at, chunk.stream, complete[0]))
             found += [self._line(at, chunk.stream, data) for data in complete[1:]]
@@ -139,14 +161,13 @@ class Newest:
             if not line.task:
                 self._node_notices.append(line)
                 continue
-            self._bytes += _cost(line)
+            self._bytes += memory_bytes(line)
             self._lines.append(line)
             while len(self._lines) > self._count or self._bytes > HELD_BYTES_MAX:
-                self._bytes -= _cost(self._lines.popleft())
+                self._bytes -= memory_bytes(self._lines.popleft())
 
-    def in_order(self) -> list[LogLine]:
-        return [*self._lines, *self._node_notices]
-
-
-def _cost(line: LogLine) -> int:
-    return len(line.text) + len(line.raw) + LINE_COST_BYTES
+    def take(self) -> list[LogLine]:
+        """Remove and return all lines, oldest first."""
+        found = [*self._lines, *self._node_notices]
+        self._lines, self._node_notices, self._bytes = deque(), [], 0
+        return found

@@ -10,23 +10,26 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
+from itertools import accumulate
 
 import aiohttp
 import msgspec
 
 from cube.api.errors import Problem
-from cube.api.logs.lines import TimeOrder
+from cube.api.logs.lines import TimeOrder, memory_bytes
 from cube.api.logs.task_logs import Batch, LogQuery, read_since_ms
 from cube.model.errors import CubeError
 from cube.model.views.tasks import LogLine
 
 BATCHES_WAITING_MAX = 16  # when the queue is full, all sources pause
-LINES_PER_CHUNK = 500  # lines per chunk of the response
+# A larger batch pauses its source until it is taken, so the limit on readers also bounds the queue.
+SMALL_BATCH_BYTES = 8 * 1024
+LINES_PER_CHUNK = 500  # small batches are joined up to this many lines
 REMEMBERED_LINES_MAX = 5_000  # lines with the same time; further ones repeat after a reconnect
 RETRY_S, RETRY_S_MAX = 1.0, 15.0
 
 Source = Callable[[LogQuery], AsyncGenerator[Batch, None]]
-# a source's name, its lines, and (for past lines only) the event that resumes the source
+# a source's name, its lines, and the event that resumes the source if it is paused
 _Entry = tuple[str, Batch, asyncio.Event | None]
 
 
@@ -125,12 +128,14 @@ class MergedLines:
     async def next(self) -> list[LogLine] | None:
         """Return the next available lines, or None once all sources have finished."""
         found: list[LogLine] = []
-        while len(found) < LINES_PER_CHUNK:
+        is_large = False
+        while not is_large and len(found) < LINES_PER_CHUNK:
             if self._queue.empty() and (found or self._notices or not self._reading):
                 break
             _, lines, merged = await self._take()
             if merged is not None:
                 merged.set()
+                is_large = True
             found += lines or ()
         self._raise_bug()
         found += self._notices
@@ -154,6 +159,11 @@ class MergedLines:
             await asyncio.wait(reading)
 
     async def _read(self, name: str, node: str, source: Source, log_query: LogQuery) -> None:
+        # The source's position and last batch are freed before the wait for a stalled consumer.
+        await self._read_to_end(name, node, source, log_query)
+        await self._put(name, None)
+
+    async def _read_to_end(self, name: str, node: str, source: Source, log_query: LogQuery) -> None:
         """Read a source into the queue. When following, reconnect after a failure.
 
         A failure is reported only if the retry also fails, because a restarted agent comes back
@@ -173,8 +183,8 @@ class MergedLines:
                 if is_over or not is_healthy:
                     self._report_failure(name, node, str(error) or type(error).__name__)
                 is_healthy = False
-            await self._put(name, None)
             if not is_over:
+                await self._put(name, None)
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, RETRY_S_MAX)
                 if since := position.resume():
@@ -183,7 +193,8 @@ class MergedLines:
                     )
 
     async def _put(self, name: str, lines: Batch) -> None:
-        merged = None if lines is None or self._is_live.is_set() else asyncio.Event()
+        must_pause = lines is not None and (not self._is_live.is_set() or _is_large(lines))
+        merged = asyncio.Event() if must_pause else None
         await self._queue.put((name, lines, merged))
         await (merged or self._is_live).wait()
 
@@ -198,6 +209,10 @@ class MergedLines:
         if (node, text) not in self._failing.values():
             self.tell(node, text)
         self._failing[name] = (node, text)
+
+
+def _is_large(lines: list[LogLine]) -> bool:
+    return any(size > SMALL_BATCH_BYTES for size in accumulate(map(memory_bytes, lines)))
 
 
 class Place:

@@ -16,9 +16,11 @@ from aiohttp import web
 from cube.api import forwarding, query
 from cube.api.call import Call
 from cube.api.errors import Problem
-from cube.api.logs.lines import Lines, encode, gap_text, split_chunk
+from cube.api.limits.shares import Lane
+from cube.api.logs.lines import Lines, drain_as_json, gap_text, split_chunk
 from cube.api.lookup import find_placed_task, find_task
 from cube.api.render import rfc3339
+from cube.api.security.auth import share_of
 from cube.api.slots import Unplaced
 from cube.api.streams import relay
 from cube.model.cluster import Node
@@ -120,31 +122,52 @@ def _no_zone() -> int:
     raise ValueError("the time zone is missing")
 
 
+@contextlib.contextmanager
+def reserve(call: Call, lane: Lane) -> Iterator[None]:
+    """Take one of the caller's slots in `lane` for the block. Raise Problem if none is free."""
+    shares = call.api.shares
+    trust = call.api.cluster.state().trust
+    token, is_operator = share_of(call.identity, call.request.headers, trust)
+    full = shares.take(lane, token, is_operator=is_operator)
+    if full is not None:
+        raise Problem("too_many_streams", full, headers={"Retry-After": "5"})
+    try:
+        yield
+    finally:
+        shares.give_back(lane, token)
+
+
 async def _text(call: Call, task: Task, wanted: LogQuery) -> AsyncIterator[bytes]:
     stamp = Stamps() if wanted.timestamps else None
     gaps = Gaps()
-    async with contextlib.aclosing(_chunks(call, task, wanted)) as chunks:
-        async for chunk in chunks:
-            for piece in () if chunk is None else gaps.told(chunk):
-                yield piece.data if stamp is None else stamp.of(piece)
+    with reserve(call, Lane.READERS):
+        async with contextlib.aclosing(_chunks(call, task, wanted)) as chunks:
+            async for chunk in chunks:
+                for piece in () if chunk is None else gaps.told(chunk):
+                    # Timestamps make a chunk of empty lines 26 times as large, so add them in parts.
+                    for data in map(stamp.of, split_chunk(piece)) if stamp else [piece.data]:
+                        yield data
 
 
 async def _json(call: Call, task: Task, wanted: LogQuery) -> AsyncIterator[bytes]:
     async with contextlib.aclosing(read_lines(call, task, wanted)) as batches:
         async for lines in batches:
-            yield HEARTBEAT if lines is None else encode(lines)
+            for piece in [HEARTBEAT] if lines is None else drain_as_json(lines):
+                yield piece
 
 
 async def read_lines(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator[Batch, None]:
-    """Yield the output lines of a local task in batches. May raise DriverFailed."""
+    """Yield the output lines of a local task in batches. May raise DriverFailed or Problem."""
     lines = Lines(task.name, task.id, call.api.cluster.state().name_of_node(task.node_id))
-    async with contextlib.aclosing(_chunks(call, task, wanted)) as chunks:
-        async for chunk in chunks:
-            for found in [lines.end()] if chunk is None else map(lines.of, split_chunk(chunk)):
-                if found:
-                    yield found
-            if wanted.follow and chunk in (None, END_OF_PAST):
-                yield None
+    # The slot outlasts the driver's stream, because incomplete last lines are delivered after it.
+    with reserve(call, Lane.READERS):
+        async with contextlib.aclosing(_chunks(call, task, wanted)) as chunks:
+            async for chunk in chunks:
+                for found in [lines.end()] if chunk is None else map(lines.of, split_chunk(chunk)):
+                    if found:
+                        yield found
+                if wanted.follow and chunk in (None, END_OF_PAST):
+                    yield None
 
 
 async def _chunks(

@@ -15,15 +15,12 @@ from cube.drivers.docker.engine.connection import STREAM_ERRORS, open_stream
 from cube.drivers.docker.engine.engine import Engine, describe
 from cube.drivers.docker.engine.failures import engine_down, refusal
 from cube.drivers.docker.labels import Found, NodeLabels, time_ms, time_ns
-from cube.drivers.last_lines import last_lines
+from cube.drivers.last_lines import CHUNK_COST_BYTES, TAIL_BYTES_MAX, last_lines
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import END_OF_PAST, LogChunk
 
-TAIL_BYTES_MAX = 8 << 20  # memory limit for finding the last lines; older lines are dropped
 ALL_TAILS_BYTES_MAX = 128 << 20  # for all readers together; one request reads many tasks at once
-CHUNK_COST_BYTES = 128  # memory overhead of a chunk, so that many short lines also count
-READER_COST_BYTES = 512 << 10  # the batch of lines that the API builds even from a small tail
 READ_TIMEOUT_S = 30.0  # when not following, the engine has all output available
 STAMP_BYTES = 30  # "2006-01-02T15:04:05.000000000Z", then a space
 STAMP_MS_BYTES = 23  # prefix of the timestamp up to the millisecond
@@ -61,7 +58,7 @@ class _TailMemory:
 
     def add(self, chunk: LogChunk) -> None:
         """Count a chunk, or raise DriverFailed if it would exceed the limit."""
-        size_bytes = len(chunk.data) + CHUNK_COST_BYTES + (0 if self._bytes else READER_COST_BYTES)
+        size_bytes = len(chunk.data) + CHUNK_COST_BYTES
         if self._engine.tail_bytes + size_bytes > ALL_TAILS_BYTES_MAX:
             raise DriverFailed(
                 "too_many_streams",
@@ -171,17 +168,15 @@ async def _read(engine: Engine, one: Found, wanted: LogRequest) -> AsyncGenerato
     """Yield a container's log in batches. A missing container has no output."""
     if not wanted.streams:
         return
+    await engine.check()
     try:
-        async with (
-            engine.stream_slot(is_log=True),
-            open_stream(
-                engine,
-                "GET",
-                f"/containers/{one.id}/logs",
-                query=_parameters(wanted),
-                idle_timeout_s=READ_TIMEOUT_S,
-            ) as connection,
-        ):
+        async with open_stream(
+            engine,
+            "GET",
+            f"/containers/{one.id}/logs",
+            query=_parameters(wanted),
+            idle_timeout_s=READ_TIMEOUT_S,
+        ) as connection:
             if connection.status == HTTPStatus.NOT_FOUND:
                 return
             if not connection.is_ok:

@@ -24,7 +24,7 @@ from cube.drivers.process.disk_watch import DiskWatch, Quota
 from cube.drivers.process.exec_command import run_beside
 from cube.drivers.process.failures import deadline, host_errors, permanent, refused, transient
 from cube.drivers.process.lease import FILE as LEASE_FILE
-from cube.drivers.process.log_files import LogReader, ReaderSlots
+from cube.drivers.process.log_files import LogReader
 from cube.drivers.process.memory_watch import MemoryWatch
 from cube.drivers.process.orders import signal_number
 from cube.drivers.process.processes import ProcessWatch, open_pidfd, read_pipe, signal_session
@@ -114,7 +114,6 @@ class ProcessDriver:
         self._on_change: Callable[[Observation], None] = lambda _: None
         self._watches: dict[Identity, ProcessWatch] = {}
         self._sessions: dict[Identity, set[ProcessSession]] = {}
-        self._reader_slots = ReaderSlots()
         self._settling: set[asyncio.Task[None]] = set()
         self._locks: WeakValueDictionary[TaskId, asyncio.Lock] = WeakValueDictionary()
         self.disk_watch = DiskWatch(
@@ -490,27 +489,24 @@ class ProcessDriver:
         if not SAFE_ID.fullmatch(task_id):
             return
         directory = self._attempts.paths(task_id).logs
-        with self._reader_slots.take():
+        is_past, pause_ms = follow and tail is not None, FOLLOW_POLL_MS
+        try:
             reader = await asyncio.to_thread(LogReader, directory, streams, tail, since_ms)
-            is_past, pause_ms = follow and tail is not None, FOLLOW_POLL_MS
-            try:
-                while True:
-                    is_last_read = not follow or not await self._is_running(task_id)
-                    while chunks := await asyncio.to_thread(reader.read, READ_BYTES):
-                        pause_ms = FOLLOW_POLL_MS // 2
-                        for chunk in chunks:
-                            yield chunk
-                    if is_past:
-                        yield END_OF_PAST
-                    is_past = False
-                    if is_last_read:
-                        return
-                    pause_ms = min(2 * pause_ms, QUIET_POLL_MS)
-                    await asyncio.sleep(pause_ms / 1000)
-            except OSError as error:
-                raise refused(error) from error
-            finally:
-                reader.close()
+            while True:
+                is_last_read = not follow or not await self._is_running(task_id)
+                while chunks := await asyncio.to_thread(reader.read, READ_BYTES):
+                    pause_ms = FOLLOW_POLL_MS // 2
+                    for chunk in chunks:
+                        yield chunk
+                if is_past:
+                    yield END_OF_PAST
+                is_past = False
+                if is_last_read:
+                    return
+                pause_ms = min(2 * pause_ms, QUIET_POLL_MS)
+                await asyncio.sleep(pause_ms / 1000)
+        except OSError as error:
+            raise refused(error) from error
 
     async def _is_running(self, task_id: TaskId) -> bool:
         numbers = self._attempts.paths(task_id).numbers()

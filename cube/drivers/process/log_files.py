@@ -8,24 +8,20 @@ from __future__ import annotations
 import contextlib
 import heapq
 import os
-import threading
 from collections import deque
 from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
 
-from cube.drivers.process.failures import transient
+from cube.drivers.last_lines import CHUNK_COST_BYTES, TAIL_BYTES_MAX
 from cube.drivers.process.output import INDEX_BYTES, segment_numbers, segment_path
 from cube.model.launch import LogChunk
 
 CHUNK_BYTES = 64 * 1024  # maximum size of a LogChunk
-TAIL_BYTES_MAX = 8 << 20  # how much output is searched for the last lines; older lines are dropped
 # Limit on the pieces searched for the last lines, because frequent small writes create many pieces.
 TAIL_PIECES_MAX = 65_536
-CHUNK_COST_BYTES = 128  # memory overhead of a chunk, so that many small writes also count
 INDEX_READ_BYTES = 256 * INDEX_BYTES  # the part of an index that a stalled reader holds
-READERS_MAX = 256  # for all tasks together; one request reads many tasks at once
 STREAMS = ("stdout", "stderr")
 
 
@@ -114,29 +110,12 @@ class StreamReader:
             yield Piece(self._at_ms, self._stream, self._segment, offset, length, dropped)
 
 
-class ReaderSlots:
-    """A limit on concurrent readers, because each holds a batch of output and open files."""
-
-    def __init__(self) -> None:
-        self._taken = 0
-
-    @contextlib.contextmanager
-    def take(self) -> Iterator[None]:
-        """Reserve a slot for the duration of the block, or raise DriverFailed if none is free."""
-        if self._taken >= READERS_MAX:
-            raise transient("too_many_streams", f"this node is already reading {READERS_MAX} logs")
-        self._taken += 1
-        try:
-            yield
-        finally:
-            self._taken -= 1
-
-
 class LogReader:
     """An incremental reader of one task's output.
 
     Memory use is bounded regardless of the amount of output. The files are scanned lazily, and a
-    request for the last lines searches at most TAIL_BYTES_MAX bytes.
+    request for the last lines searches at most TAIL_BYTES_MAX bytes. No file stays open between
+    reads, so a stalled or cancelled reader holds neither descriptors nor deleted segments.
     """
 
     def __init__(
@@ -145,11 +124,7 @@ class LogReader:
         self._directory = directory
         self._readers = [StreamReader(directory, s) for s in STREAMS if s in streams]
         self._since_ms = since_ms
-        self._files: dict[tuple[str, int], int] = {}
         self._lost: dict[str, int] = {}  # bytes whose segment was deleted before they could be read
-        # read() runs on a thread that may outlive a cancelled call, so its files must not be closed
-        # while it runs.
-        self._files_lock = threading.Lock()
         if tail is not None:
             # Keep only the positions, because a stalled client would otherwise hold every piece.
             pieces = self._last_lines(_tail_pieces(self._scan()), tail)
@@ -159,10 +134,6 @@ class LogReader:
 
     def read(self, bytes_max: int) -> list[LogChunk]:
         """Return the next chunks, about `bytes_max` in total, or [] if there is no new output."""
-        with self._files_lock:
-            return self._read(bytes_max)
-
-    def _read(self, bytes_max: int) -> list[LogChunk]:
         chunks: list[LogChunk] = []
         total = 0
         while total < bytes_max:
@@ -180,12 +151,6 @@ class LogReader:
             elif dropped or piece.length:
                 self._lost[piece.stream] = dropped + piece.length
         return chunks
-
-    def close(self) -> None:
-        with self._files_lock:
-            for fd in self._files.values():
-                os.close(fd)
-            self._files.clear()
 
     def _scan(self) -> Iterator[Piece]:
         """Return the new pieces of all streams, merged by time."""
@@ -217,16 +182,12 @@ class LogReader:
 
     def _data(self, piece: Piece) -> bytes:
         """Return a piece's data, or b"" if its segment has been deleted."""
-        key = (piece.stream, piece.segment)
-        if key not in self._files:
-            path = segment_path(str(self._directory), piece.stream, piece.segment) + ".log"
-            try:
-                self._files[key] = os.open(path, os.O_RDONLY)
-            except FileNotFoundError:
-                return b""
-            for old in [k for k in self._files if k[0] == key[0] and k[1] < key[1] - 4]:
-                os.close(self._files.pop(old))
-        return os.pread(self._files[key], piece.length, piece.offset)
+        path = segment_path(str(self._directory), piece.stream, piece.segment) + ".log"
+        try:
+            with open(path, "rb", buffering=0) as segment:
+                return os.pread(segment.fileno(), piece.length, piece.offset)
+        except FileNotFoundError:
+            return b""
 
 
 def _index_entries(path: str, first: int) -> Iterator[tuple[int, int]]:

@@ -48,7 +48,7 @@ def test_long_log_lines_are_split_and_invalid_utf8_is_replaced() -> None:
         text
         for _, _, text in split_lines(*[("stdout", long, 1)] * 3, ("stdout", b"end\n\xff\n", 1))
     ]
-    assert pieces == [long.decode(), long.decode(), f"{long.decode()}end", "\ufffd"]
+    assert pieces == [*[long.decode()] * 3, "end", "\ufffd"]
 
 
 def test_cube_inserts_a_notice_line_when_log_output_was_dropped() -> None:
@@ -87,16 +87,16 @@ def test_newest_log_lines_are_kept_in_time_order(said: list[tuple[str, int]], co
         own = [int(one.text) for one in merged if one.task == source]
         assert own == [number for number, (name, _) in enumerate(said) if name == source]
     newest.add(merged)
-    assert newest.in_order() == merged[max(0, len(merged) - count) :]
+    assert newest.take() == merged[max(0, len(merged) - count) :]
 
 
 def test_full_log_buffer_drops_the_oldest_lines_but_keeps_node_down_messages(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(log_lines, "HELD_BYTES_MAX", 3 * (log_lines.LINE_COST_BYTES + 100))
+    monkeypatch.setattr(log_lines, "HELD_BYTES_MAX", 3 * log_lines.memory_bytes(line(0, "x" * 100)))
     newest, of_node = Newest(1_000), line(0, "the node is down", task="")
     newest.add([of_node, *(line(at, "x" * 100) for at in range(9))])
-    assert newest.in_order() == [*(line(at, "x" * 100) for at in (6, 7, 8)), of_node]
+    assert newest.take() == [*(line(at, "x" * 100) for at in (6, 7, 8)), of_node]
 
 
 def test_resumed_log_source_does_not_repeat_lines() -> None:

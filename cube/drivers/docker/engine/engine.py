@@ -32,7 +32,6 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 STREAMS_MAX = 64  # concurrent execs and pulls, each on its own connection
-LOGS_MAX = 256  # separate limit, so that following a large job's logs cannot block checks and pulls
 STREAM_WAIT_S = 10.0  # how long to wait for a free stream slot
 CONNECT_S = 5.0  # a listening engine accepts connections immediately
 # How often to refresh the engine's facts. Polling is needed because the engine can reload its
@@ -64,7 +63,6 @@ class Engine:
         self._prober = ThreadPoolExecutor(1, "docker-ping")
         self._slots = asyncio.Semaphore(settings.pool_size)
         self._stream_slots = asyncio.Semaphore(STREAMS_MAX)
-        self._logs_slots = asyncio.Semaphore(LOGS_MAX)
         self.tail_bytes = 0  # memory that all readers of last lines hold; see output.py
         self._client: Client | None = None
         self._client_lock = threading.Lock()
@@ -138,27 +136,26 @@ class Engine:
         return self._facts
 
     @contextlib.asynccontextmanager
-    async def stream_slot(self, *, is_log: bool = False) -> AsyncIterator[None]:
+    async def stream_slot(self) -> AsyncIterator[None]:
         """Check that the engine is up, and reserve a stream slot for the duration of the block.
 
-        There are LOGS_MAX slots for logs and STREAMS_MAX for other streams. Raise
-        DriverFailed("too_many_streams") if no slot becomes free in time.
+        Raise DriverFailed("too_many_streams") if no slot becomes free in time. Logs take no slot,
+        because the API limits their readers.
         """
         await self.check()
-        slots, activity = self._stream_slots, f"running {STREAMS_MAX} commands and pulls"
-        if is_log:
-            slots, activity = self._logs_slots, f"reading {LOGS_MAX} logs"
         try:
             async with asyncio.timeout(STREAM_WAIT_S):
-                await slots.acquire()
+                await self._stream_slots.acquire()
         except TimeoutError:
             raise DriverFailed(
-                "too_many_streams", f"this node is already {activity}", transient=True
+                "too_many_streams",
+                f"this node is already running {STREAMS_MAX} commands and pulls",
+                transient=True,
             ) from None
         try:
             yield
         finally:
-            slots.release()
+            self._stream_slots.release()
 
     async def connected_client(self) -> Client:
         """Return client() without blocking the event loop. Connection errors are not translated."""

@@ -17,15 +17,10 @@ from cube.model.ids import TaskId
 from cube.model.launch import LogChunk
 
 
-@pytest.mark.parametrize(
-    ("data", "readers_max"),
-    [(b"x" * (1 << 20) + b"\n", 19), (b"\n" * 1_000, 256)],
-    ids=["long lines", "empty lines"],
-)
 async def test_stalled_readers_of_large_container_logs_share_one_memory_limit(
-    data: bytes, readers_max: int, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    line = LogChunk("stdout", data, 1)
+    line = LogChunk("stdout", b"x" * (1 << 20) + b"\n", 1)
 
     async def read(*_args: object) -> AsyncIterator[output.Batch]:
         yield output.Batch([line] * 7, b"")
@@ -47,5 +42,5 @@ async def test_stalled_readers_of_large_container_logs_share_one_memory_limit(
         return 300
 
     admitted = await stall_readers()
-    assert 0 < admitted <= readers_max
+    assert 0 < admitted <= 19
     assert await stall_readers() == admitted  # closed and rejected readers release their memory

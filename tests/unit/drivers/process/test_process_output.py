@@ -29,7 +29,6 @@ def read(
     chunks: list[LogChunk] = []
     while more := reader.read(500):
         chunks += more
-    reader.close()
     return chunks
 
 
@@ -95,7 +94,6 @@ def test_log_reader_gets_each_byte_once_while_files_are_written_and_rotated(tmp_
                 received += joined(chunks)
     while chunks := reader.read(500):
         received += joined(chunks)
-    reader.close()
     assert received == written
 
 
@@ -184,7 +182,6 @@ def test_output_rotated_away_before_being_read_is_counted_as_dropped(tmp_path: P
     chunks: list[LogChunk] = []
     while more := reader.read(500):
         chunks += more
-    reader.close()
     read_bytes = len(joined(chunks))
     lost = sum(chunk.dropped_bytes for chunk in chunks)
     assert 0 < read_bytes <= 2 * SEGMENT
@@ -201,7 +198,6 @@ def test_log_reader_that_keeps_up_misses_no_output(tmp_path: Path) -> None:
         out.write(b"%03d" % number * 100, number * 100)
         while more := reader.read(500):
             chunks += more
-    reader.close()
     assert joined(chunks) == b"".join(b"%03d" % number * 100 for number in range(50))
     assert not any(chunk.dropped_bytes for chunk in chunks)
 
@@ -221,7 +217,6 @@ def test_reading_many_small_log_chunks_uses_bounded_memory(tmp_path: Path) -> No
         count = 0
         while more := reader.read(500):
             count += len(joined(more))
-        reader.close()
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
