@@ -71,6 +71,7 @@ class ApiSettings(msgspec.Struct, frozen=True, kw_only=True):
     wait_ms_max: int = 300_000
     # maximum connections to other nodes for job logs; each stream needs one connection per node
     log_hops_max: int = 1_024
+    log_tails_max: int = 32  # job log requests that hold more than SMALL_TAIL_BYTES of last lines
     # keep-alive interval of event streams, since proxies close connections that idle for a minute
     heartbeat_ms: int = 15_000
     # how long a followed stream waits for its first output, so that an early failure can still be
@@ -216,6 +217,7 @@ class Api:
         self.shares = Shares(
             dict.fromkeys(Lane, settings.streams_max)
             | {Lane.REQUESTS: settings.requests_max, Lane.HOPS: settings.log_hops_max}
+            | {Lane.TAILS: settings.log_tails_max}
         )
         self.saves = 0  # number of snapshot downloads in progress
         self.measures = measures or Measures()

@@ -19,6 +19,7 @@ class Lane(enum.StrEnum):
     EVENTS = "event streams"
     LOGS = "log streams"
     READERS = "task logs"  # one stream of a job's logs reads many tasks at once
+    TAILS = "requests for many last lines"
     HOPS = "log connections to other nodes"
     EXEC = "exec sessions"
     SAVES = "snapshots"

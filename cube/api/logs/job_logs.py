@@ -52,6 +52,8 @@ from cube.model.views.tasks import LogLine
 TASKS_MAX = 50  # tasks read concurrently on one node for one request
 LINES_MAX = 10_000  # limit on a numeric `tail`, whose lines are held in memory
 TAIL_DEFAULT = 100
+# Holding more last lines than this takes a slot in Lane.TAILS. Any single line is smaller.
+SMALL_TAIL_BYTES = 384 * 1024
 JSON_LINE_BYTES_MAX = 8 * LINE_BYTES_MAX  # a control character takes six bytes in JSON
 # how long a request that follows the logs waits for past output from a slow engine
 PATIENCE_S = 2.0
@@ -165,15 +167,28 @@ class _Output:
     async def _past(self) -> AsyncGenerator[list[LogLine], None]:
         timeout_s = PATIENCE_S if self._wanted.log.follow else HISTORY_TIMEOUT_S
         timeout_s *= 1 if self._is_for_node else REMOTE_TIMEOUT_FACTOR
-        newest = None if self._wanted.total is None else Newest(self._wanted.total)
         async with contextlib.aclosing(self._sources.past(timeout_s)) as batches:
-            async for lines in batches:
-                if newest is None:
+            if self._wanted.total is None:
+                async for lines in batches:
                     yield lines
-                else:
+                return
+            newest, is_large = Newest(self._wanted.total), False
+            with contextlib.ExitStack() as slot:
+                async for lines in batches:
                     newest.add(lines)
-        if newest is not None:
-            yield newest.take()
+                    if not is_large and newest.size_bytes > SMALL_TAIL_BYTES:
+                        is_large = True
+                        self._reserve_tail(slot, newest)
+                yield newest.take()
+
+    def _reserve_tail(self, slot: contextlib.ExitStack, newest: Newest) -> None:
+        """Take a slot for many last lines. If none is free, keep fewer lines and tell the client."""
+        try:
+            slot.enter_context(reserve(self._call, Lane.TAILS))
+        except Problem as problem:
+            newest.limit_to(SMALL_TAIL_BYTES)
+            here = self._cluster.state().name_of_node(self._here)
+            self._sources.tell(here, f"older lines are left out: {problem}")
 
     async def _watch_for_new_tasks(self) -> None:
         """Read the output of new tasks from the start, until the job is removed or all selected

@@ -154,20 +154,28 @@ class Newest:
         self._count = count
         self._lines: deque[LogLine] = deque()
         self._node_notices: list[LogLine] = []
-        self._bytes = 0
+        self._bytes_max = HELD_BYTES_MAX
+        self.size_bytes = 0
 
     def add(self, lines: Sequence[LogLine]) -> None:
         for line in lines:
             if not line.task:
                 self._node_notices.append(line)
                 continue
-            self._bytes += memory_bytes(line)
+            self.size_bytes += memory_bytes(line)
             self._lines.append(line)
-            while len(self._lines) > self._count or self._bytes > HELD_BYTES_MAX:
-                self._bytes -= memory_bytes(self._lines.popleft())
+            self._trim()
+
+    def limit_to(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._trim()
+
+    def _trim(self) -> None:
+        while len(self._lines) > self._count or self.size_bytes > self._bytes_max:
+            self.size_bytes -= memory_bytes(self._lines.popleft())
 
     def take(self) -> list[LogLine]:
         """Remove and return all lines, oldest first."""
         found = [*self._lines, *self._node_notices]
-        self._lines, self._node_notices, self._bytes = deque(), [], 0
+        self._lines, self._node_notices, self.size_bytes = deque(), [], 0
         return found

@@ -24,7 +24,7 @@ from cube.drivers.process.disk_watch import DiskWatch, Quota
 from cube.drivers.process.exec_command import run_beside
 from cube.drivers.process.failures import deadline, host_errors, permanent, refused, transient
 from cube.drivers.process.lease import FILE as LEASE_FILE
-from cube.drivers.process.log_files import LogReader
+from cube.drivers.process.log_files import LogReader, in_log_thread
 from cube.drivers.process.memory_watch import MemoryWatch
 from cube.drivers.process.orders import signal_number
 from cube.drivers.process.processes import ProcessWatch, open_pidfd, read_pipe, signal_session
@@ -491,10 +491,10 @@ class ProcessDriver:
         directory = self._attempts.paths(task_id).logs
         is_past, pause_ms = follow and tail is not None, FOLLOW_POLL_MS
         try:
-            reader = await asyncio.to_thread(LogReader, directory, streams, tail, since_ms)
+            reader = await in_log_thread(LogReader, directory, streams, tail, since_ms)
             while True:
                 is_last_read = not follow or not await self._is_running(task_id)
-                while chunks := await asyncio.to_thread(reader.read, READ_BYTES):
+                while chunks := await in_log_thread(reader.read, READ_BYTES):
                     pause_ms = FOLLOW_POLL_MS // 2
                     for chunk in chunks:
                         yield chunk

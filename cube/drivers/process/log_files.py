@@ -1,16 +1,19 @@
 """Read a task's output across rotated files and attempts, merging both streams by time.
 
-This module only reads and never waits. Supervisors write the files concurrently (see output.py).
+Readers never wait for new output. Supervisors write the files concurrently (see output.py).
 """
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import heapq
 import os
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import TypeVar
 
 import msgspec
 
@@ -23,6 +26,18 @@ CHUNK_BYTES = 64 * 1024  # maximum size of a LogChunk
 TAIL_PIECES_MAX = 65_536
 INDEX_READ_BYTES = 256 * INDEX_BYTES  # the part of an index that a stalled reader holds
 STREAMS = ("stdout", "stderr")
+THREADS_MAX = 2  # scanning an index holds the GIL, so more threads would only slow the event loop
+
+T = TypeVar("T")
+_THREADS = ThreadPoolExecutor(THREADS_MAX, "logs")
+
+
+async def in_log_thread(function: Callable[..., T], *args: object) -> T:
+    """Call a function on a thread that is reserved for reading logs.
+
+    A scan can take a second, so on the default executor many readers would delay all other work.
+    """
+    return await asyncio.get_running_loop().run_in_executor(_THREADS, function, *args)
 
 
 class Piece(msgspec.Struct, frozen=True):

@@ -125,3 +125,15 @@ async def test_reader_keeps_its_slot_until_a_last_line_without_a_newline_is_sent
         run_tasks(api, 3, [b"no newline"])
         await fetch_logs(api)
     assert taken == [3, 3, 3]
+
+
+async def test_request_for_many_last_lines_gets_fewer_and_a_notice_if_no_slot_is_free() -> None:
+    async with served() as api:
+        run_tasks(api, 1, [LONG_LINE] * 10)
+        assert len(await fetch_logs(api)) == 10
+        assert api.shared.shares.taken(Lane.TAILS) == 0
+        for _ in range(SETTINGS.log_tails_max):
+            api.shared.shares.take(Lane.TAILS, "other", is_operator=True)
+        *lines, notice = await fetch_logs(api)
+        assert len(lines) == job_logs.SMALL_TAIL_BYTES // LINE_BYTES_MAX - 1
+        assert notice.text.startswith("older lines are left out: this node already has 32 open")

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 import tracemalloc
 from pathlib import Path
+from unittest import mock
 
 import psutil
 import pytest
 
+from cube.drivers.process.driver import ProcessDriver
 from cube.drivers.process.log_files import LogReader
 from cube.drivers.process.output import StreamFiles, segment_path
+from cube.model.ids import ClusterId, NodeId, TaskId
 
 WRITES = 20_000
 
@@ -53,3 +58,28 @@ def test_stalled_or_abandoned_reader_keeps_no_file_open(tail: int | None, tmp_pa
     reader = LogReader(tmp_path, ("stdout",), tail, 0)
     assert reader.read(1)
     assert [f for f in psutil.Process().open_files() if tmp_path in Path(f.path).parents] == []
+
+
+async def test_slow_scans_leave_the_default_executor_free(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    driver = ProcessDriver(ClusterId("c"), NodeId("n"), tmp_path, mock.Mock(), files=mock.Mock())
+    may_finish = threading.Event()
+
+    def scan(_self: LogReader) -> object:
+        may_finish.wait()
+        return iter(())
+
+    async def read() -> None:
+        async for _ in driver.logs(TaskId("t"), streams=(), tail=1, since_ms=0, follow=False):
+            pass
+
+    monkeypatch.setattr(LogReader, "_scan", scan)
+    readers = asyncio.gather(*(read() for _ in range(40)))  # the default has at most 32 threads
+    try:
+        await asyncio.sleep(0)
+        async with asyncio.timeout(10):
+            await asyncio.to_thread(may_finish.set)
+    finally:
+        may_finish.set()
+        await readers
