@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import signal
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -21,7 +20,6 @@ from tests.contract.driver_cases import (
     BOTH_STREAMS,
     new_task_id,
     read,
-    text,
     until,
     wait_for_output,
 )
