@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from functools import partial
 from urllib.parse import quote
 
@@ -20,8 +20,8 @@ from cube.api import forwarding, query
 from cube.api.call import Call
 from cube.api.errors import Problem, did_you_mean
 from cube.api.limits.shares import Lane
-from cube.api.logs.lines import CUBE, LINE_BYTES_MAX, Newest, encode
-from cube.api.logs.merge import LINES_PER_CHUNK, MergedLines
+from cube.api.logs.lines import CUBE, LINE_BYTES_MAX, Newest, drain_as_json
+from cube.api.logs.merge import MergedLines
 from cube.api.logs.selection import Selection
 from cube.api.logs.task_logs import (
     HEARTBEAT,
@@ -34,10 +34,11 @@ from cube.api.logs.task_logs import (
     read_query,
     read_remote,
     read_since_ms,
+    reserve,
 )
 from cube.api.lookup import find_job, shown
 from cube.api.render import rfc3339
-from cube.api.security.auth import FORWARDED, share_of
+from cube.api.security.auth import FORWARDED
 from cube.api.streams import relay
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.errors import Unavailable
@@ -48,9 +49,11 @@ from cube.model.task_ids import JobTaskIds
 from cube.model.views.answers import ProblemView
 from cube.model.views.tasks import LogLine
 
-TASKS_MAX = 50  # tasks read concurrently on one node; each holds a thread or open files
+TASKS_MAX = 50  # tasks read concurrently on one node for one request
 LINES_MAX = 10_000  # limit on a numeric `tail`, whose lines are held in memory
 TAIL_DEFAULT = 100
+# Holding more last lines than this takes a slot in Lane.TAILS. Any single line is smaller.
+SMALL_TAIL_BYTES = 384 * 1024
 JSON_LINE_BYTES_MAX = 8 * LINE_BYTES_MAX  # a control character takes six bytes in JSON
 # how long a request that follows the logs waits for past output from a slow engine
 PATIENCE_S = 2.0
@@ -149,30 +152,43 @@ class _Output:
             self._look(log, is_first=True)
             async with contextlib.aclosing(self._past()) as past:
                 async for batch in past:
-                    for start in range(0, len(batch), LINES_PER_CHUNK):
-                        yield encode(batch[start : start + LINES_PER_CHUNK])
-                    batch.clear()
+                    for piece in drain_as_json(batch):
+                        yield piece
             if log.follow:
                 yield HEARTBEAT
                 sources.run("", self._watch_for_new_tasks())
             sources.go_on()
             while (lines := await sources.next()) is not None:
-                yield encode(lines)
+                for piece in drain_as_json(lines):
+                    yield piece
         finally:
             await sources.close()
 
     async def _past(self) -> AsyncGenerator[list[LogLine], None]:
         timeout_s = PATIENCE_S if self._wanted.log.follow else HISTORY_TIMEOUT_S
         timeout_s *= 1 if self._is_for_node else REMOTE_TIMEOUT_FACTOR
-        newest = None if self._wanted.total is None else Newest(self._wanted.total)
         async with contextlib.aclosing(self._sources.past(timeout_s)) as batches:
-            async for lines in batches:
-                if newest is None:
+            if self._wanted.total is None:
+                async for lines in batches:
                     yield lines
-                else:
+                return
+            newest, is_large = Newest(self._wanted.total), False
+            with contextlib.ExitStack() as slot:
+                async for lines in batches:
                     newest.add(lines)
-        if newest is not None:
-            yield newest.in_order()
+                    if not is_large and newest.size_bytes > SMALL_TAIL_BYTES:
+                        is_large = True
+                        self._reserve_tail(slot, newest)
+                yield newest.take()
+
+    def _reserve_tail(self, slot: contextlib.ExitStack, newest: Newest) -> None:
+        """Take a slot for many last lines. If none is free, keep fewer lines and tell the client."""
+        try:
+            slot.enter_context(reserve(self._call, Lane.TAILS))
+        except Problem as problem:
+            newest.limit_to(SMALL_TAIL_BYTES)
+            here = self._cluster.state().name_of_node(self._here)
+            self._sources.tell(here, f"older lines are left out: {problem}")
 
     async def _watch_for_new_tasks(self) -> None:
         """Read the output of new tasks from the start, until the job is removed or all selected
@@ -273,7 +289,7 @@ class _Output:
             self._call, node, path, parameters=self._parameters(log_query), lasts=log_query.follow
         )
         async with contextlib.AsyncExitStack() as stack:
-            stack.enter_context(_hop(self._call))
+            stack.enter_context(reserve(self._call, Lane.HOPS))
             try:
                 async with asyncio.timeout(ANSWER_S):
                     upstream = await stack.enter_async_context(opening)
@@ -313,21 +329,6 @@ class _Output:
 
 def _may_answer(node: Node | None) -> bool:
     return node is not None and node.status is not NodeStatus.LEFT
-
-
-@contextlib.contextmanager
-def _hop(call: Call) -> Iterator[None]:
-    """Count a connection to another node against the limit. Raise Problem if the limit is reached."""
-    shares = call.api.shares
-    trust = call.api.cluster.state().trust
-    token, is_operator = share_of(call.identity, call.request.headers, trust)
-    full = shares.take(Lane.HOPS, token, is_operator=is_operator)
-    if full is not None:
-        raise Problem("too_many_streams", full)
-    try:
-        yield
-    finally:
-        shares.give_back(Lane.HOPS, token)
 
 
 async def _raise_remote_error(node: Node, upstream: aiohttp.ClientResponse) -> None:
