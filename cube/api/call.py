@@ -191,6 +191,7 @@ class Api:
         # (application, digest) of recent uploads, which may not belong to an image yet.
         self.sent_blobs: deque[tuple[str, str]] = deque(maxlen=SENT_BLOBS_MAX)
         self.diff_ids: dict[str, str] = {}  # by the layer's digest
+        self.image_check_lock = asyncio.Lock()  # see registry.app_images
         self.cluster = cluster
         self.peers = peers
         self.tokens = tokens

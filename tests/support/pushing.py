@@ -74,7 +74,7 @@ async def push_blob(client: Client, name: str, data: bytes, **extra_headers: str
     async with client.post(f"/v2/{name}/blobs/uploads/", headers=extra_headers) as started:
         assert started.status == 202, await started.text()
     upload_url = f"{started.headers['Location']}?digest={digest_of(data)}"
-    async with client.put(upload_url, data=data, headers=extra_headers) as created:
+    async with client.put(upload_url, data=BytesIO(data), headers=extra_headers) as created:
         assert created.status == 201, await created.text()
     return digest_of(data)
 

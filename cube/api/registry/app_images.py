@@ -7,6 +7,8 @@ so their pushes are not checked.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from typing import TypeVar
 
 from cube.api.call import DIFF_IDS_MAX, Call
 from cube.api.registry.manifests import blobs_of, read_manifest
@@ -16,6 +18,8 @@ from cube.model.images.layers import LayerHasher, check_unambiguous, diff_ids_in
 from cube.model.images.manifests import MANIFESTS, Manifest
 
 UNPACKED_BYTES_MAX = 64 << 30  # per push; bounds the time spent on a decompression bomb
+STEP_BYTES = 64 << 10  # unpacks to at most 64 MiB, so that other pushes soon get their turn
+T = TypeVar("T")
 
 
 class AppImageCheck:
@@ -24,12 +28,13 @@ class AppImageCheck:
     def __init__(self, call: Call) -> None:
         self._blobs = blobs_of(call)
         self._diff_ids = call.api.diff_ids
+        self._lock = call.api.image_check_lock
         self._remaining_bytes = UNPACKED_BYTES_MAX
 
     async def check(self, manifest: Manifest, data: bytes) -> None:
         """Check a manifest whose blobs the caller may read. May raise `Refusal` or Unavailable."""
         try:
-            await asyncio.to_thread(check_unambiguous, data)
+            await self._in_thread(check_unambiguous, data)
             # An engine may read an entry as a manifest, whatever type the index declares for it.
             if any(entry.media_type not in MANIFESTS for entry in manifest.manifests):
                 raise ValueError(
@@ -45,9 +50,7 @@ class AppImageCheck:
         config = manifest.config
         if config is None:
             return
-        missing = await asyncio.to_thread(
-            diff_ids_in, await read_manifest(self._blobs, config.blob)
-        )
+        missing = await self._in_thread(diff_ids_in, await read_manifest(self._blobs, config.blob))
         for layer in manifest.blobs:
             if missing and layer.digest != config.digest:
                 missing.discard(await self._diff_id(layer.digest))
@@ -63,7 +66,8 @@ class AppImageCheck:
         hasher = LayerHasher(self._remaining_bytes)
         try:
             async for piece in self._blobs.read(digest):
-                await asyncio.to_thread(hasher.update, piece)
+                for first in range(0, len(piece), STEP_BYTES):
+                    await self._in_thread(hasher.update, piece[first : first + STEP_BYTES])
         except KeyError:
             raise Unavailable(f"no node that responds has {digest}") from None
         self._remaining_bytes -= hasher.unpacked_bytes
@@ -71,3 +75,11 @@ class AppImageCheck:
             del self._diff_ids[next(iter(self._diff_ids))]
         self._diff_ids[digest] = hasher.diff_id()
         return self._diff_ids[digest]
+
+    async def _in_thread(self, work: Callable[[bytes], T], data: bytes) -> T:
+        """Run one step of a check, taking turns with all other pushes to this node.
+
+        Concurrent pushes could otherwise fill the thread pool, which also renews the tasks' leases.
+        """
+        async with self._lock:
+            return await asyncio.to_thread(work, data)

@@ -24,6 +24,7 @@ from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.images.manifests import (
     INDEXES,
     MANIFEST_BYTES_MAX,
+    MANIFESTS,
     OCI_INDEX,
     Manifest,
     parse_manifest,
@@ -111,7 +112,7 @@ async def repository_of(call: Call) -> Repository:
 def _entry(repository: Repository | None, reference: str) -> tuple[Blob, str] | None:
     """Return a manifest's blob and media type, or None if the repository does not have it.
 
-    The media type is empty for a manifest that exists only as part of an index.
+    The media type is empty for a blob that exists only as part of an index, and may be a layer.
     """
     if repository is None:
         return None
@@ -123,6 +124,31 @@ def _entry(repository: Repository | None, reference: str) -> tuple[Blob, str] | 
     return next(((blob, "") for blob in parts), None)
 
 
+async def _is_listed(blobs: ClusterBlobs, repository: Repository, part: Blob) -> bool:
+    """Return True if one of the repository's indexes lists the blob as a manifest.
+
+    A layer may contain the text of a manifest, but the push has not checked that text.
+    """
+    pending = {
+        (one.manifest, one.media_type)
+        for one in repository.images
+        if one.media_type in INDEXES and part in one.blobs
+    }
+    seen = set(pending)
+    while pending:
+        blob, type_ = pending.pop()
+        try:
+            entries = parse_manifest(await read_manifest(blobs, blob), type_).manifests
+        except ValueError:  # the entry was listed twice, and is valid only as its other type
+            continue
+        if any(one.digest == part.digest and one.media_type in MANIFESTS for one in entries):
+            return True
+        nested = {(one.blob, one.media_type) for one in entries if one.media_type in INDEXES}
+        pending |= nested - seen
+        seen |= nested
+    return False
+
+
 async def show_manifest(call: Call) -> web.StreamResponse:
     """Serve a manifest (GET and HEAD /v2/{name}/manifests/{reference})."""
     name, reference, blobs = name_of(call), reference_of(call), blobs_of(call)
@@ -130,6 +156,8 @@ async def show_manifest(call: Call) -> web.StreamResponse:
     if found is None:
         raise unknown_manifest(call, name, reference)
     blob, type_ = found
+    if not type_ and not await _is_listed(blobs, call.state.repositories[name], blob):
+        raise unknown_manifest(call, name, reference)
     headers = {DIGEST: blob.digest}
     if type_ and call.request.method == "HEAD":
         # report it as missing, so that a push uploads it again
@@ -140,7 +168,7 @@ async def show_manifest(call: Call) -> web.StreamResponse:
     data = await read_manifest(blobs, blob)
     try:
         type_ = type_ or parse_manifest(data, "").media_type
-    except ValueError:  # the blob is a layer, or a manifest without a media type
+    except ValueError:  # the manifest has no media type
         raise unknown_manifest(call, name, reference) from None
     return web.Response(body=data, headers={**headers, "Content-Type": type_})
 

@@ -30,7 +30,7 @@ from cube.model.images.manifests import (
     platform_of,
 )
 from cube.model.images.repository import BLOBS_MAX, Blob, PushedImage, digest_of
-from cube.ports.blobs import ClusterBlobs, Secured
+from cube.ports.blobs import ClusterBlobs, FoundBlob, Secured
 
 DEPTH_MAX = 3  # allows an index of indexes; deeper nesting has not been seen in practice
 CONFIG_BYTES_MAX = 1 << 20  # the config is read to find the platform; real configs are a few KiB
@@ -149,7 +149,7 @@ class _Parts:
         return platform_of(await read_manifest(self._blobs, config.blob), config.media_type)
 
     async def _add_part(self, one: Descriptor, depth: int) -> None:
-        if one.digest in self._walked or not await self._is_stored(one):
+        if not await self._is_stored(one) or one.digest in self._walked:
             return
         self._walked.add(one.digest)
         self.keep(one.blob)
@@ -163,9 +163,10 @@ class _Parts:
 
         Raise `Refusal` if the blob is missing or has the wrong size.
         """
-        if one.digest in self.found:
-            return True
-        found = await self._blobs.find(one.digest) if self._may_read(one.digest) else None
+        # Check the size of a repeated blob too, because it decides whether a blob is read into memory.
+        found: Blob | FoundBlob | None = self.found.get(one.digest)
+        if found is None and self._may_read(one.digest):
+            found = await self._blobs.find(one.digest)
         if found is None:
             if one.urls and self._allows_urls:
                 return False

@@ -21,6 +21,8 @@ _CHUNK_BYTES = 1 << 20  # unpacked bytes held in memory at a time
 # its content would have the id of the whole stack.
 _CHAIN_BYTES = 2 * len(f"sha256:{'0' * 64}") + 1
 _CHAIN_START = b"sha256:"
+# The JSON decoder blocks all other threads. An index of the maximum size has about 25,000 values.
+JSON_VALUES_MAX = 100_000
 _MANIFEST_KEYS = ("schemaVersion", "mediaType", "config", "layers", "manifests")
 _DESCRIPTOR_KEYS = ("mediaType", "digest", "size", "urls")
 
@@ -86,6 +88,8 @@ def check_unambiguous(manifest: bytes) -> None:
 
 def _decode(data: bytes) -> Any:
     """Decode JSON, representing each object as a tuple of pairs so that repeated keys are kept."""
+    if sum(map(data.count, b",[{")) > JSON_VALUES_MAX:
+        raise ValueError("the manifest or the configuration has too many JSON values")
     try:
         return json.loads(data.decode(), object_pairs_hook=tuple)
     except (ValueError, RecursionError):

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import gzip
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 
 import pytest
 
@@ -12,7 +13,7 @@ from cube.api.registry import app_images
 from cube.api.security.auth import Access
 from cube.model import commands as c
 from cube.model.images.layers import LayerHasher
-from cube.model.images.manifests import OCI_INDEX
+from cube.model.images.manifests import MANIFEST_BYTES_MAX, OCI_IMAGE, OCI_INDEX
 from cube.model.images.repository import digest_of
 from cube.model.security.trust import ApiToken, TokenRole, format_api_token, secret_hash
 from tests.fakes.blobs import FakeBlobs
@@ -105,3 +106,51 @@ def test_diff_id_covers_all_gzip_members_for_any_piece_size(piece_bytes: int) ->
     for first in range(0, len(packed), piece_bytes):
         hasher.update(packed[first : first + piece_bytes])
     assert hasher.diff_id() == digest_of(b"".join(members))
+
+
+async def test_layer_that_contains_a_manifest_is_not_served_as_a_manifest(api: Served) -> None:
+    carrier = image(THIEF.data)
+    nested = index_of_blob(index_of_blob(carrier, carrier.type), OCI_INDEX)
+    assert (await push(api.client, "shop/web", "1", nested, **LOGIN)).status == 201
+    for one, status in ((carrier, 200), (THIEF, 404)):
+        async with api.client.get(f"/v2/shop/web/manifests/{one.digest}", headers=LOGIN) as found:
+            assert found.status == status
+
+
+@pytest.mark.parametrize("role", ["config", "manifest"])
+async def test_large_layer_is_not_read_into_memory_when_listed_again_with_a_small_size(
+    api: Served, role: str
+) -> None:
+    large = image().data + b" " * MANIFEST_BYTES_MAX
+    understated = descriptor(large, OCI_IMAGE, size=1)
+    second = image(config=understated) if role == "config" else index(manifests=[understated])
+    first = image(large)
+    both = Image(index(first, second).data, OCI_INDEX, [first.data, second.data, *first.blobs])
+    response = await push(api.client, "shop/web", "1", both, **LOGIN)
+    assert f"has {len(large)} bytes, not 1" in await response.text()
+
+
+async def test_configuration_that_is_slow_to_decode_is_rejected(api: Served) -> None:
+    slow = with_config(json.dumps({"history": [[[]]] * 100_000}))
+    response = await push(api.client, "shop/web", "1", slow, **LOGIN)
+    assert "too many JSON values" in await response.text()
+
+
+async def test_concurrent_pushes_use_one_thread_at_a_time(
+    api: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    running, counts = 0, list[int]()
+
+    async def to_thread(work: Callable[[bytes], object], data: bytes) -> object:
+        nonlocal running
+        running += 1
+        counts.append(running)
+        for _ in range(100):  # let the other pushes advance
+            await asyncio.sleep(0)
+        running -= 1
+        return work(data)
+
+    monkeypatch.setattr(asyncio, "to_thread", to_thread)
+    images = [image(layer, diff_ids=[digest_of(layer)]) for layer in (b"a", b"b", b"c")]
+    await asyncio.gather(*(push(api.client, "shop/web", "1", one, **LOGIN) for one in images))
+    assert max(counts) == 1
