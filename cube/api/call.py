@@ -38,6 +38,7 @@ from cube.model.commands import Body
 from cube.model.derived import Derived
 from cube.model.ids import CommandId
 from cube.model.outcome import Rejected
+from cube.model.security.apps import App, NameKind
 from cube.model.security.audit import AuditNote
 from cube.model.units import parse_duration_ms
 from cube.ports.blobs import ClusterBlobs
@@ -246,11 +247,12 @@ class Api:
 class Call:
     """One API request. The response is based on `state`, whose index is sent as X-Cube-Index."""
 
-    __slots__ = ("_state", "_view", "api", "identity", "query", "request", "route")
+    __slots__ = ("_state", "_view", "api", "identity", "job", "query", "request", "route")
 
     def __init__(self, api: Api, route: Route, request: web.Request, identity: Identity) -> None:
         self.api = api
         self.identity = identity
+        self.job = ""  # the job that a stream reads; set by the handler, for recheck_access()
         self.route = route
         self.request = request
         self._state = api.cluster.state()
@@ -385,12 +387,14 @@ class Call:
 
     def recheck_access(self) -> None:
         """Check the caller's credentials again, and raise Problem if they are no longer valid."""
-        trust = self.api.cluster.state().trust
+        state, app = self.api.cluster.state(), self.identity.app
         if self.identity.node_id:
             check_node(self.api.access, self.request)
         recheck_access(
-            self.identity, self.route.role, trust, self.api.now_ms(), self.route.app_role
+            self.identity, self.route.role, state.trust, self.api.now_ms(), self.route.app_role
         )
+        if app and self.job and NameKind.JOB.of(self.job) not in state.apps.get(app, App()).owned:
+            raise Problem("forbidden", f"job {self.job} no longer belongs to application {app}")
 
     async def propose(self, body: Body, data: bytes = b"") -> Proposed:
         """Propose a command, wait until it is applied on this node, and update `state`.

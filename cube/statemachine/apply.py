@@ -14,6 +14,7 @@ import msgspec
 from cube.model import commands as c
 from cube.model.cluster import OUTCOMES_MAX, ClusterSettings, ClusterState, RememberedOutcome
 from cube.model.events import Event
+from cube.model.levels import OWNERSHIP
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.restarts import AnnounceRestart
 from cube.model.security.apps import ChangeApp
@@ -47,6 +48,8 @@ from cube.statemachine.handlers.audit import audit_events
 # How much a spec may grow when `count` changes, so that jobs can be scaled even above the size
 # limit.
 COUNT_BYTES_MAX = 16
+# A rejection may quote the client's input, and the state keeps the last OUTCOMES_MAX outcomes.
+REJECTION_BYTES_MAX = 1_000
 
 
 class Step(msgspec.Struct, frozen=True):
@@ -85,6 +88,7 @@ def apply(state: ClusterState, entry: c.Entry) -> Step:
         refused = apps.check_job(draft, body) or _check_specs_size(draft)
         outcome = refused or proxy_job.approve(draft, body) or outcome
     if isinstance(outcome, Rejected):
+        outcome = _shortened(outcome) if state.level >= OWNERSHIP else outcome
         events: tuple[Event, ...] = ()
         draft = Draft(state, entry.index, entry.term, now_ms)
     else:
@@ -92,6 +96,13 @@ def apply(state: ClusterState, entry: c.Entry) -> Step:
     if command.notes:
         events = (*events, *audit_events(state, command, outcome))
     return Step(_remember(draft.finish(), command, outcome), outcome, events, entry.index)
+
+
+def _shortened(rejection: Rejected) -> Rejected:
+    data = rejection.message.encode(errors="replace")
+    if len(data) <= REJECTION_BYTES_MAX:
+        return rejection
+    return Rejected(rejection.reason, data[:REJECTION_BYTES_MAX].decode(errors="ignore") + "…")
 
 
 _ClusterCommand = c.InitCluster | c.ChangeSettings | c.RaiseLevel | c.StartRebalance | c.Noop

@@ -16,6 +16,7 @@ from cube.model.events import DeploymentEvent, Event, JobEvent, NodeEvent, TaskE
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.images.repository import Repository
 from cube.model.lifecycle import UNINDEXED, TaskState
+from cube.model.network.addressing import SERVICE_NUMBER_MAX
 from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.resources import NOTHING, Resources
 from cube.model.storage.stored_values import Stored
@@ -64,6 +65,7 @@ class Draft:
         self._ports: NestedMapDraft[str, int, TaskId] = NestedMapDraft(state.ports)
         self._task_numbers = MapDraft(state.task_numbers)
         self._service_numbers = MapDraft(state.service_numbers)
+        self._service_flags: bytearray | None = None  # built on first use
         self._published = MapDraft(state.published)
         self._ending: NestedMapDraft[str, TaskId, None] = NestedMapDraft(state.ending)
         self._removed = MapDraft(state.removed)
@@ -195,8 +197,18 @@ class Draft:
             if before.get(entry.version, entry) != entry
         )
 
-    def service_holder(self, number: int) -> JobId | None:
-        return self._service_numbers.get(number)
+    def taken_service_numbers(self) -> bytearray:
+        """Return a new array in which the byte at each service number is 1 if the number is taken."""
+        if self._service_flags is None:
+            self._service_flags = bytearray(SERVICE_NUMBER_MAX + 1)
+            for job in self._jobs.values():
+                self._flag_service_numbers(job, 1)
+        return self._service_flags.copy()
+
+    def _flag_service_numbers(self, job: Job, flag: int) -> None:
+        if self._service_flags is not None:
+            for number in job.addresses.values():
+                self._service_flags[number] = flag
 
     def publisher(self, key: int) -> Job | None:
         """Return the job that publishes this port (a port_key) on every node."""
@@ -207,6 +219,7 @@ class Draft:
         if old is None or old.addresses is not job.addresses:
             for number in job.addresses.values():
                 self._service_numbers[number] = job.id
+            self._flag_service_numbers(job, 1)
         before = frozenset() if old is None else published_keys(old)
         after = published_keys(job)
         for key in sorted(before ^ after):
@@ -228,6 +241,7 @@ class Draft:
             self._removed.discard(job.name)
         for number in job.addresses.values():
             self._service_numbers.discard(number)
+        self._flag_service_numbers(job, 0)
         kind = "run_removed" if job.parent else "removed"
         self.events.append(JobEvent(job.id, job.name, kind, job.version, job.run))
 

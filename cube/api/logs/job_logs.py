@@ -83,6 +83,7 @@ class Wanted(msgspec.Struct, frozen=True):
 async def show_job_logs(call: Call) -> web.StreamResponse:
     """Return the output of all tasks of a job, as one JSON object per line."""
     job = find_job(call.state, call.path("job"))
+    call.job = job.name
     wanted = _read_wanted(call, job)
     output = _Output(call, job, wanted).pieces()
     heartbeat = HEARTBEAT if wanted.log.follow else b""

@@ -62,6 +62,7 @@ async def show_logs(call: Call) -> web.StreamResponse:
         assert isinstance(row, Unplaced)
         what = f"{row.name} has no node yet, so there is no output"
         raise Problem("refused", what, hint=f"cube why {row.job.name}")
+    call.job = task.job
     response = new_response(NDJSON if is_json else TEXT)
     node = forwarding.other_node(call, task)
     if node is not None:

@@ -19,6 +19,7 @@ import msgspec
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
+from cube.model.deployment import DeploymentAction
 from cube.model.images.references import digest_in
 from cube.model.job import JobSpec
 from cube.model.levels import OWNERSHIP
@@ -48,6 +49,7 @@ NAMED_MAX = 5  # maximum number of names listed in a message
 # These commands start a job's tasks, so the job's spec must pass the ownership checks. Stopping or
 # deleting a job is always allowed.
 _Starting = c.ScaleJob | c.RestartJob | c.RollBackJob | c.StartJob | c.TriggerJob
+_ADVANCING = (DeploymentAction.PROMOTE, DeploymentAction.RESUME)
 
 
 def admit(draft: Draft, body: c.Body) -> Rejected | None:
@@ -70,6 +72,10 @@ def admit(draft: Draft, body: c.Body) -> Rejected | None:
     free = free_names(draft.base, token.app, wanted) if is_creating else []
     if foreign := [name for name in wanted if name not in free]:
         return _forbidden(not_owned(token.app, foreign[0]))
+    if isinstance(body, c.SteerDeployment) and body.action in _ADVANCING:
+        job = draft.job_named(body.job)
+        if why := revoked(draft, None if job is None else job.spec):
+            return _forbidden(why)
     rejection = _own(draft, token.app, free)
     if rejection is None and isinstance(body, c.SubmitJob):
         # Check early too, because later errors would reveal other applications' secrets and sites.
@@ -77,11 +83,17 @@ def admit(draft: Draft, body: c.Body) -> Rejected | None:
     return rejection
 
 
-def shown_job(draft: Draft, name: str) -> str:
-    """Return the job's name for an error message, or a placeholder if the actor may not see it."""
+def actor_app(draft: Draft) -> str:
+    """Return the application that the actor's token is limited to, or an empty string."""
     kind, _, token_id = draft.actor.partition(":")
     token = draft.trust.tokens.get(token_id) if kind == "token" else None
-    if token is None or not token.app or token.app == owner_of(draft.apps, NameKind.JOB.of(name)):
+    return "" if token is None else token.app
+
+
+def shown_job(draft: Draft, name: str) -> str:
+    """Return the job's name for an error message, or a placeholder if the actor may not see it."""
+    app = actor_app(draft)
+    if not app or NameKind.JOB.of(name) in draft.apps.get(app, App()).owned:
         return name
     return "(outside this application)"
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 from cube.model.job import JobSpec
 from cube.model.outcome import Rejected, RejectReason
 from cube.statemachine.draft import Draft
+from cube.statemachine.handlers.apps import shown_job
 
 PATH_SHOWN_MAX = 12  # maximum number of groups shown for a cycle
 # Limit on the direct and indirect dependency edges of a job's groups. Searching this many edges
@@ -38,12 +39,18 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
                 "through depends_on",
             )
         if cycle:
-            shown = [f"{job}/{name}" for job, name in cycle]
-            if len(shown) > PATH_SHOWN_MAX:
-                shown[PATH_SHOWN_MAX - 1 : -1] = ["…"]
+            ends = [*cycle[:-1][: PATH_SHOWN_MAX - 1], cycle[-1]]
+            shown = [_shown_group(draft, job, name) for job, name in ends]
+            if len(cycle) > PATH_SHOWN_MAX:
+                shown.insert(-1, "…")
             path = " → ".join(shown)
             return Rejected(RejectReason.REFUSED, f"depends_on would be a cycle: {path}")
     return None
+
+
+def _shown_group(draft: Draft, job: str, group: str) -> str:
+    shown = shown_job(draft, job)
+    return f"{job}/{group}" if shown == job else shown
 
 
 def _is_external(spec: JobSpec, dependency: str) -> bool:

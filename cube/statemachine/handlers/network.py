@@ -7,7 +7,6 @@ right away.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain
 
 import msgspec
 
@@ -15,7 +14,6 @@ from cube.model.cluster import Job, Node, in_mesh, port_key, published_keys
 from cube.model.job import DriverName, GroupSpec, JobSpec, Protocol
 from cube.model.network.addressing import (
     NODE_NUMBER_MAX,
-    SERVICE_NUMBER_MAX,
     TASK_NUMBER_MAX,
     TASK_NUMBER_MIN,
     first_service_number,
@@ -57,25 +55,25 @@ def with_addresses(draft: Draft, job: Job, spec: JobSpec) -> Job:
     if all(group in job.addresses for group in spec.groups):
         return job
     numbers = dict(job.addresses)
-    own_numbers = set(numbers.values())
+    taken = draft.taken_service_numbers()
+    for number in numbers.values():
+        taken[number] = 1
     for group in sorted(spec.groups):
-        found = 0 if group in numbers else _free_service_number(draft, job.name, group, own_numbers)
+        found = 0 if group in numbers else _free_service_number(taken, job.name, group)
         if found:
             numbers[group] = found
-            own_numbers.add(found)
+            taken[found] = 1
     return msgspec.structs.replace(job, addresses=numbers)
 
 
-def _free_service_number(draft: Draft, job: str, group: str, own_numbers: set[int]) -> int:
+def _free_service_number(taken: bytearray, job: str, group: str) -> int:
     """Return a free number for the group's service address, or 0 if all are taken.
 
-    A group without a number is reached through the addresses of its tasks.
+    A group without a number is reached through the addresses of its tasks. The numbers are searched
+    as bytes, because a loop over a full range would block the Raft thread for seconds per job.
     """
-    first = first_service_number(job, group)
-    for number in chain(range(first, SERVICE_NUMBER_MAX + 1), range(1, first)):
-        if number not in own_numbers and draft.service_holder(number) is None:
-            return number
-    return 0
+    found = taken.find(0, first_service_number(job, group))
+    return found if found > 0 else max(0, taken.find(0, 1))
 
 
 def task_number(draft: Draft, node: Node, group: GroupSpec, ordinal: int) -> int:

@@ -14,7 +14,7 @@ from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.events import ConfigEvent, SecretEvent
 from cube.model.job import JobSpec, JobType
-from cube.model.levels import KEPT_DATA
+from cube.model.levels import KEPT_DATA, OWNERSHIP
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, StoredAccepted
 from cube.model.security.apps import NameKind
 from cube.model.storage.stored_values import (
@@ -38,7 +38,7 @@ from cube.model.storage.stored_values import (
 from cube.model.units import listed
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import deployments, rotation
-from cube.statemachine.handlers.apps import is_withheld, shown_job
+from cube.statemachine.handlers.apps import actor_app, is_withheld, revoked, shown_job
 from cube.statemachine.handlers.volumes import follow_spec
 
 MESSAGE_NAMES_MAX = 5  # maximum number of names listed in a message
@@ -148,8 +148,9 @@ def store(draft: Draft, body: c.StoreVersion) -> Outcome:
     _announce(draft, ref, "set", version.version)
     others = [job for job in jobs_using if job.name != body.except_job]
     rolled = _roll(draft, ref, version.version, others)
+    shown = [name for name in rolled if shown_job(draft, name) == name]
     return StoredAccepted(
-        body.kind, body.name, version.version, True, tuple(rolled[:LISTED_MAX]), len(rolled)
+        body.kind, body.name, version.version, True, tuple(shown[:LISTED_MAX]), len(shown)
     )
 
 
@@ -221,6 +222,8 @@ def _roll(draft: Draft, ref: StoredRef, version: int, using: list[Job]) -> list[
         and job.spec.type in _ROLLED
         and job.versions[-1].uses.get(ref.key, 0)
         and not is_withheld(draft, job.name, NameKind(ref.kind.value).of(ref.name))
+        # Otherwise a new config would let an application run new code with a revoked grant.
+        and not (actor_app(draft) and revoked(draft, job.spec))
     ]
     jobs.sort(key=lambda job: job.name)
     reason = f"{ref} is at version {version}"
@@ -315,7 +318,8 @@ def store_managed_secret(draft: Draft, body: c.OwnSecret) -> Rejected | None:
     )
     created_at_ms = draft.now_ms if existing is None else existing.created_at_ms
     after = Stored(kind=ref.kind, name=ref.name, versions=(version,), created_at_ms=created_at_ms)
-    over = _over_limits(draft, existing, after)
+    # A user who fills the store must not stop renewals. CERTIFICATES_MAX bounds these secrets.
+    over = _over_limits(draft, existing, after) if draft.level < OWNERSHIP else ""
     if over:
         return Rejected(RejectReason.LIMIT, over)
     draft.put_stored(after)

@@ -7,6 +7,7 @@ dropped instead. The volume's data is never touched.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 
 import msgspec
@@ -16,6 +17,7 @@ from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec
 from cube.model.levels import KEPT_DATA
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.security.apps import App, NameKind
 from cube.model.storage.volumes import (
     RelocateVolume,
     Volume,
@@ -26,7 +28,7 @@ from cube.model.storage.volumes import (
 )
 from cube.statemachine.draft import Draft
 
-# maximum records of volumes that no job uses any more; the oldest are dropped first
+# maximum records of volumes that no job uses any more
 RETIRED_MAX = 10_000
 
 Records = tuple[tuple[str, int, str], ...]  # group, slot and volume
@@ -130,9 +132,27 @@ def retire(draft: Draft, volumes: Iterable[Volume]) -> None:
             draft.put_volume(kept[-1])
     if kept:
         retired = {one for one in (*_every_record(draft), *kept) if one.is_retired}
-        oldest_first = sorted(retired, key=lambda one: (one.created_at_ms, one.job, one.key))
-        for volume in oldest_first[:-RETIRED_MAX]:
+        for volume in _surplus(draft.apps, retired):
             draft.drop_volume(volume)
+
+
+def _surplus(apps: dict[str, App], retired: set[Volume]) -> list[Volume]:
+    """Return the records beyond RETIRED_MAX, taking the oldest from the owners that have the most.
+
+    An application therefore cannot push out the records of an owner that has fewer. Jobs outside
+    any application count as one owner.
+    """
+    if len(retired) <= RETIRED_MAX:
+        return []
+    owners = {name: app for app, record in apps.items() for name in record.owned}
+    counts: Counter[str] = Counter()
+    ranked = []
+    for volume in sorted(retired, key=lambda one: (one.created_at_ms, one.job, one.key))[::-1]:
+        owner = owners.get(NameKind.JOB.of(volume.job), "")
+        counts[owner] += 1
+        ranked.append((counts[owner], volume))
+    ranked.sort(key=lambda item: item[0])
+    return [volume for _, volume in ranked[RETIRED_MAX:]]
 
 
 def _every_record(draft: Draft) -> Iterator[Volume]:

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from cube.api.routes import ROUTES
 from cube.api.security.app_scope import APP_ROUTES
 from cube.api.security.auth import Access, Role
 from cube.model import commands as c
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole, secret_hash
-from tests.fakes.served import served
+from tests.fakes.served import served, token_issuer
 from tests.support.builders import job_spec
+from tests.support.waiting import until
 from tests.unit.api.test_api_auth import SECRET, bearer
+from tests.unit.api.test_token_revocation_ends_streams import TIMEOUT_S, guarded, rest_of
 
 CLOSED_TO_APPS = """GET /metrics, GET /v1/rebalance, GET /v1/nodes/{node}/stats, POST /v1/nodes/{node}/plan,
     GET /v1/nodes/{node}/volumes, GET /v1/nodes/{node}/gc, POST /tasks, GET /tasks, DELETE /tasks/{task},
@@ -47,3 +51,32 @@ async def test_app_token_cannot_read_jobs_of_another_application() -> None:
         for path in ("/v1/jobs/bank", "/v1/jobs/bank/logs", "/v1/tasks/bank.web.0/logs"):
             async with api.client.get(path, headers=headers) as response:
                 assert response.status == 404, path
+
+
+@pytest.mark.parametrize("where", ["n1", "n2"])
+@pytest.mark.parametrize(
+    "path", ["jobs/shop/logs?follow=1", "tasks/shop.web.0/logs?follow=1", "tasks/shop.web.0/exec"]
+)
+async def test_stream_of_app_token_ends_when_the_job_is_released(path: str, where: str) -> None:
+    async with guarded() as api, guarded("n2", api.world) as other:
+        key = token_issuer(api.world).token_key(SECRET)
+        role = TokenRole.DEPLOYER
+        api.world.do(c.CreateToken("000000aa", secret_hash(SECRET), role, key=key, app="shop"))
+        api.world.do(ChangeApp("shop", AppAction.GRANT, ("allow=process",)))
+        api.world.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
+        api.world.running(job_spec("shop"), where)
+        release, headers = ChangeApp("shop", AppAction.RELEASE, ("job=shop",)), bearer("000000aa")
+        tasks = (api if where == "n1" else other).local_tasks
+        if path.endswith("exec"):
+            async with api.client.ws_connect(f"/v1/{path}", headers=headers) as socket:
+                await socket.send_json({"argv": ["hang"]})
+                assert (await socket.receive_json())["started"]
+                api.world.do(release)
+                last = await socket.receive_json(timeout=TIMEOUT_S)
+                assert last["problem"]["code"] == "forbidden"
+            return
+        async with api.client.get(f"/v1/{path}", headers=headers) as response:
+            await until(lambda: tasks.followers == 1)
+            api.world.do(release)
+            _, is_whole = await rest_of(response)
+            assert not is_whole

@@ -13,12 +13,14 @@ from cube.model.cluster import Job
 from cube.model.deployment import DeploymentAction, DeploymentStatus, DeploymentStep
 from cube.model.ids import JobId
 from cube.model.images.repository import Blob, PushedImage, digest_of
+from cube.model.network.addressing import RANGES, SERVICE_NUMBER_MAX, NetworkSettings
 from cube.model.outcome import Outcome, Rejected, RejectReason
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole, secret_hash
 from cube.model.storage.stored_values import StoredKind
+from cube.statemachine.handlers import volumes
 from cube.statemachine.snapshot import dump, load
-from tests.support.builders import Machine, group, job
+from tests.support.builders import Machine, facts, group, job
 
 SHOP = "token:0000000a"
 SHOP_DB = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_db"),)
@@ -375,3 +377,76 @@ def test_job_assigned_to_an_application_keeps_the_data_in_its_volumes(machine: M
     machine.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
     record = machine.state.apps["shop"]
     assert ("volume=shop_db" in record.owned, record.claimed) == (True, ())
+
+
+SHOP_CONF = (s.MountSpec(s.MountType.CONFIG, "/c", "shop.conf"),)
+
+
+def test_app_token_cannot_redeploy_a_job_with_a_revoked_grant(machine: Machine) -> None:
+    machine.do(ChangeApp("shop", AppAction.GRANT, ("allow=process",)))
+    machine.do(config("shop.conf"), actor=SHOP)
+    machine.do(submit("shop", driver=s.DriverName.PROCESS, mounts=SHOP_CONF), actor=SHOP)
+    machine.do(c.SteerDeployment("shop", 1, DeploymentAction.PAUSE), actor=SHOP)
+    machine.do(ChangeApp("shop", AppAction.REVOKE, ("allow=process",)))
+    for action in (DeploymentAction.RESUME, DeploymentAction.PROMOTE):
+        assert is_forbidden(machine.do(c.SteerDeployment("shop", 1, action), actor=SHOP))
+    machine.do(c.StoreVersion(StoredKind.CONFIG, "shop.conf", b"2", 1), actor=SHOP)
+    assert shop_job(machine).version == 1
+    machine.do(c.StoreVersion(StoredKind.CONFIG, "shop.conf", b"3", 1))
+    assert shop_job(machine).version == 2
+
+
+def test_outcomes_do_not_name_other_jobs_that_use_a_config_or_form_a_cycle(
+    machine: Machine,
+) -> None:
+    machine.do(config("shop.conf"), actor=SHOP)
+    machine.do(submit("shop"), actor=SHOP)
+    machine.do(submit("bank", mounts=SHOP_CONF, depends_on=("shop/web",)))
+    machine.do(submit("mail", depends_on=("bank/web",)))
+    machine.do(ChangeApp("shop", AppAction.GRANT, ("job=mail",)))
+    for body in (
+        c.StoreVersion(StoredKind.CONFIG, "shop.conf", b"2", 1),
+        submit("shop", depends_on=("mail/web",)),
+    ):
+        outcome = machine.do(body, actor=SHOP)
+        assert not is_forbidden(outcome)
+        assert "bank" not in repr(outcome)
+
+
+@pytest.mark.parametrize("actor", [SHOP, "test"])
+@pytest.mark.parametrize("letter", ["x", "😀"])
+def test_rejection_that_quotes_a_long_name_is_shortened_in_the_state(
+    machine: Machine, actor: str, letter: str
+) -> None:
+    before = len(dump(machine.state))
+    assert isinstance(machine.do(c.StopJob(letter * 7_000), actor=actor), Rejected)
+    assert len(dump(machine.state)) - before < 1_200
+
+
+def test_application_cannot_push_out_the_retired_volume_records_of_other_jobs(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(volumes, "RETIRED_MAX", 3)
+    machine.do(c.RegisterNode(facts("n1")))
+    for name, count, actor in (("bank", 1, "test"), ("shop", 4, SHOP)):
+        mounts = (s.MountSpec(s.MountType.VOLUME, "/d", f"{name}_db"),)
+        machine.do(submit(name, count=count, mounts=mounts), actor=actor)
+        machine.assign(name, "web", range(count))
+        machine.do(c.DeleteJob(name), actor=actor)
+    kept = {job_id: len(records) for job_id, records in machine.state.volumes.items()}
+    assert kept == {"retired/bank": 1, "retired/shop": 2}
+
+
+def test_new_groups_get_the_last_free_service_numbers_and_then_none(machine: Machine) -> None:
+    machine.do(c.ChangeSettings(network=NetworkSettings(enabled=True, range=RANGES[0])))
+    machine.do(submit("shop"), actor=SHOP)
+    free = {1, SERVICE_NUMBER_MAX}
+    numbers = set(range(1, SERVICE_NUMBER_MAX + 1)) - free - set(machine.state.service_numbers)
+    hoarder = shop_job(machine)
+    addresses = hoarder.addresses | {f"g{number}": number for number in numbers}
+    jobs = machine.state.jobs.set(hoarder.id, msgspec.structs.replace(hoarder, addresses=addresses))
+    machine.state = load(dump(msgspec.structs.replace(machine.state, jobs=jobs)))
+    machine.submit(job("blog", {name: group() for name in "abc"}))
+    blog = machine.state.job_named("blog")
+    assert blog is not None
+    assert blog.addresses == {"a": SERVICE_NUMBER_MAX, "b": 1}

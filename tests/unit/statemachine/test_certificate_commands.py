@@ -132,6 +132,16 @@ def test_acme_challenges_are_limited_in_number_and_expire() -> None:
     assert list(machine.state.acme_challenges) == ["new"]
 
 
+def test_certificate_can_be_ordered_while_users_have_filled_the_secret_store(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("cube.statemachine.handlers.stored.STORE_BYTES_MAX", 1)
+    machine = Machine()
+    machine.do(c.StoreVersion(StoredKind.CONFIG, "filler", b"x", 1))
+    advance(machine, "ordering", secret(ORDER))
+    assert has(machine, ORDER)
+
+
 def test_number_of_certificates_is_limited() -> None:
     machine = Machine()
     for number in range(CERTIFICATES_MAX):

@@ -63,6 +63,7 @@ async def open_exec(call: Call) -> web.StreamResponse:
         raise Problem("bad_request", f"this WebSocket speaks the protocol {EXEC_PROTOCOL}")
     try:
         task = forwarding.find_live_task(call, call.path("task"))
+        call.job = task.job
         node = forwarding.other_node(call, task)
         upstream = None if node is None else await _connect(call, task, node)
     except (Problem, CubeError) as error:
