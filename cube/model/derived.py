@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import weakref
 from collections.abc import Callable, Sequence
 from operator import is_
 from typing import Generic, TypeVar
@@ -25,6 +27,21 @@ class Derived(Generic[S, T]):
         if cached is None or cached[0] is not source:
             cached = self._cached = (source, self._make(source))
         return cached[1]
+
+
+def once_per_object(make: Callable[[S], T]) -> Callable[[S], T]:
+    """Return `make` with each result cached for as long as its immutable argument exists."""
+    cache: dict[int, tuple[weakref.ref[S], T]] = {}
+
+    @functools.wraps(make)
+    def cached(source: S) -> T:
+        key = id(source)
+        found = cache.get(key)
+        if found is None:
+            found = cache[key] = (weakref.ref(source, lambda _: cache.pop(key, None)), make(source))
+        return found[1]
+
+    return cached
 
 
 def are_same(some: Sequence[object], others: Sequence[object]) -> bool:

@@ -401,7 +401,7 @@ class CronSpec(msgspec.Struct, frozen=True):
     overlap: Overlap = Overlap.FORBID
 
 
-class JobSpec(msgspec.Struct, frozen=True):
+class JobSpec(msgspec.Struct, frozen=True, weakref=True):
     """The complete specification of a job.
 
     `type` applies to all groups, although a service's group can also run on every node.

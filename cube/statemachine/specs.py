@@ -15,10 +15,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from cube.model.cluster import JobVersion
+from cube.model.derived import once_per_object
 from cube.model.encoding.content import encode_content
 from cube.model.job import JobSpec
 
 
+@once_per_object  # a new secret value gives up to JOBS_MAX_EACH jobs a version with the same spec
 def size_of(spec: JobSpec) -> int:
     return len(encode_content(spec))
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
+from cube.model.derived import once_per_object
 from cube.model.images.references import DEFAULT_REGISTRY, canonical, repository, split_registry
 from cube.model.images.repository import split_own
 from cube.model.job import DriverName, GroupSpec, JobSpec, MountType, Protocol
@@ -41,7 +42,8 @@ PUBLIC_REGISTRIES = frozenset(
 _IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{1,64}")
 
 
-def names_in(spec: JobSpec) -> list[str]:
+@once_per_object  # claiming a name reads every spec in the cluster
+def names_in(spec: JobSpec) -> tuple[str, ...]:
     """Return the sorted `KIND=VALUE` names of the resources that the spec refers to.
 
     The result includes the job's own name, and every image that could be in the cluster's registry.
@@ -55,7 +57,7 @@ def names_in(spec: JobSpec) -> list[str]:
         names.update(
             _network_and_job_names(spec.name, group), _host_names(group), _image_names(group.image)
         )
-    return sorted(names)
+    return tuple(sorted(names))
 
 
 def image_aliases(spec: JobSpec) -> list[str]:

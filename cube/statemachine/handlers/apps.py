@@ -119,8 +119,10 @@ def revoked(draft: Draft, spec: JobSpec | None) -> str:
     app = "" if spec is None else owner_of(draft.apps, NameKind.JOB.of(spec.name))
     if spec is None or not app:
         return ""
-    names = [name for name in names_in(spec) if split_name(name)[0] is not NameKind.IMAGE]
-    missing = [name for name in names if not draft.apps[app].may_use(name)]
+    record = draft.apps[app]
+    others = sorted(set(names_in(spec)).difference(record.owned, record.granted))
+    names = [name for name in others if split_name(name)[0] is not NameKind.IMAGE]
+    missing = [name for name in names if not record.may_use(name)]
     return _not_granted(app, missing) if missing else ""
 
 

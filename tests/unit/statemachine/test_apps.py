@@ -450,3 +450,14 @@ def test_new_groups_get_the_last_free_service_numbers_and_then_none(machine: Mac
     blog = machine.state.job_named("blog")
     assert blog is not None
     assert blog.addresses == {"a": SERVICE_NUMBER_MAX, "b": 1}
+
+
+def test_new_value_and_name_claim_do_not_read_unchanged_specs_again(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine.do(config("shop.conf"), actor=SHOP)
+    machine.do(submit("shop", mounts=SHOP_CONF), actor=SHOP)
+    monkeypatch.delattr("cube.statemachine.specs.encode_content")
+    monkeypatch.delattr("cube.model.security.app_names.refs_of")
+    for body in (c.StoreVersion(StoredKind.CONFIG, "shop.conf", b"2", 1), config("shop.new")):
+        assert not isinstance(machine.do(body, actor=SHOP), Rejected)
