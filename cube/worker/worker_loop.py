@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import logging
 from collections import deque
@@ -16,8 +17,9 @@ from cube.model.commands import ReportTasks
 from cube.model.derived import are_same
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
-from cube.model.job import JobType
+from cube.model.job import CheckType, JobType
 from cube.model.launch import Observation
+from cube.model.security.apps import NameKind, owner_of
 from cube.model.task import Task
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
@@ -50,6 +52,10 @@ _SLOTS: dict[type[do.DriverInstruction], int] = {
     do.Kill: 64,
     do.Remove: 8,
 }
+
+# Maximum number of concurrent calls per application. Its images and exec checks decide how long
+# these calls take, so it could otherwise hold all of the driver's slots.
+_APP_SLOTS: dict[type, int] = {do.Prepare: 2, do.Start: 4, do.Probe: 16}
 
 _TIMED: dict[type[do.DriverInstruction], str] = {do.Prepare: "prepare", do.Start: "start"}
 
@@ -119,6 +125,7 @@ class WorkerLoop:
         self._wake_at_ms: int | None = None
         self._running: dict[int, asyncio.Task[None]] = {}
         self._slots: dict[tuple[str, type], asyncio.Semaphore] = {}
+        self._app_slots: dict[tuple[str, type], asyncio.Semaphore] = {}
         self._opened: set[str] = set()
         self._opening: dict[str, asyncio.Lock] = {}
         # error code of the last Recover, by driver; empty on success
@@ -319,12 +326,27 @@ class WorkerLoop:
             self._hints_dropped += 1
             _log.warning("hint_dropped driver=%s total=%d", driver, self._hints_dropped)
 
+    def _app_slot(
+        self, instruction: do.DriverInstruction | do.Probe
+    ) -> contextlib.AbstractAsyncContextManager[None]:
+        """Return a context that counts the call toward the limit of its task's application."""
+        state, job = self._states.state, ""
+        if isinstance(instruction, do.Prepare | do.Start):
+            job = instruction.launch.job
+        elif isinstance(instruction, do.Probe) and instruction.check.type is CheckType.EXEC:
+            task = state.tasks.get(instruction.task_id)
+            job = "" if task is None else task.job
+        app, kind = job and owner_of(state.apps, NameKind.JOB.of(job)), type(instruction)
+        if not app:
+            return contextlib.nullcontext()
+        return self._app_slots.setdefault((app, kind), asyncio.Semaphore(_APP_SLOTS[kind]))
+
     async def _drive(self, instruction: do.DriverInstruction) -> None:
         kind = type(instruction)
         slots = self._slots.setdefault((instruction.driver, kind), asyncio.Semaphore(_SLOTS[kind]))
         answer: i.Input
         try:
-            async with slots:
+            async with self._app_slot(instruction), slots:
                 started_ms = self._clock.monotonic_ms()
                 seen = await self._call(instruction)
                 if step := _TIMED.get(kind):
@@ -396,8 +418,9 @@ class WorkerLoop:
             raise await self._port_tests.explained(failure, launch) from failure
 
     async def _probe(self, probe: do.Probe) -> None:
-        started_ms = self._clock.monotonic_ms()
-        result = await run_check(probe, self._drivers[probe.driver], self._prober)
+        async with self._app_slot(probe):
+            started_ms = self._clock.monotonic_ms()
+            result = await run_check(probe, self._drivers[probe.driver], self._prober)
         if not result.is_healthy:
             message = self._values.hide(probe.task_id, result.message)
             result = msgspec.structs.replace(result, message=message)

@@ -14,7 +14,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cube.drivers.process.command import KEYCTL, KEYCTL_JOIN_SESSION_KEYRING
+from cube.drivers.process.command import (
+    KEYCTL,
+    KEYCTL_JOIN_SESSION_KEYRING,
+    LANDLOCK_VERSION_MIN,
+    landlock_version,
+)
 from cube.drivers.process.settings import ProcessSettings
 from cube.host.trees import remove_tree
 from cube.model.errors import DriverFailed
@@ -375,3 +380,18 @@ def test_recursive_delete_does_not_follow_symlinks_swapped_in_for_directories(
         assert (victim / "below/precious").read_text() == "root's own"
     remove_tree(tree)
     assert sorted(path.name for path in everybodys.iterdir()) == ["victim"]
+
+
+@pytest.mark.skipif(landlock_version() < LANDLOCK_VERSION_MIN, reason="needs Landlock")
+async def test_task_cannot_enter_root_directory_of_outside_process_with_its_uid(
+    rig: ProcessRig,
+) -> None:
+    """A container can take the task's uid, and create a device file for the host's disk."""
+    script = "mkdir a b; touch a/f; ln a/f b/f && id -u; exec sleep 1000"
+    launch = rig.shell(rig.launch(new_task_id()), script)
+    await rig.driver.start(launch)
+    await wait_for_output(rig, launch.task_id, "\n")
+    uid = int(text(await read(rig, launch.task_id)))
+    with subprocess.Popen(["/bin/cat"], stdin=subprocess.PIPE, user=uid, group=uid) as container:
+        script = f"cd /proc/{container.pid}/root 2>/dev/null && echo entered || echo denied"
+        assert (await exec_script(rig, launch.task_id, script)).strip() == "denied"

@@ -98,7 +98,9 @@ def _cursor_for_tail(call: Call, topics: frozenset[str], count: int) -> Cursor |
             if count == 0:
                 return found
             event = published.events[number]
-            if _topic(event) in topics and shows_event(call.state, call.identity.app, event):
+            if _topic(event) in topics and shows_event(
+                call.state, call.identity.app, event, published.index
+            ):
                 found = published.index, number - 1
                 count -= 1
     return found
@@ -154,7 +156,7 @@ def _pieces(
         for number, event in enumerate(published.events):
             if (published.index, number) <= cursor or _topic(event) not in topics:
                 continue
-            if not shows_event(state, app, event):
+            if not shows_event(state, app, event, published.index):
                 continue
             data = {"index": published.index, "at": at, "actor": published.actor, "by": by}
             data |= msgspec.to_builtins(event)

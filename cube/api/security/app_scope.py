@@ -122,17 +122,21 @@ def _where_nested(
     return immutables.Map((key, inner) for key, inner in filtered if inner)
 
 
-def shows_event(state: ClusterState, app: str, event: e.Event) -> bool:
-    """Return True if the application's tokens may see the event. An empty `app` sees all events."""
+def shows_event(state: ClusterState, app: str, event: e.Event, index: int) -> bool:
+    """Return True if the application's tokens may see an event of the log entry at `index`.
+
+    An empty `app` sees all events.
+    """
     if not app:
         return True
-    owned = state.apps.get(app, App()).owned
     match event:
         case e.JobEvent() | e.DeploymentEvent() | e.TaskEvent() | e.ExecEvent():
-            return NameKind.JOB.of(event.job) in owned
+            name = NameKind.JOB.of(event.job)
         case e.SecretEvent():
-            return NameKind.SECRET.of(event.name) in owned
+            name = NameKind.SECRET.of(event.name)
         case e.ConfigEvent():
-            return NameKind.CONFIG.of(event.name) in owned
+            name = NameKind.CONFIG.of(event.name)
         case _:
             return False
+    record = state.apps.get(app, App())
+    return name in record.owned and index >= record.since.get(name, 0)

@@ -16,6 +16,7 @@ from cube.drivers.docker import networks
 from cube.drivers.docker.cgroups import count_oom_kills
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.engine.failures import ENGINE_ERRORS
+from cube.drivers.docker.image_store import with_image_labels_cleared
 from cube.drivers.docker.labels import (
     LABEL_ATTEMPT,
     LABEL_BOOT,
@@ -181,19 +182,12 @@ def start(
     """
     older = [] if is_first else _earlier_attempts(client, marks, launch)
     if launch.clears_image_labels:
-        config = _with_image_labels_cleared(client, config)
+        config = with_image_labels_cleared(client, config)
     container_id, status = _create(client, marks, launch, config)
     if status == "created":
         _retire(client, older)
         _start_created(client, container_id, launch)
     return look(client, marks, launch.task_id, launch.attempt)
-
-
-def _with_image_labels_cleared(client: Client, config: Raw) -> Raw:
-    """Override each of the image's labels with an empty value, since the engine cannot omit a label."""
-    image: Raw = client.inspect_image(config["Image"])  # type: ignore[no-untyped-call]
-    inherited = (image.get("Config") or {}).get("Labels") or {}
-    return {**config, "Labels": {**dict.fromkeys(inherited, ""), **config["Labels"]}}
 
 
 def _create(client: Client, marks: NodeLabels, launch: Launch, config: Raw) -> tuple[str, str]:

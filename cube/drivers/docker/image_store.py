@@ -11,7 +11,7 @@ import requests
 
 from cube.drivers.docker.engine.engine import CONNECT_S, Client
 from cube.drivers.docker.engine.failures import explain, shorten
-from cube.drivers.docker.labels import KEPT_PREFIX, LABEL_TASK_NAME, NAME_PREFIX
+from cube.drivers.docker.labels import KEPT_PREFIX, LABEL_TASK_NAME, NAME_PREFIX, Raw
 from cube.model.errors import DriverFailed
 from cube.model.images.references import ImageSeen, canonical
 
@@ -108,6 +108,13 @@ def inspect(client: Client, reference: str) -> Mapping[str, Any] | None:
     except docker.errors.NotFound:
         return None
     return inspected
+
+
+def with_image_labels_cleared(client: Client, config: Raw) -> Raw:
+    """Override each of the image's labels with an empty value, since the engine cannot omit a label."""
+    image: Raw = client.inspect_image(config["Image"])  # type: ignore[no-untyped-call]
+    inherited = (image.get("Config") or {}).get("Labels") or {}
+    return {**config, "Labels": {**dict.fromkeys(inherited, ""), **config["Labels"]}}
 
 
 def _remove(client: Client, reference: str) -> None:

@@ -14,6 +14,7 @@ from cube.model.images.references import pinned
 from cube.model.job import DockerOptions, MountSpec, MountType
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
+from cube.model.storage.volumes import plain_path
 
 CPU_PERIOD_US = 100_000  # the kernel's own default
 CPU_QUOTA_US_MIN = 1_000  # the kernel's minimum, equal to 10 millicores
@@ -35,6 +36,7 @@ def check_allowed(launch: Launch, allow: tuple[str, ...]) -> None:
     """
     check_paths(launch.working_dir)
     check_paths(*(mount.target for mount in launch.mounts), *(file.target for file in launch.files))
+    check_volume_paths(*(mount.target for mount in launch.mounts if mount.type is MountType.VOLUME))
     missing = allowed.missing_privileges(
         allowed.required_privileges(launch.docker, launch.mounts), ",".join(allow)
     )
@@ -53,6 +55,17 @@ def check_paths(*paths: str) -> None:
         if allowed.is_proc_path(path):
             message = f"{path} belongs to the kernel; nothing can be mounted there"
             raise DriverFailed("path_refused", message, transient=False)
+
+
+def check_volume_paths(*paths: str) -> None:
+    """Raise DriverFailed if a volume would replace /dev or be mounted in /proc.
+
+    The runtime hides the host's kernel files by mounting the container's /dev/null over them, and a
+    volume could hold a link in its place (CVE-2025-31133).
+    """
+    check_paths(*paths)
+    if any(plain_path(path) == "/dev" for path in paths):
+        raise DriverFailed("path_refused", "a volume cannot be mounted at /dev", transient=False)
 
 
 def container_config(

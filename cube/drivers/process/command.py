@@ -25,6 +25,11 @@ KEYCTL = {
     "armv7l": 311,
 }
 KEYCTL_JOIN_SESSION_KEYRING = 1
+# Landlock's system calls have the same numbers on all architectures.
+LANDLOCK_CREATE_RULESET, LANDLOCK_ADD_RULE, LANDLOCK_RESTRICT_SELF = 444, 445, 446
+LANDLOCK_CREATE_RULESET_VERSION = LANDLOCK_RULE_PATH_BENEATH = 1
+LANDLOCK_ACCESS_FS_REFER = 1 << 13
+LANDLOCK_VERSION_MIN = 2  # Linux 5.19; version 1 forbids moving files between directories
 NEVER_STARTED = 127
 ENDING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)  # signals that a supervisor survives
 STDIN_FD = 3  # input descriptor of an interactive command
@@ -63,6 +68,8 @@ def become(order: Order) -> tuple[str, str, bool]:
         return "user_not_allowed", f"cannot switch to the user: {error.strerror}", False
     if order.get("no_new_privileges"):
         prctl(PR_SET_NO_NEW_PRIVS, 1)
+        if landlock_version() >= LANDLOCK_VERSION_MIN and not enter_landlock_domain():
+            return "limits_not_set", "cannot isolate the task with Landlock", False
     if not is_own and (failure := enter(cwd)):
         return "working_dir_missing", failure, False
     if (
@@ -162,6 +169,30 @@ def leave_keyring() -> None:
     if number is not None:
         with ignoring(OSError, AttributeError):
             ctypes.CDLL(None).syscall(number, KEYCTL_JOIN_SESSION_KEYRING, None)
+
+
+def landlock_version() -> int:
+    """Return the kernel's Landlock version, or -1 if Landlock is unavailable."""
+    flags = LANDLOCK_CREATE_RULESET_VERSION
+    return int(ctypes.CDLL(None).syscall(LANDLOCK_CREATE_RULESET, None, 0, flags))
+
+
+def enter_landlock_domain() -> bool:
+    """Give up access to the /proc entries of outside processes. Return False on failure.
+
+    A container can switch to the task's uid and create a device file for the host's disk. The task
+    could open that file through /proc/PID/root. Any Landlock domain prevents this, so the domain
+    restricts only one kind of file access, and allows that kind everywhere.
+    """
+    syscall = ctypes.CDLL(None).syscall
+    access = bytes(ctypes.c_uint64(LANDLOCK_ACCESS_FS_REFER))
+    # Both descriptors are closed on exec.
+    ruleset = syscall(LANDLOCK_CREATE_RULESET, access, len(access), 0)
+    rule = access + bytes(ctypes.c_int32(os.open("/", os.O_PATH)))
+    return bool(
+        syscall(LANDLOCK_ADD_RULE, ruleset, LANDLOCK_RULE_PATH_BENEATH, rule, 0) == 0
+        and syscall(LANDLOCK_RESTRICT_SELF, ruleset, 0) == 0
+    )
 
 
 def set_oom_score_adj(value: bytes) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from cube.model.images.references import DEFAULT_REGISTRY, canonical, repository, split_registry
 from cube.model.images.repository import split_own
-from cube.model.job import DriverName, GroupSpec, JobSpec, MountType, Protocol
+from cube.model.job import DriverName, GroupSpec, JobSpec, MountType, Protocol, Ulimit
 from cube.model.network.ingress import sites_of
 from cube.model.network.service_names import split
 from cube.model.security.apps import NODE_IMAGES, NameKind
@@ -37,6 +37,8 @@ PUBLIC_REGISTRIES = frozenset(
         "registry.k8s.io",
     }
 )
+# The highest ulimits that allow neither real-time scheduling nor a negative nice value.
+_ORDINARY_CPU_LIMITS = {"rtprio": 0, "nice": 20}
 # Docker accepts an id prefix as short as one digit
 _IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{1,64}")
 
@@ -96,6 +98,14 @@ def _host_names(group: GroupSpec) -> Iterator[str]:
         yield NameKind.ALLOW.of("bridge")
     if group.docker.labels:  # programs such as Traefik are configured through labels
         yield NameKind.ALLOW.of("labels")
+    if any(map(_raises_cpu_priority, (*group.ulimits, *group.docker.ulimits))):
+        yield NameKind.ALLOW.of("realtime")
+
+
+def _raises_cpu_priority(limit: Ulimit) -> bool:
+    """Return True if the limit lets a task run ahead of ordinary processes, such as the agent."""
+    ordinary = _ORDINARY_CPU_LIMITS.get(limit.name)
+    return ordinary is not None and not 0 <= limit.hard <= ordinary
 
 
 def _image_names(image: str) -> Iterator[str]:

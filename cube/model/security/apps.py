@@ -22,7 +22,7 @@ VALUE_CHARS_MAX = 300  # enough for a host name with a short path
 APP_ACCEPTED = "up to 40 lower-case letters, digits and hyphens, and not cube or cube-…"
 # Values of `allow=` that only applications need. Jobs outside an application can always use these
 # features.
-APP_ALLOW_WORDS = ("bridge", "labels", "priority", "process")
+APP_ALLOW_WORDS = ("bridge", "labels", "priority", "process", "realtime")
 _APP = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
 _PORT = re.compile(r"[1-9][0-9]{0,4}(/udp)?")
 
@@ -82,12 +82,14 @@ class App(msgspec.Struct, frozen=True):
     An application may change objects whose names it owns, but may only use objects whose names it
     was granted. All tuples are sorted. `claimed` lists the owned volumes that were claimed on first
     use instead of being assigned. A node may still have older data under such a name, and the
-    cluster state has no record of that data.
+    cluster state has no record of that data. `since` holds the log index at which each name was
+    claimed on first use, because earlier events with that name concern another owner's object.
     """
 
     owned: tuple[str, ...] = ()
     granted: tuple[str, ...] = ()
     claimed: tuple[str, ...] = ()
+    since: dict[str, int] = {}
 
     def may_use(self, name: str) -> bool:
         """Return whether the application's jobs may use the name. A granted host includes its paths."""

@@ -24,6 +24,7 @@ from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.job import JobType
 from cube.model.lifecycle import TaskState
 from cube.model.resources import NOTHING, Resources
+from cube.model.security.apps import NameKind, owner_of
 from cube.model.task import Task
 from cube.scheduler import filters
 from cube.scheduler.work import PlacementRequest
@@ -134,6 +135,10 @@ class Preemption:
         found: list[Task] = []
         is_extra = bool(request.replaces)  # a replacement for a task that is still serving
         if is_extra or name in self._under_way or request.job.spec.priority - PRIORITY_GAP_MIN < 1:
+            return found
+        # Even a victim of the same application would reserve its node against other jobs.
+        app = owner_of(self._state.apps, NameKind.JOB.of(request.job.name))
+        if app and not self._state.apps[app].may_use(NameKind.ALLOW.of("priority")):
             return found
         self._added = {}
         for number in range(slots):

@@ -279,7 +279,10 @@ def _own(draft: Draft, app: str, names: list[str], *, is_assigned: bool = False)
     volumes = [name for name in names if split_name(name)[0] is NameKind.VOLUME]
     claimed = {*record.claimed, *(() if is_assigned else volumes)}
     owned = {*record.owned, *names}
-    return _put(draft, app, App(tuple(sorted(owned)), record.granted, tuple(sorted(claimed))))
+    since = record.since | ({} if is_assigned else dict.fromkeys(sorted(names), draft.index))
+    return _put(
+        draft, app, App(tuple(sorted(owned)), record.granted, tuple(sorted(claimed)), since)
+    )
 
 
 def _put(draft: Draft, app: str, record: App) -> Rejected | None:
@@ -328,7 +331,8 @@ def change(draft: Draft, body: ChangeApp) -> Outcome:
         )
     names = tuple(sorted(present | given if is_adding else present - given))
     claimed = tuple(name for name in before.claimed if field != "owned" or name not in given)
-    after = msgspec.structs.replace(before, claimed=claimed, **{field: names})
+    since = {name: at for name, at in before.since.items() if field != "owned" or name not in given}
+    after = msgspec.structs.replace(before, claimed=claimed, since=since, **{field: names})
     if after == before:
         return Done(changed=False)
     rejection = _put(draft, body.app, after)

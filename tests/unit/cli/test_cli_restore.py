@@ -101,6 +101,7 @@ def test_restore_creates_a_single_node_cluster_without_the_old_nodes(tmp_path: P
     )
     assert done.code == 0, done.err
     assert f"next: cube agent --data-dir {directory} --insecure --raft 7801" in done.err
+    assert "stolen" in done.err and "cube cluster rotate-ca --revoke-tokens" in done.err
     assert "Never start nodes of the old cluster" in done.err
     before, after = restored_state(directory)
     assert digest(before) == digest(world.state) == read_saved(file, KEYS).header.digest

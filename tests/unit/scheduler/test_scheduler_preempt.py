@@ -8,6 +8,7 @@ from cube.model import commands as c
 from cube.model.job import JobSpec, JobType, PortSpec, UpdatePolicy
 from cube.model.lifecycle import TaskState
 from cube.model.resources import Resources
+from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.task import Task
 from cube.scheduler.placement.preempt import PER_PLAN_MAX, VICTIMS_MAX
 from cube.scheduler.why.explain import explain
@@ -240,3 +241,17 @@ def test_preemption_does_not_wait_for_victims_on_a_node_that_went_down() -> None
     cluster.down(cluster.state.nodes[victim.node_id].name)
     cluster.settle()
     assert len(cluster.live("high")) == 1
+
+
+def test_application_preempts_only_with_the_priority_grant() -> None:
+    cluster = preempting_cluster("a")
+    cluster.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
+    cluster.do(ChangeApp("shop", AppAction.GRANT, ("allow=process",)))
+    cluster.submit(spec("low", 10, resources=BIG))
+    cluster.settle()
+    cluster.submit(spec("shop", 50))
+    cluster.settle()
+    assert victims(cluster) == []
+    cluster.do(ChangeApp("shop", AppAction.GRANT, ("allow=priority",)))
+    cluster.settle()
+    assert cluster.where("shop") == {0: "a"}

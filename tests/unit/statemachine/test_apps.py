@@ -7,10 +7,12 @@ from typing import Any, get_args
 import msgspec
 import pytest
 
+from cube.api.security.app_scope import shows_event
 from cube.model import commands as c
 from cube.model import job as s
 from cube.model.cluster import Job
 from cube.model.deployment import DeploymentAction, DeploymentStatus, DeploymentStep
+from cube.model.events import ConfigEvent
 from cube.model.ids import JobId
 from cube.model.images.repository import Blob, PushedImage, digest_of
 from cube.model.outcome import Outcome, Rejected, RejectReason
@@ -28,15 +30,15 @@ SHOP_DB = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_db"),)
 FIELDS: dict[Any, tuple[str, str]] = {
     s.JobSpec: ("name groups priority", "type meta cron"),
     s.GroupSpec: (
-        "driver image env depends_on ports mounts docker networks ingress env_services user",
+        "driver image env depends_on ports mounts docker networks ingress env_services user ulimits",
         """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms
         at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
-        reschedule update placement ulimits aliases one_shot everywhere""",
+        reschedule update placement aliases one_shot everywhere""",
     ),
     s.DockerOptions: (
         """privileged network_mode cap_add devices gpus security_opt labels registry_secret sysctls
-        device_cgroup_rules pid ipc uts cgroup userns_mode""",
-        """init cap_drop ulimits shm_size_bytes memory_swap_bytes read_only dns extra_hosts hostname pull
+        device_cgroup_rules pid ipc uts cgroup userns_mode ulimits""",
+        """init cap_drop shm_size_bytes memory_swap_bytes read_only dns extra_hosts hostname pull
         tty stdin_open group_add dns_opt dns_search domainname healthcheck""",
     ),
     s.PortSpec: ("host publish protocol", "target address"),
@@ -157,6 +159,9 @@ def test_app_token_cannot_change_resources_outside_its_application(
         ({"driver": s.DriverName.PROCESS}, "allow=process"),
         ({"docker": s.DockerOptions(privileged=True)}, "allow=privileged"),
         ({"docker": s.DockerOptions(network_mode="bridge")}, "allow=bridge"),
+        ({"ulimits": (s.Ulimit("rtprio", 0, 1),)}, "allow=realtime"),
+        ({"ulimits": (s.Ulimit("nice", 0, 21),)}, "allow=realtime"),
+        ({"docker": s.DockerOptions(ulimits=(s.Ulimit("rtprio", -1, -1),))}, "allow=realtime"),
     ],
 )
 def test_job_needs_a_grant_to_use_resources_outside_its_application(
@@ -375,3 +380,15 @@ def test_job_assigned_to_an_application_keeps_the_data_in_its_volumes(machine: M
     machine.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
     record = machine.state.apps["shop"]
     assert ("volume=shop_db" in record.owned, record.claimed) == (True, ())
+
+
+def test_claiming_a_name_does_not_reveal_its_earlier_events(machine: Machine) -> None:
+    machine.do(config("shop.old"))
+    event, index = ConfigEvent("shop.old", "set", 1), machine.state.index
+    machine.do(c.RemoveStored(StoredKind.CONFIG, "shop.old"))
+    assert not isinstance(machine.do(config("shop.old"), actor=SHOP), Rejected)
+    assert not shows_event(machine.state, "shop", event, index)
+    assert shows_event(machine.state, "shop", event, machine.state.index)
+    machine.do(ChangeApp("shop", AppAction.RELEASE, ("config=shop.old",)))
+    machine.do(ChangeApp("shop", AppAction.ASSIGN, ("config=shop.old",)))
+    assert shows_event(machine.state, "shop", event, index)

@@ -20,6 +20,8 @@ from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.storage.stored_values import StoredKind
 from cube.worker import worker_loop
 from cube.worker.core import inputs as i
+from cube.worker.core.inputs import ProbeResult
+from cube.worker.core.instructions import Probe
 from cube.worker.driver_facts import DriverFacts
 from cube.worker.local_tasks import DriverTasks
 from tests.fakes.driver import FakeDriver, FakeHost
@@ -293,6 +295,30 @@ def test_secrets_are_redacted_from_check_output_in_the_state(value: str, printed
         await world.until(lambda: "exit code 1" in world.task(id_).message)
         output = world.task(id_).message.partition("exit code 1")[2]
         assert "(hidden)" in output and "Zq" not in output
+
+    in_world(scenario)
+
+
+def test_hanging_checks_of_an_application_leave_exec_slots_for_other_jobs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario(world: World) -> None:
+        hanging: list[str] = []
+
+        async def run_check(probe: Probe, *_: object) -> ProbeResult:
+            if probe.check.command == ("hang",):
+                hanging.append(probe.task_id)
+                await asyncio.Event().wait()
+            return ProbeResult(probe.token, False, "was checked")
+
+        monkeypatch.setattr("cube.worker.worker_loop.run_check", run_check)
+        world.states.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop", "job=shop-2")))
+        checks = tuple(CheckSpec(f"c{n}", CheckType.EXEC, command=("hang",)) for n in range(16))
+        for task_id in (*world.run("shop", checks=checks), *world.run("shop-2", checks=checks)):
+            await world.until_state(task_id, TaskState.RUNNING)
+        [other] = world.run("bank", checks=(CheckSpec("up", CheckType.EXEC, command=("true",)),))
+        await world.until(lambda: "was checked" in world.task(other).message)
+        assert len(hanging) == 16
 
     in_world(scenario)
 

@@ -246,6 +246,10 @@ def restore(
         "valid again;\ncheck cube token ls and cube cluster join-token ls"
     )
     note(
+        "keys that were replaced since then are valid again too, even if they were stolen;\n"
+        "in that case run cube cluster rotate-ca --revoke-tokens before other hosts can connect"
+    )
+    note(
         "Never start nodes of the old cluster again with their old data: they would be a second"
         " cluster\nwith the same jobs. Delete their data directories first."
     )

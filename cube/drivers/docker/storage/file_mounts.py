@@ -12,6 +12,7 @@ from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.drivers.docker.storage.copies import copy_files
 from cube.drivers.docker.storage.files import owner_of, read_accounts
+from cube.drivers.docker.storage.image_checks import check_image
 from cube.drivers.docker.storage.scratch import scratch_container
 from cube.drivers.task_files import TRAVERSE_ALL, TRAVERSE_OWNER, Owner, TaskFiles
 from cube.model.job import ID_MAX, MountSpec, MountType
@@ -20,6 +21,7 @@ from cube.model.storage.copies import is_file_volume
 
 _IDS = re.compile(r"([0-9]{1,10})(?::([0-9]{1,10}))?")
 OWNERS_CACHED_MAX = 256
+CHECKED_CACHED_MAX = 256
 
 
 class FileMounts:
@@ -30,6 +32,7 @@ class FileMounts:
         self._files = files
         self._scratch = asyncio.Lock()  # one scratch container at a time
         self._owners: dict[tuple[str, str], Owner] = {}  # cached uid and gid, by image id and user
+        self._checked: set[tuple[str, ...]] = set()  # an image id, followed by volume paths
 
     async def provide(self, engine: Engine, launch: Launch, image: str, userns: str) -> Launch:
         """Write the launch's files, and return the launch with their mounts added.
@@ -37,6 +40,8 @@ class FileMounts:
         Pass the result only to the engine, because the added bind mounts bypass the node's rules.
         `userns` is the value of the engine's `userns` fact. Raise DriverFailed on failure.
         """
+        if launch.app:
+            await self._check_image(engine, launch, image)
         owner = await self._owner(engine, launch, image)
         if any(file.copy_to for file in launch.files) or any(map(is_file_volume, launch.mounts)):
             copy = partial(
@@ -51,6 +56,20 @@ class FileMounts:
             for file, path in written
         )
         return msgspec.structs.replace(launch, mounts=launch.mounts + mounts)
+
+    async def _check_image(self, engine: Engine, launch: Launch, image: str) -> None:
+        """Run check_image, unless the image has already passed with the same volume paths."""
+        inspected = await engine.call(partial(_inspect, image=image))
+        volumes = [mount.target for mount in launch.mounts if mount.type is MountType.VOLUME]
+        key = (inspected["Id"], *volumes)
+        if key in self._checked:
+            return
+        check = partial(check_image, node_id=launch.node_id, image=inspected, volumes=volumes)
+        async with self._scratch:
+            await engine.call(check)
+        if len(self._checked) >= CHECKED_CACHED_MAX:
+            self._checked.clear()
+        self._checked.add(key)
 
     async def _owner(self, engine: Engine, launch: Launch, image: str) -> Owner | None:
         """Return the user that the task runs as, or None if it is root or ownership is irrelevant."""

@@ -38,7 +38,7 @@ OK, NOT_FOUND, SERVER_ERROR = 200, 404, 500
 STAT_HEADER = "X-Docker-Container-Path-Stat"
 DIRECTORY, LINK = 1 << 31, 1 << 27  # bits in Go's FileMode
 ID_DIGITS = len(str(ID_MAX))
-_KERNEL_MOUNTS = ("/proc", "/sys", "/dev")
+KERNEL_MOUNTS = ("/proc", "/sys", "/dev")
 PARTS_MAX = 64  # maximum path components; each costs one request to the engine
 
 
@@ -114,7 +114,7 @@ def absolute(path: str, directory: str) -> str:
 
 def is_hidden_from_engine(path: str, inspected: Raw) -> bool:
     """Return True if the path is on a mount that only the container itself can see."""
-    hidden = [*_KERNEL_MOUNTS, *tmpfs_of(inspected)]
+    hidden = [*KERNEL_MOUNTS, *tmpfs_of(inspected)]
     inside = posixpath.normpath(path)
     return any(inside == top or inside.startswith(f"{top.rstrip('/')}/") for top in hidden)
 

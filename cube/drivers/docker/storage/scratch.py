@@ -15,6 +15,7 @@ import docker.errors
 import msgspec
 
 from cube.drivers.docker.engine.engine import Client
+from cube.drivers.docker.image_store import with_image_labels_cleared
 from cube.drivers.docker.labels import LABEL_NODE, Raw
 
 LABEL_SCRATCH = "cube.scratch"  # holds the id of the node that created the container
@@ -51,7 +52,7 @@ def scratch_container(
     """
     for leftover in client.containers(all=True, filters={"label": f"{LABEL_SCRATCH}={node_id}"}):
         _remove(client, leftover["Id"])
-    config = {
+    config: Raw = {
         "Image": image,
         "Entrypoint": list(command or ["true"]),
         "User": "0",
@@ -70,6 +71,8 @@ def scratch_container(
             "LogConfig": {"Type": "none"},
         },
     }
+    if command:  # programs such as Traefik act on the labels of running containers
+        config = with_image_labels_cleared(client, config)
     created: Raw = client.create_container_from_config(config)  # type: ignore[no-untyped-call]
     try:
         yield created["Id"]

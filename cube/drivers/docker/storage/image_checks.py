@@ -1,0 +1,68 @@
+"""Reject an application's container if its image or volumes would harm the node's engine.
+
+The functions block, and raise DriverFailed with a permanent error.
+"""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Sequence
+from functools import partial
+
+import msgspec
+
+from cube.drivers.docker.engine.engine import Client
+from cube.drivers.docker.labels import Raw
+from cube.drivers.docker.request import check_volume_paths
+from cube.drivers.docker.storage.files import KERNEL_MOUNTS, resolved, stat_path
+from cube.drivers.docker.storage.scratch import scratch_container
+from cube.model.errors import DriverFailed
+
+# Every event and listing repeats a container's labels, and the agent cannot read past an event that
+# is longer than connection.LINE_BYTES_MAX.
+LABELS_BYTES_MAX = 64 << 10
+VOLUMES_MAX = 64  # volumes per image; the engine creates each one within a single call's timeout
+_FILE_TYPE = 0x8F280000  # Go's ModeType; none of these bits is set for a regular file
+_ACCOUNT_FILES = ("/etc/passwd", "/etc/group")
+
+
+def check_image(client: Client, node_id: str, image: Raw, volumes: Sequence[str]) -> None:
+    """Check an inspected image, together with the paths at which the job mounts volumes."""
+    config = image.get("Config") or {}
+    if len(msgspec.json.encode(config.get("Labels"))) > LABELS_BYTES_MAX:
+        raise _rejected(f"the image's labels are longer than {LABELS_BYTES_MAX} bytes")
+    declared = config.get("Volumes") or {}
+    if len(declared) > VOLUMES_MAX:
+        raise _rejected(f"the image declares more than {VOLUMES_MAX} volumes")
+    with scratch_container(client, node_id, image["Id"]) as scratch:
+        targets = [_resolve(client, scratch, path) for path in (*volumes, *declared)]
+        check_volume_paths(*targets)
+        for name in _ACCOUNT_FILES:
+            _check_account_file(client, scratch, name, targets)
+
+
+def _check_account_file(client: Client, scratch: str, name: str, volumes: Sequence[str]) -> None:
+    """Reject an account file whose read might never finish, such as a FIFO.
+
+    The engine reads the file while it holds the container's lock, so every later request about the
+    container would hang too. A task could put a FIFO into a volume at any time.
+    """
+    path = _resolve(client, scratch, name)
+    for top in (*KERNEL_MOUNTS, *volumes):
+        if any(f"{place}/".startswith(f"{top.rstrip('/')}/") for place in (name, path)):
+            raise _rejected(f"{name} must be part of the image, but it is in {top}")
+    # Do not fetch the file, because the engine reads the account files when it builds an archive.
+    if stat_path(client, scratch, path)[0] & _FILE_TYPE:
+        raise _rejected(f"{name} must be a regular file")
+
+
+def _resolve(client: Client, scratch: str, path: str) -> str:
+    absolute = posixpath.normpath(f"/{path.lstrip('/')}")
+    found = resolved(absolute, partial(stat_path, client, scratch), behind=True)
+    if found is None:
+        raise _rejected("the path of a volume has too many components")
+    return found
+
+
+def _rejected(message: str) -> DriverFailed:
+    return DriverFailed("not_allowed", message, transient=False)

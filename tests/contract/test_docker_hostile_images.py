@@ -1,0 +1,92 @@
+"""Tests that an application's image or volume cannot harm the engine or the host."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import secrets
+import tarfile
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+import pytest
+
+from cube.drivers.docker.storage.image_checks import LABELS_BYTES_MAX, VOLUMES_MAX
+from cube.drivers.docker.storage.scratch import scratch_container
+from cube.model.errors import DriverFailed
+from cube.model.job import MountSpec, MountType
+from cube.model.launch import Launch, RunState
+from tests.contract.docker_rig import IMAGE, DockerRig, run
+from tests.contract.driver_cases import new_task_id
+
+pytestmark = pytest.mark.docker
+
+FIFO = ""
+
+
+@contextlib.contextmanager
+def application_launch(
+    rig: DockerRig, config: dict[str, Any], links: dict[str, str], volume_at: str = ""
+) -> Iterator[Launch]:
+    """Yield a launch of an image with this config and these links. An empty target makes a FIFO."""
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        for name, target in links.items():
+            header = tarfile.TarInfo(name)
+            header.type, header.linkname = tarfile.SYMTYPE if target else tarfile.FIFOTYPE, target
+            tar.addfile(header)
+    name = f"hostile-{secrets.token_hex(4)}"
+    container_id = rig.client.create_container(IMAGE, ["true"])["Id"]
+    rig.client.put_archive(container_id, "/", archive.getvalue())
+    rig.client.commit(container_id, name, "1", conf=config)
+    rig.client.remove_container(container_id)
+    mounts = (MountSpec(MountType.VOLUME, volume_at, name),) if volume_at else ()
+    launch = rig.launch(new_task_id())
+    try:
+        yield msgspec.structs.replace(launch, image=f"{name}:1", app="shop", mounts=mounts)
+    finally:
+        for container in rig.containers():
+            rig.client.remove_container(container["Id"], force=True, v=True)
+        rig.client.remove_image(f"{name}:1")
+
+
+@pytest.mark.parametrize(
+    ("config", "links", "volume_at", "reason"),
+    [
+        ({"Labels": {"k" * LABELS_BYTES_MAX: ""}}, {}, "", "labels"),
+        ({"Volumes": {f"/v{n}": {} for n in range(VOLUMES_MAX + 1)}}, {}, "", "volumes"),
+        ({"Volumes": {"/dev": {}}}, {}, "", "/dev"),
+        ({}, {}, "/dev/", "/dev"),
+        ({}, {"data": "/dev"}, "/data", "/dev"),
+        ({}, {"up": "/"}, "/up/dev", "/dev"),
+        ({}, {}, "/etc", "/etc/passwd"),
+        ({}, {"etc/group": FIFO}, "", "/etc/group"),
+        ({}, {"pipe": FIFO, "etc/passwd": "/pipe"}, "", "/etc/passwd"),
+        ({}, {"etc/passwd": "/dev/ptmx"}, "", "/etc/passwd"),
+    ],
+)
+async def test_application_container_that_would_harm_the_engine_is_rejected(
+    rig: DockerRig, config: dict[str, Any], links: dict[str, str], volume_at: str, reason: str
+) -> None:
+    with application_launch(rig, config, links, volume_at) as launch:
+        with pytest.raises(DriverFailed, match=reason) as raised:
+            await run(rig, launch)
+        assert not raised.value.transient
+        assert not rig.containers()
+
+
+async def test_application_container_with_linked_account_file_and_volumes_starts(
+    rig: DockerRig,
+) -> None:
+    config: dict[str, Any] = {"Volumes": {"/data": {}}}
+    with application_launch(rig, config, {"etc/group": "/none"}, "/etc/app") as launch:
+        assert (await run(rig, launch)).state is RunState.RUNNING
+
+
+async def test_scratch_container_does_not_inherit_label_values(rig: DockerRig) -> None:
+    with (
+        application_launch(rig, {"Labels": {"traefik.enable": "true"}}, {}) as launch,
+        scratch_container(rig.client, rig.node_id, launch.image, command=["rm"]) as scratch,
+    ):
+        assert rig.client.inspect_container(scratch)["Config"]["Labels"]["traefik.enable"] == ""
