@@ -106,10 +106,10 @@ def resolve_addresses(config: Config, saved_address: str, host: Host) -> Config:
         or saved_address
     )
     if config.insecure:
-        if peers.far:
+        if peers.non_local:
             raise _config_error(
                 "--insecure",
-                f"is for agents on one host, and {peers.far[0]} is another one",
+                f"is for agents on one host, and {peers.non_local[0]} is another one",
                 "leave --insecure out, and set CUBE_JOIN_TOKEN: cube cluster join-token",
             )
         return config
@@ -123,10 +123,10 @@ def resolve_addresses(config: Config, saved_address: str, host: Host) -> Config:
         address = _bind_address_for(advertise, host)
     elif not saved_address:
         _check_explicit_addresses(address, advertise, host)
-    if peers.far and is_loopback(advertise):
+    if peers.non_local and is_loopback(advertise):
         raise _config_error(
             "--advertise",
-            f"other hosts cannot reach {advertise}, and {peers.far[0]} is another host",
+            f"other hosts cannot reach {advertise}, and {peers.non_local[0]} is another host",
             "leave --advertise and --bind out: this host's address is found by itself",
         )
     placed = msgspec.structs.replace(bind, address=address, advertise=advertise)
@@ -162,7 +162,7 @@ class _Peers:
         join = () if home else config.cluster.join
         self._found = [(split_address(peer), host.resolve(split_address(peer)[0])) for peer in join]
         ips = [ip for _, found in self._found for ip in found]
-        self.far = [ip for ip in ips if not host.has(ip)]
+        self.non_local = [ip for ip in ips if not host.has(ip)]
         if join and not ips and not self._is_bootstrap:  # bootstrap peers may not be in DNS yet
             names = ", ".join(split_address(peer)[0] for peer in join)
             raise _config_error(
@@ -178,7 +178,7 @@ class _Peers:
             is_here = any(self._host.has(ip) and not is_loopback(ip) for ip in ips)
             if self._is_bootstrap and is_here and port == self._http:
                 return name
-        for ip in (*self.far, *(ip for _, ips in self._found for ip in ips)):
+        for ip in (*self.non_local, *(ip for _, ips in self._found for ip in ips)):
             if source := self._host.source_towards(ip):
                 return source
         if self._found:
@@ -190,12 +190,12 @@ class _Peers:
 
 
 def _default_address(listens_at: str, host: Host) -> str:
-    found = host.address()
-    if not found:
+    address = host.address()
+    if not address:
         raise _config_error(
             "--advertise", f"is required with --bind {listens_at}", "an address of this host"
         )
-    return found
+    return address
 
 
 def _bind_address_for(advertise: str, host: Host) -> str:

@@ -30,7 +30,7 @@ from cube.agent.removal import exit_on_duplicate_identity, until_removed
 from cube.agent.runtime.diagnosis import diagnose
 from cube.agent.runtime.fatal_errors import removed
 from cube.agent.runtime.reloading import adopted
-from cube.agent.runtime.watchdog import standing
+from cube.agent.runtime.watchdog import status_line
 from cube.agent.sites import sealing_certificates
 from cube.api.app import make_app
 from cube.api.call import Api, ApiSettings
@@ -104,9 +104,9 @@ class Agent:
         return self._joining.join_token
 
     @property
-    def standing(self) -> str:
+    def status_line(self) -> str:
         """Return the node's status line for the host's service manager."""
-        return standing(self.cluster, self.name)
+        return status_line(self.cluster, self.name)
 
     @property
     def raft_turns(self) -> int | None:
@@ -116,9 +116,9 @@ class Agent:
         """
         return None if self._raft is None else self._raft.turns or None
 
-    def adopt(self, said: Config) -> None:
+    def adopt(self, new_config: Config) -> None:
         """Apply the settings in the reloaded configuration that can change while the node is running."""
-        config = self.base.config = adopted(self.base.config, said)
+        config = self.base.config = adopted(self.base.config, new_config)
         for adopt in self._config_listeners:
             adopt(config)
         self.base.facts_changed.set()
@@ -153,7 +153,7 @@ class Agent:
             cluster=base.cluster,
             bootstrap_view=self._joining.bootstrap_view,
             gossip_address=base.me.gossip_address,
-            desk=base.trust.desk,
+            enrolment=base.trust.enrolment,
             seal_shared=self._joining.seal_shared,
             digests=self._states.digests,
             take_key=self._keys.take,
@@ -227,7 +227,9 @@ class Agent:
             _ = group.create_task(self._networking.run(node), name="network")
             _ = group.create_task(base.trust.renewal().run(), name="certificate")
             await node.run(
-                lambda: self._joining.initialize_cluster(node.proposer, self._networking.founding),
+                lambda: self._joining.initialize_cluster(
+                    node.proposer, self._networking.initial_settings
+                ),
                 lambda: self._extra_loops(node, outside),
                 ready,
             )

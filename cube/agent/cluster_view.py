@@ -231,28 +231,28 @@ class ClusterView:
     def warnings(self) -> tuple[str, ...]:
         node = self.node
         status = node.log.status()
-        found = [f"this node cannot write its log: {status.fault}"] if status.fault else []
+        messages = [f"this node cannot write its log: {status.fault}"] if status.fault else []
         if node.voter_loop.why:
-            found.append(node.voter_loop.why)
+            messages.append(node.voter_loop.why)
         # every node can detect a single voter, but only the leader knows why there are no more
         elif len(status.voters) == 1:
-            found.append(ONE_VOTER)
+            messages.append(ONE_VOTER)
         brake = self._brake.of(self._feed.state.nodes)
         if brake is not None:
-            found.append(brake)
+            messages.append(brake)
         full = self._full.of(self._feed.state.nodes)
         if full:
-            found.append(full)
-        found += restarts(self._feed.state, node.leader_clock.now_ms())
-        found += self._replicas.of(self._feed.state.nodes)
-        found += self._lost_volumes.of(self._feed.state.volumes)
-        found += silent_drivers(self._feed.state)
-        found += without_egress(self._feed.state) or path_warnings(self._feed.state)
+            messages.append(full)
+        messages += restarts(self._feed.state, node.leader_clock.now_ms())
+        messages += self._replicas.of(self._feed.state.nodes)
+        messages += self._lost_volumes.of(self._feed.state.volumes)
+        messages += silent_drivers(self._feed.state)
+        messages += without_egress(self._feed.state) or path_warnings(self._feed.state)
         rotation = self._feed.state.trust.rotation
         if rotation is not None:
-            late = behind(self._feed.state.nodes.values(), rotation)
-            waits = f", waiting for {', '.join(node.name for node in late)}" if late else ""
-            found.append(
+            lagging = behind(self._feed.state.nodes.values(), rotation)
+            waits = f", waiting for {', '.join(node.name for node in lagging)}" if lagging else ""
+            messages.append(
                 f"the cluster's CA is being replaced{waits}; cube cluster rotate-ca shows the progress"
             )
         members = node.members()
@@ -261,14 +261,14 @@ class ClusterView:
             for member in members
             if member.state == "alive" and member.stats is not None
         )
-        found += [clocks] if clocks else []
+        messages += [clocks] if clocks else []
         mixed = self._versions.of(self._feed.state.nodes)
-        found += [mixed] if mixed else []
-        found += failing(members)
-        found += failed_backups(members)
-        found += lineage_warnings(status.lineage, members)
-        found += ahead_of_leader(status, members)
-        return tuple(found)
+        messages += [mixed] if mixed else []
+        messages += failing(members)
+        messages += failed_backups(members)
+        messages += lineage_warnings(status.lineage, members)
+        messages += ahead_of_leader(status, members)
+        return tuple(messages)
 
     def node_id(self) -> NodeId:
         return self._node_id
@@ -307,15 +307,20 @@ class ClusterView:
     async def why(self, state: ClusterState, job: str) -> list[Explanation]:
         now_ms = self.node.leader_clock.now_ms()
         async with self._planning_lock:
-            found = self._with_leader(state, job, await asyncio.to_thread(why, state, now_ms, job))
+            explanations = self._with_leader(
+                state, job, await asyncio.to_thread(why, state, now_ms, job)
+            )
         known = state.job_named(job)
         if known is not None:
-            found += [*explain_silent(state, known), *explain_certificates(state, now_ms, known)]
+            explanations += [
+                *explain_silent(state, known),
+                *explain_certificates(state, now_ms, known),
+            ]
         # An application token cannot see the proxy's job, so use the full state to decide whether
         # the proxy has a problem.
         if explain_sites(self._feed.state, job):
-            found += explain_sites(state, job)
-        return found
+            explanations += explain_sites(state, job)
+        return explanations
 
     async def dry_run(self, state: ClusterState, body: Foreseeable) -> DryRun:
         now_ms = self.node.leader_clock.now_ms()

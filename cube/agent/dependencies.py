@@ -38,7 +38,7 @@ class Host(Protocol):
         """Return the description of this node and its drivers that is reported to the cluster."""
         ...
 
-    async def look(self) -> None:
+    async def detect_capabilities(self) -> None:
         """Inspect the host so that facts() is up to date.
 
         Raise Unavailable if the configuration requires something that the host lacks.
@@ -82,6 +82,6 @@ class Outside:
     write_lease: Callable[[int], None]  # saves the start of a lease to disk; may raise OSError
     # returns a random string, used for command ids and to seed the scheduler's randomness
     new_id: Callable[[], str]
-    dice: RandomSource
+    rng: RandomSource
     # imports the scheduler's libraries (takes about 0.1 s)
     load_scheduler: Callable[[], Awaitable[None]]

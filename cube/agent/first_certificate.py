@@ -122,12 +122,12 @@ class FirstCertificate:
         while True:
             for address in addresses:
                 try:
-                    return (await self.look(address)).ca_fingerprint
+                    return (await self.fetch_view(address)).ca_fingerprint
                 except Unavailable as error:
                     self._base.readiness.not_ready(f"joining: {error}")
             await asyncio.sleep(RETRY_S)
 
-    async def look(self, address: str) -> BootstrapView:
+    async def fetch_view(self, address: str) -> BootstrapView:
         """Fetch the bootstrap status of a peer that has the same shared secret.
 
         If the peer has a cluster, the status includes the CA's fingerprint. Raise Unavailable on

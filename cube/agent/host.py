@@ -35,7 +35,7 @@ class NodeHost:
         free_min = base.config.gc.disk_free_min_bytes
         self._disk_watch = DiskPressure(str(base.data_dir), free_min, machine.disk_free_bytes)
         self.judge = self._disk_watch.judge
-        self.look = networking.look
+        self.detect_capabilities = networking.detect_capabilities
         self._capacity = detect_capacity(base)
 
     def adopt(self, config: Config) -> None:

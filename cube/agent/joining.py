@@ -12,7 +12,7 @@ import msgspec
 from cube.agent.base import Base
 from cube.agent.first_certificate import FirstCertificate
 from cube.agent.offline.recovery import RAFT, replayed
-from cube.agent.runtime.fatal_errors import Ended, copied
+from cube.agent.runtime.fatal_errors import Ended, duplicate_identity_error
 from cube.agent.trust import check_cluster
 from cube.cluster.proposer import Proposer
 from cube.config import Config
@@ -54,7 +54,7 @@ class Joining:
             remote=remote,
             request=base.me,
             on_obstacle=base.readiness.not_ready,
-            look=None if base.config.insecure else self._certificate.look,
+            fetch_view=None if base.config.insecure else self._certificate.fetch_view,
         )
         self.join_token: JoinToken | None = None
 
@@ -183,7 +183,7 @@ class Joining:
         before = join_address(host, self._config.bind.http)
         before = before if node is None else node.facts.http_address
         if before != self._base.me.http_address and await self._joiner.has_twin(before):
-            raise copied(before, str(self._base.data_dir))
+            raise duplicate_identity_error(before, str(self._base.data_dir))
 
     def _check_mode(self, record: NodeRecord) -> None:
         """Raise Unavailable if --insecure does not match the mode of the rest of the cluster."""

@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 
 from cube.agent.base import Base
 from cube.agent.node import Node
-from cube.api.recorded_metrics import Measures
+from cube.api.recorded_metrics import RecordedMetrics
 from cube.cluster.adapters.http_peers import HttpPeers
 from cube.model.cluster import Node as ClusterNode
 from cube.model.errors import BadPacket, Unavailable
@@ -80,7 +80,7 @@ class KeyManager:
         return None if leader is None else leader.id
 
 
-def watch_certificates(measures: Measures, base: Base) -> None:
+def watch_certificates(measures: RecordedMetrics, base: Base) -> None:
     """Export the expiry times of the node and CA certificates as metrics."""
     measures.watch_certificates(
         _expiry_gauge(lambda: base.trust.certificate().not_after_ms),

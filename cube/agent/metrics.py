@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
-from cube.api.recorded_metrics import Election, Measures
+from cube.api.recorded_metrics import Election, RecordedMetrics
 from cube.cluster.audit_notes import AuditNotes
 from cube.cluster.proposer import Proposer
 from cube.cluster.state_feed import StateFeed
@@ -28,7 +28,7 @@ class NodeTelemetry:
         """Create the recorders. `clock` must report cluster time."""
         self._clock = clock
         self._feed = feed
-        self.measures = Measures()
+        self.measures = RecordedMetrics()
         self.execs = ExecAudit(clock, new_id)
         self.writes = AuditNotes(node_id, clock, new_id)
 
@@ -40,7 +40,7 @@ class NodeTelemetry:
 
     def on_log_status(self, status: LogStatus) -> None:
         if status.leader is not None:
-            self.measures.led(Election(status.leader, status.term), self._clock.now_ms())
+            self.measures.record_leader(Election(status.leader, status.term), self._clock.now_ms())
 
     def reporting(self, proposer: Proposer) -> Callable[[ReportTasks], Awaitable[None]]:
         """Return a function that proposes task reports and counts the resulting state changes."""

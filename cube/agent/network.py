@@ -41,7 +41,7 @@ _log = logging.getLogger(__name__)
 class NodeNetworking:
     """The networking components of one node.
 
-    `mesh` holds the network capabilities that are reported to the cluster. look() detects them.
+    `mesh` holds the network capabilities reported to the cluster. detect_capabilities() detects them.
     """
 
     def __init__(self, base: Base) -> None:
@@ -99,7 +99,7 @@ class NodeNetworking:
             path=self._probes.report,
         )
 
-    async def look(self) -> None:
+    async def detect_capabilities(self) -> None:
         """Detect the host's network capabilities and update `mesh`.
 
         Raise Unavailable if the configuration requires the network and the host cannot provide it.
@@ -124,7 +124,7 @@ class NodeNetworking:
     def _interface_and_upstreams(self) -> tuple[str, tuple[str, ...]]:
         return self._config.network.interface, self._names.upstreams()
 
-    def founding(self) -> NetworkSettings:
+    def initial_settings(self) -> NetworkSettings:
         """Return the network settings for a cluster that this node creates."""
         if self._config.network.enabled is Switch.OFF:
             return NetworkSettings()
@@ -195,7 +195,7 @@ async def inspect_host(network: Network, *, had_network: bool) -> Mesh:
         if attempt:
             await asyncio.sleep(INSPECTION_PAUSE_S)
         try:
-            mesh = await network.look()
+            mesh = await network.detect_capabilities()
         except Unavailable as error:
             _log.warning("mesh_unknown cause=%s", error)
             mesh = Mesh(MeshKind.ENGINE, reason=str(error))

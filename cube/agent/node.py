@@ -151,7 +151,7 @@ class Node:
             address=me.gossip_address,
             meta=meta,
             boot_incarnation=now_ms,
-            dice=outside.dice,
+            rng=outside.rng,
         )
         return GossipLoop(swim, outside.datagrams, outside.time, outside.seal)
 
@@ -193,7 +193,7 @@ class Node:
             leader_http=self.leader_http,
             voters_max=self._config.raft.voters,
             dead_voter_grace_ms=self._config.cluster.dead_voter_grace_ms,
-            clock_off_ms=self._outside.time.off_of,
+            clock_off_ms=self._outside.time.offset_of,
             is_unfit=self._is_unfit,
         )
 
@@ -205,7 +205,7 @@ class Node:
             clock=self._outside.clock,
             remote=self._outside.remote,
             gossip_states=self.member_states,
-            told=self._voters_http,
+            known_addresses=self._voters_http,
             on_obstacle=self._on_no_log_source,
             on_removed=self.removed.set,
         )
@@ -340,13 +340,13 @@ class Node:
     async def run(
         self,
         found: Callable[[], Awaitable[None]] = _noop,
-        beside: Callable[[], Loops] = dict,
+        extra_loops: Callable[[], Loops] = dict,
         on_ready: Callable[[str], None] = lambda _name: None,
     ) -> None:
         """Run the node until cancelled. An exception in any loop is a bug and propagates.
 
         `found` is awaited once there is a leader, so that the first node can initialise the
-        cluster. `beside` returns additional loops, which are started afterwards. `on_ready` is
+        cluster. `extra_loops` returns additional loops, which are started afterwards. `on_ready` is
         called with the node's name once the API is fully available.
         """
         await self.gossip.start(self._gossip_seeds())
@@ -358,7 +358,7 @@ class Node:
                 await self._wait_for_leader()
                 finding.cancel()
                 await found()
-                for name, loop in {**self._loops(opening, on_ready), **beside()}.items():
+                for name, loop in {**self._loops(opening, on_ready), **extra_loops()}.items():
                     _ = group.create_task(loop, name=name)
         finally:
             opening.cancel()
@@ -407,11 +407,12 @@ class Node:
 
     async def _open(self) -> None:
         """Open the drivers and inspect the host, so that the first registration is complete."""
-        await asyncio.gather(self._worker_loop.open(), self._outside.host.look())
+        await asyncio.gather(self._worker_loop.open(), self._outside.host.detect_capabilities())
 
     async def _watch_drivers(self, opening: asyncio.Task[None]) -> None:
         async def on_change(_infos: object) -> None:
-            await self._outside.host.look()  # a Docker Engine may have become available
+            # A Docker Engine may have become available.
+            await self._outside.host.detect_capabilities()
             self._outside.host.changed.set()
 
         await opening

@@ -15,7 +15,7 @@ from cube.ports.log import LEARNERS_MAX, Log, Progress, RaftRole
 from cube.ports.remote import NodeRemoved, Redirected
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, bootstrap_purpose
 from cube.statemachine.divergence import Judged, StateDigest
-from cube.trust.joining.certificates import EnrolDesk
+from cube.trust.joining.certificates import EnrolmentService
 
 
 class PeerRequestHandler:
@@ -30,7 +30,7 @@ class PeerRequestHandler:
         cluster: ClusterView,
         bootstrap_view: Callable[[], BootstrapView],
         gossip_address: str,
-        desk: EnrolDesk,
+        enrolment: EnrolmentService,
         seal_shared: Callable[[str, bytes], bytes] | None,
         digests: StateDigests,
         take_key: Callable[[bytes], None],
@@ -44,7 +44,7 @@ class PeerRequestHandler:
         self._cluster = cluster
         self._bootstrap_view = bootstrap_view
         self._gossip_address = gossip_address
-        self._desk = desk
+        self._enrolment = enrolment
         self._seal_shared = seal_shared
         self._digests = digests
         self._take_key = take_key
@@ -137,10 +137,10 @@ class PeerRequestHandler:
         return node.leader_loop.heartbeat(node_id)
 
     def clock_off_ms(self, node_id: NodeId, clock_ms: int) -> int | None:
-        return self._cluster.node.leader_loop.clock.hear(node_id, clock_ms)
+        return self._cluster.node.leader_loop.clock.record_clock(node_id, clock_ms)
 
-    def judge_state(self, node_id: NodeId, told: StateDigest | None) -> Judged | None:
-        return self._digests.hear(node_id, told)
+    def judge_state(self, node_id: NodeId, digest: StateDigest | None) -> Judged | None:
+        return self._digests.record_digest(node_id, digest)
 
     async def lease(self, node_id: NodeId) -> int | None:
         return await self._cluster.node.leader_loop.lease(node_id)
@@ -175,10 +175,10 @@ class PeerRequestHandler:
         return self._seal_shared(bootstrap_purpose(nonce), view)
 
     def ca(self) -> str:
-        return self._desk.ca()
+        return self._enrolment.ca()
 
     async def enrol(self, host: str, request: EnrolRequest) -> EnrolGrant | EnrolRefusal:
-        return await self._desk.enrol(host, request)
+        return await self._enrolment.enrol(host, request)
 
     def take_cluster_key(self, key: bytes) -> None:
         try:

@@ -124,7 +124,7 @@ def make_outside(
         leased_from_ms=read_lease(lease_file),
         write_lease=functools.partial(write_lease, lease_file),
         new_id=entropy.short_id,
-        dice=entropy.new_rng(),
+        rng=entropy.new_rng(),
         load_scheduler=load_numpy,
     )
 

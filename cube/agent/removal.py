@@ -11,7 +11,7 @@ from pathlib import Path
 
 from cube.agent.network import NodeNetworking
 from cube.agent.node import Node
-from cube.agent.runtime.fatal_errors import EXIT_REMOVED, copied
+from cube.agent.runtime.fatal_errors import EXIT_REMOVED, duplicate_identity_error
 from cube.cluster.state_feed import StateFeed
 from cube.model.cluster import NodeFacts
 from cube.trust.joining.registration import Registration
@@ -59,5 +59,5 @@ async def exit_on_duplicate_identity(
         node = state.nodes.get(own.id)
         is_here = node is not None and node.facts.raft_address == own.raft_address
         if was_here and node is not None and not is_here:
-            raise copied(node.facts.http_address, str(data_dir), EXIT_REMOVED)
+            raise duplicate_identity_error(node.facts.http_address, str(data_dir), EXIT_REMOVED)
         was_here = was_here or is_here

@@ -21,7 +21,7 @@ from cube.agent.offline.recovery import RAFT
 from cube.agent.runtime.diagnosis import keep_recent_log
 from cube.agent.runtime.fatal_errors import EXIT_FAILED, EXIT_TOO_OLD, EXIT_USAGE, Ended
 from cube.agent.runtime.gc_tuning import collect_frozen, keep_collections_short
-from cube.agent.runtime.logs import complain, configure_logging
+from cube.agent.runtime.logs import configure_logging, print_fatal_error
 from cube.agent.runtime.reloading import adopted, changes
 from cube.agent.runtime.watchdog import notify_service_manager
 from cube.asyncutil.switch_interval import use_short_switch_interval
@@ -68,7 +68,7 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
         _ = _report_error(error)
         return EXIT_FAILED
     if foreign := _foreign_directories(Path(config.node.data_dir)):
-        complain(
+        print_fatal_error(
             f"{config.node.data_dir} is not a node's data directory, but contains {', '.join(foreign)}",
             "the agent uses these names itself, and deletes files in them",
             "an empty or new directory for --data-dir",
@@ -76,7 +76,7 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
         return EXIT_USAGE
     taken = _taken_ports(config)
     for where, flag, why in taken:
-        complain(
+        print_fatal_error(
             f"cannot listen on {where}: {why}",
             hint=f"another --{flag} port; or end what listens there, if it is another agent",
         )
@@ -117,7 +117,11 @@ def _report_error_group(group: BaseExceptionGroup[BaseException]) -> int:
     traceback.
     """
     expected, bugs = group.split((Unavailable, BadPacket, BadConfig))
-    codes = [_report_error(error) for error in _leaves(expected)] if expected is not None else []
+    codes = (
+        [_report_error(error) for error in _leaf_exceptions(expected)]
+        if expected is not None
+        else []
+    )
     if bugs is not None:
         _log.critical("agent_died", exc_info=bugs)
         return EXIT_FAILED
@@ -129,13 +133,13 @@ def _report_error(error: BaseException) -> int:
     match error:
         case BadConfig():
             for problem in error.errors:
-                complain(f"{problem.path}: {problem.problem}", hint=problem.hint)
+                print_fatal_error(f"{problem.path}: {problem.problem}", hint=problem.hint)
             return EXIT_USAGE
         case Ended():
-            complain(str(error), error.why, error.hint)
+            print_fatal_error(str(error), error.why, error.hint)
             return error.code
         case _:
-            complain(str(error))
+            print_fatal_error(str(error))
             return EXIT_TOO_OLD if isinstance(error, TooOld) else EXIT_FAILED
 
 
@@ -177,9 +181,9 @@ def _taken_ports(config: Config) -> list[tuple[str, str, str]]:
     return list(taken.values())
 
 
-def _leaves(error: BaseException) -> list[BaseException]:
+def _leaf_exceptions(error: BaseException) -> list[BaseException]:
     if isinstance(error, BaseExceptionGroup):
-        return [leaf for inner in error.exceptions for leaf in _leaves(inner)]
+        return [leaf for inner in error.exceptions for leaf in _leaf_exceptions(inner)]
     return [error]
 
 
@@ -222,7 +226,7 @@ async def _serve(
             return
         manager.notify_reloading()
         reload(agent)
-        manager.tell(READY="1")
+        manager.notify(READY="1")
 
     loop.add_signal_handler(signal.SIGHUP, on_hangup)
     background_tasks = [
@@ -250,7 +254,7 @@ async def _stop_for_restart(
 
 async def _notify_stopping(stop: asyncio.Event, manager: ServiceManager) -> None:
     await stop.wait()
-    manager.tell(STOPPING="1", STATUS="stopping; tasks keep running")
+    manager.notify(STOPPING="1", STATUS="stopping; tasks keep running")
 
 
 def _has_terminal() -> bool:

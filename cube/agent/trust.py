@@ -29,7 +29,7 @@ from cube.model.security.trust import (
     NodeRole,
     key_id,
 )
-from cube.statemachine.handlers.rotation import objection
+from cube.statemachine.handlers.rotation import rejection_reason
 from cube.trust.adapters.authority import (
     X509Certificates,
     certificate_facts,
@@ -44,7 +44,7 @@ from cube.trust.joining.certificates import (
     CA,
     KEY,
     NAMES_MAX,
-    EnrolDesk,
+    EnrolmentService,
     Renewal,
 )
 from cube.trust.joining.keyring import Keyring
@@ -77,7 +77,7 @@ class NodeTrust:
         self._state = state = cluster.state
         self._nodes_at = NodesAt(state)
         self.certificates = X509Certificates()
-        self.tls = NodeTls(Path(config.node.data_dir), objection=self._rejection_reason)
+        self.tls = NodeTls(Path(config.node.data_dir), rejection_reason=self._rejection_reason)
         self.tokens = KeyringTokenIssuer(
             state=state,
             keyring=keyring,
@@ -85,7 +85,7 @@ class NodeTrust:
             seal_envelope=seal_envelope,
             random_bytes=entropy.secret,
         )
-        self.desk = EnrolDesk(
+        self.enrolment = EnrolmentService(
             state=state,
             keyring=keyring,
             certificates=self.certificates,
@@ -158,7 +158,7 @@ class NodeTrust:
         """Return the reason to reject a peer's certificate, or "". NodeTls calls this from any thread."""
         is_issuer = partial(is_issued_by, shown)
         try:
-            return objection(self._state(), node_id, key, is_issuer, self.trusted_cas)
+            return rejection_reason(self._state(), node_id, key, is_issuer, self.trusted_cas)
         except Unavailable as error:
             return str(error)
 
@@ -227,7 +227,7 @@ class NodeTrust:
             raise Unavailable(f"there is no {KEY} in the data directory")
         identity = CertificateIdentity(self.cluster_id(), NodeRole.NODE, self._node_id)
         request = self.certificates.make_request(key.decode("ascii", "replace"))
-        answer = self.desk.renew(identity, request, self.names)
+        answer = self.enrolment.renew(identity, request, self.names)
         if not isinstance(answer, str):
             raise Unavailable(answer.message)
         self._disk.replace(CERTIFICATE, answer.encode())

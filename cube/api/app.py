@@ -84,5 +84,5 @@ async def _session(app: web.Application) -> AsyncIterator[None]:
 
 async def _end_streams(app: web.Application) -> None:
     """Cancel all open streams, which would otherwise outlast any shutdown timeout."""
-    for task in list(app[API].lasting):
+    for task in list(app[API].long_requests):
         task.cancel()

@@ -50,16 +50,16 @@ def media_type(call: Call) -> str:
 
 
 def check_media_type(call: Call, *accepted: str) -> str:
-    found = media_type(call)
-    if found not in accepted:
+    actual = media_type(call)
+    if actual not in accepted:
         raise Problem(
             "unsupported_media_type",
-            f"this route does not accept {found[:64]!r}"
-            if found
+            f"this route does not accept {actual[:64]!r}"
+            if actual
             else "the body has no Content-Type",
             hint=f"send Content-Type: {' or '.join(accepted)}",
         )
-    return found
+    return actual
 
 
 async def read_body(call: Call, bytes_max: int | None = None) -> bytes:

@@ -278,11 +278,11 @@ def _admitted(call: Call) -> Iterator[None]:
     task = asyncio.current_task()
     assert task is not None
     if lane is not Lane.REQUESTS:
-        api.lasting.add(task)
+        api.long_requests.add(task)
     try:
         yield
     finally:
-        api.lasting.discard(task)
+        api.long_requests.discard(task)
         api.shares.give_back(lane, token)
 
 

@@ -24,7 +24,7 @@ from cube.api.limits.fair_queue import QUEUED_PLANS_MAX, READING_BYTES_MAX, Fair
 from cube.api.limits.shares import Lane, Shares
 from cube.api.lookup import NodesAt, nodes_by_member, nodes_in_order
 from cube.api.query import flag, integer
-from cube.api.recorded_metrics import Measures
+from cube.api.recorded_metrics import RecordedMetrics
 from cube.api.registry_errors import IS_LOCAL
 from cube.api.render_tasks import RenderedTasks
 from cube.api.security import audit
@@ -176,7 +176,7 @@ class Api:
         host_clock: Clock | None = None,
         new_id: Callable[[], str],
         blobs: ClusterBlobs | None = None,
-        measures: Measures | None = None,
+        measures: RecordedMetrics | None = None,
         note: Callable[[AuditNote], bool] = lambda _: True,
         diagnose: Callable[[], Diagnosis] = Diagnosis,
     ) -> None:
@@ -204,7 +204,7 @@ class Api:
         # the same for every node's API
         self.scheme = "https" if access.node_tls is not None else "http"
         self.reading = FairQueue(READING_BYTES_MAX)
-        self.thinking = FairQueue(QUEUED_PLANS_MAX)
+        self.plan_queue = FairQueue(QUEUED_PLANS_MAX)
         self.slots = SlotsOfJobs()
         self.rendered = RenderedTasks()
         self.nodes_in_order = Derived(nodes_in_order)
@@ -218,7 +218,7 @@ class Api:
             | {Lane.REQUESTS: settings.requests_max, Lane.HOPS: settings.log_hops_max}
         )
         self.saves = 0  # number of snapshot downloads in progress
-        self.measures = measures or Measures()
+        self.measures = measures or RecordedMetrics()
         self.note = (
             # audits a write that bypasses the log; returns False if the write was counted but not
             # recorded
@@ -227,7 +227,7 @@ class Api:
         self.sign_ins = SignInCodes()
         self.diagnose = diagnose
         # tasks that serve streams; cancelled at shutdown
-        self.lasting: set[asyncio.Task[object]] = set()
+        self.long_requests: set[asyncio.Task[object]] = set()
         self._request_prefix = new_id()[:8]
         self._request_number = 0
 
@@ -284,7 +284,7 @@ class Call:
         if not app or self.request.app.get(IS_LOCAL) or (app, digest) in self.api.sent_blobs:
             return True
         images = (
-            one for repository in self.state.repositories.values() for one in repository.images
+            image for repository in self.state.repositories.values() for image in repository.images
         )
         return any(blob.digest == digest for image in images for blob in image.blobs)
 
@@ -321,15 +321,15 @@ class Call:
         await self.api.cluster.barrier(self.api.settings.barrier_timeout_ms)
         self.state = self.api.cluster.state()
 
-    async def find(self, look: Callable[[ClusterState, *Args], T], *args: *Args) -> T:
-        """Call `look` to find the target of a write in the state. May raise Problem or Unavailable.
+    async def find(self, finder: Callable[[ClusterState, *Args], T], *args: *Args) -> T:
+        """Call `finder` to find the target of a write in the state. May raise Problem or Unavailable.
 
         This node may be behind, so if the lookup fails, catch up with the log and try once more.
         """
         with contextlib.suppress(Problem):
-            return look(self.state, *args)
+            return finder(self.state, *args)
         await self.catch_up()
-        return look(self.state, *args)
+        return finder(self.state, *args)
 
     @property
     def command_id(self) -> CommandId | None:
@@ -464,10 +464,10 @@ class Call:
         )
 
 
-def named(answer: Answer, name: str, doc: str) -> Answer:
+def named(handler: Answer, name: str, doc: str) -> Answer:
     """Give a generated handler its own name and docstring, and return it."""
-    answer.__name__, answer.__doc__ = name, doc
-    return answer
+    handler.__name__, handler.__doc__ = name, doc
+    return handler
 
 
 def _query(request: web.Request, route: Route) -> Mapping[str, str]:

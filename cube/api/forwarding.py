@@ -112,20 +112,20 @@ async def ask(
     method: str = "GET",
     *,
     data: bytes | None = None,
-    doing: str = "",
+    action: str = "",
 ) -> Reply[Any]:
     """Send a non-streaming request to another node and return its response. May raise Problem.
 
-    `doing` describes the change that the request makes, if any, for use in error messages.
+    `action` describes the change that the request makes, if any, for use in error messages.
     """
     try:
         async with opened(call, node, path, method, data=data) as upstream:
             return await pass_on(upstream)
     except aiohttp.ClientError as error:
-        if not doing:
+        if not action:
             raise unreachable(node, error) from None
         raise Problem(
-            "outcome_unknown", f"node {node.name} did not respond to the request to {doing}"
+            "outcome_unknown", f"node {node.name} did not respond to the request to {action}"
         ) from None
 
 

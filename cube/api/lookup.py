@@ -75,13 +75,13 @@ def find_node(state: ClusterState, reference: str) -> Node:
         node = None if node_id is None else state.nodes[node_id]
     if node is not None:
         return node
-    found: list[Node] = []
+    matches: list[Node] = []
     if _NODE_PREFIX.fullmatch(reference):
-        found = [node for node_id, node in state.nodes.items() if node_id.startswith(reference)]
-    if len(found) == 1:
-        return found[0]
-    if found:
-        raise _ambiguous(reference, sorted(f"{node.id} ({node.name})" for node in found))
+        matches = [node for node_id, node in state.nodes.items() if node_id.startswith(reference)]
+    if len(matches) == 1:
+        return matches[0]
+    if matches:
+        raise _ambiguous(reference, sorted(f"{node.id} ({node.name})" for node in matches))
     hint = did_you_mean(reference, state.node_names) or "GET /v1/nodes lists them"
     raise Problem("not_found", f"there is no node {shown(reference)}", hint=hint)
 

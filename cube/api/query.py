@@ -53,14 +53,14 @@ def words(query: Mapping[str, str], name: str, known: Sequence[str]) -> frozense
     text = query.get(name)
     if text is None:
         return None
-    found = [value.strip() for value in text.split(",")]
-    if len(found) > WORDS_MAX:
+    values = [value.strip() for value in text.split(",")]
+    if len(values) > WORDS_MAX:
         raise Problem("bad_parameter", f"{name} has more than {WORDS_MAX} words")
-    for value in found:
+    for value in values:
         if value not in known:
             hint = did_you_mean(value, known) or f"expected one of: {', '.join(known)}"
             raise Problem("bad_parameter", f"{name}: unknown value {value[:64]!r}", hint=hint)
-    return frozenset(found)
+    return frozenset(values)
 
 
 def limit_of(query: Mapping[str, str]) -> int:

@@ -121,7 +121,7 @@ class _ClusterMetrics:
         )
 
 
-class Measures:
+class RecordedMetrics:
     """A node's recorded metrics. They are thread-safe and last as long as the process."""
 
     def __init__(self) -> None:
@@ -162,7 +162,7 @@ class Measures:
     def engine_answered(self, operation: str, seconds: float) -> None:
         self._tasks.engine_seconds.labels(operation).observe(seconds)
 
-    def led(self, election: Election, now_ms: int) -> None:
+    def record_leader(self, election: Election, now_ms: int) -> None:
         """Record the current leader.
 
         The first leader seen does not count as a change, because it may have been elected long ago.

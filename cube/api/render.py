@@ -318,8 +318,8 @@ def _raft_member(
 ) -> RaftMemberView:
     known = _voter_view(address, nodes)
     is_leader = address == status.leader
-    one = progress_by_address.get(address)
-    lag = one.lag if one is not None and one.match_index else None
+    progress = progress_by_address.get(address)
+    lag = progress.lag if progress is not None and progress.match_index else None
     if is_leader and (progress_by_address or len(status.voters) == 1):
         lag = 0
     return RaftMemberView(
@@ -330,7 +330,7 @@ def _raft_member(
         role=(RaftRole.LEADER if is_leader else role).value,
         lag=lag,
         caught_up=None if lag is None else lag <= LAG_ENTRIES_MAX,
-        silent_s=one.silent_ms / 1000 if one is not None else None,
+        silent_s=progress.silent_ms / 1000 if progress is not None else None,
     )
 
 

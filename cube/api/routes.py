@@ -43,10 +43,10 @@ _TEXT, _BYTES, _LINES = "text/plain", "application/octet-stream", "application/x
 
 
 def _route(
-    method: str, path: str, role: Role, kind: Kind, answer: Answer, *query: str, **more: Any
+    method: str, path: str, role: Role, kind: Kind, handler: Answer, *query: str, **more: Any
 ) -> Route:
     """Return a Route. Extra keyword arguments are passed on to its constructor."""
-    return Route(method, path, role, kind, answer, frozenset(query), **more)
+    return Route(method, path, role, kind, handler, frozenset(query), **more)
 
 
 _OPEN, _VIEWER, _DEPLOYER, _OPERATOR, _NODE = (

@@ -101,7 +101,7 @@ class SlotsOfJobs:
     """A cache of slots_of_job() results, each valid until its inputs change."""
 
     def __init__(self) -> None:
-        self.looks = 0  # number of tasks scanned on cache misses
+        self.tasks_scanned = 0  # number of tasks scanned on cache misses
         self._summaries: dict[JobId, tuple[Job, JobTaskIds, JobSummary]] = {}
         self._known: dict[JobId, tuple[Job, _ChangeMarker, _Nodes, JobSlots]] = {}
         self._jobs: immutables.Map[JobId, Job] | None = None
@@ -135,7 +135,7 @@ class SlotsOfJobs:
         known = self._summaries.get(job.id)
         if known is not None and known[0] is job and known[1] is ids:
             return known[2]
-        self.looks += len(ids) if ids.tally is None else 0
+        self.tasks_scanned += len(ids) if ids.tally is None else 0
         summary = _summary_if_steady(state, job)
         if summary is None:
             return self.of(state, job)
@@ -417,22 +417,22 @@ def job_status(job: Job, tallies: Iterable[Tally], orphans: int = 0) -> JobStatu
     not be restarted. The job is `pending` if no slot is serving and nothing has failed. It is
     `failed` if Cube has stopped retrying every slot, and `degraded` otherwise.
     """
-    found = list(tallies)
+    all_tallies = list(tallies)
     if job.stopped:
-        is_active = orphans or any(tally.active for tally in found)
+        is_active = orphans or any(tally.active for tally in all_tallies)
         return JobStatus.STOPPING if is_active else JobStatus.STOPPED
-    count = sum(tally.counts.count for tally in found)
+    count = sum(tally.counts.count for tally in all_tallies)
     if job.spec.type is JobType.BATCH:
-        return _batch_status(found, count)
-    healthy = sum(tally.counts.healthy for tally in found)
-    completed = sum(tally.counts.completed for tally in found)
+        return _batch_status(all_tallies, count)
+    healthy = sum(tally.counts.healthy for tally in all_tallies)
+    completed = sum(tally.counts.completed for tally in all_tallies)
     if count and completed == count:
         return JobStatus.COMPLETED
     if healthy + completed >= count and (count or job.spec.type is JobType.SERVICE):
         return JobStatus.RUNNING
-    if count and sum(tally.given_up for tally in found) == count:
+    if count and sum(tally.given_up for tally in all_tallies) == count:
         return JobStatus.FAILED
-    if not healthy and not any(tally.troubled for tally in found):
+    if not healthy and not any(tally.troubled for tally in all_tallies):
         return JobStatus.PENDING
     return JobStatus.DEGRADED
 

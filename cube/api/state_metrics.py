@@ -188,7 +188,7 @@ def _node_samples(inputs: MetricInputs) -> dict[str, Mapping[tuple[str, ...], fl
         "cube_raft_term": _unlabelled(log.term),
         "cube_raft_commit_index": _unlabelled(log.commit_index),
         "cube_raft_applied_index": _unlabelled(log.applied_index),
-        "cube_gossip_members": _count((one.state for one in inputs.members), GossipStatus),
+        "cube_gossip_members": _count((member.state for member in inputs.members), GossipStatus),
     }
 
 
@@ -230,10 +230,12 @@ def _task_samples(
 ) -> dict[str, Mapping[tuple[str, ...], float]]:
     return {
         "cube_task_cpu_seconds_total": {
-            task: one.cpu_ms / 1000 for task, one in use.items() if one.cpu_ms is not None
+            task: stats.cpu_ms / 1000 for task, stats in use.items() if stats.cpu_ms is not None
         },
         "cube_task_memory_bytes": {
-            task: one.memory_bytes for task, one in use.items() if one.memory_bytes is not None
+            task: stats.memory_bytes
+            for task, stats in use.items()
+            if stats.memory_bytes is not None
         },
     }
 
@@ -241,14 +243,16 @@ def _task_samples(
 def _cluster_samples(inputs: MetricInputs) -> dict[str, Mapping[tuple[str, ...], float]]:
     state = inputs.state
     serving = [
-        (job, one)
-        for job, one in inputs.summaries
+        (job, summary)
+        for job, summary in inputs.summaries
         if job.spec.type in (JobType.SERVICE, JobType.SYSTEM) and not job.stopped
     ]
     newest = [
         job.deployment.status.value for job, _ in inputs.summaries if job.deployment is not None
     ]
-    saved_ms = max((one.stats.backup_at_ms for one in inputs.members if one.stats), default=0)
+    saved_ms = max(
+        (member.stats.backup_at_ms for member in inputs.members if member.stats), default=0
+    )
     return {
         "cube_nodes": _count((node.status.value for node in state.nodes.values()), NodeStatus),
         "cube_node_up": {
@@ -256,13 +260,14 @@ def _cluster_samples(inputs: MetricInputs) -> dict[str, Mapping[tuple[str, ...],
             for node in state.nodes.values()
             if node.status is not NodeStatus.LEFT
         },
-        "cube_jobs": _count((one.status.value for _, one in inputs.summaries), JobStatus),
+        "cube_jobs": _count((summary.status.value for _, summary in inputs.summaries), JobStatus),
         "cube_job_wanted_tasks": {
-            (job.name,): sum(group.count for group in one.groups.values()) for job, one in serving
+            (job.name,): sum(group.count for group in summary.groups.values())
+            for job, summary in serving
         },
         "cube_job_healthy_tasks": {
-            (job.name,): sum(group.healthy + group.completed for group in one.groups.values())
-            for job, one in serving
+            (job.name,): sum(group.healthy + group.completed for group in summary.groups.values())
+            for job, summary in serving
         },
         "cube_tasks": Counter((task.job, task.state.value) for task in state.tasks.values()),
         "cube_scheduler_pending_tasks": _labelled(inputs.pending),

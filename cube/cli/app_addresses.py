@@ -12,11 +12,11 @@ LINES_MAX = 12
 
 
 def print_answers(
-    services: Sequence[ServiceView], say: Callable[[str], None] = out, hint: str = ""
+    services: Sequence[ServiceView], print_line: Callable[[str], None] = out, hint: str = ""
 ) -> None:
     """Print a line to standard output for each externally reachable port.
 
-    `say` prints notes that apply to several ports. `hint` is a command that lists all addresses.
+    `print_line` prints notes that apply to several ports. `hint` is a command that lists all addresses.
     """
     for service in services:
         for site in service.sites:
@@ -24,28 +24,32 @@ def print_answers(
                 "" if site.state in ("valid", "own") else f"  certificate: {site.certificate}"
             )
             out(clean(f"  {service.group}  https://{site.name}{certificate_note}"))
-    found = [(service, address) for service in services for address in service.answers]
-    shown = found[:LINES_MAX]
+    pairs = [(service, address) for service in services for address in service.answers]
+    shown = pairs[:LINES_MAX]
     names = max((len(service.group) for service, _ in shown), default=0)
     urls = max((len(address.url) for _, address in shown), default=0)
     for service, address in shown:
-        line = f"  {service.group:<{names}}  {address.url:<{urls}}  {_remark(service, address)}"
+        line = f"  {service.group:<{names}}  {address.url:<{urls}}  {_annotation(service, address)}"
         out(clean(line.rstrip()))
-    if len(found) > len(shown):
-        out(f"  … and {len(found) - len(shown)} more{hint and ': '}{hint}")
+    if len(pairs) > len(shown):
+        out(f"  … and {len(pairs) - len(shown)} more{hint and ': '}{hint}")
     by_missing: dict[tuple[str, ...], dict[int, None]] = {}
-    for service, address in found:
+    for service, address in pairs:
         if address.is_everywhere:
             by_missing.setdefault(address.missing, {})[service.published] = None
     for missing, ports in by_missing.items():
         verb = "port {} answers" if len(ports) == 1 else "ports {} answer"
         exceptions = f" except {', '.join(missing)}" if missing else ""
-        say(f"{verb.format(', '.join(map(str, ports)))} on every node{exceptions}")
+        print_line(f"{verb.format(', '.join(map(str, ports)))} on every node{exceptions}")
 
 
-def _remark(service: ServiceView, one: AnswerView) -> str:
-    if one.is_everywhere and not service.healthy:
+def _annotation(service: ServiceView, answer: AnswerView) -> str:
+    if answer.is_everywhere and not service.healthy:
         return f"no healthy task; see cube why {service.job}"
-    if one.is_local:
-        return f"only for programs on {one.node}" if one.node else "only for programs on that host"
-    return f"only on {one.node}" if one.node else ""
+    if answer.is_local:
+        return (
+            f"only for programs on {answer.node}"
+            if answer.node
+            else "only for programs on that host"
+        )
+    return f"only on {answer.node}" if answer.node else ""

@@ -85,7 +85,7 @@ class Settings(Options):
 
         try:
             addresses = self._contexts.order(self.target.addresses)
-            if not self.target.said_by and self.credentials.are_any:
+            if not self.target.said_by and self.credentials.has_any:
                 # These http:// addresses were cached from an insecure cluster rather than chosen by
                 # the user, so they must not receive credentials.
                 addresses = [address for address in addresses if not address.startswith("http://")]

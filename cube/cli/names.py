@@ -24,24 +24,24 @@ def find_group(client: Client, name: str) -> tuple[JobView, str]:
     if not separator:
         job, _, group = name.partition(".")
     try:
-        found = client.job(job)
+        view = client.job(job)
     except ApiProblem as problem:
         if separator or problem.status != 404:
             raise
         try:
-            found = client.job(group)
+            view = client.job(group)
         except ApiProblem:
             raise problem from None
         job, group = group, job
-        if group not in found.groups:
+        if group not in view.groups:
             raise problem from None
-    if group not in found.groups:
-        near = difflib.get_close_matches(group, found.groups, n=1)
-        known = f"did you mean {near[0]}?" if near else f"it has {', '.join(found.groups)}"
+    if group not in view.groups:
+        near = difflib.get_close_matches(group, view.groups, n=1)
+        known = f"did you mean {near[0]}?" if near else f"it has {', '.join(view.groups)}"
         raise CommandError(
-            NOT_FOUND if group else USAGE, f"{found.name} has no group {group!r}", hint=known
+            NOT_FOUND if group else USAGE, f"{view.name} has no group {group!r}", hint=known
         )
-    return found, group
+    return view, group
 
 
 def job_or_task(client: Client, name: str, instead: str) -> tuple[str, str | None]:

@@ -241,14 +241,14 @@ def suggest_option(name: str, known: Iterable[str]) -> str | None:
 
 def _without_tokens(words: Sequence[str]) -> list[str]:
     """Remove tokens from the arguments, because the suggestion may end up in a log."""
-    found: list[str] = []
+    kept: list[str] = []
     rest = iter(words)
     for word in rest:
         if word in ("--token", "--join-token"):
             next(rest, None)
         elif word != "--" and not word.startswith(("--token=", "--join-token=")):
-            found.append(word)
-    return found
+            kept.append(word)
+    return kept
 
 
 def _fill_placeholder(command: str, rest: Sequence[str]) -> str:

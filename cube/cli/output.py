@@ -149,7 +149,7 @@ def table(
         out(line)
 
 
-def out_beside(line: str, text: str) -> None:
+def out_with_comment(line: str, text: str) -> None:
     """Print `line` followed by `text`, moving `text` below it if the terminal is too narrow."""
     width = terminal_width()
     if width is None or len(_plain(line)) + 2 + len(text) <= width or not text:
@@ -239,8 +239,8 @@ def age(at: str | None, until: datetime.datetime | None = None) -> str:
     """Return the time since an RFC 3339 timestamp, such as `5m`, or `–` if it is None."""
     if at is None:
         return "–"
-    then = datetime.datetime.fromisoformat(at)
-    seconds = max(0, int(((until or now()) - then).total_seconds()))
+    moment = datetime.datetime.fromisoformat(at)
+    seconds = max(0, int(((until or now()) - moment).total_seconds()))
     return format_duration(seconds * 1000) if seconds else "0s"
 
 

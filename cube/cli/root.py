@@ -110,16 +110,18 @@ class Root(GroupWithExamples):
 
     def _help_of(self, ctx: click.Context, words: Sequence[str]) -> str:
         """Return the help text for a (sub)command, as in `cube help node drain`."""
-        found: click.Command = self
+        command: click.Command = self
         for word in words:
-            subcommand = found.get_command(ctx, word) if isinstance(found, click.Group) else None
+            subcommand = (
+                command.get_command(ctx, word) if isinstance(command, click.Group) else None
+            )
             if subcommand is None:
                 from cube.cli.usage import unknown_command
 
                 raise unknown_command(ctx, [word])
             ctx = click.Context(subcommand, parent=ctx, info_name=word)
-            found = subcommand
-        return found.get_help(ctx)
+            command = subcommand
+        return command.get_help(ctx)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):

@@ -78,7 +78,8 @@ def _may_belong_to(addresses: tuple[str, ...], context: Context) -> bool:
     """
     known = {_host_and_port(address) for address in context.addresses}
     return any(
-        _host_and_port(one) in known or not is_loopback(_host_and_port(one)[0]) for one in addresses
+        _host_and_port(address) in known or not is_loopback(_host_and_port(address)[0])
+        for address in addresses
     )
 
 

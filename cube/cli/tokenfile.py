@@ -41,11 +41,11 @@ def validate_token(token: str) -> str:
 
     Raise CommandError, without revealing the token, if it contains invalid characters.
     """
-    found = token.strip()
-    if not (found and found.isascii() and found.isprintable()):
+    stripped = token.strip()
+    if not (stripped and stripped.isascii() and stripped.isprintable()):
         raise CommandError(
             USAGE,
             "the API token contains characters that no token has",
             hint="copy it again; cube token create    makes another one",
         )
-    return found
+    return stripped

@@ -113,12 +113,12 @@ class BaseClient:
     def _all(self, path: str, shape: type[Page[T]], **filters: str) -> list[T]:
         """Fetch all pages of a list and return their items."""
         query = {**given(**filters), "limit": PAGE_LIMIT}
-        found: list[T] = []
+        items: list[T] = []
         while True:
             page = self._get(path, shape, query)
-            found.extend(page.items)
+            items.extend(page.items)
             if page.next is None:
-                return found
+                return items
             query["cursor"] = page.next
 
     def _write(

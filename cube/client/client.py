@@ -155,7 +155,7 @@ class Client(BaseClient):
     def stored_path(self, kind: str, name: str) -> str:
         return f"/v1/{kind}s/{_quote_segment(name)}"
 
-    def stored_one(self, kind: str, name: str) -> StoredView:
+    def stored_value(self, kind: str, name: str) -> StoredView:
         return self._get(self.stored_path(kind, name), StoredView)
 
     def config_value(self, name: str, version: int | None = None) -> bytes:

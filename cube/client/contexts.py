@@ -71,7 +71,7 @@ class Contexts:
 
     def names(self) -> list[str]:
         try:
-            found = sorted(
+            context_names = sorted(
                 {
                     name.removesuffix(PREVIOUS_SUFFIX)
                     for name in os.listdir(self.directory / "contexts")
@@ -79,7 +79,9 @@ class Contexts:
             )
         except OSError:
             return []
-        return [name for name in found if NAME.fullmatch(name) and self.get(name)][:CONTEXTS_MAX]
+        return [name for name in context_names if NAME.fullmatch(name) and self.get(name)][
+            :CONTEXTS_MAX
+        ]
 
     def get(self, name: str) -> Context | None:
         if not NAME.fullmatch(name):
@@ -90,7 +92,7 @@ class Contexts:
         """Return the cached context of the cluster that this machine's agent belongs to, if any."""
         return _context(self._file(""))
 
-    def forget_here(self) -> None:
+    def forget_local(self) -> None:
         """Delete the cached context of this machine's cluster, ignoring errors."""
         with contextlib.suppress(OSError):
             self._file("").unlink(missing_ok=True)

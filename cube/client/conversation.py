@@ -69,23 +69,23 @@ class ExecSession:
     def resize(self, rows: int, columns: int) -> None:
         self._size = (rows, columns)
 
-    def tell(self, message: ExecOrder | ToCommand) -> None:
+    def send_message(self, message: ExecOrder | ToCommand) -> None:
         self._put(TextMessage(msgspec.json.encode(message).decode()))
 
     def _put(self, event: TextMessage | BytesMessage | Pong) -> None:
         self._unsent += self._websocket.send(event)
 
     def run(
-        self, stdin: int | None, outs: dict[int, int], wake: int, on_wake: Callable[[], None]
+        self, stdin: int | None, output_fds: dict[int, int], wake: int, on_wake: Callable[[], None]
     ) -> ExecResult:
         """Relay input and output until the command exits, and return its result.
 
-        If `stdin` is None, the command gets no input. `outs` maps streams 1 and 2 to file
+        If `stdin` is None, the command gets no input. `output_fds` maps streams 1 and 2 to file
         descriptors. Whenever `wake` is readable, it is drained and `on_wake` is called. May raise
         ApiProblem, StreamBroken or BadAnswer, and BrokenPipeError if the output is closed.
         """
         if stdin is None:
-            self.tell(ToCommand(end_input=True))
+            self.send_message(ToCommand(end_input=True))
         poll = select.poll()
         poll.register(wake, select.POLLIN)
         while self._ended is None:
@@ -101,7 +101,7 @@ class ExecSession:
                 os.read(wake, 4096)
                 on_wake()
             if self._socket.fileno() in ready or self._has_pending():
-                self._receive(outs)
+                self._receive(output_fds)
             if self._unsent:
                 self._send()
             if takes_input and stdin is not None:
@@ -118,7 +118,7 @@ class ExecSession:
             self._put(self._pong)
             self._pong = None
         if self._size is not None:
-            self.tell(ToCommand(resize=self._size))
+            self.send_message(ToCommand(resize=self._size))
             self._size = None
 
     def _has_pending(self) -> bool:
@@ -134,7 +134,7 @@ class ExecSession:
         except OSError:
             data = b""
         if not data:
-            self.tell(ToCommand(end_input=True))
+            self.send_message(ToCommand(end_input=True))
             return False
         self._put(BytesMessage(data))
         return True
@@ -148,7 +148,7 @@ class ExecSession:
             raise StreamBroken(_broken_connection_message(error)) from None
         del self._unsent[:sent]
 
-    def _receive(self, outs: dict[int, int]) -> None:
+    def _receive(self, output_fds: dict[int, int]) -> None:
         try:
             data = self._socket.recv(READ_BYTES)
         except (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError):
@@ -161,7 +161,7 @@ class ExecSession:
         for event in self._websocket.events():
             match event:
                 case TextMessage() | BytesMessage():
-                    self._collect_fragment(event, outs)
+                    self._collect_fragment(event, output_fds)
                 case Ping():
                     self._pong = event.response()
                 case CloseConnection():
@@ -175,7 +175,9 @@ class ExecSession:
             if self._ended is not None:
                 return
 
-    def _collect_fragment(self, event: TextMessage | BytesMessage, outs: dict[int, int]) -> None:
+    def _collect_fragment(
+        self, event: TextMessage | BytesMessage, output_fds: dict[int, int]
+    ) -> None:
         """Collect a message fragment, and handle the message once it is complete."""
         data = event.data
         self._message += data.encode() if isinstance(data, str) else data
@@ -187,7 +189,7 @@ class ExecSession:
         if isinstance(event, TextMessage):
             self._handle_control_message(message)
         elif message[:1] in (b"\x01", b"\x02"):
-            _write_all(outs[message[0]], message[1:])
+            _write_all(output_fds[message[0]], message[1:])
 
     def _handle_control_message(self, message: bytes) -> None:
         try:
@@ -219,7 +221,7 @@ def connect(transport: Transport, path: str, order: ExecOrder) -> ExecSession:
         connection.close()
         raise BadAnswer("what answers there does not speak WebSocket")
     conversation = ExecSession(connection, response)
-    conversation.tell(order)
+    conversation.send_message(order)
     return conversation
 
 

@@ -38,7 +38,7 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
         return f"Credentials(ca_file={self.ca_file!r})"
 
     @property
-    def are_any(self) -> bool:
+    def has_any(self) -> bool:
         """Return True if there is a token, CA or node certificate.
 
         In that case, nothing is sent to an unverified server unless its address starts with

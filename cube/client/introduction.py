@@ -9,8 +9,8 @@ import ssl
 import msgspec
 
 from cube.client.causes import cause_of
-from cube.client.dialling import dial
 from cube.client.errors import NO_HTTPS, NoAgent
+from cube.client.happy_eyeballs import dial
 from cube.client.transport import Address
 from cube.model.parsing.addresses import join_address
 from cube.tls import tls_handshake, unauthenticated_context

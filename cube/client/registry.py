@@ -169,7 +169,7 @@ class ClusterRegistry:
     ) -> Answered:
         request = Request(method, path, {}, body, dict(headers or {}), fresh=False)
         try:
-            where, connection, response = self.transport.pass_on(request, at)
+            where, connection, response = self.transport.forward(request, at)
             try:
                 return Answered(
                     where, response.status, response.headers, response.read(TEXT_BYTES_MAX)

@@ -204,7 +204,7 @@ class _Handler(BaseHTTPRequestHandler):
             self.command, self.path, {}, iter(body) if body.is_there else None, headers, fresh=False
         )
         try:
-            at, connection, response = self._transport.pass_on(request, self.server.homes.get(path))
+            at, connection, response = self._transport.forward(request, self.server.homes.get(path))
         except (OSError, http.client.HTTPException, NoAgent) as error:
             # The engine will retry the layer, which then goes to another agent.
             self.server.homes.pop(path, None)

@@ -19,8 +19,8 @@ import msgspec
 from cube.client import clustertime
 from cube.client.causes import cause_of
 from cube.client.credentials import Credentials
-from cube.client.dialling import dial
 from cube.client.errors import ApiProblem, BadAnswer, NoAgent
+from cube.client.happy_eyeballs import dial
 from cube.client.retries import ReadRetries
 from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.units import whole_number
@@ -64,7 +64,7 @@ class Request(msgspec.Struct, frozen=True):
 
     If `fresh` is True, a read must return state that is at least as new as the state that the
     client has already seen. `reads` marks a POST as read-only. An iterator body can be sent only
-    once, so it is allowed only with `pass_on`.
+    once, so it is allowed only with `forward`.
     """
 
     method: str
@@ -349,7 +349,7 @@ class Transport:
             raise problem
         raise self._no_agent(failures)
 
-    def pass_on(
+    def forward(
         self, request: Request, only: Address | None = None
     ) -> tuple[Address, http.client.HTTPConnection, http.client.HTTPResponse]:
         """Forward a request and return the address, connection and unread response of any status.
@@ -358,7 +358,7 @@ class Transport:
         NoAgent if no agent is reachable, and OSError or HTTPException if sending a body fails.
         """
         failures: list[tuple[Address, Exception]] = []
-        found: tuple[Address, http.client.HTTPConnection, http.client.HTTPResponse] | None = None
+        result: tuple[Address, http.client.HTTPConnection, http.client.HTTPResponse] | None = None
         for address, reached in self._reach(is_new=True, only=only):
             connection = None
             try:
@@ -374,16 +374,16 @@ class Transport:
                         raise
                 failures.append((address, error))
                 continue
-            if found is not None:
-                found[1].close()
-            found = address, connection, response
+            if result is not None:
+                result[1].close()
+            result = address, connection, response
             # On 503 (e.g. a full disk), another agent may succeed, but a body cannot be sent twice.
             if response.status != 503 or request.body is not None:
                 self._prefer(address)
                 break
-        if found is None:
+        if result is None:
             raise self._no_agent(failures)
-        return found
+        return result
 
 
 def _with_scheme(address: Address, credentials: Credentials) -> Address:
@@ -394,7 +394,7 @@ def _with_scheme(address: Address, credentials: Credentials) -> Address:
     """
     if address.scheme:
         return address
-    is_plain = is_loopback(address.host) and not credentials.are_any
+    is_plain = is_loopback(address.host) and not credentials.has_any
     return Address("http" if is_plain else "https", address.host, address.port)
 
 
@@ -411,16 +411,16 @@ def random_key() -> str:
     return os.urandom(16).hex()
 
 
-def problem_of(answer: Answer) -> ApiProblem:
+def problem_of(response: Answer) -> ApiProblem:
     try:
-        return ApiProblem(msgspec.json.decode(answer.body, type=ProblemView))
+        return ApiProblem(msgspec.json.decode(response.body, type=ProblemView))
     except msgspec.MsgspecError:
-        text = answer.body[:200].decode(errors="replace")
+        text = response.body[:200].decode(errors="replace")
         view = ProblemView(
             type="about:blank",
             title="Not an answer of an agent",
-            status=answer.status,
-            detail=f"status {answer.status}: {text}",
+            status=response.status,
+            detail=f"status {response.status}: {text}",
             code="not_an_agent",
         )
         return ApiProblem(view)

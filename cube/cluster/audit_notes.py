@@ -33,9 +33,9 @@ TOGETHER_S = 2.0  # notes that arrive within this time share one log entry
 FLUSH_INTERVAL_S = 10.0  # how often to check for counts that have not been reported
 
 
-def _is_same(one: AuditNote, second: AuditNote) -> bool:
+def _is_same(first: AuditNote, second: AuditNote) -> bool:
     """Return True if two audit notes describe repetitions of the same request."""
-    return msgspec.structs.replace(one, request_id=second.request_id, more=second.more) == second
+    return msgspec.structs.replace(first, request_id=second.request_id, more=second.more) == second
 
 
 class AuditNotes:

@@ -96,13 +96,13 @@ class BackupLoop:
         May raise Unavailable.
         """
         state = self._state()
-        found = await backups.found(state.cluster_id)
-        self.saved_at_ms = found[-1].header.saved_at_ms if found else 0
+        existing = await backups.found(state.cluster_id)
+        self.saved_at_ms = existing[-1].header.saved_at_ms if existing else 0
         if not (state.jobs or state.stored):
             # Do not back up an empty cluster, because that would delay the first useful backup by a
             # day.
             return TURN_MS
-        wait_ms = self._wait_ms(state, found)
+        wait_ms = self._wait_ms(state, existing)
         if wait_ms > 0:
             return min(wait_ms, RECHECK_INTERVAL_MS)
         try:
@@ -117,9 +117,9 @@ class BackupLoop:
         saved = await backups.save(name, lambda: self._encode(state, self._clock.now_ms()))
         self.saved_at_ms = saved.header.saved_at_ms
         _log.info("backup_saved name=%s bytes=%d", saved.name, saved.header.size)
-        found = await backups.found(state.cluster_id)
-        if saved in found:
-            for old in found[: -self._keep]:
+        existing = await backups.found(state.cluster_id)
+        if saved in existing:
+            for old in existing[: -self._keep]:
                 # Never delete the new backup. It may not sort last, because after a second restore,
                 # backups from the first restore sort later.
                 if old != saved:

@@ -10,8 +10,8 @@ from cube.ports.clock import Clock
 class ClusterClock:
     """An implementation of ports.clock.Clock that shows the cluster's agreed time.
 
-    The leader maintains it with `look` and `hear`. Other nodes learn their clock offsets from
-    heartbeat responses, and use their own clocks until then.
+    The leader maintains it with `adopt_majority_time` and `record_clock`. Other nodes learn their
+    clock offsets from heartbeat responses, and use their own clocks until then.
     """
 
     def __init__(self, node_id: NodeId, own: Clock) -> None:
@@ -40,7 +40,7 @@ class ClusterClock:
         """Return how far this node's clock is ahead of the cluster time."""
         return self._own.now_ms() - self.now_ms()
 
-    def tell(self, off_ms: int) -> None:
+    def set_offset(self, off_ms: int) -> None:
         """Apply the clock offset from the leader's heartbeat response."""
         self._epoch_ms = self._own.now_ms() - off_ms - self._own.monotonic_ms()
         self.led_ms = self.now_ms()
@@ -48,7 +48,7 @@ class ClusterClock:
 
     # Methods used on the leader
 
-    def look(self, nodes: int, last_ms: int | None = None) -> bool:
+    def adopt_majority_time(self, nodes: int, last_ms: int | None = None) -> bool:
         """Adopt the majority's time and return True if most of `nodes` have reported their clocks.
 
         Otherwise the clock keeps running unchanged. See `Clocks.agree` for `last_ms`.
@@ -56,7 +56,7 @@ class ClusterClock:
         now_ms = self._own.monotonic_ms()
         if self._clocks is None:
             self._clocks = Clocks(self.now_ms() - now_ms)
-        self._clocks.hear(self._node_id, self._own.now_ms(), now_ms)
+        self._clocks.record(self._node_id, self._own.now_ms(), now_ms)
         is_agreed = self._clocks.agree(now_ms, nodes, last_ms)
         # Until a majority agrees, follow the local clock, which may still be corrected.
         if is_agreed:
@@ -64,17 +64,17 @@ class ClusterClock:
         self.led_ms = self.now_ms()
         return is_agreed
 
-    def hear(self, node_id: NodeId, wall_ms: int) -> int | None:
+    def record_clock(self, node_id: NodeId, wall_ms: int) -> int | None:
         """Record the wall clock from a node's heartbeat, and return how far that clock is ahead.
 
         Return None if this node is not the leader or is not yet sure of the time.
         """
         if self._clocks is None:
             return None
-        self._clocks.hear(node_id, wall_ms, self._own.monotonic_ms())
+        self._clocks.record(node_id, wall_ms, self._own.monotonic_ms())
         return self._clocks.off_ms(node_id) if self.is_sure else None
 
-    def off_of(self, node_id: NodeId) -> int:
+    def offset_of(self, node_id: NodeId) -> int:
         return 0 if self._clocks is None else self._clocks.off_ms(node_id)
 
     def end(self) -> None:

@@ -37,7 +37,7 @@ BATCH_MAX = 64  # inputs handled between two timer checks
 # retries them later.
 EXCHANGES_MAX = 8
 INPUT_HISTORY_MAX = 1_000  # number of recent inputs kept for debugging
-# Minimum gap between restart notifications (see `_greet`), so that replayed packets cannot make
+# Minimum gap between restart notifications (see `_notify_of_restart`), so that replayed packets cannot make
 # this node flood the network.
 GREETING_INTERVAL_MS = 20
 
@@ -195,7 +195,7 @@ class GossipLoop:
             if self._clock.monotonic_ms() >= self._swim.next_tick_ms:
                 self.counts["ticks"] += 1
                 self._run_effects(self._swim.on_tick(self._clock.monotonic_ms()))
-            if not self._swim.has_news:
+            if not self._swim.has_pending_rumours:
                 self._quiet.set()
 
     async def _serve_inputs(self) -> None:
@@ -253,11 +253,11 @@ class GossipLoop:
         except BadPacket as error:
             self.counts["bad"] += 1
             if may_greet and isinstance(error, StalePacket):
-                self._greet(sender)
+                self._notify_of_restart(sender)
             log.debug("packet_refused sender=%s reason=%s", sender, error)
             return None
 
-    def _greet(self, sender: str) -> None:
+    def _notify_of_restart(self, sender: str) -> None:
         """Notify a member that this node has restarted, so that packets from the member are accepted again.
 
         See cube.gossip.replay_filter.

@@ -52,23 +52,23 @@ class Heartbeats:
         self._leader_http = leader_http
         self._leases = leases
         self._failing = False
-        self._hurry = asyncio.Event()
+        self._send_now = asyncio.Event()
 
     def hurry(self) -> None:
         """Send the next heartbeat immediately, because a lease is needed now."""
-        self._hurry.set()
+        self._send_now.set()
 
     async def run(self) -> None:
         now_s = asyncio.get_running_loop().time
         while True:
             next_s = now_s() + HEARTBEAT_S  # a slow reply must not stretch the interval
-            self._hurry.clear()
+            self._send_now.clear()
             leader = self._leader_http()
             if leader is not None:
                 await self._send_heartbeat(leader)
             else:
                 await self._renew_own_lease()
-            await within(max(0.0, next_s - now_s()), self._hurry.wait())
+            await within(max(0.0, next_s - now_s()), self._send_now.wait())
 
     async def _send_heartbeat(self, leader: str) -> None:
         leases = self._leases

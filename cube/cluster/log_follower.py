@@ -48,13 +48,13 @@ class LogFollower:
         clock: Clock,
         remote: RemoteNodes,
         gossip_states: Callable[[], Mapping[NodeId, GossipStatus]],
-        told: Callable[[], Sequence[str]],
+        known_addresses: Callable[[], Sequence[str]],
         on_obstacle: Callable[[str], None] = lambda _: None,
         on_removed: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the follower.
 
-        `told` returns HTTP addresses to try in addition to those in the state. `on_obstacle`
+        `known_addresses` returns HTTP addresses to try in addition to those in the state. `on_obstacle`
         receives a message explaining why no node can be followed. `on_removed` is called, possibly
         more than once, when this node has been removed from the cluster.
         """
@@ -64,7 +64,7 @@ class LogFollower:
         self._clock = clock
         self._remote = remote
         self._gossip_states = gossip_states
-        self._extra_addresses = told
+        self._extra_addresses = known_addresses
         self._on_obstacle = on_obstacle
         self._on_removed = on_removed
         self._sources = Sources(node_id)
@@ -121,18 +121,18 @@ class LogFollower:
         status = self._log.status()
         voters = {voter.address for voter in status.voters}
         states = self._gossip_states()
-        found: dict[str, Source] = {}
+        sources: dict[str, Source] = {}
         for node in self._feed.state.nodes.values():
             if node.id != self._node_id:
-                found[node.facts.http_address] = Source(
+                sources[node.facts.http_address] = Source(
                     node.facts.http_address,
                     is_alive=states.get(node.id, GossipStatus.ALIVE) is GossipStatus.ALIVE,
                     is_leader=node.facts.member == status.leader,
                     is_voter=node.facts.member in voters,
                 )
         for address in self._extra_addresses():
-            found.setdefault(address, Source(address, is_voter=False))
-        self._cached_candidates = list(found.values())
+            sources.setdefault(address, Source(address, is_voter=False))
+        self._cached_candidates = list(sources.values())
         return self._cached_candidates
 
     async def _pause(self, until_ms: int) -> None:

@@ -50,7 +50,7 @@ class StateDigests:
         self._since_ms = 0  # when this node became leader or last computed its own digest
         self._verdicts: dict[NodeId, Judged] = {}
 
-    async def look(self) -> None:
+    async def hash_if_due(self) -> None:
         """Hash the newest state set aside for comparison (a Milestone), if a digest is due.
 
         This may take seconds.
@@ -72,7 +72,7 @@ class StateDigests:
         """Return this node's digest, or None if there is none for the current state yet."""
         return self._own if self._restored == self._feed.restored else None
 
-    def tell(self, leader: str, judged: Judged) -> None:
+    def record_verdict(self, leader: str, judged: Judged) -> None:
         self.leader, self._judged = leader, judged
 
     @property
@@ -102,17 +102,17 @@ class StateDigests:
         if len(nodes) == 1:  # a lone node cannot diverge; any node that differed has been removed
             verdicts = {self._node_id: Verdict.SAME}
         self._verdicts = {id_: Judged(own.index, verdict) for id_, verdict in verdicts.items()}
-        self.tell("", self._verdicts.get(self._node_id, Judged()))
+        self.record_verdict("", self._verdicts.get(self._node_id, Judged()))
 
-    def hear(self, node_id: NodeId, told: StateDigest | None) -> Judged | None:
+    def record_digest(self, node_id: NodeId, digest: StateDigest | None) -> Judged | None:
         """Record a node's digest and return the latest verdict on whether its state has diverged.
 
         Return None if this node is not the leader. See ports.cluster.Peers.judge_state.
         """
         if self._reported is None:
             return None
-        if told is not None:
-            self._reported[node_id] = told
+        if digest is not None:
+            self._reported[node_id] = digest
         return self._verdicts.get(node_id, Judged())
 
     def end(self) -> None:

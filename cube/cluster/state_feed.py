@@ -73,7 +73,7 @@ class ChangeTracker:
         """
         self._steps.append((before, after, events))
 
-    def look(self) -> StateChange:
+    def poll(self) -> StateChange:
         before = after = self._last
         events: list[Event] | None = []
         while self._steps:
@@ -372,13 +372,13 @@ class StateFeed:
         """Return the events after a position, or None if unavailable. See ports.cluster.Cluster."""
         if (index, number) < self._forgotten or index > self.state.index:
             return None
-        found: list[AppliedEvents] = []
+        batches: list[AppliedEvents] = []
         for entry in reversed(self._published):
             if entry.index < index or (entry.index == index and len(entry.events) <= number + 1):
                 break
-            found.append(entry)
-        found.reverse()
-        return found
+            batches.append(entry)
+        batches.reverse()
+        return batches
 
     def events_kept(self) -> list[AppliedEvents]:
         """Return the events that are still in memory. See ports.cluster.Cluster."""

@@ -54,15 +54,15 @@ class RepairDependencies:
     """The dependencies that exist only once this node has joined a cluster.
 
     `hand_over` transfers leadership to another voter, and may raise Unavailable or OutcomeUnknown.
-    `compact` rewrites the log's snapshot on disk. `on_told` is called when the result of
-    attributes() may have changed.
+    `compact` rewrites the log's snapshot on disk. `on_divergence_changed` is called when the
+    result of attributes() may have changed.
     """
 
     log: Log
     remote: RemoteNodes
     hand_over: Callable[[], Awaitable[None]]
     compact: Callable[[], Awaitable[None]]
-    on_told: Callable[[], None]
+    on_divergence_changed: Callable[[], None]
 
 
 class StateRepair:
@@ -89,7 +89,7 @@ class StateRepair:
         self._keep = keep
         self._last = _read(disk)
         # the leader's last report that this state has diverged, if it still applies
-        self._differs = ""
+        self._divergence = ""
         self._retry_at_ms = 0
         # value of the STATE_FACT node attribute as of the last check
         self._reported = self._status_text()
@@ -102,9 +102,9 @@ class StateRepair:
         return {STATE_FACT: self._reported} if self._reported else {}
 
     def _status_text(self) -> str:
-        if not self._differs and self._is_recent and self._last.differed:
+        if not self._divergence and self._is_recent and self._last.differed:
             return f"{Verdict.REPLACED} {self._last.index}"
-        return self._differs
+        return self._divergence
 
     @property
     def _is_recent(self) -> bool:
@@ -115,14 +115,14 @@ class StateRepair:
         """
         return self._clock.now_ms() - self._last.at_ms < REPLACE_INTERVAL_MS
 
-    async def run(self, around: RepairDependencies) -> None:
+    async def run(self, deps: RepairDependencies) -> None:
         while True:
-            await self.look(around)
+            await self.check(deps)
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    async def look(self, around: RepairDependencies) -> None:
-        await self.digests.look()
-        status = around.log.status()
+    async def check(self, deps: RepairDependencies) -> None:
+        await self.digests.hash_if_due()
+        status = deps.log.status()
         if status.leads:
             self.digests.compare({voter.address for voter in status.voters})
         else:
@@ -130,25 +130,25 @@ class StateRepair:
         judged = self.digests.judged
         if judged.verdict == Verdict.ODD and self._clock.monotonic_ms() >= self._retry_at_ms:
             if status.leads:
-                is_done = await self._hand_over(judged, around)
+                is_done = await self._hand_over(judged, deps)
             elif self._is_recent or not self.digests.leader:
                 is_done = True  # replaced too recently, or no leader to copy from
             else:
-                is_done = await self._replace(judged, around)
+                is_done = await self._replace(judged, deps)
             self._retry_at_ms = 0 if is_done else self._clock.monotonic_ms() + RETRY_MS
         self._record_verdict(self.digests.judged)
         previous, self._reported = self._reported, self._status_text()
         if self._reported != previous:
-            around.on_told()
+            deps.on_divergence_changed()
 
     def _record_verdict(self, judged: Judged) -> None:
         match judged.verdict:
             case Verdict.SPLIT:
-                self._differs = f"{Verdict.SPLIT} {judged.index}"
+                self._divergence = f"{Verdict.SPLIT} {judged.index}"
             case Verdict.ODD if self._is_recent and self._last.differed:
-                self._differs = f"{Verdict.ODD} {judged.index}"
+                self._divergence = f"{Verdict.ODD} {judged.index}"
             case Verdict.SAME:
-                self._differs = ""
+                self._divergence = ""
             case _:  # there is no verdict yet, or it comes from a newer release
                 pass
 
@@ -174,7 +174,7 @@ class StateRepair:
             with contextlib.suppress(Unavailable):
                 await self._save_record(last)
             return False
-        self._differs = ""
+        self._divergence = ""
         await deps.compact()
         await self._report(replaced)
         return True

@@ -4,7 +4,7 @@ The steps are reading, interpolation, `extends`, merging and `include`, in the o
 specification defines (13-merge.md, 14-include.md).
 
 This module does no I/O. It requests files by path and receives their contents in
-Surroundings.files. If a file has not been supplied yet, its path is recorded, and the caller
+ProjectInputs.files. If a file has not been supplied yet, its path is recorded, and the caller
 repeats the whole pass after reading it. Paths in files from other directories are rewritten
 relative to the project directory, so the code that reads a service need not know which file defined
 it.
@@ -131,12 +131,12 @@ class Assembly:
             problem = f"is not a compose file: it holds {kind(tree)}"
             self._reject(at[:-1], problem, "write services: …")
             return None
-        found = placed(tree, at)
-        self._nodes += size(found)
+        root = placed(tree, at)
+        self._nodes += size(root)
         if self._nodes > READ_NODES_MAX:
             self._reject(at[:-1], "with it, all files together are too large")
             return None
-        return found
+        return root
 
     def _resolve_extends(self, root: YamlNode, source: Source, opened: SourceOpener) -> YamlNode:
         """Return one file's tree with `extends` resolved, ready to be merged."""
@@ -380,14 +380,14 @@ def _rebase_secrets_and_configs(root: YamlNode, directory: str) -> YamlNode:
         definitions = root.inner(section)
         if definitions is None or not isinstance(definitions.value, dict):
             continue
-        found: Tree = {}
+        rebased: Tree = {}
         for name, child in definitions.value.items():
-            found[name] = child
+            rebased[name] = child
             if (file := child.inner("file")) is not None:
-                found[name] = YamlNode(
+                rebased[name] = YamlNode(
                     {**child.value, "file": _file_path(file, directory)}, child.at, child.tag
                 )
-        tree[section] = YamlNode(found, definitions.at, definitions.tag)
+        tree[section] = YamlNode(rebased, definitions.at, definitions.tag)
     return YamlNode(tree, root.at, root.tag)
 
 
@@ -435,20 +435,20 @@ def _rebase_bind_source(source: str, directory: str) -> str:
 def _build(node: YamlNode, directory: str) -> YamlNode:
     """Rebase the build contexts. The Dockerfile path is relative to the context, so it is unchanged."""
 
-    def local(one: YamlNode) -> YamlNode:
-        if not isinstance(one.value, str) or is_remote(one.value):
-            return one
-        return YamlNode(_rebase_bind_source(one.value, directory), one.at, one.tag)
+    def local(context: YamlNode) -> YamlNode:
+        if not isinstance(context.value, str) or is_remote(context.value):
+            return context
+        return YamlNode(_rebase_bind_source(context.value, directory), context.at, context.tag)
 
     if not isinstance(node.value, dict):
         return local(node)
-    found: Tree = {"context": YamlNode(".", node.at), **node.value}
-    found["context"] = local(found["context"])
+    rebased: Tree = {"context": YamlNode(".", node.at), **node.value}
+    rebased["context"] = local(rebased["context"])
     more = node.inner("additional_contexts")
     if more is not None and isinstance(more.value, dict):
-        contexts = {name: local(one) for name, one in more.value.items()}
-        found["additional_contexts"] = YamlNode(contexts, more.at, more.tag)
-    return YamlNode(found, node.at, node.tag)
+        contexts = {name: local(context) for name, context in more.value.items()}
+        rebased["additional_contexts"] = YamlNode(contexts, more.at, more.tag)
+    return YamlNode(rebased, node.at, node.tag)
 
 
 _PATHS = {

@@ -78,25 +78,25 @@ def read_build(
 
 
 def _flags(section: ComposeSection, context: str) -> list[str]:
-    found: list[str] = []
+    flags: list[str] = []
     file = section.text("dockerfile")
     if file and section.has("dockerfile_inline"):
         section.error("dockerfile_inline", "conflicts with dockerfile", "leave one out")
     elif file:
-        found += ["--file", file if is_remote(context) else posixpath.join(context, file)]
-    found += _build_args(section)
+        flags += ["--file", file if is_remote(context) else posixpath.join(context, file)]
+    flags += _build_args(section)
     for key, flag, separators in (("labels", "--label", "="), ("extra_hosts", "--add-host", "=:")):
         sign = separators[-1]
         for name, value in (section.pairs(key, separators) or {}).items():
-            found += [flag, f"{name}{sign}{value or ''}"]
+            flags += [flag, f"{name}{sign}{value or ''}"]
     for key in ("target", "network", "provenance", "sbom"):
         if (text := section.text(key)) is not None:
-            found += [f"--{key}", text]
+            flags += [f"--{key}", text]
     if (size := section.size_bytes("shm_size")) is not None:
-        found += ["--shm-size", str(size)]
+        flags += ["--shm-size", str(size)]
     for key, flag in (("no_cache", "--no-cache"), ("pull", "--pull")):
         if section.flag(key):
-            found.append(flag)
+            flags.append(flag)
     for key, flag in (
         ("cache_from", "--cache-from"),
         ("cache_to", "--cache-to"),
@@ -104,12 +104,12 @@ def _flags(section: ComposeSection, context: str) -> list[str]:
         ("no_cache_filter", "--no-cache-filter"),
     ):
         for entry in section.words(key) or ():
-            found += [flag, entry]
+            flags += [flag, entry]
     if platforms := section.words("platforms"):
-        found += ["--platform", ",".join(platforms)]
+        flags += ["--platform", ",".join(platforms)]
     for name, value in _pairs(section, "ssh"):
-        found += ["--ssh", f"{name}={value}" if value else name]
-    return found + _ulimits(section)
+        flags += ["--ssh", f"{name}={value}" if value else name]
+    return flags + _ulimits(section)
 
 
 def _build_args(section: ComposeSection) -> list[str]:
@@ -134,23 +134,23 @@ def _pairs(section: ComposeSection, key: str) -> list[tuple[str, str]]:
 
 
 def _ulimits(section: ComposeSection) -> list[str]:
-    found = []
+    flags = []
     for path, name, value in section.named("ulimits"):
         if isinstance(value, dict):
             inner = ComposeSection(section.reading, path, "ulimits", value)
             soft, hard = inner.whole("soft"), inner.whole("hard")
-            found += ["--ulimit", f"{name}={soft if soft is not None else hard}:{hard or soft}"]
+            flags += ["--ulimit", f"{name}={soft if soft is not None else hard}:{hard or soft}"]
         elif (text := as_text(value)) is not None:
-            found += ["--ulimit", f"{name}={text}"]
+            flags += ["--ulimit", f"{name}={text}"]
         else:
             section.reading.errors.add(path, f"must be a number, not {kind(value)}")
-    return found
+    return flags
 
 
 def _secrets(
     section: ComposeSection, known: Mapping[str, object], variables: dict[str, str]
 ) -> list[str]:
-    found = []
+    flags = []
     for path, item in section.items("secrets"):
         inner = item if isinstance(item, dict) else {"source": item}
         source = str(inner.get("source"))
@@ -160,7 +160,7 @@ def _secrets(
             hint = f"secrets: {{ {source[:40]}: {{ file: … }} }}"
             section.reading.errors.add(path, f"there is no secret {shown(source)}", hint)
         elif isinstance(file := secret.get("file"), str):
-            found += ["--secret", f"id={name},src={file}"]
+            flags += ["--secret", f"id={name},src={file}"]
         elif isinstance(variable := secret.get("environment"), str):
             value = (section.reading.inputs.variables or {}).get(variable)
             if value is None:
@@ -169,11 +169,11 @@ def _secrets(
             # programs and libraries docker runs.
             env_name = f"CUBE_SECRET_{variable}"
             variables[env_name] = value or ""
-            found += ["--secret", f"id={name},env={env_name}"]
+            flags += ["--secret", f"id={name},env={env_name}"]
         else:
             hint = "file or environment"
             section.reading.errors.add(path, "a build reads no secret of the cluster", hint)
-    return found
+    return flags
 
 
 def order_builds(reading: Reading, builds: Sequence[Build]) -> tuple[Build, ...]:

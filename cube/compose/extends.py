@@ -120,7 +120,7 @@ class ExtendsResolver:
                 return None
             source = other
         if name not in source.services:
-            hint = self._errors.near(name, source.services)
+            hint = self._errors.name_hint(name, source.services)
             where = f" in {named_file(source.name)}" if file is not None else ""
             self._errors.add(extends_node.at, f"there is no service {shown(name)}{where}", hint)
             return None

@@ -66,7 +66,7 @@ def mounts_of(reading: Reading, at: str, mount: dict[str, object], source: str) 
     """
     path = posixpath.normpath(source)
     if path not in reading.inputs.mounted:
-        reading.looks[path] = None
+        reading.paths_to_inspect[path] = None
         return []
     mounted = reading.inputs.mounted[path]
     is_read_only = mount.get("read_only") is True and path not in reading.writable_paths
@@ -137,8 +137,8 @@ def _shipping_problem(files: Files, *, is_read_only: bool) -> str:
     return ""
 
 
-def _kind(one: LocalFile) -> StoredKind:
-    is_private = bool(one.data) and not one.mode & _OTHERS_READ
+def _kind(file: LocalFile) -> StoredKind:
+    is_private = bool(file.data) and not file.mode & _OTHERS_READ
     return StoredKind.SECRET if is_private else StoredKind.CONFIG
 
 

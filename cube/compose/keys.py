@@ -456,8 +456,8 @@ SECTIONS: dict[str, dict[str, Key]] = {
         "labels": _noted(_NO_LABELS),
         "name": _honoured("the volume's name, as it is"),
     },
-    "secret": {key: one for key, one in _FILE_SOURCE.items() if key != "content"},
+    "secret": {key: rule for key, rule in _FILE_SOURCE.items() if key != "content"},
     "config": {
-        key: one for key, one in _FILE_SOURCE.items() if key not in ("driver", "driver_opts")
+        key: rule for key, rule in _FILE_SOURCE.items() if key not in ("driver", "driver_opts")
     },
 }

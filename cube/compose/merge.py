@@ -154,7 +154,7 @@ def _as_map(node: YamlNode, separators: str) -> YamlNode:
 
 
 def _drivers_differ(old: YamlNode, new: YamlNode) -> bool:
-    drivers = [one.inner("driver") for one in (old, new)]
+    drivers = [side.inner("driver") for side in (old, new)]
     return all(drivers) and drivers[0].value != drivers[1].value  # type: ignore[union-attr]
 
 

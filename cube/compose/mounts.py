@@ -80,16 +80,16 @@ def read_mounts(
 def writable_paths(service: object) -> set[str]:
     """Return the relative paths that a service mounts read-write. read_mounts() reports errors."""
     items = service.get("volumes") if isinstance(service, dict) else None
-    found = set()
+    paths = set()
     for item in items if isinstance(items, list) else ():
         if isinstance(item, str):
             source, _, rest = item.partition(":")
             if source.startswith(".") and "ro" not in rest.partition(":")[2].split(","):
-                found.add(source)
+                paths.add(source)
         elif isinstance(item, dict) and item.get("type") == "bind":
             is_read_only = str(item.get("read_only")).lower() in ("true", "yes", "y", "on")
-            found.update(() if is_read_only else [str(item.get("source"))])
-    return set(map(posixpath.normpath, found))
+            paths.update(() if is_read_only else [str(item.get("source"))])
+    return set(map(posixpath.normpath, paths))
 
 
 def _read_short_syntax(

@@ -213,26 +213,26 @@ def _range(text: str) -> list[int] | None:
 
 def read_top_networks(root: ComposeSection, project: str) -> dict[str, ComposeNetwork]:
     """Return the top-level networks by their names in the compose file."""
-    found = {"default": ComposeNetwork(project)}
+    networks = {"default": ComposeNetwork(project)}
     for path, name, tree in root.named("networks"):
         inner = ComposeSection(root.reading, path, "network", tree)
         given, is_external = inner.name()
         if not is_external:
-            found[name] = ComposeNetwork(
+            networks[name] = ComposeNetwork(
                 given or (project if name == "default" else f"{project}_{name}")
             )
             continue
         word = given or name
         if word in _BUILTIN_NETWORKS:
-            found[name] = ComposeNetwork(project if word == "bridge" else "", word)
+            networks[name] = ComposeNetwork(project if word == "bridge" else "", word)
             continue
-        found[name] = ComposeNetwork(_translate_default_network(word))
+        networks[name] = ComposeNetwork(_translate_default_network(word))
         root.reading.note(
             path,
             f"services of other jobs on {shown(word)} are found as SERVICE.JOB; for a network that the "
             f"node's engine has, write network_mode: {word[:80]}",
         )
-    return found
+    return networks
 
 
 def _translate_default_network(word: str) -> str:
@@ -285,16 +285,16 @@ def read_networks(
             section.error("networks", f"there is no network {shown(name)} at the top level")
     if mode:
         return
-    found = [networks[name] for name in names or ["default"] if name in networks]
-    builtin_modes = [entry.mode for entry in found if not entry.word]
-    if builtin_modes and len(found) > 1:
+    joined = [networks[name] for name in names or ["default"] if name in networks]
+    builtin_modes = [entry.mode for entry in joined if not entry.word]
+    if builtin_modes and len(joined) > 1:
         section.error(
             "networks", f"{builtin_modes[0]} conflicts with other networks", "name it alone"
         )
     elif builtin_modes:
         group.put("docker.network_mode", builtin_modes[0], section.at("networks"))
-    elif [entry.word for entry in found] != [str(section.reading.job.get("name"))]:
-        network_names = list(dict.fromkeys(entry.word for entry in found))
+    elif [entry.word for entry in joined] != [str(section.reading.job.get("name"))]:
+        network_names = list(dict.fromkeys(entry.word for entry in joined))
         group.put("networks", network_names, section.at("networks"))
 
 
@@ -306,7 +306,7 @@ def _share_service_network(
         mode = f"{PARTNER_MODE}:{groups[other]}"
         group.put("docker.network_mode", mode, section.at("network_mode"))
         return
-    hint = section.reading.errors.near(other, groups, "service:")
+    hint = section.reading.errors.name_hint(other, groups, "service:")
     section.error("network_mode", f"there is no service {shown(other)}", hint)
 
 
@@ -314,9 +314,9 @@ def read_names(
     section: ComposeSection, group: GroupDraft, groups: dict[str, str], service: str
 ) -> list[Name]:
     """Return the service's aliases, and the aliases it gives other services through `links`."""
-    found = [Name(group.name, service, section.path)]
+    names = [Name(group.name, service, section.path)]
     if container := section.text("container_name"):
-        found.append(Name(group.name, container, section.at("container_name")))
+        names.append(Name(group.name, container, section.at("container_name")))
     networks = section.raw("networks")
     for network, tree in networks.items() if isinstance(networks, dict) else ():
         path = join(join(section.at("networks"), network), "aliases")
@@ -324,15 +324,15 @@ def read_names(
         if not isinstance(aliases, list | None):
             section.reading.errors.add(path, f"must be a list, not {kind(aliases)}")
             continue
-        found += [Name(group.name, str(alias), path) for alias in (aliases or [])[:ITEMS_MAX]]
+        names += [Name(group.name, str(alias), path) for alias in (aliases or [])[:ITEMS_MAX]]
     for other, alias in links(section):
         if other in groups and alias:
-            found.append(Name(groups[other], alias, section.at("links")))
+            names.append(Name(groups[other], alias, section.at("links")))
     hostname = section.text("hostname")
     # other hostnames are visible only inside the container
     if hostname and ALIAS.fullmatch(hostname):
-        found.append(Name(group.name, hostname, section.at("hostname")))
-    return found
+        names.append(Name(group.name, hostname, section.at("hostname")))
+    return names
 
 
 def links(section: ComposeSection) -> list[tuple[str, str]]:

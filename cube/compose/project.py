@@ -20,7 +20,7 @@ from cube.compose.preparation import Build, ValueToStore
 from cube.compose.section import ComposeSection, Reading, job_name, storage_name
 from cube.compose.service import ProjectDefinitions, group_name, read_service
 from cube.compose.stored_values import read_values, stored_names
-from cube.compose.surroundings import Surroundings
+from cube.compose.surroundings import ProjectInputs
 from cube.jobfile.keys import NAME, NAME_ACCEPTED
 from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig, ConfigError
@@ -56,17 +56,17 @@ class FilesWanted(msgspec.Struct, frozen=True):
     """The files that the caller must read before conversion can continue.
 
     `paths` are spelled as in the compose file. `mounted` lists the paths that services mount,
-    relative to the compose file's directory (see Surroundings.mounted).
+    relative to the compose file's directory (see ProjectInputs.mounted).
     """
 
     paths: tuple[str, ...]
     mounted: tuple[str, ...] = ()
 
 
-API = Surroundings()  # inputs for an API request body: no files and no environment
+API = ProjectInputs()  # inputs for an API request body: no files and no environment
 
 
-def parse_compose(data: bytes, inputs: Surroundings = API) -> Composed | FilesWanted:
+def parse_compose(data: bytes, inputs: ProjectInputs = API) -> Composed | FilesWanted:
     """Return the job that a compose file describes.
 
     If the file is invalid, raise a BadConfig that lists all errors.
@@ -75,7 +75,7 @@ def parse_compose(data: bytes, inputs: Surroundings = API) -> Composed | FilesWa
 
 
 def parse_project(
-    files: tuple[ComposeFile, ...], inputs: Surroundings = API
+    files: tuple[ComposeFile, ...], inputs: ProjectInputs = API
 ) -> Composed | FilesWanted:
     """Return the job that these files describe. Later files override earlier ones.
 
@@ -96,15 +96,15 @@ def parse_project(
         if any(PROJECT_VARIABLE.encode() in data for data in _texts(files, inputs)):
             reading, tree = _assemble(files, msgspec.structs.replace(inputs, variables=variables))
     _read(reading, tree, (inputs.variables or {}).get(PROJECT_VARIABLE, ""))
-    if reading.wanted or reading.looks:
+    if reading.wanted or reading.paths_to_inspect:
         missing = tuple(reading.wanted)
         if len(missing) + len(inputs.files) > FILES_MAX:
             raise BadConfig([ConfigError(FILE, f"names more than {FILES_MAX} other files")])
-        if len(reading.looks) + len(inputs.mounted) > MOUNTED_PATHS_MAX:
+        if len(reading.paths_to_inspect) + len(inputs.mounted) > MOUNTED_PATHS_MAX:
             raise BadConfig(
                 [ConfigError(FILE, f"mounts more than {MOUNTED_PATHS_MAX} paths beside it")]
             )
-        return FilesWanted(missing, tuple(reading.looks))
+        return FilesWanted(missing, tuple(reading.paths_to_inspect))
     builds = order_builds(reading, reading.builds)
     spec = _spec(reading)
     notes = tuple(f"{note.path}: {note.sentence}" for note in reading.notes)
@@ -115,7 +115,7 @@ def parse_project(
 
 
 def _assemble(
-    files: tuple[ComposeFile, ...], inputs: Surroundings
+    files: tuple[ComposeFile, ...], inputs: ProjectInputs
 ) -> tuple[Reading, dict[str, object]]:
     """Merge the files into one tree. Raise BadConfig if nothing can be read."""
     reading = Reading(inputs)
@@ -130,11 +130,11 @@ def _assemble(
     return reading, tree
 
 
-def _texts(files: tuple[ComposeFile, ...], inputs: Surroundings) -> list[bytes]:
+def _texts(files: tuple[ComposeFile, ...], inputs: ProjectInputs) -> list[bytes]:
     return [*(file.data for file in files), *filter(None, inputs.files.values())]
 
 
-def _with_dotenv(inputs: Surroundings) -> Surroundings:
+def _with_dotenv(inputs: ProjectInputs) -> ProjectInputs:
     """Add the variables from `.env` to the inputs. The environment takes precedence."""
     data = inputs.files.get(DOTENV)
     if data is None:
@@ -330,17 +330,17 @@ def _groups(reading: Reading, names: list[str]) -> dict[str, str]:
 
 def _volumes(root: ComposeSection, project: str, job: str) -> dict[str, str]:
     """Map the file's volume keys to volume names, using Docker Compose's PROJECT_NAME format."""
-    found = {}
+    volumes = {}
     for path, name, tree in root.named("volumes"):
         inner = ComposeSection(root.reading, path, "volume", tree)
         given, is_external = inner.name()
         if is_external:
             problem = "a node that lacks it gets a new one, which is empty"
             root.reading.note(path, problem, Weight.DANGER)
-        found[name] = given or (name if is_external else storage_name(f"{project}_{name}"))
+        volumes[name] = given or (name if is_external else storage_name(f"{project}_{name}"))
         if not given and not is_external and project != job:
-            root.reading.former_volumes[found[name]] = storage_name(f"{job}_{name}")
-    return found
+            root.reading.former_volumes[volumes[name]] = storage_name(f"{job}_{name}")
+    return volumes
 
 
 def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:

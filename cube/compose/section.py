@@ -14,7 +14,7 @@ from cube.compose.keys import SECTIONS, Key, Support
 from cube.compose.notes import Note, Weight
 from cube.compose.placed import PlacedErrors, place
 from cube.compose.preparation import Build, ValueToStore
-from cube.compose.surroundings import Surroundings
+from cube.compose.surroundings import ProjectInputs
 from cube.model import units
 from cube.model.parsing import tree_reader
 from cube.model.parsing.tree_reader import INTEGER_MAX, join, kind, shown, spelling_hint
@@ -49,12 +49,14 @@ _INVALID_STORAGE_NAME_CHARS = re.compile(r"[^A-Za-z0-9_.-]+")
 class Reading:
     """The results collected so far while reading a compose file."""
 
-    def __init__(self, inputs: Surroundings) -> None:
+    def __init__(self, inputs: ProjectInputs) -> None:
         self.inputs = inputs
         self.errors = PlacedErrors()
         self.notes: list[Note] = []
         self.wanted: dict[str, None] = {}  # files that the caller must read first
-        self.looks: dict[str, None] = {}  # mounted paths that the caller must inspect first
+        self.paths_to_inspect: dict[
+            str, None
+        ] = {}  # mounted paths that the caller must inspect first
         # maps each volume name to the local path that the volume replaces
         self.volumes: dict[str, str] = {}
         self.writable_paths: set[str] = set()  # local paths that any service mounts read-write
@@ -252,13 +254,13 @@ class ComposeSection:
         value = self._tree.get(key)
         if value is None:
             return None
-        found = _size_bytes(value)
-        if found is None:
+        size = _size_bytes(value)
+        if size is None:
             is_size = isinstance(value, str) and _SIZE.fullmatch(value)
             is_large = is_size or (isinstance(value, int | float) and value > units.SIZE_BYTES_MAX)
             problem = "is more than 1 PiB" if is_large else "is not a size"
             self.error(key, f"{shown(value)} {problem}", "write bytes, 64m or 1gb")
-        return found
+        return size
 
     def name(self) -> tuple[str | None, bool]:
         """Return the explicit name of a volume, network, secret or config, and its external flag."""
@@ -292,14 +294,14 @@ class ComposeSection:
         if not isinstance(value, list):
             self.error(key, f"must be a list, not {kind(value)}")
             return None
-        found = []
+        strings = []
         for path, item in self.items(key):
             text = as_text(item)
             if text is None:
                 self.reading.errors.add(path, f"must be text, not {kind(item)}")
             else:
-                found.append(text)
-        return found
+                strings.append(text)
+        return strings
 
     def argv(self, key: str) -> list[str] | None:
         """Return a command's arguments, given as a list or as a string with shell-style quoting."""
@@ -320,24 +322,24 @@ class ComposeSection:
         value = self._tree.get(key)
         if value is None:
             return None
-        found: dict[str, str | None] = {}
+        result: dict[str, str | None] = {}
         if isinstance(value, dict):
             if len(value) > ITEMS_MAX:
                 self.error(key, f"has {len(value)} entries; at most {ITEMS_MAX} are accepted")
-                return found
+                return result
             for name, inner in value.items():
-                found[name] = as_text(inner)
-                if inner is not None and found[name] is None:
+                result[name] = as_text(inner)
+                if inner is not None and result[name] is None:
                     path = join(self.at(key), name)
                     self.reading.errors.add(path, f"must be text or a number, not {kind(inner)}")
-            return found
+            return result
         for path, item in self.items(key):
             if not isinstance(item, str):
                 self.reading.errors.add(path, f"must be NAME=VALUE, not {kind(item)}")
                 continue
             name, inner = pair(item, separators)
-            found[name] = inner
-        return found
+            result[name] = inner
+        return result
 
     def section(self, key: str, name: str) -> ComposeSection:
         """Return the section under this key, or an empty section if it is missing."""

@@ -142,10 +142,10 @@ def _env_files(section: ComposeSection) -> list[tuple[str, str, bool, bool]]:
     value = section.raw("env_file")
     if isinstance(value, str):
         return [(section.at("env_file"), value, True, False)]
-    found = []
+    files = []
     for path, item in section.items("env_file"):
         if isinstance(item, str):
-            found.append((path, item, True, False))
+            files.append((path, item, True, False))
             continue
         inner = ComposeSection(section.reading, path, "env_file", item)
         file, format_ = inner.text("path"), inner.text("format")
@@ -154,8 +154,8 @@ def _env_files(section: ComposeSection) -> list[tuple[str, str, bool, bool]]:
         if format_ not in (None, "raw"):
             inner.error("format", f"{shown(format_)} is not read", "accepted: raw")
         if file is not None:
-            found.append((path, file, inner.flag("required") is not False, format_ == "raw"))
-    return found
+            files.append((path, file, inner.flag("required") is not False, format_ == "raw"))
+    return files
 
 
 def _copy_simple_keys(section: ComposeSection, group: GroupDraft) -> None:

@@ -83,25 +83,25 @@ def _read_value(reading: Reading, path: str, ref: StoredRef, key: str, text: str
         add_value(reading, path, ValueToStore(ref, data, source, key == "file"))
 
 
-def add_value(reading: Reading, path: str, one: ValueToStore) -> bool:
+def add_value(reading: Reading, path: str, value: ValueToStore) -> bool:
     """Add a secret or config to `reading.to_store`.
 
     If it is invalid, record an error and return False.
     """
-    bytes_max = one.ref.kind.bytes_max
-    if len(one.data) > bytes_max:
+    bytes_max = value.ref.kind.bytes_max
+    if len(value.data) > bytes_max:
         reading.errors.add(
             path,
-            f"{shown(one.said)} is larger than {format_size(bytes_max)}, the most that a "
-            f"{one.ref.kind} has",
+            f"{shown(value.said)} is larger than {format_size(bytes_max)}, the most that a "
+            f"{value.ref.kind} has",
             "put it into the image, or into a volume",
         )
         return False
-    if not one.data and one.ref.kind is StoredKind.SECRET:
-        reading.errors.add(path, f"{shown(one.said)} is empty, and a secret is not")
+    if not value.data and value.ref.kind is StoredKind.SECRET:
+        reading.errors.add(path, f"{shown(value.said)} is empty, and a secret is not")
         return False
-    known = reading.to_store.setdefault(one.ref, one)
-    if known.data != one.data:
-        reading.errors.add(path, f"would be {one.ref}, as {shown(known.said)} is", "name: OTHER")
+    known = reading.to_store.setdefault(value.ref, value)
+    if known.data != value.data:
+        reading.errors.add(path, f"would be {value.ref}, as {shown(known.said)} is", "name: OTHER")
         return False
     return True

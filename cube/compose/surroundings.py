@@ -25,7 +25,7 @@ class LocalFiles(msgspec.Struct, frozen=True):
     trouble: str = ""
 
 
-class Surroundings(msgspec.Struct, frozen=True):
+class ProjectInputs(msgspec.Struct, frozen=True):
     """The files and environment that a compose file may refer to.
 
     The API uses the defaults, which provide no files and no environment. `directory` is the

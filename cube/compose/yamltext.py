@@ -78,8 +78,8 @@ def yaml_tree(data: bytes) -> object:
     loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
     text = decoded(data)
     try:
-        with_marks, marks = _mask_legacy_breaks(text)
-        return _Builder(marks).build(yaml.parse(with_marks, Loader=loader))
+        masked, placeholders = _mask_legacy_breaks(text)
+        return _Builder(placeholders).build(yaml.parse(masked, Loader=loader))
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark
         where = "" if mark is None else f" (at line {mark.line + 1}, column {mark.column + 1})"
@@ -99,14 +99,16 @@ def _mask_legacy_breaks(text: str) -> tuple[str, dict[int, str]]:
     """
     found = [char for char in _LEGACY_LINE_BREAKS if char in text]
     unused = (char for char in map(chr, range(0xE000, 0xF8FF)) if char not in text)
-    marks = dict(zip(found, unused, strict=False))
-    restore_table = {ord(mark): char for char, mark in marks.items()}
-    return text.translate({ord(char): mark for char, mark in marks.items()}), restore_table
+    placeholders = dict(zip(found, unused, strict=False))
+    restore_table = {ord(placeholder): char for char, placeholder in placeholders.items()}
+    return text.translate(
+        {ord(char): placeholder for char, placeholder in placeholders.items()}
+    ), restore_table
 
 
 class _Builder:
-    def __init__(self, marks: dict[int, str]) -> None:
-        self._marks = marks
+    def __init__(self, placeholders: dict[int, str]) -> None:
+        self._placeholders = placeholders
         self._frames: list[_Frame] = []
         self._anchors: dict[str, _Anchored] = {}
         self._errors: list[ConfigError] = []
@@ -156,7 +158,7 @@ class _Builder:
         self._add(event, _Anchored(value, frame.nodes, frame.chars), frame.anchor)
 
     def _scalar(self, event: object) -> None:
-        text: str = getattr(event, "value", "").translate(self._marks)
+        text: str = getattr(event, "value", "").translate(self._placeholders)
         anchor: str | None = getattr(event, "anchor", None)
         frame = self._frames[-1] if self._frames else None
         if frame is not None and frame.is_map and frame.key is None:
@@ -191,15 +193,15 @@ class _Builder:
 
     def _alias(self, event: object) -> None:
         name = getattr(event, "anchor", "")
-        found = self._anchors.get(name)
-        if found is None:
+        anchored = self._anchors.get(name)
+        if anchored is None:
             _reject(
                 f"names an anchor, {shown('*' + str(name))}, that is not set before {_at(event)}"
             )
         frame = self._frames[-1] if self._frames else None
         if frame is not None and frame.is_map and frame.key is None:
             _reject(f"has an alias as a key {_at(event)}")
-        self._add(event, found, None)
+        self._add(event, anchored, None)
 
     def _add(self, event: object, node: _Anchored, anchor: str | None) -> None:
         if anchor is not None:

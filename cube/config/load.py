@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from cube.config.sections import Given, SectionReader, fields_of, from_text
+from cube.config.sections import Override, SectionReader, fields_of, from_text
 from cube.config.settings import (
     HTTP_PORT,
     LOOPBACK,
@@ -140,7 +140,7 @@ _USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}\$?(:[A-Za-z0-9_][A-Za-z0-9
 _INTERFACE = re.compile(r"[a-z][a-z0-9]{0,7}")
 _RANGE = re.compile(r"([0-9]{1,5})-([0-9]{1,5})")
 
-Layers = dict[str, dict[str, Given]]
+Layers = dict[str, dict[str, Override]]
 
 
 def load(path: str | Path | None, env: Mapping[str, str], flags: Mapping[str, object]) -> Config:
@@ -260,7 +260,7 @@ def _add_environment(layers: Layers, env: Mapping[str, str], errors: Errors) -> 
             path, key = names[name]
             # If both a short alias and the full variable name are set, the full name wins.
             if name not in _ENV_NAMES or key not in layers[path]:
-                layers[path][key] = Given(name, from_text(_type_of(path, key), env[name]))
+                layers[path][key] = Override(name, from_text(_type_of(path, key), env[name]))
         elif name.startswith(prefixes) and name not in names:
             current = [known for known, (path, key) in names.items() if key in keys_of(path)]
             near = difflib.get_close_matches(name[:80], current, n=1)
@@ -274,7 +274,7 @@ def _add_flags(layers: Layers, flags: Mapping[str, object]) -> None:
         assert name in _FLAGS, name
         path, key = _FLAGS[name]
         given = list(value) if isinstance(value, tuple) else value
-        layers[path][key] = Given(f"--{name.replace('_', '-')}", given)
+        layers[path][key] = Override(f"--{name.replace('_', '-')}", given)
 
 
 def _without_empty_sections(tree: object) -> object:
@@ -302,7 +302,9 @@ def _read_section(section: SectionReader, type_: type[Any]) -> Any:
     return type_(**values)
 
 
-def _node(section: SectionReader, reserved: dict[str, Given], labels: Given | None) -> NodeSection:
+def _node(
+    section: SectionReader, reserved: dict[str, Override], labels: Override | None
+) -> NodeSection:
     values = section.read(NodeSection, _BOUNDS)
     if values["name"] and not _NODE_NAME.fullmatch(values["name"]):
         hint = "accepted: letters, digits, - and ., at most 63"

@@ -28,7 +28,7 @@ _LABEL = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,127}")
 _TRUE, _FALSE = ("true", "1", "yes", "on"), ("false", "0", "no", "off")
 
 
-class Given(msgspec.Struct, frozen=True):
+class Override(msgspec.Struct, frozen=True):
     """An override from outside the file. `place` names its source, e.g. CUBE_BIND_HTTP or --http."""
 
     place: str
@@ -67,7 +67,9 @@ def from_text(type_: object, text: str) -> object:
 class SectionReader(Table):
     """A reader for one section of the file, with overrides from environment variables and flags."""
 
-    def __init__(self, errors: Errors, path: str, tree: object, given: Mapping[str, Given]) -> None:
+    def __init__(
+        self, errors: Errors, path: str, tree: object, given: Mapping[str, Override]
+    ) -> None:
         super().__init__(errors, path, {} if tree is None else tree)
         self._places = {key: value.place for key, value in given.items()}
         for key, value in given.items():
@@ -133,7 +135,7 @@ class SectionReader(Table):
             return float(value)
         return default
 
-    def labels(self, key: str, more: Given | None) -> dict[str, str]:
+    def labels(self, key: str, more: Override | None) -> dict[str, str]:
         """Return the file's labels, overridden by those from flags or the environment."""
         labels: dict[str, str] = {}
         table = self.table(key)

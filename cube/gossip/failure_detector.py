@@ -44,12 +44,12 @@ class _Probe:
 class _Relay:
     """A ping sent on behalf of another node."""
 
-    __slots__ = ("address", "asker", "ends_ms", "is_nacked", "nack_ms", "sequence")
+    __slots__ = ("address", "ends_ms", "is_nacked", "nack_ms", "requester", "sequence")
 
     def __init__(
-        self, asker: NodeId, address: str, sequence: int, nack_ms: int, ends_ms: int
+        self, requester: NodeId, address: str, sequence: int, nack_ms: int, ends_ms: int
     ) -> None:
-        self.asker = asker
+        self.requester = requester
         self.address = address
         self.sequence = sequence
         self.nack_ms = nack_ms
@@ -70,13 +70,13 @@ class FailureDetector:
         roster: Roster,
         outbox: Outbox,
         health: LocalHealth,
-        dice: RandomSource,
+        rng: RandomSource,
     ) -> None:
         self._settings = settings
         self._roster = roster
         self._outbox = outbox
         self._health = health
-        self._rng = dice
+        self._rng = rng
         self._probe: _Probe | None = None
         self._relays: dict[int, _Relay] = {}
         self._heard_ms: dict[NodeId, int] = {}
@@ -131,7 +131,7 @@ class FailureDetector:
         relay = self._relays.pop(ack.sequence, None)
         if relay is not None:
             answer = Ack(self._roster.self_id, relay.sequence)
-            self._outbox.send(relay.address, answer, relay.asker)
+            self._outbox.send(relay.address, answer, relay.requester)
 
     def on_nack(self, nack: Nack) -> None:
         probe = self._probe
@@ -159,8 +159,8 @@ class FailureDetector:
         if target is None:
             return
         sequence = self._rng.getrandbits(SEQUENCE_BITS)
-        indirect_ms = now_ms + self._health.stretch(self._settings.probe_timeout_ms)
-        self._next_ms = now_ms + self._health.stretch(self._settings.probe_ms)
+        indirect_ms = now_ms + self._health.scale(self._settings.probe_timeout_ms)
+        self._next_ms = now_ms + self._health.scale(self._settings.probe_ms)
         self._probe = _Probe(target, sequence, indirect_ms, self._next_ms)
         ping = Ping(self._roster.self_id, target, sequence)
         self._outbox.send(self._roster.members[target].address, ping, target)
@@ -195,7 +195,7 @@ class FailureDetector:
             if now_ms >= relay.nack_ms and not relay.is_nacked:
                 relay.is_nacked = True
                 nack = Nack(self._roster.self_id, relay.sequence)
-                self._outbox.send(relay.address, nack, relay.asker)
+                self._outbox.send(relay.address, nack, relay.requester)
             if now_ms >= relay.ends_ms:
                 del self._relays[sequence]
 

@@ -19,5 +19,5 @@ class LocalHealth:
     def improve(self) -> None:
         self.score = max(0, self.score - 1)
 
-    def stretch(self, duration_ms: int) -> int:
+    def scale(self, duration_ms: int) -> int:
         return duration_ms * (self.score + 1)

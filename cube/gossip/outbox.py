@@ -36,7 +36,7 @@ class Outbox:
         """Queue a packet, filling its spare space with the most urgent rumours."""
         self._effects.append(Send(address, self._with_rumours(packet, recipient)))
 
-    def send_news(self, address: str, recipient: NodeId) -> None:
+    def send_rumours(self, address: str, recipient: NodeId) -> None:
         """Queue a packet with the most urgent rumours, if there are any."""
         packet = self._with_rumours(Gossip(self._roster.self_id), recipient)
         if packet.rumours:

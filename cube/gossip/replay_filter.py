@@ -6,7 +6,7 @@ per epoch, and packets from older epochs are rejected.
 The I/O loop persists `bounds()`. After a restart, all packets with numbers up to the saved bound
 are rejected, even if they are new. The bound is set RESERVE numbers above the highest accepted
 number, so it rarely needs saving. When a sender sees that a peer has restarted, it skips RESERVE
-numbers (see Numbering) so that the peer accepts its next packet.
+numbers (see PacketCounter) so that the peer accepts its next packet.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class ReplayFilter:
         return len(self._windows)
 
 
-class Numbering:
+class PacketCounter:
     """The counter that numbers this node's outgoing packets in the current epoch."""
 
     def __init__(self, epoch: int) -> None:
@@ -117,6 +117,6 @@ class Numbering:
         self._next += 1
         return self._next
 
-    def jump(self) -> None:
+    def skip_ahead(self) -> None:
         """Skip packet numbers that a restarted peer may reject as replays because of its saved bound."""
         self._next += RESERVE

@@ -75,7 +75,7 @@ class Roster:
     def live_count(self) -> int:
         return len(self.members) - len(self._gone_ms)
 
-    def hear(self, now_ms: int, rumours: Iterable[Rumour]) -> None:
+    def apply_rumours(self, now_ms: int, rumours: Iterable[Rumour]) -> None:
         """Apply any new information in the rumours."""
         for rumour in rumours:
             self._learn(now_ms, rumour.member, rumour.accuser)

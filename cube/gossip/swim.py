@@ -54,7 +54,7 @@ class Swim:
         address: str,
         meta: bytes,
         boot_incarnation: int,
-        dice: RandomSource,
+        rng: RandomSource,
     ) -> None:
         assert 0 < len(self_id) <= NODE_ID_CHARS_MAX
         assert 0 < len(address) <= ADDRESS_CHARS_MAX
@@ -69,7 +69,7 @@ class Swim:
             stats_version=boot_incarnation,
         )
         self.settings = settings
-        self._rng = dice
+        self._rng = rng
         self._health = LocalHealth(settings.health_max)
         self._rumours = RumourQueue(settings)
         self._roster = Roster(settings, me, self._rumours, self._health)
@@ -79,7 +79,7 @@ class Swim:
             roster=self._roster,
             outbox=self._outbox,
             health=self._health,
-            dice=dice,
+            rng=rng,
         )
         self._seeds: list[str] = []
         self._attempts = 0
@@ -114,7 +114,7 @@ class Swim:
         return self._roster.me.state is MemberState.LEFT
 
     @property
-    def has_news(self) -> bool:
+    def has_pending_rumours(self) -> bool:
         """Return True if rumours are waiting to be sent. A leaving node should wait until they are."""
         return bool(self._rumours)
 
@@ -158,7 +158,7 @@ class Swim:
         """Handle a datagram from the socket address `sender`."""
         self._prober.on_heard(now_ms, packet.source)
         if not isinstance(packet, Sync):
-            self._roster.hear(now_ms, packet.rumours)
+            self._roster.apply_rumours(now_ms, packet.rumours)
         match packet:
             case Ping():
                 self._prober.on_ping(sender, packet)
@@ -186,7 +186,7 @@ class Swim:
                 self._roster.compare(now_ms, request.source, request.members)
                 answer = self._table()
             case Ping():
-                self._roster.hear(now_ms, request.rumours)
+                self._roster.apply_rumours(now_ms, request.rumours)
                 if request.target == self._roster.self_id:
                     answer = Ack(self._roster.self_id, request.sequence)
             case Ack() | PingRequest() | Nack() | Gossip():
@@ -203,7 +203,7 @@ class Swim:
                 self._attempts = 0
                 self._roster.compare(now_ms, answer.source, answer.members)
             case Ack():
-                self._roster.hear(now_ms, answer.rumours)
+                self._roster.apply_rumours(now_ms, answer.rumours)
                 self._prober.on_ack(answer)
             case Ping() | PingRequest() | Nack() | Gossip():
                 pass
@@ -239,7 +239,7 @@ class Swim:
         self._roster.update_self(state=MemberState.LEFT)
         others = self._roster.live_others()
         for member in self._rng.sample(others, min(LEAVE_FANOUT, len(others))):
-            self._outbox.send_news(member.address, member.node_id)
+            self._outbox.send_rumours(member.address, member.node_id)
         return self._outbox.drain()
 
     def _start_timers(self, now_ms: int) -> None:
@@ -259,7 +259,7 @@ class Swim:
             return
         count = min(self.settings.gossip_fanout, len(audience))
         for member in self._rng.sample(audience, count):
-            self._outbox.send_news(member.address, member.node_id)
+            self._outbox.send_rumours(member.address, member.node_id)
 
     def _sync_if_due(self, now_ms: int) -> None:
         if now_ms < self._sync_ms:

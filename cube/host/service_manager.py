@@ -30,7 +30,7 @@ class ServiceManager:
         is_for_this_process = pid in ("", str(os.getpid()))
         self.watchdog_s = int(usec) / 1e6 if usec.isdigit() and is_for_this_process else 0.0
 
-    def tell(self, **variables: str) -> None:
+    def notify(self, **variables: str) -> None:
         """Send variables such as READY="1" or STATUS="…". Do nothing if there is no service manager."""
         if not self._address:
             return
@@ -44,4 +44,4 @@ class ServiceManager:
 
     def notify_reloading(self) -> None:
         """Report that a reload has started. The next READY=1 marks it as complete."""
-        self.tell(RELOADING="1", MONOTONIC_USEC=str(time.monotonic_ns() // 1000))
+        self.notify(RELOADING="1", MONOTONIC_USEC=str(time.monotonic_ns() // 1000))

@@ -86,8 +86,8 @@ def _job_summary(spec: JobSpec) -> Tree:
 def _group_summary(spec: JobSpec, name: str) -> Tree:
     group = spec.groups[name]
     own, default = (
-        render(JobSpec(name=spec.name, type=spec.type, groups={name: one}))["groups"]
-        for one in (group, GroupSpec(driver=group.driver))
+        render(JobSpec(name=spec.name, type=spec.type, groups={name: variant}))["groups"]
+        for variant in (group, GroupSpec(driver=group.driver))
     )
     assert isinstance(own, dict)
     assert isinstance(default, dict)
@@ -96,13 +96,13 @@ def _group_summary(spec: JobSpec, name: str) -> Tree:
 
 def _without_defaults(tree: Tree, default: Tree) -> Tree:
     """Return the entries of `tree` that differ from `default`, plus the identifying fields."""
-    found: Tree = {}
+    pruned: Tree = {}
     for key, value in tree.items():
         other = default.get(key)
         if isinstance(value, dict) and isinstance(other, dict):
             inner = _without_defaults(value, other)
             if inner:
-                found[key] = inner
+                pruned[key] = inner
         elif value != other or key in _ALWAYS_SHOWN:
-            found[key] = value
-    return found
+            pruned[key] = value
+    return pruned

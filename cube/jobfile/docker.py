@@ -63,7 +63,7 @@ def _capabilities(table: Table, key: str, accepted: str) -> tuple[str, ...]:
 
 def _extra_hosts(table: Table) -> tuple[str, ...]:
     """Read `extra_hosts` in the engine's format, `name:address`, with no brackets around IPv6."""
-    found = []
+    hosts = []
     for position, entry in enumerate(DOCKER.read(table, "extra_hosts")):
         match = EXTRA_HOST.fullmatch(entry)
         assert match is not None
@@ -71,8 +71,8 @@ def _extra_hosts(table: Table) -> tuple[str, ...]:
         if address != _HOST_GATEWAY and not _is_address(address):
             problem = f"{shown(match[2])} is not an IP address"
             _reject_item(table, "extra_hosts", position, problem, EXTRA_HOST_ACCEPTED)
-        found.append(f"{name}:{address}")
-    return tuple(found)
+        hosts.append(f"{name}:{address}")
+    return tuple(hosts)
 
 
 def _is_address(text: str) -> bool:
@@ -128,7 +128,7 @@ def _labels(table: Table) -> dict[str, str]:
 
 
 def _sysctls(table: Table) -> dict[str, str]:
-    found: dict[str, str] = {}
+    sysctls: dict[str, str] = {}
     for name, value in table.entries(DOCKER_LIST_MAX, "kernel parameters"):
         text = as_text(value)
         if not _SYSCTL.fullmatch(name):
@@ -138,5 +138,5 @@ def _sysctls(table: Table) -> dict[str, str]:
         elif problem := text_problem(text):
             table.error(name, problem)
         else:
-            found[name.replace("/", ".")] = text
-    return found
+            sysctls[name.replace("/", ".")] = text
+    return sysctls

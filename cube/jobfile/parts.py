@@ -110,7 +110,7 @@ def _validate_port_check(
         if not check.port:
             table.error("port", f"is required by a {check.type.value} check", names)
         elif check.port not in ports:
-            hint = table.errors.near(check.port, ports) or names
+            hint = table.errors.name_hint(check.port, ports) or names
             table.error("port", f"the group has no port called {shown(check.port)}", hint)
         elif ports[check.port].protocol is not Protocol.TCP:
             table.error("port", f"a {check.type.value} check needs a tcp port")
@@ -157,7 +157,7 @@ def _check_copy(table: Table, mount: MountSpec, mounts: list[MountSpec]) -> None
                 f"the name of a volume ends in {FILE_VOLUME_SUFFIX} if, and only if, it is one file"
             )
             table.error("copy_to", rule)
-    elif is_file_volume(mount) and not any(volume_at(one.copy_to, [mount]) for one in mounts):
+    elif is_file_volume(mount) and not any(volume_at(other.copy_to, [mount]) for other in mounts):
         problem = f"names that end in {FILE_VOLUME_SUFFIX} are reserved for single files"
         table.error("source", problem, "choose another name")
 

@@ -201,16 +201,16 @@ def _check_limits(groups: dict[str, GroupSpec], table: Table) -> None:
     count = sum(group.count for group in groups.values())
     if count > COUNT_MAX:
         table.errors.add(table.path, f"have {count} tasks in all; at most {COUNT_MAX} are accepted")
-    found: list[Constraint | Affinity] = []
+    rules: list[Constraint | Affinity] = []
     for group in groups.values():
-        found += [*group.placement.constraints, *group.placement.affinities]
-    if len(found) > CONDITIONS_MAX:
+        rules += [*group.placement.constraints, *group.placement.affinities]
+    if len(rules) > CONDITIONS_MAX:
         table.errors.add(
             table.path,
-            f"have {len(found)} constraints and affinities in all; at most {CONDITIONS_MAX} are accepted",
+            f"have {len(rules)} constraints and affinities in all; at most {CONDITIONS_MAX} are accepted",
         )
     matched = {
-        str(condition.value) for condition in found if condition.operator is Operator.MATCHES
+        str(condition.value) for condition in rules if condition.operator is Operator.MATCHES
     }
     if sum(map(patterns.steps_of, sorted(matched))) > patterns.STEPS_MAX:
         table.errors.add(
@@ -269,7 +269,7 @@ def _check_dependencies(groups: dict[str, GroupSpec], tables: dict[str, Table], 
                 tables[name].error("depends_on", "names the group itself")
             elif target not in groups:
                 known = f"groups of this job: {', '.join(groups)}"
-                hint = tables[name].errors.near(target, groups) or known
+                hint = tables[name].errors.name_hint(target, groups) or known
                 tables[name].error("depends_on", f"the job has no group called {target}", hint)
             else:
                 edges[name].append(target)
@@ -292,7 +292,7 @@ def _check_service_references(
                 continue
             found = service_names.service_in(spec, group_name, port)
             if isinstance(found, service_names.NoAddress):
-                near = tables[name].errors.near(group_name, groups)
+                near = tables[name].errors.name_hint(group_name, groups)
                 hint = "" if group_name in groups else near
                 path = join(tables[name].at("env"), variable)
                 tables[name].errors.add(join(path, "service"), found.text, hint)
@@ -310,7 +310,7 @@ def _check_shared_networks(groups: dict[str, GroupSpec], tables: dict[str, Table
         partner, problem, hint = groups.get(group.partner), "", ""
         if partner is None:
             problem = f"the job has no group called {group.partner}"
-            hint = tables[name].errors.near(group.partner, groups, f"{PARTNER_MODE}:")
+            hint = tables[name].errors.name_hint(group.partner, groups, f"{PARTNER_MODE}:")
         elif group.partner == name:
             problem = "names the group itself"
         elif partner.driver is DriverName.PROCESS or partner.docker.network_mode == "host":

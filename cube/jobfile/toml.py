@@ -60,7 +60,7 @@ def _without_defaults(whole: Tree) -> Tree:
 
 
 def _pruned(tree: Tree, defaults: Tree, path: str) -> Tree:
-    found: Tree = {}
+    pruned: Tree = {}
     for key, value in tree.items():
         inner = f"{path}.{key}" if path else key
         default = defaults.get(key)
@@ -75,19 +75,19 @@ def _pruned(tree: Tree, defaults: Tree, path: str) -> Tree:
         ):
             below = _pruned(value, default, inner)
             if below or path == "groups":
-                found[key] = below
+                pruned[key] = below
         elif section == "ports":
             ports = {name: _without(_table(port), _PORT) for name, port in _table(value).items()}
             if ports:
-                found[key] = ports
+                pruned[key] = ports
         elif isinstance(value, list) and section in _ITEM_DEFAULTS:
             if value:
-                found[key] = [_without(_table(item), _ITEM_DEFAULTS[section]) for item in value]
+                pruned[key] = [_without(_table(item), _ITEM_DEFAULTS[section]) for item in value]
         elif value != default or (
             key in _ALWAYS_WRITTEN and path.count(".") < 2 and value is not False
         ):
-            found[key] = _pruned(value, {}, inner) if isinstance(value, dict) else value
-    return found
+            pruned[key] = _pruned(value, {}, inner) if isinstance(value, dict) else value
+    return pruned
 
 
 def _without(item: Tree, defaults: Tree) -> Tree:
@@ -139,7 +139,8 @@ def _lines(path: str, tree: Tree, *, always: bool = False) -> list[str]:
         for item in value:
             lines += [f"[[{inner}]]"]
             lines += [
-                f"{_key(name)} = {toml_value(name, one)}" for name, one in _table(item).items()
+                f"{_key(name)} = {toml_value(name, field_value)}"
+                for name, field_value in _table(item).items()
             ]
     return lines
 
@@ -161,7 +162,9 @@ def toml_value(key: str, value: object) -> str:
             return json.dumps(exact_duration(round(value * 1000)))
         return repr(int(value) if isinstance(value, float) and value.is_integer() else value)
     if isinstance(value, dict):
-        inner = ", ".join(f"{_key(name)} = {toml_value(name, one)}" for name, one in value.items())
+        inner = ", ".join(
+            f"{_key(name)} = {toml_value(name, field_value)}" for name, field_value in value.items()
+        )
         return f"{{ {inner} }}" if inner else "{}"
     if isinstance(value, list):
         items = [toml_value("", item) for item in value]

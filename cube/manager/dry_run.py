@@ -55,16 +55,16 @@ def effects(
 ) -> tuple[JobEffect, ...]:
     """Return the effects on the jobs in `about` and on any other changed jobs, sorted by name."""
     target_jobs = set(about)
-    found: list[JobEffect] = []
+    job_effects: list[JobEffect] = []
     for job_id in target_jobs | fork.touched:
         job = fork.state.jobs.get(job_id)
         if job is None:
             continue
         effect = _effect(before, fork, job)
-        is_changed = effect.displaced or any(one.changes for one in effect.groups.values())
+        is_changed = effect.displaced or any(group.changes for group in effect.groups.values())
         if job_id in target_jobs or is_changed:
-            found.append(effect)
-    return tuple(sorted(found, key=lambda effect: effect.job))
+            job_effects.append(effect)
+    return tuple(sorted(job_effects, key=lambda effect: effect.job))
 
 
 def _effect(before: ClusterState, fork: Simulation, job: Job) -> JobEffect:

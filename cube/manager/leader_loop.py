@@ -67,7 +67,7 @@ class LevelWatch:
         self._supported = 0
         self._since_ms = 0
 
-    def look(self, state: ClusterState, now_ms: int) -> int | None:
+    def next_level(self, state: ClusterState, now_ms: int) -> int | None:
         """Return the feature level that the cluster should be raised to, or None.
 
         All nodes must have supported the level for SETTLED_MS, and `hold_level` must be off.
@@ -224,9 +224,9 @@ class LeaderLoop:
 
     async def _lead(self, term: int) -> None:
         with self._feed.tracker() as tracker:
-            await self._lead_by(tracker, term)
+            await self._lead_with(tracker, term)
 
-    async def _lead_by(self, tracker: ChangeTracker, term: int) -> None:
+    async def _lead_with(self, tracker: ChangeTracker, term: int) -> None:
         scheduler = Scheduler()
         self._liveness = self._make_liveness()
         self._levels = LevelWatch()
@@ -273,7 +273,9 @@ class LeaderLoop:
             if (
                 is_near
                 or is_late
-                or self.clock.look(_live_node_count(self._feed.state), unknown_since_ms)
+                or self.clock.adopt_majority_time(
+                    _live_node_count(self._feed.state), unknown_since_ms
+                )
             ):
                 break
             await asyncio.sleep(CLOCK_POLL_INTERVAL_S)
@@ -319,7 +321,7 @@ class LeaderLoop:
         state = self._feed.state
         now_ms = self._clock.monotonic_ms()
         liveness.on_heartbeat(self._node_id, now_ms)
-        self.clock.look(_live_node_count(state))
+        self.clock.adopt_majority_time(_live_node_count(state))
         with long_switch_interval():
             time_ms = self._leader_clock.now_ms()
             verdict = liveness.decide(state.nodes, self._gossip_states(), now_ms, time_ms)
@@ -332,7 +334,7 @@ class LeaderLoop:
             node = state.nodes[node_id]
             _log.info("node_status node=%s status=%s cause=%s", node.name, status, reason)
             await self._try_propose(SetNodeStatus(term, node_id, status, reason))
-        level = self._levels.look(state, now_ms)
+        level = self._levels.next_level(state, now_ms)
         if level is not None:
             _log.info("level raised_to=%d", level)
             await self._try_propose(RaiseLevel(level))
@@ -365,7 +367,7 @@ class LeaderLoop:
         return plan.more, plan.wake_at_ms
 
     def _make_plan(self, planner: _Planner, ahead: ApplyPlan | None = None) -> Plan:
-        before, state, events = planner.tracker.look()
+        before, state, events = planner.tracker.poll()
         if events is not None:
             planner.scheduler.note(before, state, events)
         planner.index = state.index
@@ -449,4 +451,4 @@ def _live_node_count(state: ClusterState) -> int:
 
 
 def _is_large(plan: ApplyPlan) -> bool:
-    return sum(len(one.slots) for one in plan.placements) >= AHEAD_PLACEMENTS_MIN
+    return sum(len(placement.slots) for placement in plan.placements) >= AHEAD_PLACEMENTS_MIN

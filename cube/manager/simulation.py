@@ -217,7 +217,7 @@ class Simulation:
             work = reconcile(self.state, job, self.now_ms)
             if work.wake_at_ms is None:
                 continue
-            moves = any(not one.stays for one in work.misplaced)
+            moves = any(not misplaced.stays for misplaced in work.misplaced)
             if work.requests or work.waiting or moves or self._has_old_tasks(job_id, draining):
                 wakes.append(work.wake_at_ms)
         if not wakes:
@@ -241,7 +241,9 @@ class Simulation:
             if job is None or job.spec.type is not JobType.BATCH:
                 continue
             work = reconcile(self.state, job, self.now_ms)
-            if work.requests or not any(one.cause is WaitCause.DEPENDS_ON for one in work.waiting):
+            if work.requests or not any(
+                waiting.cause is WaitCause.DEPENDS_ON for waiting in work.waiting
+            ):
                 # Leave these jobs' tasks running, so that tasks that cannot be placed now are
                 # reported as unplaced even if they would fit later.
                 continue

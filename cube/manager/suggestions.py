@@ -63,36 +63,42 @@ def _with_hints(base: Simulation, job: Job, found: Sequence[Explanation]) -> lis
     }
     explanations: list[Explanation] = []
     left = EXPLAINED_MAX
-    for one in found:
-        request = requests.get((one.group, one.slots)) or _hypothetical_request(job, one)
-        remedies = _candidate_remedies(base, job, one, request) if left else []
+    for explanation in found:
+        request = requests.get((explanation.group, explanation.slots)) or _hypothetical_request(
+            job, explanation
+        )
+        remedies = _candidate_remedies(base, job, explanation, request) if left else []
         if remedies:
             left -= 1
-            hints = _format_suggestions(try_remedies(base, job, one, remedies), len(one.slots))
-            one = msgspec.structs.replace(one, suggestions=(*one.suggestions, *hints))
-        explanations.append(one)
+            hints = _format_suggestions(
+                try_remedies(base, job, explanation, remedies), len(explanation.slots)
+            )
+            explanation = msgspec.structs.replace(
+                explanation, suggestions=(*explanation.suggestions, *hints)
+            )
+        explanations.append(explanation)
     return explanations
 
 
-def _hypothetical_request(job: Job, one: Explanation) -> PlacementRequest | None:
+def _hypothetical_request(job: Job, explanation: Explanation) -> PlacementRequest | None:
     """Build a placement request for unplaced slots for which the scheduler made no request.
 
     There are two such cases: an `everywhere` group that matches no node, and a task that fits only
     on its current node.
     """
-    spec = job.spec.groups.get(one.group)
-    if spec is None or one.kind is not ExplanationKind.UNPLACED or not one.nodes:
+    spec = job.spec.groups.get(explanation.group)
+    if spec is None or explanation.kind is not ExplanationKind.UNPLACED or not explanation.nodes:
         return None
-    return PlacementRequest(job=job, group=one.group, spec=spec, slots=one.slots)
+    return PlacementRequest(job=job, group=explanation.group, spec=spec, slots=explanation.slots)
 
 
 def _candidate_remedies(
-    base: Simulation, job: Job, one: Explanation, request: PlacementRequest | None
+    base: Simulation, job: Job, explanation: Explanation, request: PlacementRequest | None
 ) -> list[Remedy]:
-    if one.kind is ExplanationKind.UNPLACED and request is not None:
+    if explanation.kind is ExplanationKind.UNPLACED and request is not None:
         return candidates(base.state, base.now_ms, request)
-    if any(reason.code == "depends_on" for reason in one.reasons):
-        return list(_start_dependencies(base.state, job, one.group))
+    if any(reason.code == "depends_on" for reason in explanation.reasons):
+        return list(_start_dependencies(base.state, job, explanation.group))
     return []
 
 
@@ -105,7 +111,7 @@ def _start_dependencies(state: ClusterState, job: Job, group: str) -> Iterable[R
 
 
 def try_remedies(
-    base: Simulation, job: Job, one: Explanation, remedies: Sequence[Remedy]
+    base: Simulation, job: Job, explanation: Explanation, remedies: Sequence[Remedy]
 ) -> list[Tried]:
     """Simulate the remedies, smallest first, and return those that place all affected slots.
 
@@ -122,8 +128,8 @@ def try_remedies(
         if tries >= TRIES_MAX or len(whole) >= SUGGESTIONS_MAX:
             break
         tries += 1
-        count = _placed_by(base, job, one, remedy)
-        if count == len(one.slots):
+        count = _placed_by(base, job, explanation, remedy)
+        if count == len(explanation.slots):
             whole.append(Tried(remedy, count))
             kinds[kind] = kinds.get(kind, 0) + 1
         elif count:
@@ -132,26 +138,30 @@ def try_remedies(
     return whole or partly[:PER_KIND_MAX]
 
 
-def _placed_by(base: Simulation, job: Job, one: Explanation, remedy: Remedy) -> int:
+def _placed_by(base: Simulation, job: Job, explanation: Explanation, remedy: Remedy) -> int:
     fork = base.fork()
     if isinstance(fork.do(remedy.body), Rejected):
         return 0
-    count = len(one.slots)
-    fork.run([job.id], lambda state: placed(base.state, state, job, one) == count, steps=STEPS_MAX)
-    return placed(base.state, fork.state, job, one)
+    count = len(explanation.slots)
+    fork.run(
+        [job.id],
+        lambda state: placed(base.state, state, job, explanation) == count,
+        steps=STEPS_MAX,
+    )
+    return placed(base.state, fork.state, job, explanation)
 
 
-def placed(before: ClusterState, after: ClusterState, job: Job, one: Explanation) -> int:
+def placed(before: ClusterState, after: ClusterState, job: Job, explanation: Explanation) -> int:
     """Count the explanation's slots that the simulated change has fixed.
 
     A slot is fixed if it has a new task, or if its existing task fits on its node again.
     """
-    slots = set(one.slots)
+    slots = set(explanation.slots)
     return len(
         {
             task.slot
             for task in after.tasks_of_job(job.id)
-            if task.group == one.group
+            if task.group == explanation.group
             and task.slot in slots
             and task.live
             and (task.id not in before.tasks or _fits_again(before, after, task))
@@ -170,6 +180,7 @@ def _fits_again(before: ClusterState, after: ClusterState, task: Task) -> bool:
 
 def _format_suggestions(found: Sequence[Tried], count: int) -> list[str]:
     return [
-        one.remedy.told + (f" (places {one.placed} of {count})" if one.placed < count else "")
-        for one in found
+        explanation.remedy.told
+        + (f" (places {explanation.placed} of {count})" if explanation.placed < count else "")
+        for explanation in found
     ]

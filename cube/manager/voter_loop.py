@@ -80,7 +80,7 @@ class VoterLoop:
     ) -> None:
         """Initialise the loop.
 
-        For `clock_off_ms`, see ClusterClock.off_of. `is_unfit` returns True for a voter whose agent
+        For `clock_off_ms`, see ClusterClock.offset_of. `is_unfit` returns True for a voter whose agent
         cannot act as leader.
         """
         self._is_unfit = is_unfit
@@ -185,14 +185,14 @@ class VoterLoop:
         self._positions = {
             id_: position for id_, position in self._positions.items() if id_ in nodes
         }
-        found = {one.address: one for one in self._log.progress()}
+        by_address = {one.address: one for one in self._log.progress()}
         voters = self._voters()
         for node_id, position in self._positions.items():
             address = nodes[node_id].facts.member
             if address not in voters:
                 silent_ms = now_ms - position.at_ms
-                found[address] = Progress(address, position.log_index, position.lag, silent_ms)
-        return tuple(sorted(found.values(), key=lambda one: one.address))
+                by_address[address] = Progress(address, position.log_index, position.lag, silent_ms)
+        return tuple(sorted(by_address.values(), key=lambda one: one.address))
 
     async def _remove_here(self, node_id: NodeId) -> None:
         node = self._feed.state.nodes.get(node_id)

@@ -27,9 +27,9 @@ class Derived(Generic[S, T]):
         return cached[1]
 
 
-def are_same(some: Sequence[object], others: Sequence[object]) -> bool:
+def are_same(first: Sequence[object], others: Sequence[object]) -> bool:
     """Return True if both sequences hold the same objects, compared by identity.
 
     Unchanged objects keep their identity from one state to the next.
     """
-    return len(some) == len(others) and all(map(is_, some, others))
+    return len(first) == len(others) and all(map(is_, first, others))

@@ -59,7 +59,7 @@ class Protocol(enum.StrEnum):
 
 
 class OnPartition(enum.StrEnum):
-    """What a node does with a task after it has had no contact with a leader for `lost_after`."""
+    """Whether a task keeps running once its node has been cut off from the leader for `lost_after`."""
 
     KEEP = "keep"
     STOP = "stop"
@@ -372,7 +372,7 @@ class GroupSpec(msgspec.Struct, frozen=True):
         return group if colon and prefix == PARTNER_MODE else ""
 
     @property
-    def lives_alone(self) -> bool:
+    def forbids_overlap(self) -> bool:
         """Return True if a slot's old and new tasks cannot run at the same time.
 
         A fixed port or a volume, for example, prevents this.

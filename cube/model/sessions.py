@@ -62,7 +62,7 @@ class ExecOrder(
     columns: int = COLUMNS_DEFAULT
     term: str = ""
 
-    def trouble(self) -> str:
+    def validation_error(self) -> str:
         """Return a sentence that explains why the request is invalid, or an empty string."""
         if not self.argv or not self.argv[0]:
             return "argv is empty: there is no command"

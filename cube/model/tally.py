@@ -38,7 +38,7 @@ class GroupTally(msgspec.Struct):
     slots: dict[int, int] = {}
     versions: dict[int, int] = {}
 
-    def is_one_each(self, count: int) -> bool:
+    def has_one_task_per_slot(self, count: int) -> bool:
         """Return True if all tasks are live and each has its own slot below `count`."""
         return not self.off and len(self.slots) == self.tasks and max(self.slots) < count
 

@@ -96,7 +96,7 @@ class JobTaskIds(Collection[TaskId]):
         """
         return self._ids is other._ids
 
-    def again(self) -> JobTaskIds:
+    def copy(self) -> JobTaskIds:
         """Return a new instance with the same ids."""
         return JobTaskIds(self._ids)
 

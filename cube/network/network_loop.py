@@ -174,7 +174,7 @@ class NetworkLoop:
         self._is_in_sync = False
         await self._network.apply(wanted)
         if self.real is None:
-            self._network.on_disturbed(self._disturbed.set)
+            self._network.on_external_change(self._disturbed.set)
         self._is_in_sync = True
         self._set_real(wanted)
 

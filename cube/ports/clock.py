@@ -23,6 +23,6 @@ class ComparedClock(Protocol):
 
     def own_ms(self) -> int: ...
 
-    def tell(self, off_ms: int) -> None:
+    def set_offset(self, off_ms: int) -> None:
         """Record the leader's latest measurement of how far this clock is ahead."""
         ...

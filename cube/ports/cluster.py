@@ -457,7 +457,7 @@ class Peers(Protocol):
         """
         ...
 
-    def judge_state(self, node_id: NodeId, told: StateDigest | None) -> Judged | None:
+    def judge_state(self, node_id: NodeId, digest: StateDigest | None) -> Judged | None:
         """Report whether a node's state digest matches that of the majority of voters.
 
         Return None if this node is not the leader.

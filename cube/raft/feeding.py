@@ -142,14 +142,14 @@ class LogFeed:
     def is_awaited(self) -> bool:
         return self._waiting > 0
 
-    def on_news(self) -> None:
+    def on_view_changed(self) -> None:
         """Wake the waiting requests after `view` has changed."""
         view_changed, self._view_changed = self._view_changed, asyncio.Event()
         view_changed.set()
 
     def close(self) -> None:
         self._is_closed = True
-        self.on_news()
+        self.on_view_changed()
         self._pieces.close()
 
     async def feed(self, position: LogPosition, wait_ms: int) -> bytes:

@@ -154,8 +154,8 @@ class Proposals:
         if request_id is None:
             return
 
-        def respond(answer: dict[str, int]) -> None:
-            reply = {"type": "apply_command_response", "request_id": request_id, **answer}
+        def respond(response: dict[str, int]) -> None:
+            reply = {"type": "apply_command_response", "request_id": request_id, **response}
             self._transport.send(peer, reply)
 
         def reject(_result: object, reason: int) -> None:

@@ -187,7 +187,7 @@ class RaftThread:
             feed_state = (view.commit_index, view.office, view.fault)
             if feed_state != self._last_feed_state:
                 self._last_feed_state = feed_state
-                self._post(self._feed.on_news)
+                self._post(self._feed.on_view_changed)
 
     def _publish_outcomes(self) -> None:
         if self._outcomes:

@@ -39,13 +39,13 @@ _QueueKey = tuple[int, int, str, JobId]
 class _Budget:
     """The amount of work that a plan may still do."""
 
-    def __init__(self, looks: int) -> None:
-        self.looks = looks
+    def __init__(self, cost_units: int) -> None:
+        self.cost_units = cost_units
         self.requests = REQUESTS_MAX
 
     @property
     def is_spent(self) -> bool:
-        return self.looks <= 0 or self.requests <= 0
+        return self.cost_units <= 0 or self.requests <= 0
 
 
 class Agenda:
@@ -63,7 +63,7 @@ class Agenda:
         self._idle: dict[JobId, Job] = {}
         self._idle_by_nodes: set[JobId] = set()  # idle jobs that a node change may wake
         # jobs with nothing to do before a known time, and that time
-        self._asleep: dict[JobId, tuple[Job, int]] = {}
+        self._sleeping: dict[JobId, tuple[Job, int]] = {}
         self._well_placed = WellPlaced()
         self._draining: frozenset[NodeId] = frozenset()
         # Jobs examined in this round, and jobs that have changed since they were examined.
@@ -145,9 +145,9 @@ class Agenda:
                     self._full_at = job.spec.priority
                     break
             else:
-                work, looks = quick_result
+                work, cost_units = quick_result
                 draft.wake(work.wake_at_ms)
-                self._record_result(job, work, looks)
+                self._record_result(job, work, cost_units)
         self._remove_idle(self._newly_idle)
         self._end_round(draft, is_cut=is_cut)
 
@@ -158,30 +158,30 @@ class Agenda:
         conditions.
         """
         assert self._state is not None
-        looks = len(self._state.ids_of_job(job.id)) * RECONCILE_COST
+        cost_units = len(self._state.ids_of_job(job.id)) * RECONCILE_COST
         if work.misplaced:  # every node was checked for a better placement
-            looks += len(self._state.nodes) * RECONCILE_COST
-        looks += sum([len(request.slots) for request in work.requests]) // SLOTS_PER_COST_UNIT
+            cost_units += len(self._state.nodes) * RECONCILE_COST
+        cost_units += sum([len(request.slots) for request in work.requests]) // SLOTS_PER_COST_UNIT
         self._budget_of(job).requests -= len(work.requests)
-        self._record_result(job, work, looks + compared * COMPARE_COST)
+        self._record_result(job, work, cost_units + compared * COMPARE_COST)
 
     def _budget_of(self, job: Job) -> _Budget:
         return self._second_budget if job.id in self._revisited else self._first_budget
 
-    def _record_result(self, job: Job, work: JobWork, looks: int) -> None:
-        """Record what the job is waiting for, and charge `looks` cost units to its budget."""
-        self._budget_of(job).looks -= looks + JOB_COST
+    def _record_result(self, job: Job, work: JobWork, cost_units: int) -> None:
+        """Record what the job is waiting for, and charge `cost_units` to its budget."""
+        self._budget_of(job).cost_units -= cost_units + JOB_COST
         if work.idle:
             self._idle[job.id] = job
             self._newly_idle.add(job.id)
             return
         if work.sleeps and work.wake_at_ms is not None:
-            self._asleep[job.id] = (job, work.wake_at_ms)
+            self._sleeping[job.id] = (job, work.wake_at_ms)
         self._examined_in_plan.append(job.id)
 
     def _is_sleeping(self, job: Job, draft: PlanDraft, now_ms: int) -> bool:
         """Return True if the job has nothing to do before a later time, and pass that time to the draft."""
-        asleep = self._asleep.get(job.id)
+        asleep = self._sleeping.get(job.id)
         if asleep is None or asleep[0] is not job or now_ms >= asleep[1]:
             return False
         draft.wake(asleep[1])
@@ -213,7 +213,7 @@ class Agenda:
         """Update the caches to match `state` and return the queue."""
         last = self._state
         if last is None:
-            self._well_placed.see(state)
+            self._well_placed.affected_jobs(state)
             self._draining = draining_nodes(state)
         elif last is not state:  # some changes were not reported through `note`
             self._queue = None
@@ -227,7 +227,7 @@ class Agenda:
         self._examined -= self._changed
         for job_id in self._changed:
             self._idle.pop(job_id, None)
-            self._asleep.pop(job_id, None)
+            self._sleeping.pop(job_id, None)
         if self._queue is None:
             self._queue = self._rebuild_queue(state)
         else:
@@ -239,8 +239,8 @@ class Agenda:
     def _rebuild_queue(self, state: ClusterState) -> list[_QueueKey]:
         jobs = state.jobs
         self._idle = {id_: job for id_, job in self._idle.items() if jobs.get(id_) is job}
-        self._asleep = {
-            id_: entry for id_, entry in self._asleep.items() if jobs.get(id_) is entry[0]
+        self._sleeping = {
+            id_: entry for id_, entry in self._sleeping.items() if jobs.get(id_) is entry[0]
         }
         queue = sorted([_key_of(job) for id_, job in jobs.items() if id_ not in self._idle])
         self._keys = {key[-1]: key for key in queue}
@@ -258,14 +258,12 @@ class Agenda:
             bisect.insort(queue, key)
             self._keys[job_id] = key
 
-    def _remove_idle(self, resting: set[JobId]) -> None:
+    def _remove_idle(self, idle: set[JobId]) -> None:
         """Remove the jobs that have become idle from the queue."""
-        if resting and self._queue is not None:
-            self._idle_by_nodes.update(
-                [id_ for id_ in resting if self._idle[id_].spec.has_everywhere]
-            )
-            self._queue = [key for key in self._queue if key[-1] not in resting]
-            for job_id in resting:
+        if idle and self._queue is not None:
+            self._idle_by_nodes.update([id_ for id_ in idle if self._idle[id_].spec.has_everywhere])
+            self._queue = [key for key in self._queue if key[-1] not in idle]
+            for job_id in idle:
                 del self._keys[job_id]
 
     def _compare_tasks(self, last: ClusterState, state: ClusterState) -> None:
@@ -287,18 +285,18 @@ class Agenda:
     def _wake_for_settings(self) -> None:
         """Wake all jobs, because the settings determine which finished tasks are retained."""
         self._idle.clear()
-        self._asleep.clear()
+        self._sleeping.clear()
         self._begin_round()
         self._queue = None
 
     def _wake_for_nodes(self, state: ClusterState) -> None:
         """Wake the jobs that a node change may affect."""
-        self._asleep.clear()
+        self._sleeping.clear()
         self._begin_round()
         self._draining = draining_nodes(state)
         if self._draining:
             self._idle_by_nodes.update(self._idle)
-        self._idle_by_nodes |= self._well_placed.see(state)
+        self._idle_by_nodes |= self._well_placed.affected_jobs(state)
         for job_id in self._idle_by_nodes:
             if self._idle.pop(job_id, None) is not None:
                 self._queue = None

@@ -115,15 +115,15 @@ def _search_last_due_times(spec: CronSpec, from_ms: int, before_ms: int, now_ms:
     back_ms = 2 * _MINUTE_MS
     while True:
         since_ms = max(from_ms - 1, now_ms - back_ms)
-        found: list[int] = []
+        times: list[int] = []
         next_ms = None
         for at_ms in times_after(spec, since_ms):
             if at_ms > now_ms:
                 next_ms = at_ms
                 break
-            found = [*found[-1:], at_ms]
-        if len(found) == 2 or since_ms < from_ms:
-            return Due(DUE_COUNTED_MAX, found[-1], [before_ms, *found][-2], next_ms)
+            times = [*times[-1:], at_ms]
+        if len(times) == 2 or since_ms < from_ms:
+            return Due(DUE_COUNTED_MAX, times[-1], [before_ms, *times][-2], next_ms)
         back_ms *= 2
 
 
@@ -228,7 +228,7 @@ def jobs_that_ran_early(jobs: Iterable[Job], now_ms: int) -> tuple[JobId, ...]:
     does not count if it was early by more than the job's interval, because the job would otherwise
     pause for too long.
     """
-    found = []
+    early_jobs = []
     for job in jobs:
         spec, cron = job.spec.cron, job.cron
         if spec is None or cron is None or job.deleted or cron.after_ms <= now_ms:
@@ -241,8 +241,8 @@ def jobs_that_ran_early(jobs: Iterable[Job], now_ms: int) -> tuple[JobId, ...]:
             continue
         early_ms = cron.after_ms - now_ms
         if early_ms <= EARLY_MS_MAX and (next_ms is None or early_ms <= next_ms - cron.after_ms):
-            found.append(job.id)
-    return tuple(found)
+            early_jobs.append(job.id)
+    return tuple(early_jobs)
 
 
 # Runs of cron jobs

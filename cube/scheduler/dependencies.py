@@ -21,12 +21,12 @@ CACHED_JOBS_MAX = 16  # number of jobs whose tasks are cached by group
 
 def unmet(state: ClusterState, job: Job, group: GroupSpec) -> list[tuple[str, str]]:
     """Return (dependency, current status) for each unmet dependency, in job file order."""
-    found = []
+    unmet_dependencies = []
     for name in group.depends_on:
         problem = _problem(state, job, name)
         if problem is not None:
-            found.append((name, problem))
-    return found
+            unmet_dependencies.append((name, problem))
+    return unmet_dependencies
 
 
 def ready_at_ms(state: ClusterState, job: Job, group: GroupSpec) -> int | None:
@@ -34,7 +34,7 @@ def ready_at_ms(state: ClusterState, job: Job, group: GroupSpec) -> int | None:
 
     Return None if some of them are not ready yet.
     """
-    found = 0
+    latest_ms = 0
     for name in group.depends_on:
         job_name, slash, group_name = name.rpartition("/")
         other = state.job_named(job_name) if slash and job_name != job.name else None
@@ -42,20 +42,20 @@ def ready_at_ms(state: ClusterState, job: Job, group: GroupSpec) -> int | None:
             return None
         for task in () if other is None else _tasks.of(state, other, group_name):
             if task.live and task.serving:
-                found = max(found, task.serving_since_ms)
+                latest_ms = max(latest_ms, task.serving_since_ms)
             elif completed_by_itself(task):
-                found = max(found, task.finished_at_ms)
-    return found
+                latest_ms = max(latest_ms, task.finished_at_ms)
+    return latest_ms
 
 
 def missing_services(state: ClusterState, job: Job, group: GroupSpec) -> list[tuple[str, str]]:
     """Return (service, problem) for each service in the group's environment that has no address."""
-    found = []
+    missing = []
     for text in dict.fromkeys(group.env_services.values()):
         service = state.service_named(text, job.name)
         if isinstance(service, NoAddress):
-            found.append((text, service.text))
-    return found
+            missing.append((text, service.text))
+    return missing
 
 
 class _TasksByGroup:
@@ -160,9 +160,9 @@ def blocked_groups(spec: JobSpec, given_up: Collection[str]) -> set[str]:
 
     If such a group has not started yet, it never will.
     """
-    found: set[str] = set()
+    blocked: set[str] = set()
     while True:
-        stuck = found.union(given_up)
+        stuck = blocked.union(given_up)
         more = {
             name
             for name, group in spec.groups.items()
@@ -170,8 +170,8 @@ def blocked_groups(spec: JobSpec, given_up: Collection[str]) -> set[str]:
             and any(_local_group_name(spec, dependency) in stuck for dependency in group.depends_on)
         }
         if not more:
-            return found
-        found |= more
+            return blocked
+        blocked |= more
 
 
 def _local_group_name(spec: JobSpec, dependency: str) -> str:
@@ -186,28 +186,28 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
     This is not an error, because the dependency may be deployed later. `cube why` shows which
     groups are waiting.
     """
-    found: list[str] = []
+    messages: list[str] = []
     for name, group in spec.groups.items():
         for dependency in group.depends_on:
             job_name, slash, group_name = dependency.rpartition("/")
             if slash and job_name != spec.name:
                 problem = _missing(
-                    state, job_name, group_name, names_near=len(found) < NAME_HINTS_MAX
+                    state, job_name, group_name, names_near=len(messages) < NAME_HINTS_MAX
                 )
                 if problem:
-                    found.append(f"groups.{name}.depends_on: {problem}")
-            if len(found) == WARNINGS_MAX:
-                return found
+                    messages.append(f"groups.{name}.depends_on: {problem}")
+            if len(messages) == WARNINGS_MAX:
+                return messages
         for variable, text in group.env_services.items():
             if split(text, spec.name)[0] == spec.name:
                 continue
             service = state.service_named(text, spec.name)
             if isinstance(service, NoAddress):
                 path = join(f"groups.{name}.env", variable)
-                found.append(f"{path}: {service.text} yet; the group waits until there is one")
-            if len(found) == WARNINGS_MAX:
-                return found
-    return found
+                messages.append(f"{path}: {service.text} yet; the group waits until there is one")
+            if len(messages) == WARNINGS_MAX:
+                return messages
+    return messages
 
 
 def _missing(state: ClusterState, job_name: str, group_name: str, *, names_near: bool) -> str:
@@ -225,8 +225,8 @@ def _missing(state: ClusterState, job_name: str, group_name: str, *, names_near:
     return ""
 
 
-def _shortfall(label: str, have: int, want: int) -> str | None:
-    return None if have >= want else f"{have} of {want} {label}"
+def _shortfall(label: str, actual: int, want: int) -> str | None:
+    return None if actual >= want else f"{actual} of {want} {label}"
 
 
 def started_before(tasks: Sequence[Task]) -> bool:

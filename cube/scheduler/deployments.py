@@ -80,12 +80,12 @@ def _fail(
         _set_verdict(draft, deployment, DeploymentStatus.FAILED, message, roll_back=True)
 
 
-def _failure(one: GroupPass) -> str:
+def _failure(group_pass: GroupPass) -> str:
     """Return why the group's tasks show that the new version has failed, or "" if they do not."""
     rejections: dict[int, int] = {}
     failures: dict[int, int] = {}
-    failure_limit = _failure_limit(one.draft.job)
-    for task in _failed_tasks(one):
+    failure_limit = _failure_limit(group_pass.draft.job)
+    for task in _failed_tasks(group_pass):
         if task.state is TaskState.FAILED:
             failures[task.slot] = failures.get(task.slot, 0) + 1
             if failures[task.slot] >= failure_limit:
@@ -94,47 +94,47 @@ def _failure(one: GroupPass) -> str:
         rejections[task.slot] = rejections.get(task.slot, 0) + 1
         if rejections[task.slot] >= REJECTIONS_MAX:
             return f"{task.name} was rejected {REJECTIONS_MAX} times: {status_message(task)}"
-    for task in one.given_up:
-        if task.state is TaskState.FAILED and up_to_date(one.draft.job, task):
+    for task in group_pass.given_up:
+        if task.state is TaskState.FAILED and up_to_date(group_pass.draft.job, task):
             return f"{task.name} failed: {status_message(task)}"
-    return _stays_unhealthy(one)
+    return _stays_unhealthy(group_pass)
 
 
-def _stays_unhealthy(one: GroupPass) -> str:
+def _stays_unhealthy(group_pass: GroupPass) -> str:
     """Return a failure reason if a new task has been unhealthy for `min_healthy`, or "" otherwise.
 
     If its health checks do not trigger a restart, an unhealthy task never fails. Without this rule,
     the task would block the rollout until the deadline.
     """
-    deployment = one.draft.job.deployment
-    if deployment is None or not (deployment.may_go_back and one.phase.is_judged):
+    deployment = group_pass.draft.job.deployment
+    if deployment is None or not (deployment.may_go_back and group_pass.phase.is_judged):
         return ""
-    if any(check.on_failure is OnCheckFailure.RESTART for check in one.group.checks):
+    if any(check.on_failure is OnCheckFailure.RESTART for check in group_pass.group.checks):
         return ""
-    for task in one.tasks:
+    for task in group_pass.tasks:
         if task.live and task.version == deployment.version and task.health is Health.UNHEALTHY:
             since_ms = max(task.health_at_ms, deployment.clock_at_ms)
-            due_ms = since_ms + one.group.update.min_healthy_ms
-            if due_ms <= one.draft.now_ms:
+            due_ms = since_ms + group_pass.group.update.min_healthy_ms
+            if due_ms <= group_pass.draft.now_ms:
                 return f"{task.name} is unhealthy: {status_message(task)}"
-            one.draft.wake(due_ms)
+            group_pass.draft.wake(due_ms)
     return ""
 
 
-def _failed_tasks(one: GroupPass) -> list[Task]:
+def _failed_tasks(group_pass: GroupPass) -> list[Task]:
     """Return the newest version's failed tasks that count against the deployment in progress.
 
     Only failures since the last manual action on the deployment count. Groups that a rollback would
     not change are ignored.
     """
-    deployment = one.draft.job.deployment
-    if deployment is None or not one.phase.is_open:
+    deployment = group_pass.draft.job.deployment
+    if deployment is None or not group_pass.phase.is_open:
         return []
-    if deployment.may_go_back and not one.phase.is_judged:
+    if deployment.may_go_back and not group_pass.phase.is_judged:
         return []
     return [
         task
-        for task in one.tasks
+        for task in group_pass.tasks
         if task.state in FAILED_STATES
         and task.reason != PARTITIONED
         and task.desired is Desired.RUN
@@ -178,31 +178,31 @@ def _watch_deadline(draft: WorkDraft, deployment: Deployment, passes: Sequence[G
     _fail(draft, deployment, message, [group_pass.group for group_pass in behind])
 
 
-def _is_waiting_for_promotion(one: GroupPass) -> bool:
+def _is_waiting_for_promotion(group_pass: GroupPass) -> bool:
     """Return True if the group's canaries have been healthy long enough and await manual promotion."""
-    if not one.phase.is_gated:
+    if not group_pass.phase.is_gated:
         return False
-    job = one.draft.job
+    job = group_pass.draft.job
     settled = {
         task.slot
-        for task in one.tasks
-        if task.live and up_to_date(job, task) and one.is_settled(task)
+        for task in group_pass.tasks
+        if task.live and up_to_date(job, task) and group_pass.is_settled(task)
     }
-    return all(slot in settled for slot in one.canaries)
+    return all(slot in settled for slot in group_pass.canaries)
 
 
-def _describe_unsettled(one: GroupPass, version: int) -> str:
+def _describe_unsettled(group_pass: GroupPass, version: int) -> str:
     """Describe how many of the group's slots are not yet up to date and healthy.
 
     The description includes the status message of the first new task that is not serving.
     """
     tasks_with_message = [
         task
-        for task in one.tasks
+        for task in group_pass.tasks
         if task.version == version and not task.serving and (task.message or task.reason)
     ]
-    text = f"{one.progress.unsettled} of {one.name}"
-    stuck = [found.task for found in one.draft.misplaced if found.is_stuck]
+    text = f"{group_pass.progress.unsettled} of {group_pass.name}"
+    stuck = [found.task for found in group_pass.draft.misplaced if found.is_stuck]
     if not tasks_with_message:
         return text + (f" (no other node fits {stuck[0].name})" if stuck else "")
     first = min(tasks_with_message, key=lambda task: (task.slot, -task.created_at_ms, task.id))
@@ -277,16 +277,18 @@ def untried_until_ms(draft: WorkDraft) -> int:
     """
     state, job = draft.state, draft.job
     leases = [entry for entry in draft.waiting if entry.cause is WaitCause.ON_PARTITION]
-    found = max([entry.until_ms for entry in leases], default=0)
+    until_ms = max([entry.until_ms for entry in leases], default=0)
     writers = Writers(state, draft.now_ms, draft.silent_ms)
     waited_for = [
-        entry.task for request in draft.requests for entry in writers.near(request).values()
+        entry.task
+        for request in draft.requests
+        for entry in writers.writers_by_node(request).values()
     ]
     if leases:
         removed = [state.tasks_of_job(job_id) for job_id in state.removed.get(job.name, ())]
         waited_for += [task for tasks in removed for task in tasks]
     for task in waited_for:
-        found = max(found, _expected_exit_ms(state.jobs[task.job_id], task))
+        until_ms = max(until_ms, _expected_exit_ms(state.jobs[task.job_id], task))
     tried = {
         (task.group, task.slot) for task in state.tasks_of_job(job.id) if up_to_date(job, task)
     }
@@ -294,7 +296,7 @@ def untried_until_ms(draft: WorkDraft) -> int:
         is_new = not tried.issuperset((request.group, slot) for slot in request.slots)
         if is_new and has_place(draft, writers.closed(request)):
             return draft.now_ms
-    return found
+    return until_ms
 
 
 def _dependencies_ready_ms(state: ClusterState, job: Job) -> int:
@@ -302,9 +304,9 @@ def _dependencies_ready_ms(state: ClusterState, job: Job) -> int:
 
     A version that is waiting for another job has not been tried yet and must not be rolled back.
     """
-    found = 0
+    latest_ms = 0
     for group in job.spec.groups.values():
         if any("/" in name for name in group.depends_on):
             came_up_ms = dependencies.ready_at_ms(state, job, group)
-            found = max(found, NO_END_MS if came_up_ms is None else came_up_ms)
-    return found
+            latest_ms = max(latest_ms, NO_END_MS if came_up_ms is None else came_up_ms)
+    return latest_ms

@@ -94,8 +94,8 @@ def current_failure(task: Task) -> Reason | None:
 
 def failures_of(task: Task) -> list[Reason]:
     """Return all recorded failures of the task, newest first and without duplicates."""
-    found = [current_failure(task)]
-    found += [
+    failures = [current_failure(task)]
+    failures += [
         Reason(entry.reason or entry.state.value, cause_in(entry.message or entry.reason))
         for entry in reversed(task.history)
         if (entry.reason or entry.message) and is_failure(entry.state, entry.reason)
@@ -103,7 +103,7 @@ def failures_of(task: Task) -> list[Reason]:
     unique: list[Reason] = []
     # history entries lack the exit code, so a duplicate's message may be a substring of the full
     # message
-    for failure in found:
+    for failure in failures:
         if failure is not None and not any(failure.message in other.message for other in unique):
             unique.append(failure)
     return unique

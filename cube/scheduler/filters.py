@@ -225,9 +225,9 @@ def _has_enough(
     return check
 
 
-cpu = _has_enough(Obstacle.CPU, lambda one: one.cpu_milli, format_cores)
-memory = _has_enough(Obstacle.MEMORY, lambda one: one.memory_bytes, format_size)
-disk = _has_enough(Obstacle.DISK, lambda one: one.disk_bytes, format_size)
+cpu = _has_enough(Obstacle.CPU, lambda resources: resources.cpu_milli, format_cores)
+memory = _has_enough(Obstacle.MEMORY, lambda resources: resources.memory_bytes, format_size)
+disk = _has_enough(Obstacle.DISK, lambda resources: resources.disk_bytes, format_size)
 
 
 def static_ports(context: Context, node: Node) -> Reason | None:
@@ -302,12 +302,12 @@ def reasons(
 ) -> Iterator[Reason]:
     """Yield every reason why the node cannot take one more task, in filter order."""
     selector = selector_of(context.group)
-    found = itertools.chain(
+    results = itertools.chain(
         (check(context, node) for check in accepting),
         (check(selector, node) for check in STANDING),
         (check(context, node) for check in room),
     )
-    return (reason for reason in found if reason is not None)
+    return (reason for reason in results if reason is not None)
 
 
 def fits(context: Context, node: Node) -> bool:

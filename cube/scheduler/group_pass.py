@@ -70,7 +70,7 @@ class GroupPass:
         # waiting slots, by the cause and end time of their wait
         self._waiting: dict[tuple[WaitCause, int], list[int]] = {}
         self._backlog = Backlog()
-        self._misfits = MisplacedTasks(draft, name, group)
+        self._misplaced_tasks = MisplacedTasks(draft, name, group)
         self._unfilled_count = 0  # number of slots without a task that should run
         self._in_transit = 0
         self._moving = 0  # number of slots being updated to the newest version
@@ -228,16 +228,18 @@ class GroupPass:
         """Return why the task's own job version does not allow the task to stay on its node."""
         if self._is_everywhere:
             return None
-        return self._misfits.obstacle(task, 0 if up_to_date(self.draft.job, task) else task.version)
+        return self._misplaced_tasks.obstacle(
+            task, 0 if up_to_date(self.draft.job, task) else task.version
+        )
 
     def _will_move(self, task: Task) -> bool:
         """Return True if the task is misplaced and will be moved when its turn comes."""
         obstacle = self._obstacle(task)
         if obstacle is None and not self._is_everywhere:
-            obstacle = self._misfits.crowding(task)
+            obstacle = self._misplaced_tasks.crowding(task)
         if obstacle is None:
             return False
-        if not self._misfits.may_move(task, obstacle, self.slots[task.slot].ended):
+        if not self._misplaced_tasks.may_move(task, obstacle, self.slots[task.slot].ended):
             return False
         if not self._failed_before(task):
             self._backlog.misplaced.append(task)
@@ -252,10 +254,10 @@ class GroupPass:
         deployment, backlog = self.draft.job.deployment, self._backlog
         found = backlog.misplaced
         homeless = self._unfilled_count + len(self._vacant) + len(self.fresh)
-        movable = self._misfits.movable_tasks(found, homeless, count_by_node(self.tasks))
+        movable = self._misplaced_tasks.movable_tasks(found, homeless, count_by_node(self.tasks))
         base = 0 if deployment is None else deployment.from_version
         for number, task in enumerate(found):  # the tasks that can move come first
-            is_caused_by_version = base > 0 and self._misfits.obstacle(task, base) is None
+            is_caused_by_version = base > 0 and self._misplaced_tasks.obstacle(task, base) is None
             if number < len(movable) or is_caused_by_version:
                 self.progress.unsettled += self.is_settled(task)
             if number >= len(movable):
@@ -431,7 +433,7 @@ class GroupPass:
             if step.how is StepAction.STOP:
                 draft.stops.append((step.task.id, step.reason))
                 if step.reason is StopReason.NOT_ELIGIBLE:
-                    self._misfits.promise(step.task)
+                    self._misplaced_tasks.promise(step.task)
             elif step.how is StepAction.UPDATE:
                 draft.updates.append((step.task.id, draft.job.version))
         for reason, tasks in rollout.replacements(steps).items():

@@ -28,7 +28,7 @@ class Writer(msgspec.Struct, frozen=True):
     source: str
 
     @property
-    def sentence(self) -> str:
+    def describe(self) -> str:
         kind = "directory" if self.source.startswith("/") else "volume"
         return f"{kind} {self.source} is in use until {self.task.name} ({self.task.id}) has stopped"
 
@@ -51,32 +51,32 @@ class Writers:
         self._writers: dict[str, dict[str, list[Writer]]] = {}
         self._jobs: dict[str, set[JobId]] = {}  # ids of those tasks' jobs, by volume or directory
         self._nodes: dict[str, list[NodeId]] = {}  # node ids, by host
-        # Cached results of `near`. They are the same for all jobs that have no stopping task
+        # Cached results of `writers_by_node`. They are the same for all jobs that have no stopping task
         # writing to the same storage.
-        self._near: dict[tuple[tuple[str, ...], JobId | None], dict[NodeId, Writer]] = {}
+        self._writers_by_node: dict[tuple[tuple[str, ...], JobId | None], dict[NodeId, Writer]] = {}
 
-    def near(self, request: PlacementRequest) -> dict[NodeId, Writer]:
+    def writers_by_node(self, request: PlacementRequest) -> dict[NodeId, Writer]:
         """Return, by node, a stopping task that still writes to storage that the requested tasks need."""
         sources = written_by(request.spec) if self._state.ending else ()
         if not any([self._writers_of(source) for source in sources]):
             return {}
         is_writer = any([request.job.id in self._jobs[source] for source in sources])
         key = (sources, request.job.id if is_writer else None)
-        found = self._near.get(key)
-        if found is None:
-            found = self._near[key] = {}
+        by_node = self._writers_by_node.get(key)
+        if by_node is None:
+            by_node = self._writers_by_node[key] = {}
             for source in sources:
                 for host, writers in self._writers_of(source).items():
                     other = next(
                         (writer for writer in writers if writer.task.job_id != request.job.id), None
                     )
                     if other is not None:
-                        found |= dict.fromkeys(self._nodes_of(host), other)
-        return found
+                        by_node |= dict.fromkeys(self._nodes_of(host), other)
+        return by_node
 
     def closed(self, request: PlacementRequest) -> PlacementRequest:
         """Return a copy of the request that avoids the nodes on which its tasks would have to wait."""
-        found = self.near(request)
+        found = self.writers_by_node(request)
         if not found:
             return request
         avoid = {**request.avoid, **dict.fromkeys(sorted(found), HELD_UNTIL_MS)}

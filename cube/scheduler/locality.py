@@ -30,7 +30,7 @@ def local_volumes(
     """
     if job.volumes_id not in state.volumes or job.spec.is_everywhere(group):
         return ()
-    found: dict[tuple[str, NodeId], Volume] = {}
+    volumes: dict[tuple[str, NodeId], Volume] = {}
     # Groups that share this group's network run on the same node, and their volumes cannot move
     # either.
     followers = [
@@ -41,15 +41,15 @@ def local_volumes(
     for group_name, group_spec in ((name, group), *followers):
         for record in records_of(group_name, slot, group_spec):
             if (volume := state.volume(job.volumes_id, *record)) is not None:
-                found.setdefault((volume.name, volume.node_id), volume)
+                volumes.setdefault((volume.name, volume.node_id), volume)
     # a new shared volume is created on the same node as the volumes mounted alongside it
-    if not found:
+    if not volumes:
         linked = (
             state.volume(job.volumes_id, "", 0, other_name)
             for other_name in shared_with(job.spec, group)
         )
         return tuple(filter(None, linked))[:1]
-    return tuple(found.values())
+    return tuple(volumes.values())
 
 
 def pin_to_volumes(draft: WorkDraft) -> None:

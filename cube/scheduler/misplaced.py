@@ -62,10 +62,10 @@ class MisplacedTasks:
     def crowding(self, task: Task) -> Reason | None:
         """Return a reason if keeping the task on its node would exceed max_per_node, else None."""
         count = self._kept_on.get(task.node_id, 0) + 1
-        most = self._group.placement.max_per_node
-        if most and count > most:
+        limit = self._group.placement.max_per_node
+        if limit and count > limit:
             message = f"it runs {count} tasks of this group"
-            return Reason(Obstacle.MAX_PER_NODE, message, f"at most {most}", str(count))
+            return Reason(Obstacle.MAX_PER_NODE, message, f"at most {limit}", str(count))
         self._kept_on[task.node_id] = count
         return None
 
@@ -134,13 +134,13 @@ class MisplacedTasks:
         self._draft.promised.add(task, self._places.pop(0))
 
     def _free_places(
-        self, context: filters.Context, leaving: Sequence[Task], most: int
+        self, context: filters.Context, leaving: Sequence[Task], count_max: int
     ) -> list[NodeId]:
-        """Return up to `most` node ids, repeating each id for every further task that the node can take.
+        """Return up to `count_max` node ids, repeating each id for every task that it has room for.
 
         Ports used by the tasks in `leaving` count as free.
         """
-        found: list[NodeId] = []
+        places: list[NodeId] = []
         need, state = context.group.resources, context.state
         has_fixed = any(port.host or port.publish for port in context.group.ports.values())
         limit = context.group.placement.max_per_node
@@ -148,24 +148,24 @@ class MisplacedTasks:
         request = PlacementRequest(
             job=self._draft.job, group=self._name, spec=context.group, slots=()
         )
-        in_use = Writers(state, context.now_ms, self._draft.silent_ms).near(request)
+        in_use = Writers(state, context.now_ms, self._draft.silent_ms).writers_by_node(request)
         for node in sorted(state.nodes.values(), key=lambda node: node.id):
             address = node.facts.advertise
-            if len(found) >= most:
+            if len(places) >= count_max:
                 break
             if node.id in in_use or (has_fixed and address in addresses):
                 continue
             if not filters.fits(context, node) and not (
                 has_fixed
                 and blocking_tasks(
-                    context, node, [one for one in leaving if one.address == address]
+                    context, node, [task for task in leaving if task.address == address]
                 )
             ):
                 continue
             free = state.free(node) - self._draft.promised.on(
                 node.id, self._draft.job.id, self._name
             )
-            count = 1 if has_fixed else most - len(found)
+            count = 1 if has_fixed else count_max - len(places)
             for amount, have in (
                 (need.cpu_milli, free.cpu_milli),
                 (need.memory_bytes, free.memory_bytes),
@@ -176,8 +176,8 @@ class MisplacedTasks:
                 count = min(count, limit - context.on_node.get(node.id, 0))
             if count > 0:
                 addresses.add(address)
-                found += [node.id] * count
-        return found
+                places += [node.id] * count
+        return places
 
 
 def _cooldown_until_ms(job: Job, ended: Sequence[Task]) -> int:
@@ -209,7 +209,7 @@ class WellPlaced:
         self._known: dict[JobId, tuple[Job, JobTaskIds]] = {}
         self._nodes: immutables.Map[NodeId, Node] = immutables.Map()
         # Node suitability by selector, because many groups have the same requirements.
-        self._suits: dict[filters.NodeSelector, dict[NodeId, bool]] = {}
+        self._eligibility: dict[filters.NodeSelector, dict[NodeId, bool]] = {}
         self._drivers: set[str] = set()  # drivers that every node has
 
     def has(self, state: ClusterState, job: Job) -> bool:
@@ -228,12 +228,14 @@ class WellPlaced:
 
     def _are_well_placed(self, state: ClusterState, job: Job, ids: JobTaskIds) -> bool:
         groups = {
-            name: one for name, one in job.spec.groups.items() if self._has_node_requirements(one)
+            name: group
+            for name, group in job.spec.groups.items()
+            if self._has_node_requirements(group)
         }
         if not groups:
             return True
-        suits = {name: self._suits_of(group) for name, group in groups.items()}
-        limits = {name: one.placement.max_per_node for name, one in groups.items()}
+        suits = {name: self._eligibility_of(group) for name, group in groups.items()}
+        limits = {name: group.placement.max_per_node for name, group in groups.items()}
         limited = any(limits.values())
         counts: dict[tuple[str, NodeId], int] = {}
         tasks = state.tasks
@@ -268,32 +270,32 @@ class WellPlaced:
             or selector.permissions
         )
 
-    def _suits_of(self, group: GroupSpec) -> dict[NodeId, bool]:
-        if len(self._suits) > CACHED_SELECTORS_MAX:
-            self._suits.clear()
-        return self._suits.setdefault(filters.selector_of(group), {})
+    def _eligibility_of(self, group: GroupSpec) -> dict[NodeId, bool]:
+        if len(self._eligibility) > CACHED_SELECTORS_MAX:
+            self._eligibility.clear()
+        return self._eligibility.setdefault(filters.selector_of(group), {})
 
-    def see(self, state: ClusterState) -> set[JobId]:
+    def affected_jobs(self, state: ClusterState) -> set[JobId]:
         """Return the jobs that have tasks on nodes whose properties changed since the last call."""
         before, self._nodes = self._nodes, state.nodes
-        found: set[JobId] = set()
+        job_ids: set[JobId] = set()
         is_new = False
         for node_id, node in state.nodes.items():
             old = before.get(node_id)
             if old is node or (old is not None and _node_properties(old) == _node_properties(node)):
                 continue
             is_new = True
-            for known in self._suits.values():
+            for known in self._eligibility.values():
                 known.pop(node_id, None)
             if old is not None:
                 tasks = state.tasks_by_node.get(node_id, ())
-                found.update([state.tasks[task_id].job_id for task_id in tasks])
-        for job_id in found:
+                job_ids.update([state.tasks[task_id].job_id for task_id in tasks])
+        for job_id in job_ids:
             self._known.pop(job_id, None)
         if is_new:
             drivers = [node.facts.drivers.keys() for node in state.nodes.values()]
             self._drivers = set.intersection(*map(set, drivers))
-        return found
+        return job_ids
 
 
 def _node_properties(node: Node) -> tuple[object, ...]:

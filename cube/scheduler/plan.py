@@ -124,9 +124,9 @@ class Scheduler:
         if self._mirror is None:
             self._mirror = Mirror()
         self._mirror.sync(state)
-        if self._mirror.grew:
+        if self._mirror.capacity_grew:
             self._blocked.clear()
-            self._mirror.grew = False
+            self._mirror.capacity_grew = False
         placer = Placer(self._mirror, state.settings.policy, seed)
         if ahead is not None:
             self._mirror.take_plan(state, ahead)

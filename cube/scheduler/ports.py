@@ -50,23 +50,23 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
         for node in state.nodes.values()
         if node.status is not NodeStatus.LEFT and not in_mesh(state.settings, node)
     }
-    found: list[str] = []
+    messages: list[str] = []
     for group_name, group in sorted(spec.groups.items()):
         for name, port in sorted(group.ports.items()):
-            if not hosts or not port.publish or port.host or len(found) == WARNINGS_MAX:
+            if not hosts or not port.publish or port.host or len(messages) == WARNINGS_MAX:
                 continue
             path = f"groups.{group_name}.ports.{name}.publish"
             if len(hosts) > 1:
-                found.append(
+                messages.append(
                     f"{path}: port {port.publish} answers only on hosts where a task of {group_name} runs; "
                     "there is no network between the nodes"
                 )
             elif group.count > 1:
-                found.append(
+                messages.append(
                     f"{path}: port {port.publish} leads to one of the {group.count} tasks; there is no "
                     "network between the nodes"
                 )
-    return found
+    return messages
 
 
 def binds_published_port(task: Task, group: GroupSpec) -> bool:
@@ -120,7 +120,7 @@ class PortAllocator:
         """Return True if a port that the group publishes is about to be freed. See awaited_port()."""
         return awaited_port(self._state, node, group) is not None
 
-    def give(self, node: Node, group: GroupSpec) -> tuple[int, ...] | None:
+    def allocate(self, node: Node, group: GroupSpec) -> tuple[int, ...] | None:
         """Allocate a host port for each of the group's ports, and return them sorted by name.
 
         Allocate nothing and return None if a port is taken or the node's range is exhausted.

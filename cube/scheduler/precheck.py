@@ -76,7 +76,7 @@ def tally_if_one_task_per_slot(state: ClusterState, job: Job) -> JobTally | None
     """
     groups, found = job.spec.groups, state.tally_of_job(job.id)
     for name, tally in found.items():
-        if name not in groups or not tally.is_one_each(groups[name].count):
+        if name not in groups or not tally.has_one_task_per_slot(groups[name].count):
             return None
     return found
 
@@ -103,7 +103,7 @@ def _one_task_per_slot(
 ) -> list[Task] | None:
     """Return the job's tasks if each slot has a live, up-to-date task on a non-draining node."""
     tasks, groups, version = state.tasks, job.spec.groups, job.version
-    found: list[Task] = []
+    slot_tasks: list[Task] = []
     slots: set[tuple[str, int]] = set()
     for task_id in state.ids_of_job(job.id):
         task = tasks[task_id]
@@ -117,9 +117,9 @@ def _one_task_per_slot(
             or task.slot >= group.count
         ):
             return None
-        found.append(task)
+        slot_tasks.append(task)
         slots.add((task.group, task.slot))
-    return found if len(slots) == len(found) else None
+    return slot_tasks if len(slots) == len(slot_tasks) else None
 
 
 def _until_settled(

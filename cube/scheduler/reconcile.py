@@ -238,14 +238,16 @@ def _stop_elsewhere(draft: WorkDraft, slot: Slot, numbers: Mapping[NodeId, int])
             draft.stops.append((task.id, StopReason.NOT_ELIGIBLE))
 
 
-def _place_everywhere(draft: WorkDraft, one: GroupPass, node_of: Mapping[int, NodeId]) -> None:
+def _place_everywhere(
+    draft: WorkDraft, group_pass: GroupPass, node_of: Mapping[int, NodeId]
+) -> None:
     batches: dict[tuple[int, StopReason], list[int]] = {}
-    if one.fresh:
-        batches[draft.job.version, StopReason.NONE] = list(one.fresh)
-    for number, vacancy in sorted(one.empty.items()):
+    if group_pass.fresh:
+        batches[draft.job.version, StopReason.NONE] = list(group_pass.fresh)
+    for number, vacancy in sorted(group_pass.empty.items()):
         until_ms = vacancy.past.avoid.get(node_of[number], 0)
         if until_ms > draft.now_ms:  # the slot cannot use any other node
-            draft.waiting.append(Waiting(one.name, (number,), WaitCause.BACKOFF, until_ms))
+            draft.waiting.append(Waiting(group_pass.name, (number,), WaitCause.BACKOFF, until_ms))
             draft.wake(until_ms)
         else:
             kind = vacancy.version, placed_reason(vacancy.past)
@@ -254,11 +256,11 @@ def _place_everywhere(draft: WorkDraft, one: GroupPass, node_of: Mapping[int, No
         draft.requests.append(
             PlacementRequest(
                 job=draft.job,
-                group=one.name,
-                spec=one.template(version),
+                group=group_pass.name,
+                spec=group_pass.template(version),
                 version=version,
                 slots=tuple(sorted(numbers)),
-                on_node=count_by_node(one.tasks),
+                on_node=count_by_node(group_pass.tasks),
                 only_on=tuple(node_of[number] for number in sorted(numbers)),
                 reason=reason,
             )

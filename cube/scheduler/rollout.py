@@ -77,13 +77,13 @@ def phase_of(job: Job, name: str) -> RolloutPhase:
     )
 
 
-def lives_alone(job: Job, group: GroupSpec) -> bool:
+def forbids_overlap(job: Job, group: GroupSpec) -> bool:
     """Return True if the group's replacements must be stop-first, regardless of its update order.
 
     This applies to groups that run on every node, where each slot is tied to one node. It also
     applies to groups that cannot run two tasks side by side.
     """
-    return job.spec.is_everywhere(group) or group.lives_alone
+    return job.spec.is_everywhere(group) or group.forbids_overlap
 
 
 def settled_at_ms(group: GroupSpec, task: Task) -> int | None:
@@ -158,7 +158,7 @@ def next_steps(
     them off a node. `canaries` lists the slots to update first.
     """
     group = job.spec.groups[name]
-    needs_stop_first = lives_alone(job, group)
+    needs_stop_first = forbids_overlap(job, group)
     is_start_first = group.update.order is UpdateOrder.START_FIRST and not needs_stop_first
     chosen: list[RolloutStep] = []
     # the flag is True if only the task's checks have changed

@@ -62,9 +62,9 @@ def leased_slots(
     since its last acknowledged heartbeat. It is None if the caller is not the leader, in which case
     the times in the state are used.
     """
-    found: dict[int, LeaseWait] = {}
+    waits: dict[int, LeaseWait] = {}
     if not group.is_leased:
-        return found
+        return waits
     for task in tasks:
         if task.released or not (group.at_most_one or task.state is TaskState.LOST):
             continue
@@ -72,9 +72,9 @@ def leased_slots(
         if wait is None:
             continue
         for slot in slots if group.at_most_one else (task.slot,):
-            if slot in slots and _is_longer(wait, found.get(slot)):
-                found[slot] = wait
-    return found
+            if slot in slots and _is_longer(wait, waits.get(slot)):
+                waits[slot] = wait
+    return waits
 
 
 def predecessor_tasks(state: ClusterState, job: Job, name: str, group: GroupSpec) -> list[Task]:
@@ -91,7 +91,7 @@ def predecessor_tasks(state: ClusterState, job: Job, name: str, group: GroupSpec
         parent = state.jobs.get(job.parent)
         runs = [] if parent is None else state.runs_of(parent)
         others |= {run.id: run for run in runs if run.run < job.run}
-    found = [
+    predecessors = [
         task
         for other in others.values()
         for task in state.tasks_of_job(other.id)
@@ -100,8 +100,10 @@ def predecessor_tasks(state: ClusterState, job: Job, name: str, group: GroupSpec
     # only lost tasks matter, because removed_groups stops unfinished tasks first
     if group.at_most_one:
         own = state.tasks_of_job(job.id)
-        found += [t for t in own if t.state is TaskState.LOST and _was_renamed(job, t, job, name)]
-    return found
+        predecessors += [
+            t for t in own if t.state is TaskState.LOST and _was_renamed(job, t, job, name)
+        ]
+    return predecessors
 
 
 def _was_renamed(before: Job, task: Task, job: Job, name: str) -> bool:

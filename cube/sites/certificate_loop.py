@@ -226,7 +226,7 @@ class CertificateOrderer:
         clock = self._deps.clock
         give_up_at_ms = clock.monotonic_ms() + int(limit_s * 1000)
         while True:
-            reached = await self._deps.names.look(name, token, answer)
+            reached = await self._deps.names.check(name, token, answer)
             if reached.leads_here or clock.monotonic_ms() >= give_up_at_ms:
                 return reached
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -252,7 +252,7 @@ class CertificateOrderer:
             after = machine.waiting(certificate, name, str(error), deps.now_ms())
             _log.warning("certificate_waits name=%s cause=%s", name, error)
         except Unavailable as error:
-            after = machine.disturbed(certificate, str(error), deps.now_ms())
+            after = machine.after_transient_error(certificate, str(error), deps.now_ms())
             _log.warning("certificate_disturbed name=%s cause=%s", name, error)
         else:
             after = machine.valid(
@@ -296,13 +296,15 @@ class CertificateOrderer:
             return order
         return msgspec.structs.replace(order, order_url=stored.url, certificate_key=stored.key)
 
-    async def answer(self, one: SiteCertificate, token: str, answer: str) -> None:
+    async def answer(self, certificate: SiteCertificate, token: str, answer: str) -> None:
         """Publish a challenge response and wait until it can be fetched from the host name.
 
         Raise Unavailable if a wrong response is returned. Getting no response is not an error.
         """
-        await self.advance(one, challenges=((token, answer),))
-        reached = await self._until_answered(one.name, token, answer, limit_s=CHALLENGE_TIMEOUT_S)
+        await self.advance(certificate, challenges=((token, answer),))
+        reached = await self._until_answered(
+            certificate.name, token, answer, limit_s=CHALLENGE_TIMEOUT_S
+        )
         if reached.is_answered and not reached.leads_here:
             raise _PointsElsewhereError(reached.message)
 
@@ -310,9 +312,11 @@ class CertificateOrderer:
 class _ClusterOrderStore:
     """The cluster-backed implementation of cube.sites.core.acme_interface.OrderStore."""
 
-    def __init__(self, orderer: CertificateOrderer, one: SiteCertificate, directory: str) -> None:
+    def __init__(
+        self, orderer: CertificateOrderer, certificate: SiteCertificate, directory: str
+    ) -> None:
         self._orderer = orderer
-        self._certificate = one
+        self._certificate = certificate
         self._directory = directory
 
     async def keep_account(self, key_pem: str) -> None:

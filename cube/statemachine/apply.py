@@ -172,7 +172,7 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
         case c.ChangeSettings():
             return _change_settings(draft, body)
         case c.RaiseLevel():
-            return levels.rise(draft, body)
+            return levels.raise_level(draft, body)
         case c.StartRebalance():
             return _start_rebalance(draft)
         case c.Noop():

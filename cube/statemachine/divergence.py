@@ -73,23 +73,23 @@ def judge(
     own_digest = digests.get(own)
     if own_digest is None:
         return {}
-    found = {
+    by_node = {
         node: report.digest for node, report in digests.items() if report.index == own_digest.index
     }
-    votes = Counter(found[voter] for voter in voters if voter in found)
+    votes = Counter(by_node[voter] for voter in voters if voter in by_node)
     majority_digest, count = max(votes.items(), key=lambda item: item[1], default=("", 0))
     if count >= AGREEING_MIN and 2 * count > len(voters):
         if own_digest.digest != majority_digest:
             return {own: Verdict.ODD}
         return {
             node: Verdict.SAME if digest == majority_digest else Verdict.ODD
-            for node, digest in found.items()
+            for node, digest in by_node.items()
         }
-    if len(found) < AGREEING_MIN:
+    if len(by_node) < AGREEING_MIN:
         return {}
-    if len(set(found.values())) == 1:
-        return dict.fromkeys(found, Verdict.SAME)
-    return dict.fromkeys(found, Verdict.SPLIT) if waited_ms >= SPLIT_AFTER_MS else {}
+    if len(set(by_node.values())) == 1:
+        return dict.fromkeys(by_node, Verdict.SAME)
+    return dict.fromkeys(by_node, Verdict.SPLIT) if waited_ms >= SPLIT_AFTER_MS else {}
 
 
 def replica_warnings(nodes: Mapping[NodeId, Node]) -> list[str]:

@@ -121,9 +121,9 @@ def dump_slices(
             lambda volume: (volume.job_id, volume.key),
         ),
         "stored": (state.stored.values(), lambda stored: stored.ref.key),
-        "certificates": (state.certificates.values(), lambda one: one.name),
-        "acme_challenges": (state.acme_challenges.values(), lambda one: one.token),
-        "repositories": (state.repositories.values(), lambda one: one.name),
+        "certificates": (state.certificates.values(), lambda certificate: certificate.name),
+        "acme_challenges": (state.acme_challenges.values(), lambda challenge: challenge.token),
+        "repositories": (state.repositories.values(), lambda repository: repository.name),
         "outcomes": (state.outcomes.items(), lambda item: item[1].sequence),
     }
     assert {*heads, *lists} == set(Snapshot.__struct_fields__)
@@ -133,7 +133,9 @@ def dump_slices(
         if name not in _DEFAULTS or value != _DEFAULTS[name]
     }
     lists = {
-        name: one for name, one in lists.items() if name not in _DEFAULTS or getattr(state, name)
+        name: records
+        for name, records in lists.items()
+        if name not in _DEFAULTS or getattr(state, name)
     }
     yield codec.encode_map_head(len(heads) + len(lists))
     for name, value in heads.items():
@@ -199,9 +201,15 @@ def load(data: bytes) -> ClusterState:
         job_names=immutables.Map((job.name, job.id) for job in snapshot.jobs if job.listed),
         volumes=_volumes(snapshot.volumes),
         stored=immutables.Map((stored.ref.key, stored) for stored in snapshot.stored),
-        certificates=immutables.Map((one.name, one) for one in snapshot.certificates),
-        acme_challenges=immutables.Map((one.token, one) for one in snapshot.acme_challenges),
-        repositories=immutables.Map((one.name, one) for one in snapshot.repositories),
+        certificates=immutables.Map(
+            (certificate.name, certificate) for certificate in snapshot.certificates
+        ),
+        acme_challenges=immutables.Map(
+            (challenge.token, challenge) for challenge in snapshot.acme_challenges
+        ),
+        repositories=immutables.Map(
+            (repository.name, repository) for repository in snapshot.repositories
+        ),
         outcomes=immutables.Map(snapshot.outcomes),
         outcome_order=immutables.Map((outcome.sequence, id_) for id_, outcome in snapshot.outcomes),
         outcome_first=first,
@@ -314,15 +322,15 @@ def digest(state: ClusterState) -> str:
 
 def differences(state: ClusterState, other: ClusterState) -> list[str]:
     """List the fields and keys in which two states differ, such as `tasks 5f3a…, 77c0…`."""
-    found: list[str] = []
+    differing: list[str] = []
     for name in Snapshot.__struct_fields__:
         value_here, others = getattr(state, name), getattr(other, name)
         if not isinstance(value_here, immutables.Map):
-            found += [name] if value_here != others else []
+            differing += [name] if value_here != others else []
             continue
         # Compare key by key instead of in one call, so that other threads can run.
         keys = [key for key, value in others.items() if value_here.get(key) != value]
         keys += [key for key in value_here if key not in others]
         if keys:
-            found.append(f"{name} {listed(sorted(keys), DIFFERENCES_NAMED_MAX)}")
-    return found
+            differing.append(f"{name} {listed(sorted(keys), DIFFERENCES_NAMED_MAX)}")
+    return differing

@@ -216,7 +216,7 @@ class JobIds(_IdSets[K, JobTaskIds]):
         for key, changes in self._changes.items():
             ids = self._changed.get(key)
             if ids is None:
-                ids = outer[key] = folded[key].again()
+                ids = outer[key] = folded[key].copy()
             before = self._base.get(key)
             if before is not None and before.tally is not None and ids:
                 ids.tally = tally_after(before.tally, changes)

@@ -1,4 +1,4 @@
-"""Decide whether a join token admits a node. EnrolDesk checks this before issuing a certificate.
+"""Decide whether a join token admits a node. EnrolmentService checks this before issuing a certificate.
 
 Each use of a token is a log entry, so two nodes that handle requests concurrently cannot both grant
 the token's last use.
@@ -78,7 +78,7 @@ class Admission:
         self._cluster = cluster
         self._actor = actor
         self._clock = clock
-        self._wrong = WrongSecretLimiter()
+        self._wrong_secrets = WrongSecretLimiter()
 
     async def check(self, host: str, secret: bytes, node_id: NodeId) -> EnrolRefusal | None:
         """Return None if the secret belongs to a token that admits the node, or a rejection otherwise.
@@ -86,7 +86,7 @@ class Admission:
         This does not count as a use of the token.
         """
         now_ms = self._clock.monotonic_ms()
-        if self._wrong.must_wait(host, now_ms):
+        if self._wrong_secrets.must_wait(host, now_ms):
             return EnrolRefusal(
                 RefusalCode.LIMITED, "too many invalid tokens from this host; wait a minute"
             )
@@ -94,7 +94,7 @@ class Admission:
         if token is None:
             # Count the failed attempt before waiting, so that concurrent requests from this host
             # are limited too.
-            self._wrong.note(host, now_ms)
+            self._wrong_secrets.note(host, now_ms)
             try:
                 # The token may have been created a moment ago.
                 await self._cluster.barrier(LEADER_TIMEOUT_MS)
@@ -103,7 +103,7 @@ class Admission:
             token = self._find(secret)
             if token is None:
                 return _wrong_secret(f"the join token is invalid or has expired; {_NEW_TOKEN_HINT}")
-            self._wrong.note(host, now_ms, -1)
+            self._wrong_secrets.note(host, now_ms, -1)
         refusal = token.refusal(node_id, self._cluster.state().now_ms)
         return _wrong_secret(f"{refusal}; {_NEW_TOKEN_HINT}") if refusal else None
 

@@ -203,12 +203,12 @@ class CaRotations:
     async def lead(
         self,
         leader: Callable[[], NodeId | None],
-        hand: Callable[[Node, bytes], Awaitable[None]],
+        send_key: Callable[[Node, bytes], Awaitable[None]],
         propose: Callable[[Body], Awaitable[Proposed]],
     ) -> None:
         """Advance any rotation in progress until cancelled, even across leader changes.
 
-        `hand` sends the new cluster key to a node and may raise Unavailable.
+        `send_key` sends the new cluster key to a node and may raise Unavailable.
         """
         # time when the leader first noticed that the key was missing; 0 if it has the key
         lacking_since_ms = 0
@@ -221,7 +221,7 @@ class CaRotations:
             key = self._key_of(rotation)
             if key is not None:
                 lacking_since_ms = 0
-                await self._distribute_key(rotation, key, leader(), hand)
+                await self._distribute_key(rotation, key, leader(), send_key)
             if leader() != self._node_id:
                 lacking_since_ms = 0
                 continue
@@ -241,11 +241,11 @@ class CaRotations:
         rotation: CaRotation,
         key: bytes,
         leader: NodeId | None,
-        hand: Callable[[Node, bytes], Awaitable[None]],
+        send_key: Callable[[Node, bytes], Awaitable[None]],
     ) -> None:
         async def give(node: Node) -> None:
             try:
-                await hand(node, key)
+                await send_key(node, key)
                 _log.info("cluster_key_given node=%s key=%s", node.name, rotation.cluster_key_id)
             except Unavailable as error:
                 _log.debug("cluster_key_not_given node=%s cause=%s", node.name, error)
@@ -287,18 +287,18 @@ class CaRotations:
 
     def _reseal(self, values: list[tuple[Stored, StoredVersion]]) -> tuple[ResealedValue, ...]:
         """Re-encrypt as many secret versions as fit into one log entry, using the new cluster key."""
-        found: list[ResealedValue] = []
+        resealed: list[ResealedValue] = []
         left = RESEAL_BYTES_MAX
         for stored, version in values:
             if left < len(version.data):
                 break
             try:
-                found.append(self._values.reseal(stored, version))
+                resealed.append(self._values.reseal(stored, version))
             except BadPacket:
                 self._log_unreadable(stored, version)
                 continue
             left -= len(version.data)
-        return tuple(found)
+        return tuple(resealed)
 
     def _log_unreadable(self, stored: Stored, version: StoredVersion) -> None:
         """Log, only once, that a secret version cannot be decrypted.

@@ -91,7 +91,7 @@ class ExecTally:
         note.
         """
         self._roll_window(now_ms)
-        found: list[ExecNote] = []
+        notes: list[ExecNote] = []
         for task_id, window in list(self._windows.items()):
             if now_ms - window.since_ms < WINDOW_MS:
                 continue
@@ -99,9 +99,9 @@ class ExecTally:
                 if self._written >= NOTES_MAX:
                     continue  # try again in the next window
                 self._written += 1
-                found.append(_count_note(window))
+                notes.append(_count_note(window))
             del self._windows[task_id]
-        return found
+        return notes
 
     def _roll_window(self, now_ms: int) -> None:
         if now_ms - self._since_ms >= WINDOW_MS:

@@ -57,7 +57,7 @@ class GarbageCollector:
         problems: list[str] = []
         if not self._is_caught_up():
             return Waste(problems=(NOT_YET,))
-        found = [
+        image_verdicts = [
             verdict
             for name in self.images.drivers
             for verdict in await self._images(name, problems)
@@ -66,7 +66,7 @@ class GarbageCollector:
         for name in self.images.drivers:
             path, room, wanted_bytes = self.images.room(name)
         return Waste(
-            images=tuple(found),
+            images=tuple(image_verdicts),
             outputs=tuple(await self._outputs(problems)),
             path=path,
             room=room,
@@ -142,7 +142,7 @@ class GarbageCollector:
         """Return whether each task's output can be removed, sorted by driver with removable output
         first.
         """
-        found = []
+        verdicts = []
         for driver in self._output_gc.drivers:
             try:
                 kept = await self._output_gc.kept(driver)
@@ -153,10 +153,10 @@ class GarbageCollector:
             for task_id in kept:
                 task = known.get(task_id)
                 if task is None:
-                    found.append(OutputVerdict(driver=driver, task_id=task_id))
+                    verdicts.append(OutputVerdict(driver=driver, task_id=task_id))
                 else:
                     ended_at_ms = task.finished_at_ms or (task.state_at_ms if task.ended else 0)
-                    found.append(
+                    verdicts.append(
                         OutputVerdict(
                             driver=driver,
                             task_id=task_id,
@@ -165,4 +165,7 @@ class GarbageCollector:
                             keep=REMEMBERED,
                         )
                     )
-        return sorted(found, key=lambda one: (one.driver, bool(one.keep), one.name, one.task_id))
+        return sorted(
+            verdicts,
+            key=lambda verdict: (verdict.driver, bool(verdict.keep), verdict.name, verdict.task_id),
+        )

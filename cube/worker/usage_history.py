@@ -28,12 +28,12 @@ _PAST = msgspec.msgpack.Decoder(PastStats)
 class UsageHistory:
     """A history of task usage, fed by periodic sampling and by users' stats requests."""
 
-    def __init__(self, look: Callable[[Task], Awaitable[TaskStats]]) -> None:
+    def __init__(self, sample: Callable[[Task], Awaitable[TaskStats]]) -> None:
         """Create the history.
 
-        `look` is a callback that samples a task and calls note(). It may raise DriverFailed.
+        `sample` is a callback that samples a task and calls note(). It may raise DriverFailed.
         """
-        self._sample = look
+        self._sample = sample
         # samples are stored encoded, which takes a fifth of the memory
         self._samples: dict[TaskId, deque[bytes]] = {}
         self._newest_ms: dict[TaskId, int] = {}

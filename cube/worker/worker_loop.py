@@ -282,16 +282,16 @@ class WorkerLoop:
         name = instruction.driver
         try:
             await self._open(name)
-            found = await self._drivers[name].recover()
+            observations = await self._drivers[name].recover()
         except DriverFailed as failure:
             self._note_recovery(name, failure)
             self._inputs.put_nowait(_failed(instruction.token, failure))
             return
         if name not in self._recovered_once:
-            _log.info("recovered driver=%s found=%d", name, len(found))
+            _log.info("recovered driver=%s found=%d", name, len(observations))
         self._note_recovery(name, None)
         self._inputs.put_nowait(
-            i.Recovered(instruction.token, tuple(map(self._hide_secrets, found)))
+            i.Recovered(instruction.token, tuple(map(self._hide_secrets, observations)))
         )
 
     def _note_recovery(self, name: str, failure: DriverFailed | None) -> None:

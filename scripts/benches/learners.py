@@ -141,7 +141,7 @@ async def run_learner(log: PySyncObjLog, address: str, voters: Sequence[str]) ->
         clock=SystemClock(),
         remote=remote,
         gossip_states=dict,
-        told=tuple,
+        known_addresses=tuple,
     )
     unleased = Leases(SystemClock(), lambda: False, lambda: asyncio.sleep(0), lambda *_: None)
     beats = Heartbeats(

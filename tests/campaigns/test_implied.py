@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from cube.compose.project import Composed, parse_compose
-from cube.compose.surroundings import Surroundings
+from cube.compose.surroundings import ProjectInputs
 from tests.campaigns.implied import Connection, connections, listening
 
 FILE = b"""
@@ -29,7 +29,7 @@ networks: {other: }
 
 
 def test_connections_and_listening_ports_are_inferred_from_compose_file() -> None:
-    composed = parse_compose(FILE, Surroundings(project="p"))
+    composed = parse_compose(FILE, ProjectInputs(project="p"))
     assert isinstance(composed, Composed)
     found = connections(composed.spec, {})
     assert found == [

@@ -306,17 +306,17 @@ async def test_domain_check_passes_only_if_domain_serves_expected_acme_challenge
     site = Site(answers.get, HOST, free_port())
     try:
         checker = HttpNameChecker(site.port)
-        assert (await checker.look("localhost", "token", "answer")).leads_here
-        other = await checker.look("localhost", "token", "another")
+        assert (await checker.check("localhost", "token", "answer")).leads_here
+        other = await checker.check("localhost", "token", "another")
         assert other.message.endswith("does not lead to a node of this cluster")
-        unknown = await checker.look("no-such-name.invalid", "token", "answer")
+        unknown = await checker.check("no-such-name.invalid", "token", "answer")
         assert unknown.message == (
             "no-such-name.invalid has no address; point its DNS record to a node"
         )
         assert other.is_answered and unknown.is_answered
     finally:
         site.close()
-    silent = await HttpNameChecker(free_port()).look("localhost", "token", "answer")
+    silent = await HttpNameChecker(free_port()).check("localhost", "token", "answer")
     assert not silent.leads_here and not silent.is_answered
 
 

@@ -171,7 +171,7 @@ async def test_task_over_memory_limit_is_reported_as_oom_killed(rig: DockerRig) 
 async def test_oom_kills_of_children_are_reported_while_task_keeps_running(
     rig: DockerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cube.drivers.docker.events.OOM_LOOK_S", 0.1)
+    monkeypatch.setattr("cube.drivers.docker.events.OOM_CHECK_DELAY_S", 0.1)
     allocate = '(x=$(head -c 99999999 /dev/zero | tr "\\0" a))'
     launch = shell(rig.launch(new_task_id()), f"{allocate}; {allocate}; echo ready; sleep 1000")
     await run(rig, launch)
@@ -233,16 +233,16 @@ async def test_container_exit_is_not_reported_if_task_is_removed_during_inspecti
     launch = rig.launch(new_task_id())
     observation = await run(rig, launch)
     is_held, resume = threading.Event(), threading.Event()
-    real_look = containers.look
+    real_look = containers.observe
 
-    def slow_look(client: Any, marks: Any, task_id: TaskId, attempt: int) -> Observation:
+    def slow_observe(client: Any, marks: Any, task_id: TaskId, attempt: int) -> Observation:
         result = real_look(client, marks, task_id, attempt)
         if task_id == launch.task_id:
             is_held.set()
             resume.wait(rig.patience_s)
         return result
 
-    monkeypatch.setattr(containers, "look", slow_look)
+    monkeypatch.setattr(containers, "observe", slow_observe)
     rig.client.kill(observation.handle)
     assert await asyncio.to_thread(is_held.wait, rig.patience_s)
     await rig.driver.remove(launch.task_id, keep_logs=False)

@@ -65,7 +65,7 @@ class Member:
             address=self.address,
             meta=b"",
             boot_incarnation=now_ms,
-            dice=random.Random(name),
+            rng=random.Random(name),
         )
         self.loop = GossipLoop(swim, self.socket, clock, self.seal)
 

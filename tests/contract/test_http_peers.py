@@ -130,7 +130,7 @@ class FakeComparedState:
     def own_digest(self) -> StateDigest:
         return StateDigest(20, "d16e57")
 
-    def tell(self, leader: str, judged: Judged) -> None:
+    def record_verdict(self, leader: str, judged: Judged) -> None:
         self.heard.append((leader, judged))
 
 
@@ -351,7 +351,7 @@ async def test_heartbeat_sends_local_time_and_receives_clock_offset(
         def own_ms(self) -> int:
             return 5
 
-        def tell(self, off_ms: int) -> None:
+        def set_offset(self, off_ms: int) -> None:
             self.told.append(off_ms)
 
     peers = HttpPeers(clock=Own())

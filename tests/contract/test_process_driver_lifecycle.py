@@ -19,7 +19,7 @@ import pytest
 from cube.drivers.process import driver
 from cube.drivers.process.host import start_time, stat_of
 from cube.drivers.process.lease import FILE as LEASE_FILE
-from cube.drivers.process.orders import beside_order
+from cube.drivers.process.orders import exec_order
 from cube.drivers.process.processes import is_process, read_pipe
 from cube.drivers.process.records import Claim, Exit, Run, read_record
 from cube.drivers.process.spawning import PACKAGE_ROOT
@@ -370,7 +370,7 @@ def test_supervisor_state_files_from_older_and_newer_releases_are_readable(
         ("attempt", b"3"), ("dir", b"/d"), ("logs", b"/l"), ("segment_bytes", b"1000"),
         ("segments", b"2"), ("cwd", b"/w"), ("argv", b"sleep"), ("env", b"A=b"), ("cgroup", b"/g"),
     ]  # fmt: skip
-    beside = unpack(beside_order(unpack(pack(first_order)), ("id",)))
+    beside = unpack(exec_order(unpack(pack(first_order)), ("id",)))
     assert beside["argv"] == [b"id"]
     assert [beside[key] for key in ("cwd", "env", "cgroup")] == [[b"/w"], [b"A=b"], [b"/g"]]
 
@@ -539,7 +539,7 @@ async def test_task_lookup_during_removal_finds_nothing_instead_of_reporting_a_c
     observed = []
 
     def empty(top: int) -> None:
-        observed.append(rig.process_driver._attempts.look((launch.task_id, 1)))
+        observed.append(rig.process_driver._attempts.read((launch.task_id, 1)))
         really_empty(top)
 
     really_empty = trees._empty

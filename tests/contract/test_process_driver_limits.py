@@ -318,7 +318,7 @@ async def test_task_over_disk_limit_is_killed_and_restarted_with_empty_directory
         await rig.driver.start(launch)
 
         async def was_measured() -> bool:
-            return rig.process_driver.disk_watch.looks >= 2
+            return rig.process_driver.disk_watch.scan_count >= 2
 
         await until(was_measured, rig.patience_s)
         assert (await rig.driver.inspect(task_id, 2)).state is RunState.RUNNING

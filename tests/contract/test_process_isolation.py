@@ -207,7 +207,10 @@ async def test_task_cannot_access_files_or_processes_of_another_task(rig: Proces
 async def test_task_run_as_existing_host_user_can_read_environment_of_that_users_processes(
     rig: ProcessRig,
 ) -> None:
-    """This exposure is why `[drivers.process] users` is empty by default."""
+    """A task that runs as a host user can read that user's secrets from /proc.
+
+    For this reason, `[drivers.process] users` allows no host users by default.
+    """
     nobody = pwd.getpwnam("nobody")
     with subprocess.Popen(
         ["/bin/cat"],

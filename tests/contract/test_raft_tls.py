@@ -372,7 +372,7 @@ async def test_revalidating_peers_disconnects_only_those_that_are_no_longer_trus
         is_refused(cluster, member, {"node": "thief", "sender": "127.0.0.1:1"})
     )
     await until(lambda: "127.0.0.1:1" in transport._inbound)
-    tls.node._objection = lambda node_id, _key, _der: "out" if node_id == "thief" else ""
+    tls.node._rejection_reason = lambda node_id, _key, _der: "out" if node_id == "thief" else ""
     recheck(cluster)
     assert await attempt
     assert {address: transport._links[address].sock for address in links} == links

@@ -83,7 +83,9 @@ async def test_dashboard_formats_events_diffs_ansi_text_and_warnings(tmp_path: P
         await browser.reach(api.server.port)
         page = await browser.open(f"http://{api.address}/ui/")
 
-        sentences = await _call(page, "lib/sentence.js", "sentence", *([event] for event in events))
+        sentences = await _call(
+            page, "lib/eventtext.js", "sentence", *([event] for event in events)
+        )
         for event, sentence in zip(events, sentences, strict=True):
             text = sentence["text"]
             assert "undefined" not in text and "_" not in text, (event, text)

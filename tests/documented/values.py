@@ -11,7 +11,7 @@ import yaml
 
 from cube.compose.assemble import ComposeFile
 from cube.compose.project import Composed, parse_project
-from cube.compose.surroundings import LocalFile, LocalFiles, Surroundings
+from cube.compose.surroundings import LocalFile, LocalFiles, ProjectInputs
 from cube.config import build
 from cube.config.load import SECTIONS
 from cube.jobfile.read import parse_tree
@@ -87,7 +87,7 @@ def _completed(group: Any) -> Any:
 def _compose(block: Block) -> str:
     """Return the errors in a compose file, assuming that the files it references exist."""
     file = ComposeFile(block.text.encode(), "compose.yaml", "compose.yaml")
-    surroundings = Surroundings(directory="/x", home="/x", project="x", variables={})
+    surroundings = ProjectInputs(directory="/x", home="/x", project="x", variables={})
     try:
         while not isinstance(found := parse_project((file,), surroundings), Composed):
             surroundings = msgspec.structs.replace(

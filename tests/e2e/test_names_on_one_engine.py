@@ -8,7 +8,7 @@ import docker
 import pytest
 
 from tests.e2e.harness import Json, TestCluster, task_identity, wait_for, wait_for_response
-from tests.e2e.test_docker_walks import docker_ready, is_running
+from tests.e2e.test_docker_walkthroughs import docker_ready, is_running
 from tests.support.ports import free_port
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]

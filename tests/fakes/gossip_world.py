@@ -30,7 +30,7 @@ class World:
     def __init__(
         self, seed: int, size: int, *, loss: float = 0.0, settings: GossipSettings | None = None
     ) -> None:
-        self.dice = random.Random(f"world/{seed}")
+        self.rng = random.Random(f"world/{seed}")
         self.seed = seed
         self.loss = loss
         self.settings = settings or GossipSettings()
@@ -61,11 +61,11 @@ class World:
             address=_address(name),
             meta=f"meta of {name}".encode(),
             boot_incarnation=self.now_ms + self._boots if incarnation is None else incarnation,
-            dice=random.Random(f"{name}/{self.seed}/{self._boots}"),
+            rng=random.Random(f"{name}/{self.seed}/{self._boots}"),
         )
         self.nodes[name] = swim
         self._ticks_at.pop(name, None)
-        self._at(self.now_ms + self.dice.randrange(100), lambda: self._tick(name, swim))
+        self._at(self.now_ms + self.rng.randrange(100), lambda: self._tick(name, swim))
         return swim
 
     def join(self, name: str, *seeds: str) -> None:
@@ -169,12 +169,12 @@ class World:
         assert len(data) <= PACKET_BYTES_MAX
         self.counts["packets"] += 1
         self.counts["bytes"] += len(data)
-        is_lost = self.dice.random() < self.loss or not self.has_udp
+        is_lost = self.rng.random() < self.loss or not self.has_udp
         if is_lost or not self._can_reach(name, effect.address):
             return
         target = _name(effect.address)
         self._at(
-            self.now_ms + 1 + self.dice.randrange(3),
+            self.now_ms + 1 + self.rng.randrange(3),
             lambda: self._deliver(target, _address(name), data),
         )
 
@@ -192,9 +192,9 @@ class World:
         self.counts["bytes"] += len(encode(effect.packet))
         target = _name(effect.address)
         delay_ms = 2
-        while self.dice.random() < 1 - (1 - self.loss) ** 2:
+        while self.rng.random() < 1 - (1 - self.loss) ** 2:
             delay_ms += TCP_SYN_RETRY_MS
-        while self.dice.random() < 1 - (1 - self.loss) ** 2:
+        while self.rng.random() < 1 - (1 - self.loss) ** 2:
             delay_ms += TCP_RETRY_MS
         if delay_ms > effect.timeout_ms:
             return

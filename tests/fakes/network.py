@@ -34,7 +34,7 @@ class FakeNetwork:
         self.refusal = ""
         self._call: Callable[[], None] | None = None
 
-    async def look(self) -> Mesh:
+    async def detect_capabilities(self) -> Mesh:
         return self.mesh
 
     async def apply(self, wanted: NodeNetwork) -> None:
@@ -47,7 +47,7 @@ class FakeNetwork:
         self.downs += 1
         self.wanted = None
 
-    def on_disturbed(self, call: Callable[[], None]) -> None:
+    def on_external_change(self, call: Callable[[], None]) -> None:
         self._call = call
 
     def disturb(self) -> None:

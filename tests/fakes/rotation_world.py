@@ -19,7 +19,7 @@ from cube.model.security.rotation import NodeKeyFacts, ca_id
 from cube.model.security.trust import NodeKeys, key_id
 from cube.model.storage.stored_values import StoredKind
 from cube.statemachine.apply import apply
-from cube.statemachine.handlers.rotation import objection
+from cube.statemachine.handlers.rotation import rejection_reason
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.envelope import open_envelope, seal_envelope
 from cube.trust.ca_rotation import CaRotations, key_recipients
@@ -209,7 +209,7 @@ class Member:
     def admits(self, other: Member) -> str:
         if other.issuer not in self.trusted_cas():
             return "a certificate of an unknown CA"
-        return objection(
+        return rejection_reason(
             self.state, other.id, f"key of {other.name}", other.issuer.__eq__, self.trusted_cas
         )
 

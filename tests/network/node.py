@@ -30,7 +30,7 @@ async def main(directory: str, interface: str, address: str, port: int) -> None:
     last: NodeNetwork | None = None
     mended = 0
 
-    def on_disturbed() -> None:
+    def on_external_change() -> None:
         tasks.add(asyncio.create_task(mend()))
 
     async def mend() -> None:
@@ -40,7 +40,7 @@ async def main(directory: str, interface: str, address: str, port: int) -> None:
             mended += 1
 
     tasks: set[asyncio.Task[None]] = set()
-    network.on_disturbed(on_disturbed)
+    network.on_external_change(on_external_change)
     while line := await asyncio.to_thread(sys.stdin.buffer.readline):
         order = msgspec.json.decode(line, type=Order)
         answer: object = None
@@ -48,7 +48,7 @@ async def main(directory: str, interface: str, address: str, port: int) -> None:
         try:
             match order.do:
                 case "look":
-                    answer = await network.look()
+                    answer = await network.detect_capabilities()
                 case "apply":
                     assert order.wanted is not None
                     last = order.wanted

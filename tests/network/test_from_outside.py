@@ -108,7 +108,7 @@ def test_process_tasks_are_reachable_by_service_address_and_published_port(lab: 
 
 
 def test_process_tasks_are_reachable_over_udp(lab: Lab) -> None:
-    """For UDP, the process must listen on all of its host's addresses."""
+    """The process binds to 0.0.0.0, because tasks and external clients reach it at different addresses."""
     address = service_address(RANGE, 4)
     with lab.listening(2, "process", "", 6000):
         assert lab.ask_udp("1t4", address, 80) == f"process saw {BLOG}"

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from cube.model.ids import NodeId
 from cube.model.security.trust import GossipKey, key_id
 from cube.model.storage.stored_values import StoredKind, StoredRef
-from cube.statemachine.handlers.rotation import objection
+from cube.statemachine.handlers.rotation import rejection_reason
 from cube.trust.adapters.envelope import open_envelope
 from tests.fakes.rotation_world import NAMES, OLD_CA, OLD_KEY, World, opens
 from tests.support.examples import examples
@@ -132,7 +132,9 @@ def test_certificate_forged_with_old_ca_is_rejected_once_rotation_begins() -> No
     a.catch_up()
 
     def forged(node_id: str) -> str:
-        return objection(a.state, NodeId(node_id), "key of the thief", OLD_CA.__eq__, a.trusted_cas)
+        return rejection_reason(
+            a.state, NodeId(node_id), "key of the thief", OLD_CA.__eq__, a.trusted_cas
+        )
 
     assert forged("id-b") == "not the key of node b"
     assert forged("new") == ""
@@ -150,7 +152,7 @@ def test_certificate_from_original_ca_stays_rejected_during_a_second_ca_rotation
         world.commit(a.tokens.new_ca())
         for _ in range(ROUNDS_MAX):
             a.catch_up()
-            assert objection(a.state, NodeId("new"), "thief's", OLD_CA.__eq__, a.trusted_cas)
+            assert rejection_reason(a.state, NodeId("new"), "thief's", OLD_CA.__eq__, a.trusted_cas)
             world.round()
         assert world.state.trust.rotation is None
 

@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, given, settings
 from cube.compose.assemble import ComposeFile
 from cube.compose.keys import SECTIONS
 from cube.compose.project import Composed, FilesWanted, parse_project
-from cube.compose.surroundings import Surroundings
+from cube.compose.surroundings import ProjectInputs
 from cube.compose.yamltext import yaml_tree
 from cube.jobfile.read import parse_toml, parse_tree
 from cube.jobfile.render import render
@@ -40,19 +40,19 @@ ANYTHING: st.SearchStrategy[Any] = st.recursive(
     ),
     max_leaves=12,
 )
-AROUND = Surroundings("/srv", "/home/x", "shop", {"A": "a"}, {".env": None})
+AROUND = ProjectInputs("/srv", "/home/x", "shop", {"A": "a"}, {".env": None})
 
 
-def check_parses(data: bytes, *others: bytes, around: Surroundings | None = None) -> None:
+def check_parses(data: bytes, *others: bytes, around: ProjectInputs | None = None) -> None:
     files = tuple(
         ComposeFile(content, name, name)
         for content, name in zip((data, *others), "abc", strict=False)
     )
-    for where in (AROUND, Surroundings()) if around is None else (around,):
+    for where in (AROUND, ProjectInputs()) if around is None else (around,):
         check_files_parse(files, where)
 
 
-def check_files_parse(files: tuple[ComposeFile, ...], around: Surroundings) -> None:
+def check_files_parse(files: tuple[ComposeFile, ...], around: ProjectInputs) -> None:
     try:
         found = parse_project(files, around)
     except BadConfig as bad:
@@ -129,6 +129,6 @@ def test_arbitrary_overrides_includes_and_extends_yield_job_or_config_error(
         "c": b"A=b",
         "sub/.env": None,
     }
-    around = Surroundings("/srv", "/home/x", "shop", {"A": "a"}, neighbor_files)
+    around = ProjectInputs("/srv", "/home/x", "shop", {"A": "a"}, neighbor_files)
     for first in (tree, with_includes):
         check_parses(json.dumps(first).encode(), over.encode(), around=around)

@@ -23,7 +23,7 @@ def formed(seed: int, size: int, *, loss: float = 0.0) -> World:
     """Return a cluster that has converged and then run for a random number of seconds."""
     world = World(seed, size, loss=loss)
     world.run_until(world.all_alive, MINUTE_MS)
-    world.run(5_000 + world.dice.randrange(3_000))
+    world.run(5_000 + world.rng.randrange(3_000))
     return world
 
 

@@ -87,11 +87,11 @@ def test_gossip_packet_survives_encode_decode_round_trip(packet: Packet) -> None
 @settings(deadline=None)
 @given(st.binary(max_size=1_400) | packets.map(encode), st.randoms(use_true_random=False))
 def test_arbitrary_bytes_decode_to_a_packet_or_raise_bad_packet(
-    data: bytes, dice: random.Random
+    data: bytes, rng: random.Random
 ) -> None:
     mutated = bytearray(data or b"\x01")
-    for _ in range(dice.randrange(3)):
-        mutated[dice.randrange(len(mutated))] = dice.randrange(256)
+    for _ in range(rng.randrange(3)):
+        mutated[rng.randrange(len(mutated))] = rng.randrange(256)
     for candidate in (data, bytes(mutated), b"\x01" + data):
         try:
             packet = decode(candidate)
@@ -126,7 +126,7 @@ def test_swim_keeps_its_invariants_for_any_input_sequence(
         address="me:1",
         meta=b"mine",
         boot_incarnation=1,
-        dice=random.Random(seed),
+        rng=random.Random(seed),
     )
     now_ms = 0
     shown: dict[NodeId, MemberState] = {NAMES[0]: MemberState.ALIVE}

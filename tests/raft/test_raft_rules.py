@@ -419,16 +419,21 @@ def test_tls_handshakes_get_a_limited_time_budget_per_tick(
 
     class Slow(TlsStream):
         def __init__(self) -> None:
-            """Skip creating a socket, because the test only calls `shake()`."""
+            """Skip creating a socket, because the test only calls `advance_handshake()`."""
 
-        def shake(self) -> bool:
+        def advance_handshake(self) -> bool:
             clock[0] += 0.6 * HANDSHAKE_BUDGET_PER_TURN_S
             return True
 
     monkeypatch.setattr(transport_module, "monotonic", lambda: clock[0])
-    assert [ours.transport.shake(Slow()) for _ in range(4)] == [True, True, False, False]
+    assert [ours.transport.advance_handshake(Slow()) for _ in range(4)] == [
+        True,
+        True,
+        False,
+        False,
+    ]
     ours.transport.on_tick(clock[0])
-    assert ours.transport.shake(Slow())
+    assert ours.transport.advance_handshake(Slow())
 
 
 def test_outgoing_messages_are_flushed_before_the_raft_thread_blocks(

@@ -80,7 +80,7 @@ class SimulatedHost:
         attributes = self._keeper.attributes()
         return msgspec.structs.replace(self._facts, drivers=dict(drivers), attributes=attributes)
 
-    async def look(self) -> None:
+    async def detect_capabilities(self) -> None:
         pass
 
     def judge(self, driver: DriverInfo) -> DriverInfo:
@@ -96,7 +96,7 @@ class SimulatedHost:
 class Agent:
     """A node's agent process, from start to exit.
 
-    `desk` handles requests from other nodes, and `view` is the cluster view that the API uses.
+    `peer_handler` handles requests from other nodes, and `view` is the cluster view that the API uses.
     """
 
     def __init__(
@@ -139,11 +139,11 @@ class Agent:
             request=self.me,
             on_obstacle=self.readiness.not_ready,
         )
-        self.desk = PeerRequestHandler(
+        self.peer_handler = PeerRequestHandler(
             cluster=self.view,
             bootstrap_view=lambda: self.joiner.bootstrap_view(0),
             gossip_address=self.me.gossip_address,
-            desk=cast("Any", None),
+            enrolment=cast("Any", None),
             seal_shared=None,
             digests=digests,
             take_key=lambda _key: None,
@@ -250,6 +250,6 @@ class Agent:
             leased_from_ms=host.lease_ms,
             write_lease=host.write_lease,
             new_id=self.new_id,
-            dice=host.dice,
+            rng=host.dice,
             load_scheduler=load_scheduler,
         )

@@ -30,7 +30,7 @@ class InProcessApi:
     def __init__(self, agent: Agent) -> None:
         api = Api(
             cluster=agent.view,
-            peers=agent.desk,
+            peers=agent.peer_handler,
             tokens=cast("Any", None),
             seal=lambda *_: (b"", b""),
             clock=agent.time,

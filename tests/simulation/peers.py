@@ -33,7 +33,7 @@ T = TypeVar("T")
 class PeerAgent(Protocol):
     """The parts of an agent that other agents can call."""
 
-    desk: PeerRequestHandler
+    peer_handler: PeerRequestHandler
     view: ClusterView
 
 
@@ -66,9 +66,9 @@ class Peers:
         async def serve() -> T:
             agent = self._agents[host_of(address)]
             try:
-                return await answer(agent.desk)
+                return await answer(agent.peer_handler)
             except Unavailable:
-                leader = agent.desk.leader_http()
+                leader = agent.peer_handler.leader_http()
                 if (
                     not is_for_leader
                     or leader is None
@@ -80,21 +80,21 @@ class Peers:
         return await self._network.ask(self._host, address, serve, timeout_s, late)
 
     async def join(self, address: str, request: JoinRequest) -> JoinGrant:
-        return await self._ask(address, lambda desk: desk.join(request), JOIN_TIMEOUT_S)
+        return await self._ask(address, lambda handler: handler.join(request), JOIN_TIMEOUT_S)
 
     async def remove_vote(self, address: str, node_id: NodeId) -> None:
         await self._ask(
-            address, lambda desk: desk.remove_vote(node_id), VOTE_TIMEOUT_S, OutcomeUnknown
+            address, lambda handler: handler.remove_vote(node_id), VOTE_TIMEOUT_S, OutcomeUnknown
         )
 
     async def transfer(self, address: str, node_id: NodeId | None) -> None:
         await self._ask(
-            address, lambda desk: desk.transfer(node_id), VOTE_TIMEOUT_S, OutcomeUnknown
+            address, lambda handler: handler.transfer(node_id), VOTE_TIMEOUT_S, OutcomeUnknown
         )
 
     async def progress(self, address: str) -> tuple[Progress, ...]:
-        async def answer(desk: PeerRequestHandler) -> tuple[Progress, ...]:
-            return desk.progress()
+        async def answer(handler: PeerRequestHandler) -> tuple[Progress, ...]:
+            return handler.progress()
 
         return await self._ask(address, answer, PROGRESS_TIMEOUT_S)
 
@@ -103,24 +103,24 @@ class Peers:
     ) -> int | None:
         clock_ms, digest = self._clock.own_ms(), self._digests.own_digest()
 
-        async def answer(desk: PeerRequestHandler) -> tuple[int | None, object, int | None]:
-            if not desk.heartbeat(node_id, log_index):
+        async def answer(handler: PeerRequestHandler) -> tuple[int | None, object, int | None]:
+            if not handler.heartbeat(node_id, log_index):
                 raise Unavailable("this node is not the leader")
-            off_ms = desk.clock_off_ms(node_id, clock_ms)
-            judged = desk.judge_state(node_id, digest)
-            return off_ms, judged, await desk.lease(node_id) if wants_lease else None
+            off_ms = handler.clock_off_ms(node_id, clock_ms)
+            judged = handler.judge_state(node_id, digest)
+            return off_ms, judged, await handler.lease(node_id) if wants_lease else None
 
         off_ms, judged, lease = await self._ask(address, answer, HEARTBEAT_TIMEOUT_S)
         if judged is not None:
-            self._digests.tell(address, judged)  # type: ignore[arg-type]
+            self._digests.record_verdict(address, judged)  # type: ignore[arg-type]
         if off_ms is not None:
-            self._clock.tell(off_ms)
+            self._clock.set_offset(off_ms)
         return lease
 
     async def log(self, address: str, request: LogRequest) -> bytes:
         silence_s = request.wait_ms / 1000 + LOG_LATE_S
         return await self._ask(
-            address, lambda desk: desk.log(request), silence_s, is_for_leader=False
+            address, lambda handler: handler.log(request), silence_s, is_for_leader=False
         )
 
     async def state(self, address: str) -> bytes:
@@ -133,8 +133,8 @@ class Peers:
         return await self._network.ask(self._host, address, serve, STATE_IDLE_TIMEOUT_S)
 
     async def bootstrap(self, address: str) -> BootstrapView:
-        async def answer(desk: PeerRequestHandler) -> BootstrapView:
-            return desk.bootstrap()
+        async def answer(handler: PeerRequestHandler) -> BootstrapView:
+            return handler.bootstrap()
 
         return await self._ask(address, answer, JOIN_TIMEOUT_S, is_for_leader=False)
 

@@ -115,7 +115,7 @@ class User:
         name = self.dice.choice(sorted(spec.groups))
         if spec.groups[name].everywhere:
             return
-        max_count = 1 if spec.groups[name].lives_alone else jobs.TASKS_MAX
+        max_count = 1 if spec.groups[name].forbids_overlap else jobs.TASKS_MAX
         count = self.dice.randint(0, max_count)
         if await self.ask("POST", f"{path}/scale", {"group": name, "count": count}):
             self._want(jobs.scaled(spec, name, count))

@@ -117,7 +117,7 @@ class Cluster:
             clock=SystemClock(),
             remote=DirectRemote(self, number),
             gossip_states=dict,
-            told=lambda: [a for n, a in self.addresses.items() if n != number],
+            known_addresses=lambda: [a for n, a in self.addresses.items() if n != number],
         )
         self._following[number] = asyncio.create_task(follower.run())
         return log

@@ -28,8 +28,8 @@ class Suite:
 QUICK = Suite(
     "the quick suite (about 3 minutes on two cores)",
     (
-        "tests/e2e/test_walks.py::test_cli_can_inspect_and_scale_the_example_job_through_any_node",
-        "tests/e2e/test_walks.py::test_killing_the_leader_leaves_tasks_on_other_nodes_running",
+        "tests/e2e/test_walkthroughs.py::test_cli_can_inspect_and_scale_the_example_job_through_any_node",
+        "tests/e2e/test_walkthroughs.py::test_killing_the_leader_leaves_tasks_on_other_nodes_running",
         "tests/e2e/test_service.py",
         "tests/contract/test_docker_compose_options.py",
         "tests/contract/test_process_driver_contract.py",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import os
 
-from cube.agent.runtime.logs import complain
+from cube.agent.runtime.logs import print_fatal_error
 from cube.model.errors import TooOld, Unavailable
 from cube.raft.log import exit_process
 from cube.raft.replication import EntriesLost
@@ -41,7 +41,7 @@ def removed(name: str, cluster: str, data_dir: str) -> Ended:
     )
 
 
-def copied(place: str, data_dir: str, code: int = EXIT_FAILED) -> Ended:
+def duplicate_identity_error(place: str, data_dir: str, code: int = EXIT_FAILED) -> Ended:
     """Return the error to raise when two agents have the same identity and would share one vote."""
     return Ended(
         f"the node of this data directory is running at {place}",
@@ -57,7 +57,7 @@ def exit_on_log_failure(data_dir: str, error: BaseException) -> None:
     code = None
     match error:
         case EntriesLost():
-            complain(
+            print_fatal_error(
                 "the cluster has lost entries of its log that this node has",
                 "most of the voters came back with older data, for example from a backup of their disks",
                 f"rm -r {data_dir}    to continue with the state of the others: this host can join again\n"
@@ -66,7 +66,7 @@ def exit_on_log_failure(data_dir: str, error: BaseException) -> None:
             )
             code = EXIT_REMOVED
         case TooOld():
-            complain(
+            print_fatal_error(
                 str(error), hint="install the release of the other nodes (cube node ls -o wide)"
             )
             code = EXIT_TOO_OLD

@@ -81,7 +81,7 @@ def in_journal(text: str, level: int) -> str:
     return "\n".join(f"<{number}>{line}" for line in text.split("\n"))
 
 
-def complain(what: str, why: str = "", hint: str = "") -> None:
+def print_fatal_error(what: str, why: str = "", hint: str = "") -> None:
     """Print a fatal error, as readable text or as a single log record depending on the log format."""
     text = format_complaint(what, why, hint)
     own = _own_handler()

@@ -68,8 +68,10 @@ class Changes(msgspec.Struct, frozen=True):
 
 def changes(running: Config, loaded: Config) -> Changes:
     """Group the keys that differ between `running` and `loaded` by how they take effect."""
-    now, then = _flatten(running), _flatten(loaded)
-    changed = sorted({_KEY_ALIASES.get(key, key) for key in now if now[key] != then[key]})
+    old_values, new_values = _flatten(running), _flatten(loaded)
+    changed = sorted(
+        {_KEY_ALIASES.get(key, key) for key in old_values if old_values[key] != new_values[key]}
+    )
     return Changes(
         tuple(key for key in changed if key in APPLIED),
         tuple(key for key in changed if key not in {*APPLIED, *_JOIN_ONLY, *_CREATION_ONLY}),
@@ -90,14 +92,14 @@ def _flatten(section: msgspec.Struct, prefix: str = "") -> dict[str, object]:
 
     Flags that have no key in the file are omitted, because a reload cannot change them.
     """
-    found: dict[str, object] = {}
+    flat: dict[str, object] = {}
     for field in msgspec.structs.fields(section):
         value, key = getattr(section, field.name), prefix + key_of(field.name)
         if isinstance(value, msgspec.Struct):
-            found |= _flatten(value, f"{key}.")
+            flat |= _flatten(value, f"{key}.")
         elif prefix:
-            found[key] = value
-    return found
+            flat[key] = value
+    return flat
 
 
 def _replace_nested(section: S, keys: Sequence[str], value: object) -> S:

@@ -13,14 +13,14 @@ READY = "node {} is ready"
 KEEPALIVES_PER_TIMEOUT = 3  # keep-alive messages per watchdog timeout
 
 
-def standing(cluster: Cluster, name: str) -> str:
+def status_line(cluster: Cluster, name: str) -> str:
     """Return the node's status line for the service manager."""
     return not_ready(cluster) or READY.format(name)
 
 
-def is_ready(standing: str) -> bool:
+def is_ready(status_line: str) -> bool:
     before, after = READY.split("{}")
-    return standing.startswith(before) and standing.endswith(after)
+    return status_line.startswith(before) and status_line.endswith(after)
 
 
 class WatchedAgent(Protocol):
@@ -32,7 +32,7 @@ class WatchedAgent(Protocol):
     listens: asyncio.Event
 
     @property
-    def standing(self) -> str: ...
+    def status_line(self) -> str: ...
 
     @property
     def raft_turns(self) -> int | None: ...
@@ -46,16 +46,16 @@ async def notify_service_manager(manager: ServiceManager, agent: WatchedAgent) -
     stuck.
     """
     await agent.listens.wait()
-    manager.tell(READY="1")
+    manager.notify(READY="1")
     keepalive_interval_s = manager.watchdog_s / KEEPALIVES_PER_TIMEOUT
     poll_interval_s = min(POLL_INTERVAL_S, keepalive_interval_s or POLL_INTERVAL_S)
     last_status, turns, waited_s = "", 0, keepalive_interval_s
     while True:
-        if agent.standing != last_status:
-            last_status = agent.standing
-            manager.tell(STATUS=last_status)
+        if agent.status_line != last_status:
+            last_status = agent.status_line
+            manager.notify(STATUS=last_status)
         if keepalive_interval_s and waited_s >= keepalive_interval_s and agent.raft_turns != turns:
-            manager.tell(WATCHDOG="1")
+            manager.notify(WATCHDOG="1")
             turns, waited_s = agent.raft_turns or 0, 0.0
         await asyncio.sleep(poll_interval_s)
         waited_s += poll_interval_s

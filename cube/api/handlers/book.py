@@ -149,12 +149,12 @@ async def list_book_nodes(call: Call) -> Reply[list[Json]]:
     """List nodes in the format of the book "Build an Orchestrator in Go"."""
     state = call.state
     members = {member.node_id: member for member in call.api.cluster.members()}
-    found: list[Json] = []
+    rows: list[Json] = []
     for node in sorted(state.nodes.values(), key=lambda node: node.name):
         reserved = state.reserved.get(node.id)
         member = members.get(node.id)
         stats = None if member is None else member.stats
-        found.append(
+        rows.append(
             {
                 "Name": node.name,
                 "Ip": node.facts.advertise,
@@ -170,7 +170,7 @@ async def list_book_nodes(call: Call) -> Reply[list[Json]]:
                 "Status": node.status.value,
             }
         )
-    return call.json(found)
+    return call.json(rows)
 
 
 async def show_book_stats(call: Call) -> Reply[Json]:

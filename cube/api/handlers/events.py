@@ -92,16 +92,16 @@ def _cursor_since(buffered: Sequence[AppliedEvents], since_ms: int) -> Cursor | 
 
 def _cursor_for_tail(call: Call, topics: frozenset[str], count: int) -> Cursor | None:
     """Return the cursor before the last `count` matching events, or None if no event is selected."""
-    found: Cursor | None = None
+    cursor: Cursor | None = None
     for published in reversed(call.api.cluster.events_kept()):
         for number in range(len(published.events) - 1, -1, -1):
             if count == 0:
-                return found
+                return cursor
             event = published.events[number]
             if _topic(event) in topics and shows_event(call.state, call.identity.app, event):
-                found = published.index, number - 1
+                cursor = published.index, number - 1
                 count -= 1
-    return found
+    return cursor
 
 
 async def _follow(

@@ -51,7 +51,11 @@ _Row = tuple[Repository, PushedImage]
 
 
 def _page(state: ClusterState, parameters: Mapping[str, str]) -> tuple[Sequence[_Row], str | None]:
-    rows = [(one, image) for one in state.repositories.values() for image in one.versions()]
+    rows = [
+        (repository, image)
+        for repository in state.repositories.values()
+        for image in repository.versions()
+    ]
     return query.sorted_page(rows, _sort_key, parameters)
 
 
@@ -87,7 +91,7 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
     """
     job = state.job_named(spec.name)
     before = {} if job is None else job.versions[-1].digests
-    found = []
+    messages = []
     for name, group in spec.groups.items():
         own = None if digest_in(group.image) else split_own(group.image)
         repository = None if own is None else state.repositories.get(own[0])
@@ -100,11 +104,11 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
         ]
         if tags:
             available = listed([f"{own[0]}:{tag}" for tag in tags], WARNING_TAGS_MAX)
-            found.append(
+            messages.append(
                 f"groups.{name}.image: {group.image} is pulled from its registry: "
                 f"this cluster has only {available}"
             )
-    return found
+    return messages
 
 
 def _holders(state: ClusterState, image: PushedImage) -> tuple[str, ...]:
@@ -163,18 +167,18 @@ def _full_reference(repository: Repository, name: str) -> str:
     if "@" not in name or not _DIGEST_PART.fullmatch(reference):
         return reference
     start = f"sha256:{reference.removeprefix('sha256:')}"
-    found = [image.digest for image in repository.images if image.digest.startswith(start)]
-    if len(found) > 1:
+    matches = [image.digest for image in repository.images if image.digest.startswith(start)]
+    if len(matches) > 1:
         raise Problem(
             "ambiguous",
-            f"{shown(reference)} matches {len(found)} images of {repository.name}",
+            f"{shown(reference)} matches {len(matches)} images of {repository.name}",
             hint="use more characters of the digest",
         )
-    return found[0] if found else reference
+    return matches[0] if matches else reference
 
 
 def _tags(repository: Repository, image: PushedImage) -> tuple[str, ...]:
-    return tuple(sorted(tag for tag, one in repository.tags.items() if one == image.digest))
+    return tuple(sorted(tag for tag, digest in repository.tags.items() if digest == image.digest))
 
 
 def _view(repository: Repository, image: PushedImage, users: _Users) -> ImageView:
@@ -188,10 +192,10 @@ def _view(repository: Repository, image: PushedImage, users: _Users) -> ImageVie
         pushed_at=rfc3339(image.pushed_at_ms),
         actor=image.actor,
         used_by=tuple(
-            ImageUserView(job=job, versions=tuple(sorted(one.versions)), tasks=one.tasks)
-            for job, one in sorted(used.items())
+            ImageUserView(job=job, versions=tuple(sorted(usage.versions)), tasks=usage.tasks)
+            for job, usage in sorted(used.items())
         ),
-        tasks=sum(one.tasks for one in used.values()),
+        tasks=sum(usage.tasks for usage in used.values()),
     )
 
 

@@ -35,7 +35,7 @@ USAGE_TASKS_MAX = 500
 USAGE_TIMEOUT_S = 5.0
 
 WAITING, FAILING, OTHER = "waiting", "failing", "other"
-PENDING_REASONS = (*(one.value for one in Obstacle), WAITING, FAILING, OTHER)
+PENDING_REASONS = (*(obstacle.value for obstacle in Obstacle), WAITING, FAILING, OTHER)
 
 
 class _ResponseCollector(Collector):
@@ -47,12 +47,12 @@ class _ResponseCollector(Collector):
 
     def collect(self) -> Iterable[Metric]:
         for metric in METRICS:
-            found = self._samples.get(metric.name)
-            if found is None:
+            samples = self._samples.get(metric.name)
+            if samples is None:
                 continue
             kind = CounterMetricFamily if metric.counts else GaugeMetricFamily
             family = kind(metric.name, metric.told, labels=metric.labels)
-            for values, value in found.items():
+            for values, value in samples.items():
                 family.add_metric(values, value)
             yield family
         yield from self._measured.collect()
@@ -64,7 +64,7 @@ async def show_metrics(call: Call) -> web.Response:
     log = cluster.log_status()
     is_leader = log.role is RaftRole.LEADER
     listed = [job for job in call.api.slots.ordered(call.state) if job.listed] if is_leader else []
-    found = await summaries(call, listed)
+    job_summaries = await summaries(call, listed)
     inputs = MetricInputs(
         state=call.state,
         here=cluster.node_id(),
@@ -73,8 +73,8 @@ async def show_metrics(call: Call) -> web.Response:
         members=cluster.members(),
         is_ready=not_ready(cluster) is None,
         use=use,
-        summaries=found,
-        pending=await _pending(call, found) if is_leader else {},
+        summaries=job_summaries,
+        pending=await _pending(call, job_summaries) if is_leader else {},
         warnings=len(cluster.warnings()) if is_leader else 0,
     )
     measured = call.api.measures.registry
@@ -94,31 +94,33 @@ async def _task_usage(call: Call) -> dict[tuple[str, str], TaskStats]:
     running = [task for task in tasks if task.state is TaskState.RUNNING]
     running.sort(key=lambda task: (task.created_at_ms, task.id))
     newest = {(task.job, task.name): task for task in running}
-    found: dict[tuple[str, str], TaskStats] = {}
+    usage: dict[tuple[str, str], TaskStats] = {}
 
     async def measure(key: tuple[str, str], task: Task) -> None:
         # The task has exited or its engine is down. Other metrics report both cases.
         with contextlib.suppress(DriverFailed):
-            found[key] = await call.api.cluster.local_tasks.stats(task)
+            usage[key] = await call.api.cluster.local_tasks.stats(task)
 
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(USAGE_TIMEOUT_S):
             selected = list(newest.items())[:USAGE_TASKS_MAX]
             await asyncio.gather(*(measure(key, task) for key, task in selected))
-    return found
+    return usage
 
 
 async def _pending(call: Call, found: Sequence[tuple[Job, JobSummary]]) -> dict[str, int]:
     """Return the number of unplaced tasks for each reason."""
     counts = dict.fromkeys(PENDING_REASONS, 0)
-    waiting = [job for job, one in found if any(group.pending for group in one.groups.values())]
+    waiting = [
+        job for job, summary in found if any(group.pending for group in summary.groups.values())
+    ]
     for number, job in enumerate(waiting):
         rows = (await call.slots_of(job)).rows
         left = {(row.group, row.slot) for _, row in rows if isinstance(row, Unplaced)}
         if left and number < EXPLAINED_MAX:
-            for one in call.api.cluster.explain(call.state, job.name):
-                explained = left & {(one.group, slot) for slot in one.slots}
-                counts[_reason(one)] += len(explained)
+            for explanation in call.api.cluster.explain(call.state, job.name):
+                explained = left & {(explanation.group, slot) for slot in explanation.slots}
+                counts[_reason(explanation)] += len(explained)
                 left -= explained
             await asyncio.sleep(0)
         counts[OTHER] += len(left)

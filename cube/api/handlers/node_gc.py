@@ -36,7 +36,7 @@ async def run_gc(call: Call) -> Reply[GcDoneView]:
     node = await call.find(find_node, call.path("node"))
     if not forwarding.is_here(call, node):
         path = f"/v1/nodes/{node.id}/gc"
-        return await forwarding.ask(call, node, path, "POST", doing="clean up")
+        return await forwarding.ask(call, node, path, "POST", action="clean up")
     done = await call.api.cluster.node_gc.clean(call.actor)
     return call.json(
         GcDoneView(
@@ -62,21 +62,21 @@ def _disk(waste: Waste) -> GcDiskView | None:
     )
 
 
-def _image(one: ImageVerdict) -> GcImageView:
+def _image(verdict: ImageVerdict) -> GcImageView:
     return GcImageView(
-        id=one.id,
-        names=one.names,
-        size_bytes=one.size_bytes,
-        used_at=rfc3339(one.used_at_ms),
-        keep=one.keep or None,
+        id=verdict.id,
+        names=verdict.names,
+        size_bytes=verdict.size_bytes,
+        used_at=rfc3339(verdict.used_at_ms),
+        keep=verdict.keep or None,
     )
 
 
-def _output(one: OutputVerdict) -> GcOutputView:
+def _output(verdict: OutputVerdict) -> GcOutputView:
     return GcOutputView(
-        driver=one.driver,
-        task_id=one.task_id,
-        task=one.name or None,
-        ended_at=rfc3339(one.ended_at_ms),
-        keep=one.keep or None,
+        driver=verdict.driver,
+        task_id=verdict.task_id,
+        task=verdict.name or None,
+        ended_at=rfc3339(verdict.ended_at_ms),
+        keep=verdict.keep or None,
     )

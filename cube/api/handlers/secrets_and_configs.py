@@ -55,10 +55,10 @@ BODY: dict[str, object] = {JSON: ValueBody, BYTES: bytes}
 
 def list_all(kind: StoredKind) -> Answer:
     async def answer(call: Call) -> Reply[Page[StoredView]]:
-        found = [one for one in call.state.stored.values() if one.kind is kind]
-        page, following = query.sorted_page(found, lambda one: one.name, call.query)
+        found = [value for value in call.state.stored.values() if value.kind is kind]
+        page, following = query.sorted_page(found, lambda value: value.name, call.query)
         users = _users(call.state)
-        views = tuple(_view(one, users) for one in page)
+        views = tuple(_view(value, users) for value in page)
         return call.json(Page(views, following, call.state.index))
 
     return named(answer, f"list_{kind.value}s", f"List {kind.value}s, without their values.")
@@ -77,7 +77,7 @@ async def show_config_value(call: Call) -> web.StreamResponse:
     number = query.integer(call.query, "version", 0, 0)
     version = stored.at(number) if number else stored.newest
     if version is None:
-        available = ", ".join(str(one.version) for one in stored.versions)
+        available = ", ".join(str(entry.version) for entry in stored.versions)
         raise Problem("not_found", f"{stored.ref} has no version {number}; it has {available}")
     return web.Response(
         body=version.data,
@@ -224,8 +224,10 @@ def _view(stored: Stored, users: dict[str, list[str]]) -> StoredView:
         modified_at=rfc3339(stored.newest.created_at_ms),
         used_by=tuple(users.get(stored.ref.key, ())),
         versions=tuple(
-            StoredVersionView(one.version, one.size_bytes, rfc3339(one.created_at_ms), one.actor)
-            for one in stored.versions
+            StoredVersionView(
+                entry.version, entry.size_bytes, rfc3339(entry.created_at_ms), entry.actor
+            )
+            for entry in stored.versions
         ),
         origin=stored.newest.origin,
     )

@@ -118,12 +118,12 @@ class _Services:
 
         These groups keep serving until the new version is healthy.
         """
-        found = {}
+        dropped = {}
         for name, tasks in self._live.items():
             spec = self._state.group_of(tasks[-1])
             if name not in self._job.spec.groups and spec is not None:
-                found[name] = spec
-        return found
+                dropped[name] = spec
+        return dropped
 
     def _by_address(self, tasks: list[Task]) -> tuple[EndpointView, ...]:
         nodes, range_ = self._state.nodes, self._state.settings.network.range

@@ -156,7 +156,7 @@ async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
         reply = await _remove_here(call, node, name)
     else:
         path = f"/v1/nodes/{node.id}/volumes/{quote(name, safe='')}"
-        reply = await forwarding.ask(call, node, path, "DELETE", doing=f"remove volume {name}")
+        reply = await forwarding.ask(call, node, path, "DELETE", action=f"remove volume {name}")
     is_recorded = any(volume.node_id == node.id for volume in records_named(call.state, name))
     if is_recorded and reply.status == HTTPStatus.OK and not call.request.get(PASSED_ON):
         # If there is no leader, the volume's record stays in the state. Its only effect is to pin a

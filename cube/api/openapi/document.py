@@ -102,7 +102,7 @@ def document(routes: Iterable[Route]) -> Schema:
     public_routes = described(routes)
     shapes: list[object] = [ProblemView]
     for route in public_routes:
-        shapes += [*bodies_of(route).values(), *answers_of(route)]
+        shapes += [*request_body_types(route).values(), *response_types(route)]
     schemas, components = schemas_of(shapes)
     examples = msgspec.json.decode(EXAMPLES.read_bytes()) if EXAMPLES.exists() else {}
     remaining = iter(schemas[1:])
@@ -146,20 +146,20 @@ def name_of(route: Route) -> str:
     return str(getattr(route.answer, "__name__", ""))
 
 
-def answers_of(route: Route) -> list[object]:
+def response_types(route: Route) -> list[object]:
     """Return the JSON response types of a route. Raise TypeError if it declares no response."""
     return_type = get_type_hints(route.answer)["return"]
     options = (return_type,) if get_origin(return_type) is Reply else get_args(return_type)
-    found = [get_args(option)[0] for option in options if get_origin(option) is Reply]
-    if not found and not route.media and 204 not in route.statuses:
+    body_types = [get_args(option)[0] for option in options if get_origin(option) is Reply]
+    if not body_types and not route.media and 204 not in route.statuses:
         raise TypeError(
             f"{route.method} {route.path}: let {name_of(route)} return Reply[…], with the type of its "
             "JSON, or give the route media=, the media type of its answer"
         )
-    return found
+    return body_types
 
 
-def bodies_of(route: Route) -> dict[str, object]:
+def request_body_types(route: Route) -> dict[str, object]:
     """Return a route's request body types, by media type."""
     if route.body is None or isinstance(route.body, dict):
         return dict(route.body or {})
@@ -188,10 +188,10 @@ def _operation(route: Route, schemas: Iterator[Schema], examples: dict[str, Any]
     """Build a route's operation object, consuming its schemas from the front of `schemas`."""
     summary, more = sentences_of(route)
     example = examples.get(name_of(route), {})
-    bodies = {media: {"schema": next(schemas)} for media in bodies_of(route)}
-    answers = [next(schemas) for _ in answers_of(route)]
+    bodies = {media: {"schema": next(schemas)} for media in request_body_types(route)}
+    answers = [next(schemas) for _ in response_types(route)]
     is_open = route.role is Role.OPEN
-    found: Schema = {
+    operation: Schema = {
         "operationId": name_of(route),
         "summary": summary,
         "description": " ".join(
@@ -204,15 +204,15 @@ def _operation(route: Route, schemas: Iterator[Schema], examples: dict[str, Any]
     if bodies:
         if "body" in example:
             bodies[example.get("media", JSON)]["example"] = example["body"]
-        found["requestBody"] = {"required": not route.may_lack_body, "content": bodies}
-    found["responses"] = {
+        operation["requestBody"] = {"required": not route.may_lack_body, "content": bodies}
+    operation["responses"] = {
         str(status): _success(route, status, answers, example) for status in route.statuses
     }
-    found["responses"] |= {
+    operation["responses"] |= {
         str(status): {"$ref": f"#/components/responses/{status}"}
         for status in sorted(_error_statuses(route))
     }
-    return {key: value for key, value in found.items() if value or key == "security"}
+    return {key: value for key, value in operation.items() if value or key == "security"}
 
 
 def _tag(route: Route) -> str:
@@ -238,12 +238,12 @@ def _parameters(route: Route) -> Iterator[Schema]:
 
 
 def _parameter(place: str, name: str, text: str, schema: Schema) -> Schema:
-    found: Schema = {"name": name, "in": place, "description": text, "schema": schema}
+    result: Schema = {"name": name, "in": place, "description": text, "schema": schema}
     if place == "path":
-        found["required"] = True
+        result["required"] = True
     if schema.get("type") == "array":
-        found |= {"style": "form", "explode": False}
-    return found
+        result |= {"style": "form", "explode": False}
+    return result
 
 
 def _shared_parameters() -> Schema:
@@ -260,7 +260,7 @@ def _shared_parameters() -> Schema:
 
 
 def _success(route: Route, status: int, answers: list[Schema], example: dict[str, Any]) -> Schema:
-    found: Schema = {
+    response: Schema = {
         "description": HTTPStatus(status).phrase,
         "headers": {name: {"$ref": f"#/components/headers/{name}"} for name in ANSWER_HEADERS},
     }
@@ -274,23 +274,23 @@ def _success(route: Route, status: int, answers: list[Schema], example: dict[str
     if content and example.get("status") == status:
         content["example"] = example["answer"]
     if content:
-        found["content"] = dict.fromkeys((route.media or JSON).split(" or "), content)
-    return found
+        response["content"] = dict.fromkeys((route.media or JSON).split(" or "), content)
+    return response
 
 
 def _error_statuses(route: Route) -> set[int]:
-    found = {400, 403, 421, 500, *_ERROR_STATUSES[route.kind]}
+    statuses = {400, 403, 421, 500, *_ERROR_STATUSES[route.kind]}
     if route.role is not Role.OPEN:
-        found.add(401)
+        statuses.add(401)
     if "{" in route.path or route.query or route.body:  # the request may refer to a resource
-        found |= {404, 409}
+        statuses |= {404, 409}
     if route.versioned:
-        found.add(412)
+        statuses.add(412)
     if route.method != "GET":  # an invalid body, or a body where none is expected
-        found |= {408, 413, 415, 422}
+        statuses |= {408, 413, 415, 422}
     if _FORWARDED_ROUTES.fullmatch(route.path):
-        found.add(502)
-    return found
+        statuses.add(502)
+    return statuses
 
 
 def _error_response(status: int) -> Schema:
@@ -298,12 +298,12 @@ def _error_response(status: int) -> Schema:
     schema = {
         "allOf": [{"$ref": f"{REF}ProblemView"}, {"properties": {"code": {"enum": sorted(codes)}}}]
     }
-    found: Schema = {
+    response: Schema = {
         "description": "\n".join(f"- `{code}`: {title}" for code, title in codes.items()),
         "content": {PROBLEM_JSON: {"schema": schema}},
     }
     if status in (429, 503):
-        found["headers"] = {
+        response["headers"] = {
             "Retry-After": {"description": "Seconds", "schema": {"type": "integer"}}
         }
-    return found
+    return response

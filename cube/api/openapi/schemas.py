@@ -53,7 +53,7 @@ _ENUM_VALUES: Mapping[str, Iterable[str]] = {
     "StatusView.role": RaftRole,
     "TaskPortView.protocol": Protocol,
     "TaskView.desired": Desired,
-    "TaskView.health": [one for one in Health if one is not Health.NONE],
+    "TaskView.health": [health for health in Health if health is not Health.NONE],
     "TaskView.state": TaskState,
     "TokenView.role": TokenRole,
     "VolumeView.node_status": NodeStatus,
@@ -121,22 +121,22 @@ def _simplify(schema: Any) -> Any:
         return [_simplify(item) for item in schema]
     if not isinstance(schema, dict):
         return schema
-    found = {
+    simplified = {
         key: _simplify(item)
         for key, item in schema.items()
         if key not in ("title", "discriminator") or (isinstance(item, dict) and "type" in item)
     }
-    if isinstance(found.get("description"), str):
-        text = " ".join(found["description"].split())
-        found["description"] = _PYTHON_LITERAL.sub(lambda word: _JSON_LITERALS[word[0]], text)
-    if found.get("$ref"):
-        default = {"default": found["default"]} if "default" in found else {}
-        return {"$ref": REF + _name(found["$ref"].removeprefix(REF)), **default}
-    options = found.get("anyOf")
+    if isinstance(simplified.get("description"), str):
+        text = " ".join(simplified["description"].split())
+        simplified["description"] = _PYTHON_LITERAL.sub(lambda word: _JSON_LITERALS[word[0]], text)
+    if simplified.get("$ref"):
+        default = {"default": simplified["default"]} if "default" in simplified else {}
+        return {"$ref": REF + _name(simplified["$ref"].removeprefix(REF)), **default}
+    options = simplified.get("anyOf")
     if options and all(set(item) == {"type"} and isinstance(item["type"], str) for item in options):
-        del found["anyOf"]
-        found["type"] = [item["type"] for item in options]
-    return found
+        del simplified["anyOf"]
+        simplified["type"] = [item["type"] for item in options]
+    return simplified
 
 
 def enum_list_schema(values: Iterable[enum.StrEnum | str]) -> Schema:

@@ -104,8 +104,10 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
         preempted=_where(state.preempted, lambda id_, _: id_ in tasks),
         ports=_where_nested(state.ports, lambda _, id_: id_ in tasks),
         ending=_where_nested(state.ending, lambda id_, _: id_ in tasks),
-        volumes=_where_nested(state.volumes, lambda _, one: NameKind.JOB.of(one.job) in owned),
-        stored=_where(state.stored, lambda _, one: f"{one.kind.value}={one.name}" in usable),
+        volumes=_where_nested(
+            state.volumes, lambda _, volume: NameKind.JOB.of(volume.job) in owned
+        ),
+        stored=_where(state.stored, lambda _, value: f"{value.kind.value}={value.name}" in usable),
         repositories=_where(state.repositories, lambda name, _: NameKind.IMAGE.of(name) in usable),
         certificates=_where(state.certificates, lambda host, _: NameKind.SITE.of(host) in usable),
     )

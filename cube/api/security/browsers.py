@@ -66,15 +66,15 @@ def token_offered(headers: Mapping[str, str]) -> str | None:
 
     Invalid Base64 gives "", which is later rejected as an invalid token.
     """
-    found = [
+    tokens = [
         protocol.removeprefix(_TOKEN)
         for protocol in protocols_of(headers)
         if protocol.startswith(_TOKEN)
     ]
-    if not found:
+    if not tokens:
         return None
     try:
-        return urlsafe_b64decode(found[0] + "=" * (-len(found[0]) % 4)).decode("ascii")
+        return urlsafe_b64decode(tokens[0] + "=" * (-len(tokens[0]) % 4)).decode("ascii")
     except ValueError:
         return ""
 
@@ -127,7 +127,7 @@ class NodePages:
     def others(self, here: NodeId) -> tuple[str, ...]:
         """Return up to PAGE_NODES_MAX failover URLs for this node's pages, like `https://10.0.0.2:7700`."""
         nodes = sorted(self._state().nodes.values(), key=lambda node: node.name)
-        found = [
+        origins = [
             f"{self._scheme}://{node.facts.http_address}"
             for node in nodes
             if node.id != here
@@ -135,7 +135,7 @@ class NodePages:
             and _NAMEABLE.fullmatch(node.facts.http_address)
         ]
         # Sample evenly, because nodes with similar names may be in the same server room.
-        return tuple(found[:: max(1, math.ceil(len(found) / PAGE_NODES_MAX))])
+        return tuple(origins[:: max(1, math.ceil(len(origins) / PAGE_NODES_MAX))])
 
 
 def connect_sources(others: Iterable[str]) -> str:

@@ -117,12 +117,14 @@ def _answer(shell: str) -> None:
         if shell == "bash":
             (line,), part = words, word
             words, word, quote = split(line)
-            found = answer(words[1:], word)
-            values = _for_bash([value for value, _ in found.found], len(word) - len(part), quote)
-            lines = [found.kind, *values]
+            candidates = answer(words[1:], word)
+            values = _for_bash(
+                [value for value, _ in candidates.found], len(word) - len(part), quote
+            )
+            lines = [candidates.kind, *values]
         else:
-            found = answer(words, word)
-            lines = [found.kind, *(f"{value}\t{text}" for value, text in found.found)]
+            candidates = answer(words, word)
+            lines = [candidates.kind, *(f"{value}\t{text}" for value, text in candidates.found)]
         sys.stdout.write("".join(f"{line}\n" for line in lines))
         sys.stdout.flush()
     os._exit(0)

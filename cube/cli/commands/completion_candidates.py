@@ -250,7 +250,7 @@ def _query_with_timeout(
     typed: PartialCommand, source: Callable[[Client], Candidates]
 ) -> Candidates:
     """Query the cluster on a daemon thread, and return the candidates that arrive before the timeout."""
-    found: Candidates = []
+    candidates: Candidates = []
 
     def query_cluster() -> None:
         with contextlib.suppress(Exception):
@@ -258,9 +258,9 @@ def _query_with_timeout(
             given = {name: value for name, value in typed.given.items() if value != "-"}
             settings.take(**given)
             with settings.another_client() as client:
-                found.extend(source(client))
+                candidates.extend(source(client))
 
     thread = threading.Thread(target=query_cluster, daemon=True)
     thread.start()
     thread.join(float(os.environ.get(TIMEOUT_VARIABLE) or TIMEOUT_S))
-    return list(dict(found).items())  # remove duplicate names
+    return list(dict(candidates).items())  # remove duplicate names

@@ -55,9 +55,9 @@ def context_ls(settings: Settings) -> None:
     table(["", "NAME", "CLUSTER", "ADDRESS"], rows)
 
 
-def _address_summary(one: Context) -> str:
-    others = len(one.addresses) - 1
-    return one.addresses[0] + (f" and {others} more" if others else "")
+def _address_summary(context: Context) -> str:
+    others = len(context.addresses) - 1
+    return context.addresses[0] + (f" and {others} more" if others else "")
 
 
 @command("use")
@@ -147,8 +147,8 @@ def _token_source(settings: Settings) -> str:
 
 
 def _require_context(contexts: Contexts, name: str) -> Context:
-    found = contexts.get(name)
-    if found is None:
+    context = contexts.get(name)
+    if context is None:
         known = ", ".join(contexts.names())
         raise CommandError(
             NOT_FOUND,
@@ -156,7 +156,7 @@ def _require_context(contexts: Contexts, name: str) -> Context:
             f"known: {known}" if known else "",
             "cube context ls" if known else "cube login HOST",
         )
-    return found
+    return context
 
 
 for item in (context_ls, context_use, context_rm, context_show):

@@ -59,30 +59,30 @@ class Bundle:
         with self._make_client() as client:
             _ = client.status()
             tell("asking for jobs")
-            jobs = self._try("jobs", lambda one: one.read_list("/v1/jobs")) or []
+            jobs = self._try("jobs", lambda client: client.read_list("/v1/jobs")) or []
             chosen = sorted(
                 jobs, key=lambda job: job["status"] in ("running", "completed", "stopped")
             )
             if len(chosen) > JOBS_MAX:
                 self.missing.append(f"versions and explanations of {len(chosen) - JOBS_MAX} jobs")
-            nodes = self._try("nodes", lambda one: one.read_list("/v1/nodes")) or []
-            found = {"cluster/jobs.json": [{**job, "spec": self._spec(job)} for job in jobs]}
+            nodes = self._try("nodes", lambda client: client.read_list("/v1/nodes")) or []
+            files = {"cluster/jobs.json": [{**job, "spec": self._spec(job)} for job in jobs]}
         with ThreadPoolExecutor(CONCURRENCY) as pool:
             names = [job["name"] for job in chosen[:JOBS_MAX]]
             for name, data in zip(names, pool.map(self._job, names), strict=True):
-                found[f"jobs/{_safe_path_component(name)}.json"] = data
+                files[f"jobs/{_safe_path_component(name)}.json"] = data
             tell("asking for the state of the cluster")
             for name, data in zip(_LISTS, pool.map(self._fetch_list, _LISTS), strict=True):
-                found[f"cluster/{name}.json"] = data
-            found["cluster/events.json"] = self._try("events", self._events)
+                files[f"cluster/{name}.json"] = data
+            files["cluster/events.json"] = self._try("events", self._events)
             tell(f"asking {len(nodes)} nodes")
             for node, data in zip(nodes, pool.map(self._node, nodes), strict=True):
                 self._add_node(_safe_path_component(node["name"]), data)
-        for name, data in found.items():
+        for name, data in files.items():
             if data is not None:
                 self._add(name, json.dumps(without_output(data), indent=1, ensure_ascii=False))
 
-    def _try(self, what: str, request: Callable[[Client], Any]) -> Any:
+    def _try(self, label: str, request: Callable[[Client], Any]) -> Any:
         """Return the result of a request, or record its failure in `missing` and return None."""
         try:
             with self._make_client() as client:
@@ -90,7 +90,7 @@ class Bundle:
         except Exception as error:  # noqa: BLE001 - still collect the other parts
             explanation = to_command_error(error)
             self.missing.append(
-                f"{what}: {explanation.what if explanation is not None else repr(error)}"
+                f"{label}: {explanation.what if explanation is not None else repr(error)}"
             )
             return None
 
@@ -106,7 +106,7 @@ class Bundle:
         def request(client: Client) -> Any:
             versions = _read_json(client, f"/v1/jobs/{name}/versions")["items"]
             return {
-                "versions": [{**one, "spec": self._spec(one)} for one in versions],
+                "versions": [{**version, "spec": self._spec(version)} for version in versions],
                 "why": _read_json(client, f"/v1/jobs/{name}/why"),
             }
 
@@ -115,15 +115,19 @@ class Bundle:
     @staticmethod
     def _events(client: Client) -> Any:
         events = client.events(tail=EVENTS_MAX, follow=False)
-        return [{"id": one.id, "event": one.name, "data": one.data} for one in events]
+        return [{"id": event.id, "event": event.name, "data": event.data} for event in events]
 
     def _node(self, node: dict[str, Any]) -> dict[str, Any]:
         name, path = node["name"], f"/v1/nodes/{node['id']}"
         if node["status"] in ("down", "left"):
             self.missing.append(f"node {name}, which is {node['status']}")
             return {}
-        use = self._try(f"use of tasks on {name}", lambda one: _read_json(one, f"{path}/stats"))
-        data = self._try(f"log and host of {name}", lambda one: _read_json(one, f"{path}/debug"))
+        use = self._try(
+            f"use of tasks on {name}", lambda client: _read_json(client, f"{path}/stats")
+        )
+        data = self._try(
+            f"log and host of {name}", lambda client: _read_json(client, f"{path}/debug")
+        )
         return {"stats": use, **(data or {})}
 
     def _add_node(self, name: str, data: dict[str, Any]) -> None:

@@ -379,7 +379,7 @@ def _print_cluster(settings: Settings, cluster: DevCluster) -> None:
 def uses_default_address(settings: Settings) -> bool:
     """Return True if commands without --addr use plain HTTP on this machine's default port."""
     try:
-        return not settings.target.said_by and not settings.credentials.are_any
+        return not settings.target.said_by and not settings.credentials.has_any
     # An unknown context or an invalid token is not a reason to stop the cluster.
     except CommandError:
         return False
@@ -436,7 +436,7 @@ def _stop(cluster: DevCluster) -> None:
             agent.process.kill()
             agent.process.wait()
     if cluster.is_known_here:
-        Contexts(os.environ).forget_here()
+        Contexts(os.environ).forget_local()
     stop_agents(cluster.directory)  # agents that the user restarted manually
     end_tasks(cluster.directory)
 

@@ -9,7 +9,7 @@ import click
 
 from cube.cli.context import Count, Settings, command
 from cube.cli.exits import clean
-from cube.cli.output import Style, actor_name, note, out, out_beside
+from cube.cli.output import Style, actor_name, note, out, out_with_comment
 from cube.client.clustertime import now
 
 TAIL = 100  # same default as `cube logs`
@@ -76,7 +76,7 @@ def events(
             kind, state = state or kind, ""
         happened = f"{clean(kind):<{KIND_CHARS}}"
         head = f"{_clock_time(data.get('at'))}  {event.name:<{TOPIC_CHARS}}  {clean(subject):<{NAME_CHARS}}"
-        out_beside(f"{head}  {happened.replace(kind, style.state(kind), 1)}", clean(reason))
+        out_with_comment(f"{head}  {happened.replace(kind, style.state(kind), 1)}", clean(reason))
     if is_silent:
         note("no such events; -f waits for new ones")
 
@@ -85,6 +85,6 @@ def _clock_time(at: object) -> str:
     """Format the leader's timestamp in the local time zone."""
     if not isinstance(at, str):
         return "--:--:--"
-    then = datetime.datetime.fromisoformat(at).astimezone()
-    is_today = then.date() == now().astimezone().date()
-    return f"{then:%H:%M:%S}" if is_today else f"{then:%Y-%m-%d %H:%M:%S}"
+    moment = datetime.datetime.fromisoformat(at).astimezone()
+    is_today = moment.date() == now().astimezone().date()
+    return f"{moment:%H:%M:%S}" if is_today else f"{moment:%Y-%m-%d %H:%M:%S}"

@@ -74,34 +74,34 @@ def image_show(settings: Settings, name: str) -> None:
     if settings.output == "json":
         raw(client.read_raw(f"/v1/images/{name}"))
         return
-    found = client.image(name)
+    view = client.image(name)
     if settings.output == "name":
-        for item in found.images:
+        for item in view.images:
             out(_names(item)[0])
         return
-    if not split(name)[1] and len(found.images) > 1:
-        out(f"{found.name}   {plural(len(found.images), 'image')}, {format_size(found.size_bytes)}")
-        _print(settings, list(found.images))
+    if not split(name)[1] and len(view.images) > 1:
+        out(f"{view.name}   {plural(len(view.images), 'image')}, {format_size(view.size_bytes)}")
+        _print(settings, list(view.images))
         return
-    item = found.images[0]
+    item = view.images[0]
     _print_details(item, name if split(name)[1] in item.tags else _names(item)[0])
 
 
-def _print_details(one: ImageView, name: str) -> None:
-    by = f" by {clean(one.actor)}" if one.actor else ""
-    out(f"{name}   {format_size(one.size_bytes)}   pushed {age(one.pushed_at)} ago{by}")
-    rows = [["digest", one.digest]]
-    if len(one.tags) > 1:
-        rows.append(["tags", ", ".join(one.tags)])
-    if one.platforms:
-        rows.append(["platforms", clean(", ".join(one.platforms))])
-    rows.append(["used by", "; ".join(map(_format_user, one.used_by)) or "no job"])
-    if one.nodes is not None:
-        rows.append(["stored on", ", ".join(one.nodes) or "–"])
+def _print_details(image: ImageView, name: str) -> None:
+    by = f" by {clean(image.actor)}" if image.actor else ""
+    out(f"{name}   {format_size(image.size_bytes)}   pushed {age(image.pushed_at)} ago{by}")
+    rows = [["digest", image.digest]]
+    if len(image.tags) > 1:
+        rows.append(["tags", ", ".join(image.tags)])
+    if image.platforms:
+        rows.append(["platforms", clean(", ".join(image.platforms))])
+    rows.append(["used by", "; ".join(map(_format_user, image.used_by)) or "no job"])
+    if image.nodes is not None:
+        rows.append(["stored on", ", ".join(image.nodes) or "–"])
     for label, text in rows:
         out(f"{label:<10} {text}")
-    if one.used_by:
-        note(f"next: cube status {one.used_by[0].job}")
+    if image.used_by:
+        note(f"next: cube status {image.used_by[0].job}")
     else:
         note(f"next: cube run --image {name}")
 
@@ -145,9 +145,9 @@ def _repository_references(client: Client, name: str) -> list[str]:
     return [f"{name}@{short(item.digest)}" for item in client.image(name).images]
 
 
-def _names(one: ImageView) -> list[str]:
-    return [f"{one.repository}:{tag}" for tag in one.tags] or [
-        f"{one.repository}@{short(one.digest)}"
+def _names(image: ImageView) -> list[str]:
+    return [f"{image.repository}:{tag}" for tag in image.tags] or [
+        f"{image.repository}@{short(image.digest)}"
     ]
 
 

@@ -39,31 +39,33 @@ def login(settings: Settings, host: str, expected: str | None, yes: bool) -> Non
     --token-file, CUBE_TOKEN or standard input. --context gives the cluster another name here than its own.
     """
     try:
-        found = introduce(parse_address(host))
+        introduction = introduce(parse_address(host))
     except ValueError as error:
         raise CommandError(USAGE, str(error), hint="cube login 10.0.0.1") from None
     token = ""
-    if found.ca_pem:
-        _check_ca(found.address, found.ca_pem, expected)
+    if introduction.ca_pem:
+        _check_ca(introduction.address, introduction.ca_pem, expected)
         given = settings.token or os.environ.get("CUBE_TOKEN") or read_token("-", "API token")
         token = validate_token(given)
     elif expected:
         raise CommandError(
-            FORBIDDEN, f"{found.address} has no CA: it speaks plain HTTP", "nothing was sent to it"
+            FORBIDDEN,
+            f"{introduction.address} has no CA: it speaks plain HTTP",
+            "nothing was sent to it",
         )
     elif (settings.token or os.environ.get("CUBE_TOKEN")) and not parse_address(host).scheme:
         # A man in the middle could pose as a plain HTTP server, and the next command would send the
         # token to it.
         raise CommandError(
             FORBIDDEN,
-            f"{found.address} speaks plain HTTP, and there is an API token",
+            f"{introduction.address} speaks plain HTTP, and there is an API token",
             "nothing was sent to it",
-            f"cube login {found.address}    to send it unencrypted",
+            f"cube login {introduction.address}    to send it unencrypted",
         )
     contexts = Contexts(os.environ)
     try:
         context = _save_context(
-            contexts, found.address, found.ca_pem, token, settings.context, yes=yes
+            contexts, introduction.address, introduction.ca_pem, token, settings.context, yes=yes
         )
     except OSError as error:
         where = error.filename or contexts.directory
@@ -71,7 +73,7 @@ def login(settings: Settings, host: str, expected: str | None, yes: bool) -> Non
     others = len(context.addresses) - 1
     known = f"; knows {plural(others, 'more node')}" if others else ""
     note(f"logged in to {context.name}{known}")
-    if not found.ca_pem:
+    if not introduction.ca_pem:
         note("it speaks plain HTTP: whoever is in between can read and change everything")
     warn_about_overriding_variables()
     note("next: cube status")

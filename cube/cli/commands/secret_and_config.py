@@ -113,8 +113,8 @@ def _ls_command(kind: str) -> click.Command:
     @command("ls")
     def ls(settings: Settings) -> None:
         client = settings.client
-        found = listing(settings, client, f"/v1/{kind}s", lambda: client.stored(kind))
-        if found is None:
+        values = listing(settings, client, f"/v1/{kind}s", lambda: client.stored(kind))
+        if values is None:
             return
         rows = [
             [
@@ -124,7 +124,7 @@ def _ls_command(kind: str) -> click.Command:
                 age(entry.modified_at),
                 _short(entry.used_by),
             ]
-            for entry in found
+            for entry in values
         ]
         table(["NAME", "VERSION", "BYTES", "SET", "USED BY"], rows)
 
@@ -143,7 +143,7 @@ def _show(settings: Settings, kind: str, name: str) -> None:
     if settings.output == "json":
         raw(client.read_raw(client.stored_path(kind, name)))
         return
-    shown = client.stored_one(kind, name)
+    shown = client.stored_value(kind, name)
     out(f"{kind} {shown.name}, version {shown.version}")
     out(f"used by: {', '.join(shown.used_by) or 'no job'}")
     rows = [
@@ -189,7 +189,7 @@ def _rm_command(kind: str) -> click.Command:
     def rm(settings: Settings, name: str, yes: bool) -> None:
         # Ask for confirmation only if no job uses the value. Otherwise the API rejects the removal
         # anyway.
-        if not settings.client.stored_one(kind, name).used_by:
+        if not settings.client.stored_value(kind, name).used_by:
             confirm(f"permanently delete {kind} {name}{settings.at_cluster}", yes=yes)
         removed = settings.client.remove_stored(kind, name)
         print_json_result(settings, removed)

@@ -206,8 +206,8 @@ def _explain(found: ServiceView, job: str, services: Sequence[ServiceView]) -> N
         note("only on the same Docker Engine: the nodes have no network between them")
 
 
-def _share_network(one: ServiceView, other: ServiceView) -> bool:
-    return not set(one.networks).isdisjoint(other.networks)
+def _share_network(service: ServiceView, other: ServiceView) -> bool:
+    return not set(service.networks).isdisjoint(other.networks)
 
 
 def _networks(found: ServiceView) -> str:

@@ -24,7 +24,7 @@ from cube.client.registry_port import is_trusted
 from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.views.access import SignInCode
 
-# name of the URL fragment that carries the sign-in code; the dashboard's lib/arrival.js reads it
+# name of the URL fragment that carries the sign-in code; the dashboard's lib/signincode.js reads it
 FRAGMENT = "sign-in"
 
 

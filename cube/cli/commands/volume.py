@@ -67,7 +67,7 @@ def unowned_volumes(client: Client, nodes: list[NodeView]) -> list[tuple[NodeVie
 
     Each volume is listed once per host. Print a note for each node that cannot list its volumes.
     """
-    found: dict[tuple[str, str], NodeView] = {}
+    unowned: dict[tuple[str, str], NodeView] = {}
     for node in nodes:
         if node.status in ("down", "left"):
             note(f"note: {node.name} is {node.status}; its volumes are not listed")
@@ -83,8 +83,8 @@ def unowned_volumes(client: Client, nodes: list[NodeView]) -> list[tuple[NodeVie
         host = node.http_address.rpartition(":")[0]
         for item in response.items:
             if not item.claims:
-                found.setdefault((item.name, host), node)
-    return [(node, name) for (name, _), node in sorted(found.items())]
+                unowned.setdefault((item.name, host), node)
+    return [(node, name) for (name, _), node in sorted(unowned.items())]
 
 
 @command("rm")
@@ -194,18 +194,18 @@ def volume_recover(
 
 
 def _find_lost(volumes: list[VolumeView], name: str, lost_with: str) -> VolumeView:
-    found = {
+    by_node = {
         item.node_id: item
         for item in volumes
         if item.name == name and lost_with in ("", item.node_name, item.node_id)
     }
-    if not found:
+    if not by_node:
         raise CommandError(NOT_FOUND, f"there is no lost volume {name}", hint="cube volume ls")
-    if len(found) > 1:
-        hints = [f"--lost-with {item.node_id}    ({item.node_name})" for item in found.values()]
-        what = f"volumes called {name} were lost with {len(found)} nodes; choose one"
+    if len(by_node) > 1:
+        hints = [f"--lost-with {item.node_id}    ({item.node_name})" for item in by_node.values()]
+        what = f"volumes called {name} were lost with {len(by_node)} nodes; choose one"
         raise CommandError(USAGE, what, hint="\n".join(hints))
-    return found.popitem()[1]
+    return by_node.popitem()[1]
 
 
 def _check_data_is_on(client: Client, node: str, names: tuple[str, ...]) -> None:

@@ -36,7 +36,7 @@ def read_compose(
     from cube.cli.files.mounted_files import files_at
     from cube.compose.assemble import ComposeFile
     from cube.compose.project import FILES_MAX, PROJECT_VARIABLE, Composed, parse_project
-    from cube.compose.surroundings import Surroundings
+    from cube.compose.surroundings import ProjectInputs
     from cube.model.errors import BadConfig
 
     first = named[0][0]
@@ -58,7 +58,7 @@ def read_compose(
         # Parse in rounds until all needed files are loaded. One round reads .env, and each later
         # round reads at least one more file or all of the mounts.
         for _ in range(FILES_MAX + 3):
-            surroundings = Surroundings(
+            surroundings = ProjectInputs(
                 directory=str(directory),
                 home=str(Path.home()),
                 project=directory.name,
@@ -67,14 +67,14 @@ def read_compose(
                 mounted=mounted,
                 profiles=profiles,
             )
-            found = parse_project(composed, surroundings)
-            if isinstance(found, Composed):
-                for sentence in found.notes if tell_all else found.warnings:
+            parsed = parse_project(composed, surroundings)
+            if isinstance(parsed, Composed):
+                for sentence in parsed.notes if tell_all else parsed.warnings:
                     note(f"warning: {sentence}")
-                return found
-            for path in found.paths:
+                return parsed
+            for path in parsed.paths:
                 files[path] = _read(gate, directory, path)
-            for path in found.mounted:
+            for path in parsed.mounted:
                 gate.check(directory / path)
                 mounted[path] = files_at(directory / path)
     except BadConfig as bad:
@@ -98,7 +98,9 @@ def _check_directory(files: Sequence[str]) -> None:
             continue
         common = Path(os.path.commonpath([_written_directory(files[0]), _written_directory(file)]))
         # A symlink to an ancestor directory must not enlarge the allowed tree either.
-        trees = [one for one in (common, *common.parents) if _is_within(one, common)]
+        trees = [
+            directory for directory in (common, *common.parents) if _is_within(directory, common)
+        ]
         for tree in trees:
             if not _is_within(base, tree):
                 ReadGate(tree).check(base)

@@ -243,14 +243,14 @@ def read_spec(files: JobFiles) -> JobSpec:
 
 def _read(files: JobFiles) -> tuple[list[tuple[str, bytes]], str]:
     """Return the name and contents of each file, and their common format."""
-    found = []
+    results = []
     formats = {}
     for name in files.names:
         data, format_ = read_file(name, files.format_)
-        found.append((name, data))
+        results.append((name, data))
         formats[name] = format_
     for name, format_ in formats.items():
-        if format_ != "compose" and len(found) > 1:
+        if format_ != "compose" and len(results) > 1:
             raise CommandError(
                 USAGE,
                 f"{name} is not a compose file; only compose files can be merged",
@@ -260,7 +260,7 @@ def _read(files: JobFiles) -> tuple[list[tuple[str, bytes]], str]:
             raise CommandError(USAGE, f"--profile requires a compose file; {name} is not one")
         if format_ != "compose" and files.project:
             raise CommandError(USAGE, f"--project requires a compose file; {name} is not one")
-    return found, formats[files.names[0]]
+    return results, formats[files.names[0]]
 
 
 def read_file(file: str, format_: str | None) -> tuple[bytes, str]:

@@ -36,15 +36,15 @@ def _directory(top: Path) -> LocalFiles:
     pending = [top]
     while pending:
         directory = pending.pop()
-        for one in sorted(os.scandir(directory), key=lambda entry: entry.name):
+        for child in sorted(os.scandir(directory), key=lambda entry: entry.name):
             entries += 1
-            name = str(Path(one.path).relative_to(top))
-            if one.is_dir(follow_symlinks=False):
-                pending.append(Path(one.path))
-            elif not real_path(one.path).is_relative_to(real_path(top)):
+            name = str(Path(child.path).relative_to(top))
+            if child.is_dir(follow_symlinks=False):
+                pending.append(Path(child.path))
+            elif not real_path(child.path).is_relative_to(real_path(top)):
                 return LocalFiles(files, True, f"has {name!r}, a link that leads out of it")
-            elif one.is_file():
-                files[name] = _file(Path(one.path), one.stat().st_mode)
+            elif child.is_file():
+                files[name] = _file(Path(child.path), child.stat().st_mode)
             else:
                 return LocalFiles(files, True, f"has {name!r}, which is not a file")
             if len(files) > FILES_MAX or entries > ENTRIES_MAX:

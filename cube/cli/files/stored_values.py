@@ -41,11 +41,11 @@ def compare(client: Client, to_store: Sequence[ValueToStore]) -> list[PendingVal
     return found
 
 
-def _differs(client: Client, one: ValueToStore) -> bool | None:
-    if one.ref.kind == "config":
-        return client.config_value(one.ref.name) != one.data
+def _differs(client: Client, value: ValueToStore) -> bool | None:
+    if value.ref.kind == "config":
+        return client.config_value(value.ref.name) != value.data
     try:
-        return not client.compare_secret(one.ref.name, one.data).same
+        return not client.compare_secret(value.ref.name, value.data).same
     except ApiProblem as problem:
         # These statuses mean that the token is only a viewer's, or that the agent is too old to
         # compare secrets.
@@ -56,7 +56,7 @@ def _differs(client: Client, one: ValueToStore) -> bool | None:
 
 def overwritten(job: str, values: Sequence[PendingValue]) -> list[str]:
     """Return a warning for each secret or config that would be replaced but does not belong to the job."""
-    found = []
+    changed = []
     for value, stored, is_changed in values:
         if stored is None or not is_changed:
             continue
@@ -69,8 +69,10 @@ def overwritten(job: str, values: Sequence[PendingValue]) -> list[str]:
             why = "may have been set manually"
         else:
             continue
-        found.append(f"{value.ref} v{stored.version} {why}, and would be replaced by {value.said}")
-    return found
+        changed.append(
+            f"{value.ref} v{stored.version} {why}, and would be replaced by {value.said}"
+        )
+    return changed
 
 
 def store(

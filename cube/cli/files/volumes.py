@@ -20,7 +20,9 @@ Copies = dict[str, PendingValue]
 
 def volume_names(client: Client, job: str) -> set[str]:
     """Return the names of the job's volumes, and of the unclaimed volumes on the nodes' disks."""
-    names = {one.name for one in client.volumes() if one.job == job} | _retired_names(client, job)
+    names = {volume.name for volume in client.volumes() if volume.job == job} | _retired_names(
+        client, job
+    )
     with contextlib.suppress(ApiProblem):  # Groups that run on every node have no volume records.
         groups = client.job(job).spec.get("groups")
         for group in groups.values() if isinstance(groups, dict) else ():
@@ -49,7 +51,7 @@ def copy_conflicts(
         return []
     tasks = [task for task in (client.tasks(old.name) if old else ()) if task.state == "running"]
     retired = _retired_names(client, new.name)
-    found: list[str] = []
+    conflicts: list[str] = []
     for volume, files in wanted.items():
         mounts = {
             name: mount
@@ -60,27 +62,29 @@ def copy_conflicts(
         readers = {task.node_id: task for task in tasks if task.group in mounts}
         try:
             for task in readers.values():
-                found += _conflicts_in(client, task, mounts[task.group], files)
+                conflicts += _conflicts_in(client, task, mounts[task.group], files)
         except (ClientError, ValueError):
             readers = {}
         if (mounts or volume in retired) and not readers:
-            found += [
+            conflicts += [
                 f"{item.value.said} has changed here, and may have changed in volume {volume} too: "
                 "checking that takes a running task, an operator's token and a file of at most 4 MiB"
                 for item in files.values()
                 if item.stored is not None and item.is_changed
             ]
-    return found
+    return conflicts
 
 
 def _copies_by_volume(spec: JobSpec, values: Mapping[StoredRef, PendingValue]) -> dict[str, Copies]:
-    found: dict[str, Copies] = {}
+    by_volume: dict[str, Copies] = {}
     for group in spec.groups.values():
         for mount in group.mounts:
             volume = copies.volume_at(mount.copy_to, group.mounts) if mount.copy_to else None
             if volume and (value := values.get(StoredRef(KIND_OF_MOUNT[mount.type], mount.source))):
-                found.setdefault(volume.source, {})[copies.name_in(volume, mount.target)] = value
-    return found
+                by_volume.setdefault(volume.source, {})[copies.name_in(volume, mount.target)] = (
+                    value
+                )
+    return by_volume
 
 
 def _conflicts_in(

@@ -65,14 +65,14 @@ def find_program() -> str:
     )
     if not path and sibling.exists():  # started as `python -m cube`
         path = str(sibling)
-    found = path or shutil.which("cube")
-    if not found:
+    program = path or shutil.which("cube")
+    if not program:
         raise CommandError(
             FAILED,
             "cannot find the program `cube`, which the service would start",
             hint="install it as /usr/local/bin/cube",
         )
-    return os.path.abspath(found)
+    return os.path.abspath(program)
 
 
 def read_config(text: str) -> Config:

@@ -239,15 +239,15 @@ def uninstall(*, stop_tasks: bool) -> None:
 
 def _leftovers() -> list[str]:
     """Describe what uninstalling leaves on this host, apart from node state and configuration."""
-    found = ["images that tasks used, including the cluster's own (docker image ls)"]
-    found.append(f"{find_program()} (the program)")
+    leftovers = ["images that tasks used, including the cluster's own (docker image ls)"]
+    leftovers.append(f"{find_program()} (the program)")
     if PROGRAM in os.environ:
-        found.append(f"{Path(sys.prefix).parent} (the unpacked program)")
+        leftovers.append(f"{Path(sys.prefix).parent} (the unpacked program)")
     paths = [path for root in ROOTS for path in Path(root).glob("cube-[0-9]*")]
     cgroups = Path(CGROUP_ROOT)
     paths += [*cgroups.glob(CGROUP_PARENT), *cgroups.glob(f"*/{CGROUP_PARENT}")]
     paths += cgroups.glob(CONTAINERS_GROUP)
-    return found + [f"{path} (until the next boot)" for path in sorted(paths)]
+    return leftovers + [f"{path} (until the next boot)" for path in sorted(paths)]
 
 
 def _stop_tasks(config: Config) -> int:

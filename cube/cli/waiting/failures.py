@@ -18,7 +18,7 @@ LINE_CHARS_MAX = 300
 _TROUBLES_MAX = 10
 
 
-def trouble(tasks: Sequence[TaskView]) -> str:
+def describe_failures(tasks: Sequence[TaskView]) -> str:
     """Return a line for each task that is neither serving nor completed."""
     lines = [
         _describe_task(task) for task in tasks if not serves(task) and task.state != "completed"

@@ -57,7 +57,7 @@ class Display:
         even if they are healthy.
         """
 
-    def tell(self, text: str) -> None:
+    def set_status(self, text: str) -> None:
         """Show what the command is currently waiting for. Pass "" if there is no message."""
 
     def pause(self) -> None:
@@ -93,16 +93,16 @@ class Lines(Display):
 
     def changed(self, tasks: Sequence[TaskView]) -> list[TaskView]:
         """Return the tasks whose state or node has changed since the previous call."""
-        found = []
+        changes = []
         for task in tasks:
             wait_reason = task.reason if task.node_id is None else ""
             state = (_state_text(task), task.node_name or "–", wait_reason)
             if self._last.get(task.name) != state:
                 self._last[task.name] = state
-                found.append(task)
-        return found
+                changes.append(task)
+        return changes
 
-    def tell(self, text: str) -> None:
+    def set_status(self, text: str) -> None:
         """Print the text, unless it repeats the previous message."""
         if text and text != self._status_text:
             self._status_text = text
@@ -123,7 +123,7 @@ class _Row(msgspec.Struct, frozen=True):
     why: str
 
 
-class Bars(Display):
+class ProgressBars(Display):
     """A terminal display with one progress bar per task.
 
     With many tasks, it shows one bar per group plus the failing tasks. The bars are erased when the
@@ -178,7 +178,7 @@ class Bars(Display):
         is_waiting = len(finished) < len(tasks) and self.due_at is not None
         return f"{text}; deadline in {until(self.due_at or '')}" if is_waiting else text
 
-    def tell(self, text: str) -> None:
+    def set_status(self, text: str) -> None:
         """Set the status text, which is shown at the next update."""
         self._status_text = text
 

@@ -28,7 +28,13 @@ from cube.cli.job_state import (
     update_s,
 )
 from cube.cli.output import note
-from cube.cli.waiting.failures import last_output, logs_command, message_of, trouble, why_failed
+from cube.cli.waiting.failures import (
+    describe_failures,
+    last_output,
+    logs_command,
+    message_of,
+    why_failed,
+)
 from cube.cli.waiting.progress import Display, Lines, steps_of
 from cube.client.client import Client
 from cube.client.clustertime import now
@@ -136,14 +142,14 @@ class Watch:
         """Return True if the wait is over. Raise CommandError if the version has failed."""
         if self._deployment is None:
             return is_done(job, tasks)
-        found = self._client.deployment(self._deployment)
-        self._is_open, self._replaces = found.status == "running", found.replaces
-        self._due_at = self._display.due_at = found.deadline_at
-        if found.status == "successful":
+        deployment = self._client.deployment(self._deployment)
+        self._is_open, self._replaces = deployment.status == "running", deployment.replaces
+        self._due_at = self._display.due_at = deployment.deadline_at
+        if deployment.status == "successful":
             return self._is_steady(job, tasks)
         if self._is_open:
             self._was_open = True
-            self.awaits_promotion = found.awaits_promotion
+            self.awaits_promotion = deployment.awaits_promotion
             self._report_watching(job, tasks)
             return self.awaits_promotion
         if job.status in ("stopping", "stopped"):
@@ -151,20 +157,20 @@ class Watch:
         # List the tasks again, because the task that caused the failure may have exited since the
         # last poll.
         self._all_tasks = self._client.tasks(self._job)
-        if found.status == "failed":
-            newest = self._client.deployment(found.job)
-            if newest.rolls_back == found.version:
-                self._report_rollback(found)
+        if deployment.status == "failed":
+            newest = self._client.deployment(deployment.job)
+            if newest.rolls_back == deployment.version:
+                self._report_rollback(deployment)
                 self._is_open = newest.status in ("running", "successful")
                 if self._is_open:
                     return False
-            elif newest.version != found.version:
-                what = f"{found.job} v{found.version} was superseded by v{newest.version}"
+            elif newest.version != deployment.version:
+                what = f"{deployment.job} v{deployment.version} was superseded by v{newest.version}"
                 raise CommandError(FAILED, what, hint=f"cube deployment watch {newest.id}")
             elif (is_done(job, tasks) and not self._unplaced_slots) or self._is_retrying():
                 self._report_watching(job, tasks)
                 return False  # the version may still become healthy, and the leader will notice
-        raise self._deployment_error(found, tasks)
+        raise self._deployment_error(deployment, tasks)
 
     def _is_retrying(self) -> bool:
         """Return True if the version failed before this wait but no task has failed since.
@@ -212,7 +218,7 @@ class Watch:
         watched_ms = round(update_s(job, "min_healthy") * 1000)
         is_up = watched_ms > 0 and bool(tasks) and is_done(job, tasks)
         message = f"{summary(tasks)}; watching for {format_duration(watched_ms)}"
-        self._display.tell(message if is_up else "")
+        self._display.set_status(message if is_up else "")
 
     def _report_rollback(self, found: DeploymentView) -> None:
         """Announce the rollback once, and record its cause before the failed tasks are removed."""
@@ -244,9 +250,9 @@ class Watch:
             return CommandError(UNPLACED, what, message_of(found), f"cube why {found.job}")
         return CommandError(FAILED, f"{what} failed", why, self._hint(version_tasks, logs))
 
-    def _trouble(self, tasks: Sequence[TaskView]) -> str:
+    def _describe_failures(self, tasks: Sequence[TaskView]) -> str:
         output = last_output(self._client, self._all_tasks, self._version)
-        return "\n".join(part for part in (trouble(tasks), output) if part)
+        return "\n".join(part for part in (describe_failures(tasks), output) if part)
 
     def _current(self, job: JobView, tasks: Sequence[TaskView]) -> list[TaskView]:
         """Return the newest task of each desired slot, plus surplus tasks that have not stopped yet."""
@@ -315,7 +321,9 @@ class Watch:
         ]
         if rejected and not self._replaces:
             what = f"{self._job} v{self._version} failed: no node could get its image"
-            raise CommandError(FAILED, what, trouble(rejected[-1:]), self._hint(rejected[-1:], ""))
+            raise CommandError(
+                FAILED, what, describe_failures(rejected[-1:]), self._hint(rejected[-1:], "")
+            )
 
     def _report_failing(self, job: JobView, tasks: Sequence[TaskView], at: float) -> None:
         """Report, only once, that tasks are failing and Cube is retrying them."""
@@ -328,7 +336,7 @@ class Watch:
         elif at - self._failing_at > _FAILING_AFTER_S:
             self._reported_failing = True
             self._display.pause()
-            note(f"tasks of {self._job} are failing:\n{self._trouble(failed)}")
+            note(f"tasks of {self._job} are failing:\n{self._describe_failures(failed)}")
             [hint, *_] = self._hint(failed, f"cube logs {self._job}").split("\n")
             note(f"Cube keeps trying; Ctrl-C stops watching. next: {hint}")
 
@@ -341,10 +349,10 @@ class Watch:
             what = f"timed out: {plural(unplaced, 'task')} of {self._job} could not be placed"
             return CommandError(UNPLACED, what, hint=hint)
         limit = format_duration(round(self._timeout_s * 1000))
-        if not trouble(tasks):
+        if not describe_failures(tasks):
             why = f"{summary(tasks)}, for less than update.min_healthy"
             return CommandError(TIMED_OUT, f"timed out after {limit}", why, hint)
-        why = self._trouble(tasks)
+        why = self._describe_failures(tasks)
         return CommandError(
             TIMED_OUT, f"timed out after {limit}: {self._job} is not running", why, hint
         )
@@ -368,7 +376,7 @@ class Watch:
 
     def _failed(self, what: str, tasks: Sequence[TaskView]) -> CommandError:
         hint = self._hint(tasks, f"cube logs {self._job}")
-        return CommandError(FAILED, what, self._trouble(tasks), hint)
+        return CommandError(FAILED, what, self._describe_failures(tasks), hint)
 
     def _explain(self) -> None:
         self._display.pause()

@@ -10,7 +10,7 @@ from cube.cli.options import Options
 from cube.cli.output import Style, note
 from cube.cli.quorum import warn
 from cube.cli.waiting.json_lines import TaskLines
-from cube.cli.waiting.progress import Bars, Display, Lines
+from cube.cli.waiting.progress import Display, Lines, ProgressBars
 from cube.client.client import Client
 from cube.model.units import format_duration
 
@@ -22,7 +22,7 @@ def display(options: Options) -> Display:
     if options.output == "json":
         return TaskLines()
     if sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb":
-        return Bars(Style(options, sys.stderr))
+        return ProgressBars(Style(options, sys.stderr))
     return Lines()
 
 

@@ -124,7 +124,7 @@ class BackupFiles:
     # Methods that run on the background thread
 
     def _find(self, directory: int, key: bytes) -> list[Backup]:
-        found: dict[
+        backups: dict[
             str, Backup
         ] = {}  # keyed by MAC, so that copies of a backup count only once towards `keep`
         verified = set()
@@ -135,9 +135,9 @@ class BackupFiles:
                 if identity not in self._verified:
                     _verify(file, backup.header)
                 verified.add(identity)
-                found.setdefault(backup.header.mac, backup)
+                backups.setdefault(backup.header.mac, backup)
         self._verified = verified
-        return list(found.values())
+        return list(backups.values())
 
     def _save(
         self, directory: int, node: str, key: bytes, header: SavedHeader, pieces: list[bytes]
@@ -210,7 +210,7 @@ def list_backups(
     Only the headers are read. `on_skipped` is called for every other file that is named like a
     backup. May raise OSError.
     """
-    found = []
+    backups = []
     for name in sorted(os.listdir(directory)):
         if not (name.startswith(PREFIX) and name.endswith(SUFFIX)):
             continue
@@ -221,8 +221,8 @@ def list_backups(
         except BadPacket as error:
             on_skipped(name, error)
         else:
-            found.append(Backup(name, header))
-    return sorted(found, key=_sort_key)
+            backups.append(Backup(name, header))
+    return sorted(backups, key=_sort_key)
 
 
 def open_backup(directory: int, name: str) -> BinaryIO:

@@ -122,9 +122,9 @@ class HttpPeers:
             return None
         reply = decoded(body, _HeartbeatReply, address)
         if self._state is not None and reply.state is not None:
-            self._state.tell(address, reply.state)
+            self._state.record_verdict(address, reply.state)
         if self._clock is not None and reply.clock_off_ms is not None:
-            self._clock.tell(reply.clock_off_ms)
+            self._clock.set_offset(reply.clock_off_ms)
         return reply.lease_index if wants_lease else None
 
     async def log(self, address: str, request: LogRequest) -> bytes:
@@ -240,9 +240,9 @@ def _log_query(request: LogRequest) -> dict[str, str]:
     }
 
 
-def _problem(answer: bytes) -> dict[str, object]:
+def _problem(body: bytes) -> dict[str, object]:
     try:
-        return msgspec.json.decode(answer, type=dict[str, object])
+        return msgspec.json.decode(body, type=dict[str, object])
     except _UNREADABLE:
         return {}
 

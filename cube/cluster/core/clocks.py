@@ -32,7 +32,7 @@ class Clocks:
         # time of the last heartbeat and recent epochs, by node
         self._readings: dict[NodeId, tuple[int, deque[int]]] = {}
 
-    def hear(self, node_id: NodeId, wall_ms: int, now_ms: int) -> None:
+    def record(self, node_id: NodeId, wall_ms: int, now_ms: int) -> None:
         """Record a node's wall clock reading, received at the monotonic time `now_ms`."""
         epoch_ms = wall_ms - now_ms
         _, epochs = self._readings.get(node_id, (0, deque[int](maxlen=SAMPLES_MAX)))
@@ -76,13 +76,13 @@ def is_off(off_ms: int) -> bool:
 
 def wrong_clocks(off_by_name: Iterable[tuple[str, int]]) -> str:
     """Return a warning that names the nodes with wrong clocks, or "" if all clocks agree."""
-    found = sorted((name, off_ms) for name, off_ms in off_by_name if is_off(off_ms))
+    offsets = sorted((name, off_ms) for name, off_ms in off_by_name if is_off(off_ms))
     parts = [
         f"{name} is {format_duration(_rounded(abs(off_ms)))} {'ahead' if off_ms > 0 else 'behind'}"
-        for name, off_ms in found[:NAMED_MAX]
+        for name, off_ms in offsets[:NAMED_MAX]
     ]
-    if len(found) > NAMED_MAX:
-        parts.append(f"{len(found) - NAMED_MAX} more are wrong")
+    if len(offsets) > NAMED_MAX:
+        parts.append(f"{len(offsets) - NAMED_MAX} more are wrong")
     if not parts:
         return ""
     return f"clocks differ: {', '.join(parts)}; synchronize them, for example with chrony"

@@ -144,11 +144,11 @@ def _is_quorum_lost(view: LeaderView) -> bool:
 
     Voters need that time because a newly elected leader has not heard from any of them yet.
     """
-    late = sum(
+    lagging = sum(
         address != view.leader and view.members[address].silent_ms >= LIVE_MS
         for address in view.voters
     )
-    return 2 * late >= len(view.voters)
+    return 2 * lagging >= len(view.voters)
 
 
 def decide(view: LeaderView) -> Decision:
@@ -214,17 +214,19 @@ def choose_successor(view: LeaderView) -> str | None:
 
 
 def _successors(view: LeaderView) -> list[Member]:
-    found = [
+    candidates = [
         view.members[address]
         for address in view.voters - {view.leader}
         if view.members[address].is_registered and may_transfer(view, address) is None
     ]
-    return sorted(found, key=lambda member: (member.is_resting, member.lag or 0, member.address))
+    return sorted(
+        candidates, key=lambda member: (member.is_resting, member.lag or 0, member.address)
+    )
 
 
 def _ready_learners(view: LeaderView) -> list[Member]:
     """Return the learners that are ready to become voters, longest-standing first."""
-    found = [
+    learners = [
         member
         for address, member in view.members.items()
         if address not in view.voters
@@ -233,7 +235,7 @@ def _ready_learners(view: LeaderView) -> list[Member]:
         and member.lag is not None
         and member.lag <= LEARNER_LAG_MAX
     ]
-    return sorted(found, key=lambda member: (member.joined_at_ms, member.address))
+    return sorted(learners, key=lambda member: (member.joined_at_ms, member.address))
 
 
 def _replace_departed_leader(view: LeaderView, ready: list[Member]) -> Step | None:

@@ -48,24 +48,24 @@ INIT_FATAL = "[FATAL tini"
 INIT_LINES = 5
 
 
-def find(client: Client, marks: NodeLabels, task_id: TaskId, attempt: int) -> Raw | None:
+def find(client: Client, node_labels: NodeLabels, task_id: TaskId, attempt: int) -> Raw | None:
     """Inspect the attempt's container. Return None if it is missing or not owned by this node."""
     inspected = _inspect(client, container_name(task_id, attempt))
     if inspected is None:  # the container may have been renamed
-        found = [
+        matches = [
             container
-            for container in listing(client, marks, task_id)
+            for container in listing(client, node_labels, task_id)
             if container.attempt == attempt
         ]
         inspected = next(
-            (_inspect(client, container.id) for container in found if not container.is_kept), None
+            (_inspect(client, container.id) for container in matches if not container.is_kept), None
         )
-    return inspected if inspected and marks.are_on(inspected["Config"]["Labels"]) else None
+    return inspected if inspected and node_labels.matches(inspected["Config"]["Labels"]) else None
 
 
-def running(client: Client, marks: NodeLabels, task_id: TaskId, attempt: int) -> Raw:
+def running(client: Client, node_labels: NodeLabels, task_id: TaskId, attempt: int) -> Raw:
     """Inspect a running attempt's container, or raise DriverFailed("not_running")."""
-    inspected = find(client, marks, task_id, attempt)
+    inspected = find(client, node_labels, task_id, attempt)
     if inspected is None or not inspected["State"]["Running"]:
         raise DriverFailed(
             "not_running", f"attempt {attempt} of task {task_id} does not run", transient=False
@@ -81,17 +81,17 @@ def _inspect(client: Client, name: str) -> Raw | None:
     return inspected
 
 
-def look(client: Client, marks: NodeLabels, task_id: TaskId, attempt: int) -> Observation:
-    inspected = find(client, marks, task_id, attempt)
+def observe(client: Client, node_labels: NodeLabels, task_id: TaskId, attempt: int) -> Observation:
+    inspected = find(client, node_labels, task_id, attempt)
     if inspected is None:
         return gone(task_id, attempt)
-    return _observe(client, marks, inspected, task_id, attempt)
+    return _observe(client, node_labels, inspected, task_id, attempt)
 
 
 def _observe(
-    client: Client, marks: NodeLabels, inspected: Raw, task_id: TaskId, attempt: int
+    client: Client, node_labels: NodeLabels, inspected: Raw, task_id: TaskId, attempt: int
 ) -> Observation:
-    observation = marks.observe(inspected, task_id, attempt)
+    observation = node_labels.observe(inspected, task_id, attempt)
     if observation.state is RunState.RUNNING:
         return msgspec.structs.replace(observation, oom_kills=count_oom_kills(inspected))
     if observation.exit_code in NOT_EXECUTED and inspected["HostConfig"].get("Init"):
@@ -135,11 +135,11 @@ def listing(client: Client, marks: NodeLabels, task_id: TaskId | None = None) ->
     """
     items = client.containers(all=True, filters={"label": marks.filters(task_id)})
     named = [_restore_name(client, marks, item) for item in items]
-    found = [one for item in named if (one := marks.found(item)) is not None]
-    return sorted(found, key=lambda one: (one.task_id, one.attempt))
+    found = [container for item in named if (container := marks.found(item)) is not None]
+    return sorted(found, key=lambda container: (container.task_id, container.attempt))
 
 
-def _restore_name(client: Client, marks: NodeLabels, listed: Raw) -> Raw:
+def _restore_name(client: Client, node_labels: NodeLabels, listed: Raw) -> Raw:
     """Restore the name of a renamed task container, and return its updated listing item.
 
     Containers are found by name. If the name were not restored, the task would appear to be gone,
@@ -148,7 +148,11 @@ def _restore_name(client: Client, marks: NodeLabels, listed: Raw) -> Raw:
     labels = listed.get("Labels") or {}
     # A user who copies Cube's labels to another container is unlikely to copy LABEL_BOOT.
     has_all_labels = LABEL_BOOT in labels
-    if not marks.are_on(labels) or not has_all_labels or marks.found(listed) is not None:
+    if (
+        not node_labels.matches(labels)
+        or not has_all_labels
+        or node_labels.found(listed) is not None
+    ):
         return listed
     if listed["State"] != "running" or _is_copy(client, listed):
         return listed
@@ -172,22 +176,24 @@ def _is_copy(client: Client, listed: Raw) -> bool:
 
 
 def start(
-    client: Client, marks: NodeLabels, launch: Launch, config: Raw, *, is_first: bool
+    client: Client, node_labels: NodeLabels, launch: Launch, config: Raw, *, is_first: bool
 ) -> Observation:
     """Start the attempt unless it has already been started, and return its state.
 
     `is_first` means that the task has no containers on this node yet. The start then takes only
     three requests.
     """
-    older = [] if is_first else _earlier_attempts(client, marks, launch)
-    container_id, status = _create(client, marks, launch, config)
+    older = [] if is_first else _earlier_attempts(client, node_labels, launch)
+    container_id, status = _create(client, node_labels, launch, config)
     if status == "created":
         _retire(client, older)
         _start_created(client, container_id, launch)
-    return look(client, marks, launch.task_id, launch.attempt)
+    return observe(client, node_labels, launch.task_id, launch.attempt)
 
 
-def _create(client: Client, marks: NodeLabels, launch: Launch, config: Raw) -> tuple[str, str]:
+def _create(
+    client: Client, node_labels: NodeLabels, launch: Launch, config: Raw
+) -> tuple[str, str]:
     """Create the attempt's container unless it already exists. Return its id and status."""
     name = container_name(launch.task_id, launch.attempt)
     for _ in range(NAME_TRIES):
@@ -204,7 +210,7 @@ def _create(client: Client, marks: NodeLabels, launch: Launch, config: Raw) -> t
             # The container is being removed, or an abandoned request is still creating it.
             time.sleep(NAME_RETRY_S)
             continue
-        if not marks.are_on(existing["Config"]["Labels"]):
+        if not node_labels.matches(existing["Config"]["Labels"]):
             raise DriverFailed(
                 "name_taken", f"a container {name} exists that Cube did not create", transient=False
             )
@@ -214,9 +220,9 @@ def _create(client: Client, marks: NodeLabels, launch: Launch, config: Raw) -> t
     )
 
 
-def _earlier_attempts(client: Client, marks: NodeLabels, launch: Launch) -> list[Found]:
+def _earlier_attempts(client: Client, node_labels: NodeLabels, launch: Launch) -> list[Found]:
     """Return the task's earlier attempts. Raise DriverFailed if this attempt must not start."""
-    others = listing(client, marks, launch.task_id)
+    others = listing(client, node_labels, launch.task_id)
     for container in others:
         if container.attempt > launch.attempt or (
             container.attempt == launch.attempt and container.is_kept
@@ -295,10 +301,10 @@ def stop_signal(inspected: Raw) -> str:
 
 
 def signal_running(
-    client: Client, marks: NodeLabels, task_id: TaskId, attempt: int, name: str
+    client: Client, node_labels: NodeLabels, task_id: TaskId, attempt: int, name: str
 ) -> None:
     """Signal a running attempt. Raise DriverFailed if the engine does not know the signal."""
-    inspected = running(client, marks, task_id, attempt)
+    inspected = running(client, node_labels, task_id, attempt)
     try:
         client.kill(inspected["Id"], name)
     except docker.errors.APIError as error:
@@ -313,47 +319,49 @@ def discard_unstarted(client: Client, inspected: Raw) -> None:
         delete(client, inspected["Id"])
 
 
-def recover(client: Client, marks: NodeLabels, one: Found) -> tuple[Observation, Raw | None]:
+def recover(
+    client: Client, node_labels: NodeLabels, container: Found
+) -> tuple[Observation, Raw | None]:
     """Return the current observation and the `docker inspect` data for a listed container.
 
     A container that was created but never started is removed. Do not call this while the task is
     being started.
     """
-    inspected = find(client, marks, one.task_id, one.attempt)
+    inspected = find(client, node_labels, container.task_id, container.attempt)
     if inspected is None:
-        return gone(one.task_id, one.attempt), None
+        return gone(container.task_id, container.attempt), None
     if inspected["State"]["Status"] == "created":
-        if one.is_unstarted:
+        if container.is_unstarted:
             discard_unstarted(client, inspected)
-        return gone(one.task_id, one.attempt), None
-    return _observe(client, marks, inspected, one.task_id, one.attempt), inspected
+        return gone(container.task_id, container.attempt), None
+    return _observe(client, node_labels, inspected, container.task_id, container.attempt), inspected
 
 
-def kept(client: Client, marks: NodeLabels) -> list[TaskId]:
+def kept(client: Client, node_labels: NodeLabels) -> list[TaskId]:
     """Return the tasks whose remaining containers are all kept only for their logs."""
-    found = listing(client, marks)
+    found = listing(client, node_labels)
     live = {container.task_id for container in found if not container.is_kept}
     return sorted({container.task_id for container in found} - live)
 
 
-def remove_kept(client: Client, marks: NodeLabels) -> None:
+def remove_kept(client: Client, node_labels: NodeLabels) -> None:
     """Delete all containers that were kept for their logs."""
-    for container in listing(client, marks):
+    for container in listing(client, node_labels):
         if container.is_kept:
             delete(client, container.id, force=True)
 
 
-def remove(client: Client, marks: NodeLabels, task_id: TaskId, *, keep_logs: bool) -> None:
+def remove(client: Client, node_labels: NodeLabels, task_id: TaskId, *, keep_logs: bool) -> None:
     """Remove the task's containers. With `keep_logs`, rename them instead to preserve their logs."""
-    found = listing(client, marks, task_id)
-    for container in found:
+    task_containers = listing(client, node_labels, task_id)
+    for container in task_containers:
         if container.is_running and not container.is_kept:
             raise DriverFailed(
                 "still_running",
                 f"attempt {container.attempt} of task {task_id} runs",
                 transient=True,
             )
-    for container in found:
+    for container in task_containers:
         if container.is_unstarted or not keep_logs:
             delete(client, container.id, force=container.is_kept)
         elif not container.is_kept:

@@ -99,13 +99,13 @@ class DockerDriver:
         self._files = files or TaskFiles(node_id, self.name)
         self._clock = clock
         self._cluster_id, self._node_id = cluster_id, node_id
-        self._marks = NodeLabels(cluster_id, node_id, boot_id())
-        self._usages = UsageReader(self._marks)
+        self._labels = NodeLabels(cluster_id, node_id, boot_id())
+        self._usages = UsageReader(self._labels)
         self._maybe_engine: Engine | None = None
         self._maybe_images: Images | None = None
         self._events: EventStream | None = None
         self._ends = ExitTracker(lambda: self._engine, clock.now_ms)
-        self._stops = ContainerStopper(self._marks, self._ends, self.inspect, clock)
+        self._stops = ContainerStopper(self._labels, self._ends, self.inspect, clock)
         self._revived = RevivedContainers(lambda: self._engine)
         self._parent_group = ParentGroup(lambda: self._engine)
         self._observer: asyncio.Task[None] | None = None
@@ -131,7 +131,7 @@ class DockerDriver:
         self._wakeup = asyncio.Event()
         self._is_listening = asyncio.Event()
         self._on_pulled: Callable[[ImagePulled], None] = lambda _: None
-        self._file_mounts = FileMounts(self._marks, self._files)
+        self._file_mounts = FileMounts(self._labels, self._files)
         self._making_mesh = asyncio.Lock()
         self._meshes_made = 0
 
@@ -151,7 +151,7 @@ class DockerDriver:
         self._observer = asyncio.create_task(self._observe(), name="docker observer")
         self._observer.add_done_callback(report_if_crashed)
         self._events = EventStream(
-            engine, self._marks, self._on_connect, self._on_event, self._on_start, self._ends
+            engine, self._labels, self._on_connect, self._on_event, self._on_start, self._ends
         )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._settings.ping_timeout_ms / 1000):
@@ -184,13 +184,13 @@ class DockerDriver:
         return DriverInfo(self.name, healthy=True, attributes={**facts, privileges.ALLOW: allow})
 
     async def recover(self) -> list[Observation]:
-        found = await self._engine.call(partial(containers.listing, marks=self._marks))
+        found = await self._engine.call(partial(containers.listing, marks=self._labels))
         self._record_listing(found)
-        seen = await self._inspect_all([one for one in found if not one.is_kept])
-        for one in seen:
-            self._reported[one.task_id, one.attempt] = standing_of(one)
+        seen = await self._inspect_all([item for item in found if not item.is_kept])
+        for item in seen:
+            self._reported[item.task_id, item.attempt] = standing_of(item)
         self._sweep_soon()
-        tasks = {one.task_id for one in seen}
+        tasks = {item.task_id for item in seen}
         self._ends.keep(self._attempts.keys())
         self._files.sweep(lambda task_id: task_id in tasks or task_id in self._locks)
         return seen
@@ -204,8 +204,8 @@ class DockerDriver:
         semaphore = asyncio.Semaphore(CONCURRENT_INSPECTS)
         leftovers: list[Prepared] = []  # execs left behind by an agent that was killed
 
-        def act(client: Client, one: Found) -> Observation:
-            seen, inspected = containers.recover(client, self._marks, one)
+        def act(client: Client, item: Found) -> Observation:
+            seen, inspected = containers.recover(client, self._labels, item)
             if inspected is not None and seen.state is RunState.RUNNING:
                 leftovers.extend(left_over(client, inspected, self._engine.commands))
                 # The previous agent may not have restricted this container to its own address.
@@ -213,25 +213,25 @@ class DockerDriver:
                     mesh.confine(self._identities, inspected)
             return seen
 
-        async def look(one: Found) -> Observation:
+        async def inspect(item: Found) -> Observation:
             async with semaphore:
-                if (one.task_id, one.attempt) in self._starting:
-                    return gone(one.task_id, one.attempt)  # start() will report its state
-                if not one.is_unstarted:
-                    return await self._ends.judge(await self._engine.call(partial(act, one=one)))
-                async with self._lock(one.task_id):
-                    return await self._engine.call(partial(act, one=one))
+                if (item.task_id, item.attempt) in self._starting:
+                    return gone(item.task_id, item.attempt)  # start() will report its state
+                if not item.is_unstarted:
+                    return await self._ends.judge(await self._engine.call(partial(act, item=item)))
+                async with self._lock(item.task_id):
+                    return await self._engine.call(partial(act, item=item))
 
         try:
             async with asyncio.TaskGroup() as group:
-                inspections = [group.create_task(look(one)) for one in found]
+                inspections = [group.create_task(inspect(item)) for item in found]
         except ExceptionGroup as failures:
             raise failures.exceptions[0] from None  # the other failures have the same cause
         if leftovers and (self._ending is None or self._ending.done()):
             self._ending = asyncio.create_task(
                 self._kill_leftover_execs(leftovers), name="docker leftovers"
             )
-        return [seen for one in inspections if (seen := one.result()).state is not RunState.GONE]
+        return [seen for task in inspections if (seen := task.result()).state is not RunState.GONE]
 
     async def _kill_leftover_execs(self, leftovers: list[Prepared]) -> None:
         """Kill leftover execs in the background, so that task supervision is not delayed.
@@ -256,11 +256,11 @@ class DockerDriver:
         names = {mount.source for mount in launch.mounts if mount.type is MountType.VOLUME}
         if names and "volumes" not in self._settings.allow:
             await self._engine.call(
-                partial(volumes.check_owned_by_cluster, marks=self._marks, names=names)
+                partial(volumes.check_owned_by_cluster, node_labels=self._labels, names=names)
             )
         digest = await self._images.ensure(launch)
         if launch.volume_claims:  # after the pull, so that a bad image leaves no volume behind
-            await self._engine.call(partial(volumes.claim, marks=self._marks, launch=launch))
+            await self._engine.call(partial(volumes.claim, node_labels=self._labels, launch=launch))
         # Do this last, because an unused network could be removed during a long pull.
         if network_names(launch):
             await self._engine.call(partial(networks.make, launch=launch))
@@ -306,17 +306,17 @@ class DockerDriver:
             mac = "" if identities is None else identities.mac_address(launch.task_id)
         except Unavailable as error:
             raise DriverFailed("network_not_ready", str(error), transient=True) from error
-        config = container_config(launch, self._marks, self._settings, facts["log_driver"], mac)
+        config = container_config(launch, self._labels, self._settings, facts["log_driver"], mac)
         config["Image"] = image
         parent = self._parent_group.name(facts)
 
         def start(client: Client) -> Observation:
             def start_with(request: Raw) -> Observation:
-                return containers.start(client, self._marks, launch, request, is_first=is_first)
+                return containers.start(client, self._labels, launch, request, is_first=is_first)
 
             seen = start_below(parent, config, start_with)
             if identities is not None:
-                inspected = containers.find(client, self._marks, launch.task_id, launch.attempt)
+                inspected = containers.find(client, self._labels, launch.task_id, launch.attempt)
                 mesh.confine(identities, inspected)
             return seen
 
@@ -348,8 +348,10 @@ class DockerDriver:
                 self._meshes_made += 1
 
     async def inspect(self, task_id: TaskId, attempt: int) -> Observation:
-        look = partial(containers.look, marks=self._marks, task_id=task_id, attempt=attempt)
-        return await self._ends.judge(await self._ends.ask(task_id, attempt, look))
+        observe = partial(
+            containers.observe, node_labels=self._labels, task_id=task_id, attempt=attempt
+        )
+        return await self._ends.judge(await self._ends.ask(task_id, attempt, observe))
 
     async def stop(
         self, task_id: TaskId, attempt: int, stop_signal: str, timeout_ms: int
@@ -359,7 +361,7 @@ class DockerDriver:
     async def signal(self, task_id: TaskId, attempt: int, name: str) -> None:
         act = partial(
             containers.signal_running,
-            marks=self._marks,
+            node_labels=self._labels,
             task_id=task_id,
             attempt=attempt,
             name=name,
@@ -373,8 +375,8 @@ class DockerDriver:
             reported = self._forget_reported(task_id)
             try:
                 await self._engine.call(
-                    partial(
-                        containers.remove, marks=self._marks, task_id=task_id, keep_logs=keep_logs
+                    lambda client: containers.remove(
+                        client, self._labels, task_id, keep_logs=keep_logs
                     )
                 )
             except BaseException:
@@ -404,11 +406,11 @@ class DockerDriver:
 
     async def kept(self) -> list[TaskId]:
         """Return the removed tasks whose logs are kept. See cube.ports.kept.OutputKeeper."""
-        return await self._engine.call(partial(containers.kept, marks=self._marks))
+        return await self._engine.call(partial(containers.kept, node_labels=self._labels))
 
     async def remove_kept(self) -> None:
         """Delete the logs of removed tasks and all unused networks, when retiring the node."""
-        await self._engine.call(partial(containers.remove_kept, marks=self._marks))
+        await self._engine.call(partial(containers.remove_kept, node_labels=self._labels))
         await self._engine.call(partial(networks.sweep, cluster_id=self._cluster_id))
 
     async def reap(self, removed: Set[NodeId]) -> int:
@@ -437,25 +439,24 @@ class DockerDriver:
         follow: bool,
     ) -> AsyncIterator[LogChunk]:
         wanted = LogRequest(streams, tail, max(0, since_ms) * 1_000_000, follow)
-        return read_output(self._engine, self._marks, task_id, wanted)
+        return read_output(self._engine, self._labels, task_id, wanted)
 
     async def execute(
         self, task_id: TaskId, attempt: int, argv: tuple[str, ...], timeout_ms: int
     ) -> ExecResult:
-        return await execute(self._engine, self._marks, task_id, attempt, argv, timeout_ms)
+        return await execute(self._engine, self._labels, task_id, attempt, argv, timeout_ms)
 
     async def stats(self, task_id: TaskId, attempt: int) -> TaskStats:
-        return await self._engine.call(
-            partial(self._usages.look, task_id=task_id, attempt=attempt, at_ms=self._clock.now_ms())
-        )
+        now_ms = self._clock.now_ms()
+        sample = partial(self._usages.sample, task_id=task_id, attempt=attempt, at_ms=now_ms)
+        return await self._engine.call(sample)
 
     async def open_exec(self, task_id: TaskId, attempt: int, order: ExecOrder) -> Session:
-        engine, marks = self._engine, self._marks
         if order.files is not None:
-            session = await open_files(engine, marks, task_id, attempt, order.files)
+            session = await open_files(self._engine, self._labels, task_id, attempt, order.files)
             if session is not None:
                 return session
-        return await open_session(engine, marks, task_id, attempt, order)
+        return await open_session(self._engine, self._labels, task_id, attempt, order)
 
     async def publisher_of(self, port: int, protocol: Protocol) -> str:
         """Describe the container that publishes a port. See cube.ports.host_ports.PortPublisher."""
@@ -464,12 +465,11 @@ class DockerDriver:
         )
 
     async def volume_names(self) -> list[str]:
-        return await self._engine.call(partial(volumes.volume_names, marks=self._marks))
+        return await self._engine.call(partial(volumes.volume_names, node_labels=self._labels))
 
     async def remove_volume(self, name: str) -> bool:
-        return await self._engine.call(
-            lambda client: volumes.remove_volume(client, self._marks, name)
-        )
+        remove = partial(volumes.remove_volume, node_labels=self._labels, name=name)
+        return await self._engine.call(remove)
 
     def report_pulls(self, on_pulled: Callable[[ImagePulled], None]) -> None:
         """Register a callback for completed image pulls. See cube.ports.images.ImageStore."""
@@ -541,7 +541,7 @@ class DockerDriver:
     async def _rescan(self) -> None:
         """Report all containers that changed or disappeared while events were being missed."""
         before = dict(self._reported)
-        found = await self._engine.call(partial(containers.listing, marks=self._marks))
+        found = await self._engine.call(partial(containers.listing, marks=self._labels))
         self._record_listing(found)
         now = {
             (container.task_id, container.attempt): container

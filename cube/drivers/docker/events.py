@@ -30,7 +30,7 @@ BACKOFF_FIRST_S = 0.1
 BACKOFF_MAX_S = 5.0
 # Delay between an OOM kill and the inspection of its container. This limits inspections when a
 # server restarts its workers and they are killed many times a second.
-OOM_LOOK_S = 5.0
+OOM_CHECK_DELAY_S = 5.0
 
 Identity = tuple[TaskId, int]
 
@@ -50,14 +50,14 @@ class EventStream:
     def __init__(
         self,
         engine: Engine,
-        marks: NodeLabels,
+        node_labels: NodeLabels,
         on_connect: Callable[[], None],
         on_event: Callable[[TaskId, int], None],
         on_start: Callable[[TaskId, int, str, bool], None],
         ends: ExitTracker,
     ) -> None:
         self._engine = engine
-        self._marks = marks
+        self._node_labels = node_labels
         self._on_connect = on_connect
         self._on_event = on_event
         self._on_start = on_start
@@ -116,7 +116,7 @@ class EventStream:
         filters = {
             "type": ["container"],
             "event": ["die", "destroy", "oom", "kill", "start", "health_status"],
-            "label": self._marks.filters(),
+            "label": self._node_labels.filters(),
         }
         params = {"filters": json.dumps(filters)}
         if self._last_event_ns:  # replay the events since the previous stream
@@ -151,7 +151,7 @@ class EventStream:
     def _on_oom(self, task_id: TaskId, attempt: int) -> None:
         if (task_id, attempt) not in self._oom:
             self._oom.add((task_id, attempt))
-            self._loop.call_later(OOM_LOOK_S, self._after_oom, task_id, attempt)
+            self._loop.call_later(OOM_CHECK_DELAY_S, self._after_oom, task_id, attempt)
 
     def _after_oom(self, task_id: TaskId, attempt: int) -> None:
         self._oom.discard((task_id, attempt))

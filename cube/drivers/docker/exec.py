@@ -37,7 +37,7 @@ log = logging.getLogger(__name__)
 OUTPUT_BYTES_MAX = 4096  # output kept in an ExecResult
 ANSWER_S = 30.0  # time allowed for the engine to start the exec
 KILL_S = 5.0  # time allowed for the engine to report the pid to kill
-KILL_LOOK_S = 0.1
+KILL_POLL_S = 0.1
 TREE_MAX = 1_000  # maximum processes scanned; higher than a task's default process limit
 # Polling for a process to stop. Stopping takes only microseconds of CPU time.
 STOP_POLLS, STOP_POLL_S = 100, 0.005
@@ -56,7 +56,7 @@ class Prepared(msgspec.Struct, frozen=True):
 
 async def execute(
     engine: Engine,
-    marks: NodeLabels,
+    node_labels: NodeLabels,
     task_id: TaskId,
     attempt: int,
     argv: tuple[str, ...],
@@ -65,7 +65,7 @@ async def execute(
     """Implement cube.ports.driver.Driver.execute. The timeout starts when the exec is created."""
 
     def prepare(client: Client) -> Prepared:
-        inspected = containers.running(client, marks, task_id, attempt)
+        inspected = containers.running(client, node_labels, task_id, attempt)
         created: Any = client.exec_create(inspected["Id"], list(argv), detach_keys=DETACH_KEYS)
         engine.commands.add(created["Id"])
         return Prepared(inspected["Id"], created["Id"])
@@ -193,7 +193,7 @@ def is_over(inspected_exec: Any) -> bool:
 
 async def _pid_of(engine: Engine, prepared: Prepared) -> int:
     """Wait for the exec to start and return its pid, or 0 if it has finished."""
-    for _ in range(round(KILL_S / KILL_LOOK_S)):
+    for _ in range(round(KILL_S / KILL_POLL_S)):
         inspected_exec: Any = await engine.call(
             lambda client: client.exec_inspect(prepared.exec_id), timeout_ms=int(KILL_S * 1000)
         )
@@ -202,7 +202,7 @@ async def _pid_of(engine: Engine, prepared: Prepared) -> int:
             return 0
         if pid:
             return pid
-        await asyncio.sleep(KILL_LOOK_S)
+        await asyncio.sleep(KILL_POLL_S)
     raise DriverFailed("not_begun", "the engine has not started it", transient=True)
 
 

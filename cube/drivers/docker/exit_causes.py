@@ -155,15 +155,15 @@ class ExitTracker:
         return end if end.attempt == attempt else End(attempt)  # late event for an older attempt
 
     async def ask(
-        self, task_id: TaskId, attempt: int, look: Callable[[Client], Observation]
+        self, task_id: TaskId, attempt: int, inspect: Callable[[Client], Observation]
     ) -> Observation:
-        """Inspect the attempt by calling `look`.
+        """Inspect the attempt by calling `inspect`.
 
         If the engine is down, return the exit recorded from its events, or raise DriverFailed if
         there is none.
         """
         try:
-            return await self._engine().call(look)
+            return await self._engine().call(inspect)
         except DriverFailed:
             end = self._record_for(task_id, attempt)
             if end.by_others is None:

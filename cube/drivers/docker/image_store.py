@@ -28,18 +28,18 @@ def images(client: Client) -> list[ImageSeen]:
     for container in client.containers(all=True):
         users.setdefault(str(container.get("ImageID", "")), []).append(_user(container))
     listed: list[Mapping[str, Any]] = client.images(all=True)
-    bases = {str(one.get("ParentId") or "") for one in listed}
+    bases = {str(entry.get("ParentId") or "") for entry in listed}
     found_images = [
         ImageSeen(
-            id=str(one["Id"]),
-            names=names_of(one),
-            size_bytes=max(0, int(one.get("Size") or 0)),
-            users=tuple(sorted(users.get(str(one["Id"]), ()))[:USERS_MAX]),
-            is_base=one["Id"] in bases,
+            id=str(entry["Id"]),
+            names=names_of(entry),
+            size_bytes=max(0, int(entry.get("Size") or 0)),
+            users=tuple(sorted(users.get(str(entry["Id"]), ()))[:USERS_MAX]),
+            is_base=entry["Id"] in bases,
         )
-        for one in listed
+        for entry in listed
     ]
-    return sorted(found_images, key=lambda one: one.id)
+    return sorted(found_images, key=lambda image: image.id)
 
 
 def _user(container: Mapping[str, Any]) -> str:
@@ -79,16 +79,16 @@ def remove_image(client: Client, image_id: str, names: Collection[str]) -> bool:
     However, the image's other names would already have been removed by then, so check first that
     the image is unused.
     """
-    found = next((image for image in images(client) if image.id == image_id), None)
-    if found is None:
+    match = next((image for image in images(client) if image.id == image_id), None)
+    if match is None:
         return False
-    if found.users:
-        raise DriverFailed("image_in_use", f"used by container {found.users[0]}", transient=True)
-    if found.is_base:
+    if match.users:
+        raise DriverFailed("image_in_use", f"used by container {match.users[0]}", transient=True)
+    if match.is_base:
         raise DriverFailed("image_in_use", "another image is based on it", transient=True)
-    if extra_names := set(found.names) - set(names):
+    if extra_names := set(match.names) - set(names):
         raise DriverFailed("image_renamed", f"also tagged {min(extra_names)}", transient=True)
-    for name in found.names:
+    for name in match.names:
         current = inspect(client, name)
         # removing the last tag also removes the digests
         if current is not None and current["Id"] == image_id:

@@ -148,7 +148,7 @@ class NodeLabels:
             wanted.append(f"{LABEL_TASK}={task_id}")
         return wanted
 
-    def are_on(self, labels: Mapping[str, str] | None) -> bool:
+    def matches(self, labels: Mapping[str, str] | None) -> bool:
         labels = labels or {}
         return (
             labels.get(LABEL_CLUSTER) == self._cluster_id
@@ -160,7 +160,7 @@ class NodeLabels:
     def found(self, listed: Raw) -> Found | None:
         """Parse an item of GET /containers/json. Return None for foreign or renamed containers."""
         labels = listed.get("Labels") or {}
-        if not self.are_on(labels):
+        if not self.matches(labels):
             return None
         task_id, attempt = TaskId(labels[LABEL_TASK]), int(labels[LABEL_ATTEMPT])
         names = {name.removeprefix("/") for name in listed.get("Names") or ()}

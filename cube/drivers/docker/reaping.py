@@ -23,12 +23,14 @@ def reap(client: Client, cluster_id: ClusterId, removed: Set[NodeId]) -> int:
     count = 0
     for item in client.containers(all=True, filters={"label": wanted}):
         node_id = NodeId((item.get("Labels") or {}).get(LABEL_NODE, ""))
-        found = NodeLabels(cluster_id, node_id).found(item) if node_id in removed else None
-        if found is None:
+        container = NodeLabels(cluster_id, node_id).found(item) if node_id in removed else None
+        if container is None:
             continue
-        log.warning("container_reaped node=%s task=%s id=%s", node_id, found.task_id, found.id)
+        log.warning(
+            "container_reaped node=%s task=%s id=%s", node_id, container.task_id, container.id
+        )
         try:
-            client.remove_container(found.id, v=True, force=True)
+            client.remove_container(container.id, v=True, force=True)
         except docker.errors.NotFound:
             continue
         except docker.errors.APIError as error:

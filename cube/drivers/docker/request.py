@@ -57,7 +57,7 @@ def check_paths(*paths: str) -> None:
 
 def container_config(
     launch: Launch,
-    marks: NodeLabels,
+    node_labels: NodeLabels,
     settings: DockerSettings,
     log_driver: str,
     mac_address: str = "",
@@ -72,8 +72,8 @@ def container_config(
         "Image": pinned(launch.image, launch.image_digest),
         "Env": [f"{name}={value}" for name, value in launch.env.items()],
         # Cube's labels win, so that user labels cannot make a container look like another node's.
-        "Labels": {**options.labels, **marks.labels(launch)},
-        "HostConfig": _host_config(launch, settings, marks, log_driver),
+        "Labels": {**options.labels, **node_labels.labels(launch)},
+        "HostConfig": _host_config(launch, settings, node_labels, log_driver),
         "AttachStdout": False,
         "AttachStderr": False,
     }
@@ -127,7 +127,7 @@ def _publishes(launch: Launch) -> bool:
 
 
 def _host_config(
-    launch: Launch, settings: DockerSettings, marks: NodeLabels, log_driver: str
+    launch: Launch, settings: DockerSettings, node_labels: NodeLabels, log_driver: str
 ) -> dict[str, object]:
     options = launch.docker
     fixed: dict[str, object] = {
@@ -159,7 +159,7 @@ def _host_config(
         "DeviceRequests": _gpus(options.gpus),
         "Ulimits": [{"Name": u.name, "Soft": u.soft, "Hard": u.hard} for u in options.ulimits],
         "Mounts": [
-            _mount(mount, marks)
+            _mount(mount, node_labels)
             for mount in (*launch.mounts, *launch.own_mounts)
             if not (mount.exec or mount.create)
         ],
@@ -231,7 +231,7 @@ def _bind(mount: MountSpec) -> str:
     return f"{mount.source}:{mount.target}{':ro' if mount.read_only else ''}"
 
 
-def _mount(mount: MountSpec, marks: NodeLabels) -> dict[str, object]:
+def _mount(mount: MountSpec, node_labels: NodeLabels) -> dict[str, object]:
     body: dict[str, object] = {
         "Type": mount.type.value,
         "Target": mount.target,
@@ -240,7 +240,7 @@ def _mount(mount: MountSpec, marks: NodeLabels) -> dict[str, object]:
     match mount.type:
         case MountType.VOLUME:
             body["Source"] = mount.source
-            body["VolumeOptions"] = {"Labels": marks.volume_labels()}
+            body["VolumeOptions"] = {"Labels": node_labels.volume_labels()}
         case MountType.BIND:
             body["Source"] = mount.source
         case MountType.TMPFS if mount.size_bytes:

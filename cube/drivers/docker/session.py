@@ -37,12 +37,12 @@ RESIZE_TRIES = 20
 
 
 async def open_session(
-    engine: Engine, marks: NodeLabels, task_id: TaskId, attempt: int, order: ExecOrder
+    engine: Engine, node_labels: NodeLabels, task_id: TaskId, attempt: int, order: ExecOrder
 ) -> DockerSession:
     """Start an interactive exec in the attempt's container. See Driver.open_exec."""
 
     def prepare(client: Client) -> tuple[Prepared, str]:
-        inspected = containers.running(client, marks, task_id, attempt)
+        inspected = containers.running(client, node_labels, task_id, attempt)
         created: Any = client.exec_create(
             inspected["Id"],
             list(order.argv),

@@ -25,12 +25,17 @@ class ContainerStopper:
 
     def __init__(
         self,
-        marks: NodeLabels,
+        node_labels: NodeLabels,
         ends: ExitTracker,
         inspect: Callable[[TaskId, int], Awaitable[Observation]],
         clock: Clock,
     ) -> None:
-        self._marks, self._ends, self._inspect, self._clock = marks, ends, inspect, clock
+        self._node_labels, self._ends, self._inspect, self._clock = (
+            node_labels,
+            ends,
+            inspect,
+            clock,
+        )
         self._waiting: dict[tuple[TaskId, int], set[asyncio.Event]] = {}
 
     def on_event(self, task_id: TaskId, attempt: int) -> None:
@@ -45,7 +50,7 @@ class ContainerStopper:
                 if wait_ms == 0:
                     continue
                 with self._ends.asked(task_id, attempt):
-                    send = partial(_send_signal, self._marks, task_id, attempt, signal)
+                    send = partial(_send_signal, self._node_labels, task_id, attempt, signal)
                     observation = await self._ends.ask(task_id, attempt, send)
                 if observation.state is RunState.RUNNING:
                     observation = await self._wait_for_exit(task_id, attempt, event, wait_ms)
@@ -90,16 +95,16 @@ class ContainerStopper:
 
 
 def _send_signal(
-    marks: NodeLabels, task_id: TaskId, attempt: int, name: str, client: Client
+    node_labels: NodeLabels, task_id: TaskId, attempt: int, name: str, client: Client
 ) -> Observation:
     """Signal the attempt if it is running, and return its state from before the signal.
 
     An empty `name` selects the container's own stop signal.
     """
-    inspected = containers.find(client, marks, task_id, attempt)
+    inspected = containers.find(client, node_labels, task_id, attempt)
     if inspected is None:
         return gone(task_id, attempt)
-    observation = marks.observe(inspected, task_id, attempt)
+    observation = node_labels.observe(inspected, task_id, attempt)
     if observation.state is RunState.RUNNING:
         containers.signal(client, observation.handle, name or containers.stop_signal(inspected))
     elif observation.state is RunState.GONE:

@@ -19,17 +19,17 @@ ONE_SHOT_API = (1, 41)
 class UsageReader:
     """The implementation of Driver.stats for containers. Its methods run on threads."""
 
-    def __init__(self, marks: NodeLabels) -> None:
-        self._marks = marks
+    def __init__(self, node_labels: NodeLabels) -> None:
+        self._node_labels = node_labels
         # Cached details of containers with local cgroups. Inspecting them each time would take ten
         # times as long.
         self._known: dict[tuple[TaskId, int], Raw] = {}
 
-    def look(self, client: Client, task_id: TaskId, attempt: int, at_ms: int) -> TaskStats:
+    def sample(self, client: Client, task_id: TaskId, attempt: int, at_ms: int) -> TaskStats:
         known = self._known.pop((task_id, attempt), None)
         counted = None if known is None else usage_of(known, at_ms)
         if known is None or counted is None:
-            known = containers.running(client, self._marks, task_id, attempt)
+            known = containers.running(client, self._node_labels, task_id, attempt)
             counted = usage_of(known, at_ms)
         if counted is None:
             return _stats_from_engine(client, known, at_ms)

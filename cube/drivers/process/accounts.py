@@ -60,7 +60,7 @@ class Accounts:
             "no_account", f"all accounts from {self._first} to {self._last} are in use on this host"
         )
 
-    def tidy(self, number: int) -> None:
+    def release_if_unused(self, number: int) -> None:
         """Remove the id's claim if its directory is gone.
 
         This is only cleanup, since a stale claim does not prevent the id from being reused.

@@ -11,7 +11,7 @@ import fcntl
 import os
 import termios
 
-from cube.drivers.process.command import PR_SET_PDEATHSIG, STDIN_FD, become, prctl
+from cube.drivers.process.command import PR_SET_PDEATHSIG, STDIN_FD, exec_command, prctl
 from cube.drivers.process.wire import Order, first, write_file
 
 NOT_EXECUTABLE, NOT_FOUND = 126, 127  # the exit codes that shells use
@@ -29,7 +29,7 @@ def run_attached(order: Order) -> None:
         os._exit(NOT_EXECUTABLE)
     os.dup2(STDIN_FD, 0)
     os.close(STDIN_FD)
-    code, message, _ = become(order)
+    code, message, _ = exec_command(order)
     text = f"cube: {message}\n" if not first(order, "tty") else f"cube: {message}\r\n"
     os.write(2, text.encode("utf-8", "replace"))
     os._exit(NOT_FOUND if code == "command_not_found" else NOT_EXECUTABLE)

@@ -110,7 +110,7 @@ class Attempts:
             if self.paths(task_id).logs.is_dir() and not self.paths(task_id).numbers()
         ]
 
-    def look(self, identity: Identity) -> Attempt | None:
+    def read(self, identity: Identity) -> Attempt | None:
         """Read an attempt's records. Return None if this node has no such attempt."""
         task_id, number = identity
         if not SAFE_ID.fullmatch(task_id):
@@ -169,7 +169,7 @@ class Attempts:
             finished_at_ms=ended.finished_at_ms,
         )
 
-    def living(self, identity: Identity, attempt: Attempt | None) -> set[int]:
+    def live_pids(self, identity: Identity, attempt: Attempt | None) -> set[int]:
         """Return the pids of all of the attempt's processes except its supervisor."""
         directories = self.cgroups.directories(group_name(identity))
         if attempt is not None and attempt.claim is not None and self.is_supervised(attempt):
@@ -182,7 +182,7 @@ class Attempts:
     def usage(self, identity: Identity, limit_bytes: int) -> TaskStats:
         directories = self.cgroups.directories(group_name(identity))
         # The cgroups list all the processes. Without cgroups, scan all processes on the host.
-        pids = cgroup_pids(directories) or self.living(identity, self.look(identity))
+        pids = cgroup_pids(directories) or self.live_pids(identity, self.read(identity))
         return usage(directories, pids, limit_bytes, self._clock.now_ms())
 
     def _session(self, run: Run | None) -> int:
@@ -191,9 +191,9 @@ class Attempts:
 
     def kill_round(self, identity: Identity, attempt: Attempt | None) -> bool:
         """Send SIGKILL once to all of the attempt's processes. Return True if there were any."""
-        living = self.living(identity, attempt)
-        kill_round(living, self.cgroups.directories(group_name(identity)))
-        return bool(living)
+        live_pids = self.live_pids(identity, attempt)
+        kill_round(live_pids, self.cgroups.directories(group_name(identity)))
+        return bool(live_pids)
 
     async def conclude(self, identity: Identity, attempt: Attempt) -> Attempt | None:
         """Kill the processes of an attempt whose supervisor is gone, and record its exit.
@@ -212,14 +212,14 @@ class Attempts:
             self.cgroups.remove(group_name(identity))
         end = Exit(VERSION, None, False, self._clock.now_ms(), reason=reason)
         self._write_exit(identity, end)
-        known = self.look(identity)
+        known = self.read(identity)
         if (
             known is not None and known.exit is None
         ):  # the record could not be written, but the attempt has still ended
             return msgspec.structs.replace(known, exit=end)
         return known
 
-    def judge(self, identity: Identity, reason: str, message: str) -> None:
+    def record_kill_reason(self, identity: Identity, reason: str, message: str) -> None:
         """Record why the attempt is being killed, to be reported when it exits.
 
         If the disk is full, the reason is kept only in memory and is lost when the agent restarts.
@@ -234,7 +234,7 @@ class Attempts:
     def was_over_disk(self, task_id: TaskId) -> bool:
         """Return True if the task's latest attempt was killed for exceeding its disk limit."""
         numbers = self.paths(task_id).numbers()
-        last = self.look((task_id, numbers[-1])) if numbers else None
+        last = self.read((task_id, numbers[-1])) if numbers else None
         return (
             last is not None and last.verdict is not None and last.verdict.reason == DISK_EXCEEDED
         )
@@ -275,7 +275,7 @@ class Attempts:
         for tree in (paths.attempts, paths.work) if keep_logs else (paths.home,):
             remove_tree(tree)
         if os.geteuid() == ROOT:
-            self.accounts.tidy(owner)
+            self.accounts.release_if_unused(owner)
 
     def finish_removals(self) -> None:
         """Finish the task removals that were interrupted when an agent died."""

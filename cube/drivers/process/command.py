@@ -31,7 +31,7 @@ STDIN_FD = 3  # input descriptor of an interactive command
 OOM_SCORE_ADJ_OF_TASKS = b"0"
 
 
-def become(order: Order) -> tuple[str, str, bool]:
+def exec_command(order: Order) -> tuple[str, str, bool]:
     """Replace this process with the command in `order`.
 
     On failure, return (code, message, is_transient).
@@ -101,7 +101,7 @@ def set_limit(limit: bytes) -> str:
 def execute(argv: list[bytes], env: dict[bytes, bytes]) -> tuple[str, str, bool]:
     """Execute the command, searching PATH as a shell would.
 
-    This function returns only on failure, with the same result as become().
+    This function returns only on failure, with the same result as exec_command().
     """
     name = os.fsdecode(argv[0])
     folders = [b""] if b"/" in argv[0] else env.get(b"PATH", os.defpath.encode()).split(b":")
@@ -130,14 +130,14 @@ def execute(argv: list[bytes], env: dict[bytes, bytes]) -> tuple[str, str, bool]
     return "command_not_found", absent, False
 
 
-def become_beside(order: Order) -> None:
+def exec_in_task(order: Order) -> None:
     """Execute a command with a running task's cgroups, user, directory and environment."""
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     for directory in order.get("cgroup", []):
         with ignoring(OSError):
             write_file(os.fsdecode(directory) + "/cgroup.procs", b"0")
-    _, message, _ = become(order)
+    _, message, _ = exec_command(order)
     os.write(2, message.encode("utf-8", "replace") + b"\n")
     os._exit(NEVER_STARTED)
 

@@ -48,25 +48,25 @@ class DiskWatch:
     def __init__(
         self,
         clock: Clock,
-        look_ms: int,
+        interval_ms: int,
         running: Callable[[], Iterable[Identity]],
         quota_of: Callable[[Identity], Awaitable[Quota]],
         end: Callable[[Identity, Quota, int], Awaitable[None]],
     ) -> None:
         self._clock = clock
-        self._interval_ms = look_ms
+        self._interval_ms = interval_ms
         self._running, self._quota_of, self._end = running, quota_of, end
         self._quotas: dict[Identity, Quota] = {}
         self._due_ms: dict[Identity, int] = {}
-        self.looks = 0  # number of directory scans, for tests
+        self.scan_count = 0  # number of directory scans, for tests
 
     async def run(self) -> None:
         """Check disk usage periodically until cancelled."""
         while True:
             await asyncio.sleep(self._interval_ms / 1000)
-            await self.look()
+            await self.check()
 
-    async def look(self) -> None:
+    async def check(self) -> None:
         """Check the disk usage of each attempt that is due for a scan."""
         running = set(self._running())
         for known in (self._quotas, self._due_ms):
@@ -90,7 +90,7 @@ class DiskWatch:
         used_bytes = await asyncio.to_thread(held_bytes, quota.directory)
         now_ms = self._clock.monotonic_ms()
         self._due_ms[identity] = now_ms + max(self._interval_ms, IDLE_RATIO * (now_ms - started_ms))
-        self.looks += 1
+        self.scan_count += 1
         if used_bytes > quota.limit_bytes:
             LOG.warning(
                 "disk_exceeded task=%s attempt=%d bytes=%d limit=%d",

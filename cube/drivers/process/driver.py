@@ -21,7 +21,7 @@ from cube.drivers.process.attempts import (
     group_name,
 )
 from cube.drivers.process.disk_watch import DiskWatch, Quota
-from cube.drivers.process.exec_command import run_beside
+from cube.drivers.process.exec_command import run_exec
 from cube.drivers.process.failures import deadline, host_errors, permanent, refused, transient
 from cube.drivers.process.lease import FILE as LEASE_FILE
 from cube.drivers.process.log_files import LogReader, ReaderSlots
@@ -98,7 +98,7 @@ class ProcessDriver:
         `directory`. `files` stores secrets and configs.
         """
         assert SAFE_ID.fullmatch(node_id), node_id
-        self._mark = (cluster_id, node_id)
+        self._cluster_id, self._node_id = cluster_id, node_id
         self._directory = directory.absolute()
         self._settings = settings or ProcessSettings()
         self._lease_file = (lease_file or self._directory.parent / LEASE_FILE).absolute()
@@ -173,7 +173,7 @@ class ProcessDriver:
         except OSError as error:
             return f"{error.filename or 'pidfd_open'}: {error.strerror}"
         self._attempts.cgroups = cgroups.detect(
-            Path(self._settings.cgroup_root), self._settings.cgroup_parent, self._mark[1]
+            Path(self._settings.cgroup_root), self._settings.cgroup_parent, self._node_id
         )
         return ""
 
@@ -225,7 +225,7 @@ class ProcessDriver:
                 continue
             async with self._lock(identity[0]):
                 # recheck, in case a start was in progress
-                if self._attempts.look(identity) is None:
+                if self._attempts.read(identity) is None:
                     LOG.warning("process_leftover_killed task=%s attempt=%s", *identity)
                     await asyncio.to_thread(self._attempts.kill_round, identity, None)
                     self._attempts.cgroups.remove(name)
@@ -238,7 +238,7 @@ class ProcessDriver:
 
     @host_errors
     async def start(self, launch: Launch) -> Observation:
-        assert (launch.cluster_id, launch.node_id) == self._mark, "a launch of another node"
+        assert (launch.cluster_id, launch.node_id) == (self._cluster_id, self._node_id)
         orders.check(launch, self._settings)
         identity = (launch.task_id, launch.attempt)
         async with self._lock(launch.task_id):
@@ -286,7 +286,7 @@ class ProcessDriver:
                 if observation.handle or observation.state is not RunState.RUNNING:
                     break
                 await asyncio.sleep(POLL_MS / 1000)
-        attempt = self._attempts.look(identity)
+        attempt = self._attempts.read(identity)
         if attempt is not None and attempt.exit is not None and attempt.exit.failure:
             end = attempt.exit
             raise DriverFailed(end.failure, end.message, transient=end.is_transient)
@@ -318,7 +318,7 @@ class ProcessDriver:
             # belong to another supervisor that is still running.
             await _wait_for_exit(own)
             self._watch_claimed(identity)
-        if self._attempts.look(identity) is None:
+        if self._attempts.read(identity) is None:
             message = early_exit_message(self._attempts, identity)
             await asyncio.to_thread(self._attempts.forget, identity)
             raise transient("supervisor_failed", message)
@@ -336,7 +336,7 @@ class ProcessDriver:
         known = self._watches.get(identity)
         if known is not None:
             return known
-        attempt = self._attempts.look(identity)
+        attempt = self._attempts.read(identity)
         if attempt is None or attempt.claim is None or not self._attempts.is_supervised(attempt):
             return None
         claim = attempt.claim
@@ -385,10 +385,10 @@ class ProcessDriver:
     @host_errors
     async def inspect(self, task_id: TaskId, attempt: int) -> Observation:
         identity = (task_id, attempt)
-        known = self._attempts.look(identity)
+        known = self._attempts.read(identity)
         if known is not None and known.exit is None and self._watch_claimed(identity) is None:
             # the attempt may have exited since the first read
-            known = self._attempts.look(identity)
+            known = self._attempts.read(identity)
             if known is not None and known.exit is None:
                 known = await self._attempts.conclude(identity, known)
         return self._attempts.observation(identity, known)
@@ -408,7 +408,7 @@ class ProcessDriver:
     async def _end_for_disk(self, identity: Identity, quota: Quota, held: int) -> None:
         limit = format_size(quota.limit_bytes)
         text = f"its directory holds {format_size(held)} ({held} bytes); resources.disk is {limit}"
-        await asyncio.to_thread(self._attempts.judge, identity, DISK_EXCEEDED, text)
+        await asyncio.to_thread(self._attempts.record_kill_reason, identity, DISK_EXCEEDED, text)
         await self.stop(*identity, "SIGKILL", 0)
 
     # -- stopping ----------------------------------------------------------------------------------
@@ -423,7 +423,7 @@ class ProcessDriver:
             pass  # wait for any start in progress to finish
         if (await self.inspect(task_id, attempt)).state is not RunState.RUNNING:
             return await self._end(identity)
-        watch, known = self._watch_claimed(identity), self._attempts.look(identity)
+        watch, known = self._watch_claimed(identity), self._attempts.read(identity)
         if watch is None or known is None:
             return await self._end(identity)
         watch.resume()
@@ -439,7 +439,7 @@ class ProcessDriver:
     async def signal(self, task_id: TaskId, attempt: int, name: str) -> None:
         number = signal_number(name)
         observation = await self.inspect(task_id, attempt)
-        known = self._attempts.look((task_id, attempt))
+        known = self._attempts.read((task_id, attempt))
         if observation.state is not RunState.RUNNING or known is None or known.run is None:
             raise permanent("not_running", f"attempt {attempt} of {task_id} does not run")
         run = known.run
@@ -455,7 +455,7 @@ class ProcessDriver:
         """Kill all of the attempt's processes, and wait for its supervisor to exit."""
         async with deadline(KILL_WAIT_MS, "not_killed", "SIGKILL has no effect"):
             for _ in range(KILL_WAIT_MS // KILL_ROUND_MS // 2):
-                known = self._attempts.look(identity)
+                known = self._attempts.read(identity)
                 await asyncio.to_thread(self._attempts.kill_round, identity, known)
                 if await watch.within(KILL_ROUND_MS):
                     return
@@ -525,8 +525,8 @@ class ProcessDriver:
     async def execute(
         self, task_id: TaskId, attempt: int, argv: tuple[str, ...], timeout_ms: int
     ) -> ExecResult:
-        order = orders.beside_order(await self._order_of((task_id, attempt)), argv)
-        return await run_beside(order, timeout_ms, f"{task_id}#{attempt} exec")
+        order = orders.exec_order(await self._order_of((task_id, attempt)), argv)
+        return await run_exec(order, timeout_ms, f"{task_id}#{attempt} exec")
 
     @host_errors
     async def stats(self, task_id: TaskId, attempt: int) -> TaskStats:
@@ -558,7 +558,7 @@ class ProcessDriver:
     async def _order_of(self, identity: Identity) -> Order:
         """Return the command specification of a running attempt, read from its supervisor's memory."""
         observation = await self.inspect(*identity)
-        known = self._attempts.look(identity)
+        known = self._attempts.read(identity)
         if observation.state is RunState.RUNNING and known is not None and known.claim is not None:
             try:
                 fd = os.open(
@@ -580,8 +580,8 @@ class ProcessDriver:
     @host_errors
     async def reap(self, removed: Set[NodeId]) -> int:
         """Kill the tasks that removed nodes left on this host. See cube.ports.reaper.Reaper."""
-        known = {node_id for node_id in removed if SAFE_ID.fullmatch(node_id)} - {self._mark[1]}
-        ended = await asyncio.to_thread(reap, self._mark[0], known, self._attempts.cgroups)
+        known = {node_id for node_id in removed if SAFE_ID.fullmatch(node_id)} - {self._node_id}
+        ended = await asyncio.to_thread(reap, self._cluster_id, known, self._attempts.cgroups)
         self._files.reap(known)
         return ended
 

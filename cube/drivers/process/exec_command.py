@@ -13,7 +13,7 @@ from cube.model.launch import ExecResult
 OUTPUT_BYTES = 4096  # maximum output kept, for stdout and stderr combined
 
 
-async def run_beside(order: bytes, timeout_ms: int, label: str) -> ExecResult:
+async def run_exec(order: bytes, timeout_ms: int, label: str) -> ExecResult:
     """Run the command in `order` until it exits, or kill it at the deadline.
 
     This does not wait for background processes that the command leaves behind. They are killed

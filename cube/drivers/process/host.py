@@ -61,13 +61,13 @@ def boot_id() -> str:
 
 
 def all_stats() -> dict[int, tuple[str, int, int, int]]:
-    found = {}
+    stats = {}
     for name in os.listdir("/proc"):
         if name.isdigit():
             stat = stat_of(int(name))
             if stat is not None:
-                found[int(name)] = stat
-    return found
+                stats[int(name)] = stat
+    return stats
 
 
 def is_dead(state: str) -> bool:
@@ -86,15 +86,15 @@ def task_pids(supervisor: int, session: int, directories: list[str]) -> set[int]
     no session.
     """
     stats = all_stats()
-    found = {p for p in cgroup_pids(directories) if p in stats}
-    found |= {p for p, stat in stats.items() if session and stat[2] == session}
+    pids = {p for p in cgroup_pids(directories) if p in stats}
+    pids |= {p for p, stat in stats.items() if session and stat[2] == session}
     below = [supervisor]
     while below:
         parent = below.pop()
         children = [p for p, stat in stats.items() if parent and stat[1] == parent]
-        found.update(children)
+        pids.update(children)
         below.extend(children)
-    return {p for p in found if p != supervisor and not is_dead(stats[p][0])}
+    return {p for p in pids if p != supervisor and not is_dead(stats[p][0])}
 
 
 def marked_pids(task_id: str) -> set[int]:

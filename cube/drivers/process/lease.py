@@ -57,14 +57,14 @@ class LeaseWatch:
         return self._from_ms + self._lost_after_ms
 
     def due_ms(self, now_ms: int) -> int:
-        """Return the number of milliseconds until look() should be called again."""
+        """Return the number of milliseconds until due_action() should be called again."""
         wait_ms = self._stop_timeout_ms
         if not self.is_stopping:
             wait_ms = min(AGENT_GRACE_MS, wait_ms // 2)
         left_ms = self._end_ms + wait_ms - now_ms
         return max(left_ms, KILL_RETRY_MS if self.is_stopping else 0)
 
-    def look(self, now_ms: int) -> str:
+    def due_action(self, now_ms: int) -> str:
         """Return the action that is due: "stop" (only once), "kill", or "" for none."""
         if self.is_stopping:
             return "kill" if now_ms >= self._end_ms + self._stop_timeout_ms else ""

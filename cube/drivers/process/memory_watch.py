@@ -18,12 +18,12 @@ class MemoryWatch:
 
     def __init__(
         self,
-        look_ms: int,
+        interval_ms: int,
         running: Callable[[], Iterable[Identity]],
         directories: Callable[[Identity], list[str]],
         tell: Callable[[Identity], None],
     ) -> None:
-        self._interval_ms = look_ms
+        self._interval_ms = interval_ms
         self._running, self._directories, self._notify = running, directories, tell
         self._counts: dict[Identity, int] = {}
 
@@ -31,9 +31,9 @@ class MemoryWatch:
         """Check the OOM kill counts periodically until cancelled."""
         while True:
             await asyncio.sleep(self._interval_ms / 1000)
-            await self.look()
+            await self.check()
 
-    async def look(self) -> None:
+    async def check(self) -> None:
         """Check every running attempt once, reading one small file per attempt."""
         groups = {identity: self._directories(identity) for identity in self._running()}
         before, self._counts = self._counts, await asyncio.to_thread(_count, groups)

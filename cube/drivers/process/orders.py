@@ -82,7 +82,7 @@ def order_fields(
     lease_file: Path,
     stop_signal: int,
 ) -> Fields:
-    """Return the fields of a launch order. beside_order() reuses some of them for exec commands."""
+    """Return the fields of a launch order. exec_order() reuses some of them for exec commands."""
     fields: Fields = [
         ("mode", b"supervise"),
         ("cluster_id", launch.cluster_id.encode()),
@@ -145,7 +145,7 @@ def rlimit(limit: Ulimit) -> bytes:
     return f"{number} {limit.soft} {limit.hard} {limit.name}".encode()
 
 
-def beside_order(
+def exec_order(
     order: dict[str, list[bytes]],
     argv: tuple[str, ...],
     mode: str = "beside",

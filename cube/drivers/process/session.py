@@ -12,7 +12,7 @@ import termios
 from collections.abc import AsyncIterator
 
 from cube.drivers.process.host import start_time
-from cube.drivers.process.orders import beside_order
+from cube.drivers.process.orders import exec_order
 from cube.drivers.process.processes import ProcessWatch, signal_session
 from cube.drivers.process.spawning import spawn
 from cube.drivers.process.wire import Order
@@ -30,7 +30,7 @@ def open_session(task_order: Order, order: ExecOrder, label: str) -> ProcessSess
     extra_fields = [("env", os.fsencode(f"TERM={order.term}"))] if order.tty and order.term else []
     if order.tty:
         extra_fields.append(("tty", b"1"))
-    packed = beside_order(task_order, order.argv, "attached", extra_fields)
+    packed = exec_order(task_order, order.argv, "attached", extra_fields)
     if order.tty:
         return _on_terminal(packed, task_order, order, label)
     return _on_pipes(packed, label)
@@ -52,20 +52,20 @@ def _on_terminal(packed: bytes, task_order: Order, order: ExecOrder, label: str)
 
 
 def _on_pipes(packed: bytes, label: str) -> ProcessSession:
-    ins, outs, errs = os.pipe(), os.pipe(), os.pipe()
-    for pipe in (ins, outs):
+    ins, output_fds, errs = os.pipe(), os.pipe(), os.pipe()
+    for pipe in (ins, output_fds):
         with contextlib.suppress(OSError):  # the host limits pipe memory per user
             fcntl.fcntl(pipe[0], fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     try:
-        pid = spawn(packed, outs[1], errs[1], label, ins[0])
+        pid = spawn(packed, output_fds[1], errs[1], label, ins[0])
     except OSError:
-        for fd in (ins[1], outs[0], errs[0]):
+        for fd in (ins[1], output_fds[0], errs[0]):
             os.close(fd)
         raise
     finally:
-        for fd in (ins[0], outs[1], errs[1]):
+        for fd in (ins[0], output_fds[1], errs[1]):
             os.close(fd)
-    streams = {outs[0]: "stdout", errs[0]: "stderr"}
+    streams = {output_fds[0]: "stdout", errs[0]: "stderr"}
     return ProcessSession(pid, ins[1], streams, is_terminal=False)
 
 
@@ -79,10 +79,12 @@ class ProcessSession:
     The child is the leader of a new POSIX session.
     """
 
-    def __init__(self, pid: int, stdin: int, outs: dict[int, str], *, is_terminal: bool) -> None:
+    def __init__(
+        self, pid: int, stdin: int, output_fds: dict[int, str], *, is_terminal: bool
+    ) -> None:
         self._pid, self._started = pid, start_time(pid)
-        self._stdin, self._outs, self._is_terminal = stdin, dict(outs), is_terminal
-        self._open = {stdin, *outs}
+        self._stdin, self._output_fds, self._is_terminal = stdin, dict(output_fds), is_terminal
+        self._open = {stdin, *output_fds}
         self._loop = asyncio.get_running_loop()
         self._readable = asyncio.Event()  # wakes output() when data may be ready
         self._writable = asyncio.Event()  # wakes write() when the pipe may have space
@@ -99,7 +101,7 @@ class ProcessSession:
             # Check for exit before reading, so that the final output is not missed.
             is_over = self._watch.over.is_set()
             found = False
-            for fd, stream in list(self._outs.items()):
+            for fd, stream in list(self._output_fds.items()):
                 data = self._read(fd)
                 if data:
                     found = True
@@ -118,7 +120,7 @@ class ProcessSession:
         except OSError:  # the other side of the terminal was closed
             data = b""
         if not data:
-            del self._outs[fd]
+            del self._output_fds[fd]
         return data
 
     async def _wait_readable(self) -> None:
@@ -130,7 +132,7 @@ class ProcessSession:
         self._readable.clear()
         if self._watch.over.is_set():
             return
-        watched = list(self._outs)
+        watched = list(self._output_fds)
         for fd in watched:
             self._loop.add_reader(fd, self._readable.set)
         try:
@@ -193,7 +195,7 @@ class ProcessSession:
     def _close_fd(self, fd: int) -> None:
         if fd in self._open:
             self._open.discard(fd)
-            self._outs.pop(fd, None)
+            self._output_fds.pop(fd, None)
             self._loop.remove_reader(fd)
             self._loop.remove_writer(fd)
             os.close(fd)

@@ -29,8 +29,8 @@ from cube.drivers.process.command import (
     NEVER_STARTED,
     OOM_SCORE_ADJ_OF_TASKS,
     STDIN_FD,
-    become,
-    become_beside,
+    exec_command,
+    exec_in_task,
     prctl,
     set_oom_score_adj,
 )
@@ -229,7 +229,7 @@ class Supervisor:
                 os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
                 os.dup2(out, 1)
                 os.dup2(err, 2)
-                code, message, is_transient = become(self._order)
+                code, message, is_transient = exec_command(self._order)
                 os.write(
                     errors, f"{code}\0{message}\0{int(is_transient)}".encode("utf-8", "replace")
                 )
@@ -277,7 +277,7 @@ class Supervisor:
         """
         if self._lease is None:
             return
-        action = self._lease.look(monotonic_ms())
+        action = self._lease.due_action(monotonic_ms())
         if action == "stop":
             stop_signal = int(first(self._order, "stop_signal"))
             groups = {self._pid}
@@ -415,5 +415,5 @@ def main() -> None:
 
         run_attached(order)
     if mode == "beside":
-        become_beside(order)
+        exec_in_task(order)
     Supervisor(order).run()

@@ -26,7 +26,7 @@ _GROUP: tuple[tuple[str, Callable[[GroupSpec], bool], str], ...] = (
     ),
     (
         "update.order",
-        lambda g: g.update.order is UpdateOrder.START_FIRST and g.lives_alone,
+        lambda g: g.update.order is UpdateOrder.START_FIRST and g.forbids_overlap,
         "updates stop the old task first: with a fixed host port, a volume, another group's network or "
         "at_most_one, two tasks of a slot cannot run side by side",
     ),
@@ -38,28 +38,28 @@ def warnings(spec: JobSpec) -> list[str]:
 
     Default values never cause a warning.
     """
-    found = [*_hidden_domains(spec), *_unshared_volumes(spec), *_on_one_node(spec)]
+    messages = [*_hidden_domains(spec), *_unshared_volumes(spec), *_on_one_node(spec)]
     for name, group in spec.groups.items():
         base = f"groups.{name}"
-        found += [
+        messages += [
             f"{base}.{path}: {message}" for path, applies, message in _GROUP if applies(group)
         ]
         if spec.is_everywhere(group) and group.update.order is UpdateOrder.START_FIRST:
-            found.append(
+            messages.append(
                 f"{base}.update.order: updates stop the old task first: a node has one task of it"
             )
         if group.driver is DriverName.DOCKER:
-            found += _secrets_in_env(base, group)
+            messages += _secrets_in_env(base, group)
         if group.driver is DriverName.PROCESS:
             for port_name, port in group.ports.items():
                 if port.target not in (0, port.host):
                     listens = f"$CUBE_PORT_{port_name.upper().replace('-', '_')}"
                     path = f"{base}.ports.{port_name}.target"
-                    found.append(
+                    messages.append(
                         f"{path}: a process listens on {listens}; {port.target} is its port at the "
                         "group's own address"
                     )
-    return found
+    return messages
 
 
 def _hidden_domains(spec: JobSpec) -> list[str]:
@@ -74,7 +74,7 @@ def _hidden_domains(spec: JobSpec) -> list[str]:
 
 def _unshared_volumes(spec: JobSpec) -> list[str]:
     """Warn if several groups mount the same unshared volume, since they may get separate copies."""
-    found: list[str] = []
+    messages: list[str] = []
     first: dict[str, str] = {}
     for name, group in spec.groups.items():
         if spec.is_everywhere(group):  # each node has its own volume anyway
@@ -84,34 +84,34 @@ def _unshared_volumes(spec: JobSpec) -> list[str]:
                 continue
             other = first.setdefault(mount.source, name)
             if other != name:
-                found.append(
+                messages.append(
                     f"groups.{name}.mounts[{number}]: {other} mounts {mount.source} too; without "
                     "shared = true in both, each may have its own, on another node"
                 )
-    return found
+    return messages
 
 
 def _on_one_node(spec: JobSpec) -> list[str]:
     """Warn about groups whose replicas give no protection against the loss of a node."""
-    found = []
+    messages = []
     for name, group in spec.groups.items():
         shared = list(shared_by(group))
         if shared and group.count > 1 and not spec.is_everywhere(group):
             volumes = f"volume {shared[0]}" if len(shared) == 1 else f"volumes {listed(shared, 3)}"
-            found.append(
+            messages.append(
                 f"groups.{name}.mounts: all {group.count} tasks run on the one node that has the shared "
                 f"{volumes}, so all of them stop when that node fails"
             )
-    return found
+    return messages
 
 
 def _secrets_in_env(base: str, group: GroupSpec) -> list[str]:
-    found = []
+    messages = []
     for variable, value in group.env.items():
         if isinstance(value, SecretRef):
-            found.append(
+            messages.append(
                 f"{join(f'{base}.env', variable)}: Docker keeps a container's environment on its disk, "
                 "and shows it in docker inspect: mount the secret instead, where the program can read "
                 "a file"
             )
-    return found
+    return messages

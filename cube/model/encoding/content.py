@@ -54,14 +54,14 @@ def content(value: Any) -> object:
         return value
     if isinstance(value, msgspec.Struct):
         tag, names, defaults, values = _shape_of(type(value))
-        found = {
+        by_name = {
             name: item if type(item) in _PLAIN else content(item)
             for name, item, default in zip(names, values(value), defaults, strict=False)
             if item is not default and item != default
         }
         if tag is not None:
-            found[""] = tag
-        return found
+            by_name[""] = tag
+        return by_name
     if isinstance(value, dict):
         return {key: content(item) for key, item in value.items()}
     if isinstance(value, (tuple, list)):

@@ -157,19 +157,20 @@ def _subject(raw: _RawManifest) -> str:
 
 def _deduplicate(descriptors: tuple[Descriptor, ...]) -> tuple[Descriptor, ...]:
     """Validate descriptors and drop duplicates, as images can repeat layers. May raise ValueError."""
-    found: dict[str, Descriptor] = {}
+    by_digest: dict[str, Descriptor] = {}
     for descriptor in descriptors:
         if not BLOB_DIGEST.fullmatch(descriptor.digest):
             raise ValueError(f"expected sha256: and 64 hex digits, got {descriptor.digest[:100]!r}")
         if not 0 <= descriptor.size <= SIZE_BYTES_MAX:
             raise ValueError(f"invalid size of {descriptor.digest}: {descriptor.size}")
-        if found.setdefault(descriptor.digest, descriptor).size != descriptor.size:
+        if by_digest.setdefault(descriptor.digest, descriptor).size != descriptor.size:
             raise ValueError(
-                f"{descriptor.digest} has two sizes: {found[descriptor.digest].size} and {descriptor.size}"
+                f"{descriptor.digest} has two sizes: "
+                f"{by_digest[descriptor.digest].size} and {descriptor.size}"
             )
-    if len(found) > BLOBS_MAX:
-        raise ValueError(f"an image has at most {BLOBS_MAX} blobs, not {len(found)}")
-    return tuple(found.values())
+    if len(by_digest) > BLOBS_MAX:
+        raise ValueError(f"an image has at most {BLOBS_MAX} blobs, not {len(by_digest)}")
+    return tuple(by_digest.values())
 
 
 def platform_of(config: bytes, media_type: str) -> str:

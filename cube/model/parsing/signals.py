@@ -30,12 +30,12 @@ def signal_number(text: str) -> int | None:
     if text.isdecimal():
         return int(text) if len(text) <= 3 and 0 < int(text) <= REAL_TIME_MAX else None
     name = text.upper().removeprefix("SIG")
-    found = _REAL_TIME.fullmatch(name)
-    if found is None:
+    match = _REAL_TIME.fullmatch(name)
+    if match is None:
         return _NUMBERS.get(name)
     is_from_min = name.startswith("RTMIN")
     number = (
-        REAL_TIME_MIN + int(found[1] or 0) if is_from_min else REAL_TIME_MAX - int(found[2] or 0)
+        REAL_TIME_MIN + int(match[1] or 0) if is_from_min else REAL_TIME_MAX - int(match[2] or 0)
     )
     return number if REAL_TIME_MIN <= number <= REAL_TIME_MAX else None
 

@@ -48,7 +48,7 @@ class Errors:
         self.more = 0
         self._hint_count = 0
 
-    def near(self, name: str, names: Iterable[str], prefix: str = "") -> str:
+    def name_hint(self, name: str, names: Iterable[str], prefix: str = "") -> str:
         """Return a "did you mean" hint for a user-defined name, or an empty string.
 
         Only the first NAME_HINTS_MAX calls search for a hint, because a search among long, similar
@@ -432,5 +432,5 @@ def spelling_hint(word: str, words: list[str]) -> str:
     return _did_you_mean("".join(near))
 
 
-def _did_you_mean(near: str, prefix: str = "") -> str:
-    return f"did you mean `{prefix}{near}`?" if near else ""
+def _did_you_mean(closest: str, prefix: str = "") -> str:
+    return f"did you mean `{prefix}{closest}`?" if closest else ""

@@ -48,9 +48,9 @@ class AsyncNameServer:
         """Return the bound port, which is useful if port 0 was requested."""
         return self._port
 
-    async def listen(self, address: str, answer: Answer) -> None:
+    async def listen(self, address: str, handler: Answer) -> None:
         await self.close()
-        self._answer = answer
+        self._answer = handler
         loop = asyncio.get_running_loop()
         try:
             self._datagrams, _ = await loop.create_datagram_endpoint(
@@ -180,15 +180,15 @@ class _Reply(asyncio.DatagramProtocol):
 
     def __init__(self, packet: bytes) -> None:
         self._id = packet[:2]
-        self.came: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self.reply_future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        if data[:2] == self._id and not self.came.done():
-            self.came.set_result(data)
+        if data[:2] == self._id and not self.reply_future.done():
+            self.reply_future.set_result(data)
 
     def error_received(self, exc: Exception) -> None:
-        if not self.came.done():
-            self.came.set_exception(exc)
+        if not self.reply_future.done():
+            self.reply_future.set_exception(exc)
 
 
 async def _query_udp(server: str, packet: bytes) -> bytes:
@@ -198,9 +198,9 @@ async def _query_udp(server: str, packet: bytes) -> bytes:
     )
     try:
         transport.sendto(packet)
-        return await reply.came
+        return await reply.reply_future
     finally:
-        reply.came.cancel()
+        reply.reply_future.cancel()
         transport.abort()
 
 

@@ -11,7 +11,7 @@ Answer = Callable[[bytes, str, bool], Awaitable[bytes | None]]
 
 
 class NameServer(Protocol):
-    async def listen(self, address: str, answer: Answer) -> None:
+    async def listen(self, address: str, handler: Answer) -> None:
         """Start answering UDP and TCP queries on this address, and stop on any previous address.
 
         Raise Unavailable if the address cannot be bound.

@@ -15,7 +15,7 @@ from cube.network.core.values import NodeNetwork
 class Network(Protocol):
     """The interfaces, routes and rules of one node."""
 
-    async def look(self) -> Mesh:
+    async def detect_capabilities(self) -> Mesh:
         """Return this host's network capabilities and the node's public key, changing nothing.
 
         Raise Unavailable if the host is too slow to answer.
@@ -35,7 +35,7 @@ class Network(Protocol):
         """Remove the network from this host, after the node is removed or the network is disabled."""
         ...
 
-    def on_disturbed(self, call: Callable[[], None]) -> None:
+    def on_external_change(self, call: Callable[[], None]) -> None:
         """Register a callback that runs on the event loop when other programs change the network."""
         ...
 

@@ -50,12 +50,12 @@ def answer(
         return None
     if isinstance(question, Code):
         return dns.error_reply(packet, question)
-    found = table.find(question, client)
-    if isinstance(found, Forward):
-        return found
-    if isinstance(found, Code):
-        return dns.reply(packet, question, found)
-    return dns.reply(packet, question, Code.NO_ERROR, found, is_tcp=is_tcp)
+    records = table.find(question, client)
+    if isinstance(records, Forward):
+        return records
+    if isinstance(records, Code):
+        return dns.reply(packet, question, records)
+    return dns.reply(packet, question, Code.NO_ERROR, records, is_tcp=is_tcp)
 
 
 def failed(packet: bytes) -> bytes | None:
@@ -100,21 +100,21 @@ class NameTable:
         is_cluster_name = name == _DOMAIN or name.endswith(_DOMAIN_SUFFIX)
         # The client may be a task that was just placed and is not yet known to this node.
         is_new = client is None and self._is_task(address)
-        found = None
+        records = None
         if name.endswith(_REVERSE):
-            found, is_cluster_name = self._reverse(name)
+            records, is_cluster_name = self._reverse(name)
         elif question.is_internet:
-            found = self._lookup_name(name, client, is_task=is_new or client is not None)
-        if is_new and (found is not None or "." not in name):
+            records = self._lookup_name(name, client, is_task=is_new or client is not None)
+        if is_new and (records is not None or "." not in name):
             return Code.FAILED  # makes the client retry
-        if found is None:
+        if records is None:
             return self._unknown(name) if is_cluster_name else Forward.UPSTREAM
-        if client and found.networks.isdisjoint(client.networks):
+        if client and records.networks.isdisjoint(client.networks):
             # A job `com` with a group `github` must not hide github.com from other jobs.
             return Code.NO_SUCH_NAME if is_cluster_name else Forward.UPSTREAM
-        if not found.is_there:
+        if not records.is_there:
             return Code.NO_SUCH_NAME
-        return found.of_kind(question.kind)
+        return records.of_kind(question.kind)
 
     def _lookup_name(
         self, name: str, client: DnsClient | None, *, is_task: bool
@@ -124,12 +124,12 @@ class NameTable:
         Processes on the host must use fully qualified names.
         """
         own = None if client is None else self._own.get(client.job_id)
-        found = None if own is None else _lookup(own.get, name)
-        if found is None and name.endswith(_DOMAIN_SUFFIX):
-            found = _lookup(self._entry_in_any_job, name.removesuffix(_DOMAIN_SUFFIX))
-        if found is None and is_task:
-            found = _lookup(self._entry_in_any_job, name)
-        return found
+        match = None if own is None else _lookup(own.get, name)
+        if match is None and name.endswith(_DOMAIN_SUFFIX):
+            match = _lookup(self._entry_in_any_job, name.removesuffix(_DOMAIN_SUFFIX))
+        if match is None and is_task:
+            match = _lookup(self._entry_in_any_job, name)
+        return match
 
     def _unknown(self, name: str) -> Sequence[bytes] | Code:
         """Answer an unmatched name. `cube` and `shop.cube` exist as parents but have no records."""

@@ -200,14 +200,14 @@ class FileJournal:
         """
         position = index - self.first_index
         assert position >= 0
-        found: list[Entry] = []
+        entries: list[Entry] = []
         size = 0
         for entry in self._entries[position : position + count_max]:
             size += len(entry[0])
-            if found and size > bytes_max:
+            if entries and size > bytes_max:
                 break
-            found.append(entry)
-        return found
+            entries.append(entry)
+        return entries
 
     def truncate_from(self, index: int) -> None:
         """Remove the entries at `index` and above."""
@@ -450,14 +450,14 @@ def find_segments(directory: Path) -> list[tuple[int, Path]]:
     snapshot covered the segments before the gap; opening the log verifies that the snapshot reaches
     that far.
     """
-    found: list[tuple[int, Path]] = []
+    segments: list[tuple[int, Path]] = []
     for path in sorted(directory.glob(f"*{_SUFFIX}")):
         if not path.stem.isdigit():
             continue
-        if found and int(path.stem) != found[-1][0] + 1:
-            found.clear()
-        found.append((int(path.stem), path))
-    return found
+        if segments and int(path.stem) != segments[-1][0] + 1:
+            segments.clear()
+        segments.append((int(path.stem), path))
+    return segments
 
 
 def _damage_error(path: Path, damage: records.Damage) -> BadPacket:

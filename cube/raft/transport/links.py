@@ -66,13 +66,13 @@ class Owner(Protocol):
     on_peer_down: Callable[[Peer], None]
 
     def hello(self, receiver: str) -> bytes: ...
-    def shake(self, stream: TlsStream) -> bool: ...
+    def advance_handshake(self, stream: TlsStream) -> bool: ...
     def identify(self, stream: TlsStream) -> NodeId: ...
     def flush_later(self, link: Link) -> None: ...
     def on_hello(self, inbound: Inbound, message: Message) -> None: ...
     def on_message(self, peer: Peer, message: Message) -> None: ...
     def on_inbound_closed(self, inbound: Inbound) -> None: ...
-    def on_refused(self, who: str, error: Exception) -> None: ...
+    def on_refused(self, peer: str, error: Exception) -> None: ...
 
 
 class Link:
@@ -252,7 +252,7 @@ class Link:
                 self.stream = TlsStream(sock, tls.client, is_server=False)
         stream = self.stream
         if isinstance(stream, TlsStream):
-            is_done = self._owner.shake(stream)
+            is_done = self._owner.advance_handshake(stream)
             self._watch(stream)
             if not is_done:
                 return
@@ -346,7 +346,7 @@ class Inbound:
             self.stream = stream
         if self._is_handshaking:
             assert isinstance(stream, TlsStream)
-            if not self._owner.shake(stream):
+            if not self._owner.advance_handshake(stream):
                 return True
             self._is_handshaking = False
             self.node_id = self._owner.identify(stream)

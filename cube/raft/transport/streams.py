@@ -94,7 +94,7 @@ class PlainStream:
 
 
 class TlsStream:
-    """A buffered, non-blocking TLS stream. Call `shake` before any other method."""
+    """A buffered, non-blocking TLS stream. Call `advance_handshake` before any other method."""
 
     def __init__(self, sock: socket.socket, context: ssl.SSLContext, *, is_server: bool) -> None:
         self._wire = PlainStream(sock)
@@ -112,7 +112,7 @@ class TlsStream:
     def wants_write(self) -> bool:
         return self._wire.wants_write or not self.is_begun
 
-    def shake(self) -> bool:
+    def advance_handshake(self) -> bool:
         """Advance the TLS handshake and return True when it is complete.
 
         On the client, the handshake completes before the server has checked the client's

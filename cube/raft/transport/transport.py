@@ -217,20 +217,20 @@ class PeerTransport:
             if not self._is_still_admitted(link):
                 link.close()
 
-    def _is_still_admitted(self, one: Inbound | Link) -> bool:
+    def _is_still_admitted(self, connection: Inbound | Link) -> bool:
         """Return True if the connection's peer would still be admitted.
 
         Since the peer connected, its certificate or the node registered at its address may have
         changed.
         """
-        if self.tls is None or one.node_id is None:
+        if self.tls is None or connection.node_id is None:
             return True
-        peer_name = "unknown" if one.peer is None else one.peer.id
+        peer_name = "unknown" if connection.peer is None else connection.peer.id
         try:
-            assert isinstance(one.stream, TlsStream), "who has a certificate speaks TLS"
-            self.identify(one.stream)
-            if one.peer is not None:
-                admit(self.tls, one.node_id, one.peer.id)
+            assert isinstance(connection.stream, TlsStream), "who has a certificate speaks TLS"
+            self.identify(connection.stream)
+            if connection.peer is not None:
+                admit(self.tls, connection.node_id, connection.peer.id)
         except BadPacket as error:
             logger.warning("raft_peer_turned_out peer=%s reason=%s", peer_name, error)
             return False
@@ -315,7 +315,7 @@ class PeerTransport:
 
     # -- called by the connections -----------------------------------------------------------------
 
-    def shake(self, stream: TlsStream) -> bool:
+    def advance_handshake(self, stream: TlsStream) -> bool:
         """Advance a handshake. Return False if it must wait for the peer or the next loop iteration.
 
         May raise OSError.
@@ -324,7 +324,7 @@ class PeerTransport:
             return False
         started_at = monotonic()
         try:
-            return stream.shake()
+            return stream.advance_handshake()
         finally:
             self._handshake_s += monotonic() - started_at
 
@@ -382,11 +382,11 @@ class PeerTransport:
             self._drop(link)
         self.on_peer_silent(peer)
 
-    def on_refused(self, who: str, error: Exception) -> None:
+    def on_refused(self, peer: str, error: Exception) -> None:
         self.refusals += 1
         count = self._rejection_throttle.note(int(monotonic() * 1000))
         if count:
-            logger.warning("raft_refused peer=%s count=%d error=%s", who, count, error)
+            logger.warning("raft_refused peer=%s count=%d error=%s", peer, count, error)
 
     def _drop(self, link: Link) -> None:
         if self._links.get(link.peer.id) is link:

@@ -41,13 +41,13 @@ def by_heap(
             break
         row = zones.pop(best)
         if group.ports:
-            hosts = mirror.ports.give(nodes[row], group)
+            hosts = mirror.ports.allocate(nodes[row], group)
             if hosts is None:  # the node's address has no ports left for the rest of this plan
                 zones.settle(best, placed=False, again=None)
                 continue
             assigned_ports.append(hosts)
         chosen_rows.append(row)
-        key = rescore.after_one_more(row)
+        key = rescore.add_task_and_rekey(row)
         zones.settle(best, placed=True, again=None if key is None else (key, row))
     return chosen_rows
 
@@ -61,7 +61,7 @@ class Rescore:
         self._taken: dict[int, int] = {}
         self._first: dict[int, tuple[int, int, int]] = {}
 
-    def after_one_more(self, row: int) -> int | None:
+    def add_task_and_rekey(self, row: int) -> int | None:
         """Add one task to the node's count and return the node's new key, or None if the node is full."""
         scores, mirror = self._scores, self._mirror
         taken = self._taken[row] = self._taken.get(row, 0) + 1

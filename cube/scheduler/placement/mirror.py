@@ -74,7 +74,9 @@ class Mirror:
         self.nodes: list[Node] = []
         self.ports = PortAllocator()
         self.compared = 0  # running total of value-to-condition comparisons
-        self.grew = True  # True if a task that previously fit nowhere may now fit on some node
+        self.capacity_grew = (
+            True  # True if a task that previously fit nowhere may now fit on some node
+        )
         self._state: ClusterState | None = None
         self._nodes_seen: immutables.Map[NodeId, Node] = immutables.Map()
         self._index: dict[NodeId, int] = {}
@@ -161,7 +163,7 @@ class Mirror:
         self._allocate(len(self.ids))
         self._index_names_and_addresses()
         self._fill(range(len(self.ids)), range(len(self.ids)))
-        self.grew = True
+        self.capacity_grew = True
 
     def _clear_caches(self) -> None:
         """Clear all caches that depend on node properties."""
@@ -196,7 +198,7 @@ class Mirror:
             # rare, so a full rebuild is acceptable.
             self._clear_caches()
             self._index_names_and_addresses()
-            self.grew = True
+            self.capacity_grew = True
         return rows
 
     def _changed_reserved(self, state: ClusterState) -> list[int]:
@@ -229,7 +231,7 @@ class Mirror:
         if bool((self.accepts[at] & ~accepted).any()) or bool(
             (self.capacity[:, at] - self.used[:, at] > free).any()
         ):
-            self.grew = True
+            self.capacity_grew = True
 
     def _powers(self, at: Ints) -> None:
         self.x[at] = power(share(self.used[0, at], self.capacity[0, at]))
@@ -294,44 +296,44 @@ class Mirror:
 
     def suited(self, selector: NodeSelector) -> Bools:
         """Return a mask of the nodes that match the selector, whether or not they are ready."""
-        found = self._masks.get(selector)
-        if found is not None:
+        mask = self._masks.get(selector)
+        if mask is not None:
             self._masks.move_to_end(selector)
-            return found
+            return mask
         if selector.constraints:  # many groups differ only in their constraints
-            found = self.suited(msgspec.structs.replace(selector, constraints=())).copy()
+            mask = self.suited(msgspec.structs.replace(selector, constraints=())).copy()
             for condition in selector.constraints:
-                found &= self._satisfying(condition)
+                mask &= self._satisfying(condition)
         else:
-            found = np.array(
+            mask = np.array(
                 [
                     not any([check(selector, node) for check in filters.STANDING])
                     for node in self.nodes
                 ],
                 dtype=np.bool_,
             )
-        self._masks[selector] = found
+        self._masks[selector] = mask
         if len(self._masks) > MASKS_MAX:
             self._masks.popitem(last=False)
-        return found
+        return mask
 
     def _satisfying(self, condition: Constraint | Affinity) -> Bools:
         """Return a mask of the nodes that satisfy a condition, comparing each distinct value once."""
         passes: dict[str | None, bool] = {}
-        found = np.zeros(len(self.ids), dtype=np.bool_)
+        mask = np.zeros(len(self.ids), dtype=np.bool_)
         for row, node in enumerate(self.nodes):
             value = attribute(node, condition.attribute)
             ok = passes.get(value)
             if ok is None:
                 ok = passes[value] = matches(value, condition.operator, condition.value)
-            found[row] = ok
+            mask[row] = ok
         self.compared += len(passes)
-        return found
+        return mask
 
     def scan(self, demand: Demand) -> Scan:
         """Return the current node costs for `demand`. The arrays are cached and must not be modified."""
-        found = self._scans.get(demand)
-        if found is None:
+        result = self._scans.get(demand)
+        if result is None:
             mask = self.suited(demand.selector)
             cpu = power(share(np.full(len(self.ids), demand.need.cpu_milli), self.capacity[0]))
             memory = power(
@@ -342,19 +344,19 @@ class Mirror:
             grown = (cpu - 1.0) + (memory - 1.0)
             most = float(grown.max()) if len(grown) else 0.0
             unit = score.MARGINAL_UNITS / most if most > 0.0 else 0.0
-            found = Scan(mask, cpu, memory, unit, np.zeros(len(self.ids), dtype=np.int64))
-            self._refresh(demand, found, slice(None))
-            self._scans[demand] = found
+            result = Scan(mask, cpu, memory, unit, np.zeros(len(self.ids), dtype=np.int64))
+            self._refresh(demand, result, slice(None))
+            self._scans[demand] = result
             if len(self._scans) > SCANS_MAX:
                 self._scans.popitem(last=False)
         else:
             self._scans.move_to_end(demand)
-            stale_rows = self._touched[found.seen :]
+            stale_rows = self._touched[result.seen :]
             if stale_rows:
                 at = np.array(sorted(set(stale_rows)), dtype=np.int64)
-                self._refresh(demand, found, at)
-        found.seen = len(self._touched)
-        return found
+                self._refresh(demand, result, at)
+        result.seen = len(self._touched)
+        return result
 
     def _refresh(self, demand: Demand, scan: Scan, at: Ints | slice) -> None:
         used = self.used[:, at]
@@ -399,16 +401,16 @@ class Mirror:
 
     def zones(self, names: tuple[str, ...]) -> dict[tuple[str, ...], Ints]:
         """Group the rows by their values for these attributes, sorted by value."""
-        found = self._zones.get(names)
-        if found is None:
+        result = self._zones.get(names)
+        if result is None:
             rows: dict[tuple[str, ...], list[int]] = {}
             for row in range(len(self.ids)):
                 rows.setdefault(self.zone_of(names, row), []).append(row)
-            found = {zone: np.array(rows[zone], dtype=np.int64) for zone in sorted(rows)}
-            self._zones[names] = found
+            result = {zone: np.array(rows[zone], dtype=np.int64) for zone in sorted(rows)}
+            self._zones[names] = result
             if len(self._zones) > ZONES_MAX:
                 self._zones.popitem(last=False)
-        return found
+        return result
 
     def affinity_points(self, group: GroupSpec) -> Ints | None:
         """Return the negated sum of each node's matching affinity weights.

@@ -70,7 +70,7 @@ def scores_for(
 def _limits(
     mirror: Mirror, request: PlacementRequest, on_node: Mapping[NodeId, int], blocked: Bools | None
 ) -> tuple[Ints | None, Bools | None]:
-    most = request.spec.placement.max_per_node
+    count_max = request.spec.placement.max_per_node
     limit: Ints | None = None
     if request.avoid:
         blocked = np.zeros(len(mirror), dtype=np.bool_) if blocked is None else blocked
@@ -78,8 +78,8 @@ def _limits(
             row = mirror.row(node_id)
             if row is not None:
                 blocked[row] = True
-    if most:
-        limit = np.full(len(mirror), most, dtype=np.int64)
+    if count_max:
+        limit = np.full(len(mirror), count_max, dtype=np.int64)
         for node_id, count in on_node.items():
             row = mirror.row(node_id)
             if row is not None:
@@ -97,14 +97,14 @@ def ranks_of(mirror: Mirror, scores: NodeScores, rows: Ints) -> Ints:
     return ranks
 
 
-def task_capacity(mirror: Mirror, scores: NodeScores, rows: Ints, most: int) -> Ints:
-    """Return how many tasks each row can take, capped at `most`.
+def task_capacity(mirror: Mirror, scores: NodeScores, rows: Ints, limit: int) -> Ints:
+    """Return how many tasks each row can take, capped at `limit`.
 
     Every row must have capacity for at least one task.
     """
     if scores.one_each:
         return np.ones(len(rows), dtype=np.int64)
-    capacity = np.full(len(rows), most, dtype=np.int64)
+    capacity = np.full(len(rows), limit, dtype=np.int64)
     free = mirror.capacity[:, rows] - mirror.used[:, rows]
     need = scores.demand.need
     for kind, amount in enumerate((need.cpu_milli, need.memory_bytes, need.disk_bytes)):

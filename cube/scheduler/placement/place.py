@@ -62,17 +62,17 @@ class Placer:
             score.policy_of(group, self._default),
         )
 
-    def place(self, request: PlacementRequest, most: int) -> Picks:
-        """Place up to `most` of the request's slots, in order, and record the placements in the mirror."""
+    def place(self, request: PlacementRequest, limit: int) -> Picks:
+        """Place up to `limit` of the request's slots, in order, and record the placements in the mirror."""
         if not request.failing_nodes:
-            return self._place(request, most)
+            return self._place(request, limit)
         closed = {**request.avoid, **dict.fromkeys(request.failing_nodes, NEVER_MS)}
-        picks = self._place(msgspec.structs.replace(request, avoid=closed), most)
+        picks = self._place(msgspec.structs.replace(request, avoid=closed), limit)
         count = len(picks.slots)
-        if count == min(len(request.slots), most):
+        if count == min(len(request.slots), limit):
             return picks
         rest = self._place(
-            msgspec.structs.replace(request, slots=request.slots[count:]), most - count
+            msgspec.structs.replace(request, slots=request.slots[count:]), limit - count
         )
         return Picks(picks.slots + rest.slots, picks.rows + rest.rows, picks.ports + rest.ports)
 
@@ -133,7 +133,7 @@ class Placer:
                 continue
             hosts: tuple[int, ...] | None = ()
             if request.spec.ports:
-                hosts = self._mirror.ports.give(self._mirror.nodes[row], request.spec)
+                hosts = self._mirror.ports.allocate(self._mirror.nodes[row], request.spec)
             if hosts is None:
                 continue
             slots.append(slot)
@@ -154,7 +154,7 @@ class Placer:
         ports and needs the heap algorithm.
         """
         for at, row in enumerate(rows):
-            hosts = self._mirror.ports.give(self._mirror.nodes[row], request.spec)
+            hosts = self._mirror.ports.allocate(self._mirror.nodes[row], request.spec)
             if hosts is None:
                 for earlier_row, taken in zip(rows[:at], assigned_ports, strict=True):
                     self._mirror.ports.take_back(

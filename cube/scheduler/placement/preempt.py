@@ -58,17 +58,17 @@ def reservations(state: ClusterState) -> dict[NodeId, Reservation]:
 
     If a node has several preemptors, the one with the highest priority wins.
     """
-    found: dict[NodeId, Reservation] = {}
+    by_node: dict[NodeId, Reservation] = {}
     for task_id in sorted(state.preempted):
         task = state.tasks[task_id]
         name, _, group = task.preempted_by.rpartition(".")
         job = state.job_named(name)
         if job is None or job.stopped:
             continue
-        reserved = found.get(task.node_id)
+        reserved = by_node.get(task.node_id)
         if reserved is None or reserved.priority < job.spec.priority:
-            found[task.node_id] = Reservation(job.id, group, job.spec.priority, task.preempted_by)
-    return found
+            by_node[task.node_id] = Reservation(job.id, group, job.spec.priority, task.preempted_by)
+    return by_node
 
 
 def avoid_reserved_nodes(
@@ -131,10 +131,10 @@ class Preemption:
         that those victims free may be enough.
         """
         name = f"{request.job.name}.{request.group}"
-        found: list[Task] = []
+        victims: list[Task] = []
         is_extra = bool(request.replaces)  # a replacement for a task that is still serving
         if is_extra or name in self._under_way or request.job.spec.priority - PRIORITY_GAP_MIN < 1:
-            return found
+            return victims
         self._added = {}
         for number in range(slots):
             at = (request.only_on[number],) if request.only_on else self._order
@@ -152,8 +152,8 @@ class Preemption:
             if room is None or len(self._chosen) + len(room.victims) > PER_PLAN_MAX:
                 break
             self._take(request, room)
-            found.extend(room.victims)
-        return found
+            victims.extend(room.victims)
+        return victims
 
     def _take(self, request: PlacementRequest, room: Eviction) -> None:
         spare = self._spare.get(room.node_id, NOTHING) - request.spec.resources
@@ -224,15 +224,15 @@ class Preemption:
         ids = self._state.tasks_by_node.get(node_id, ())
         self._examined += len(ids)
         most = request.job.spec.priority - PRIORITY_GAP_MIN
-        found: list[Task] = []
+        candidates: list[Task] = []
         for task_id in ids:
             task = self._state.tasks[task_id]
             if task.live and task.id not in self._chosen and self._priority(task) <= most:
                 allowed = self._allowance(task)
                 if allowed is None or allowed > 0:
-                    found.append(task)
-        found.sort(key=lambda task: (self._priority(task), -task.created_at_ms, task.id))
-        return found
+                    candidates.append(task)
+        candidates.sort(key=lambda task: (self._priority(task), -task.created_at_ms, task.id))
+        return candidates
 
     def _priority(self, task: Task) -> int:
         return self._state.jobs[task.job_id].spec.priority
@@ -308,13 +308,13 @@ class Preemption:
 def _useful(tasks: Sequence[Task], count: int) -> list[Task]:
     """Return the candidate victims, keeping at most `count` for each combination of group and size."""
     counts: dict[tuple[JobId, str, Resources], int] = {}
-    found: list[Task] = []
+    useful: list[Task] = []
     for task in tasks:
         kind = (task.job_id, task.group, task.resources)
         counts[kind] = counts.get(kind, 0) + 1
         if counts[kind] <= count:
-            found.append(task)
-    return found
+            useful.append(task)
+    return useful
 
 
 def _shortfall(need: Resources, free: Resources) -> Resources:

@@ -29,7 +29,7 @@ from cube.scheduler import filters, score
 from cube.scheduler.attributes import attribute, satisfies
 from cube.scheduler.failures import failing_nodes
 from cube.scheduler.ports import binds_published_port
-from cube.scheduler.rollout import lives_alone
+from cube.scheduler.rollout import forbids_overlap
 from cube.scheduler.work import PlacementRequest
 
 REASON = StopReason.REBALANCE
@@ -102,13 +102,13 @@ class Balance:
             # Moving one of these groups would restart the other groups that share its network.
             followed = {spec.partner for spec in job.spec.groups.values()}
             for name, spec in sorted(job.spec.groups.items()):
-                found = tasks.get(name, [])
+                group_tasks = tasks.get(name, [])
                 if name in followed or not _is_movable(job, spec, self._state):
                     continue
-                if is_rolling or not _is_settled(job, spec, found):
+                if is_rolling or not _is_settled(job, spec, group_tasks):
                     self.restless = True
                 else:
-                    yield _group(job, name, spec, found)
+                    yield _group(job, name, spec, group_tasks)
 
     def best(self) -> Move | None:
         """Return the move with the greatest gain, or None if the cluster is balanced."""
@@ -124,7 +124,7 @@ class Balance:
         return self._best_of(self._group_of(move))
 
     def _group_of(self, move: Move) -> _Group:
-        return next(one for one in self._groups if move.task.id in one.tasks)
+        return next(group for group in self._groups if move.task.id in group.tasks)
 
     def take(self, move: Move, *, finally_: bool = False) -> None:
         """Record the move as in progress, and exclude its group from further moves.
@@ -162,15 +162,15 @@ class Balance:
         for task in tasks:
             sources.setdefault(group.at[task.id], task)
         targets = self._targets(group, zones)
-        found: Move | None = None
+        best: Move | None = None
         for task in list(sources.values())[:SOURCES_MAX]:
             moves = (self._evaluate(group, zones, task, node) for node in targets)
             move = next((candidate for candidate in moves if candidate is not None), None)
             if move is not None and (
-                found is None or (move.crowding, move.use) > (found.crowding, found.use)
+                best is None or (move.crowding, move.use) > (best.crowding, best.use)
             ):
-                found = move
-        return found
+                best = move
+        return best
 
     def _targets(self, group: _Group, zones: _Zones) -> list[Node]:
         """Return the candidate target nodes, sorted by how many of the group's tasks they run."""
@@ -303,7 +303,7 @@ class _Zones:
 def _is_movable(job: Job, spec: GroupSpec, state: ClusterState) -> bool:
     policy = score.policy_of(spec, state.settings.policy)
     spreads = policy in (PlacementPolicy.EPVM, PlacementPolicy.SPREAD)
-    return spreads and spec.count > 0 and not lives_alone(job, spec)
+    return spreads and spec.count > 0 and not forbids_overlap(job, spec)
 
 
 def _is_settled(job: Job, spec: GroupSpec, tasks: Sequence[Task]) -> bool:
@@ -345,17 +345,17 @@ def _next_moves(balance: Balance) -> list[Move]:
     groups are evaluated once. The groups with the greatest gain are evaluated again just before
     their move is chosen.
     """
-    found: list[Move] = []
+    moves: list[Move] = []
     if balance.under_way >= CONCURRENT_MOVES_MAX:
-        return found
+        return moves
     for move in balance.each():
         current_move = balance.again(move)
         if current_move is not None:
             balance.take(current_move)
-            found.append(current_move)
+            moves.append(current_move)
             if balance.under_way >= CONCURRENT_MOVES_MAX:
                 break
-    return found
+    return moves
 
 
 def step(state: ClusterState, now_ms: int) -> tuple[list[Move], bool]:
@@ -376,14 +376,14 @@ def all_moves(state: ClusterState, now_ms: int) -> list[Move]:
     Each task moves at most once.
     """
     balance = Balance(state, now_ms)
-    found: list[Move] = []
-    while len(found) < MOVES_MAX:
+    moves: list[Move] = []
+    while len(moves) < MOVES_MAX:
         move = balance.best()
         if move is None:
             break
         balance.take(move, finally_=True)
-        found.append(move)
-    return found
+        moves.append(move)
+    return moves
 
 
 def request_of(state: ClusterState, move: Move) -> PlacementRequest:

@@ -78,7 +78,7 @@ def _nodes(view: GroupView, request: PlacementRequest) -> list[NodeExplanation]:
         only = set(request.only_on)
         nodes = [node for node in nodes if node.id in only]
     held = reservations(view.state)
-    writers = Writers(view.state, view.now_ms).near(request)
+    writers = Writers(view.state, view.now_ms).writers_by_node(request)
     return [
         NodeExplanation(
             node.id,
@@ -95,12 +95,14 @@ def _nodes(view: GroupView, request: PlacementRequest) -> list[NodeExplanation]:
 
 def _in_use(writers: Mapping[NodeId, Writer], node_id: NodeId) -> list[Reason]:
     writer = writers.get(node_id)
-    return [] if writer is None else [Reason(Obstacle.IN_USE, writer.sentence)]
+    return [] if writer is None else [Reason(Obstacle.IN_USE, writer.describe)]
 
 
-def _is_in_use(one: NodeExplanation) -> bool:
+def _is_in_use(explanation: NodeExplanation) -> bool:
     """Return True if the node's only obstacle is a task that is about to stop."""
-    return bool(one.reasons) and all(reason.code == Obstacle.IN_USE for reason in one.reasons)
+    return bool(explanation.reasons) and all(
+        reason.code == Obstacle.IN_USE for reason in explanation.reasons
+    )
 
 
 def _held(
@@ -171,12 +173,12 @@ def tally(explained: Sequence[NodeExplanation]) -> str:
     return "; ".join(filters.summary(Obstacle(code), count, total) for code, count in most_first)
 
 
-def waiting(view: GroupView, one: Waiting) -> Iterator[Explanation]:
+def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
     """Explain why slots are waiting for a task. Only BACKOFF and OVER are caused by failures."""
-    cause, detail, slots = one.cause, one.detail, one.slots
+    cause, detail, slots = wait.cause, wait.detail, wait.slots
     count = task_count(slots)
     are = "is" if len(slots) == 1 else "are"
-    left = format_duration(max(0, one.until_ms - view.now_ms))
+    left = format_duration(max(0, wait.until_ms - view.now_ms))
     kind, have = ExplanationKind.WAITING, ""
     hints: tuple[str, ...] = ()
     match cause:
@@ -193,8 +195,8 @@ def waiting(view: GroupView, one: Waiting) -> Iterator[Explanation]:
             yield _lost_volumes(view, slots)
             return
         case WaitCause.ON_PARTITION:
-            summary, have = detail, left if one.until_ms else ""
-            if one.until_ms:
+            summary, have = detail, left if wait.until_ms else ""
+            if wait.until_ms:
                 is_new = not any(number in view.slots for number in slots)
                 prefix = f"{count} {are} waiting, {left} at most"
                 prefix = prefix if is_new else f"{count} lost; replacements start within {left}"
@@ -326,23 +328,23 @@ def on_braked_nodes(view: GroupView) -> Iterator[Explanation]:
 
 def stopping(view: GroupView) -> Iterator[Explanation]:
     """Explain slots whose old task is still stopping."""
-    found = [
+    tasks = [
         task
         for number, slot in sorted(view.slots.items())
         if view.has_slot(number) and not slot.live
         for task in slot.stopping[:1]
     ]
-    if found:
+    if tasks:
         why = ", ".join(
-            sorted({_describe_stop_reason(task.stop_reason, task.desired_reason) for task in found})
+            sorted({_describe_stop_reason(task.stop_reason, task.desired_reason) for task in tasks})
         )
-        old = "the old one" if len(found) == 1 else "the old ones"
+        old = "the old one" if len(tasks) == 1 else "the old ones"
         yield view.make(
-            [task.slot for task in found],
+            [task.slot for task in tasks],
             ExplanationKind.WAITING,
-            f"replacing {task_count(found)} ({why}); waiting for {old} to stop",
-            reasons=[Reason("stopping", f"{task.id} is {task.state.value}") for task in found],
-            since_ms=min(task.state_at_ms for task in found),
+            f"replacing {task_count(tasks)} ({why}); waiting for {old} to stop",
+            reasons=[Reason("stopping", f"{task.id} is {task.state.value}") for task in tasks],
+            since_ms=min(task.state_at_ms for task in tasks),
         )
 
 

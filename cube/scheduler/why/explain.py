@@ -63,18 +63,20 @@ def explain_job(state: ClusterState, now_ms: int, job: Job) -> list[Explanation]
     by_group: dict[str, list[Task]] = {}
     for task in state.tasks_of_job(job.id):
         by_group.setdefault(task.group, []).append(task)
-    found: list[Explanation] = []
+    explanations: list[Explanation] = []
     for name in sorted(job.spec.groups):
         view = GroupView(state, now_ms, job, name, by_group.get(name, []))
         avoided = _avoided(view)
-        found += [
+        explanations += [
             msgspec.structs.replace(explanation, reasons=(*explanation.reasons, *avoided))
             for explanation in _explain_group(view, work)
         ]
-    found.extend(running_tasks.short_of_memory(state, job))
-    found.extend(network.explain(state, job))
-    found.extend(_rolled_back(job, now_ms, [task for own in by_group.values() for task in own]))
-    return found
+    explanations.extend(running_tasks.short_of_memory(state, job))
+    explanations.extend(network.explain(state, job))
+    explanations.extend(
+        _rolled_back(job, now_ms, [task for own in by_group.values() for task in own])
+    )
+    return explanations
 
 
 def _explain_group(view: GroupView, work: JobWork) -> Iterator[Explanation]:
@@ -98,13 +100,13 @@ def _avoided(view: GroupView) -> list[Reason]:
     """Return one reason for each node that the group avoids, for use in the group's explanations."""
     if view.job.spec.is_everywhere(view.group):
         return []
-    found = []
+    avoided = []
     for node_id, count in failing_nodes(view.job, view.group, view.tasks, view.now_ms).items():
         name = view.state.name_of_node(node_id)
         span = format_duration(FAILING_WINDOW_MS)
         message = f"{name} is avoided: {view.name} failed there {count} times in {span}"
-        found.append(Reason("avoided", message, f"fewer than {FAILING_MIN}", str(count)))
-    return found
+        avoided.append(Reason("avoided", message, f"fewer than {FAILING_MIN}", str(count)))
+    return avoided
 
 
 def _rolled_back(job: Job, now_ms: int, tasks: Sequence[Task]) -> Iterator[Explanation]:

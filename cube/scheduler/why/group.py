@@ -94,13 +94,13 @@ class GroupView:
         """Return the reasons why tasks of these slots failed or were lost, newest first."""
         tasks = [task for number in slots for task in self.ended(number, version)]
         tasks.sort(key=lambda task: (-task.finished_at_ms, task.slot, task.id))
-        found: list[Reason] = []
+        reasons: list[Reason] = []
         for task in tasks:
             if task.state is TaskState.LOST:
-                found.append(Reason(task.reason or "lost", task.message or "its node is down"))
+                reasons.append(Reason(task.reason or "lost", task.message or "its node is down"))
             elif task.state in FAILED_STATES:
-                found.extend(failures_of(task))
-        return list(dict.fromkeys(found))[:FAILURES_MAX]
+                reasons.extend(failures_of(task))
+        return list(dict.fromkeys(reasons))[:FAILURES_MAX]
 
     def last_failure(self, slots: Sequence[int], version: int = 0) -> Reason | None:
         """Return the most recent failure among the newest tasks of these slots, or None."""

@@ -63,19 +63,21 @@ def _unresponsive_drivers(state: ClusterState) -> Iterator[tuple[Node, DriverInf
 
 def silent_drivers(state: ClusterState) -> list[str]:
     """Return a warning for each node with an unresponsive driver."""
-    found = sorted(_unresponsive_drivers(state), key=lambda one: one[0].name)
+    unresponsive = sorted(_unresponsive_drivers(state), key=lambda pair: pair[0].name)
     warnings = [
         f"{node.name}: {info.reason}; the state of its {plural(len(tasks), 'task')} may be out of date"
-        for node, info, tasks in found[:NAMED_MAX]
+        for node, info, tasks in unresponsive[:NAMED_MAX]
     ]
-    if len(found) > NAMED_MAX:
-        warnings.append(f"likewise on {plural(len(found) - NAMED_MAX, 'more node')}: cube node ls")
+    if len(unresponsive) > NAMED_MAX:
+        warnings.append(
+            f"likewise on {plural(len(unresponsive) - NAMED_MAX, 'more node')}: cube node ls"
+        )
     return warnings
 
 
 def explain_silent(state: ClusterState, job: Job) -> list[Explanation]:
     """Explain the job's tasks that run on unresponsive drivers, by node and group."""
-    found = []
+    explanations = []
     for node, info, tasks in _unresponsive_drivers(state):
         for group in sorted({task.group for task in tasks if task.job_id == job.id}):
             slots = sorted(t.slot for t in tasks if t.job_id == job.id and t.group == group)
@@ -83,9 +85,9 @@ def explain_silent(state: ClusterState, job: Job) -> list[Explanation]:
                 f"{plural(len(slots), 'task')} on {node.name} may not be running: {info.reason}"
             )
             reason = Reason("driver", info.reason)
-            found.append(
+            explanations.append(
                 Explanation(
                     job.name, group, tuple(slots), ExplanationKind.WAITING, summary, (reason,)
                 )
             )
-    return found
+    return explanations

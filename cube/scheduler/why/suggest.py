@@ -186,23 +186,29 @@ class _Search:
 
         The remedy's size is the reduction in parts per thousand.
         """
-        lacking = [one for one in self.seen if one.codes and one.codes <= _RESOURCE_OBSTACLES]
+        lacking = [
+            obstacles
+            for obstacles in self.seen
+            if obstacles.codes and obstacles.codes <= _RESOURCE_OBSTACLES
+        ]
         for kind in ("cpu", "memory", "disk"):
-            nodes = [one.node for one in lacking if one.codes == {kind}]
+            nodes = [obstacles.node for obstacles in lacking if obstacles.codes == {kind}]
             if nodes:
                 yield from self._reduced({kind: self._largest(kind, nodes)})
-        both = [one for one in lacking if len(one.codes) > 1]
+        both = [obstacles for obstacles in lacking if len(obstacles.codes) > 1]
         if both:
-            best = max(both, key=lambda one: (self._least_share(one), one.node.name))
+            best = max(
+                both, key=lambda obstacles: (self._least_share(obstacles), obstacles.node.name)
+            )
             free, count = self.state.free(best.node), len(self.request.slots)
             yield from self._reduced(
                 {kind: _amount(free, kind) // count for kind in ("cpu", "memory", "disk")}
             )
 
-    def _reduced(self, most: dict[str, int]) -> Iterator[Remedy]:
+    def _reduced(self, limits: dict[str, int]) -> Iterator[Remedy]:
         need = self.group.resources
         values, description, size = {}, [], 0
-        for kind, value in most.items():
+        for kind, value in limits.items():
             if value >= _amount(need, kind):
                 continue
             if kind != "cpu" and value >= MIB:
@@ -236,14 +242,15 @@ class _Search:
                 high = middle - 1
         return low
 
-    def _least_share(self, one: _Obstacles) -> int:
+    def _least_share(self, obstacles: _Obstacles) -> int:
         """Return the fraction of the task's request that the node can provide, in parts per thousand.
 
         The fraction is that of the scarcest resource.
         """
-        free, need = self.state.free(one.node), self.group.resources
+        free, need = self.state.free(obstacles.node), self.group.resources
         return min(
-            max(0, _amount(free, kind)) * 1000 // max(1, _amount(need, kind)) for kind in one.codes
+            max(0, _amount(free, kind)) * 1000 // max(1, _amount(need, kind))
+            for kind in obstacles.codes
         )
 
     def constraints(self) -> Iterator[Remedy]:
@@ -314,20 +321,20 @@ class _Search:
                 yield Remedy(body, description, (UNDO, 2) if node.id in homes else (LABEL, 0))
 
     def more_per_node(self) -> Iterator[Remedy]:
-        most = self.group.placement.max_per_node
+        limits = self.group.placement.max_per_node
         nodes = [
             obstacles.node for obstacles in self.seen if obstacles.codes == {Obstacle.MAX_PER_NODE}
         ]
-        if not most or not nodes:
+        if not limits or not nodes:
             return
         have = self.request.on_node
         capacities = [(have.get(node.id, 0), self._fit(node)) for node in nodes]
-        for more in range(most + 1, most + len(self.request.slots) + 1):
+        for more in range(limits + 1, limits + len(self.request.slots) + 1):
             fit = sum(min(max(0, more - there), capacity) for there, capacity in capacities)
             if fit >= len(self.request.slots):
-                description = f"{self.path}.placement.max_per_node = {more} (now {most})"
+                description = f"{self.path}.placement.max_per_node = {more} (now {limits})"
                 yield from self._change(
-                    self._with_placement(max_per_node=more), description, 10 * (more - most)
+                    self._with_placement(max_per_node=more), description, 10 * (more - limits)
                 )
                 return
 
@@ -383,7 +390,7 @@ class _Search:
                 key = (task.job_id, task.group)
                 if task.live and key != (self.job.id, self.request.group):
                     groups[key] = groups.get(key, 0) + 1
-        found: list[Remedy] = []
+        remedies: list[Remedy] = []
         for job_id, group in sorted(groups, key=lambda key: (-groups[key], key)):
             job = self.state.jobs[job_id]
             spec = job.spec.groups.get(group)
@@ -396,10 +403,10 @@ class _Search:
                 left = spec.count - fewer
                 description = f"cube scale {job.name}/{group}={left} (now {spec.count})"
                 body = c.ScaleJob(job.name, {group: left})
-                found.append(Remedy(body, description, (OTHERS, fewer)))
-                if len(found) >= OTHERS_MAX:
+                remedies.append(Remedy(body, description, (OTHERS, fewer)))
+                if len(remedies) >= OTHERS_MAX:
                     break
-        yield from found
+        yield from remedies
 
     def _slots_to_remove(self, job: Job, group: str, crowded: set[NodeId]) -> int:
         """Return how many of another group's slots must be removed for the requested tasks to fit.

@@ -162,10 +162,10 @@ class CaddyProxy:
             os.close(fd)
 
 
-def _reason(answer: bytes) -> str:
+def _reason(body: bytes) -> str:
     """Return the message from an `{"error": "…"}` response, or "" for any other response."""
     try:
-        parsed = json.loads(answer)
+        parsed = json.loads(body)
     except (ValueError, RecursionError):
         return ""
     message = parsed.get("error") if isinstance(parsed, dict) else None

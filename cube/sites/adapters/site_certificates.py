@@ -147,12 +147,12 @@ def _names(certificate: x509.Certificate) -> list[str]:
     Raise BadPacket if the certificate is damaged.
     """
     try:
-        found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
+        extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
     except x509.ExtensionNotFound:
         return []
     except ValueError:
         raise BadPacket("a certificate in it is damaged") from None
-    return [name.lower() for name in found.value.get_values_for_type(x509.DNSName)]
+    return [name.lower() for name in extension.value.get_values_for_type(x509.DNSName)]
 
 
 def _pem(certificate: x509.Certificate) -> str:

@@ -113,7 +113,7 @@ class NameCheckResult(msgspec.Struct, frozen=True):
 
 
 class NameChecker(Protocol):
-    async def look(self, name: str, token: str, answer: str) -> NameCheckResult:
+    async def check(self, name: str, token: str, answer: str) -> NameCheckResult:
         """Fetch the challenge from each of the name's addresses, as an authority would.
 
         This method never raises an exception, and it returns within `NAME_CHECK_TIMEOUT_S`.

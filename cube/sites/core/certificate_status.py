@@ -42,13 +42,13 @@ def site_view(state: ClusterState, name: str, now_ms: int) -> SiteView:
     )
 
 
-def _problem(one: SiteCertificate, now_ms: int) -> str:
-    if not one.message or one.stage is CertificateStage.VALID:
+def _problem(certificate: SiteCertificate, now_ms: int) -> str:
+    if not certificate.message or certificate.stage is CertificateStage.VALID:
         return ""
-    if one.stage is not CertificateStage.FAILED:
-        return one.message
-    wait = format_duration(max(0, one.retry_at_ms - now_ms) // 60_000 * 60_000)
-    return f"{one.message}; next attempt in {wait}"
+    if certificate.stage is not CertificateStage.FAILED:
+        return certificate.message
+    wait = format_duration(max(0, certificate.retry_at_ms - now_ms) // 60_000 * 60_000)
+    return f"{certificate.message}; next attempt in {wait}"
 
 
 def _date(at_ms: int) -> str:
@@ -57,14 +57,14 @@ def _date(at_ms: int) -> str:
 
 def explain_certificates(state: ClusterState, now_ms: int, job: Job) -> list[Explanation]:
     """Explain why certificates for the job's host names are delayed, ordered by group."""
-    found = []
+    explanations = []
     for group, spec in sorted(job.spec.groups.items()):
         for name in names_of(spec):
             certificate, view = state.certificates.get(name), site_view(state, name, now_ms)
             if certificate is None or view.state == "own" or not _problem(certificate, now_ms):
                 continue
             summary = f"certificate of {name}: {view.certificate}"
-            found.append(
+            explanations.append(
                 Explanation(
                     job.name,
                     group,
@@ -74,4 +74,4 @@ def explain_certificates(state: ClusterState, now_ms: int, job: Job) -> list[Exp
                     since_ms=certificate.since_ms,
                 )
             )
-    return found
+    return explanations

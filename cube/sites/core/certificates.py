@@ -108,22 +108,24 @@ def _obsolete_names(state: ClusterState, names: Sequence[str], now_ms: int) -> t
 def _due_ms(
     state: ClusterState,
     name: str,
-    one: SiteCertificate | None,
+    certificate: SiteCertificate | None,
     now_ms: int,
     checked_at_ms: int | None,
 ) -> int:
     # If the name was already checked but has no record, the cluster must have rejected the record.
-    if one is None:
+    if certificate is None:
         return 0 if checked_at_ms is None else checked_at_ms + CHECK_INTERVAL_MS_MAX
-    if one.stage in (CertificateStage.WAITING, CertificateStage.ORDERING):
-        return 0 if checked_at_ms is None else checked_at_ms + pause_ms(now_ms - one.since_ms)
-    if one.stage is CertificateStage.FAILED:
-        return one.retry_at_ms
-    is_other = one.authority != state.settings.certificates.acme
+    if certificate.stage in (CertificateStage.WAITING, CertificateStage.ORDERING):
+        return (
+            0 if checked_at_ms is None else checked_at_ms + pause_ms(now_ms - certificate.since_ms)
+        )
+    if certificate.stage is CertificateStage.FAILED:
+        return certificate.retry_at_ms
+    is_other = certificate.authority != state.settings.certificates.acme
     secret = secret_of(state, name)
     if is_other or secret is None or secret.newest.is_exposed:
         return 0
-    return one.from_ms + (one.until_ms - one.from_ms) * 2 // 3
+    return certificate.from_ms + (certificate.until_ms - certificate.from_ms) * 2 // 3
 
 
 def pause_ms(age_ms: int) -> int:
@@ -137,18 +139,22 @@ def secret_of(state: ClusterState, name: str) -> Stored | None:
 # State transitions of a certificate
 
 
-def may_order(one: SiteCertificate, now_ms: int, *, leads_here: bool, is_answered: bool) -> bool:
+def may_order(
+    certificate: SiteCertificate, now_ms: int, *, leads_here: bool, is_answered: bool
+) -> bool:
     """Return True if an order may start for a host name that is in the waiting stage.
 
     If the name stays unreachable from this host for long enough, the order starts anyway and the
     authority decides.
     """
-    return leads_here or (not is_answered and now_ms - one.since_ms >= UNANSWERED_MS)
+    return leads_here or (not is_answered and now_ms - certificate.since_ms >= UNANSWERED_MS)
 
 
-def waiting(one: SiteCertificate | None, name: str, message: str, now_ms: int) -> SiteCertificate:
+def waiting(
+    certificate: SiteCertificate | None, name: str, message: str, now_ms: int
+) -> SiteCertificate:
     """Return the record moved to the waiting stage. Keep `since_ms` if it was already waiting."""
-    known = one or _new(name)
+    known = certificate or _new(name)
     is_new = known.stage is not CertificateStage.WAITING or not known.since_ms
     return msgspec.structs.replace(
         known,
@@ -158,8 +164,8 @@ def waiting(one: SiteCertificate | None, name: str, message: str, now_ms: int) -
     )
 
 
-def ordering(one: SiteCertificate | None, name: str, now_ms: int) -> SiteCertificate:
-    known = one or _new(name)
+def ordering(certificate: SiteCertificate | None, name: str, now_ms: int) -> SiteCertificate:
+    known = certificate or _new(name)
     if known.stage is CertificateStage.ORDERING:
         return known
     return msgspec.structs.replace(
@@ -167,39 +173,47 @@ def ordering(one: SiteCertificate | None, name: str, now_ms: int) -> SiteCertifi
     )
 
 
-def disturbed(one: SiteCertificate, message: str, now_ms: int) -> SiteCertificate:
+def after_transient_error(
+    certificate: SiteCertificate, message: str, now_ms: int
+) -> SiteCertificate:
     """Return the updated record after a transient error. Fail the order if it has taken too long."""
-    if now_ms - one.since_ms >= ORDERING_MS_MAX:
-        return failed(one, message, 0, now_ms)
-    return msgspec.structs.replace(one, message=message)
+    if now_ms - certificate.since_ms >= ORDERING_MS_MAX:
+        return failed(certificate, message, 0, now_ms)
+    return msgspec.structs.replace(certificate, message=message)
 
 
-def failed(one: SiteCertificate, message: str, retry_after_ms: int, now_ms: int) -> SiteCertificate:
+def failed(
+    certificate: SiteCertificate, message: str, retry_after_ms: int, now_ms: int
+) -> SiteCertificate:
     """Return the record after a failed order. `retry_after_ms` is the authority's requested delay."""
-    doublings = min(one.failures, 16)  # 16 doublings already far exceed the maximum delay
+    doublings = min(certificate.failures, 16)  # 16 doublings already far exceed the maximum delay
     wait_ms = max(min(RETRY_MS << doublings, RETRY_MS_MAX), min(retry_after_ms, RETRY_AFTER_MS_MAX))
     return msgspec.structs.replace(
-        one,
+        certificate,
         stage=CertificateStage.FAILED,
         message=message,
         since_ms=now_ms,
-        failures=one.failures + 1,
+        failures=certificate.failures + 1,
         retry_at_ms=now_ms + wait_ms,
     )
 
 
 def valid(
-    one: SiteCertificate, from_ms: int, until_ms: int, settings: CertificateSettings, now_ms: int
+    certificate: SiteCertificate,
+    from_ms: int,
+    until_ms: int,
+    settings: CertificateSettings,
+    now_ms: int,
 ) -> SiteCertificate:
     """Return the record for a newly issued certificate, with earlier failures cleared."""
     return SiteCertificate(
-        name=one.name,
+        name=certificate.name,
         stage=CertificateStage.VALID,
         since_ms=now_ms,
         from_ms=from_ms,
         until_ms=until_ms,
         authority=settings.acme,
-        thefts=one.thefts,
+        thefts=certificate.thefts,
     )
 
 

@@ -107,22 +107,22 @@ def owners(jobs: immutables.Map[JobId, Job]) -> dict[SiteName, tuple[Job, str]]:
     for job in sorted(jobs_with_sites, key=lambda job: job.id):
         for site, group in sites_of(job.spec).items():
             found.setdefault(site, (job, group))
-    return dict(sorted(found.items(), key=lambda one: (one[0].host, -len(one[0].path), one[0])))
+    return dict(sorted(found.items(), key=lambda item: (item[0].host, -len(item[0].path), item[0])))
 
 
 def _sites(
     state: ClusterState, node: Node | None, wanted: dict[SiteName, tuple[Job, str]]
 ) -> Iterator[Site]:
     for site, (job, group) in wanted.items():
-        found = upstreams(state, node, job, group, job.spec.groups[group])
+        backends = upstreams(state, node, job, group, job.spec.groups[group])
         replaced = replaced_spec(job)
         old = "" if replaced is job.spec else sites_of(replaced).get(site, "")
         if old and old not in job.spec.groups and _serving(state, job, old):
             # The old group serves the site until the new group's tasks are healthy. Both groups
             # then serve it until the old tasks stop.
-            found = found if _serving(state, job, group) else ()
-            found += upstreams(state, node, job, old, replaced.groups[old])
-        yield Site(site.host, site.path, job.name, group, found)
+            backends = backends if _serving(state, job, group) else ()
+            backends += upstreams(state, node, job, old, replaced.groups[old])
+        yield Site(site.host, site.path, job.name, group, backends)
 
 
 def _serving(state: ClusterState, job: Job, name: str) -> list[Task]:
@@ -270,4 +270,7 @@ def _certificate_entries(certificates: Mapping[str, Certificate]) -> list[dict[s
     hosts: dict[Certificate, list[str]] = {}
     for host, certificate in sorted(certificates.items()):
         hosts.setdefault(certificate, []).append(host)
-    return [{"certificate": one.chain, "key": one.key, "tags": tags} for one, tags in hosts.items()]
+    return [
+        {"certificate": certificate.chain, "key": certificate.key, "tags": tags}
+        for certificate, tags in hosts.items()
+    ]

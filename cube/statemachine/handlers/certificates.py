@@ -91,7 +91,9 @@ def _store_challenges(draft: Draft, challenges: tuple[tuple[str, str], ...]) -> 
 
 def _challenges(draft: Draft) -> list[Challenge]:
     """Return the open challenges, oldest first."""
-    return sorted(draft.challenges.values(), key=lambda one: (one.until_ms, one.token))
+    return sorted(
+        draft.challenges.values(), key=lambda challenge: (challenge.until_ms, challenge.token)
+    )
 
 
 def _forget(draft: Draft, names: tuple[str, ...]) -> Outcome:
@@ -112,14 +114,21 @@ def reset_failures(draft: Draft) -> None:
 
     Existing certificates are marked valid again, because they may not need renewing.
     """
-    for one in sorted(draft.certificates.values(), key=lambda one: one.name):
-        if one.stage in (CertificateStage.WAITING, CertificateStage.FAILED) and one.until_ms:
-            after = msgspec.structs.replace(one, stage=CertificateStage.VALID, message="")
-        elif one.stage is CertificateStage.FAILED:
-            after = one
+    for certificate in sorted(
+        draft.certificates.values(), key=lambda certificate: certificate.name
+    ):
+        if (
+            certificate.stage in (CertificateStage.WAITING, CertificateStage.FAILED)
+            and certificate.until_ms
+        ):
+            after = msgspec.structs.replace(certificate, stage=CertificateStage.VALID, message="")
+        elif certificate.stage is CertificateStage.FAILED:
+            after = certificate
         else:
             continue
-        draft.certificates[one.name] = msgspec.structs.replace(after, failures=0, retry_at_ms=0)
+        draft.certificates[certificate.name] = msgspec.structs.replace(
+            after, failures=0, retry_at_ms=0
+        )
 
 
 def _newest(draft: Draft, name: str) -> int:

@@ -92,11 +92,11 @@ class _Walk:
         job = None if job_name == self._spec.name else self._draft.job_named(job_name)
         known = self._spec if job_name == self._spec.name else (None if job is None else job.spec)
         group = None if known is None else known.groups.get(group_name)
-        found: list[_GroupRef] = []
+        dependencies: list[_GroupRef] = []
         for dependency in () if group is None else reversed(group.depends_on):
             other, _, name = dependency.rpartition("/")
-            found.append((other or job_name, name))
+            dependencies.append((other or job_name, name))
         if self._remaining is not None:
-            self._remaining -= len(found)
+            self._remaining -= len(dependencies)
             self.is_too_long = self._remaining < 0
-        return found
+        return dependencies

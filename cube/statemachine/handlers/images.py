@@ -49,7 +49,7 @@ def pins(
     before = {} if newest is None else pins_of(newest)
     known = {} if newest is None else newest.digests
     always = {group.image for group in spec.groups.values() if group.docker.pull == "always"}
-    found = {}
+    by_image = {}
     for image in sorted({group.image for group in spec.groups.values()}):
         digest = "" if image in same else resolve_tag(draft.repositories, image)
         if (
@@ -61,8 +61,8 @@ def pins(
         if newest is None or image not in newest.looked_up or image in always or image in same:
             digest = digest or before.get(image, "")
         if digest:
-            found[image] = digest
-    return found
+            by_image[image] = digest
+    return by_image
 
 
 def pins_for_restart(draft: Draft, newest: JobVersion) -> dict[str, str]:

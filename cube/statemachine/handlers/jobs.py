@@ -12,7 +12,7 @@ from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReaso
 from cube.model.reasons import StopReason
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import cycles, deployments, images, network, runs, sites, stored
-from cube.statemachine.handlers.tasks import want
+from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volumes import follow_spec, moved_volumes, retire
 
 
@@ -195,11 +195,11 @@ def roll_back(draft: Draft, body: c.RollBackJob) -> Outcome:
             RejectReason.REFUSED, f"job {job.name} has one version only, nothing to go back to"
         )
     if body.version is None:
-        entry = next((one for one in reversed(older) if one.stable), older[-1])
+        entry = next((version for version in reversed(older) if version.stable), older[-1])
     else:
         known = job.entry_of(body.version)
         if known is None:
-            available = ", ".join(str(one.version) for one in job.versions)
+            available = ", ".join(str(version.version) for version in job.versions)
             return Rejected(
                 RejectReason.NOT_FOUND,
                 f"job {job.name} has no version {body.version} any more; it has {available}",
@@ -227,7 +227,7 @@ def stop(draft: Draft, body: c.StopJob) -> Outcome:
     job = deployments.close(draft, runs.stop_all(draft, job), "the job was stopped")
     draft.put_job(msgspec.structs.replace(job, stopped=True), "stopped")
     for task in draft.tasks_of_job(job.id):
-        want(draft, task, Desired.STOP, StopReason.JOB_STOPPED)
+        set_desired(draft, task, Desired.STOP, StopReason.JOB_STOPPED)
     return Done()
 
 

@@ -69,7 +69,9 @@ def create(draft: Draft, body: c.CreateJoinToken) -> Outcome:
 def use(draft: Draft, body: c.UseJoinToken) -> Outcome:
     """Record that a node used the join token and is therefore entitled to a certificate."""
     trust = draft.trust
-    token = next((one for one in trust.all_join_tokens() if one.hash == body.hash), None)
+    token = next(
+        (candidate for candidate in trust.all_join_tokens() if candidate.hash == body.hash), None
+    )
     if token is None:
         return Rejected(RejectReason.NOT_FOUND, "this join token was removed")
     refusal = token.refusal(body.node_id, draft.now_ms)
@@ -80,7 +82,9 @@ def use(draft: Draft, body: c.UseJoinToken) -> Outcome:
     used_by = (*token.used_by, body.node_id)[-JOIN_USES_MAX:]
     used = msgspec.structs.replace(token, used_by=used_by)
     # The permanent token is not in this list, so its uses are not counted.
-    tokens = tuple(used if one.hash == body.hash else one for one in trust.join_tokens)
+    tokens = tuple(
+        used if candidate.hash == body.hash else candidate for candidate in trust.join_tokens
+    )
     message = f"let in node {body.node_id}"
     change_trust(draft, "join_token_used", token.id, message, join_tokens=tokens)
     return Done()

@@ -11,7 +11,7 @@ from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 
 
-def rise(draft: Draft, body: c.RaiseLevel) -> Outcome:
+def raise_level(draft: Draft, body: c.RaiseLevel) -> Outcome:
     """Raise the feature level, unless upgrades are on hold or a node does not support the level.
 
     The check follows log order, so any node that registers later must support the new level.

@@ -157,7 +157,7 @@ def _fixed_ports(spec: JobSpec) -> Iterator[tuple[int, str, bool]]:
 def _is_agent_port(node: Node, port: int) -> bool:
     facts = node.facts
     addresses = (facts.http_address, facts.raft_address, facts.gossip_address)
-    return port == facts.mesh.port or any(one.endswith(f":{port}") for one in addresses)
+    return port == facts.mesh.port or any(address.endswith(f":{port}") for address in addresses)
 
 
 def _port_conflict(key: int, path: str, by: str) -> Rejected:

@@ -23,7 +23,7 @@ from cube.model.task import HistoryEntry, Task, TaskPort
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import deployments, runs
 from cube.statemachine.handlers.network import task_number
-from cube.statemachine.handlers.tasks import want
+from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volumes import assign_to_node, is_on_other_node, sticky
 
 
@@ -40,7 +40,7 @@ def apply_plan(draft: Draft, plan: c.ApplyPlan) -> Outcome:
     for planned in plan.stops:
         task = draft.task(planned.task_id)
         if task is not None and not _has_changed(draft, plan.seen_index, task, planned.reason):
-            want(draft, task, Desired.STOP, planned.reason)
+            set_desired(draft, task, Desired.STOP, planned.reason)
     for id_, version in plan.updates:
         _update(draft, id_, version)
     ordinal = 0
@@ -247,7 +247,9 @@ class _GroupPlacer:
         if records:
             assign_to_node(draft, job, records, node_id)
         for position_before, old in enumerate(before):
-            if old.state is TaskState.LOST and want(draft, old, Desired.STOP, StopReason.REPLACED):
+            if old.state is TaskState.LOST and set_desired(
+                draft, old, Desired.STOP, StopReason.REPLACED
+            ):
                 before[position_before] = draft.task(old.id) or old
         self._slots[slot] = [*before, task]
         return None

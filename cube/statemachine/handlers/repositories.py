@@ -55,7 +55,7 @@ def _push(draft: Draft, body: c.PushImage) -> Outcome:
         return Rejected(RejectReason.INVALID, error)
     before = draft.repositories.get(body.repository) or Repository(name=body.repository)
     image = msgspec.structs.replace(body.image, pushed_at_ms=draft.now_ms, actor=draft.actor)
-    others = tuple(one for one in before.images if one.digest != image.digest)
+    others = tuple(other for other in before.images if other.digest != image.digest)
     after = msgspec.structs.replace(before, images=(*others, image))
     if body.tag:
         after = _tagged(after, body.tag, image.digest)
@@ -81,13 +81,13 @@ def _validation_error(body: c.PushImage) -> str:
         return "an image has each blob once, its manifest among them"
     if len(digests) > BLOBS_MAX:
         return f"an image has at most {BLOBS_MAX} blobs"
-    if any(BLOB_DIGEST.fullmatch(one) is None for one in digests):
+    if any(BLOB_DIGEST.fullmatch(digest) is None for digest in digests):
         return "invalid digest"
     if any(blob.size_bytes < 0 for blob in image.blobs):
         return "invalid size"
     if len(image.media_type) > MEDIA_TYPE_CHARS_MAX:
         return "invalid media type"
-    names = [one for one in image.platforms if len(one) <= PLATFORM_CHARS_MAX]
+    names = [platform for platform in image.platforms if len(platform) <= PLATFORM_CHARS_MAX]
     if len(names) != len(image.platforms) or len(names) > PLATFORMS_MAX:
         return f"an image has at most {PLATFORMS_MAX} platforms"
     return "" if body.keep > 0 else "at least one image stays"
@@ -99,19 +99,22 @@ def _tagged(repository: Repository, tag: str, digest: str) -> Repository:
     The limit matters because an unchanged image may get a new tag for every commit.
     """
     tags = {**repository.tags, tag: digest}
-    order = [one for one in repository.tag_order if one in tags and one != tag] + [tag]
+    order = [name for name in repository.tag_order if name in tags and name != tag] + [tag]
     order = order[-TAGS_MAX:]
-    tags = {one: tags[one] for one in order}
+    tags = {name: tags[name] for name in order}
     return msgspec.structs.replace(repository, tags=tags, tag_order=tuple(order))
 
 
 def _over_limits(draft: Draft, after: Repository) -> str:
-    others = [one for one in draft.repositories.values() if one.name != after.name]
+    others = [other for other in draft.repositories.values() if other.name != after.name]
     if len(others) >= REPOSITORIES_MAX:
         return f"the cluster has {REPOSITORIES_MAX} repositories, its limit"
     if len(after.images) > IMAGES_MAX:
         return f"{after.name} has {IMAGES_MAX} images, its limit"
-    if sum(len(image.blobs) for one in (*others, after) for image in one.images) > BLOBS_IN_ALL_MAX:
+    if (
+        sum(len(image.blobs) for repository in (*others, after) for image in repository.images)
+        > BLOBS_IN_ALL_MAX
+    ):
         return f"the images of the cluster would have more than {BLOBS_IN_ALL_MAX} blobs"
     return ""
 
@@ -121,19 +124,19 @@ def _without_old(draft: Draft, repository: Repository, keep: int) -> Repository:
 
     Tagged images are pruned too.
     """
-    versions, digests = repository.versions(), {one.digest for one in repository.images}
-    referrers = [one for one in repository.images if one.subject in digests]
+    versions, digests = repository.versions(), {image.digest for image in repository.images}
+    referrers = [image for image in repository.images if image.subject in digests]
     # Each platform of a version counts as an image, so keep fewer versions if they have many
     # platforms.
     keep = min(keep, IMAGES_MAX * len(versions) // len(repository.images))
     if len(versions) <= keep and len(referrers) <= REFERRERS_MAX:
         return repository
     needed = _users(draft, repository)
-    removed = [one for one in versions[:-keep] if one.digest not in needed]
+    removed = [image for image in versions[:-keep] if image.digest not in needed]
     for image in removed:
         for name in _names(repository, image):
             announce(draft, "image_removed", name, f"not among the newest {keep}")
-    removed += [one for one in referrers[:-REFERRERS_MAX] if one.digest not in needed]
+    removed += [image for image in referrers[:-REFERRERS_MAX] if image.digest not in needed]
     return _without_images(repository, removed, needed)
 
 
@@ -155,7 +158,7 @@ def _remove(draft: Draft, body: c.RemoveImage) -> Outcome:
     if image is None:
         return Rejected(RejectReason.NOT_FOUND, f"this cluster has no image {display_name}")
     if not is_digest and list(repository.tags.values()).count(image.digest) > 1:
-        tags = {tag: one for tag, one in repository.tags.items() if tag != body.reference}
+        tags = {tag: digest for tag, digest in repository.tags.items() if tag != body.reference}
         draft.repositories[repository.name] = msgspec.structs.replace(repository, tags=tags)
         announce(draft, "image_removed", name)
         return Done()
@@ -167,7 +170,7 @@ def _remove(draft: Draft, body: c.RemoveImage) -> Outcome:
             f"{display_name} is used by {_format_users(users)}; images stay as long as a job could "
             "be rolled back to them",
         )
-    whole = next((one for one in repository.images if _is_part(image, one)), None)
+    whole = next((other for other in repository.images if _is_part(image, other)), None)
     if whole is not None:
         of = _names(repository, whole)[0]
         return Rejected(RejectReason.REFUSED, f"{display_name} is part of {of}; remove that")
@@ -188,7 +191,8 @@ def _is_part(image: PushedImage, whole: PushedImage) -> bool:
 def _format_users(users: dict[str, list[int]]) -> str:
     """Format jobs and their versions, for example `shop (v2, v3) and blog (v1)`."""
     labels = [
-        f"{job} ({', '.join(f'v{one}' for one in sorted(users[job]))})" for job in sorted(users)
+        f"{job} ({', '.join(f'v{version}' for version in sorted(users[job]))})"
+        for job in sorted(users)
     ]
     if len(labels) > LISTED_JOBS_MAX:
         labels = [*labels[:LISTED_JOBS_MAX], f"{len(labels) - LISTED_JOBS_MAX} more"]
@@ -200,16 +204,16 @@ def _format_users(users: dict[str, list[int]]) -> str:
 
 def _users(draft: Draft, repository: Repository) -> dict[str, dict[str, list[int]]]:
     """Return the jobs and job versions that use each image of the repository, by digest."""
-    digests = {one.digest for one in repository.images}
-    found: dict[str, dict[str, list[int]]] = {}
+    digests = {image.digest for image in repository.images}
+    users: dict[str, dict[str, list[int]]] = {}
     for job in draft.jobs_with_images():
         for entry in job.versions:
             for name, digest in entry.own_images(digests):
                 if name == repository.name:
-                    versions = found.setdefault(digest, {}).setdefault(job.name, [])
+                    versions = users.setdefault(digest, {}).setdefault(job.name, [])
                     if entry.version not in versions:
                         versions.append(entry.version)
-    return found
+    return users
 
 
 def _names(repository: Repository, image: PushedImage) -> list[str]:
@@ -225,16 +229,16 @@ def _without_images(
 
     Their tags, their referrers and any parts that no other image uses are removed too.
     """
-    digests = {one.digest for one in removed}
+    digests = {image.digest for image in removed}
     digests |= {
-        one.digest
-        for one in repository.images
-        if one.subject in digests and one.digest not in needed
+        image.digest
+        for image in repository.images
+        if image.subject in digests and image.digest not in needed
     }
-    left = [one for one in repository.images if one.digest not in digests]
+    left = [image for image in repository.images if image.digest not in digests]
     tags = {tag: digest for tag, digest in repository.tags.items() if digest not in digests}
-    parts = {blob.digest for one in removed for blob in one.blobs}
-    parts -= {blob.digest for one in left for blob in one.blobs if blob.digest != one.digest}
+    parts = {blob.digest for image in removed for blob in image.blobs}
+    parts -= {blob.digest for image in left for blob in image.blobs if blob.digest != image.digest}
     parts -= {*tags.values(), *needed}
-    images = tuple(one for one in left if one.digest not in parts)
+    images = tuple(image for image in left if image.digest not in parts)
     return msgspec.structs.replace(repository, images=images, tags=tags)

@@ -82,9 +82,9 @@ def is_sealed_with_valid_key(trust: TrustState, envelope: bytes) -> bool:
 
 def _obstacle(draft: Draft, rotation: CaRotation) -> str:
     """Return why the phase cannot end yet, or an empty string if it can."""
-    late = behind(draft.every_node(), rotation)
-    if late:
-        return f"node {late[0].name} is not as far"
+    lagging = behind(draft.every_node(), rotation)
+    if lagging:
+        return f"node {lagging[0].name} is not as far"
     if rotation.phase is RotationPhase.RESEAL and sealed_with_other_key(
         draft.every_stored(), rotation.cluster_key_id
     ):
@@ -118,7 +118,7 @@ def refuses_node(draft: Draft, node: Node | None, facts: NodeFacts) -> str:
     return "the cluster's CA is being replaced; nodes can join once all others know the new one"
 
 
-def objection(
+def rejection_reason(
     state: ClusterState,
     node_id: NodeId,
     certificate_key: str,
@@ -244,7 +244,9 @@ def _reseal_one(draft: Draft, value: ResealedValue) -> bool:
     resealed = msgspec.structs.replace(
         version, data=value.data, fingerprint=value.fingerprint, former_fingerprint=value.was
     )
-    _put_versions(draft, stored, (resealed if one is version else one for one in stored.versions))
+    _put_versions(
+        draft, stored, (resealed if entry is version else entry for entry in stored.versions)
+    )
     return True
 
 
@@ -293,9 +295,11 @@ def _expose_site_keys(draft: Draft) -> None:
         if not secret.is_user_provided:
             version = msgspec.structs.replace(secret.newest, is_exposed=True)
             draft.put_stored(msgspec.structs.replace(secret, versions=(version,)))
-    for one in sorted(draft.certificates.values(), key=lambda one: one.name):
-        draft.certificates[one.name] = msgspec.structs.replace(
-            one, thefts=one.thefts + 1, failures=0, retry_at_ms=0
+    for certificate in sorted(
+        draft.certificates.values(), key=lambda certificate: certificate.name
+    ):
+        draft.certificates[certificate.name] = msgspec.structs.replace(
+            certificate, thefts=certificate.thefts + 1, failures=0, retry_at_ms=0
         )
 
 
@@ -307,7 +311,7 @@ def _forget_fingerprints(draft: Draft) -> None:
     for stored in draft.every_stored():
         if any(version.former_fingerprint for version in stored.versions):
             versions = (
-                msgspec.structs.replace(one, former_fingerprint=b"") for one in stored.versions
+                msgspec.structs.replace(entry, former_fingerprint=b"") for entry in stored.versions
             )
             _put_versions(draft, stored, versions)
 

@@ -32,7 +32,7 @@ from cube.model.units import format_duration, format_size
 from cube.statemachine import specs
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, stored
-from cube.statemachine.handlers.tasks import want
+from cube.statemachine.handlers.tasks import set_desired
 
 
 def sync_schedule(draft: Draft, before: Job | None, job: Job) -> Job:
@@ -127,7 +127,9 @@ def _prune_for_next_run(draft: Draft, job: Job, cron: CronState) -> CronState:
     for run in [run for run in cron.runs if run.job_id and not run.active]:
         if not _size_limit_refusal(draft, job):
             break
-        cron = msgspec.structs.replace(cron, runs=tuple(one for one in cron.runs if one != run))
+        cron = msgspec.structs.replace(
+            cron, runs=tuple(other for other in cron.runs if other != run)
+        )
         forget(draft, run.job_id)
     return cron
 
@@ -238,7 +240,7 @@ def _stop_run(draft: Draft, child: Job, kind: str, reason: str) -> None:
     draft.put_job(msgspec.structs.replace(child, stopped=True), kind)
     for task in draft.tasks_of_job(child.id):
         if not task.ended or task.state is TaskState.LOST:
-            want(draft, task, Desired.STOP, reason)
+            set_desired(draft, task, Desired.STOP, reason)
 
 
 def end(draft: Draft, body: c.RunEnd) -> None:

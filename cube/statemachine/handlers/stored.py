@@ -197,15 +197,15 @@ def _with_version(
         return Stored(kind=ref.kind, name=ref.name, versions=(version,), created_at_ms=draft.now_ms)
     recent = existing.versions[1 - VERSIONS_KEPT :]
     used = {entry.uses.get(ref.key, 0) for job in using for entry in job.versions}
-    older = [one for one in existing.versions[: 1 - VERSIONS_KEPT] if one.version in used]
+    older = [entry for entry in existing.versions[: 1 - VERSIONS_KEPT] if entry.version in used]
     return msgspec.structs.replace(existing, versions=(*older, *recent, version))
 
 
 def _over_limits(draft: Draft, existing: Stored | None, after: Stored) -> str:
-    others = [one for one in draft.every_stored() if one.ref != after.ref]
-    if existing is None and sum(one.kind is after.kind for one in others) >= NAMES_MAX:
+    others = [other for other in draft.every_stored() if other.ref != after.ref]
+    if existing is None and sum(other.kind is after.kind for other in others) >= NAMES_MAX:
         return f"the cluster has {NAMES_MAX} {after.kind.value}s, its limit"
-    total = sum(one.size_bytes for one in others) + after.size_bytes
+    total = sum(other.size_bytes for other in others) + after.size_bytes
     if total > STORE_BYTES_MAX:
         return f"secrets and configs would have {total} bytes; {STORE_BYTES_MAX} are the limit"
     return ""

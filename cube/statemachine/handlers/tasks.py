@@ -38,7 +38,7 @@ _ENDED_LATE = {
 }
 
 
-def want(draft: Draft, task: Task, desired: Desired, reason: str) -> bool:
+def set_desired(draft: Draft, task: Task, desired: Desired, reason: str) -> bool:
     """Advance the task's desired state to `desired`, and return True if the task changed.
 
     Nothing changes if the desired state is already at or past `desired`, or if the task has been
@@ -68,7 +68,9 @@ def stop(draft: Draft, body: c.StopTask) -> Outcome:
     task = draft.task(body.task_id)
     if task is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no task {body.task_id}")
-    return TaskStopped(task.id, changed=want(draft, task, Desired.STOP, StopReason.TASK_STOPPED))
+    return TaskStopped(
+        task.id, changed=set_desired(draft, task, Desired.STOP, StopReason.TASK_STOPPED)
+    )
 
 
 def restart(draft: Draft, body: c.RestartTask) -> Outcome:

@@ -92,7 +92,7 @@ def corrected(state: ClusterState, entry: c.Entry, body: c.CorrectTime) -> Clust
     # Readers assume that a job's tasks are unchanged if its id collection is the same object, so
     # create a new collection.
     for job_id in moved:
-        ids[job_id] = state.tasks_by_job[job_id].again()
+        ids[job_id] = state.tasks_by_job[job_id].copy()
     trust = shift.of(state.trust)
     removed = {node_id: shift.time(at_ms) for node_id, at_ms in trust.removed_nodes.items()}
     return msgspec.structs.replace(

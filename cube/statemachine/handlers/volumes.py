@@ -75,14 +75,23 @@ def follow_spec(draft: Draft, job: Job) -> None:
     if draft.level >= KEPT_DATA:
         _inherit(draft, job)
     runs = () if job.cron is None else [draft.job(run.job_id) for run in job.cron.runs]
-    specs = [version.spec for one in (job, *runs) if one is not None for version in one.versions]
+    specs = [
+        version.spec for owner in (job, *runs) if owner is not None for version in owner.versions
+    ]
     used = {
         (name, source)
         for spec in specs
         for group_name, group in spec.groups.items()
         for name, _, source in records_of(group_name, 0, group)
     }
-    retire(draft, [one for one in draft.volumes_under(job.id) if (one.group, one.name) not in used])
+    retire(
+        draft,
+        [
+            volume
+            for volume in draft.volumes_under(job.id)
+            if (volume.group, volume.name) not in used
+        ],
+    )
 
 
 def _inherit(draft: Draft, job: Job) -> None:
@@ -129,8 +138,10 @@ def retire(draft: Draft, volumes: Iterable[Volume]) -> None:
             kept.append(msgspec.structs.replace(volume, job_id=retired_id(volume.job)))
             draft.put_volume(kept[-1])
     if kept:
-        retired = {one for one in (*_every_record(draft), *kept) if one.is_retired}
-        oldest_first = sorted(retired, key=lambda one: (one.created_at_ms, one.job, one.key))
+        retired = {volume for volume in (*_every_record(draft), *kept) if volume.is_retired}
+        oldest_first = sorted(
+            retired, key=lambda volume: (volume.created_at_ms, volume.job, volume.key)
+        )
         for volume in oldest_first[:-RETIRED_MAX]:
             draft.drop_volume(volume)
 
@@ -156,25 +167,25 @@ def relocate(draft: Draft, body: RelocateVolume) -> Outcome:
     """Point the records of a lost or retired volume to another node, or drop them."""
     if body.to and draft.node(body.to) is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no node {body.to}")
-    found = [
-        one
-        for one in _every_record(draft)
-        if (one.name, one.node_id) == (body.name, body.node_id)
-        and (one.lost_with or one.is_retired)
+    matches = [
+        volume
+        for volume in _every_record(draft)
+        if (volume.name, volume.node_id) == (body.name, body.node_id)
+        and (volume.lost_with or volume.is_retired)
     ]
-    for volume in found:
+    for volume in matches:
         if body.to:
             draft.put_volume(msgspec.structs.replace(volume, node_id=body.to, lost_with=""))
         else:
             draft.drop_volume(volume)
-    for job_id in dict.fromkeys(one.job_id for one in found):
+    for job_id in dict.fromkeys(volume.job_id for volume in matches):
         job = draft.job(job_id)
         if job is None:
             continue
         runs = () if job.cron is None else [draft.job(run.job_id) for run in job.cron.active]
-        for one in filter(None, (job, *runs)):  # the event also wakes the scheduler
-            draft.put_job(one, "volume_recovered" if body.to else "volume_emptied")
-    return Done(changed=bool(found))
+        for owner in filter(None, (job, *runs)):  # the event also wakes the scheduler
+            draft.put_job(owner, "volume_recovered" if body.to else "volume_emptied")
+    return Done(changed=bool(matches))
 
 
 def moved_volumes(job: Job, spec: JobSpec, stable: int) -> Rejected | None:
@@ -189,7 +200,7 @@ def moved_volumes(job: Job, spec: JobSpec, stable: int) -> Rejected | None:
             before = None if older is None else older.groups.get(name)
             if before is None or before.everywhere == group.everywhere:
                 continue
-            common = [one for one in volumes_of(group) if one in volumes_of(before)]
+            common = [volume for volume in volumes_of(group) if volume in volumes_of(before)]
             if common:
                 return Rejected(
                     RejectReason.REFUSED,

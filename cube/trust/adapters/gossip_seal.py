@@ -20,7 +20,7 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from cube.gossip.replay_filter import NUMBER_MAX, Bound, Numbering, ReplayFilter
+from cube.gossip.replay_filter import NUMBER_MAX, Bound, PacketCounter, ReplayFilter
 from cube.gossip.seal import SEAL_BYTES_MAX
 from cube.model.encoding import codec
 from cube.model.errors import BadPacket, Unavailable
@@ -80,7 +80,7 @@ class AesSeal:
         last = _read(disk)
         # Use both the clock and the counter: the clock may go back, and a lost file resets the
         # counter.
-        self._numbering = Numbering(min(max(last.epoch + 1, now_ms), NUMBER_MAX))
+        self._numbering = PacketCounter(min(max(last.epoch + 1, now_ms), NUMBER_MAX))
         self._replay = ReplayFilter(last.bounds)
         self._keys: dict[bytes, bytes] = {}
         self._ciphers: dict[tuple[bytes, bytes], AESGCM] = {}
@@ -145,7 +145,7 @@ class AesSeal:
         if self._replay.take(sender, epoch, number):
             # The sender has just restarted and may reject any of this node's sequence numbers that
             # it could have seen before, so skip ahead.
-            self._numbering.jump()
+            self._numbering.skip_ahead()
         if self._replay.must_save(sender):
             try:
                 self._write(self._replay.bounds())

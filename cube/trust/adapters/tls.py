@@ -47,7 +47,7 @@ _Kind = TypeVar("_Kind", bound=ssl.SSLContext)
 
 # Takes a peer's node id, public key hash and DER certificate. Returns why the peer is rejected, or
 # an empty string if it is accepted.
-Objection = Callable[[NodeId, str, bytes], str]
+RejectionCheck = Callable[[NodeId, str, bytes], str]
 
 
 class NodeTls:
@@ -60,12 +60,12 @@ class NodeTls:
         self,
         directory: Path,
         cluster_id: ClusterId | None = None,
-        objection: Objection = lambda _id, _key, _der: "",
+        rejection_reason: RejectionCheck = lambda _id, _key, _der: "",
     ) -> None:
         """Create the contexts, and call open() if `cluster_id` is given."""
         self._directory = directory
         self._cluster_id = cluster_id
-        self._objection = objection
+        self._rejection_reason = rejection_reason
         self.server = _delegating_context(
             ssl.PROTOCOL_TLS_SERVER, _context(ssl.PROTOCOL_TLS_SERVER)
         )
@@ -142,9 +142,9 @@ class NodeTls:
         identity, key = read_peer(certificate_der)
         if identity.cluster_id != self._cluster_id:
             raise BadPacket("a certificate of another cluster")
-        objection = self._objection(identity.node_id, key, certificate_der)
-        if objection:
-            raise BadPacket(objection)
+        rejection_reason = self._rejection_reason(identity.node_id, key, certificate_der)
+        if rejection_reason:
+            raise BadPacket(rejection_reason)
         return identity
 
 

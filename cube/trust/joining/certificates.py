@@ -1,4 +1,4 @@
-"""Obtain (Enrolment), issue (EnrolDesk) and renew node certificates.
+"""Obtain (Enrolment), issue (EnrolmentService) and renew node certificates.
 
 A joining node fetches the cluster's CA and compares it with the fingerprint in its join token. Only
 then does it send the token's secret, and only to a peer with a certificate from that CA.
@@ -52,7 +52,7 @@ _NODE_ID = re.compile(r"[A-Za-z0-9-]{1,50}")  # the id must fit into a gossip pa
 _log = logging.getLogger(__name__)
 
 
-class EnrolDesk:
+class EnrolmentService:
     """The service that issues certificates to joining nodes.
 
     Any node can sign certificates. The CA's key is stored in the state, encrypted with the cluster

@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 async def find_others(
     addresses: Sequence[str],
     ask: Callable[[str], Awaitable[BootstrapView]],
-    meet: Callable[[Sequence[str]], None],
+    add_seeds: Callable[[Sequence[str]], None],
 ) -> None:
     """Search for other members when this node cannot reach any of the members that it knows.
 
@@ -40,7 +40,7 @@ async def find_others(
             with contextlib.suppress(Unavailable, OutcomeUnknown, Redirected):
                 found = (await ask(address)).gossip_address
                 if found:
-                    meet((found,))
+                    add_seeds((found,))
         await asyncio.sleep(SEARCH_INTERVAL_S)
 
 
@@ -57,14 +57,14 @@ class Joiner:
         remote: RemoteNodes,
         request: JoinRequest,
         on_obstacle: Callable[[str], None],
-        look: Callable[[str], Awaitable[BootstrapView]] | None = None,
+        fetch_view: Callable[[str], Awaitable[BootstrapView]] | None = None,
     ) -> None:
         """Create the joiner.
 
-        `look` fetches the bootstrap status (cluster id and nomination) of a node in the join list.
+        `fetch_view` fetches the bootstrap status (cluster id and nomination) of a node in the join list.
         It defaults to `remote.bootstrap`.
         """
-        self._fetch_view = look or remote.bootstrap
+        self._fetch_view = fetch_view or remote.bootstrap
         self._records = records
         self._remote = remote
         self._request = request

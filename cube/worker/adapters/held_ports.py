@@ -77,7 +77,7 @@ class HeldPorts:
 
         See cube.network.network_loop.PortHolder.
         """
-        own = [one for one in self._own if one.replace(".", "").isdecimal()]  # skip host names
+        own = [ip for ip in self._own if ip.replace(".", "").isdecimal()]  # skip host names
         own_networks = (EVERYWHERE, *own, *RANGES)
         return port_users.is_used_outside(port[1], port[0], own_networks, connections=False)
 
@@ -115,5 +115,5 @@ class HeldPorts:
 
 
 def _close(held: list[socket.socket]) -> None:
-    for one in held:
-        one.close()
+    for sock in held:
+        sock.close()

@@ -82,7 +82,7 @@ def _advance_once(local: LocalTask, step: StepContext) -> bool:
         return False
     local.due_ms = None
     if local.leftovers:
-        step.give(local, functools.partial(_stop, local, local.leftovers[0], step))
+        step.issue(local, functools.partial(_stop, local, local.leftovers[0], step))
         return False
     return _run_phase(local, step)
 
@@ -125,12 +125,12 @@ def _run_phase(local: LocalTask, step: StepContext) -> bool:
         case Phase.RUNNING:
             if local.is_hinted:
                 local.is_hinted = False
-                step.give(local, lambda t: Inspect(t, local.driver, local.id, local.attempt))
+                step.issue(local, lambda t: Inspect(t, local.driver, local.id, local.attempt))
         case Phase.WITHDRAWING:
             local.enter(Phase.STOPPING)
             return True
         case Phase.FAILING | Phase.STOPPING:
-            step.give(local, functools.partial(_stop, local, local.attempt, step))
+            step.issue(local, functools.partial(_stop, local, local.attempt, step))
         case Phase.REMOVING if _is_evidence(local):
             # Do nothing for now. This code runs again once the cluster state shows that the task
             # has ended.
@@ -138,7 +138,7 @@ def _run_phase(local: LocalTask, step: StepContext) -> bool:
         case Phase.REMOVING:
             keep_logs = local.task is not None
             local.logs_removed = not keep_logs
-            step.give(local, lambda t: Remove(t, local.driver, local.id, keep_logs=keep_logs))
+            step.issue(local, lambda t: Remove(t, local.driver, local.id, keep_logs=keep_logs))
         case Phase.DONE:
             if local.task is None and local.is_touched and not local.logs_removed:
                 local.enter(Phase.REMOVING)
@@ -190,7 +190,7 @@ def on_prepared(local: LocalTask) -> bool:
 def _report_progress(local: LocalTask, state: TaskState) -> None:
     # Keep the reason why the previous attempt ended until the new one is running.
     view = local.view
-    local.say(
+    local.set_status(
         state,
         reason=view.reason,
         message=view.message,
@@ -207,12 +207,12 @@ def _launch(local: LocalTask, step: StepContext) -> bool:
         return True
     if local.phase is Phase.STARTING and not step.lease.may_start(local, step.now_ms):
         if local.view.reason != NO_LEASE:
-            local.say(reason=NO_LEASE, message="waits until a leader acknowledges this node")
+            local.set_status(reason=NO_LEASE, message="waits until a leader acknowledges this node")
         return False
     if local.phase is Phase.STARTING and local.group.partner and not local.partner:
         if local.view.reason != NO_PARTNER:
             waits_for = f"{task.job}.{local.group.partner}.{task.slot}"
-            local.say(
+            local.set_status(
                 reason=NO_PARTNER, message=f"waits until {waits_for} runs, whose network it has"
             )
         return False
@@ -237,11 +237,11 @@ def _launch(local: LocalTask, step: StepContext) -> bool:
     local.is_touched = True
     local.is_removed = local.logs_removed = False
     if local.phase is Phase.PREPARING:
-        step.give(local, functools.partial(Prepare, driver=local.driver, launch=launch))
+        step.issue(local, functools.partial(Prepare, driver=local.driver, launch=launch))
         return False
     tests_ports = not local.was_started
     local.was_started = local.may_run = True
-    step.give(
+    step.issue(
         local,
         functools.partial(Start, driver=local.driver, launch=launch, test_ports=tests_ports),
     )
@@ -268,7 +268,7 @@ def _probe(local: LocalTask, check: CheckState, step: StepContext) -> None:
         if found is not None:
             port, address = found.host, found.address or address
             target = target_of(found, local.task.driver)
-    step.give_probe(
+    step.issue_probe(
         local,
         check,
         lambda token: Probe(

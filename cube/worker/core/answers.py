@@ -28,7 +28,7 @@ from cube.worker.core.health import (
     uses_image_check,
 )
 from cube.worker.core.inputs import CANCELLED, InstructionFailed, ProbeResult
-from cube.worker.core.kills import Kills
+from cube.worker.core.kills import OomKills
 from cube.worker.core.local_task import Cause, LocalTask, Phase
 from cube.worker.core.step import StepContext
 
@@ -72,7 +72,7 @@ def on_done(
             if local.is_wanted and local.end is not None and local.view.state not in ENDED:
                 # The task lost its lease. Its container is kept until the cluster state shows that
                 # the task has ended.
-                local.say(local.end, reason=local.view.reason, message=why)
+                local.set_status(local.end, reason=local.view.reason, message=why)
             local.enter(Phase.REMOVING)
         case Phase.REMOVING:
             local.is_removed = True
@@ -86,7 +86,7 @@ def on_running(local: LocalTask, observation: Observation, checks: dict[str, Che
     local.enter(Phase.RUNNING)
     local.checks = checks
     local.had_partner = observation.partner
-    local.kills = Kills()
+    local.kills = OomKills()
     local.may_run = local.is_touched = local.was_started = True
     # Reports are merged, so this may be the first report that can add the restart's reason to the
     # task's history.
@@ -96,7 +96,7 @@ def on_running(local: LocalTask, observation: Observation, checks: dict[str, Che
     elif local.failure is not None and local.told.attempt < local.attempt:
         reason, message = local.failure.reason, restarted(local.failure.message)
     local.failure = None
-    local.say(
+    local.set_status(
         TaskState.RUNNING,
         reason=reason,
         message=message,
@@ -110,10 +110,10 @@ def on_running(local: LocalTask, observation: Observation, checks: dict[str, Che
 def apply_observation(local: LocalTask, observation: Observation, step: StepContext) -> None:
     """Update the task from the driver's observation of its running attempt."""
     if observation.state is RunState.RUNNING:
-        local.kills.see(observation.oom_kills, step.now_ms)
+        local.kills.record(observation.oom_kills, step.now_ms)
         if observation.handle != local.view.handle:
             view = local.view
-            local.say(reason=view.reason, message=view.message, handle=observation.handle)
+            local.set_status(reason=view.reason, message=view.message, handle=observation.handle)
         if uses_image_check(local.group, local.job_type) and not local.is_deaf:
             _apply_image_health(local, observation)
         return
@@ -158,14 +158,14 @@ def on_failed(local: LocalTask, failure: InstructionFailed, step: StepContext) -
         return
     if local.phase is Phase.REMOVING and local.end is not None:
         # The task has ended even though cleanup failed; `released` reports the cleanup separately.
-        local.say(local.end, reason=local.view.reason, message=local.view.message)
+        local.set_status(local.end, reason=local.view.reason, message=local.view.message)
     if local.phase is Phase.REMOVING and failure.code == "still_running":
         tries, due_ms = local.tries, local.due_ms
         local.may_run = local.kill = True
         local.enter(Phase.STOPPING, due_ms)
         local.tries = tries
     if local.view.state not in ENDED:
-        local.say(reason=failure.code, message=f"not ended yet: {failure.message}")
+        local.set_status(reason=failure.code, message=f"not ended yet: {failure.message}")
 
 
 def _on_start_failed(local: LocalTask, failure: InstructionFailed, step: StepContext) -> None:
@@ -188,7 +188,7 @@ def _on_start_failed(local: LocalTask, failure: InstructionFailed, step: StepCon
         local.tries += 1
         retry_ms = doubling_ms(local.tries, settings.start_retry_ms, settings.start_retry_ms_max)
         local.due_ms = step.now_ms + retry_ms
-        local.say(reason=failure.code, message=f"{failure.message}; retrying")
+        local.set_status(reason=failure.code, message=f"{failure.message}; retrying")
         return
     if waits or (local.attempt == 1 and _should_try_other_node(local, failure)):
         finish(local, TaskState.REJECTED, failure.code, failure.message)
@@ -211,7 +211,7 @@ def _should_try_other_node(local: LocalTask, failure: InstructionFailed) -> bool
 def _note_exit(local: LocalTask, observation: Observation) -> None:
     if local.view.state in ENDED or observation.state is not RunState.EXITED:
         return
-    local.say(
+    local.set_status(
         reason=local.view.reason,
         message=end_message(local, observation),
         exit_code=observation.exit_code,
@@ -245,9 +245,9 @@ def report_health(local: LocalTask) -> None:
     failing = [check for check in local.checks.values() if check.is_failing]
     if not failing:
         if health is not local.view.health:
-            local.say(health=health)
+            local.set_status(health=health)
         return
     message = "; ".join(f"check {check.spec.name}: {check.message}" for check in failing)
     if health is not local.view.health or message != local.view.message:
         reason = UNHEALTHY if health is Health.UNHEALTHY else TaskReason.CHECK_FAILING
-        local.say(health=health, reason=reason, message=message)
+        local.set_status(health=health, reason=reason, message=message)

@@ -101,7 +101,7 @@ def stop_on_request(local: LocalTask, step: StepContext) -> None:
     else:
         local.enter(Phase.STOPPING)
     if local.task is not None and not local.is_stopping_quietly:
-        local.say(TaskState.STOPPING, reason=local.task.desired_reason)
+        local.set_status(TaskState.STOPPING, reason=local.task.desired_reason)
 
 
 def lose_lease(local: LocalTask) -> None:
@@ -115,7 +115,7 @@ def lose_lease(local: LocalTask) -> None:
     local.is_hinted = local.kill = False
     local.enter(Phase.STOPPING)
     silence = format_duration(local.group.lost_after_ms)
-    local.say(
+    local.set_status(
         TaskState.STOPPING,
         reason=PARTITIONED,
         message=f"its node had no contact with a leader for {silence}",
@@ -142,7 +142,9 @@ def finish(
     """Report the final state of a task that exited or failed permanently, then clean it up."""
     local.end = state
     local.cause = None
-    local.say(state, reason=reason, message=message, exit_code=exit_code, oom_killed=oom_killed)
+    local.set_status(
+        state, reason=reason, message=message, exit_code=exit_code, oom_killed=oom_killed
+    )
     if local.may_run:
         local.kill = True
         local.enter(Phase.STOPPING)
@@ -167,7 +169,7 @@ def conclude(local: LocalTask, cause: Cause, step: StepContext) -> None:
     local.is_hinted = False
     if not local.is_wanted:
         local.end = TaskState.COMPLETED
-        local.say(
+        local.set_status(
             TaskState.STOPPING if local.task is not None else None,
             reason=local.view.reason,
             exit_code=cause.exit_code,
@@ -212,7 +214,7 @@ def _schedule_next_attempt(local: LocalTask, cause: Cause, message: str, due_ms:
     local.failure = None
     local.was_started = False
     local.enter(Phase.WAITING, due_ms)
-    local.say(
+    local.set_status(
         TaskState.PENDING,
         reason=cause.reason,
         message=message,
@@ -228,7 +230,7 @@ def settle(local: LocalTask) -> None:
     local.enter(Phase.DONE)
     if local.end is not None:
         view = local.view
-        local.say(local.end, reason=view.reason, message=view.message, released=True)
+        local.set_status(local.end, reason=view.reason, message=view.message, released=True)
 
 
 def cause_of(observation: Observation, memory_max_bytes: int = 0) -> Cause:

@@ -15,7 +15,7 @@ QUIET_PERIOD_MS = 3_600_000  # the reported count is reset after this long witho
 REPORT_DELAY_MS, REPORT_DELAY_MAX_MS = 5_000, 300_000
 
 
-class Kills(msgspec.Struct):
+class OomKills(msgspec.Struct):
     """The mutable OOM kill counter of one attempt, owned by its task.
 
     `before` is the number of kills that are too old to report.
@@ -27,26 +27,26 @@ class Kills(msgspec.Struct):
     next_ms: int = 0  # earliest time to report a new count
     told: int = 0  # number of reports since the last quiet period
 
-    def see(self, count: int, now_ms: int) -> None:
+    def record(self, count: int, now_ms: int) -> None:
         """Record the driver's count of OOM kills since the attempt started."""
         if count > self.seen:
             self.seen, self.last_ms = count, now_ms
 
-    def current(self, said: int, now_ms: int) -> int:
-        """Return the count to report now. `said` is the count that was last reported."""
+    def current(self, reported: int, now_ms: int) -> int:
+        """Return the count to report now. `reported` is the count that was last reported."""
         if self.seen > self.before and now_ms >= self.last_ms + QUIET_PERIOD_MS:
             self.before, self.told = self.seen, 0
         count = self.seen - self.before
-        if count == said or (count and now_ms < self.next_ms):
-            return said
+        if count == reported or (count and now_ms < self.next_ms):
+            return reported
         if count:
             self.told += 1
             self.next_ms = now_ms + doubling_ms(self.told, REPORT_DELAY_MS, REPORT_DELAY_MAX_MS)
         return count
 
-    def due_ms(self, said: int) -> int | None:
+    def due_ms(self, reported: int) -> int | None:
         """Return the next time at which current() may return a different count, or None."""
         count = self.seen - self.before
         if not count:
             return None
-        return self.last_ms + QUIET_PERIOD_MS if count == said else self.next_ms
+        return self.last_ms + QUIET_PERIOD_MS if count == reported else self.next_ms

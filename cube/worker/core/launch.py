@@ -125,7 +125,9 @@ def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
     # If the application gives up its claim to a volume name, a waiting task must still be unable to
     # mount the volume's older data.
     if app:
-        claims |= {one: app for one in volumes if not apps[app].may_use(NameKind.VOLUME.of(one))}
+        claims |= {
+            volume: app for volume in volumes if not apps[app].may_use(NameKind.VOLUME.of(volume))
+        }
     must_prove_access = bool(app) and not apps[app].may_use(NODE_IMAGES)
     return msgspec.structs.replace(
         launch, app=app, must_prove_access=must_prove_access, volume_claims=claims
@@ -133,12 +135,12 @@ def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
 
 
 def _env_from(group: GroupSpec, uses: Mapping[str, int]) -> dict[str, LaunchValue]:
-    found: dict[str, LaunchValue] = {}
+    values: dict[str, LaunchValue] = {}
     for key, value in group.env.items():
         if isinstance(value, SecretRef):
             ref = StoredRef(StoredKind.SECRET, value.secret)
-            found[key] = LaunchValue(ref, uses[ref.key])
-    return found
+            values[key] = LaunchValue(ref, uses[ref.key])
+    return values
 
 
 def _files(group: GroupSpec, uses: Mapping[str, int]) -> tuple[LaunchFile, ...]:

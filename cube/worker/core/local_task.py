@@ -14,7 +14,7 @@ from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.reasons import IMAGE_CHECK
 from cube.model.task import Task
 from cube.worker.core.health import CheckState
-from cube.worker.core.kills import Kills
+from cube.worker.core.kills import OomKills
 
 
 class Phase(enum.Enum):
@@ -105,7 +105,7 @@ class LocalTask:
     # Whether to ignore the image's built-in health check. This is set for attempts started by an
     # older release, which kept tasks in service regardless of that check's result.
     is_deaf: bool = False
-    kills: Kills = field(default_factory=Kills)  # OOM kills in the running attempt
+    kills: OomKills = field(default_factory=OomKills)  # OOM kills in the running attempt
     armed_ms: int | None = None  # due time of the task's earliest timer
     # times of the reports sent in the last minute
     reports_ms: list[int] = field(default_factory=list)
@@ -133,7 +133,7 @@ class LocalTask:
         self.due_ms = due_ms
         self.tries = 0
 
-    def say(
+    def set_status(
         self,
         state: TaskState | None = None,
         *,

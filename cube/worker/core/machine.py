@@ -206,7 +206,7 @@ class Worker:
         elif task.state is TaskState.SCHEDULED:
             finish(local, TaskState.REJECTED, "no_driver", message)
         else:
-            local.say(reason="no_driver", message=message)
+            local.set_status(reason="no_driver", message=message)
 
     def _on_changed(self, local: LocalTask, item: i.AssignedTask) -> None:
         local.task = item.task
@@ -241,7 +241,7 @@ class Worker:
         for name, driver in self._drivers.items():
             if not driver.is_asked and driver.due_ms <= self._context.now_ms:
                 driver.is_asked = True
-                self._context.give_recover(name)
+                self._context.issue_recover(name)
 
     def _on_recovered(self, item: i.Recovered) -> None:
         name = self._context.recoveries.pop(item.token, None)
@@ -252,20 +252,20 @@ class Worker:
         driver.is_recovered = True
         driver.failures = 0
         driver.due_ms = self._context.now_ms + self._settings.resync_ms
-        found: dict[TaskId, list[Observation]] = {}
+        by_task: dict[TaskId, list[Observation]] = {}
         for seen in item.observations:
             if seen.state is not RunState.GONE:
-                found.setdefault(seen.task_id, []).append(seen)
+                by_task.setdefault(seen.task_id, []).append(seen)
         for local in self._tasks.values():
             if local.driver != name:
                 continue
-            task_observations = found.pop(local.id, [])
+            task_observations = by_task.pop(local.id, [])
             if local.phase is Phase.HELD:
                 adopt(local, task_observations, self._leader_now_ms, self._context)
             else:
                 compare(local, task_observations)
             self._touch(local.id)
-        for task_id, observations in found.items():
+        for task_id, observations in by_task.items():
             if task_id not in self._tasks:
                 self._tasks[task_id] = stray_of(name, observations)
                 self._touch(task_id)
@@ -280,7 +280,9 @@ class Worker:
         for local in self._tasks.values():
             is_waiting = local.driver == name and local.phase is Phase.HELD and local.end is None
             if is_waiting and local.task is not None and not local.task.ended:
-                local.say(reason=failure.code, message=f"waiting for {name}: {failure.message}")
+                local.set_status(
+                    reason=failure.code, message=f"waiting for {name}: {failure.message}"
+                )
                 self._touch(local.id)
 
     def _on_observed(self, item: i.Observed) -> None:
@@ -367,7 +369,9 @@ class Worker:
         elif local.due_ms is not None and self._context.now_ms >= local.due_ms:
             local.due_ms = None
             local.end = TaskState.REJECTED if local.is_wanted else TaskState.COMPLETED
-            local.say(local.end, reason="engine_down", message=f"{local.driver} is not responding")
+            local.set_status(
+                local.end, reason="engine_down", message=f"{local.driver} is not responding"
+            )
 
     def _pop_timers(self) -> None:
         now_ms = self._context.now_ms

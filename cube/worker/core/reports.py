@@ -141,7 +141,7 @@ def _needs_report(local: LocalTask, state_index: int) -> bool:
     if task is None or task.released:
         return False
     _shorten(local)
-    if shows(task, local.view):
+    if is_reflected(task, local.view):
         local.again_tries = 0
         if local.view == local.told:
             return False
@@ -154,7 +154,7 @@ def _shorten(local: LocalTask) -> None:
         local.view = msgspec.structs.replace(local.view, message=message)
 
 
-def shows(task: Task, view: TaskReport) -> bool:
+def is_reflected(task: Task, view: TaskReport) -> bool:
     """Return True if the cluster state already reflects the significant fields of the report.
 
     Reason and message are not compared here; the caller compares them with the last report.

@@ -37,19 +37,21 @@ class StepContext:
         self._last_token += 1
         return self._last_token
 
-    def give(self, local: LocalTask, make: Callable[[int], DriverInstruction]) -> None:
+    def issue(self, local: LocalTask, make: Callable[[int], DriverInstruction]) -> None:
         """Issue an instruction and record it as the task's current operation."""
         assert not local.operation, f"{local.id} has {local.operation} under way"
         local.operation = self.token()
         self.operations[local.operation] = local.id
         self.instructions.append(make(local.operation))
 
-    def give_probe(self, local: LocalTask, check: CheckState, make: Callable[[int], Probe]) -> None:
+    def issue_probe(
+        self, local: LocalTask, check: CheckState, make: Callable[[int], Probe]
+    ) -> None:
         check.token = self.token()
         self.probes[check.token] = (local.id, check.spec.name)
         self.instructions.append(make(check.token))
 
-    def give_recover(self, driver: str) -> None:
+    def issue_recover(self, driver: str) -> None:
         token = self.token()
         self.recoveries[token] = driver
         self.instructions.append(Recover(token, driver))

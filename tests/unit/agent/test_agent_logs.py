@@ -17,7 +17,7 @@ from cube.api.tracing import REQUEST, RequestContext, Trace
 ROOT = Path(__file__).resolve().parents[2]
 WRITER = """
 import logging, os, sys
-from cube.agent.runtime.logs import complain, configure_logging
+from cube.agent.runtime.logs import configure_logging, print_fatal_error
 from cube.config.settings import LogFormat, LogSection
 found = os.fstat(2)
 if "journal" in sys.argv:
@@ -27,7 +27,7 @@ if "elsewhere" in sys.argv:
 configure_logging(LogSection(format=LogFormat("json" if "json" in sys.argv else "text")))
 logging.getLogger("cube.x").warning("suspect node=%s", "n2")
 logging.getLogger("cube.x").debug("unheard")
-complain("a port is in use", "another agent", "end it")
+print_fatal_error("a port is in use", "another agent", "end it")
 """
 
 

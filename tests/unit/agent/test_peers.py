@@ -30,7 +30,7 @@ from cube.ports.remote import Redirected
 from cube.scheduler.liveness import Liveness
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.envelope import open_envelope
-from cube.trust.joining.certificates import EnrolDesk
+from cube.trust.joining.certificates import EnrolmentService
 from cube.trust.joining.keyring import Keyring
 from cube.worker.local_tasks import DriverTasks
 from tests.fakes.cluster import FakeNodeGc
@@ -58,7 +58,7 @@ class Node(LogNode):
         node_id, clock = self.id, self.clock
         self.view = ClusterView(node_id, self.feed, self.readiness)
         self.leader_clock = LeaderClock(clock, lambda: 0)
-        enrolling = EnrolDesk(
+        enrolling = EnrolmentService(
             state=lambda: self.feed.state,
             keyring=Keyring(FakeDisk()),
             certificates=X509Certificates(),
@@ -66,11 +66,11 @@ class Node(LogNode):
             clock=clock,
             admission=None,
         )
-        self.desk = PeerRequestHandler(
+        self.handler = PeerRequestHandler(
             cluster=self.view,
             bootstrap_view=self._bootstrap_view,
             gossip_address=f"{name}:7702",
-            desk=enrolling,
+            enrolment=enrolling,
             seal_shared=None,
             digests=StateDigests(node_id, self.feed, clock),
             take_key=lambda _key: None,
@@ -139,12 +139,12 @@ async def unavailable_message(call: Any) -> str:
 def test_leader_answers_join_request_with_cluster_id_voters_and_gossip_seeds() -> None:
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")
-        assert "starting" in await unavailable_message(node.desk.join(request("n2")))
-        assert node.desk.leader_http() is None
+        assert "starting" in await unavailable_message(node.handler.join(request("n2")))
+        assert node.handler.leader_http() is None
         await node.start()
-        assert "still being created" in await unavailable_message(node.desk.join(request("n2")))
+        assert "still being created" in await unavailable_message(node.handler.join(request("n2")))
         await node.init()
-        grant = await node.desk.join(request("n2"))
+        grant = await node.handler.join(request("n2"))
         assert (grant.cluster_id, grant.cluster_name) == ("x", "X")
         assert (grant.voters, grant.gossip_seeds) == (("n1:7701",), ("n1:7702",))
 
@@ -158,7 +158,7 @@ def test_log_index_in_a_heartbeat_is_recorded_even_before_the_leader_loop_runs()
         await node.init()
         for name in ("n1", "n2"):
             await node.proposer.propose(c.RegisterNode(facts(name)))
-        assert not node.desk.heartbeat(NodeId("id-n2"), 3)
+        assert not node.handler.heartbeat(NodeId("id-n2"), 3)
         assert [one.address for one in node.voter_loop.progress_here()] == ["n2:7701"]
 
     run_virtual(main())
@@ -178,14 +178,14 @@ def test_voter_serves_its_log_to_a_learner() -> None:
         cluster = FakeLogCluster()
         node = Node(cluster, "n1")
         assert "starting" in await unavailable_message(
-            node.desk.log(log_request("n2", was_member=False))
+            node.handler.log(log_request("n2", was_member=False))
         )
         await node.start()
         await node.init()
         joiner = FakeLog("n2:7701", cluster, StateFeed(), joining=True)
         await joiner.start()
         assert joiner.status().leader is None
-        answer = await node.desk.log(log_request("n2", was_member=False))
+        answer = await node.handler.log(log_request("n2", was_member=False))
         await joiner.take("n1", answer)
         assert joiner.status().leader == "n1:7701"
         assert joiner.status().role is RaftRole.LEARNER
@@ -202,12 +202,12 @@ def test_learner_does_not_serve_the_log_and_redirects_to_the_leader() -> None:
         await first.init()
         await second.start()
         assert "not a voter" in await unavailable_message(
-            second.desk.log(log_request("n3", was_member=False))
+            second.handler.log(log_request("n3", was_member=False))
         )
         await first.proposer.propose(c.RegisterNode(facts("n1")))
         await second.log.take("n1", await first.log.feed(second.log.position(), 0))
         with pytest.raises(Redirected) as caught:
-            await second.desk.log(log_request("n3", was_member=False))
+            await second.handler.log(log_request("n3", was_member=False))
         assert caught.value.leader == "n1:7700"
 
     run_virtual(main())
@@ -220,19 +220,19 @@ def test_log_request_from_a_removed_node_is_rejected_with_the_reason() -> None:
         await node.init()
         returning = log_request("n2", was_member=True)
         assert "was removed from this cluster" in await unavailable_message(
-            node.desk.log(returning)
+            node.handler.log(returning)
         )
         # The requester's log is ahead, so this node may not have seen the requester's registration
         # yet.
-        await node.desk.log(log_request("n2", was_member=True, index=99))
+        await node.handler.log(log_request("n2", was_member=True, index=99))
         await node.proposer.propose(c.RegisterNode(facts("n2")))
-        await node.desk.log(returning)
+        await node.handler.log(returning)
         # A removed node is also rejected if it no longer remembers being a member.
         term = node.log.status().term
         await node.proposer.propose(c.SetNodeStatus(term, NodeId("id-n2"), NodeStatus.DOWN))
         await node.proposer.propose(c.RemoveNode(NodeId("id-n2")))
         fresh = log_request("n2", was_member=False)
-        assert "was removed from this cluster" in await unavailable_message(node.desk.log(fresh))
+        assert "was removed from this cluster" in await unavailable_message(node.handler.log(fresh))
 
     run_virtual(main())
 
@@ -248,7 +248,7 @@ def test_node_rejects_a_log_request_from_itself() -> None:
         await node.init()
         await node.proposer.propose(c.RegisterNode(facts("n1")))
         assert "asking itself" in await unavailable_message(
-            node.desk.log(log_request("n1", was_member=True))
+            node.handler.log(log_request("n1", was_member=True))
         )
 
     run_virtual(main())
@@ -266,14 +266,14 @@ def test_join_is_rejected_when_the_raft_address_belongs_to_another_node() -> Non
         await node.init()
         await node.proposer.propose(c.RegisterNode(facts("n2")))
         taken = request("other", raft="n2:7701")
-        assert "belongs to node n2" in await unavailable_message(node.desk.join(taken))
-        await node.desk.join(request("n2"))  # the address's owner may join again
+        assert "belongs to node n2" in await unavailable_message(node.handler.join(taken))
+        await node.handler.join(request("n2"))  # the address's owner may join again
         # The address of a voter is also protected when no registered node owns it.
         joiner = FakeLog("n3:7701", cluster, StateFeed(), joining=True)
         await joiner.start()
         await node.log.add_voter("n3:7701", 1000)
         wiped = request("wiped", raft="n3:7701")
-        assert "already belongs to a voter" in await unavailable_message(node.desk.join(wiped))
+        assert "already belongs to a voter" in await unavailable_message(node.handler.join(wiped))
 
     run_virtual(main())
 
@@ -289,10 +289,12 @@ def test_raft_address_can_be_reused_after_its_node_has_moved() -> None:
         await node.init()
         moved = facts("n2", raft_address="elsewhere:7701", raft_name="n2:7701")
         await node.proposer.propose(c.RegisterNode(moved))
-        assert (await node.desk.join(request("new", raft="n2:7701"))).raft_name == "n2:7701#id-new"
-        assert (await node.desk.join(request("n3"))).raft_name == ""
+        assert (
+            await node.handler.join(request("new", raft="n2:7701"))
+        ).raft_name == "n2:7701#id-new"
+        assert (await node.handler.join(request("n3"))).raft_name == ""
         taken = request("new", raft="elsewhere:7701")
-        assert "belongs to node n2" in await unavailable_message(node.desk.join(taken))
+        assert "belongs to node n2" in await unavailable_message(node.handler.join(taken))
 
     run_virtual(main())
 
@@ -304,12 +306,12 @@ def test_follower_rejects_join_request_and_provides_the_leaders_address() -> Non
         await asyncio.gather(first.start(), second.start())
         leader, other = (first, second) if cluster.leader == "n1:7701" else (second, first)
         await leader.init()
-        assert "not the leader" in await unavailable_message(other.desk.join(request("n3")))
-        assert other.desk.leader_http() is None  # the leader has not registered yet
+        assert "not the leader" in await unavailable_message(other.handler.join(request("n3")))
+        assert other.handler.leader_http() is None  # the leader has not registered yet
         name = leader.log.address.partition(":")[0]
         await leader.proposer.propose(c.RegisterNode(facts(name)))
-        assert other.desk.leader_http() == f"{name}:7700"
-        assert not other.desk.heartbeat(ME, 1)
+        assert other.handler.leader_http() == f"{name}:7700"
+        assert not other.handler.heartbeat(ME, 1)
 
     run_virtual(main())
 

@@ -108,7 +108,7 @@ async def test_client_disconnect_closes_the_exec_session() -> None:
                 await socket.receive()
             session = second.local_tasks.sessions[-1][2]
             await until(lambda s=session: s.is_closed)  # type: ignore[misc]
-        await until(lambda: not first.shared.lasting and not second.shared.lasting)
+        await until(lambda: not first.shared.long_requests and not second.shared.long_requests)
 
 
 async def test_exec_session_ends_with_a_reason_when_its_task_exits() -> None:

@@ -145,7 +145,7 @@ async def test_event_stream_waits_for_an_event_id_that_the_node_has_not_reached(
     async with served(settings=settings) as api:
         ahead = api.world.state.index + 1
         async with events(api, last_id=f"{ahead}.0") as stream:
-            await until(lambda: len(api.shared.lasting) == 1)
+            await until(lambda: len(api.shared.long_requests) == 1)
             api.world.submit(job_spec("seen-there"))
             api.world.submit(job_spec("new"))
             assert (await stream.next())[2]["job"] == "new"
@@ -257,7 +257,7 @@ async def test_following_logs_stops_when_the_task_exits_or_the_client_disconnect
             response.close()
         await until(lambda: api.local_tasks.followers == 0)
         # the handler finishes shortly after the log reader does
-        await until(lambda: not api.shared.lasting)
+        await until(lambda: not api.shared.long_requests)
 
 
 async def test_following_logs_continues_after_a_task_restart_without_duplicate_lines() -> None:
@@ -394,7 +394,7 @@ async def test_client_is_disconnected_if_it_stops_reading_the_stream() -> None:
         api.local_tasks.chunks = [LogChunk("stdout", b"x" * 1_000_000)] * 200
         reader, writer = await asyncio.open_connection("127.0.0.1", api.server.port, limit=1024)
         writer.write(f"GET /v1/tasks/{task.id}/logs HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
-        lasting = api.shared.lasting
+        lasting = api.shared.long_requests
         await until(lambda: len(lasting) == 1)
         await until(lambda: not lasting)
         async with asyncio.timeout(10):

@@ -131,7 +131,7 @@ async def test_command_rejected_by_state_machine_is_audited_through_raft_log() -
 async def test_command_that_never_reaches_raft_log_is_audited_by_the_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """For example, a command never reaches the log if nodes running an older release do not support it."""
+    """The command is rejected before it is logged, as when a node is too old to support it."""
 
     async def reject(*_: object, **__: object) -> Proposed:
         return Proposed(Rejected(RejectReason.REFUSED, "n3 runs an older version"), 0)

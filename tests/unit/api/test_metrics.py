@@ -11,7 +11,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from cube.api.handlers.metrics import EXPLAINED_MAX, PENDING_REASONS
-from cube.api.recorded_metrics import Election, Measures
+from cube.api.recorded_metrics import Election, RecordedMetrics
 from cube.api.state_metrics import METRICS
 from cube.model import commands as c
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, NodeExplanation, Reason
@@ -176,12 +176,12 @@ async def test_node_up_metric_is_zero_for_a_down_node() -> None:
     )
 
 
-def measured(measures: Measures, name: str, **labels: str) -> float | None:
+def measured(measures: RecordedMetrics, name: str, **labels: str) -> float | None:
     return measures.registry.get_sample_value(name, labels)
 
 
 def test_restart_and_oom_kill_counters_are_updated_from_task_status_reports() -> None:
-    world, measures = World(), Measures()
+    world, measures = World(), RecordedMetrics()
     [task] = world.running(job_spec())
 
     def report(state: TaskState, attempt: int, reason: str = "", kills: int = 0) -> None:
@@ -203,7 +203,7 @@ def test_restart_and_oom_kill_counters_are_updated_from_task_status_reports() ->
 
 
 def test_oom_kill_is_counted_when_driver_reports_no_kill_count() -> None:
-    world, measures = World(), Measures()
+    world, measures = World(), RecordedMetrics()
     [task] = world.running(job_spec())
     killed = msgspec.structs.replace(task, attempt=2, restarts=1, oom_killed=True)
     measures.reported(task, killed)
@@ -212,13 +212,13 @@ def test_oom_kill_is_counted_when_driver_reports_no_kill_count() -> None:
 
 
 def test_leader_change_counter_ignores_the_first_election() -> None:
-    measures, name = Measures(), "cube_raft_leader_changes_total"
-    measures.led(Election("a", 3), START_MS)
+    measures, name = RecordedMetrics(), "cube_raft_leader_changes_total"
+    measures.record_leader(Election("a", 3), START_MS)
     assert measured(measures, name) == 0
-    measures.led(Election("a", 3), START_MS + 5_000)
+    measures.record_leader(Election("a", 3), START_MS + 5_000)
     stamp = "cube_raft_leader_change_timestamp_seconds"
     assert measured(measures, stamp) == START_MS / 1000
-    measures.led(Election("a", 4), START_MS + 9_000)
+    measures.record_leader(Election("a", 4), START_MS + 9_000)
     assert (measured(measures, name), measured(measures, stamp)) == (1, START_MS / 1000 + 9)
 
 
@@ -233,7 +233,7 @@ def test_documented_metrics_match_exported_metrics() -> None:
             metric_spec.of_cluster,
             metric_spec.help,
         )
-    for instrument in Measures().registry._collector_to_names:
+    for instrument in RecordedMetrics().registry._collector_to_names:
         for metric in instrument.collect():
             if metric.name.startswith("cube_"):
                 name = f"{metric.name}_total" if metric.type == "counter" else metric.name

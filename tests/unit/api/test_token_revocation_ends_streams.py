@@ -140,7 +140,7 @@ async def test_blocking_query_returns_401_when_token_is_removed() -> None:
                 return response.status
 
         query = asyncio.create_task(ask())
-        await until(lambda: bool(api.shared.lasting))
+        await until(lambda: bool(api.shared.long_requests))
         remove(api)
         api.world.submit(job_spec("secret-job"))
         async with asyncio.timeout(TIMEOUT_S):

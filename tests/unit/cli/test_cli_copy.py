@@ -11,7 +11,7 @@ from typing import IO, cast
 
 import pytest
 
-from cube.cli.commands.tasks.cp import There, _parse_remote_path
+from cube.cli.commands.tasks.cp import RemotePath, _parse_remote_path
 from cube.cli.files.archives import (
     LINKS_REPORTED_MAX,
     PARTIAL_SUFFIX,
@@ -305,14 +305,14 @@ def test_truncated_archive_leaves_the_old_file_intact(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "found"),
     [
-        ("shop.web.0:/etc/x", There("shop.web.0", "/etc/x")),
-        ("shop.web.0:", There("shop.web.0", ".")),
-        ("shop:a:b", There("shop", "a:b")),
+        ("shop.web.0:/etc/x", RemotePath("shop.web.0", "/etc/x")),
+        ("shop.web.0:", RemotePath("shop.web.0", ".")),
+        ("shop:a:b", RemotePath("shop", "a:b")),
         ("./a:b", None), ("/x/a:b", None), ("a", None), (".", None), (":x", None), ("..", None),
     ],
 )  # fmt: skip
 def test_copy_argument_is_classified_as_task_path_or_local_path(
-    text: str, found: There | None
+    text: str, found: RemotePath | None
 ) -> None:
     assert _parse_remote_path(text) == found
 

@@ -20,7 +20,7 @@ import pytest
 
 from cube.cli.context import Settings
 from cube.cli.output import note
-from cube.cli.waiting.progress import TASKS_MAX, Bars, Display, Lines
+from cube.cli.waiting.progress import TASKS_MAX, Display, Lines, ProgressBars
 from cube.cli.waiting.watching import display
 from tests.e2e.harness import WAIT_S
 from tests.fakes.served import served
@@ -81,7 +81,7 @@ Draw = Callable[[int, int], FakeTty]
 def test_progress_bars_are_redrawn_in_place_and_erased_before_printing_the_result(
     draw: Draw,
 ) -> None:
-    tty, bars = draw(80, 24), Bars()
+    tty, bars = draw(80, 24), ProgressBars()
     note("shop v2 submitted")
     for state in ("pending", "starting", "running"):
         bars.update([task(0), task(1, state)])
@@ -103,7 +103,7 @@ def test_progress_bars_are_redrawn_in_place_and_erased_before_printing_the_resul
 def test_running_task_that_awaits_replacement_is_shown_as_waiting(draw: Draw) -> None:
     """Showing such tasks as waiting makes the progress bars of a rollback start empty and then fill up."""
     tty = draw(80, 24)
-    Bars().update([task(0), task(1)], behind={"t1"})
+    ProgressBars().update([task(0), task(1)], behind={"t1"})
     assert tty.shown[1:] == ["  j.g.1  n1  [----------] waiting", "  1 of 2 done (0s)"]
 
 
@@ -120,7 +120,7 @@ def test_progress_bars_drop_columns_on_a_narrow_terminal(
     columns: int, row: str, draw: Draw
 ) -> None:
     tty = draw(columns, 24)
-    Bars().update([task(0), task(1, "preparing", "3 layers left " * 5)])
+    ProgressBars().update([task(0), task(1, "preparing", "3 layers left " * 5)])
     assert tty.shown[1] == row.rstrip()
     assert len(tty.shown) == 3
 
@@ -130,7 +130,7 @@ def test_many_tasks_are_summarized_per_group_with_failures_listed(draw: Draw) ->
     tasks = [task(slot, state, "no database") for slot, state in enumerate(states)]
     other = msgspec.structs.replace(task(0), id="o", group="other", name="j.other.0")
     tty = draw(80, 24)
-    Bars().update([*tasks, other])
+    ProgressBars().update([*tasks, other])
     assert tty.shown == [
         "  j/g          [######----] 60 of 100 running, 20 starting, 20 failed",
         "  j/other      [##########] 1 of 1 running",
@@ -142,7 +142,7 @@ def test_many_tasks_are_summarized_per_group_with_failures_listed(draw: Draw) ->
 
 
 def test_progress_bars_never_exceed_the_terminal_height(draw: Draw) -> None:
-    tty, bars = draw(80, 6), Bars()
+    tty, bars = draw(80, 6), ProgressBars()
     groups = [msgspec.structs.replace(task(n), group=f"g{n}") for n in range(TASKS_MAX + 9)]
     for state in ("starting", "running"):
         bars.update([msgspec.structs.replace(one, state=state) for one in groups])
@@ -150,7 +150,7 @@ def test_progress_bars_never_exceed_the_terminal_height(draw: Draw) -> None:
 
 
 def test_redraw_after_terminal_resize_keeps_earlier_output(draw: Draw) -> None:
-    tty, bars = draw(80, 24), Bars()
+    tty, bars = draw(80, 24), ProgressBars()
     note("shop v2 submitted")
     for columns in (80, 40, 120):
         tty.resize(columns, 24)
@@ -161,7 +161,7 @@ def test_redraw_after_terminal_resize_keeps_earlier_output(draw: Draw) -> None:
 
 
 def test_redraw_after_ctrl_z_keeps_shell_output(draw: Draw) -> None:
-    tty, bars = draw(80, 24), Bars()
+    tty, bars = draw(80, 24), ProgressBars()
     bars.update([task(0, "starting")])
     note("[1]+  Stopped")
     os.kill(os.getpid(), signal.SIGCONT)
@@ -172,7 +172,7 @@ def test_redraw_after_ctrl_z_keeps_shell_output(draw: Draw) -> None:
 def test_background_process_draws_no_progress_bars(
     draw: Draw, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    tty, bars = draw(80, 24), Bars()
+    tty, bars = draw(80, 24), ProgressBars()
     monkeypatch.setattr(os, "tcgetpgrp", lambda _: os.getpgrp() + 1)
     bars.update([task(0)])
     assert tty.shown == [""]
@@ -184,8 +184,8 @@ def test_background_process_draws_no_progress_bars(
 @pytest.mark.parametrize(
     ("environment", "is_terminal", "kind", "has_colors"),
     [
-        ({}, True, Bars, True),
-        ({"NO_COLOR": "1"}, True, Bars, False),
+        ({}, True, ProgressBars, True),
+        ({"NO_COLOR": "1"}, True, ProgressBars, False),
         ({"TERM": "dumb"}, True, Lines, False),
         ({}, False, Lines, False),
     ],

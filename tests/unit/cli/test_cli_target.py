@@ -102,7 +102,7 @@ async def test_commands_fall_back_to_other_nodes_when_local_agent_is_down(tmp_pa
         assert learned is not None
         assert learned.addresses[0] == dead_address
         assert learned.learned_at_ms > 0
-    contexts.forget_here()
+    contexts.forget_local()
     assert choose(contexts, addr=None, context_name=None).addresses == ("127.0.0.1:7700",)
 
 

@@ -85,5 +85,5 @@ async def test_printed_sign_in_url_points_to_the_node_that_responded(
         assert page == f"http://{api.address}/ui/"
         async with api.client.post("/v1/sign-in", json={"code": code}) as response:
             assert (await response.json())["token"] == token
-    script = (ROOT / "cube" / "api" / "web" / "lib" / "arrival.js").read_text()
+    script = (ROOT / "cube" / "api" / "web" / "lib" / "signincode.js").read_text()
     assert f"/^#{FRAGMENT}=" in script

@@ -189,5 +189,5 @@ def test_data_directory_of_insecure_agent_provides_no_credentials(tmp_path: Path
         (b"{", False),
     ):
         (directory / "node.json").write_bytes(record)
-        assert find(env, token=None, ca_file=None).are_any is not is_open
-    assert find(env, token="given", ca_file=None).are_any
+        assert find(env, token=None, ca_file=None).has_any is not is_open
+    assert find(env, token="given", ca_file=None).has_any

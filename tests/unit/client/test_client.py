@@ -262,7 +262,7 @@ async def test_interrupted_log_stream_raises_instead_of_ending() -> None:
         api.local_tasks.chunks = [LogChunk("stdout", b"half", START_MS)]
         pieces = client.logs(task.id, follow=True)
         assert await in_thread(lambda: next(pieces)) == b"half"
-        for stream in list(api.shared.lasting):
+        for stream in list(api.shared.long_requests):
             stream.cancel()
         with pytest.raises(StreamBroken):
             await in_thread(lambda: next(pieces))

@@ -87,7 +87,7 @@ async def test_exec_reports_a_broken_connection_without_a_traceback() -> None:
         exec_task = asyncio.create_task(done(api, "shop", "hang"))
         async with asyncio.timeout(TIMEOUT_S):
             await until(lambda: bool(api.local_tasks.sessions))
-            for task in list(api.shared.lasting):
+            for task in list(api.shared.long_requests):
                 task.cancel()  # simulate an agent shutdown
             result = await exec_task
         assert result.returncode == 7

@@ -43,7 +43,7 @@ def member_loop(
         address=address,
         meta=b"meta " + name.encode(),
         boot_incarnation=clock.now_ms(),
-        dice=rng,
+        rng=rng,
     )
     return GossipLoop(swim, datagrams, clock, SEAL)
 

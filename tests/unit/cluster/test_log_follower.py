@@ -61,7 +61,7 @@ class World:
             clock=self.me.clock,
             remote=self.remote,
             gossip_states=lambda: self.states,
-            told=lambda: self.told,
+            known_addresses=lambda: self.told,
             on_obstacle=self.obstacles.append,
         )
 

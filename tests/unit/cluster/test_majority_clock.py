@@ -27,7 +27,7 @@ def test_cluster_time_follows_the_majority_of_clocks(
 ) -> None:
     clocks = Clocks(0)
     for number, off_ms in enumerate(offs_ms):
-        clocks.hear(NodeId(str(number)), 1_000 + off_ms, 1_000)
+        clocks.record(NodeId(str(number)), 1_000 + off_ms, 1_000)
     assert not clocks.agree(1_000, 2 * len(offs_ms))
     assert clocks.epoch_ms == 0
     assert clocks.agree(1_000, len(offs_ms))
@@ -51,7 +51,7 @@ def test_time_after_outage_comes_from_the_earliest_node_clock_not_behind_the_las
 ) -> None:
     clocks = Clocks(offs_ms[0])
     for number, off_ms in enumerate(offs_ms):
-        clocks.hear(NodeId(str(number)), 1_000 + off_ms, 1_000)
+        clocks.record(NodeId(str(number)), 1_000 + off_ms, 1_000)
     assert clocks.agree(1_000, len(offs_ms), last_ms=1_000)
     assert clocks.epoch_ms == right_ms
 
@@ -60,15 +60,15 @@ def test_clock_offset_ignores_slow_heartbeats_but_detects_a_backward_jump() -> N
     clocks, node = Clocks(0), NodeId("a")
     for number in range(SAMPLES_MAX):
         took_ms = 800 if number else 2
-        clocks.hear(node, 1_000 * number, 1_000 * number + took_ms)
+        clocks.record(node, 1_000 * number, 1_000 * number + took_ms)
     assert clocks.off_ms(node) == -2
-    clocks.hear(node, 9_000 - 1_500, 9_000)
+    clocks.record(node, 9_000 - 1_500, 9_000)
     assert clocks.off_ms(node) == -1_500
 
 
 def test_clock_of_a_node_that_stopped_sending_heartbeats_is_ignored() -> None:
     clocks = Clocks(0)
-    clocks.hear(NodeId("a"), HOUR_MS, 0)
+    clocks.record(NodeId("a"), HOUR_MS, 0)
     assert not clocks.agree(SILENT_MS_MAX + 1, 1)
     assert (clocks.epoch_ms, clocks.off_ms(NodeId("a"))) == (0, 0)
 

@@ -337,14 +337,14 @@ async def test_state_change_tracker_returns_all_events_since_the_previous_poll()
     writer.job("before")
     with feed.tracker() as tracker:
         initial = feed.state
-        assert tracker.look() == (initial, initial, [])
+        assert tracker.poll() == (initial, initial, [])
         writer.job("a")
         writer.job("b")
-        changes = tracker.look()
+        changes = tracker.poll()
         assert (changes.before, changes.after) == (initial, feed.state)
         assert changes.events is not None
         assert [getattr(event, "job", "") for event in changes.events] == ["a", "b"]
-        assert tracker.look() == (feed.state, feed.state, [])
+        assert tracker.poll() == (feed.state, feed.state, [])
 
 
 async def test_state_change_tracker_reports_a_gap_when_events_were_missed(
@@ -358,9 +358,9 @@ async def test_state_change_tracker_reports_a_gap_when_events_were_missed(
     with feed.tracker() as tracker:
         for name in "abc":  # one more entry than the feed retains
             writer.job(name)
-        assert tracker.look().events is None
+        assert tracker.poll().events is None
         feed.load(b"".join(other.dump()()), 4)
-        changes = tracker.look()
+        changes = tracker.poll()
         assert (changes.after, changes.events) == (feed.state, None)
         writer.job("e")
-        assert tracker.look().events is not None
+        assert tracker.poll().events is not None

@@ -73,10 +73,10 @@ class Node:
         """Simulate one second by sending a heartbeat to the leader and running one repair check."""
         world, digests = self.world, self.keeper.digests
         if world.leader is not self:
-            judged = world.leader.keeper.digests.hear(self.id, digests.own_digest())
+            judged = world.leader.keeper.digests.record_digest(self.id, digests.own_digest())
             if judged is not None:
-                digests.tell(world.leader.address, judged)
-        await self.keeper.look(
+                digests.record_verdict(world.leader.address, judged)
+        await self.keeper.check(
             RepairDependencies(
                 cast("Log", self),
                 world.remote,
@@ -208,18 +208,18 @@ async def test_new_leader_waits_for_all_digests_before_reporting_a_mismatch() ->
     world.nodes[1].plant()
     world.work()
     for node in world.nodes:
-        await node.keeper.digests.look()
+        await node.keeper.digests.hash_if_due()
     world.clock.advance(SPLIT_AFTER_MS)
     first, second, third = (node.keeper.digests for node in world.nodes)
     voters = {facts(name).member for name in world.voters}
     first.compare(voters)
-    first.hear(world.nodes[1].id, second.own_digest())
+    first.record_digest(world.nodes[1].id, second.own_digest())
     first.compare(voters)
     assert first.judged == Judged()
-    first.hear(world.nodes[2].id, third.own_digest())
+    first.record_digest(world.nodes[2].id, third.own_digest())
     first.compare(voters)
     assert first.judged == Judged(10, "same")
-    assert first.hear(world.nodes[1].id, None) == Judged(10, "differs")
+    assert first.record_digest(world.nodes[1].id, None) == Judged(10, "differs")
 
 
 async def test_state_repair_is_retried_when_the_leader_is_unreachable() -> None:

@@ -13,7 +13,7 @@ from cube.compose.assemble import ComposeFile
 from cube.compose.extends import ExtendsResolver, Source
 from cube.compose.placed import placed, plain
 from cube.compose.project import Composed, FilesWanted, parse_compose, parse_project
-from cube.compose.surroundings import Surroundings
+from cube.compose.surroundings import ProjectInputs
 from cube.model.errors import BadConfig
 from cube.model.job import GroupSpec
 from cube.model.parsing.tree_reader import Errors
@@ -21,15 +21,15 @@ from cube.model.parsing.tree_reader import Errors
 
 def around(
     variables: dict[str, str] | None = None, files: Mapping[str, str | None] | None = None
-) -> Surroundings:
+) -> ProjectInputs:
     """Return the environment that `cube run` provides for a compose file in /srv/shop."""
     data: dict[str, bytes | None] = {".env": None}
     for path, text in (files or {}).items():
         data[path] = None if text is None else text.encode()
-    return Surroundings("/srv/shop", "/home/ann", "shop", variables or {}, data)
+    return ProjectInputs("/srv/shop", "/home/ann", "shop", variables or {}, data)
 
 
-def composed(file: str | dict[str, Any], where: Surroundings | None = None) -> Composed:
+def composed(file: str | dict[str, Any], where: ProjectInputs | None = None) -> Composed:
     """Convert a compose file, given as YAML text or as a dict, into a job."""
     text = file if isinstance(file, str) else json.dumps(file)
     where = around() if where is None else where
@@ -43,13 +43,13 @@ def composed(file: str | dict[str, Any], where: Surroundings | None = None) -> C
     return found
 
 
-def service(tree: dict[str, Any], where: Surroundings | None = None, **top: Any) -> GroupSpec:
+def service(tree: dict[str, Any], where: ProjectInputs | None = None, **top: Any) -> GroupSpec:
     """Convert a single compose service into a group, supplying a default image."""
     file = {"services": {"web": {"image": "nginx", **tree}}, **top}
     return composed(file, where).spec.groups["web"]
 
 
-def errors(file: str | dict[str, Any], where: Surroundings | None = None) -> dict[str, str]:
+def errors(file: str | dict[str, Any], where: ProjectInputs | None = None) -> dict[str, str]:
     """Return the message and hint of each error in a compose file, by path."""
     with pytest.raises(BadConfig) as caught:
         composed(file, where)

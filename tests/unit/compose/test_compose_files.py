@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from cube.compose.project import Composed, parse_compose
-from cube.compose.surroundings import LocalFile, LocalFiles, Surroundings
+from cube.compose.surroundings import LocalFile, LocalFiles, ProjectInputs
 from cube.jobfile.read import parse_toml
 from cube.jobfile.toml import job_toml
 from tests.unit.compose.composing import around
@@ -30,7 +30,7 @@ MOUNTED = {"site": LocalFiles({"index.html": LocalFile(b"<p>"), "css/a.css": Loc
 SURROUNDINGS = around({"SET": "yes", "EMPTY": "", "FROM_SHELL": "shell"}, EXTRA_FILES)
 
 
-def convert(path: Path, where: Surroundings = SURROUNDINGS) -> Composed:
+def convert(path: Path, where: ProjectInputs = SURROUNDINGS) -> Composed:
     found = parse_compose(path.read_bytes(), where)
     while not isinstance(found, Composed):
         where = msgspec.structs.replace(

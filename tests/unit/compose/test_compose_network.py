@@ -44,7 +44,7 @@ def test_ipv4_and_ipv6_bindings_of_a_port_are_merged() -> None:
 
 def test_two_compose_services_cannot_publish_the_same_port_and_protocol() -> None:
     both = {"ports": ["53:53", "53:53/udp"], "deploy": {"replicas": 2}}
-    assert not service(both).lives_alone
+    assert not service(both).forbids_overlap
     dns = {"a": {**WEB, "ports": ["53:53"]}, "b": {**WEB, "ports": ["53:53/udp"]}}
     composed({"services": dns})
     dns["b"]["ports"] = ["53:54"]

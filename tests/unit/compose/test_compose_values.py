@@ -8,7 +8,7 @@ import pytest
 from cube.compose.dotenv import FILE_BYTES_MAX, read_dotenv
 from cube.compose.interpolate import CHARS_MAX, VALUE_CHARS_MAX, Interpolation
 from cube.compose.project import API, Composed, FilesWanted, parse_compose
-from cube.compose.surroundings import Surroundings
+from cube.compose.surroundings import ProjectInputs
 from cube.model.parsing.tree_reader import Errors
 from tests.unit.compose.composing import around, composed, errors, extended, service
 
@@ -142,13 +142,13 @@ services:
 
 def test_compose_parser_asks_its_caller_for_the_contents_of_each_env_file() -> None:
     data = b"services: {web: {image: 'x:$T', env_file: ['$F'], mem_limit: 9m}}"
-    surroundings = Surroundings("/srv", "", "shop", {})
+    surroundings = ProjectInputs("/srv", "", "shop", {})
     assert parse_compose(data, surroundings) == FilesWanted((".env",))
     files: dict[str, bytes | None] = {".env": b"F=a.env\nT=1\n"}
-    surroundings = Surroundings("/srv", "", "shop", {"T": "2"}, files)
+    surroundings = ProjectInputs("/srv", "", "shop", {"T": "2"}, files)
     assert parse_compose(data, surroundings) == FilesWanted(("a.env",))
     found = parse_compose(
-        data, Surroundings("/srv", "", "shop", {"T": "2"}, {**files, "a.env": b"X=${F}\n"})
+        data, ProjectInputs("/srv", "", "shop", {"T": "2"}, {**files, "a.env": b"X=${F}\n"})
     )
     assert isinstance(found, Composed)
     assert found.spec.groups["web"].env == {"X": "a.env"}

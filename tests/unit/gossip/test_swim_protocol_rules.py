@@ -33,7 +33,7 @@ class SwimHarness:
             address="me:1",
             meta=b"mine",
             boot_incarnation=BOOT,
-            dice=random.Random(seed),
+            rng=random.Random(seed),
         )
         self.now_ms = 1_000
         self.did: list[Effect] = []
@@ -403,7 +403,7 @@ def test_leaving_node_announces_departure_immediately_and_stops_probing() -> Non
     node.did.clear()
     node.go(10_000)
     assert node.sent(Ping) == []
-    assert not node.swim.has_news
+    assert not node.swim.has_pending_rumours
     node.hear(claim("me", DEAD, BOOT))
     assert node.swim.me.state is LEFT
 

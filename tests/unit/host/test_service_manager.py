@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.agent.runtime.watchdog import is_ready, notify_service_manager, standing
+from cube.agent.runtime.watchdog import is_ready, notify_service_manager, status_line
 from cube.host.service_manager import ServiceManager
 from tests.fakes.cluster import FakeCluster
 from tests.support.builders import World
@@ -20,7 +20,7 @@ from tests.support.builders import World
 class Agent:
     def __init__(self) -> None:
         self.listens = asyncio.Event()
-        self.standing = "this node is starting"
+        self.status_line = "this node is starting"
         self.raft_turns: int | None = None
 
 
@@ -42,7 +42,7 @@ def test_systemd_notification_is_sent_as_a_single_datagram(
     env = {"NOTIFY_SOCKET": heard.getsockname(), "WATCHDOG_USEC": "30000000", "PATH": "/bin"}
     service_manager = ServiceManager(env)
     assert (env, service_manager.watchdog_s) == ({"PATH": "/bin"}, 30.0)
-    service_manager.tell(READY="1", STATUS="no quorum:\n2 of 3 voters")
+    service_manager.notify(READY="1", STATUS="no quorum:\n2 of 3 voters")
     assert heard.recv(1_000) == b"READY=1\nSTATUS=no quorum: 2 of 3 voters"
 
 
@@ -50,13 +50,13 @@ def test_systemd_notification_reaches_an_abstract_unix_socket() -> None:
     name = f"cube-test-{os.getpid()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.bind(f"\0{name}")
-        ServiceManager({"NOTIFY_SOCKET": f"@{name}"}).tell(READY="1")
+        ServiceManager({"NOTIFY_SOCKET": f"@{name}"}).notify(READY="1")
         assert listener.recv(100) == b"READY=1"
 
 
 @pytest.mark.parametrize("env", [{}, {"NOTIFY_SOCKET": "vsock:2:9"}, {"NOTIFY_SOCKET": "/no/such"}])
 def test_missing_or_unsupported_notify_socket_is_ignored(env: dict[str, str]) -> None:
-    ServiceManager(env).tell(READY="1")
+    ServiceManager(env).notify(READY="1")
 
 
 @pytest.mark.parametrize(
@@ -92,13 +92,13 @@ async def test_watchdog_pings_stop_while_the_raft_thread_is_stalled(heard: socke
     assert await next_message() == "READY=1"
     assert await next_message() == "STATUS=this node is starting"
     await beats(3)  # the Raft thread has not started yet
-    agent.raft_turns, agent.standing = 7, "node n1 is ready"
+    agent.raft_turns, agent.status_line = 7, "node n1 is ready"
     messages = [await next_message() for _ in range(2)]  # the last ping and the new status
     while "STATUS=node n1 is ready" not in messages:
         messages.append(await next_message())
     # The Raft thread's loop counter now stays at 7, as if the thread had stalled. The counter's
     # rise to 7 allows at most one more ping.
-    agent.standing = "the first sentence after it"
+    agent.status_line = "the first sentence after it"
     while await next_message() != "STATUS=the first sentence after it":
         pass
     heard.settimeout(0.3)
@@ -114,6 +114,6 @@ async def test_watchdog_pings_stop_while_the_raft_thread_is_stalled(heard: socke
 
 def test_service_status_reflects_readiness_and_loss_of_leader() -> None:
     cluster = FakeCluster(World())
-    assert is_ready(standing(cluster, "n1"))
+    assert is_ready(status_line(cluster, "n1"))
     cluster.leader = None
-    assert standing(cluster, "n1") == "this node has no contact with a leader"
+    assert status_line(cluster, "n1") == "this node has no contact with a leader"

@@ -97,7 +97,7 @@ class Leader:
         while True:
             for name in names:
                 self.loop.heartbeat(NodeId(f"id-{name}"))
-                self.time.hear(NodeId(f"id-{name}"), VirtualClock().now_ms())
+                self.time.record_clock(NodeId(f"id-{name}"), VirtualClock().now_ms())
             await asyncio.sleep(1)
 
     def error_ms(self) -> int:
@@ -203,7 +203,7 @@ def test_new_leader_does_not_extend_a_drain_deadline() -> None:
         await asyncio.sleep(540)
         await first.log.stop()
         successor = Leader(cluster, feed, 0)
-        successor.time.tell(0)
+        successor.time.set_offset(0)
         await asyncio.sleep(2)
         await successor.log.start()
         running = asyncio.create_task(successor.loop.run())
@@ -225,7 +225,7 @@ def test_cluster_time_recovers_when_new_leader_has_a_stale_clock_offset(off_ms: 
         await asyncio.sleep(90)
         await first.stop()
         successor = Leader(first.cluster, first.feed, off_ms)
-        successor.time.tell(off_ms - 2 * HOUR_MS)
+        successor.time.set_offset(off_ms - 2 * HOUR_MS)
         await successor.log.start()
         successor.run("n2", "n3")
         await asyncio.sleep(70)
@@ -252,7 +252,7 @@ def test_one_wrong_clock_out_of_three_does_not_shift_cluster_time(off_ms: int) -
             worst = max(worst, abs(leader.error_ms()))
             await asyncio.sleep(0.5)
         assert worst < 100
-        assert leader.time.off_of(ME) == off_ms
+        assert leader.time.offset_of(ME) == off_ms
         assert len(leader.runs()) in (1, 2)
 
     run_with_leader(test, others=("n2", "n3"))
@@ -272,7 +272,7 @@ def test_new_leader_with_a_wrong_clock_keeps_cluster_time_correct(
         await asyncio.sleep(5)
         successor = Leader(cluster, feed, off_ms)
         if is_told:
-            successor.time.tell(off_ms)
+            successor.time.set_offset(off_ms)
         await successor.log.start()
         running = [asyncio.create_task(successor.loop.run())]
         for number in range(20):
@@ -306,7 +306,7 @@ def test_one_correct_clock_is_enough_to_restore_cluster_time_after_an_outage(off
         running = asyncio.create_task(successor.loop.run())
         offsets = []
         for _ in range(100):
-            offsets.append(successor.time.hear(NodeId("id-n2"), VirtualClock().now_ms()))
+            offsets.append(successor.time.record_clock(NodeId("id-n2"), VirtualClock().now_ms()))
             await asyncio.sleep(0.1)
         assert {off_ms for off_ms in offsets if off_ms is not None} == {0}
         await successor.do(c.Noop())
@@ -326,11 +326,11 @@ def test_new_leader_that_knows_the_cluster_time_ignores_one_node_with_a_slow_clo
         cluster, feed = await cluster_after_previous_leader()
         await asyncio.sleep(3_600)
         successor = Leader(cluster, feed, 0)
-        successor.time.tell(0)
+        successor.time.set_offset(0)
         await successor.log.start()
         running = asyncio.create_task(successor.loop.run())
         for _ in range(100):
-            successor.time.hear(NodeId("id-n2"), VirtualClock().now_ms() - HOUR_MS // 2)
+            successor.time.record_clock(NodeId("id-n2"), VirtualClock().now_ms() - HOUR_MS // 2)
             await asyncio.sleep(0.1)
         await successor.do(c.Noop())
         assert abs(successor.error_ms()) < 1_000

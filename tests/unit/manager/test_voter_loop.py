@@ -56,7 +56,7 @@ class Member(LogNode):
             clock=self.clock,
             remote=MemberRemote(world),
             gossip_states=dict,
-            told=lambda: [other for other in world.members if other != name],
+            known_addresses=lambda: [other for other in world.members if other != name],
         )
         self.tasks: list[asyncio.Task[None]] = []
 

@@ -81,7 +81,7 @@ async def test_network_support_check_is_retried_after_timeout_or_if_network_work
     remaining = iter(answers)
 
     class SlowNetwork(FakeNetwork):
-        async def look(self) -> Mesh:
+        async def detect_capabilities(self) -> Mesh:
             answer = next(remaining, self.mesh)
             if isinstance(answer, Unavailable):
                 raise answer
@@ -102,4 +102,4 @@ async def test_hanging_nft_is_reported_as_timeout_rather_than_missing_network(
         FileDisk(tmp_path), interface="cube", port=7703, address="10.0.0.1", owner=""
     )
     with pytest.raises(Unavailable, match="nft has not ended"):
-        await host.look()
+        await host.detect_capabilities()

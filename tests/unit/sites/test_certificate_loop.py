@@ -61,7 +61,7 @@ class Cluster(Machine):
         known = self.state.acme_challenges.get(token)
         return known.answer if known is not None and self.leads_here else None
 
-    async def look(self, name: str, token: str, answer: str) -> NameCheckResult:
+    async def check(self, name: str, token: str, answer: str) -> NameCheckResult:
         return NameCheckResult(self.ask(name, token) == answer, f"{name} leads elsewhere")
 
     def means(self) -> CertificateDependencies:

@@ -153,9 +153,12 @@ def test_certificate_is_ordered_only_if_domain_points_to_cluster_or_stays_unreac
 
 def test_order_with_transient_errors_fails_only_after_an_hour() -> None:
     certificate = machine.ordering(None, SHOP, NOW)
-    assert machine.disturbed(certificate, "away", NOW + 5).stage is CertificateStage.ORDERING
     assert (
-        machine.disturbed(certificate, "away", NOW + ORDERING_MS_MAX).stage
+        machine.after_transient_error(certificate, "away", NOW + 5).stage
+        is CertificateStage.ORDERING
+    )
+    assert (
+        machine.after_transient_error(certificate, "away", NOW + ORDERING_MS_MAX).stage
         is CertificateStage.FAILED
     )
 
@@ -265,7 +268,7 @@ class _World:
             case "no":
                 self.put(machine.failed(after, "no", 0, self.now_ms))
             case "away":
-                self.put(machine.disturbed(after, "away", self.now_ms))
+                self.put(machine.after_transient_error(after, "away", self.now_ms))
             case "killed":  # a new leader takes over
                 self.put(after)
                 self.looked.clear()

@@ -46,24 +46,24 @@ def test_feature_level_rises_once_all_nodes_support_it_and_never_falls() -> None
 
 def test_leader_waits_for_settling_period_before_raising_feature_level() -> None:
     machine, watch = Machine("a"), LevelWatch()
-    assert watch.look(machine.state, 0) is None
+    assert watch.next_level(machine.state, 0) is None
     register(machine, "a", NEXT)
-    assert [watch.look(machine.state, at_ms) for at_ms in (1, SETTLED_MS)] == [None, None]
-    assert watch.look(machine.state, SETTLED_MS + 1) == NEXT
+    assert [watch.next_level(machine.state, at_ms) for at_ms in (1, SETTLED_MS)] == [None, None]
+    assert watch.next_level(machine.state, SETTLED_MS + 1) == NEXT
     register(machine, "b", LEVEL)  # simulate a node joining or being downgraded
-    assert watch.look(machine.state, SETTLED_MS + 2) is None
+    assert watch.next_level(machine.state, SETTLED_MS + 2) is None
     register(machine, "b", NEXT)
-    assert watch.look(machine.state, 2 * SETTLED_MS) is None
-    assert watch.look(machine.state, 3 * SETTLED_MS) == NEXT
+    assert watch.next_level(machine.state, 2 * SETTLED_MS) is None
+    assert watch.next_level(machine.state, 3 * SETTLED_MS) == NEXT
     machine.do(c.ChangeSettings(hold_level=True))
-    assert watch.look(machine.state, 9 * SETTLED_MS) is None
+    assert watch.next_level(machine.state, 9 * SETTLED_MS) is None
     # proposed before the leader saw that hold_level was set
     outcome = machine.do(c.RaiseLevel(NEXT))
     assert isinstance(outcome, Rejected)
     machine.do(c.ChangeSettings(hold_level=False))
-    assert watch.look(machine.state, 9 * SETTLED_MS) == NEXT
+    assert watch.next_level(machine.state, 9 * SETTLED_MS) == NEXT
     machine.do(c.RaiseLevel(NEXT))
-    assert watch.look(machine.state, 10 * SETTLED_MS) is None
+    assert watch.next_level(machine.state, 10 * SETTLED_MS) is None
 
 
 def test_use_of_new_commands_fields_and_enum_values_is_detected() -> None:

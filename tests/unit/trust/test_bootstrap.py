@@ -31,7 +31,7 @@ from cube.trust.adapters.tickets import token_key
 from cube.trust.adapters.tls import NodeTls
 from cube.trust.admission import Admission
 from cube.trust.joining.bootstrap import NewTrust, make_trust
-from cube.trust.joining.certificates import EnrolDesk
+from cube.trust.joining.certificates import EnrolmentService
 from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster
 from tests.fakes.keys import keyring
@@ -90,7 +90,7 @@ def test_bootstrap_tokens_authenticate_the_operator_and_admit_a_node(directory: 
     assert record.key == token_key(new_trust.operator_token.secret)
     token = parse_join_token(format_join_token(new_trust.join_token))
     admission = Admission(FakeCluster(machine), "node:n1", FakeClock())
-    desk = EnrolDesk(
+    desk = EnrolmentService(
         state=lambda: machine.state,
         keyring=keyring(KEYS),
         certificates=CERTIFICATES,

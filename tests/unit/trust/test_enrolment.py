@@ -38,8 +38,8 @@ from cube.trust.joining.certificates import (
     CA_KEY_PURPOSE,
     CERTIFICATE,
     KEY,
-    EnrolDesk,
     Enrolment,
+    EnrolmentService,
 )
 from cube.trust.joining.keyring import Keyring, first_gossip_key
 from tests.fakes.clock import FakeClock
@@ -77,10 +77,10 @@ class Desk:
         self.keyring = keyring(KEYS)
         self.desk = self.another(self.cluster, "id-n1")
 
-    def another(self, cluster: FakeCluster, node_id: str) -> EnrolDesk:
+    def another(self, cluster: FakeCluster, node_id: str) -> EnrolmentService:
         """Return the enrolment service of another node."""
         admission = Admission(cluster, f"node:{node_id}", self.clock)
-        return EnrolDesk(
+        return EnrolmentService(
             state=cluster.state,
             keyring=self.keyring,
             certificates=CERTIFICATES,
@@ -303,7 +303,7 @@ def test_wrong_secret_counts_towards_rate_limit_even_without_a_leader() -> None:
 
 def test_insecure_mode_enrols_nodes_without_a_token() -> None:
     desk = Desk()
-    desk.desk = EnrolDesk(
+    desk.desk = EnrolmentService(
         state=desk.state,
         keyring=desk.keyring,
         certificates=CERTIFICATES,

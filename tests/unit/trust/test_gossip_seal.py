@@ -13,7 +13,7 @@ from cube.gossip.replay_filter import (
     RESERVE,
     SENDERS_MAX,
     WINDOW,
-    Numbering,
+    PacketCounter,
     ReplayFilter,
     StalePacket,
 )
@@ -269,9 +269,9 @@ def test_replay_filter_never_accepts_a_packet_twice_in_any_order(
 
 
 def test_packet_sequence_numbers_never_repeat() -> None:
-    numbering = Numbering(5)
+    numbering = PacketCounter(5)
     numbers = [numbering.next() for _ in range(5)]
-    numbering.jump()
+    numbering.skip_ahead()
     numbers += [numbering.next() for _ in range(5)]
     assert len(set(numbers)) == 10
     assert numbers[5] - numbers[4] > RESERVE

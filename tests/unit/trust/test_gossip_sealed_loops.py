@@ -51,7 +51,7 @@ class Member:
             address=self.socket.address,
             meta=b"",
             boot_incarnation=clock.now_ms(),
-            dice=rng,
+            rng=rng,
         )
         self.seal = AesSeal(
             cluster_id=ClusterId("test"),

@@ -178,8 +178,8 @@ def test_repr_of_a_task_start_request_does_not_reveal_secret_values() -> None:
 
 
 def test_unchanged_secret_keeps_its_version_during_cluster_key_rotation() -> None:
-    """It does not matter which key encrypted the newest version or which key this node uses for
-    encryption.
+    """Storing the same value again creates no version, whether the node encrypts with the old key
+    or the new key.
     """
     world = World()
     world.put(b"value")

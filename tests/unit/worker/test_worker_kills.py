@@ -5,15 +5,15 @@ from __future__ import annotations
 import itertools
 
 from cube.model.lifecycle import Health, TaskState
-from cube.worker.core.kills import QUIET_PERIOD_MS, REPORT_DELAY_MAX_MS, REPORT_DELAY_MS, Kills
+from cube.worker.core.kills import QUIET_PERIOD_MS, REPORT_DELAY_MAX_MS, REPORT_DELAY_MS, OomKills
 from cube.worker.core.settings import WorkerSettings
 from tests.fakes.worker_world import NODE, PORTS, World, in_world, tcp_check
 
 
 def test_first_oom_kill_is_reported_at_once_and_later_ones_with_backoff() -> None:
-    kills, reported, reported_ms = Kills(), 0, []
+    kills, reported, reported_ms = OomKills(), 0, []
     for now_ms in range(0, 3_600_000, 1_000):
-        kills.see(now_ms // 1_000 + 1, now_ms)
+        kills.record(now_ms // 1_000 + 1, now_ms)
         count = kills.current(reported, now_ms)
         if count != reported:
             assert count == kills.seen
@@ -28,25 +28,25 @@ def test_first_oom_kill_is_reported_at_once_and_later_ones_with_backoff() -> Non
 
 
 def test_oom_kill_count_resets_after_an_hour_without_kills() -> None:
-    kills = Kills()
-    kills.see(33, 1_000)
+    kills = OomKills()
+    kills.record(33, 1_000)
     assert kills.current(0, 1_000) == 33
     due_ms = kills.due_ms(33)
     assert due_ms == 1_000 + QUIET_PERIOD_MS
-    kills.see(33, due_ms - 1)
+    kills.record(33, due_ms - 1)
     assert kills.current(33, due_ms - 1) == 33
     assert kills.current(33, due_ms) == 0
     assert kills.due_ms(0) is None
-    kills.see(34, due_ms + 5)
+    kills.record(34, due_ms + 5)
     assert kills.current(0, due_ms + 5) == 1, "the old ones are not told again"
 
 
 def test_increased_oom_kill_count_is_reported_only_after_the_report_delay() -> None:
-    kills = Kills()
+    kills = OomKills()
     assert kills.due_ms(0) is None
-    kills.see(1, 10)
+    kills.record(1, 10)
     assert kills.current(0, 10) == 1
-    kills.see(2, 20)
+    kills.record(2, 20)
     assert kills.current(1, 20) == 1
     due_ms = kills.due_ms(1)
     assert due_ms == 10 + REPORT_DELAY_MS
@@ -55,7 +55,7 @@ def test_increased_oom_kill_count_is_reported_only_after_the_report_delay() -> N
 
 
 def test_oom_kill_count_starts_at_zero_despite_an_earlier_report() -> None:
-    assert Kills().current(7, 0) == 0
+    assert OomKills().current(7, 0) == 0
 
 
 def test_constant_oom_kills_produce_only_occasional_reports() -> None:

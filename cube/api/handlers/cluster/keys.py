@@ -50,7 +50,7 @@ def _view(call: Call, *, begun: bool = False) -> CaView:
             certificates="".join(trust.trusted_cas),
             index=state.index,
         )
-    late = behind(state.nodes.values(), rotation)
+    lagging = behind(state.nodes.values(), rotation)
     return CaView(
         id=ca_id(rotation.ca_certificate_pem),
         certificates="".join(trust.trusted_cas),
@@ -58,7 +58,7 @@ def _view(call: Call, *, begun: bool = False) -> CaView:
         begun_at=rfc3339(rotation.begun_at_ms),
         actor=rotation.actor,
         reason=rotation.reason,
-        waiting=tuple(WaitedFor(node.name, node.status.value) for node in late),
+        waiting=tuple(WaitedFor(node.name, node.status.value) for node in lagging),
         secrets=len(sealed_with_other_key(state.stored.values(), rotation.cluster_key_id)),
         nodes=tuple(sorted(state.node_names)),
         begun=begun,

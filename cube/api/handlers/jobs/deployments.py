@@ -43,13 +43,13 @@ async def list_deployments(call: Call) -> Reply[Page[DeploymentView]]:
     """List deployments. With `latest=1`, list only each job's newest deployment."""
     state, name = call.state, call.query.get("job", "")
     first = -1 if query.flag(call.query, "latest") else 0
-    found = [
+    rows = [
         (f"{job.name}/{deployment.version:0{_VERSION_DIGITS}}", job, deployment)
         for job in call.api.slots.ordered(state)
         if job.listed and name in ("", job.name)
         for deployment in job.deployments[first:]
     ]
-    page, following = query.page_by_name(found, lambda item: item[0], call.query)
+    page, following = query.page_by_name(rows, lambda item: item[0], call.query)
 
     def answer() -> Reply[Page[DeploymentView]]:
         tasks = {
@@ -122,7 +122,7 @@ def deployment_view(
         is_gated = is_newest and deployment.is_open and job.is_gated(name)
         count, canaries = group.count, group.canaries
         if spec is not None and spec.is_everywhere(group):
-            count = count_everywhere(state, group, [one for one in tasks if one.group == name])
+            count = count_everywhere(state, group, [task for task in tasks if task.group == name])
             canaries = min(count, canaries)
         view = _group_view(by_group.get(name, ()), count, canaries, is_gated)
         groups[name] = view

@@ -90,14 +90,14 @@ async def summaries(call: Call, jobs: Sequence[Job]) -> list[tuple[Job, JobSumma
     Yield to the event loop periodically, because summarising a hundred large jobs is slow.
     """
     state, slots = call.state, call.api.slots
-    found: list[tuple[Job, JobSummary]] = []
-    yield_at = slots.looks + TASKS_PER_YIELD
+    results: list[tuple[Job, JobSummary]] = []
+    yield_at = slots.tasks_scanned + TASKS_PER_YIELD
     for job in jobs:
-        found.append((job, slots.summary(state, job)))
-        if slots.looks >= yield_at:
+        results.append((job, slots.summary(state, job)))
+        if slots.tasks_scanned >= yield_at:
             await asyncio.sleep(0)
-            yield_at = slots.looks + TASKS_PER_YIELD
-    return found
+            yield_at = slots.tasks_scanned + TASKS_PER_YIELD
+    return results
 
 
 async def show_job(call: Call) -> Reply[JobView]:
@@ -122,7 +122,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         newest, edits, same = edited
         format_, origin = newest.format, newest.origin
         expected = newest.version if expected is None else expected
-    found = await tags.ask(call, spec, same)
+    resolved = await tags.ask(call, spec, same)
     body = commands.SubmitJob(
         spec=spec,
         new_id=JobId(call.api.new_id()),
@@ -133,10 +133,10 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
         edits=edits,
         may_restore_groups=True,
         same_images=same,
-        tags=found.digests,
+        tags=resolved.digests,
     )
     proposed = await call.propose(body, data)
-    return _changed(call, spec.name, proposed, (*notes, *found.notes))
+    return _changed(call, spec.name, proposed, (*notes, *resolved.notes))
 
 
 def _origin(call: Call) -> str:
@@ -333,7 +333,7 @@ async def list_versions(call: Call) -> Reply[Page[JobVersionView]]:
 async def explain_job(call: Call) -> Reply[WhyView]:
     """Explain why a job's tasks are not running as specified, and suggest fixes."""
     job = find_job(call.state, call.path("job"))
-    async with call.api.thinking.turn(call.actor):
+    async with call.api.plan_queue.turn(call.actor):
         found = await call.api.cluster.why(call.state, job.name)
     explanations = tuple(render.explanation_view(explanation) for explanation in found)
     status = (await call.slots_of(job)).status.value

@@ -57,15 +57,15 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
     """Show what submitting a job would change and where its tasks would run. Nothing is changed."""
     spec, _, notes, edited = await read_job(call)
     same = () if edited is None else edited.same_images
-    found = await tags.ask(call, spec, same)
-    notes = (*notes, *found.notes)
+    resolved = await tags.ask(call, spec, same)
+    notes = (*notes, *resolved.notes)
     command = commands.SubmitJob(
         spec,
         JobId(call.api.new_id()),
         specs_bytes_max=SPECS_BYTES_MAX,
         may_restore_groups=True,
         same_images=same,
-        tags=found.digests,
+        tags=resolved.digests,
     )
     state = _with_stored(call.state, call.query.get("stored", ""))
     if call.identity.app:
@@ -83,7 +83,7 @@ def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterSt
     """
     app, job = call.identity.app, NameKind.JOB.of(spec.name)
     known = state.apps[app]
-    stored = (NameKind(one.kind.value).of(one.name) for one in state.stored.values())
+    stored = (NameKind(value.kind.value).of(value.name) for value in state.stored.values())
     owned = {*known.owned, *free_names(call.api.cluster.state(), app, (job, *stored))}
     if job not in owned:
         raise Problem("forbidden", not_owned(app, job))
@@ -122,7 +122,7 @@ def _job_plan(
         name=spec.name,
         version=0 if old is None else old.version,
         changed=found.outcome.changed,
-        changes=tuple(ChangeView(one.path, one.old, one.new) for one in changes)
+        changes=tuple(ChangeView(change.path, change.old, change.new) for change in changes)
         + _newer_values(state, old, spec)
         + _newer_images(state, old, found.submitted),
         groups=_groups(own, tuple(sorted(spec.groups))),
@@ -130,7 +130,9 @@ def _job_plan(
             PlacementView(move.group, move.slot, move.node) for move in own.moves if move.node
         ),
         moves=_moves(own.moves),
-        explanations=tuple(render.explanation_view(one) for one in own.explanations),
+        explanations=tuple(
+            render.explanation_view(explanation) for explanation in own.explanations
+        ),
         others=tuple(_effect(effect) for effect in found.jobs if effect is not own),
         warnings=notes,
         fails=own.fails,
@@ -158,13 +160,13 @@ def _newer_images(state: ClusterState, old: Job | None, new: JobVersion) -> tupl
 def _newer_values(state: ClusterState, old: Job | None, spec: JobSpec) -> tuple[ChangeView, ...]:
     """Return a change for each of the job's secrets and configs that would be updated."""
     uses = {} if old is None else old.versions[-1].uses
-    found = []
+    newer = []
     for ref in refs_of(spec):
         stored, version = state.stored.get(ref.key), uses.get(ref.key, 0)
         if version and stored is not None and stored.newest.version != version:
             path = f"{ref.kind.value}s.{ref.name}"
-            found.append(ChangeView(path, version, stored.newest.version))
-    return tuple(found)
+            newer.append(ChangeView(path, version, stored.newest.version))
+    return tuple(newer)
 
 
 async def plan_node(call: Call) -> Reply[NodePlanView]:
@@ -210,7 +212,7 @@ async def _dry_run_reply(
     Rendering runs on a thread, because it is slow with 100,000 tasks. Raise Problem if the command
     would be rejected.
     """
-    async with call.api.thinking.turn(call.actor):
+    async with call.api.plan_queue.turn(call.actor):
         found = await call.api.cluster.dry_run(state, body)
         if isinstance(found.outcome, Rejected):
             raise refused(found.outcome)
@@ -222,17 +224,17 @@ _NO_EFFECT = JobEffect("", {})
 
 def _groups(effect: JobEffect, names: tuple[str, ...] = ()) -> dict[str, GroupEffectView]:
     """Return the effect on each group. Groups in `names` are included even if they do not change."""
-    found: dict[str, GroupEffectView] = {}
+    effects: dict[str, GroupEffectView] = {}
     for name in sorted({*effect.groups, *names}):
         group_effect = effect.groups.get(name, GroupEffect())
-        found[name] = GroupEffectView(
+        effects[name] = GroupEffectView(
             group_effect.create,
             group_effect.stop,
             group_effect.update_in_place,
             group_effect.replace,
             group_effect.unplaced,
         )
-    return found
+    return effects
 
 
 def _moves(moves: tuple[Move, ...]) -> tuple[MoveView, ...]:
@@ -246,7 +248,9 @@ def _effect(effect: JobEffect) -> JobEffectView:
         job=effect.job,
         groups=_groups(effect),
         moves=_moves(effect.moves),
-        explanations=tuple(render.explanation_view(one) for one in effect.explanations),
+        explanations=tuple(
+            render.explanation_view(explanation) for explanation in effect.explanations
+        ),
         displaced=effect.displaced,
         fails=effect.fails,
     )

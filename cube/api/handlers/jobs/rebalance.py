@@ -15,7 +15,7 @@ from cube.scheduler.placement.rebalance import MOVES_MAX, all_moves
 async def show_rebalance(call: Call) -> Reply[RebalanceView]:
     """Show which tasks a rebalance would move."""
     state = call.state
-    async with call.api.thinking.turn(call.actor):
+    async with call.api.plan_queue.turn(call.actor):
         moves = await asyncio.to_thread(all_moves, state, state.now_ms)
     views = tuple(
         RebalanceMoveView(

@@ -60,17 +60,17 @@ async def ask(call: Call, spec: JobSpec, same: Collection[str] = ()) -> TagAnswe
         return TagAnswers()
     try:
         async with asyncio.timeout(LOOKUP_TIMEOUT_S):
-            found = await _resolve_on_best_node(call, job)
+            resolved = await _resolve_on_best_node(call, job)
     except (Problem, aiohttp.ClientError, msgspec.MsgspecError, TimeoutError) as error:
         why = error.detail if isinstance(error, Problem) else "its node is not responding"
-        found = TagsView(job.name, failures=dict.fromkeys(wanted, why))
+        resolved = TagsView(job.name, failures=dict.fromkeys(wanted, why))
     return TagAnswers(
-        {image: found.digests[image] for image in wanted if image in found.digests},
+        {image: resolved.digests[image] for image in wanted if image in resolved.digests},
         tuple(
             f"groups.{name}.image: cannot check {image} for a newer image, so it is unchanged: "
-            f"{found.failures[image]}"
+            f"{resolved.failures[image]}"
             for image, name in wanted.items()
-            if image in found.failures
+            if image in resolved.failures
         ),
     )
 

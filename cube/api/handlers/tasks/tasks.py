@@ -78,17 +78,17 @@ async def list_tasks(call: Call) -> Reply[Page[TaskView]]:
     )
     limit = query.limit_of(call.query)
     after = query.cursor_of(call.query, _CURSOR)
-    found: list[tuple[Place, Row]] = []
+    matches: list[tuple[Place, Row]] = []
     async for rows in _rows(call, wanted, after):
         for place, row in rows:
             if wanted.takes(row):
-                found.append((place, row))
-                if len(found) > limit:
+                matches.append((place, row))
+                if len(matches) > limit:
                     break
-        if len(found) > limit:
+        if len(matches) > limit:
             break
-    page = found[:limit]
-    following = query.cursor_text(page[-1][0]) if len(found) > limit else None
+    page = matches[:limit]
+    following = query.cursor_text(page[-1][0]) if len(matches) > limit else None
     rendered = call.api.rendered
     explanations: list[Explanation] | None = None
     if (
@@ -253,5 +253,5 @@ async def signal_task(call: Call) -> Reply[TaskSignalled]:
         await call.api.cluster.local_tasks.signal(task, name, call.actor)
         return call.json(TaskSignalled(task.id, task.name, name))
     return await forwarding.ask(
-        call, node, f"/v1/tasks/{task.id}/signal", "POST", data=data, doing=f"signal {task.name}"
+        call, node, f"/v1/tasks/{task.id}/signal", "POST", data=data, action=f"signal {task.name}"
     )

@@ -1,7 +1,7 @@
 // The event history, newest first: the node's stored events, followed by live ones from the stream.
 import { pastEvents } from "./api.js";
 import { batch, signal } from "./html.js";
-import { isNews } from "./sentence.js";
+import { isNews } from "./eventtext.js";
 
 const EVENTS_KEPT = 500;
 const NEWS_KEPT = 50;

@@ -4,7 +4,7 @@ import { useAsked } from "../lib/fetching.js";
 import { diff } from "../lib/diff.js";
 import { html } from "../lib/html.js";
 import { ORDER, jobLook, lookOf } from "../lib/appearance.js";
-import { by, isStep } from "../lib/sentence.js";
+import { by, isStep } from "../lib/eventtext.js";
 import { events, jobs, may, rollouts, tasksByJob } from "../lib/store.js";
 import { cores, moment, plural, size } from "../lib/text.js";
 import { act } from "../parts/confirm.js";

@@ -33,7 +33,9 @@ def revoke_tokens(settings: Settings, *, keep_tokens: bool, stolen_node_id: str 
     """
     own = parse_api_token(settings.credentials.token or "").id
     tokens = {token.id: token for token in settings.client.tokens()}
-    keep = [id_ for id_, one in tokens.items() if keep_tokens and one.description not in _ON_A_NODE]
+    keep = [
+        id_ for id_, token in tokens.items() if keep_tokens and token.description not in _ON_A_NODE
+    ]
     # Revoke the other tokens first, because an attacker may have filled the table so that no new
     # token fits.
     revoke_others(settings.client, [*keep, own])

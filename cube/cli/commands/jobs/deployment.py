@@ -66,11 +66,11 @@ def rollback(
 
 def _undone_rotations(client: Client, job: str, number: int | None) -> list[str]:
     """Return a warning for each manually set secret that a rollback would revert."""
-    *older, newest = sorted(client.versions(job), key=lambda one: one.version)
+    *older, newest = sorted(client.versions(job), key=lambda entry: entry.version)
     if number is None:  # Pick the same version as cube.statemachine.handlers.jobs.roll_back.
-        candidates = [one for one in older if one.stable] or older
+        candidates = [entry for entry in older if entry.stable] or older
     else:
-        candidates = [one for one in older if one.version == number]
+        candidates = [entry for entry in older if entry.version == number]
     if not candidates:
         return []  # the API will report the error
     target, found = candidates[-1], []
@@ -125,15 +125,15 @@ def print_deployments(settings: Settings, found: list[DeploymentView]) -> None:
     table(["DEPLOYMENT", "FROM", "STATUS", "TASKS", "AGE", "MESSAGE"], rows, below="MESSAGE")
 
 
-def _progress(one: DeploymentView) -> str:
-    groups = one.groups.values()
+def _progress(deployment: DeploymentView) -> str:
+    groups = deployment.groups.values()
     return f"{sum(g.healthy for g in groups)}/{sum(g.desired for g in groups)}"
 
 
-def _status_message(one: DeploymentView) -> str:
-    if one.awaits_promotion:
+def _status_message(deployment: DeploymentView) -> str:
+    if deployment.awaits_promotion:
         return "canaries are healthy, waiting for cube deployment promote"
-    return one.message
+    return deployment.message
 
 
 @command("show")
@@ -141,18 +141,18 @@ def _status_message(one: DeploymentView) -> str:
 def deployment_show(settings: Settings, name: str) -> None:
     """Show one deployment, group by group, and what its failed task printed last."""
     client = settings.client
-    found = client.deployment(name)
+    view = client.deployment(name)
     if settings.output == "json":
-        raw(client.read_raw(f"/v1/deployments/{found.id}"))
+        raw(client.read_raw(f"/v1/deployments/{view.id}"))
         return
-    _print_details(settings, found)
-    if found.status in ("failed", "rolled_back"):
-        output = last_output(client, client.tasks(found.job), found.version)
+    _print_details(settings, view)
+    if view.status in ("failed", "rolled_back"):
+        output = last_output(client, client.tasks(view.job), view.version)
         if output:
             out(f"\n{output}")
-        note(f"next: {logs_command(found.job, found.version)}   cube why {found.job}")
+        note(f"next: {logs_command(view.job, view.version)}   cube why {view.job}")
     else:
-        _print_next_steps(found)
+        _print_next_steps(view)
 
 
 def _print_details(settings: Settings, found: DeploymentView) -> None:
@@ -188,29 +188,29 @@ def _print_next_steps(found: DeploymentView) -> None:
 def deployment_watch(settings: Settings, name: str) -> None:
     """Follow a deployment to its end. Exit: 0 successful, 1 failed or rolled back."""
     client = settings.client
-    found = client.deployment(name)
+    view = client.deployment(name)
     retry_during_outages(settings, client)
     last_line = ""
     started_at = time.monotonic()
     while True:
-        line = f"{found.id} {found.status.replace('_', ' ')}, {_progress(found)} tasks"
-        if _status_message(found):
-            line += f": {clean(_status_message(found))}"
+        line = f"{view.id} {view.status.replace('_', ' ')}, {_progress(view)} tasks"
+        if _status_message(view):
+            line += f": {clean(_status_message(view))}"
         if line != last_line:
             note(line)
             last_line = line
-        if found.status in FINAL_STATUSES:
+        if view.status in FINAL_STATUSES:
             break
         if settings.timeout_s is not None and time.monotonic() - started_at > settings.timeout_s:
-            raise CommandError(TIMED_OUT, f"timed out: {found.id} is still {found.status}")
+            raise CommandError(TIMED_OUT, f"timed out: {view.id} is still {view.status}")
         time.sleep(POLL_S)
-        found = client.deployment(found.id)
+        view = client.deployment(view.id)
     if settings.output == "json":
-        raw(client.read_raw(f"/v1/deployments/{found.id}"))
-    if found.status != "successful":
-        why = why_failed(client, found, client.tasks(found.job))
-        hint = f"{logs_command(found.job, found.version)}\ncube why {found.job}"
-        raise CommandError(FAILED, f"{found.id} {found.status.replace('_', ' ')}", why, hint)
+        raw(client.read_raw(f"/v1/deployments/{view.id}"))
+    if view.status != "successful":
+        why = why_failed(client, view, client.tasks(view.job))
+        hint = f"{logs_command(view.job, view.version)}\ncube why {view.job}"
+        raise CommandError(FAILED, f"{view.id} {view.status.replace('_', ' ')}", why, hint)
 
 
 def _action_command(action: str, help_text: str, done: str) -> click.Command:

@@ -62,7 +62,7 @@ def read_targets(arguments: Sequence[str]) -> list[tuple[str, int]]:
 
     The forms `shop/web 5` and `shop/web = 5` are accepted too. Raise CommandError on invalid input.
     """
-    found = []
+    targets = []
     rest = re.sub(r"\s*=\s*", "=", " ".join(arguments)).split()
     while rest:
         name, equals, number = rest.pop(0).partition("=")
@@ -76,8 +76,8 @@ def read_targets(arguments: Sequence[str]) -> list[tuple[str, int]]:
                 f"expected JOB=N or JOB/GROUP=N, got {given!r}",
                 hint=f"cube scale {'shop/web' if not name or name.isdecimal() else name}=5",
             )
-        found.append((name, count))
-    return found
+        targets.append((name, count))
+    return targets
 
 
 def _target(client: Client, name: str, count: int) -> tuple[str, str, int]:
@@ -157,14 +157,14 @@ def start(settings: Settings, job_name: str, detach: bool) -> None:
 def rm(settings: Settings, job_name: str, yes: bool, detach: bool) -> None:
     """Remove a job with its versions and history, and wait until its tasks have stopped."""
     client = settings.client
-    found = client.job(job_name)
-    running = plural(sum(group.running for group in found.groups.values()), "running task")
+    view = client.job(job_name)
+    running = plural(sum(group.running for group in view.groups.values()), "running task")
     confirm(f"remove job {job_name}{settings.at_cluster} and stop its {running}", yes=yes)
     left = volumes_left(client.volumes(), job_name)
     print_json_result(settings, client.delete_job(job_name))
     note(f"removed job {job_name}{left}")
     if not detach:
-        _wait_until_stopped(settings, found, desired="remove")
+        _wait_until_stopped(settings, view, desired="remove")
     note(f"next: cube {'volume' if left else 'job'} ls")
 
 

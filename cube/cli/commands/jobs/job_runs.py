@@ -20,15 +20,15 @@ def job_runs(settings: Settings, job_name: str) -> None:
     if settings.output == "json":
         raw(settings.client.read_raw(f"/v1/jobs/{job_name}/runs"))
         return
-    found = settings.client.job(job_name)
-    if found.type != "cron":
+    view = settings.client.job(job_name)
+    if view.type != "cron":
         raise CommandError(
             FAILED,
-            f"{job_name} is of type {found.type}; only cron jobs have runs",
+            f"{job_name} is of type {view.type}; only cron jobs have runs",
             hint=f"cube ps -a {job_name}",
         )
-    print_runs(settings, found.runs)
-    note(next_run(found))
+    print_runs(settings, view.runs)
+    note(next_run(view))
 
 
 def print_runs(settings: Settings, runs: Sequence[RunView]) -> None:

@@ -89,9 +89,9 @@ def _plan_job(settings: Settings, files: JobFiles) -> int:
     _, values, loss = review(
         settings.client, submission_of(files, read, is_built=bool(read.builds))
     )
-    found = settings.client.plan_job(read.data, read.content_type, plan_to_store(values))
+    job_plan = settings.client.plan_job(read.data, read.content_type, plan_to_store(values))
     # `_show` prints these warnings later
-    warnings = [files.advice(warning) for warning in found.warnings]
+    warnings = [files.advice(warning) for warning in job_plan.warnings]
     for sentence in () if loss is None else loss.sentences:
         if sentence not in warnings:
             note(clean(f"warning: {sentence}"))
@@ -102,8 +102,8 @@ def _plan_job(settings: Settings, files: JobFiles) -> int:
         )
     options = "" if loss is None else "--yes "
     options += "--build " if read.builds else ""
-    apply_command = f"cube run {options}--check-version {found.version} {files.words()}"
-    return _show(settings, found, files.advice, apply_command)
+    apply_command = f"cube run {options}--check-version {job_plan.version} {files.words()}"
+    return _show(settings, job_plan, files.advice, apply_command)
 
 
 def plan_update(settings: Settings, job: JobView, data: bytes, words: str, image: str = "") -> int:

@@ -246,8 +246,8 @@ def follow(
     fails.
     """
     settings.report.change(changed)
-    found = client.job(changed.name)
-    advice = advice_translator(found)
+    view = client.job(changed.name)
+    advice = advice_translator(view)
     for warning in changed.warnings:
         note(advice(f"warning: {warning}"))
     if not changed.changed:
@@ -255,11 +255,11 @@ def follow(
     else:
         how = "" if detach else "; Ctrl-C stops watching, the job keeps running"
         note(f"{changed.name} v{changed.version} {verb}{how}")
-        if found.cluster_images:
-            note(from_cluster(found.cluster_images))
-    if found.type == "cron" and (changed.changed or not detach):
+        if view.cluster_images:
+            note(from_cluster(view.cluster_images))
+    if view.type == "cron" and (changed.changed or not detach):
         # A cron job runs on its schedule, so there is nothing to wait for.
-        _print_result(settings, client, changed.name, next_run(found))
+        _print_result(settings, client, changed.name, next_run(view))
         return
     if detach:
         _print_result(settings, client, changed.name, "", "detached")

@@ -133,23 +133,23 @@ def _signs_of_unrelated_job(
         for name, group in sorted(job.groups.items())
         if name not in tree["groups"] and group.count
     ]
-    found = []
+    signs = []
     if origins_differ(job.origin, new.origin):
-        found.append(
+        signs.append(
             f"v{job.version} came from {describe_origin(job.origin)}, this run comes from "
             f"{describe_origin(new.origin)}"
         )
     if not new.is_named and not removed_groups and (program := _other_program(job.spec, tree)):
-        found.append(f"it runs {program}, and this run has no name of its own")
+        signs.append(f"it runs {program}, and this run has no name of its own")
     if removed_groups:
         each = [
             f"{name} ({plural(running, 'running task')})" if running else name
             for name, running in ((item, job.groups[item].running) for item in removed_groups)
         ]
-        found.append(
+        signs.append(
             f"this run removes {'group' if len(each) == 1 else 'groups'} {', '.join(each)}"
         )
-    return found
+    return signs
 
 
 def _undone_changes(job: JobView, old: JobSpec, new: JobSpec) -> list[str]:
@@ -174,13 +174,13 @@ def _other_program(old: Mapping[str, object], new: Mapping[str, object]) -> str:
 
 def _programs(tree: Mapping[str, object]) -> set[str]:
     """Return, for each group, the first command argument that looks like a file name."""
-    found = set()
+    programs = set()
     groups = tree.get("groups")
     for group in groups.values() if isinstance(groups, dict) else ():
         argv = group.get("command") if isinstance(group, dict) else None
         words = [str(word) for word in argv[1:]] if isinstance(argv, list) else []
-        found |= set([word for word in words if _FILE.fullmatch(word)][:1])
-    return found
+        programs |= set([word for word in words if _FILE.fullmatch(word)][:1])
+    return programs
 
 
 def _tree(new: Submission) -> Mapping[str, object]:
@@ -254,15 +254,19 @@ def submit(
     prepare = functools.cache(prepare or (lambda: None))
 
     def read_and_write() -> JobChanged:
-        found = Review(-1) if consent is None else review(client, new)
+        reviewed = Review(-1) if consent is None else review(client, new)
         if expected is not None and new.to_store:
             _check_version(client, new, expected)
-        if consent is not None and found.loss is not None and expected in (None, found.version):
-            consent(found.loss)
+        if (
+            consent is not None
+            and reviewed.loss is not None
+            and expected in (None, reviewed.version)
+        ):
+            consent(reviewed.loss)
         prepare()
         if new.to_store:
-            store(client, str(_tree(new)["name"]), new.to_store, found.values)
-        version = found.version if expected is None and found.version >= 0 else expected
+            store(client, str(_tree(new)["name"]), new.to_store, reviewed.values)
+        version = reviewed.version if expected is None and reviewed.version >= 0 else expected
         return client.submit(new.data, new.content_type, version, new.format_, new.origin)
 
     return retry_on_conflict(read_and_write, expected)

@@ -126,8 +126,8 @@ def _target(client: Client, text: str, change: GroupUpdate) -> tuple[JobView, st
         what = f"{text} is not a job"
         corrected = shlex.join([f"{job}/{rest.partition('.')[0]}", *_options(change)])
         raise CommandError(USAGE, what, hint=f"cube update {corrected}")
-    found = client.job(name)
-    groups = sorted(found.groups)
+    view = client.job(name)
+    groups = sorted(view.groups)
     if not group and len(groups) == 1:
         group = groups[0]
     if group not in groups:
@@ -136,10 +136,10 @@ def _target(client: Client, text: str, change: GroupUpdate) -> tuple[JobView, st
         each = [shlex.join([f"{name}/{group_name}", *_options(change)]) for group_name in groups]
         hint = "\n".join(f"cube update {words}" for words in each)
         raise CommandError(NOT_FOUND if group else USAGE, what, hint=hint)
-    if change.image is not None and spec_of(found, group).get("driver") == "process":
+    if change.image is not None and spec_of(view, group).get("driver") == "process":
         what = f"{name}/{group} runs a process, which has no image"
         raise CommandError(USAGE, what, hint=f"cube update {name}/{group} -- CMD...")
-    return found, group
+    return view, group
 
 
 def _options(change: GroupUpdate) -> list[str]:
@@ -160,11 +160,11 @@ def _options(change: GroupUpdate) -> list[str]:
 
 
 def _variables(pairs: tuple[str, ...]) -> dict[str, str]:
-    found = {}
+    variables = {}
     for pair in pairs:
         name, equals, value = pair.partition("=")
         if not equals or not name:
             hint = f"--env {name or 'NAME'}=VALUE\n--env-rm {name or 'NAME'}"
             raise CommandError(USAGE, f"expected NAME=VALUE, got {pair!r}", hint=hint)
-        found[name] = value
-    return found
+        variables[name] = value
+    return variables

@@ -146,7 +146,7 @@ class DrainWatch:
         """Return the replacement for each departing task, keyed by name. It may be placed or still
         pending.
         """
-        found: dict[str, TaskView] = {}
+        successors: dict[str, TaskView] = {}
         self._versions = {}
         for job in sorted({task.job for task in self._leaving.values()}):
             try:
@@ -160,9 +160,9 @@ class DrainWatch:
                 if is_wanted and serves(task):
                     self._versions.setdefault(task.name, set()).add(task.version)
                 is_elsewhere = is_wanted and task.node_id != self._node_id
-                if is_elsewhere and (task.node_id or task.name not in found):
-                    found[task.name] = task
-        return {name: task for name, task in found.items() if name in self._leaving}
+                if is_elsewhere and (task.node_id or task.name not in successors):
+                    successors[task.name] = task
+        return {name: task for name, task in successors.items() if name in self._leaving}
 
     def _held(self, moving: Mapping[str, TaskView]) -> list[str]:
         """Return the names of the tasks that cannot move because a rollout is waiting for a user.

@@ -56,13 +56,13 @@ def node_gc(settings: Settings, name: str | None, plan: bool) -> None:
 
 
 def _reachable_nodes(client: Client) -> list[NodeView]:
-    found = []
+    reachable = []
     for node in client.nodes():
         if node.status in ("down", "left"):
             note(f"note: {node.name} is {node.status}; nothing is removed on it")
         else:
-            found.append(node)
-    return found
+            reachable.append(node)
+    return reachable
 
 
 # -- Planning --------------------------------------------------------------------------------------
@@ -75,39 +75,39 @@ def _plan(
     if settings.output == "json":
         raw(client.read_raw(f"/v1/nodes/{node.id}/gc"))
         return ()
-    found = client.gc_plan(node.id)
-    removable_images = [item for item in found.images if item.keep is None]
-    removable_outputs = [item for item in found.outputs if item.keep is None]
+    plan = client.gc_plan(node.id)
+    removable_images = [item for item in plan.images if item.keep is None]
+    removable_outputs = [item for item in plan.outputs if item.keep is None]
     if settings.output == "name":
         for text in [
             *(_name(item) for item in removable_images),
             *(item.task_id for item in removable_outputs),
         ]:
             out(text)
-        return found.problems
+        return plan.problems
     node_rows = [_image_row(item) for item in removable_images]
     node_rows += [
         ["remove", "output", item.task_id, "–", "–", "its task no longer exists"]
         for item in removable_outputs
     ]
-    node_rows += [_image_row(item) for item in found.images if item.keep is not None and item.names]
+    node_rows += [_image_row(item) for item in plan.images if item.keep is not None and item.names]
     if settings.output == "wide":
-        node_rows += [_output_row(item) for item in found.outputs if item.keep is not None]
-    rows += [[found.node, *row] for row in node_rows]
-    if found.disk is not None:
-        notes.append(f"{found.node}: {_disk(found.disk)}")
-    if kept_outputs := len(found.outputs) - len(removable_outputs):
+        node_rows += [_output_row(item) for item in plan.outputs if item.keep is not None]
+    rows += [[plan.node, *row] for row in node_rows]
+    if plan.disk is not None:
+        notes.append(f"{plan.node}: {_disk(plan.disk)}")
+    if kept_outputs := len(plan.outputs) - len(removable_outputs):
         notes.append(
-            f"{found.node}: output of {plural(kept_outputs, 'finished task')} is kept as long as "
+            f"{plan.node}: output of {plural(kept_outputs, 'finished task')} is kept as long as "
             "the task's "
             "record (cube cluster settings)"
         )
     if removable_images or removable_outputs:
         what = _format_counts(len(removable_images), len(removable_outputs))
-        notes.append(f"{found.node}: {what} would be removed. next: cube node gc {found.node}")
-    elif not found.problems:
-        notes.append(f"{found.node}: nothing to remove")
-    return found.problems
+        notes.append(f"{plan.node}: {what} would be removed. next: cube node gc {plan.node}")
+    elif not plan.problems:
+        notes.append(f"{plan.node}: nothing to remove")
+    return plan.problems
 
 
 def _disk(disk: GcDiskView) -> str:
@@ -120,24 +120,31 @@ def _disk(disk: GcDiskView) -> str:
     return f"{free}; below {least}, unused images are deleted automatically"
 
 
-def _image_row(one: GcImageView) -> list[str]:
-    used = "–" if one.used_at is None else f"{age(one.used_at)} ago"
-    what = "remove" if one.keep is None else "keep"
-    why = "unused" if one.keep is None else clean(one.keep)
-    return [what, "image", _name(one), format_size(one.size_bytes), used, why]
+def _image_row(image: GcImageView) -> list[str]:
+    used = "–" if image.used_at is None else f"{age(image.used_at)} ago"
+    what = "remove" if image.keep is None else "keep"
+    why = "unused" if image.keep is None else clean(image.keep)
+    return [what, "image", _name(image), format_size(image.size_bytes), used, why]
 
 
-def _output_row(one: GcOutputView) -> list[str]:
-    ended = "–" if one.ended_at is None else f"{age(one.ended_at)} ago"
-    return ["keep", "output", one.task or one.task_id, "–", ended, clean(one.keep or "")]
+def _output_row(task_output: GcOutputView) -> list[str]:
+    ended = "–" if task_output.ended_at is None else f"{age(task_output.ended_at)} ago"
+    return [
+        "keep",
+        "output",
+        task_output.task or task_output.task_id,
+        "–",
+        ended,
+        clean(task_output.keep or ""),
+    ]
 
 
-def _name(one: GcImageView) -> str:
+def _name(image: GcImageView) -> str:
     """Return an image's tag. Fall back to its digest reference, and then to its short id."""
-    if not one.names:
-        return one.id.removeprefix("sha256:")[:ID_CHARS]
-    tags = [name for name in one.names if "@" not in name]
-    return clean((tags or list(one.names))[0])
+    if not image.names:
+        return image.id.removeprefix("sha256:")[:ID_CHARS]
+    tags = [name for name in image.names if "@" not in name]
+    return clean((tags or list(image.names))[0])
 
 
 # -- Cleanup ---------------------------------------------------------------------------------------

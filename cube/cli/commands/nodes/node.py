@@ -99,28 +99,25 @@ def node_show(settings: Settings, name: str) -> None:
     from cube.cli.commands.tasks.task import present, print_tasks
 
     client = settings.client
-    found = client.node(name)
+    view = client.node(name)
     if settings.output == "json":
-        raw(client.read_raw(f"/v1/nodes/{found.id}"))
+        raw(client.read_raw(f"/v1/nodes/{view.id}"))
         return
-    print_nodes(settings, [found])
-    for driver, info in sorted(found.drivers.items()):
+    print_nodes(settings, [view])
+    for driver, info in sorted(view.drivers.items()):
         facts = " ".join(f"{k}={clean(v)}" for k, v in sorted(info.attributes.items()))
         out(f"  {driver}: {'healthy' if info.healthy else clean(info.reason)}  {facts}".rstrip())
-    if found.mesh is not None:
-        network = " ".join(filter(None, (found.mesh.kind, found.mesh.network)))
-        out(
-            f"  network: {network}"
-            + (f" ({clean(found.mesh.reason)})" if found.mesh.reason else "")
-        )
-    if found.images_full:
-        out(f"  images: no room for more ({clean(found.images_full)})")
-    tasks = present(client.tasks(node=found.id))
+    if view.mesh is not None:
+        network = " ".join(filter(None, (view.mesh.kind, view.mesh.network)))
+        out(f"  network: {network}" + (f" ({clean(view.mesh.reason)})" if view.mesh.reason else ""))
+    if view.images_full:
+        out(f"  images: no room for more ({clean(view.images_full)})")
+    tasks = present(client.tasks(node=view.id))
     if tasks:
         out()
         print_tasks(settings, tasks)
-    if _is_low_on_disk(found):
-        note(f"its disk is nearly full. next: cube node gc {found.name} --plan")
+    if _is_low_on_disk(view):
+        note(f"its disk is nearly full. next: cube node gc {view.name} --plan")
 
 
 def _is_low_on_disk(node: NodeView) -> bool:
@@ -195,8 +192,8 @@ def node_rm(
     if keep_tokens and not compromised:
         raise CommandError(USAGE, "--keep-tokens needs --compromised", hint=f"cube node rm {name}")
     client = settings.client
-    found = client.node(name)
-    losses = _volume_loss_warnings(client, found)
+    view = client.node(name)
+    losses = _volume_loss_warnings(client, view)
     consequences = [*losses, *(["the cluster's CA and keys are replaced"] if compromised else [])]
     if compromised and not keep_tokens:
         consequences.append("all API tokens are removed, and you get a new one")
@@ -204,9 +201,9 @@ def node_rm(
     if is_forced:
         consequences += [CERTIFICATES_REPLACED, STILL_RUNNING]
     # Ask for confirmation only if the node can be removed. The API refuses to remove a live node.
-    if consequences and (compromised or found.status in ("down", "left")):
-        confirm(f"remove node {found.name}{settings.at_cluster}", consequences, yes=yes)
-    advice = exposed(client, found.id) if compromised else []
+    if consequences and (compromised or view.status in ("down", "left")):
+        confirm(f"remove node {view.name}{settings.at_cluster}", consequences, yes=yes)
+    advice = exposed(client, view.id) if compromised else []
     changed = client.remove_node(name, compromised=is_forced)
     print_json_result(settings, changed)
     if not changed.changed:
@@ -227,7 +224,7 @@ def node_rm(
     for line in advice:
         note(f"  {line}")
     reason = f"node {changed.name} was compromised"
-    rotate_after_theft(settings, reason, keep_tokens=keep_tokens, node_id=found.id, detach=detach)
+    rotate_after_theft(settings, reason, keep_tokens=keep_tokens, node_id=view.id, detach=detach)
 
 
 def _volume_loss_warnings(client: Client, node: NodeView) -> list[str]:

@@ -38,7 +38,7 @@ OWNER_REPLY_BYTES_MAX = 1024
 LINE_BYTES_MAX = 64 * 1024  # longer error lines are printed in pieces
 
 
-class There(msgspec.Struct, frozen=True):
+class RemotePath(msgspec.Struct, frozen=True):
     task: str
     path: str
 
@@ -73,15 +73,15 @@ def cp(settings: Settings, source: str, target: str, yes: bool) -> None:
         )
 
 
-def _parse_remote_path(text: str) -> There | None:
+def _parse_remote_path(text: str) -> RemotePath | None:
     """Parse `TASK:PATH`, or return None for a local path such as `./a:b`."""
     task, colon, path = text.partition(":")
     if not colon or "/" in task or not task or task.startswith("."):
         return None
-    return There(task, path or ".")
+    return RemotePath(task, path or ".")
 
 
-def _from_task(client: Client, remote: There, target: Path, *, yes: bool) -> Counts:
+def _from_task(client: Client, remote: RemotePath, target: Path, *, yes: bool) -> Counts:
     path = remote.path.rstrip("/") or "/"
     base = posixpath.basename(path)
     is_whole_directory = base in ("", ".", "..")
@@ -112,7 +112,7 @@ def _from_task(client: Client, remote: There, target: Path, *, yes: bool) -> Cou
     return _transfer(client, remote, order, None, write, work, lambda: os.close(write))
 
 
-def _to_task(client: Client, source: Path, remote: There, *, yes: bool) -> Counts:
+def _to_task(client: Client, source: Path, remote: RemotePath, *, yes: bool) -> Counts:
     if not os.path.lexists(source):
         raise CommandError(NOT_FOUND, f"no local file {source}")
     path = remote.path
@@ -122,7 +122,7 @@ def _to_task(client: Client, source: Path, remote: There, *, yes: bool) -> Count
         directory, name = path, own
     else:
         directory, name = posixpath.dirname(path) or ".", posixpath.basename(path)
-    written = There(remote.task, posixpath.join(directory, name))
+    written = RemotePath(remote.task, posixpath.join(directory, name))
     if not yes and found == 0:
         found, _ = _inspect_remote_path(client, written)
     if found in (0, NOT_A_DIRECTORY):
@@ -139,15 +139,15 @@ def _to_task(client: Client, source: Path, remote: There, *, yes: bool) -> Count
     return _transfer(client, remote, order, read, None, work, lambda: os.close(read))
 
 
-def _inspect_remote_path(client: Client, remote: There) -> tuple[int | None, FileOwner]:
+def _inspect_remote_path(client: Client, remote: RemotePath) -> tuple[int | None, FileOwner]:
     """Return the file type of a path in the task, and the owner that new files there should have.
 
     The type is 0 for a directory, IS_NO_DIRECTORY for any other file, and some other value if the
     path does not exist.
     """
-    look = FileOrder(action="look", path=remote.path)
+    probe = FileOrder(action="look", path=remote.path)
     script = f'test -d "$1" || {{ test -e "$1" && exit {NOT_A_DIRECTORY}; }}'
-    order = ExecOrder(argv=("sh", "-c", script, "sh", remote.path), files=look)
+    order = ExecOrder(argv=("sh", "-c", script, "sh", remote.path), files=probe)
     code, output = capture(client, remote.task, order, OWNER_REPLY_BYTES_MAX)
     owner = FileOwner()
     with contextlib.suppress(msgspec.MsgspecError):  # only the Docker Engine reports an owner
@@ -157,7 +157,7 @@ def _inspect_remote_path(client: Client, remote: There) -> tuple[int | None, Fil
 
 def _transfer(
     client: Client,
-    remote: There,
+    remote: RemotePath,
     order: ExecOrder,
     stdin: int | None,
     stdout: int | None,
@@ -202,7 +202,7 @@ def _transfer(
     return counts
 
 
-def _tar_failed(remote: There, code: int | None) -> CommandError:
+def _tar_failed(remote: RemotePath, code: int | None) -> CommandError:
     if code in (NO_COMMAND, NOT_EXECUTABLE):
         return CommandError(
             FAILED,

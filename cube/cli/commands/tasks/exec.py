@@ -72,7 +72,7 @@ def exec_command(
         columns=columns,
         term=os.environ.get("TERM", "")[:64] if with_terminal else "",
     )
-    if trouble := order.trouble():
+    if trouble := order.validation_error():
         raise CommandError(USAGE, trouble)
     client = settings.client
     task_id = _task_of(client, name)

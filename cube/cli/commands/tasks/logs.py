@@ -141,15 +141,15 @@ def _tasks_of(client: Client, selector: Wanted) -> list[TaskView]:
 
 def _task_filters(selector: Wanted, tasks: list[TaskView]) -> dict[str, str]:
     """Return the query parameters that select the same tasks again after a reconnect."""
-    found = {"group": selector.group or ""}
+    filters = {"group": selector.group or ""}
     if selector.slot is not None:
-        found["slot"] = str(selector.slot)
+        filters["slot"] = str(selector.slot)
     if selector.version is not None:
-        return found | {"version": str(selector.version)}
+        return filters | {"version": str(selector.version)}
     # Identify the current tasks by the time of their latest change, because the local clock may
     # differ from the cluster's.
     times = (at or "" for task in tasks for at in (task.created_at, task.finished_at))
-    return found | {"current_at": max(times, default="")}
+    return filters | {"current_at": max(times, default="")}
 
 
 def _print(batches: Iterator[list[LogLine]], printer: _Printer, follow: bool) -> None:

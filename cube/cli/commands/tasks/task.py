@@ -36,7 +36,7 @@ def ps(settings: Settings, job: str | None, all_: bool, node: str, state: str) -
     """List running and pending tasks, and the last failure of each slot that has no newer task."""
     client = settings.client
     # An unknown job must be an error rather than an empty list.
-    found = client.job(job) if job else None
+    job_view = client.job(job) if job else None
 
     def read() -> list[TaskView]:
         tasks = client.tasks(job or "", "", node, state)
@@ -46,8 +46,8 @@ def ps(settings: Settings, job: str | None, all_: bool, node: str, state: str) -
     if shown is None:
         return
     print_tasks(settings, shown)
-    if found is not None and found.type in ("batch", "cron"):
-        note(_tally(found))
+    if job_view is not None and job_view.type in ("batch", "cron"):
+        note(_tally(job_view))
     elif not shown:
         note("no tasks. next: cube run FILE" if not job else f"no tasks. next: cube why {job}")
 
@@ -136,24 +136,24 @@ def task() -> None:
 def task_show(settings: Settings, name: str) -> None:
     """Show a task with its history."""
     client = settings.client
-    found = client.task(name)
+    view = client.task(name)
     if settings.output == "json":
-        raw(client.read_raw(f"/v1/tasks/{found.id}"))
+        raw(client.read_raw(f"/v1/tasks/{view.id}"))
         return
-    print_tasks(settings, [found])
-    if found.image_digest:
-        out(f"image {clean(found.image or '')} is {clean(found.image_digest)}")
+    print_tasks(settings, [view])
+    if view.image_digest:
+        out(f"image {clean(view.image or '')} is {clean(view.image_digest)}")
     out()
     rows = [
         [age(item.at), item.state, str(item.attempt), clean(item.reason), clean(item.message)]
-        for item in found.history
+        for item in view.history
     ]
     table(["AGO", "STATE", "ATTEMPT", "REASON", "MESSAGE"], rows, below="MESSAGE")
-    if found.checks:
+    if view.checks:
         out()
         check_rows = [
             [clean(check.name), clean(check.target), age(check.at), clean(check.answer) or "–"]
-            for check in found.checks
+            for check in view.checks
         ]
         table(["CHECK", "ASKS", "AGO", "ANSWER"], check_rows, below="ANSWER")
 

@@ -97,13 +97,13 @@ def take_sample(client: Client, job: str | None) -> Sample:
         if node.status in ("down", "left"):
             continue
         try:
-            found = client.node_stats(node.id)
+            stats = client.node_stats(node.id)
         except ClientError as error:
             if isinstance(error, ApiProblem) and error.code == "forbidden":
                 raise
             silent.append(node.name)
             continue
-        for item in found.tasks:
+        for item in stats.tasks:
             if job is None or item.name.partition(".")[0] == job:
                 tasks[item.id] = item
     return Sample(nodes, tasks, tuple(silent))

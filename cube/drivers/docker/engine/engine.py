@@ -80,10 +80,10 @@ class Engine:
         # (see exec.py) was left behind by an agent that was killed.
         self.commands: set[str] = set()
 
-    async def call(self, what: Callable[[Client], T], timeout_ms: int = 0) -> T:
-        """Run `what` on a pool thread and return its result. All errors become DriverFailed.
+    async def call(self, function: Callable[[Client], T], timeout_ms: int = 0) -> T:
+        """Run `function` on a pool thread and return its result. All errors become DriverFailed.
 
-        `timeout_ms` covers all requests that `what` makes, and 0 selects the configured call
+        `timeout_ms` covers all requests that `function` makes, and 0 selects the configured call
         timeout. The timeout does not include the wait for a free thread. That wait is bounded
         because every other call has a timeout.
         """
@@ -91,7 +91,7 @@ class Engine:
         await self._slots.acquire()
         try:
             await self.check()  # the engine may have hung during the wait
-            future = self._pool.submit(self._run, what)
+            future = self._pool.submit(self._run, function)
         except BaseException:
             self._slots.release()
             raise
@@ -207,11 +207,11 @@ class Engine:
 
     # -- run on worker threads ---------------------------------------------------------------------
 
-    def _run(self, what: Callable[[Client], T]) -> T:
+    def _run(self, function: Callable[[Client], T]) -> T:
         client: Client | None = None
         try:
             client = self.client()
-            result = what(client)
+            result = function(client)
         except docker.errors.APIError as error:
             failure = refused(error)
             if failure.code == "engine_down":

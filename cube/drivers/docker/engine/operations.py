@@ -33,8 +33,8 @@ def timed(on_answer: Callable[[str, float], None]) -> Callable[..., None]:
     The hook is called on any thread once the response headers have arrived.
     """
 
-    def tell(response: Any, **_options: object) -> None:
+    def on_response(response: Any, **_options: object) -> None:
         request = response.request
         on_answer(operation_of(request.method, request.path_url), response.elapsed.total_seconds())
 
-    return tell
+    return on_response

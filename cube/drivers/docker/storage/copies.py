@@ -47,7 +47,7 @@ DELETE_TIMEOUT_S = 10
 
 
 def copy_files(
-    client: Client, marks: NodeLabels, launch: Launch, image: str, owner: Owner
+    client: Client, node_labels: NodeLabels, launch: Launch, image: str, owner: Owner
 ) -> Launch:
     """Update the volumes, and return the launch to pass to the engine. May raise DriverFailed."""
     by_volume: dict[MountSpec | None, list[LaunchFile]] = {}
@@ -56,7 +56,7 @@ def copy_files(
             by_volume.setdefault(volume_at(file.copy_to, launch.mounts), []).append(file)
     mounts: list[MountSpec] = []
     for mount in launch.mounts:
-        volume = _Volume(client, marks, launch.node_id, image, mount, owner)
+        volume = _Volume(client, node_labels, launch.node_id, image, mount, owner)
         if mount in by_volume:
             volume.update({name_in(mount, file.target): file for file in by_volume[mount]})
         mounts += volume.single_file_mounts() if is_file_volume(mount) else [mount]
@@ -112,7 +112,7 @@ class _Volume:
     """One volume of a task. New files and directories are owned by `owner`."""
 
     client: Client
-    marks: NodeLabels
+    node_labels: NodeLabels
     node_id: str
     image: str
     mount: MountSpec
@@ -197,7 +197,7 @@ class _Volume:
             yield _Session(self.client, scratch, self.mount_point)
 
     def _container(self, command: Sequence[str] = ()) -> AbstractContextManager[str]:
-        labels = self.marks.volume_labels()
+        labels = self.node_labels.volume_labels()
         if is_file_volume(self.mount):
             labels[LABEL_SINGLE_FILE] = "1"
         mount = {

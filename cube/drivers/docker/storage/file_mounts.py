@@ -25,8 +25,8 @@ OWNERS_CACHED_MAX = 256
 class FileMounts:
     """A provider of secret and config files for a node's containers."""
 
-    def __init__(self, marks: NodeLabels, files: TaskFiles) -> None:
-        self._marks = marks
+    def __init__(self, node_labels: NodeLabels, files: TaskFiles) -> None:
+        self._node_labels = node_labels
         self._files = files
         self._scratch = asyncio.Lock()  # one scratch container at a time
         self._owners: dict[tuple[str, str], Owner] = {}  # cached uid and gid, by image id and user
@@ -40,7 +40,11 @@ class FileMounts:
         owner = await self._owner(engine, launch, image)
         if any(file.copy_to for file in launch.files) or any(map(is_file_volume, launch.mounts)):
             copy = partial(
-                copy_files, marks=self._marks, launch=launch, image=image, owner=owner or (0, 0)
+                copy_files,
+                node_labels=self._node_labels,
+                launch=launch,
+                image=image,
+                owner=owner or (0, 0),
             )
             async with self._scratch:
                 launch = await engine.call(copy)

@@ -53,7 +53,7 @@ class _Place(msgspec.Struct, frozen=True):
 
 
 async def open_files(
-    engine: Engine, marks: NodeLabels, task_id: TaskId, attempt: int, order: FileOrder
+    engine: Engine, node_labels: NodeLabels, task_id: TaskId, attempt: int, order: FileOrder
 ) -> Session | None:
     """Open a session that copies files to or from a container, as a FileOrder specifies.
 
@@ -62,7 +62,7 @@ async def open_files(
     """
 
     def prepare(client: Client) -> tuple[_Place, FileSession | None] | None:
-        inspected = containers.running(client, marks, task_id, attempt)
+        inspected = containers.running(client, node_labels, task_id, attempt)
         path = absolute(order.path, inspected["Config"].get("WorkingDir") or "/")
         if is_hidden_from_engine(path, inspected):
             return None
@@ -135,17 +135,17 @@ def resolved(path: str, stat: Callable[[str], tuple[int, str]], *, behind: bool)
     parts = [part for part in path.split("/") if part not in ("", ".")]
     if len(parts) > PARTS_MAX:
         return None
-    found = "/"
+    current = "/"
     for at, part in enumerate(parts):
-        found = posixpath.join(found, part)
+        current = posixpath.join(current, part)
         if at == len(parts) - 1 and not behind:
             break
-        mode, target = stat(found)
+        mode, target = stat(current)
         if not mode:  # the path is missing, so the rest contains no links
-            return posixpath.join(found, *parts[at + 1 :])
+            return posixpath.join(current, *parts[at + 1 :])
         if mode & LINK:
-            found = posixpath.normpath(posixpath.join("/", target))
-    return found
+            current = posixpath.normpath(posixpath.join("/", target))
+    return current
 
 
 def _probe_path(client: Client, place: _Place, inspected: Raw) -> FileSession:
@@ -232,8 +232,8 @@ async def _problem(connection: Connection, path: str) -> DriverFailed:
 class FileSession:
     """A cube.ports.session.Session that has already finished, with fixed output and exit code."""
 
-    def __init__(self, code: int | None = None, said: bytes = b"") -> None:
-        self._code, self._output = code, said
+    def __init__(self, code: int | None = None, output: bytes = b"") -> None:
+        self._code, self._output = code, output
 
     async def output(self) -> AsyncIterator[ExecOutput]:
         if self._output:

@@ -15,13 +15,13 @@ from cube.model.security import privileges as allowed
 VOLUMES_MAX = 10_000  # volumes reported per engine
 
 
-def volume_names(client: Client, marks: NodeLabels) -> list[str]:
-    labels = [f"{key}={value}" for key, value in marks.volume_labels().items()]
+def volume_names(client: Client, node_labels: NodeLabels) -> list[str]:
+    labels = [f"{key}={value}" for key, value in node_labels.volume_labels().items()]
     found = client.volumes(filters={"label": labels}).get("Volumes") or []
     return sorted(str(volume["Name"]) for volume in found)[:VOLUMES_MAX]
 
 
-def check_owned_by_cluster(client: Client, marks: NodeLabels, names: Collection[str]) -> None:
+def check_owned_by_cluster(client: Client, node_labels: NodeLabels, names: Collection[str]) -> None:
     """Raise DriverFailed if any of these volumes exists but was not created by this cluster.
 
     Such a volume may hold another program's data, or map a host directory.
@@ -31,7 +31,7 @@ def check_owned_by_cluster(client: Client, marks: NodeLabels, names: Collection[
             labels = client.inspect_volume(name).get("Labels") or {}
         except docker.errors.NotFound:
             continue
-        if any(labels.get(key) != value for key, value in marks.volume_labels().items()):
+        if any(labels.get(key) != value for key, value in node_labels.volume_labels().items()):
             raise DriverFailed(
                 "not_allowed",
                 f"volume {name} was not created by this cluster, and this node "
@@ -40,13 +40,13 @@ def check_owned_by_cluster(client: Client, marks: NodeLabels, names: Collection[
             )
 
 
-def claim(client: Client, marks: NodeLabels, launch: Launch) -> None:
+def claim(client: Client, node_labels: NodeLabels, launch: Launch) -> None:
     """Create the launch's claimed volumes, and label each with its application.
 
     Raise DriverFailed if a claimed volume exists but was not created for the launch's application.
     """
     for name, app in launch.volume_claims.items():
-        wanted = {**marks.volume_labels(), LABEL_APP: app}
+        wanted = {**node_labels.volume_labels(), LABEL_APP: app}
         try:
             volume = client.inspect_volume(name)
         except docker.errors.NotFound:
@@ -61,14 +61,14 @@ def claim(client: Client, marks: NodeLabels, launch: Launch) -> None:
             )
 
 
-def remove_volume(client: Client, marks: NodeLabels, name: str) -> bool:
+def remove_volume(client: Client, node_labels: NodeLabels, name: str) -> bool:
     """Remove one of this cluster's volumes. See cube.ports.volumes.VolumeStore.
 
     The engine itself rejects the removal if a container uses the volume.
     """
     try:
         labels = client.inspect_volume(name).get("Labels") or {}
-        if any(labels.get(key) != value for key, value in marks.volume_labels().items()):
+        if any(labels.get(key) != value for key, value in node_labels.volume_labels().items()):
             return False
         client.remove_volume(name)
     except docker.errors.NotFound:

@@ -52,27 +52,27 @@ def _kind(link: dict[str, Any]) -> str:
     )
 
 
-def _table(one: dict[str, Any]) -> int:
-    table = str(one.get("table", ""))
+def _table(entry: dict[str, Any]) -> int:
+    table = str(entry.get("table", ""))
     return int(table) if table.isdigit() else 0
 
 
-def _is_own_table(names: Names, one: dict[str, Any]) -> bool:
-    return _table(one) & NODE_MASK == names.marks
+def _is_own_table(names: Names, entry: dict[str, Any]) -> bool:
+    return _table(entry) & NODE_MASK == names.marks
 
 
-def _rule(one: dict[str, Any]) -> str:
+def _rule(entry: dict[str, Any]) -> str:
     """Format a routing rule the same way as links.py does."""
-    parts = [f"pref {one['priority']}"]
-    if one.get("src", "all") != "all":
-        parts.append(f"from {_prefix(one, 'src')}")
-    if "dst" in one:
-        parts.append(f"to {_prefix(one, 'dst')}")
-    if "fwmark" in one:
-        parts.append(f"fwmark {one['fwmark']}")
-    return f"{' '.join(parts)} lookup {one['table']} protocol {one.get('protocol', 0)}"
+    parts = [f"pref {entry['priority']}"]
+    if entry.get("src", "all") != "all":
+        parts.append(f"from {_prefix(entry, 'src')}")
+    if "dst" in entry:
+        parts.append(f"to {_prefix(entry, 'dst')}")
+    if "fwmark" in entry:
+        parts.append(f"fwmark {entry['fwmark']}")
+    return f"{' '.join(parts)} lookup {entry['table']} protocol {entry.get('protocol', 0)}"
 
 
-def _prefix(one: dict[str, Any], key: str) -> str:
-    length = one.get(f"{key}len")
-    return f"{one[key]}/{length}" if length is not None else str(one[key])
+def _prefix(entry: dict[str, Any], key: str) -> str:
+    length = entry.get(f"{key}len")
+    return f"{entry[key]}/{length}" if length is not None else str(entry[key])

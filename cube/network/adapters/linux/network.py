@@ -77,7 +77,7 @@ class LinuxNetwork:
         self._removed_endpoints: set[Endpoint] = set()
         self._flush_task: asyncio.Task[None] | None = None
 
-    async def look(self) -> Mesh:
+    async def detect_capabilities(self) -> Mesh:
         return await asyncio.to_thread(self._inspect_host)
 
     async def apply(self, wanted: NodeNetwork) -> None:
@@ -101,7 +101,7 @@ class LinuxNetwork:
     async def take_down(self) -> None:
         await asyncio.to_thread(self._take_down)
 
-    def on_disturbed(self, call: Callable[[], None]) -> None:
+    def on_external_change(self, call: Callable[[], None]) -> None:
         if self._watch is not None:
             self._watch.close()
         self._watch = Watch(call, lambda: self._names, OWN_PIDS)

@@ -126,13 +126,13 @@ def _vip_ports(
                 # The kernel sends a UDP reply from the address of the interface that leads to the
                 # client. For a task, that is the gateway's address.
                 is_udp = entry.protocol is Protocol.UDP
-                found = (
+                endpoints = (
                     entry.endpoints
                     if is_udp
                     else _redirect_local_processes(wanted, entry.endpoints, processes_at)
                 )
                 targets = tuple(
-                    Endpoint(target.address, target.port or entry.port) for target in found
+                    Endpoint(target.address, target.port or entry.port) for target in endpoints
                 )
                 yield f"{service.address} . {entry.protocol} . {entry.port}", targets
 

@@ -68,19 +68,19 @@ class Watch:
             self._timer.cancel()
             self._timer = None
 
-    def _read(self, one: socket.socket) -> None:
+    def _read(self, sock: socket.socket) -> None:
         names, is_disturbed = self._names(), False
         with contextlib.suppress(BlockingIOError):
             for _ in range(MESSAGES_MAX):
                 try:
-                    data = one.recv(READ_BYTES)
+                    data = sock.recv(READ_BYTES)
                 except OSError as error:
                     if isinstance(error, BlockingIOError):
                         raise
                     is_disturbed = True  # the buffer overflowed, so assume that something changed
                     continue
                 if names is not None and not is_disturbed:
-                    is_disturbed = removes(data, names, one.proto == NFTABLES, self._own)
+                    is_disturbed = removes(data, names, sock.proto == NFTABLES, self._own)
         if is_disturbed and names is not None:
             self.is_disturbed = True
             if self._timer is None:

@@ -170,20 +170,20 @@ class _Ordering:
 
     def run(self) -> Issued:
         self._sign_in()
-        key_pem, found = self._order.certificate_key, self._resume_order()
-        if found is None:
+        key_pem, acme_order = self._order.certificate_key, self._resume_order()
+        if acme_order is None:
             key_pem = _new_key()
             csr = crypto_util.make_csr(key_pem.encode(), [self._order.name])
-            found = self._acme.new_order(csr)
-            _send_and_wait(KeepOrder(found.uri, key_pem))
+            acme_order = self._acme.new_order(csr)
+            _send_and_wait(KeepOrder(acme_order.uri, key_pem))
         deadline = datetime.datetime.now() + datetime.timedelta(seconds=ISSUANCE_TIMEOUT_S)  # noqa: DTZ005 - acme needs naive time
-        if found.body.status != messages.STATUS_VALID:
-            self._answer_challenges(found)
-            found = self._acme.poll_authorizations(found, deadline)
-            found = self._acme.finalize_order(found, deadline)
+        if acme_order.body.status != messages.STATUS_VALID:
+            self._answer_challenges(acme_order)
+            acme_order = self._acme.poll_authorizations(acme_order, deadline)
+            acme_order = self._acme.finalize_order(acme_order, deadline)
         else:
-            found = self._acme.poll_finalization(found, deadline)
-        return _issued(found.fullchain_pem, key_pem)
+            acme_order = self._acme.poll_finalization(acme_order, deadline)
+        return _issued(acme_order.fullchain_pem, key_pem)
 
     def _sign_in(self) -> None:
         """Make sure that the account exists and has the current email address."""

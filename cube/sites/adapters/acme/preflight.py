@@ -27,7 +27,7 @@ class HttpNameChecker:
     def __init__(self, port: int = PORT) -> None:
         self._port = port
 
-    async def look(self, name: str, token: str, answer: str) -> NameCheckResult:
+    async def check(self, name: str, token: str, answer: str) -> NameCheckResult:
         try:
             async with asyncio.timeout(NAME_CHECK_TIMEOUT_S - _TIMEOUT_S):
                 addresses = await _addresses(name, self._port)

@@ -82,4 +82,4 @@ def test_owner_of_copied_files_is_looked_up_in_containers_passwd_and_group_files
 def test_file_copy_with_invalid_path_or_tty_is_rejected() -> None:
     for path, tty in (("", False), ("a\0b", False), ("x" * 5000, False), ("a", True)):
         order = ExecOrder(argv=("tar",), tty=tty, files=FileOrder(action="get", path=path))
-        assert "files" in order.trouble()
+        assert "files" in order.validation_error()

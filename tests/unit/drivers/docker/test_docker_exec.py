@@ -100,7 +100,7 @@ async def killed(monkeypatch: pytest.MonkeyPatch, *inspections: dict[str, Any]) 
     victims: list[int] = []
     monkeypatch.setattr(execs, "kill_tree", victims.append)
     monkeypatch.setattr(execs, "_is_in", lambda pid, container_id: pid > 1)
-    monkeypatch.setattr(execs, "KILL_LOOK_S", 0.001)
+    monkeypatch.setattr(execs, "KILL_POLL_S", 0.001)
     monkeypatch.setattr(execs, "KILL_S", 0.05)
 
     engine: Any = FakeEngine(*inspections)

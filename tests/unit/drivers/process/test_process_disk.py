@@ -100,22 +100,22 @@ def test_task_over_its_disk_limit_is_killed_and_failed_kills_are_retried(tmp_pat
     async def main() -> None:
         harness = DiskWatchHarness(tmp_path, 50 * KIB)
         harness.is_refused = True
-        await harness.watch.look()
-        assert (harness.watch.looks, harness.ended) == (0, [])
+        await harness.watch.check()
+        assert (harness.watch.scan_count, harness.ended) == (0, [])
         harness.is_refused = False
-        await harness.watch.look()
-        await harness.watch.look()  # the next scan is not due yet
+        await harness.watch.check()
+        await harness.watch.check()  # the next scan is not due yet
         assert [identity for identity, _ in harness.ended] == [ONE]
         assert harness.ended[0][1] >= 100 * KIB
         harness.is_refused = True
         for _ in range(2):
             harness.clock.advance(1000)
-            await harness.watch.look()
+            await harness.watch.check()
         assert len(harness.ended) == 3
         assert harness.asked == [ONE, OTHER, ONE, OTHER], "limits are asked for once"
         harness.running.clear()
         harness.clock.advance(1000)
-        await harness.watch.look()
+        await harness.watch.check()
         assert len(harness.ended) == 3
 
     asyncio.run(main())
@@ -132,12 +132,12 @@ def test_slow_disk_usage_scan_delays_the_next_scan(
             return held_bytes(directory)
 
         monkeypatch.setattr(disk_watch, "held_bytes", slow)
-        await harness.watch.look()
+        await harness.watch.check()
         harness.clock.advance(500 * disk_watch.IDLE_RATIO - 1)
-        await harness.watch.look()
-        assert harness.watch.looks == 1
+        await harness.watch.check()
+        assert harness.watch.scan_count == 1
         harness.clock.advance(1)
-        await harness.watch.look()
-        assert (harness.watch.looks, harness.ended) == (2, [])
+        await harness.watch.check()
+        assert (harness.watch.scan_count, harness.ended) == (2, [])
 
     asyncio.run(main())

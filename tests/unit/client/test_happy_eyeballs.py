@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from cube.client.dialling import dial
+from cube.client.happy_eyeballs import dial
 
 TIMEOUT_S = 30.0
 

@@ -1,6 +1,6 @@
 """Walkthroughs of a user's first ten minutes, with the process driver.
 
-The Docker walkthroughs are in test_docker_walks.py.
+The Docker walkthroughs are in test_docker_walkthroughs.py.
 """
 
 from __future__ import annotations

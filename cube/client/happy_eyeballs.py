@@ -93,14 +93,14 @@ class _Race:
             number = self._waiting.pop(0)
             host, port = self._addresses[number]
             try:
-                found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+                resolved = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
             except OSError as error:
                 self._failures[number] = error
                 return
             except UnicodeError:
                 self._failures[number] = OSError(errno.EINVAL, f"{host[:80]!r} is not a host name")
                 return
-            self._targets = [(number, target) for target in found]
+            self._targets = [(number, target) for target in resolved]
         number, (family, kind, protocol, _, address) = self._targets.pop(0)
         connection = None
         try:
