@@ -13,7 +13,7 @@ import re
 
 import msgspec
 
-from cube.model.security.privileges import ALLOW_WORDS
+from cube.model.security.privileges import ALLOW_WORDS, AS_USER, PROCESS_ALLOW_WORDS
 
 APPS_MAX = 500
 # separate limits for owned and for granted names; all names are stored in every snapshot
@@ -25,6 +25,7 @@ APP_ACCEPTED = "up to 40 lower-case letters, digits and hyphens, and not cube or
 APP_ALLOW_WORDS = ("bridge", "labels", "priority", "process")
 _APP = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
 _PORT = re.compile(r"[1-9][0-9]{0,4}(/udp)?")
+_SITE = re.compile(r"[^A-Z:/]+(/.*[^/])?")  # the normalized form in which a job's sites are named
 
 
 class NameKind(enum.StrEnum):
@@ -125,11 +126,18 @@ def name_error(name: str, action: AppAction) -> str:
     kind, _, value = name.partition("=")
     if kind not in kinds or not re.fullmatch(rf"[!-~]{{1,{VALUE_CHARS_MAX}}}", value):
         return f"write KIND=NAME, where KIND is one of {', '.join(kinds)}"
-    allowed = sorted({*ALLOW_WORDS, *APP_ALLOW_WORDS} - {"volumes"})
-    if kind == NameKind.ALLOW and value not in allowed:
-        return f"allow takes one of {', '.join(allowed)}"
-    if kind == NameKind.PORT and not _PORT.fullmatch(value):
-        return "write port=8080 or port=8080/udp"
+    allowed = sorted({*ALLOW_WORDS, *PROCESS_ALLOW_WORDS, *APP_ALLOW_WORDS} - {"volumes"})
+    is_account = value.startswith(AS_USER) and value != AS_USER
+    if kind == NameKind.ALLOW and value not in allowed and not is_account:
+        return f"allow takes one of {', '.join(allowed)}, or {AS_USER}ACCOUNT"
+    if kind == NameKind.PORT and not _is_port(value):
+        return "write port=8080 or port=8080/udp, with a number up to 65535"
+    if kind == NameKind.SITE and not _SITE.fullmatch(value):
+        return "write site=shop.example.com or site=example.com/shop, with the host in lower case"
     if kind == NameKind.JOB and value.startswith("cube-"):
         return "jobs named cube-… belong to the cluster"
     return ""
+
+
+def _is_port(value: str) -> bool:
+    return _PORT.fullmatch(value) is not None and int(value.removesuffix("/udp")) <= 65_535

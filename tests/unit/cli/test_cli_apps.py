@@ -150,30 +150,25 @@ async def test_application_scoped_token_cannot_run_commands_outside_its_scope(
 async def test_registry_hides_images_and_blobs_of_other_applications(api: Served) -> None:
     assert isinstance(api.shared.blobs, FakeBlobs)
     digest = await api.shared.blobs.put(b"bank/web")
-    headers = {"Authorization": f"Bearer {format_api_token(TOKEN)}"}
-    for path in ("bank/web/manifests/1", f"bank/web/blobs/{digest}", f"shop/web/blobs/{digest}"):
-        async with api.client.get(f"/v2/{path}", headers=headers) as response:
-            assert response.status == 404, path
-    mount = f"/v2/shop/web/blobs/uploads/?mount={digest}&from=bank/web"
-    async with api.client.post(mount, headers=headers) as response:
-        # the registry starts an empty upload instead of mounting the blob
-        assert response.status == 202
-
-
-async def test_push_via_loopback_may_skip_a_blob_that_the_cluster_already_has(api: Served) -> None:
-    assert isinstance(api.shared.blobs, FakeBlobs)
-    digest = await api.shared.blobs.put(b"{}")
-    part = {"mediaType": "application/vnd.oci.image.config.v1+json", "digest": digest, "size": 2}
-    manifest = {"schemaVersion": 2, "mediaType": OCI_IMAGE, "config": part, "layers": []}
     headers = {"Authorization": f"Bearer {format_api_token(TOKEN)}", "Content-Type": OCI_IMAGE}
-    path = "/v2/shop/web/manifests/1"
-    async with api.client.put(path, json=manifest, headers=headers) as response:
-        assert "MANIFEST_BLOB_UNKNOWN" in await response.text()
-    async with TestClient(TestServer(make_local_app(api.client.app))) as local:
-        async with local.head(f"/v2/shop/web/blobs/{digest}", headers=headers) as response:
-            assert response.status == 200
-        async with local.put(path, json=manifest, headers=headers) as response:
-            assert response.status == 201
+    part = {"mediaType": "a/b", "digest": digest, "size": 8}
+    manifest = {"schemaVersion": 2, "mediaType": OCI_IMAGE, "config": part, "layers": []}
+    async with TestClient(TestServer(make_local_app(api.client.app, "password"))) as local:
+        for client in (api.client, local):
+            for path in (
+                "bank/web/manifests/1",
+                f"bank/web/blobs/{digest}",
+                f"shop/web/blobs/{digest}",
+            ):
+                async with client.get(f"/v2/{path}", headers=headers) as response:
+                    assert response.status == 404, path
+            mount = f"/v2/shop/web/blobs/uploads/?mount={digest}&from=bank/web"
+            async with client.post(mount, headers=headers) as response:
+                # the registry starts an empty upload instead of mounting the blob
+                assert response.status == 202
+            path = "/v2/shop/web/manifests/1"
+            async with client.put(path, json=manifest, headers=headers) as response:
+                assert "MANIFEST_BLOB_UNKNOWN" in await response.text()
 
 
 def test_application_docs_show_cube_run_with_the_build_flag() -> None:
@@ -196,3 +191,33 @@ async def test_events_tail_option_counts_only_events_visible_to_the_token(api: S
     await succeed(api, "config set shop.conf -", "x")
     api.world.do(c.StoreVersion(StoredKind.CONFIG, "bank.conf", b"newer", 5))
     assert "shop.conf" in await succeed(api, "events --tail 1")
+
+
+async def as_operator(api: Served, line: str) -> Done:
+    token = ApiToken("0000000b", b"o" * 32)
+    api.world.do(c.CreateToken(token.id, secret_hash(token.secret), TokenRole.OPERATOR))
+    return await cube(api, line, CUBE_TOKEN=format_api_token(token))
+
+
+async def test_token_create_names_the_application_and_explains_the_default_role(
+    api: Served,
+) -> None:
+    viewer = await as_operator(api, "token create --app shop")
+    assert "viewer of application shop" in viewer.err and "--role deployer" in viewer.err
+    deployer = await as_operator(api, "token create --app shop --role deployer")
+    assert "deployer of application shop" in deployer.err and "--role" not in deployer.err
+
+
+async def test_grant_warns_if_no_token_belongs_to_the_application(api: Served) -> None:
+    assert "warning" not in (await as_operator(api, "app grant shop port=80")).err
+    misspelled = await as_operator(api, "app grant shpo port=80")
+    assert misspelled.code == 0
+    assert "warning: no token belongs to application shpo" in misspelled.err
+
+
+async def test_plan_suggests_a_grant_for_a_secret_that_the_token_cannot_set(api: Served) -> None:
+    job = JOB + 'env = { A = { secret = "NAME" } }\n'
+    foreign = await as_shop(api, "plan -", job.replace("NAME", "smtp"))
+    assert "cube app grant shop secret=smtp" in foreign.err
+    own = await as_shop(api, "plan -", job.replace("NAME", "shop.smtp"))
+    assert "cube secret set shop.smtp" in own.err

@@ -28,8 +28,8 @@ SHOP_DB = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_db"),)
 FIELDS: dict[Any, tuple[str, str]] = {
     s.JobSpec: ("name groups priority", "type meta cron"),
     s.GroupSpec: (
-        "driver image env depends_on ports mounts docker networks ingress env_services",
-        """count command entrypoint user working_dir stop_signal stop_timeout_ms shutdown_delay_ms
+        "driver image env depends_on ports mounts docker networks ingress env_services user",
+        """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms
         at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
         reschedule update placement ulimits aliases one_shot everywhere""",
     ),
@@ -168,6 +168,29 @@ def test_job_needs_a_grant_to_use_resources_outside_its_application(
     machine.do(submit("shop"), actor=SHOP)
     machine.do(ChangeApp("shop", AppAction.REVOKE, (name,)))
     assert is_forbidden(machine.do(c.RollBackJob("shop"), actor=SHOP))
+
+
+@pytest.mark.parametrize(
+    ("user", "name"),
+    [
+        ("root", "allow=root"),
+        ("0", "allow=root"),
+        ("ann:root", "allow=root"),
+        ("postgres", "allow=user:postgres"),
+        ("70001", "allow=user:70001"),
+        ("ann:docker", "allow=user:ann:docker"),
+    ],
+)
+def test_process_needs_a_grant_for_the_host_account_that_it_requests(
+    machine: Machine, user: str, name: str
+) -> None:
+    assert not isinstance(machine.do(submit("shop-web", user=user), actor=SHOP), Rejected)
+    machine.do(ChangeApp("shop", AppAction.GRANT, ("allow=process",)))
+    machine.do(ChangeApp("shop", AppAction.GRANT, ("allow=user:ann",)))
+    body = submit("shop", driver=s.DriverName.PROCESS, user=user)
+    assert is_forbidden(machine.do(body, actor=SHOP))
+    machine.do(ChangeApp("shop", AppAction.GRANT, (name,)))
+    assert not isinstance(machine.do(body, actor=SHOP), Rejected)
 
 
 def test_command_from_removed_token_is_rejected(machine: Machine) -> None:
@@ -314,6 +337,41 @@ def test_resources_claimed_by_an_application_are_denied_to_a_similarly_named_pro
     machine.do(submit("shop", mounts=mounts, networks=("shop-eu_back",)), actor=SHOP)
     assert is_forbidden(machine.do(body))
     assert not isinstance(machine.do(submit("shop-backup", mounts=mounts)), Rejected)
+
+
+@pytest.mark.parametrize(
+    "neighbour",
+    [
+        c.CreateToken("0000000b", secret_hash(b"s"), TokenRole.DEPLOYER, app="shop-eu"),
+        submit("shop-eu"),
+    ],
+    ids=["application", "job"],
+)
+def test_new_name_belongs_to_the_application_or_job_with_the_longest_prefix(
+    machine: Machine, neighbour: c.Body
+) -> None:
+    machine.do(neighbour)
+    for body in (
+        submit("shop-eu-api"),
+        submit("shop", mounts=(s.MountSpec(s.MountType.VOLUME, "/d", "shop-eu_data"),)),
+        submit("shop", networks=("shop-eu_back",)),
+        config("shop-eu.conf"),
+        push("shop-eu"),
+        push("shop-eu/web"),
+    ):
+        assert is_forbidden(machine.do(body, actor=SHOP)), body
+    machine.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop-eu-db",)))
+    for body in (submit("shop-europe"), submit("shop-eu-db"), config("shop-eu-db.conf")):
+        assert not isinstance(machine.do(body, actor=SHOP), Rejected), body
+
+
+@pytest.mark.parametrize(
+    "name", ["site=https://a.org", "site=A.org", "site=a.org:443", "site=a.org/", "port=65536"]
+)
+def test_grant_that_no_job_could_match_is_rejected(machine: Machine, name: str) -> None:
+    assert isinstance(machine.do(ChangeApp("shop", AppAction.GRANT, (name,))), Rejected)
+    valid = ("site=a.org", "site=a.org/Shop", "port=65535/udp")
+    assert not isinstance(machine.do(ChangeApp("shop", AppAction.GRANT, valid)), Rejected)
 
 
 def test_rejection_for_another_applications_task_does_not_name_the_job() -> None:
