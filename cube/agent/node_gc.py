@@ -53,7 +53,7 @@ def make_node_gc(
         is_caught_up=is_caught_up,
         drivers=drivers,
         path_of=engine_root,
-        room_at=disk_room,
+        disk_space=disk_room,
         settings=image_settings(config),
     )
     return GarbageCollector(images, OutputGc(state, is_caught_up, drivers), state, is_caught_up)

@@ -286,7 +286,7 @@ def _admitted(call: Call) -> Iterator[None]:
         yield
     finally:
         api.long_requests.discard(task)
-        api.shares.give_back(lane, token)
+        api.shares.release(lane, token)
 
 
 def has_quorum(api: Api) -> bool | None:

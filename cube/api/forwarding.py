@@ -120,7 +120,7 @@ async def ask(
     """
     try:
         async with opened(call, node, path, method, data=data) as upstream:
-            return await pass_on(upstream)
+            return await relay_response(upstream)
     except aiohttp.ClientError as error:
         if not action:
             raise unreachable(node, error) from None
@@ -240,7 +240,7 @@ def unreachable(node: Node, error: Exception) -> Problem:
     )
 
 
-async def pass_on(upstream: aiohttp.ClientResponse) -> Reply[Any]:
+async def relay_response(upstream: aiohttp.ClientResponse) -> Reply[Any]:
     """Return the other node's non-streaming response unchanged."""
     body = await read_short(upstream)
     sent = {"Content-Type": upstream.headers.get("Content-Type", "application/problem+json")}

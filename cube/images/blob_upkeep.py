@@ -75,7 +75,7 @@ class BlobUpkeep:
             group.create_task(self._scrub())
             while True:
                 if self._is_caught_up():
-                    await self.look()
+                    await self.run_once()
                 await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _open(self) -> None:
@@ -105,7 +105,7 @@ class BlobUpkeep:
             self._keeper.full = full
             self.on_full()
 
-    async def look(self) -> None:
+    async def run_once(self) -> None:
         """Run one maintenance pass, removing surplus blobs and fetching missing ones."""
         idle_ms = self._keeper.idle_ms()
         plan = await self._plan(idle_ms)

@@ -56,7 +56,7 @@ class ImageGc:
         is_caught_up: Callable[[], bool],
         drivers: Mapping[str, Driver],
         path_of: Callable[[str], str],
-        room_at: Callable[[str], DiskRoom | None],
+        disk_space: Callable[[str], DiskRoom | None],
         settings: ImageSettings,
     ) -> None:
         """Load the saved records and subscribe to the drivers' pull notifications.
@@ -71,7 +71,7 @@ class ImageGc:
         self._is_caught_up = is_caught_up
         self._drivers = drivers
         self._path_of = path_of
-        self._room_at = room_at
+        self._disk_space = disk_space
         self._settings = settings
         self._memories: dict[str, ImageMemory] = {}
         self._changed = asyncio.Event()
@@ -125,7 +125,7 @@ class ImageGc:
         """Run a collection pass every `POLL_INTERVAL_S` seconds until cancelled."""
         while True:
             if self._is_caught_up():
-                await self.look()
+                await self.run_once()
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def save(self) -> None:
@@ -167,7 +167,7 @@ class ImageGc:
         assert isinstance(store, ImageStore)
         asked_at_ms = self._clock.now_ms()
         images = await store.images()
-        found = self._memories[driver].look(
+        found = self._memories[driver].assess(
             images, self.wanted(), asked_at_ms, self._clock.now_ms()
         )
         self._changed.set()
@@ -188,7 +188,7 @@ class ImageGc:
         Unused images are removed while fewer bytes than the threshold are free.
         """
         path = self._path_of(driver)
-        room = self._room_at(path) if path else None
+        room = self._disk_space(path) if path else None
         return path, room, 0 if room is None else free_space_target_bytes(room, self._settings)
 
     def _is_low_on_space(self, driver: str) -> bool:
@@ -197,7 +197,7 @@ class ImageGc:
 
     # Removal
 
-    async def look(self) -> int:
+    async def run_once(self) -> int:
         """Record image usage, remove unused images from full disks and return the number removed."""
         count = 0
         for name in self.drivers:

@@ -88,7 +88,7 @@ async def test_blobs_of_removed_node_are_replicated_again(three: BlobWorld) -> N
     await first.die()
     three.remove(first)
     for node in others:
-        await node.upkeep.look()
+        await node.upkeep.run_once()
     assert all(node.has(digest) for node in others for digest in digests)
 
 
@@ -105,13 +105,13 @@ async def test_full_node_rejects_uploads_and_moves_its_blobs_to_other_nodes(
     with pytest.raises(Unavailable, match="takes no more images: its disk is more than 80% full"):
         await first.blobs.begin()
     three.fill(first)
-    await first.upkeep.look()
+    await first.upkeep.run_once()
     # The other nodes may still lack some blobs.
     assert all(first.has(digest) for digest in digests)
     for node in others:
-        await node.upkeep.look()
+        await node.upkeep.run_once()
     first.clock.advance(CACHED_DISK_FULL_MS)
-    await first.upkeep.look()
+    await first.upkeep.run_once()
     assert not any(first.has(digest) for digest in digests)
     assert all(node.has(digest) for node in others for digest in digests)
 
@@ -294,11 +294,11 @@ async def test_unreferenced_blob_is_removed_after_grace_period(three: BlobWorld)
     await first.blobs.secure([Blob(digest, 8)])
     for node in three.nodes:
         node.clock.advance(UNNEEDED_MS - 1)
-        await node.upkeep.look()
+        await node.upkeep.run_once()
     assert len(three.having(digest)) == 2
     for node in three.nodes:
         node.clock.advance(1)
-        await node.upkeep.look()
+        await node.upkeep.run_once()
     assert three.having(digest) == []
 
 
@@ -311,7 +311,7 @@ async def test_node_with_full_disk_keeps_its_copy_of_blob_in_two_node_cluster(
         two.fill(first)
         for node in two.nodes:
             node.clock.advance(CACHED_MS)
-            await node.upkeep.look()
+            await node.upkeep.run_once()
         assert first.has(digest) and second.has(digest)
 
 
@@ -352,7 +352,7 @@ async def test_blob_needed_by_push_in_progress_is_not_removed(three: BlobWorld) 
         node.clock.advance(UNNEEDED_MS)
     await first.blobs.secure([Blob(digest, 4)])
     for node in three.nodes:
-        await node.upkeep.look()
+        await node.upkeep.run_once()
     assert len(three.having(digest)) == 2
 
 
@@ -364,7 +364,7 @@ async def test_blob_uploaded_again_during_cleanup_is_kept(three: BlobWorld) -> N
 
     async def take_late(path: Path, fd: int, digest: str) -> None:
         await take(path, fd, digest)
-        await first.upkeep.look()
+        await first.upkeep.run_once()
 
     first.store.take = take_late  # type: ignore[method-assign]
     assert await first.upload(b"x") == digest
@@ -393,7 +393,7 @@ async def test_every_missing_blob_is_requested_once_before_any_failed_fetch_is_r
         candidate for candidate in digests if first.id in first.upkeep._members.holders(candidate)
     )
     for _ in range(len(missing)):
-        await first.upkeep.look()
+        await first.upkeep.run_once()
     assert requests[: len(missing)] == missing  # Every blob is tried once before any is retried.
     assert requests[len(missing) :] == missing[: len(requests) - len(missing)]
     assert len(requests) <= 2 * len(missing)

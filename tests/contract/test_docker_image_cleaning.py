@@ -37,7 +37,7 @@ def make_collector(rig: DockerRig, engine: PrivateEngine, disk: FileDisk) -> Ima
         is_caught_up=lambda: True,
         drivers={"docker": rig.driver},
         path_of=lambda _: str(engine.home / "data"),
-        room_at=machine.disk_space,
+        disk_space=machine.disk_space,
         settings=ImageSettings(unused_for_ms=0, disk_percent=FULL_PERCENT, free_min_bytes=0),
     )
 
@@ -82,22 +82,22 @@ async def test_unused_images_are_removed_only_until_disk_has_enough_space(tmp_pa
             filler = engine.home / "data" / "filler"
             with filler.open("wb") as file:  # Fill the disk so that two images must be removed.
                 file.write(b"x" * (space.free_bytes - wanted_bytes + CONTENT_BYTES * 3 // 2))
-            assert await collector.look() == 2
+            assert await collector.run_once() == 2
             assert local_image_names(rig) >= {used, manual, unused[2]}
             assert local_image_names(rig).isdisjoint(unused[:2])
             after = machine.disk_space(str(engine.home / "data"))
             assert after is not None and after.free_bytes >= wanted_bytes
             filler.write_bytes(b"")
-            assert await collector.look() == 0
+            assert await collector.run_once() == 0
             # Fill the disk again. A task's image can be removed only after the task's logs have
             # been removed.
             await rig.driver.remove(launch.task_id, keep_logs=True)
             with filler.open("wb") as file:
                 file.write(b"x" * (after.free_bytes - CONTENT_BYTES))
-            assert await collector.look() == 1
+            assert await collector.run_once() == 1
             assert used in local_image_names(rig)
             await rig.driver.remove(launch.task_id, keep_logs=False)
-            assert await collector.look() == 1
+            assert await collector.run_once() == 1
             assert {name for name in local_image_names(rig) if "/app:" in name} == {manual}
             # A task that needs the removed image pulls it again.
             filler.write_bytes(b"")

@@ -57,7 +57,7 @@ class GcNode:
             is_caught_up=is_caught_up,
             drivers=drivers,
             path_of=lambda _: self.path,
-            room_at=self.room,
+            disk_space=self.room,
             settings=self.settings,
         )
         output = OutputGc(state, is_caught_up, drivers)

@@ -48,7 +48,7 @@ class Shares:
     def take(self, lane: Lane, token: str, *, is_operator: bool) -> str | None:
         """Take a slot and return None, or return the reason why no slot is available.
 
-        Release the slot with give_back(). `token` identifies the caller, and is empty if the
+        Release the slot with release(). `token` identifies the caller, and is empty if the
         cluster has no tokens.
         """
         places = self._places[lane]
@@ -64,7 +64,7 @@ class Shares:
         self._taken_by[lane, token] += 1
         return None
 
-    def give_back(self, lane: Lane, token: str) -> None:
+    def release(self, lane: Lane, token: str) -> None:
         self._taken[lane] -= 1
         self._taken_by[lane, token] -= 1
         if not self._taken_by[lane, token]:

@@ -150,7 +150,7 @@ class _Output:
     async def pieces(self) -> AsyncGenerator[bytes, None]:
         sources, log = self._sources, self._wanted.log
         try:
-            self._look(log, is_first=True)
+            self._update_sources(log, is_first=True)
             async with contextlib.aclosing(self._past()) as past:
                 async for batch in past:
                     for piece in drain_as_json(batch):
@@ -207,7 +207,7 @@ class _Output:
             # When filtering by version, always rescan, because a task's version can change in
             # place.
             if current != previous or self._wanted.tasks.version:
-                previous = current if self._look(log_query) else None
+                previous = current if self._update_sources(log_query) else None
             if self._wanted.until_done and previous is not None and self._is_done(state):
                 self._sources.stop_retrying()
                 return
@@ -229,7 +229,7 @@ class _Output:
         job = self._cluster.state().jobs.get(self._job.id)
         return job is None or job.deleted
 
-    def _look(self, log_query: LogQuery, *, is_first: bool = False) -> bool:
+    def _update_sources(self, log_query: LogQuery, *, is_first: bool = False) -> bool:
         """Start reading any new sources of output. Return False if a source must wait for a free slot.
 
         Unfinished tasks have priority, followed by the newest tasks. In a failing job, the newest
@@ -334,7 +334,7 @@ def _may_answer(node: Node | None) -> bool:
 
 async def _raise_remote_error(node: Node, upstream: aiohttp.ClientResponse) -> None:
     """Raise Unavailable for another node's error response, unless the job no longer exists there."""
-    answer = await forwarding.pass_on(upstream)
+    answer = await forwarding.relay_response(upstream)
     assert isinstance(answer.body, bytes)
     try:
         problem = _PROBLEM.decode(answer.body)

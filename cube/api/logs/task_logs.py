@@ -135,7 +135,7 @@ def reserve(call: Call, lane: Lane) -> Iterator[None]:
     try:
         yield
     finally:
-        shares.give_back(lane, token)
+        shares.release(lane, token)
 
 
 async def _text(call: Call, task: Task, wanted: LogQuery) -> AsyncIterator[bytes]:
@@ -313,7 +313,7 @@ async def _forward(
             call, node, f"/v1/tasks/{task.id}/logs", parameters=call.query, lasts=wanted.follow
         ) as upstream:
             if upstream.status != 200:
-                return await forwarding.pass_on(upstream)
+                return await forwarding.relay_response(upstream)
             chunks = read_remote(call, node, upstream)
             return await relay(call, response, chunks, follow=wanted.follow)
     except aiohttp.ClientError as error:

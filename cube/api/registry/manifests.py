@@ -89,7 +89,7 @@ async def answer_version(call: Call) -> web.StreamResponse:
     return web.json_response({}, headers=VERSION)
 
 
-async def look(call: Call, find: Callable[[], T | None]) -> T | None:
+async def find_or_catch_up(call: Call, find: Callable[[], T | None]) -> T | None:
     """Run `find` on the state. If it returns None, catch up with the log and run it once more."""
     found = find()
     if found is None:
@@ -103,7 +103,7 @@ async def look(call: Call, find: Callable[[], T | None]) -> T | None:
 async def repository_of(call: Call) -> Repository:
     """Return the repository named in the path. Raise `Refusal` if it does not exist."""
     name = name_of(call)
-    found = await look(call, lambda: call.state.repositories.get(name))
+    found = await find_or_catch_up(call, lambda: call.state.repositories.get(name))
     if found is None:
         raise Refusal("NAME_UNKNOWN", f"this cluster has no repository {name}")
     return found
@@ -152,7 +152,7 @@ async def _is_listed(blobs: ClusterBlobs, repository: Repository, part: Blob) ->
 async def show_manifest(call: Call) -> web.StreamResponse:
     """Serve a manifest (GET and HEAD /v2/{name}/manifests/{reference})."""
     name, reference, blobs = name_of(call), reference_of(call), blobs_of(call)
-    found = await look(call, lambda: _entry(call.state.repositories.get(name), reference))
+    found = await find_or_catch_up(call, lambda: _entry(call.state.repositories.get(name), reference))
     if found is None:
         raise unknown_manifest(call, name, reference)
     blob, type_ = found

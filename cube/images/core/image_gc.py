@@ -73,7 +73,7 @@ class ImageMemory:
                 id=pulled.id, names=(pulled.name,), pulled_at_ms=now_ms, used_at_ms=now_ms
             )
 
-    def look(
+    def assess(
         self, seen: Sequence[ImageSeen], wanted: Set[str], asked_at_ms: int, now_ms: int
     ) -> list[ImageVerdict]:
         """Decide for each of the engine's images whether it can be removed.

@@ -34,7 +34,7 @@ def test_one_api_token_can_open_at_most_half_of_the_allowed_streaming_responses(
     assert limits.take(Lane.LOGS, "b", is_operator=False) is None
     # each kind of request has its own limit
     assert limits.take(Lane.EVENTS, "a", is_operator=False) is None
-    limits.give_back(Lane.LOGS, "a")
+    limits.release(Lane.LOGS, "a")
     assert limits.take(Lane.LOGS, "a", is_operator=False) is None
 
 

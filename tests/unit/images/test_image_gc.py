@@ -41,11 +41,11 @@ async def test_least_recently_used_images_are_removed_until_enough_space_is_free
     await rig.pull("r.test/a:1", "r.test/b:1", "r.test/c:1", "r.test/d:1")
     rig.clock.advance(2 * DAY_MS)
     fill_disk_except(rig, 4)
-    assert await rig.images.look() == 0
+    assert await rig.images.run_once() == 0
     fill_disk_except(rig, 2)
-    assert await rig.images.look() == 2
+    assert await rig.images.run_once() == 2
     assert local_images(rig) == ["r.test/c:1", "r.test/d:1"]
-    assert await rig.images.look() == 0
+    assert await rig.images.run_once() == 0
 
 
 async def test_images_are_removed_before_low_disk_space_blocks_new_tasks() -> None:
@@ -54,7 +54,7 @@ async def test_images_are_removed_before_low_disk_space_blocks_new_tasks() -> No
     rig.clock.advance(2 * DAY_MS)
     # With 48 units free and a minimum of 40, the node still accepts tasks. One unit is SIZE_BYTES.
     rig.others_bytes = 51 * SIZE_BYTES
-    assert await rig.images.look() == 1
+    assert await rig.images.run_once() == 1
 
 
 @pytest.mark.parametrize("percent", [100])
@@ -63,7 +63,7 @@ async def test_disk_threshold_of_100_percent_disables_automatic_image_removal(pe
     await rig.pull("r.test/a:1")
     rig.clock.advance(2 * DAY_MS)
     rig.others_bytes = FULL_BYTES
-    assert await rig.images.look() == 0
+    assert await rig.images.run_once() == 0
 
 
 async def test_image_records_survive_an_agent_restart() -> None:
@@ -74,13 +74,13 @@ async def test_image_records_survive_an_agent_restart() -> None:
     rig.start()
     rig.clock.advance(2 * DAY_MS)
     rig.others_bytes = FULL_BYTES
-    assert await rig.images.look() == 1
+    assert await rig.images.run_once() == 1
     assert local_images(rig) == ["r.test/theirs:1"]
     await rig.images.save()
     rig.start()
     rig.host.images.pull("r.test/a:1", "")  # pulled manually this time
     rig.clock.advance(2 * DAY_MS)
-    assert await rig.images.look() == 0
+    assert await rig.images.run_once() == 0
 
 
 @pytest.mark.parametrize("data", [b"", b"{", b"[]", b'{"fake": [{"id": 1}]}', b"\xff"])
@@ -94,7 +94,7 @@ async def test_corrupt_image_records_are_discarded_and_no_image_is_removed(
     assert "images_forgotten" in caplog.text
     rig.clock.advance(2 * DAY_MS)
     rig.others_bytes = FULL_BYTES
-    assert await rig.images.look() == 0
+    assert await rig.images.run_once() == 0
 
 
 async def test_images_of_tasks_on_this_host_are_kept_even_after_the_tasks_exit() -> None:
@@ -112,7 +112,7 @@ async def test_images_of_tasks_on_this_host_are_kept_even_after_the_tasks_exit()
     await rig.pull("r.test/mine:1", "r.test/neighbours:1", "r.test/nobodys:1")
     rig.clock.advance(2 * DAY_MS)
     rig.others_bytes = FULL_BYTES
-    assert await rig.images.look() == 1
+    assert await rig.images.run_once() == 1
     assert local_images(rig) == ["r.test/mine:1", "r.test/neighbours:1"]
 
 
@@ -134,7 +134,7 @@ async def test_removed_image_is_logged_with_its_size(caplog: pytest.LogCaptureFi
     await rig.pull("r.test/a:1")
     rig.clock.advance(2 * DAY_MS)
     rig.others_bytes = FULL_BYTES
-    await rig.images.look()
+    await rig.images.run_once()
     [line] = [
         record.getMessage() for record in caplog.records if "image_removed" in record.getMessage()
     ]
@@ -184,14 +184,14 @@ async def test_gc_pass_limits_removal_attempts_and_backs_off_after_a_failed_remo
     rig = GcNode()
     ids = [f"i{number:03}" for number in range(REMOVALS_PER_PASS_MAX + 5)]
     engine, images = start_with_rejecting_engine(rig, *ids)
-    assert await images.look() == 0
+    assert await images.run_once() == 0
     assert engine.asked == ids[:REMOVALS_PER_PASS_MAX]
-    await images.look()
+    await images.run_once()
     assert engine.asked == ids
-    await images.look()
+    await images.run_once()
     assert engine.asked == ids
     rig.clock.advance(REFUSED_PAUSE_MS)
-    await images.look()
+    await images.run_once()
     assert engine.asked == ids + ids[:REMOVALS_PER_PASS_MAX]
 
 
@@ -202,10 +202,10 @@ async def test_unresponsive_engine_is_logged_once_and_retried(
     rig = GcNode()
     engine, images = start_with_rejecting_engine(rig, "i1", code="engine_down")
     for _ in range(2):
-        assert await images.look() == 0
+        assert await images.run_once() == 0
     assert engine.asked == ["i1", "i1"]
     engine.is_hung = True
-    assert await images.look() == 0
+    assert await images.run_once() == 0
     assert caplog.text.count("images_not_seen") == 1
 
 
@@ -215,7 +215,7 @@ async def test_image_gc_does_not_query_docker_when_cube_has_pulled_no_images() -
     engine.is_hung = True
     rig.others_bytes = FULL_BYTES
     rig.start(engine)
-    assert await rig.images.look() == 0
+    assert await rig.images.run_once() == 0
     assert rig.images._failures == {}
 
 

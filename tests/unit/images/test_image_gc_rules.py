@@ -52,7 +52,7 @@ def judge(
     wanted: frozenset[str] = NONE_WANTED,
     now_ms: int = NOW_MS,
 ) -> list[ImageVerdict]:
-    return image_memory.look(seen, wanted, now_ms, now_ms)
+    return image_memory.assess(seen, wanted, now_ms, now_ms)
 
 
 @pytest.mark.parametrize(
@@ -152,7 +152,7 @@ def test_deleted_image_that_is_pulled_again_manually_is_not_removed() -> None:
 
 def test_image_gc_does_not_forget_an_image_pulled_while_images_are_being_listed() -> None:
     image_memory = memory(pulled(), at_ms=NOW_MS)
-    assert image_memory.look([], NONE_WANTED, NOW_MS, NOW_MS + 5) == []
+    assert image_memory.assess([], NONE_WANTED, NOW_MS, NOW_MS + 5) == []
     assert [record.id for record in image_memory.records] == ["i1"]
 
 
@@ -265,7 +265,7 @@ class Model(RuleBasedStateMachine):
         if id_ in self.names and id_ not in self.users.values():
             del self.names[id_]
             self.cubes.pop(id_, None)
-            self.look()  # changes that are undone between two scans go unnoticed
+            self.assess()  # changes that are undone between two scans go unnoticed
 
     @rule(container=st.sampled_from("xyz"), id_=st.sampled_from(IDS))
     def container_begins(self, container: str, id_: str) -> None:
@@ -294,7 +294,7 @@ class Model(RuleBasedStateMachine):
         self.memory = ImageMemory(msgspec.json.decode(data, type=list[ImageRecord]), self.unused_ms)
 
     @rule()
-    def look(self) -> None:
+    def assess(self) -> None:
         seen = [
             ImageSeen(
                 id=id_,
@@ -306,7 +306,7 @@ class Model(RuleBasedStateMachine):
         self.now_ms += 1
         for id_ in self._used():
             self.used_ms[id_] = self.now_ms
-        verdicts = self.memory.look(seen, frozenset(self.wanted), self.now_ms, self.now_ms)
+        verdicts = self.memory.assess(seen, frozenset(self.wanted), self.now_ms, self.now_ms)
         assert {one.id for one in verdicts} == set(self.names)
         order = [one.used_at_ms for one in verdicts if not one.keep]
         assert order == sorted(order)

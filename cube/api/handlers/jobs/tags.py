@@ -99,7 +99,7 @@ async def _resolve_on_best_node(call: Call, job: Job) -> TagsView:
     if node is None:
         return await _resolve_locally(call, job)
     async with forwarding.opened(call, node, f"/v1/jobs/{job.name}/tags") as answer:
-        body = (await forwarding.pass_on(answer)).body
+        body = (await forwarding.relay_response(answer)).body
     assert isinstance(body, bytes)
     return msgspec.json.decode(body, type=TagsView)
 
