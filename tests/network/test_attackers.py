@@ -162,12 +162,46 @@ def test_task_reaches_other_tasks_only_if_they_share_a_network(lab: Lab) -> None
         assert lab.ask_udp("1t2", address).endswith(WEB)
 
 
-def test_host_can_reach_every_task_and_tasks_can_reach_docker_bridge_containers(lab: Lab) -> None:
-    """These two kinds of access are known limitations, documented in docs/SECURITY.md."""
+def test_host_can_reach_every_task(lab: Lab) -> None:
+    """This is a known limitation, documented in docs/SECURITY.md."""
     for address in (*TASK_TARGETS, BLOG):
         assert lab.ask_udp(1, address).endswith(GATE1)
-    with lab.listening("bridge", "container", "", PORT):
-        assert lab.ask_udp("1t4", "172.17.0.2").startswith("container ")
+
+
+@contextlib.contextmanager
+def bridge_named(lab: Lab, name: str) -> Iterator[None]:
+    """Rename the simulated bridge on host 1 for the duration of the `with` block."""
+
+    def rename(old: str, new: str) -> None:
+        lab.run(1, "ip", "link", "set", old, "down")
+        lab.run(1, "ip", "link", "set", old, "name", new, "up")
+
+    rename("docker0", name)
+    try:
+        yield
+    finally:
+        rename(name, "docker0")
+
+
+@pytest.mark.parametrize("name", ["docker0", "br-0123456789ab", "cbr-01234567", "podman1"])
+def test_task_reaches_only_published_ports_of_bridge_containers(lab: Lab, name: str) -> None:
+    """The bridge gets its name after Cube wrote its rules, like a network that is created later."""
+    publish = f"PREROUTING -p udp --dport 8090 -j DNAT --to 172.17.0.2:{PORT}".split()
+    lab.run(1, "iptables", "-t", "nat", "-A", *publish)
+    try:
+        with bridge_named(lab, name), lab.listening("bridge", "container", "", PORT):
+            with nothing_arrives(lab), open_socket(lab, "1t4") as udp:
+                udp.sendto(b"?", ("172.17.0.2", PORT))
+            assert lab.ask_udp("1t4", lab.address(1), 8090).startswith("container ")
+            assert lab.ask_udp("bridge", lab.address(1), 8080).startswith("2t2 ")
+    finally:
+        lab.run(1, "iptables", "-t", "nat", "-D", *publish)
+
+
+def test_task_reaches_a_lan_behind_a_bridge_that_is_not_the_engines(lab: Lab) -> None:
+    with bridge_named(lab, "br-lan"), lab.listening("bridge", "machine", "", PORT):
+        lab.apply(1)
+        assert lab.ask_udp("1t4", "172.17.0.2").startswith("machine ")
 
 
 def test_external_client_cannot_spoof_task_address_on_published_port(lab: Lab) -> None:

@@ -184,9 +184,10 @@ class LinuxNetwork:
                 self._create_interfaces(resolved, names, is_full_apply)
             reachable = _mark_unreachable_peers(resolved, self._has_tunnel)
             # Load the rules before the interfaces come up, so that no traffic is unfiltered.
-            self._load(
-                rules.table(reachable, names, self._port, process_address, macs), is_full_apply
+            table = rules.table(
+                reachable, names, self._port, process_address, macs, host.lan_bridges()
             )
+            self._load(table, is_full_apply)
             if topology_changed:
                 self._connect(reachable, names, record)
             if before is not None and (stale := links.forget(before, wanted, names)):

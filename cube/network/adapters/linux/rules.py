@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from cube.model.network.addressing import (
@@ -23,6 +23,9 @@ from cube.network.core.values import SLOTS_FEW, SLOTS_MANY, NodeNetwork
 # fragment's interface. Checks of a packet's origin must therefore run earlier and see each
 # fragment.
 BEFORE_REASSEMBLY = -450
+# The names of the bridges that Docker, Podman and Cube's Docker driver create. Matching by prefix
+# also covers networks that are created after the rules were written.
+ENGINE_BRIDGES = ("docker*", "br-*", "cbr-*", "podman*", "cni-podman*")
 
 
 @dataclass(frozen=True)
@@ -57,13 +60,18 @@ class Table:
 
 
 def table(
-    wanted: NodeNetwork, names: Names, port: int, processes_at: str, macs: Mapping[str, str]
+    wanted: NodeNetwork,
+    names: Names,
+    port: int,
+    processes_at: str,
+    macs: Mapping[str, str],
+    lan_bridges: Sequence[str] = (),
 ) -> Table:
     """Build the nftables tables for a node's network.
 
     `port` is the tunnel's UDP port. `processes_at` is the host address used to reach process tasks,
     since some of these tasks listen only on that address. `macs` maps local IP addresses to MAC
-    addresses.
+    addresses. `lan_bridges` are interfaces that match ENGINE_BRIDGES but are not an engine's.
     """
     # interfaces that carry traffic from the cluster's tasks and hosts
     own_interfaces = f"{names.gateway}, {names.tunnel}"
@@ -82,6 +90,7 @@ def table(
         _to_node(wanted, names, inside),
         _input(wanted, names, port, all_interfaces, tunnels),
         _forward(wanted, names, all_interfaces),
+        _engine_bridges(all_interfaces, lan_bridges),
         _task_access(wanted, inside, names),
         _postrouting(wanted, names, all_interfaces),
     )
@@ -318,6 +327,25 @@ def _forward(wanted: NodeNetwork, names: Names, ours: str) -> str:
     ip daddr @gone goto refuse
     ip daddr @served drop
     ip daddr {services} goto refuse
+  }}
+"""
+
+
+def _engine_bridges(all_interfaces: str, lan_bridges: Sequence[str]) -> str:
+    """Return the chain that keeps tasks away from unpublished ports on the engine's bridges.
+
+    The engine isolates its bridges only from each other, and the ACCEPTED mark bypasses its other
+    rules. Replies and connections to published ports, which use DNAT, are not affected.
+    """
+    lines = [f'oifname "{name}" accept' for name in lan_bridges]
+    lines += [f'oifname "{pattern}" drop' for pattern in ENGINE_BRIDGES]
+    rules = "\n    ".join(lines)
+    return f"""
+  chain to_bridges {{ type filter hook forward priority filter - 10;
+    iifname != {{ {all_interfaces} }} accept
+    ct state established,related accept
+    ct status & dnat == dnat accept
+    {rules}
   }}
 """
 
