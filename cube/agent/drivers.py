@@ -10,6 +10,7 @@ from cube.agent.confined import why_no_processes
 from cube.cluster.state_feed import StateFeed
 from cube.config import Config, Switch
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
+from cube.drivers.process.command import has_landlock
 from cube.drivers.process.driver import ProcessDriver
 from cube.drivers.process.settings import ProcessSettings
 from cube.model.ids import ClusterId, NodeId
@@ -20,6 +21,11 @@ from cube.ports.driver import Driver
 
 TASKS_DIRECTORY = "tasks"  # the process driver's directory inside the data directory
 SWITCH = '[drivers.process] enabled = "on"'
+NO_LANDLOCK = (
+    "takes no new tasks, because without Landlock a container could make a process task root; "
+    'enable Landlock (Linux 5.19 or newer), set [drivers.docker] enabled = "off", '
+    'or accept the risk with [drivers.process] allow = ["root"]'
+)
 
 
 def make_drivers(
@@ -81,6 +87,9 @@ def make_drivers(
                 closed=why_no_processes(os.environ)
                 if is_on
                 else f"takes no new tasks without {SWITCH}",
+                closed_unless_root=NO_LANDLOCK
+                if os.geteuid() == 0 and _lacks_required_landlock(config)
+                else "",
                 files_max=files_max,
             ),
         )
@@ -116,6 +125,15 @@ def runs_processes(config: Config) -> bool:
     return enabled is Switch.ON or (enabled is Switch.AUTO and config.insecure)
 
 
+def _lacks_required_landlock(config: Config) -> bool:
+    """Return True if a root agent could not keep process tasks out of containers' device files.
+
+    Docker's `auto` counts even without an engine, which may start after the process tasks.
+    """
+    has_docker = config.drivers.docker.enabled is not Switch.OFF
+    return has_docker and not config.insecure and not has_landlock()
+
+
 def process_driver_notice(config: Config, *, is_root: bool) -> str:
     """Return the startup notice about the process driver, or "" if no notice is needed."""
     if config.insecure or config.drivers.process.enabled is Switch.OFF:
@@ -124,6 +142,9 @@ def process_driver_notice(config: Config, *, is_root: bool) -> str:
     if runs_processes(config):
         if confined := why_no_processes(os.environ):
             return f"off: {confined}"
+        allows_root = "root" in config.drivers.process.allow
+        if is_root and not allows_root and _lacks_required_landlock(config):
+            return NO_LANDLOCK
         return "" if is_root else f"on, as this agent's own account: {risk}"
     account_note = (
         "each with an account of its own" if is_root else f"as this agent's own account: {risk}"

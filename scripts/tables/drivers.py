@@ -41,7 +41,9 @@ ACCOUNTS_TEXT = (
     "cannot gain privileges, for example through `sudo`.\n\n"
     "Under a root agent on Linux 5.19 or newer, Cube uses Landlock to keep every task that is not "
     "root away from other processes' memory and files. Such a task cannot mount file systems, even in "
-    "a user namespace, and a debugger started with `cube exec` cannot attach to it. See "
+    "a user namespace, and a debugger started with `cube exec` cannot attach to it. Without "
+    "Landlock, the process driver takes no new tasks unless the Docker driver is `off`, `allow` "
+    "includes `root`, or the agent is `--insecure`. See "
     "[Security](SECURITY.md#who-can-do-what)."
 )
 

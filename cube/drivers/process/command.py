@@ -30,6 +30,8 @@ KEYCTL_JOIN_SESSION_KEYRING = 1
 LANDLOCK_CREATE_RULESET, LANDLOCK_ADD_RULE, LANDLOCK_RESTRICT_SELF = 444, 445, 446
 LANDLOCK_RULE_PATH_BENEATH = 1
 LANDLOCK_ACCESS_FS_REFER = 1 << 13  # moving and linking files between directories; Linux 5.19
+LANDLOCK_GET_VERSION = 1  # LANDLOCK_CREATE_RULESET_VERSION in the kernel's headers
+LANDLOCK_VERSION_MIN = 2  # the first version with LANDLOCK_ACCESS_FS_REFER
 NEVER_STARTED = 127
 ENDING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)  # signals that a supervisor survives
 STDIN_FD = 3  # input descriptor of an interactive command
@@ -156,6 +158,13 @@ def prctl(option: int, value: int) -> None:
     """
     with ignoring(OSError, AttributeError):
         ctypes.CDLL(None).prctl(option, value, 0, 0, 0)
+
+
+def has_landlock() -> bool:
+    """Return True if `isolate_from_other_processes` can take effect on this host."""
+    syscall = ctypes.CDLL(None).syscall
+    version: int = syscall(LANDLOCK_CREATE_RULESET, None, ctypes.c_size_t(0), LANDLOCK_GET_VERSION)
+    return version >= LANDLOCK_VERSION_MIN
 
 
 def isolate_from_other_processes() -> None:

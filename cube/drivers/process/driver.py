@@ -196,7 +196,7 @@ class ProcessDriver:
             attributes["cgroup_controllers"] = ",".join(groups.controllers)
         if groups.reason:
             attributes["cgroup_reason"] = groups.reason
-        reason = self.fault or self._settings.closed
+        reason = self.fault or self._settings.why_closed
         return DriverInfo(self.name, not reason, reason, attributes)
 
     @host_errors

@@ -36,11 +36,18 @@ class ProcessSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     accounts: tuple[int, int] = account_range(ACCOUNTS_DEFAULT)
     claims: str = CLAIMS  # directory where the agents on a host reserve per-task uids
     closed: str = ""  # reason for rejecting new tasks; empty if they are accepted
+    # like `closed`, but ignored while `allow` includes root, which a reload can change
+    closed_unless_root: str = ""
     # default soft limit on open files; 0 means that tasks inherit the agent's limit
     files_max: int = 0
     disk_look_ms: int = 10_000  # minimum interval between checks of a task's disk usage
     # Interval between checks for OOM-killed processes.
     memory_look_ms: int = 5_000
+
+    @property
+    def why_closed(self) -> str:
+        """Return the reason for rejecting new tasks, or "" if they are accepted."""
+        return self.closed or ("" if "root" in self.allow else self.closed_unless_root)
 
     @property
     def words(self) -> tuple[str, ...]:

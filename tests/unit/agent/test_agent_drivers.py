@@ -98,6 +98,49 @@ async def test_process_driver_permissions_can_change_while_the_agent_runs(
     assert allowed == ["", "root,user:web"]
 
 
+@pytest.mark.parametrize(
+    ("docker", "uid", "has_landlock", "insecure", "is_closed"),
+    [
+        ("on", 0, False, False, True),
+        ("auto", 0, False, False, True),
+        ("off", 0, False, False, False),
+        ("on", 1000, False, False, False),
+        ("on", 0, True, False, False),
+        ("on", 0, False, True, False),
+    ],
+)
+async def test_root_agent_with_both_drivers_takes_no_process_tasks_without_landlock(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    docker: str,
+    uid: int,
+    has_landlock: bool,
+    insecure: bool,
+    is_closed: bool,
+) -> None:
+    """Allowing root opens the driver, and a reload that withdraws the permission closes it again."""
+    monkeypatch.setattr("cube.agent.drivers.os.geteuid", lambda: uid)
+    monkeypatch.setattr("cube.agent.drivers.has_landlock", lambda: has_landlock)
+
+    def allowing(*allow: str) -> Config:
+        process = {"enabled": "on", "allow": list(allow)}
+        tree = {"drivers": {"docker": {"enabled": docker}, "process": process}}
+        return build(tree, {}, {"data_dir": str(tmp_path), "insecure": insecure})
+
+    drivers = make_drivers(
+        config=allowing("root"), cluster_id=ClusterId("c"), node_id=NodeId("n"), clock=SystemClock()
+    )
+    await drivers["process"].open(lambda _: None)
+    await drivers["process"].close()
+    for agent_config, expected in ((allowing("root"), False), (allowing(), is_closed)):
+        permit(drivers, agent_config)
+        info = await drivers["process"].fingerprint()
+        assert info.healthy is not expected
+        assert ("Landlock" in info.reason) is expected
+        assert ("Landlock" in process_driver_notice(agent_config, is_root=uid == 0)) is expected
+
+
 def test_agent_explains_process_driver_risks_at_startup(tmp_path: Path) -> None:
     def notice(enabled: str, *, is_root: bool, insecure: bool = False) -> str:
         return process_driver_notice(config(tmp_path, enabled, insecure=insecure), is_root=is_root)
