@@ -180,7 +180,7 @@ class Hosts:
 
     def heal(self) -> None:
         for number in range(1, self.count + 1):
-            self._nft(number, "flush chain inet cube in")
+            self._nft(number, f"{_CHAIN}; flush chain inet cube in")
 
     def _nft(self, number: int, command: str) -> None:
         _run(*self.wrap(number, ["nft", command]))

@@ -179,6 +179,7 @@ def test_agent_restores_rules_and_links_removed_by_other_programs(lab: Lab, comm
     command = command.replace("TUNNEL", names.tunnel).replace("GATEWAY", names.gateway)
     lab.run(1, *command.split())
     until(lambda: lab.nodes[1].do("mended") > mended)
+    lab.heal()  # flushing the ruleset also removes the lab's own table, which later tests need
     assert set(lab.ask("1t2", SERVICE)) == {f"2t2 saw {WEB}"}
 
 
