@@ -2,7 +2,7 @@
 
 This module is imported only to print help. Each example can be typed as shown, and the text after #
 explains it. All examples assume a job named shop with the groups web and cache, and the nodes n1,
-n2 and n3. tests/e2e/test_examples_run.py runs the examples and lists any that it cannot run.
+n2 and n3. tests/e2e/jobs/test_examples_run.py runs the examples and lists any that it cannot run.
 """
 
 from __future__ import annotations

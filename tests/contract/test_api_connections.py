@@ -32,7 +32,7 @@ from tests.fakes.served import SETTINGS, token_issuer
 from tests.support.builders import World
 from tests.support.descriptors import no_descriptors
 from tests.support.ports import free_port
-from tests.unit.api.test_api_auth import IDS, SECRET, bearer
+from tests.unit.api.security.test_api_auth import IDS, SECRET, bearer
 
 HOST = "127.0.0.1"
 HEADER_TIMEOUT_S = 0.3  # replaces the normal header timeout of ten seconds

@@ -6,7 +6,7 @@ FakeLogCluster holds the committed entries and, like a data directory, outlives 
 The simulator has its own log (tests/simulation/log.py). That log implements Raft, so its members
 can disagree and its elections take a random amount of time. In this module, the test chooses the
 leader and the choice takes effect immediately. Both logs pass the contract tests in
-tests/contract/test_log_contract.py.
+tests/contract/raft/test_log_contract.py.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Done, Rejected, RejectReason
 from cube.ports.log import Log
-from tests.contract.test_raft_faults import Partition, node_of
+from tests.contract.raft.test_raft_faults import Partition, node_of
 from tests.support.builders import facts
 from tests.support.raft_support import RealCluster
 from tests.support.waiting import until

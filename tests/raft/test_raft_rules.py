@@ -328,7 +328,7 @@ def test_non_member_cannot_depose_the_leader(ours: RaftNode) -> None:
 
 
 def test_node_with_a_wiped_disk_is_rejected_at_its_old_address() -> None:
-    """tests/contract/test_raft_tls.py tests the same rule over real sockets."""
+    """tests/contract/raft/test_raft_tls.py tests the same rule over real sockets."""
 
     class Roster:
         def is_removed(self, node_id: NodeId) -> bool:

@@ -1,6 +1,6 @@
 """Tests that the examples in the README, the docs and the command help are valid.
 
-tests/e2e/test_examples_run.py runs the examples. tests/documented/pages.py marks the examples that
+tests/e2e/jobs/test_examples_run.py runs the examples. tests/documented/pages.py marks the examples that
 cannot be run.
 """
 

@@ -152,7 +152,9 @@ async def _is_listed(blobs: ClusterBlobs, repository: Repository, part: Blob) ->
 async def show_manifest(call: Call) -> web.StreamResponse:
     """Serve a manifest (GET and HEAD /v2/{name}/manifests/{reference})."""
     name, reference, blobs = name_of(call), reference_of(call), blobs_of(call)
-    found = await find_or_catch_up(call, lambda: _entry(call.state.repositories.get(name), reference))
+    found = await find_or_catch_up(
+        call, lambda: _entry(call.state.repositories.get(name), reference)
+    )
     if found is None:
         raise unknown_manifest(call, name, reference)
     blob, type_ = found

@@ -28,8 +28,8 @@ from cube.ports.log import Progress
 from tests.fakes.served import Served, served
 from tests.support.builders import START_MS, TERM, World, job_spec, node_facts
 from tests.unit.api.passing import create_token
-from tests.unit.api.test_api_auth import IDS, bearer
-from tests.unit.api.test_api_ca import init_ca
+from tests.unit.api.security.test_api_auth import IDS, bearer
+from tests.unit.api.security.test_api_ca import init_ca
 
 VERSION = "0.3.0"  # fixed, so that the examples do not change with each release
 WEB = {

@@ -45,7 +45,7 @@ from tests.support.pushing import (
 )
 from tests.support.waiting import until
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.test_api_auth import IDS, bearer
+from tests.unit.api.security.test_api_auth import IDS, bearer
 
 LAYER_1, LAYER_2 = b"layer one", b"layer two"
 ENGINE_PASSWORD = "engine-password"

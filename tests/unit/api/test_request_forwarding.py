@@ -33,8 +33,8 @@ from tests.fakes.served import Served, served
 from tests.support.builders import TERM, World, job_spec
 from tests.support.waiting import until
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.test_api_auth import IDS, SECRET, bearer
-from tests.unit.api.test_api_exec import command, receive_all
+from tests.unit.api.security.test_api_auth import IDS, SECRET, bearer
+from tests.unit.api.tasks.test_api_exec import command, receive_all
 from tests.unit.api.test_api_streams import set_log_output
 
 Headers = CIMultiDictProxy[str]

@@ -34,8 +34,8 @@ from tests.support.builders import TERM, World, job_spec, node_facts
 from tests.support.command_line import Done, TerminalInput, cube
 from tests.support.data_dirs import make_data_dir
 from tests.unit.api.passing import create_token
-from tests.unit.api.test_api_auth import IDS
-from tests.unit.cli.test_cli_images import ONE, push
+from tests.unit.api.security.test_api_auth import IDS
+from tests.unit.cli.images.test_cli_images import ONE, push
 
 # Commands that ask for confirmation, with arguments that would destroy something in `scene`.
 ASKS = {

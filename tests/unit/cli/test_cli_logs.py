@@ -29,7 +29,7 @@ from tests.support import command_line
 from tests.support.builders import START_MS, job_spec
 from tests.support.waiting import until
 from tests.unit.api.passing import create_token, forwarding_access
-from tests.unit.api.test_api_auth import IDS, bearer
+from tests.unit.api.security.test_api_auth import IDS, bearer
 
 ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT_S = 30

@@ -11,7 +11,7 @@ from cube.cli.waiting.rollout import tasks_gone
 from cube.model.views.jobs import GroupCounts, JobView
 from cube.model.views.volumes import VolumeView
 from tests.fakes.client import FakeClient
-from tests.unit.cli.test_cli_progress_output import TASK
+from tests.unit.cli.jobs.test_cli_progress_output import TASK
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,6 @@
 """Tests for the registry client's failover between agents.
 
-tests/e2e/test_image_push.py covers pushes with real engines.
+tests/e2e/images/test_image_push.py covers pushes with real engines.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Tests for converting a service's `build` section into `docker build` arguments.
 
-tests/e2e/test_image_push.py checks that Docker accepts the arguments.
+tests/e2e/images/test_image_push.py checks that Docker accepts the arguments.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ from tests.fakes.driver import FakeDriver, FakeHost
 from tests.fakes.worker_world import NODE, World
 from tests.support import builders
 from tests.support.virtual_time import VirtualClock, run_virtual
-from tests.unit.worker.test_worker_machine import make_task
+from tests.unit.worker.core.test_worker_machine import make_task
 
 S = TaskState
 

@@ -1,0 +1,456 @@
+"""Tests for image tags, digests, pull policies and logins on a real engine and a test registry."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import secrets
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+from typing import Any
+
+import docker.errors
+import msgspec
+import pytest
+
+from cube.images.core.image_gc import ImageMemory
+from cube.model.errors import DriverFailed
+from cube.model.job import DockerOptions
+from cube.model.launch import Launch
+from cube.ports.images import ImageStore
+from tests.contract.docker_rig import IMAGE, DockerRig, shell
+from tests.contract.driver_cases import ended, new_task_id, read, text
+from tests.contract.image_cases import ImageContract
+from tests.e2e.registry import Registry, registry
+
+pytestmark = pytest.mark.docker
+
+
+@pytest.fixture
+def store() -> Iterator[Registry]:
+    with registry() as served:
+        yield served
+
+
+@pytest.fixture
+async def rig(docker_host: str, store: Registry) -> AsyncIterator[DockerRig]:
+    rig = DockerRig(docker_host)
+    await rig.open()
+    yield rig
+    for container in rig.containers():
+        with contextlib.suppress(docker.errors.NotFound):
+            rig.client.remove_container(container["Id"], force=True)
+    remove_images(rig, store)
+    await rig.close()
+
+
+def remove_images(rig: DockerRig, store: Registry) -> None:
+    """Remove all of the registry's images from the engine, as on a node that never pulled them."""
+    for image in rig.client.images():
+        names = [*(image["RepoTags"] or ()), *(image["RepoDigests"] or ())]
+        if any(name.startswith(store.address) for name in names):
+            rig.client.remove_image(image["Id"], force=True)
+
+
+class RegistryRig(DockerRig):
+    """An implementation of tests.contract.image_cases.ImageRig that uses a test registry."""
+
+    def __init__(self, host: str, store: Registry) -> None:
+        super().__init__(host)
+        self.store = store
+        self.made: list[str] = []
+
+    def publish(self, name: str, tag: str, content: str) -> str:
+        self.store.push(name, tag, content)
+        return f"{self.store.address}/{name}:{tag}"
+
+    def pull_manually(self, image: str) -> None:
+        self.client.pull(image)
+
+    def tag_manually(self, image: str, other: str) -> str:
+        name = f"{self.store.address}/{other}"
+        self.client.tag(image, name, "latest")
+        return f"{name}:latest"
+
+    def build_manually(self, image: str) -> None:
+        container = self.client.create_container(image, ["true"])
+        self.client.commit(container["Id"], f"{self.store.address}/built", "1")
+        self.client.remove_container(container["Id"])
+
+    def run_manually(self, image: str) -> str:
+        name = f"by-hand-{secrets.token_hex(4)}"
+        self.made.append(self.client.create_container(image, ["true"], name=name)["Id"])
+        return name
+
+
+@pytest.fixture
+async def image_rig(docker_host: str, store: Registry) -> AsyncIterator[RegistryRig]:
+    rig = RegistryRig(docker_host, store)
+    await rig.open()
+    yield rig
+    for container_id in [*rig.made, *(container["Id"] for container in rig.containers())]:
+        with contextlib.suppress(docker.errors.NotFound):
+            rig.client.remove_container(container_id, force=True)
+    remove_images(rig, store)
+    await rig.close()
+
+
+class TestImages(ImageContract):
+    """The image contract, run against a test registry."""
+
+
+def launch_with_image(rig: DockerRig, image: str, **changes: Any) -> Launch:
+    docker_options = DockerOptions(pull=changes.pop("pull", "missing"))
+    launch = shell(rig.launch(new_task_id()), "cat /version")
+    return msgspec.structs.replace(launch, image=image, docker=docker_options, **changes)
+
+
+async def run_and_read(rig: DockerRig, launch: Launch) -> tuple[str, str]:
+    """Run the launch and return the prepared digest and the version that the image prints."""
+    digest = await rig.driver.prepare(launch)
+    await rig.driver.start(msgspec.structs.replace(launch, image_digest=digest))
+    await ended(rig, launch.task_id)
+    return digest, text(await read(rig, launch.task_id))
+
+
+async def test_cached_image_tag_is_updated_from_registry_only_with_pull_policy_always(
+    rig: DockerRig, store: Registry
+) -> None:
+    image = f"{store.address}/app:1"
+    first = store.push("app", "1", "one")
+    with pytest.raises(DriverFailed, match=r"pull is never") as failed:
+        await rig.driver.prepare(launch_with_image(rig, image, pull="never"))
+    assert (failed.value.code, failed.value.transient) == ("image_missing", False)
+    assert store.pulled == []
+    assert await run_and_read(rig, launch_with_image(rig, image)) == (first, "one")
+    second = store.push("app", "1", "two")
+    pull_count = len(store.pulled)
+    for policy in ("missing", "never"):
+        assert await run_and_read(rig, launch_with_image(rig, image, pull=policy)) == (first, "one")
+    assert len(store.pulled) == pull_count, "what is here is not asked for"
+    assert await run_and_read(rig, launch_with_image(rig, image, pull="always")) == (second, "two")
+    assert await run_and_read(rig, launch_with_image(rig, image)) == (second, "two")
+
+
+async def test_pinned_digest_is_run_even_after_tag_moves(rig: DockerRig, store: Registry) -> None:
+    image = f"{store.address}/app:1"
+    first = store.push("app", "1", "one")
+    store.push("app", "1", "two")
+    pinned = {"image_digest": first, "pull": "always"}
+    assert await run_and_read(rig, launch_with_image(rig, image, **pinned)) == (first, "one")
+    pull_count = len(store.pulled)
+    assert await run_and_read(rig, launch_with_image(rig, image, **pinned)) == (first, "one")
+    assert len(store.pulled) == pull_count, "a digest has one meaning"
+    assert (await run_and_read(rig, launch_with_image(rig, image)))[1] == "two"
+    remove_images(rig, store)
+    await rig.restart()  # clears the driver's memory of which images are present
+    with pytest.raises(DriverFailed, match=first):
+        await rig.driver.prepare(launch_with_image(rig, image, image_digest=first, pull="never"))
+
+
+async def test_driver_notices_images_pulled_retagged_or_removed_manually(
+    rig: DockerRig, store: Registry
+) -> None:
+    image = f"{store.address}/app:1"
+
+    async def prepared(pull: str = "missing") -> str:
+        return await rig.driver.prepare(launch_with_image(rig, image, pull=pull))
+
+    first = store.push("app", "1", "one")
+    assert await prepared() == first
+    second = store.push("app", "1", "two")
+    rig.client.pull(image)
+    assert await prepared() == await prepared("never") == second
+    rig.client.tag(f"{store.address}/app@{first}", f"{store.address}/app", "1")
+    assert await run_and_read(rig, launch_with_image(rig, image)) == (first, "one")
+    rig.client.remove_image(image, force=True)  # as a prune or disk cleanup would
+    assert await prepared() == second
+
+
+async def test_driver_falls_back_to_tag_when_pinned_digest_was_deleted(
+    rig: DockerRig, store: Registry
+) -> None:
+    image = f"{store.address}/app:1"
+    first = store.push("app", "1", "one")
+    second = store.push("app", "1", "two")
+    store.forget("app", first)
+
+    async def prepared(pull: str, image: str = image, digest: str = first) -> str:
+        return await rig.driver.prepare(
+            launch_with_image(rig, image, image_digest=digest, pull=pull)
+        )
+
+    assert await prepared("missing") == await prepared("always") == second
+    store.forget("app", "1")  # Now only the node has the tag.
+    assert await prepared("missing") == await prepared("never") == second
+    for pull, name, digest in (("always", image, first), ("missing", f"{image}@{first}", "")):
+        with pytest.raises(DriverFailed, match="app:1"):
+            await prepared(pull, name, digest)
+    remove_images(rig, store)
+    with pytest.raises(DriverFailed, match="app:1") as failed:
+        await prepared("missing")
+    assert failed.value.code == "image_missing"
+
+
+async def test_tag_is_resolved_to_digest_without_pulling(rig: DockerRig, store: Registry) -> None:
+    driver = rig.driver
+    assert isinstance(driver, ImageStore)
+    image = f"{store.address}/app:1"
+    with pytest.raises(DriverFailed):
+        await driver.digest_of(image, "")
+    first = store.push("app", "1", "one")
+    assert await driver.digest_of(image, "") == first
+    store.login = "reader:word"
+    with pytest.raises(DriverFailed):
+        await driver.digest_of(image, "")
+    assert await driver.digest_of(image, "reader:word") == first
+    assert all(image not in entry.names for entry in await driver.images())
+
+
+async def test_digest_in_image_reference_takes_precedence_over_tag(
+    rig: DockerRig, store: Registry
+) -> None:
+    first = store.push("app", "1", "one")
+    store.push("app", "1", "two")
+    for image in (f"{store.address}/app@{first}", f"{store.address}/app:1@{first}"):
+        assert await run_and_read(rig, launch_with_image(rig, image)) == (first, "one")
+    gone = "sha256:" + 64 * "0"
+    with pytest.raises(DriverFailed, match=gone) as failed:
+        await rig.driver.prepare(launch_with_image(rig, f"{store.address}/app@{gone}"))
+    assert failed.value.code == "image_missing"
+
+
+async def test_image_with_working_directory_in_proc_is_rejected(
+    rig: DockerRig, store: Registry
+) -> None:
+    """A working directory in /proc could expose the engine's open files to the task.
+
+    The check applies no matter how the image reached the node.
+    """
+    image = f"{store.address}/evil:1"
+    container_id = rig.client.create_container(rig.launch(new_task_id()).image, ["true"])["Id"]
+    rig.client.commit(
+        container_id, f"{store.address}/evil", "1", conf={"WorkingDir": "/proc/self/fd/8"}
+    )
+    rig.client.remove_container(container_id)
+    with pytest.raises(DriverFailed) as failed:
+        await rig.driver.prepare(launch_with_image(rig, image))
+    assert (failed.value.code, failed.value.transient) == ("path_refused", False)
+
+
+async def test_local_only_image_has_no_digest(rig: DockerRig) -> None:
+    assert await rig.driver.prepare(rig.launch(new_task_id())) == ""
+
+
+async def test_private_image_is_pulled_with_job_credentials_without_leaking_password(
+    rig: DockerRig, store: Registry, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("DEBUG")
+    password = secrets.token_hex(8)
+    store.login = f"reader:{password}"
+    image = f"{store.address}/app:1"
+    first = store.push("app", "1", "one")
+    with pytest.raises(DriverFailed) as failed:
+        await rig.driver.prepare(launch_with_image(rig, image))
+    assert (failed.value.code, failed.value.transient) == ("image_denied", False)
+    with pytest.raises(DriverFailed) as failed:
+        await rig.driver.prepare(launch_with_image(rig, image, login="reader:wrong"))
+    assert failed.value.code == "image_denied"
+    assert await run_and_read(rig, launch_with_image(rig, image, login=f"reader:{password}\n")) == (
+        first,
+        "one",
+    )
+    remove_images(rig, store)
+    await rig.restart()  # clears the driver's memory of which images are present
+    encoded = base64.b64encode(store.login.encode()).decode()
+    config = json.dumps({"auths": {store.address: {"auth": encoded}}})
+    launch = launch_with_image(rig, image, login=config)
+    assert await run_and_read(rig, launch) == (first, "one")
+    exposed_text = caplog.text + json.dumps(rig.inspected(launch.task_id))
+    assert password not in exposed_text
+    assert encoded not in exposed_text
+
+
+@pytest.mark.parametrize("login", ["nonsense", "user:", "{", '{"auths": 1}', '{"auths": {}}'])
+async def test_error_for_malformed_login_secret_describes_expected_format(
+    rig: DockerRig, store: Registry, login: str
+) -> None:
+    with pytest.raises(DriverFailed, match="USER:PASSWORD") as failed:
+        await rig.driver.prepare(launch_with_image(rig, f"{store.address}/app:1", login=login))
+    assert (failed.value.code, failed.value.transient) == ("login_invalid", False)
+
+
+async def test_private_registry_pull_uses_host_docker_login(
+    rig: DockerRig, store: Registry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.login = "host:password"
+    store.push("app", "1", "one")
+    image = f"{store.address}/app:1"
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    with pytest.raises(DriverFailed) as failed:
+        await rig.driver.prepare(launch_with_image(rig, image))
+    assert failed.value.code == "image_denied"
+    encoded = base64.b64encode(store.login.encode()).decode()
+    config = {"auths": {store.address: {"auth": encoded}}}
+    # simulates `docker login` while the agent runs
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    assert (await run_and_read(rig, launch_with_image(rig, image)))[1] == "one"
+
+
+async def test_host_credential_helper_is_used_and_its_failure_reported(
+    rig: DockerRig, store: Registry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.login = "helped:password"
+    store.push("app", "1", "one")
+    image = f"{store.address}/app:1"
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
+    monkeypatch.setenv("PATH", f"{tmp_path}:/usr/bin:/bin")
+    (tmp_path / "config.json").write_text(json.dumps({"credsStore": "cube-test"}))
+    with pytest.raises(DriverFailed, match="docker login") as failed:
+        await rig.driver.prepare(launch_with_image(rig, image))
+    assert failed.value.code == "login_failed"
+    helper = tmp_path / "docker-credential-cube-test"
+    answer = {"ServerURL": store.address, "Username": "helped", "Secret": "password"}
+    helper.write_text(f"#!/bin/sh\ncat >/dev/null\necho '{json.dumps(answer)}'\n")
+    helper.chmod(0o755)
+    assert (await run_and_read(rig, launch_with_image(rig, image)))[1] == "one"
+
+
+async def test_image_listing_names_the_tasks_whose_containers_use_the_image(
+    image_rig: RegistryRig, store: Registry
+) -> None:
+    driver = image_rig.driver
+    assert isinstance(driver, ImageStore)
+    launch = launch_with_image(image_rig, image_rig.publish("app", "1", "one"))
+    await run_and_read(image_rig, launch)
+
+    async def user() -> str:
+        [found] = [entry for entry in await driver.images() if launch.image in entry.names]
+        [only] = found.users
+        return only
+
+    assert await user() == f"cube-{launch.task_id}-1 ({launch.task_name})"
+    await image_rig.driver.remove(launch.task_id, keep_logs=True)
+    assert await user() == f"cube-logs-{launch.task_id}-1 (output of {launch.task_name})"
+
+
+def app_launch(rig: DockerRig, app: str, image: str, **changes: Any) -> Launch:
+    return launch_with_image(rig, image, app=app, must_prove_access=True, **changes)
+
+
+async def test_application_cannot_run_cached_private_image_without_valid_login(
+    rig: DockerRig, store: Registry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store.login = "bank:password"
+    image, digest = f"{store.address}/app:1", store.push("app", "1", "private")
+    auths = {store.address: {"auth": base64.b64encode(store.login.encode()).decode()}}
+    (tmp_path / "config.json").write_text(json.dumps({"auths": auths}))
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))  # the host has a login too
+    assert await run_and_read(rig, app_launch(rig, "bank", image, login=store.login)) == (
+        digest,
+        "private",
+    )
+    with registry() as public:
+        for launch in (
+            *(app_launch(rig, "shop", image, pull=pull) for pull in ("missing", "always", "never")),
+            app_launch(rig, "shop", image, login="shop:password"),
+            app_launch(rig, "shop", image, image_digest=digest),
+            app_launch(rig, "shop", f"{image}@{digest}"),
+            app_launch(rig, "shop", f"{public.address}/other@{digest}"),
+        ):
+            with pytest.raises(DriverFailed, match="cube app grant shop registry=local"):
+                await rig.driver.prepare(launch)
+
+
+async def test_application_cannot_use_image_built_on_node(rig: DockerRig, store: Registry) -> None:
+    image = f"{store.address}/app:1"
+    rig.client.tag(IMAGE, f"{store.address}/app", "1")
+    try:
+        with pytest.raises(DriverFailed) as failed:
+            await rig.driver.prepare(app_launch(rig, "shop", image))
+        assert failed.value.code == "image_missing"
+        digest = store.push("app", "1", "public")
+        assert await run_and_read(rig, app_launch(rig, "shop", image)) == (digest, "public")
+    finally:
+        rig.client.remove_image(image, force=True)
+
+
+@pytest.mark.parametrize("pull", ["missing", "always"])
+async def test_image_pull_for_application_does_not_replace_local_image_of_same_name(
+    rig: DockerRig, store: Registry, pull: str
+) -> None:
+    image, built = f"{store.address}/app:1", f"{store.address}/built:1"
+    store.push("built", "1", "operator's")
+    rig.client.pull(built)
+    rig.client.tag(built, f"{store.address}/app", "1")
+    digest = store.push("app", "1", "planted")
+    assert await run_and_read(rig, app_launch(rig, "shop", image, pull=pull)) == (digest, "planted")
+    assert (await run_and_read(rig, launch_with_image(rig, image)))[1] == "operator's"
+
+
+async def test_image_pull_for_application_does_not_move_existing_tag_on_node(
+    rig: DockerRig, store: Registry
+) -> None:
+    image = f"{store.address}/app:1"
+    reviewed = store.push("app", "1", "reviewed")
+    rig.client.pull(image)
+    await rig.driver.prepare(app_launch(rig, "shop", f"{image}@{reviewed}"))
+    digest = store.push("app", "1", "planted")
+    assert await run_and_read(rig, app_launch(rig, "shop", image, pull="always")) == (
+        digest,
+        "planted",
+    )
+    assert (await run_and_read(rig, launch_with_image(rig, image, pull="never")))[1] == "reviewed"
+
+
+async def test_image_pull_for_application_creates_no_tag_that_other_jobs_could_use(
+    rig: DockerRig, store: Registry
+) -> None:
+    image = f"{store.address}/app:1"
+    for content, pull in (("one", "missing"), ("two", "always")):
+        digest = store.push("app", "1", content)
+        assert await run_and_read(rig, app_launch(rig, "shop", image, pull=pull)) == (
+            digest,
+            content,
+        )
+    store.push("app", "1", "three")
+    assert (await run_and_read(rig, app_launch(rig, "shop", image)))[1] == "two"
+    with pytest.raises(DriverFailed, match="is not on this node"):
+        await rig.driver.prepare(launch_with_image(rig, image, pull="never"))
+
+
+async def test_application_can_reuse_its_pulled_image_while_registry_is_down(
+    rig: DockerRig,
+) -> None:
+    with registry() as store:
+        image, digest = f"{store.address}/app:1", store.push("app", "1", "one")
+        await rig.driver.prepare(app_launch(rig, "shop", image))
+    await rig.restart()
+    try:
+        assert await rig.driver.prepare(app_launch(rig, "shop", image)) == digest
+        assert await run_and_read(rig, app_launch(rig, "shop", image, image_digest=digest)) == (
+            digest,
+            "one",
+        )
+        with pytest.raises(DriverFailed) as failed:
+            await rig.driver.prepare(app_launch(rig, "bank", image))
+        assert failed.value.transient
+    finally:
+        for container in rig.containers():
+            rig.client.remove_container(container["Id"], force=True)
+        remove_images(rig, store)
+
+
+async def test_image_pulled_for_application_can_be_garbage_collected(
+    rig: DockerRig, store: Registry
+) -> None:
+    assert isinstance(rig.driver, ImageStore)
+    memory = ImageMemory((), unused_for_ms=0)
+    rig.driver.report_pulls(lambda pulled: memory.pulled(pulled, 0))
+    digest = store.push("app", "1", "one")
+    await rig.driver.prepare(app_launch(rig, "shop", f"{store.address}/app:1", image_digest=digest))
+    [unused] = [
+        entry for entry in memory.assess(await rig.driver.images(), set(), 1, 1) if not entry.keep
+    ]
+    assert await rig.driver.remove_image(unused.id, unused.names)

@@ -1,0 +1,63 @@
+"""Tests for `network_mode: service:X` (shared networks) on a real Docker Engine."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import docker
+import pytest
+
+from tests.e2e.harness import Json, TestCluster, task_identity, wait_for
+from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
+
+pytestmark = [pytest.mark.e2e, pytest.mark.docker]
+
+FILE = Path(__file__).parents[1] / "partners.yaml"
+
+
+def by_group(cluster: TestCluster) -> dict[str, Json]:
+    return {task["group"]: task for task in cluster.serving("partners", 3)}
+
+
+def test_container_still_shares_another_services_network_after_agents_restart(
+    docker_cluster: TestCluster, engine: docker.APIClient
+) -> None:
+    cluster = docker_cluster
+    cluster.form(3)
+    wait_for("every node's engine answers", lambda: docker_ready(cluster))
+
+    def is_joined() -> bool:
+        tasks = by_group(cluster)
+        inspected = engine.inspect_container(tasks["client"]["handle"])
+        assert tasks["client"]["node_id"] == tasks["tunnel"]["node_id"]
+        mode: str = inspected["HostConfig"]["NetworkMode"]
+        return mode == f"container:{tasks['tunnel']['handle']}"
+
+    # `web` becomes healthy once it can reach `client` using the host name `tunnel`.
+    cluster.run(str(FILE))
+    assert is_joined()
+    first = by_group(cluster)
+
+    for node in cluster.nodes:
+        node.kill()
+    for node in cluster.nodes:
+        cluster.start(node)
+    for node in cluster.nodes:
+        wait_for(f"{node.name} is ready again", node.is_ready)
+    assert {name: task_identity(task) for name, task in by_group(cluster).items()} == {
+        name: task_identity(task) for name, task in first.items()
+    }
+
+    engine.kill(first["tunnel"]["handle"])
+    wait_for(
+        "tunnel runs again",
+        lambda: by_group(cluster)["tunnel"]["handle"] != first["tunnel"]["handle"],
+    )
+    wait_for("client has joined it", is_joined)
+
+    cluster.cube("node", "drain", first["tunnel"]["node_name"])
+    wait_for(
+        "tunnel is elsewhere",
+        lambda: by_group(cluster)["tunnel"]["node_id"] != first["tunnel"]["node_id"],
+    )
+    wait_for("client has followed", is_joined)

@@ -1,0 +1,179 @@
+"""Tests for the API routes that show and rotate the cluster's CA and revoke tokens."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from cube.api.security.auth import Access
+from cube.cli.commands.cluster.token_revocation import revoke_tokens
+from cube.cli.context import Settings
+from cube.client.client import Client
+from cube.client.contexts import Context, Contexts
+from cube.client.credentials import Credentials
+from cube.model import commands as c
+from cube.model.ids import ClusterId
+from cube.model.levels import OWNERSHIP
+from cube.model.paths import CA_FILE, NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
+from cube.model.security.rotation import ca_id
+from cube.model.security.trust import FIRST_OPERATOR, TokenRole, parse_api_token
+from cube.trust.adapters.authority import X509Certificates
+from cube.trust.adapters.envelope import seal_envelope
+from cube.trust.joining.certificates import CA_KEY_PURPOSE
+from cube.trust.joining.keyring import first_gossip_key
+from tests.fakes.keys import NODE_KEYS
+from tests.fakes.served import Served, served
+from tests.unit.api.passing import create_token
+from tests.unit.api.security.test_api_auth import IDS, bearer
+
+OPERATOR, VIEWER = bearer(IDS["operator"]), bearer(IDS["viewer"])
+
+
+@pytest.fixture
+async def api() -> AsyncIterator[Served]:
+    async with served(access=Access(tokens=True)) as found:
+        init_ca(found)
+        for role in (TokenRole.OPERATOR, TokenRole.VIEWER):
+            found.world.do(create_token(role))
+        yield found
+
+
+def init_ca(api: Served) -> None:
+    ca = X509Certificates()
+    key = ca.make_key()
+    api.world.do(
+        c.InitTrust(
+            ca.make_ca(ClusterId("cluster-1"), key, api.clock.now_ms()),
+            seal_envelope(NODE_KEYS.cluster_key, CA_KEY_PURPOSE, key.encode()),
+            b"h" * 32,
+            first_gossip_key(NODE_KEYS, seal_envelope),
+        )
+    )
+
+
+async def call(api: Served, method: str, path: str, status: int, body: Any = None) -> Any:
+    async with api.client.request(method, path, json=body, headers=OPERATOR) as response:
+        assert response.status == status
+        return await response.json(), response.headers["X-Cube-CA"].split(",")
+
+
+async def test_ca_rotation_is_started_only_once_and_lists_pending_nodes(api: Served) -> None:
+    before, ids = await call(api, "GET", "/v1/cluster/ca", 200)
+    assert (before["phase"], ids) == ("", [before["id"]])
+    begun, _ = await call(api, "POST", "/v1/cluster/rotate-ca", 202, {"reason": "theft"})
+    assert (begun["begun"], begun["phase"], begun["reason"]) == (True, "spread", "theft")
+    assert begun["actor"] == f"token:{IDS['operator']}"
+    names = sorted(api.world.state.node_names)
+    assert [node["name"] for node in begun["waiting"]] == names == begun["nodes"]
+    again, ids = await call(api, "POST", "/v1/cluster/rotate-ca", 200, {})
+    assert (again["begun"], again["id"]) == (False, begun["id"])
+    assert ids == [begun["id"], before["id"]]
+    async with api.client.get("/v1/cluster/ca", headers=VIEWER) as response:
+        shown = await response.json()
+    assert shown["certificates"].count("BEGIN") == 2
+    assert ca_id(before["certificates"]) == before["id"]
+
+
+async def test_join_tokens_cannot_be_created_until_all_nodes_know_the_new_ca(api: Served) -> None:
+    await call(api, "POST", "/v1/cluster/rotate-ca", 202, {})
+    problem, _ = await call(api, "POST", "/v1/cluster/join-tokens", 503, {})
+    assert "being replaced" in problem["detail"]
+
+
+async def test_ca_rotation_is_rejected_in_insecure_mode() -> None:
+    async with served() as api:
+        init_ca(api)
+        problem = await api.problem("POST", "/v1/cluster/rotate-ca", 409, json={})
+        assert "--insecure" in str(problem["detail"])
+
+
+async def test_ca_rotation_rejects_a_multiline_reason(api: Served) -> None:
+    await call(api, "POST", "/v1/cluster/rotate-ca", 422, {"reason": "two\nlines"})
+    assert api.world.state.trust.rotation is None
+
+
+async def test_revoking_all_tokens_spares_only_the_token_of_the_caller(
+    api: Served,
+) -> None:
+    await call(api, "POST", "/v1/cluster/revoke-tokens", 200, {})
+    late = create_token(TokenRole.OPERATOR, id_="0000000f")
+    api.world.do(late, actor=f"token:{IDS['viewer']}")
+    trust = api.world.state.trust
+    assert (set(trust.tokens), trust.all_join_tokens()) == ({IDS["operator"]}, ())
+
+
+async def test_api_token_cannot_be_derived_from_the_raft_log_and_the_cluster_key(
+    api: Served,
+) -> None:
+    headers = {**OPERATOR, "Idempotency-Key": "only-the-client-knows"}
+    async with api.client.post("/v1/tokens", json={"role": "viewer"}, headers=headers) as response:
+        created = await response.json()
+    recomputed = {api.shared.tokens.api_token(id_).id for id_ in api.world.state.outcomes}
+    assert recomputed and created["id"] not in recomputed
+
+
+@pytest.mark.parametrize("level", [OWNERSHIP - 1, OWNERSHIP])
+async def test_revoking_with_keep_tokens_option_removes_only_the_initial_operator_token(
+    api: Served, level: int
+) -> None:
+    stored = create_token(TokenRole.OPERATOR, id_="0000000f")
+    api.world.do(msgspec.structs.replace(stored, description=FIRST_OPERATOR))
+    api.world.state = msgspec.structs.replace(api.world.state, level=level)
+    settings = Settings()
+    settings.take(addr=f"http://{api.address}", token=OPERATOR["Authorization"].split()[1])
+    await asyncio.to_thread(revoke_tokens, settings, keep_tokens=True)
+    settings.close()
+    assert set(api.world.state.trust.tokens) == {IDS["operator"], IDS["viewer"]}
+
+
+@pytest.mark.parametrize("place", ["context", "data directory", "stolen data directory"])
+async def test_cli_saves_replacement_operator_token_except_on_a_compromised_node(
+    api: Served,
+    place: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    old, address = OPERATOR["Authorization"].split()[1], f"http://{api.address}"
+    ca = api.world.state.trust.ca_certificate_pem
+    for name in ("XDG_CONFIG_HOME", "CUBE_DATA_DIR"):
+        monkeypatch.setenv(name, str(tmp_path))
+    # The CLI sends a saved token only over TLS, and this test server does not use TLS.
+    monkeypatch.setattr(
+        Settings,
+        "another_client",
+        lambda self: Client([address], Credentials(token=self.token or old)),
+    )
+    settings, file = Settings(), tmp_path / OPERATOR_TOKEN_FILE
+    if place == "context":
+        contexts = Contexts({"XDG_CONFIG_HOME": str(tmp_path)})
+        contexts.save(Context(name="prod", addresses=(address,)), ca, old)
+        file = contexts.token_file("prod")
+        settings.take(context="prod")
+    else:
+        file.write_text(old)
+        (tmp_path / CA_FILE).write_text(ca)
+        (tmp_path / NODE_RECORD_FILE).write_text('{"node_id": "id-here"}')
+        settings.take(addr=address)
+    is_stolen = place.startswith("stolen")
+    node_id = "id-here" if is_stolen else "id-other"
+    await asyncio.to_thread(revoke_tokens, settings, keep_tokens=False, stolen_node_id=node_id)
+    settings.close()
+    saved, printed = file.read_text().strip(), capsys.readouterr().out.strip()
+    assert (saved == old, bool(printed)) == (is_stolen, is_stolen)
+    assert set(api.world.state.trust.tokens) == {parse_api_token(printed or saved).id}
+    assert is_stolen or file.stat().st_mode & 0o777 == 0o600
+
+
+async def test_restarted_ca_rotation_still_treats_the_old_ca_as_compromised(api: Served) -> None:
+    await call(api, "POST", "/v1/cluster/rotate-ca", 202, {"compromised": True})
+    first = api.world.state.trust.rotation
+    assert first is not None
+    api.world.do(api.shared.tokens.new_ca(replaces=first.cluster_key_id))
+    second = api.world.state.trust.rotation
+    assert second is not None and second != first and second.compromised

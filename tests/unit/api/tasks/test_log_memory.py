@@ -1,0 +1,139 @@
+"""Tests for the memory that a client can make the API hold when a task prints hostile output."""
+
+from __future__ import annotations
+
+import asyncio
+import tracemalloc
+from collections.abc import AsyncGenerator, AsyncIterator
+from typing import Any
+
+import msgspec
+import pytest
+
+from cube.api import streams
+from cube.api.limits.shares import Lane
+from cube.api.logs import job_logs, task_logs
+from cube.api.logs.lines import HELD_BYTES_MAX, LINE_BYTES_MAX, Newest
+from cube.api.logs.merge import MergedLines
+from cube.api.logs.task_logs import Batch, LogQuery
+from cube.model.launch import LogChunk
+from cube.model.lifecycle import TaskState
+from cube.model.views.tasks import LogLine
+from tests.fakes.served import SETTINGS, Served, served
+from tests.support.builders import START_MS, job_spec
+from tests.support.waiting import until
+from tests.unit.api.tasks.test_job_logs import fetch_logs, following
+
+JOB, TASK = "/v1/jobs/shop/logs", "/v1/tasks/shop.web.0/logs"
+LONG_LINE = b"\x01" * (LINE_BYTES_MAX - 1) + b"\n"  # six times as large in JSON
+
+
+def run_tasks(api: Served, count: int, output: list[bytes]) -> None:
+    api.world.submit(job_spec(web={"count": count}))
+    for task in api.world.assign("shop", "web", list(range(count))):
+        api.world.report(task, TaskState.RUNNING)
+    api.local_tasks.chunks = [LogChunk("stdout", data, START_MS) for data in output]
+
+
+@pytest.mark.parametrize(
+    ("path", "output"),
+    [
+        (f"{JOB}?tail=100", [LONG_LINE] * 3),
+        (f"{JOB}?tail=all", [LONG_LINE] * 3),
+        (f"{TASK}?format=json", [LONG_LINE[:-1], LONG_LINE]),
+        (f"{TASK}?timestamps=1", [b"\n" * LINE_BYTES_MAX]),
+    ],
+    ids=["last lines", "merged lines", "line across chunks", "timestamps"],
+)
+async def test_output_that_expands_in_the_response_is_produced_in_small_pieces(
+    path: str, output: list[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sizes: list[int] = []
+
+    async def measure(source: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        async for piece in source:
+            sizes.append(len(piece))
+            yield piece
+
+    def relay(call: Any, response: Any, source: AsyncIterator[bytes], **options: Any) -> Any:
+        return streams.relay(call, response, measure(source), **options)
+
+    monkeypatch.setattr(job_logs, "relay", relay)
+    monkeypatch.setattr(task_logs, "relay", relay)
+    async with served() as api:
+        run_tasks(api, 3, output)
+        async with api.client.get(path) as response:
+            assert len(await response.read()) == sum(sizes)
+    assert 0 < max(sizes) <= streams.AHEAD_BYTES_MAX
+
+
+def test_last_lines_with_wide_characters_stay_within_the_memory_limit() -> None:
+    newest = Newest(100)
+    tracemalloc.start()
+    try:
+        for _ in range(100):
+            newest.add([LogLine("t", "t", "t", "n1", "stdout", "\N{ROCKET}".ljust(60_000))])
+        held_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert held_bytes <= HELD_BYTES_MAX
+
+
+async def test_source_of_long_live_lines_pauses_until_each_batch_is_taken() -> None:
+    read = 0
+
+    async def source(_: LogQuery) -> AsyncGenerator[Batch, None]:
+        nonlocal read
+        while True:
+            read += 1
+            yield [LogLine(None, "t", "t", "n1", "stdout", LONG_LINE.decode())]
+
+    sources = MergedLines(lambda node, text: LogLine(None, "", "", node, "cube", text))
+    sources.go_on()
+    for name in "abc":
+        sources.add(name, "n1", source, LogQuery(("stdout",), None, 0, follow=True))
+    for _ in range(100):
+        await asyncio.sleep(0)
+    assert read == 3
+    assert len(await sources.next() or ()) == 1
+    await sources.close()
+
+
+async def test_readers_of_all_requests_share_one_limit_and_release_their_slots() -> None:
+    async with served(settings=msgspec.structs.replace(SETTINGS, streams_max=6)) as api:
+        run_tasks(api, 3, [b"x\n"])
+        async with following(api) as first, following(api) as second:
+            assert await first.texts(3) == await second.texts(3) == ["x"] * 3
+            for query in ("", "?format=json"):
+                assert (await api.problem("GET", TASK + query, 429))["code"] == "too_many_streams"
+            notices = [line.text for line in await fetch_logs(api)]
+            assert notices == ["this node already has 6 open task logs"]
+        await until(lambda: api.shared.shares.taken(Lane.READERS) == 0)
+        assert len(await fetch_logs(api)) == 3
+
+
+async def test_reader_keeps_its_slot_until_a_last_line_without_a_newline_is_sent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    taken: list[int] = []
+
+    def add(_self: Newest, lines: list[LogLine]) -> None:
+        taken.extend(api.shared.shares.taken(Lane.READERS) for _ in lines)
+
+    monkeypatch.setattr(Newest, "add", add)
+    async with served() as api:
+        run_tasks(api, 3, [b"no newline"])
+        await fetch_logs(api)
+    assert taken == [3, 3, 3]
+
+
+async def test_request_for_many_last_lines_gets_fewer_and_a_notice_if_no_slot_is_free() -> None:
+    async with served() as api:
+        run_tasks(api, 1, [LONG_LINE] * 10)
+        assert len(await fetch_logs(api)) == 10
+        assert api.shared.shares.taken(Lane.TAILS) == 0
+        for _ in range(SETTINGS.log_tails_max):
+            api.shared.shares.take(Lane.TAILS, "other", is_operator=True)
+        *lines, notice = await fetch_logs(api)
+        assert len(lines) == job_logs.SMALL_TAIL_BYTES // LINE_BYTES_MAX - 1
+        assert notice.text.startswith("older lines are left out: this node already has 32 open")

@@ -1,0 +1,129 @@
+"""Tests that `cube node drain` reports whether each task has moved to another node."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from cube.cli.commands.nodes import drain
+from cube.cli.commands.nodes.drain import DrainOutcome, DrainWatch
+from cube.model import commands as c
+from cube.model.lifecycle import NodeStatus
+from cube.model.views.jobs import DeploymentGroupView, DeploymentView, GroupCounts, JobView
+from cube.model.views.tasks import TaskView
+from tests.fakes.client import FakeClient
+from tests.fakes.served import served
+from tests.support.builders import World, job_spec
+from tests.support.command_line import cube
+from tests.unit.cli.jobs.test_cli_progress_output import TASK
+
+ROOT = Path(__file__).resolve().parents[4]
+JOB = JobView(
+    name="j",
+    type="service",
+    version=1,
+    status="running",
+    spec={},
+    created_at=None,
+    groups={"g": GroupCounts(1)},
+    modified_index=1,
+)
+
+
+def task_on(node: str | None, slot: int = 0, **changes: Any) -> TaskView:
+    return msgspec.structs.replace(
+        TASK, id=f"{node}{slot}", name=f"j.g.{slot}", slot=slot, node_id=node, **changes
+    )
+
+
+def cluster(*polls: list[TaskView], **answers: Any) -> FakeClient:
+    """Return a fake client that serves the given task lists in order and then repeats the last."""
+    left = list(polls)
+
+    def tasks(job: str = "", node: str = "") -> list[TaskView]:
+        found = left.pop(0) if len(left) > 1 else left[0]
+        return [task for task in found if node in ("", task.node_id)]
+
+    return FakeClient(job=JOB, task=polls[0][0], tasks=tasks, **answers)
+
+
+@pytest.mark.parametrize(
+    ("then", "left"),
+    [
+        ([[task_on("b")]], DrainOutcome(("j.g.0",), (), ())),
+        ([[task_on("a", state="completed", desired="stop")]], DrainOutcome((), (), ("j.g.0",))),
+        ([[task_on(None, state="pending")]], DrainOutcome((), ("j.g.0",), ())),
+        ([[task_on(None, state="pending")], [task_on(None, state="pending")], [task_on("b")]],
+         DrainOutcome(("j.g.0",), (), ())),
+    ],
+    ids=["moved", "over", "no place", "placed a moment later"],
+)  # fmt: skip
+def test_drain_command_counts_a_task_as_moved_only_after_it_is_placed_on_another_node(
+    then: list[list[TaskView]], left: DrainOutcome, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(drain, "POLL_S", 0)
+    monkeypatch.setattr(drain, "PLACEMENT_WAIT_S", 0.2)
+    watch = DrainWatch(cluster([task_on("a")], *then), "a", "n1", None)
+    assert watch.until_empty() == left
+
+
+@pytest.mark.parametrize(
+    ("status", "rollout"),
+    [
+        ("running", "canaries of v2 are healthy and wait to be promoted: 1 of 3"),
+        ("paused", "rollout of v2 is paused: 1 of 3"),
+    ],
+)
+def test_drain_command_reports_tasks_blocked_by_a_rollout_instead_of_waiting(
+    status: str, rollout: str
+) -> None:
+    here, canary = task_on("a"), task_on("b", version=2)
+    deployment = DeploymentView(
+        id="j.v2",
+        job="j",
+        from_version=1,
+        version=2,
+        status=status,
+        deadline_at=None,
+        message="",
+        groups={"g": DeploymentGroupView(desired=3, healthy=1, canaries=1, promoted=False)},
+        created_at=None,
+        replaces=True,
+        awaits_promotion=status == "running",
+    )
+    polls = [here, canary, task_on("a", 1)], [here, canary, task_on("b", 1)]
+    watch = DrainWatch(cluster(*polls, deployment=deployment), "a", "n1", None)
+    assert watch.until_empty() == DrainOutcome(("j.g.1",), (), ())
+    assert (watch.staying, watch.held) == (("j.g.0",), {"j": rollout})
+
+
+async def test_drain_command_reports_unplaceable_tasks_before_stopping_them() -> None:
+    world = World()
+    world.running(job_spec("shop", web={"count": 2, "placement": {"max_per_node": 1}}))
+    async with served(world) as api:
+        code, _, err = await cube(api, "node drain n1 --detach --yes")
+        err_lines = err.splitlines()
+        assert code == 3
+        assert err_lines[0].startswith("1 task has no other place: shop.web.")
+        assert err_lines[-3] == f"error: {err_lines[0]}"
+        assert err_lines[-1].strip() == "cube node undrain n1"
+
+
+async def test_node_removal_lists_the_volumes_that_are_lost() -> None:
+    mounts = [{"type": "volume", "source": "data", "target": "/data"}]
+    world = World()
+    world.running(
+        job_spec("shop", db={"driver": "docker", "image": "x", "ports": {}, "mounts": mounts})
+    )
+    [node] = {task.node_id for task in world.state.tasks.values()}
+    assert node is not None
+    name = world.state.nodes[node].name
+    world.do(c.SetNodeStatus(world.state.term, node, NodeStatus.DOWN, "gone"))
+    async with served(world) as api:
+        done = await cube(api, "node", "rm", name, "--yes")
+        assert done.code == 0, done.err
+        assert f"gives up 1 volume on {name}: " in done.err
+        assert "of shop.db.0" in done.err
