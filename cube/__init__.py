@@ -1,4 +1,4 @@
-"""Cube is a container orchestrator in which every host runs the same single program."""
+"""Cube is a container orchestrator that runs as a single program on every host."""
 
 __version__ = "0.2.0"
 

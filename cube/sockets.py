@@ -34,7 +34,7 @@ def keep_alive(connection: object) -> None:
             ("TCP_KEEPINTVL", KEEPALIVE_INTERVAL_S),
             ("TCP_KEEPCNT", KEEPALIVE_PROBES),
         ):
-            if hasattr(socket, name):  # not available on every client platform
+            if hasattr(socket, name):  # some client platforms lack these socket options
                 sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
 
 

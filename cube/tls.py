@@ -12,7 +12,7 @@ import ssl
 import time
 from pathlib import Path
 
-# by OpenSSL verification error code (x509_vfy.h)
+# descriptions of date errors, keyed by OpenSSL verification error code (x509_vfy.h)
 _DATE_ERRORS = {9: "is not valid yet", 10: "has expired"}
 
 
@@ -27,8 +27,8 @@ def new_context(protocol: int) -> ssl.SSLContext:
     authority key identifier, and manually configured Docker engines often use such certificates.
     """
     context = _Context(protocol)
-    # Some Python builds, such as Debian 12's, set this option by default. OpenSSL before 3 lacks
-    # it.
+    # Some Python builds, such as Debian 12's, set this option by default. The option does not exist
+    # before OpenSSL 3.
     context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)
     return context
 

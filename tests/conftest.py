@@ -16,7 +16,8 @@ from tests.support.suites import QUARANTINED
 
 QUARANTINE_PREFIX = "quarantined: "
 
-# Disable deadlines and the slowness check, which only measure how busy the machine is.
+# Disable Hypothesis's deadlines and its check for slow tests, because they only reflect how busy
+# the machine is.
 settings.register_profile(
     "fixed",
     derandomize=True,

@@ -142,7 +142,7 @@ def _address_after_move(saved_address: str, listens_at: str, host: Host) -> str:
     """
     try:
         address = ipaddress.ip_address(saved_address)
-    except ValueError:  # a DNS name follows its host to the new address
+    except ValueError:  # a DNS name is expected to resolve to the host's new address
         return ""
     if host.has(saved_address):
         return "" if is_unspecified(listens_at) else listens_at
@@ -170,9 +170,10 @@ class _Peers:
             )
 
     def own_address(self) -> str:
-        """Return this host's entry in the bootstrap list, or the source address for reaching the peers.
+        """Return this host's entry in the bootstrap list, or else its source address.
 
-        Return "" if no peers are configured.
+        The source address is the local address of the route to the peers. Return "" if no peers are
+        configured.
         """
         for (name, port), ips in self._found:
             is_here = any(self._host.has(ip) and not is_loopback(ip) for ip in ips)

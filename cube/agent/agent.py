@@ -84,14 +84,14 @@ class Agent:
             self._host.adopt,
             self._images.adopt,
         ]
-        # kept so that the watchdog can monitor the Raft thread
+        # keep a reference so that the watchdog can monitor the Raft thread
         self._raft: PySyncObjLog | None = None
         self.listens = asyncio.Event()
         self.cluster = base.cluster
         self.advertise = base.advertise
         self.http_address = base.me.http_address
 
-    # Status
+    # Status reporting
 
     @property
     def name(self) -> str:
@@ -112,18 +112,18 @@ class Agent:
     def raft_turns(self) -> int | None:
         """Return the Raft thread's iteration count, or None if the thread has not started.
 
-        The count keeps growing unless the thread is stuck.
+        The count keeps increasing unless the thread is stuck.
         """
         return None if self._raft is None else self._raft.turns or None
 
     def adopt(self, new_config: Config) -> None:
-        """Apply the settings in the reloaded configuration that can change while the node is running."""
+        """Apply those reloaded settings that can be changed without a restart."""
         config = self.base.config = adopted(self.base.config, new_config)
         for adopt in self._config_listeners:
             adopt(config)
         self.base.facts_changed.set()
 
-    # Lifecycle
+    # Startup and shutdown
 
     async def run(self, stop: asyncio.Event, on_ready: Callable[[Agent], None]) -> None:
         """Run the node until `stop` is set, then hand over leadership and leave the tasks running.

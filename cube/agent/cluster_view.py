@@ -68,7 +68,7 @@ def lineage_warnings(lineage: str, members: Sequence[MemberView]) -> list[str]:
 def explain_leader(
     state: ClusterState, members: Sequence[MemberView], leader: str | None, job_name: str
 ) -> list[Explanation]:
-    """Return an explanation if the job is stuck because the leader is failing.
+    """Return an explanation for the job if the leader is failing and cannot place tasks.
 
     `leader` is the leader's Raft member name, as in LogStatus.
     """
@@ -150,7 +150,8 @@ class ClusterView:
         self._replicas = Derived(replica_warnings)
         self._lost_volumes = Derived(lost_volume_warnings)
         self._versions = Derived(_versions_of)
-        self._planning_lock = asyncio.Lock()  # a dry run uses a whole CPU core
+        # allows only one dry run at a time, because each uses a whole CPU core
+        self._planning_lock = asyncio.Lock()
 
     def enter(self, node: JoinedNode) -> None:
         """Attach the node once it has joined the cluster."""
@@ -235,7 +236,8 @@ class ClusterView:
         messages = [f"this node cannot write its log: {status.fault}"] if status.fault else []
         if node.voter_loop.why:
             messages.append(node.voter_loop.why)
-        # every node can detect a single voter, but only the leader knows why there are no more
+        # Any node can see that the cluster has only one voter, but only the leader knows the
+        # reason.
         elif len(status.voters) == 1:
             messages.append(ONE_VOTER)
         brake = self._brake.of(self._feed.state.nodes)

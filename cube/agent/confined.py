@@ -9,9 +9,9 @@ HINT = "cube agent install"
 
 
 def why_no_processes(env: Mapping[str, str]) -> str:
-    """Return the reason why the agent cannot run process tasks, or "" if it can.
+    """Return the reason why the agent cannot run tasks as host processes, or "" if it can.
 
-    Child processes of a confined service inherit its restrictions.
+    Child processes of a confined service inherit the service's restrictions.
     """
     if not env.get(CONFINED):
         return ""

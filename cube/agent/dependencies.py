@@ -66,8 +66,8 @@ class Outside:
     clock: Clock  # the host's clock
     time: ClusterClock  # the host's clock, corrected to agree with the clocks of most other nodes
     disk: Disk
-    log: Log  # already started
-    feed: StateFeed  # the state produced by applying the log's entries
+    log: Log  # the host's time, adjusted to match the clocks of most other nodes
+    feed: StateFeed  # the cluster state that results from applying the log entries
     leader_clock: LeaderClock  # timestamps log entries while this node is the leader
     datagrams: Datagrams
     seal: Seal
@@ -78,8 +78,9 @@ class Outside:
     launches: LaunchNetworks
     values: StoredValues
     backups: Backups | None = None  # None if backups are disabled
-    leased_from_ms: int | None = None  # start of the last lease that this node saved to disk
-    write_lease: Callable[[int], None]  # saves the start of a lease to disk; may raise OSError
+    # start time of the most recent lease that this node saved to disk
+    leased_from_ms: int | None = None
+    write_lease: Callable[[int], None]  # saves a lease's start time to disk; may raise OSError
     # returns a random string, used for command ids and to seed the scheduler's randomness
     new_id: Callable[[], str]
     rng: RandomSource

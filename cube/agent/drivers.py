@@ -39,11 +39,12 @@ def make_drivers(
     on_answer: Callable[[str, float], None] = lambda _operation, _seconds: None,
     identities: TaskIdentities | None = None,
 ) -> dict[str, Driver]:
-    """Return the node's drivers, by name.
+    """Return a mapping from driver names to the node's drivers.
 
     If Docker is set to `auto`, its driver always exists and is healthy whenever an engine responds.
-    If the process driver is set to `auto`, it is enabled only with --insecure. Otherwise it accepts
-    no new tasks, and only manages tasks left by an earlier release or configuration.
+    If the process driver is set to `auto`, it is enabled only with --insecure. Without that flag,
+    the process driver accepts no new tasks and only manages tasks left by an earlier release or
+    configuration.
 
     For `files_max`, see ProcessSettings. `registry` is the registry from which the engine pulls the
     cluster's images. `on_answer` receives the duration of each engine request.
@@ -97,7 +98,7 @@ def make_drivers(
 
 
 def permit(drivers: Mapping[str, Driver], config: Config) -> None:
-    """Update the drivers with what `config` allows tasks to do. Only new tasks are affected."""
+    """Apply the task permissions in `config` to the drivers. Only new tasks are affected."""
     process, docker = drivers.get("process"), drivers.get("docker")
     if isinstance(process, ProcessDriver):
         process_config = config.drivers.process
@@ -126,9 +127,11 @@ def runs_processes(config: Config) -> bool:
 
 
 def _lacks_required_landlock(config: Config) -> bool:
-    """Return True if a root agent could not keep process tasks out of containers' device files.
+    """Return True if Landlock is required but not available.
 
-    Docker's `auto` counts even without an engine, which may start after the process tasks.
+    A root agent needs Landlock to keep process tasks from accessing containers' device files.
+    Docker set to `auto` counts as enabled even if no engine is running, because an engine may start
+    after the process tasks do.
     """
     has_docker = config.drivers.docker.enabled is not Switch.OFF
     return has_docker and not config.insecure and not has_landlock()

@@ -92,7 +92,7 @@ class FirstCertificate:
         )
 
     def move(self) -> None:
-        """Delete the certificate after an address change, if the node can obtain a new certificate."""
+        """Delete the certificate after an address change, provided that a new one can be obtained."""
         if self._can_enrol:
             self._base.disk.delete(CERTIFICATE)
 

@@ -72,7 +72,7 @@ class NodeHost:
 
 
 def detect_capacity(base: Base) -> Resources:
-    """Return the host's detected or configured resources, minus those reserved for the host."""
+    """Return the host's detected or configured resources, minus the system's reserved share."""
     found, node = machine.capacity(base.data_dir), base.config.node
     total = Resources(
         node.cpu_milli or found.cpu_milli,

@@ -14,7 +14,7 @@ from cube.images.blob_members import BlobMembers
 from cube.images.blob_upkeep import BlobUpkeep
 from cube.images.core.blob_placement import DiskSpaceGauge
 
-DIRECTORY = "blobs"  # relative to the data directory
+DIRECTORY = "blobs"  # this path is relative to the data directory
 
 
 class NodeImages:

@@ -187,7 +187,8 @@ class Joining:
 
     def _check_mode(self, record: NodeRecord) -> None:
         """Raise Unavailable if --insecure does not match the mode of the rest of the cluster."""
-        if record.insecure is None:  # the first start after a restore sets the mode
+        # after a restore, the first start determines whether the node runs in insecure mode
+        if record.insecure is None:
             self._records.update(insecure=self._config.insecure)
         elif record.insecure != self._config.insecure:
             preposition = "with" if record.insecure else "without"

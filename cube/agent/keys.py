@@ -1,4 +1,4 @@
-"""Keep a node's keys in sync with the cluster's, and rotate them while the node is the leader."""
+"""Keep a node's keys in sync with the cluster, and rotate them if the node is the leader."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ class KeyManager:
     def __init__(self, base: Base) -> None:
         self._base = base
         trust = base.trust
-        # Unlike ordinary connections, these connections verify that the peer is the node registered
-        # at that address.
+        # Unlike ordinary connections, the connections that deliver keys verify that the peer is the
+        # node registered at the target address.
         self._key_peers = HttpPeers(trust.tls.client, lambda: trust.connector(CONNECTIONS_MAX))
         self._rotations = CaRotations(
             node_id=base.node_id,
@@ -50,7 +50,8 @@ class KeyManager:
     async def run(self, node: Node, use_gossip_keys: Callable[[Sequence[bytes]], None]) -> None:
         """Run the key synchronisation and rotation loops until cancelled."""
         feed, keyring = self._base.feed, self._base.keyring
-        await feed.caught_up.wait()  # the state holds outdated keys while the log is being replayed
+        # the cluster state contains outdated keys while the log is being replayed
+        await feed.caught_up.wait()
         propose = functools.partial(node.proposer.propose, actor="leader")
 
         def is_leader() -> bool:

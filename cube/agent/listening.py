@@ -27,15 +27,16 @@ LOOPBACK = "127.0.0.1"
 # Time to wait for the client's TLS close_notify after sending our own. The end of a response may
 # still be in transit until then.
 TLS_SHUTDOWN_TIMEOUT_S = 30.0
-SHUTDOWN_TIMEOUT_S = 2.0  # grace period for requests in progress at shutdown
+SHUTDOWN_TIMEOUT_S = 2.0  # How long to wait at shutdown for requests in progress to finish.
 BACKLOG = 128
 # asyncio allocates a 256 KiB buffer for each TLS connection up front and has no public setting for
 # it. This size cuts the cost of a connection from 280 KiB to 90 KiB without slowing reads.
 TLS_BUFFER_BYTES = 64 << 10
-# After a burst of at least this many connections, release memory once half of them have closed. The
-# C library would otherwise keep about 5 MiB.
+# After a burst of at least this many connections, return memory to the operating system once half
+# of the connections have closed. Otherwise the C library would retain about 5 MiB.
 BURST_CONNECTIONS = 64
-MEMORY_RELEASE_DELAY_S = 2.0  # gives the remaining connections of a burst time to close
+# lets the rest of a burst of connections close before memory is released
+MEMORY_RELEASE_DELAY_S = 2.0
 
 _log = logging.getLogger(__name__)
 

@@ -41,7 +41,8 @@ _log = logging.getLogger(__name__)
 class NodeNetworking:
     """The networking components of one node.
 
-    `mesh` holds the network capabilities reported to the cluster. detect_capabilities() detects them.
+    `mesh` holds the network capabilities that are reported to the cluster. It is set by
+    detect_capabilities().
     """
 
     def __init__(self, base: Base) -> None:
@@ -88,7 +89,10 @@ class NodeNetworking:
         return "" if is_here else f"this node's Docker Engine is at {engine}, not on its host"
 
     def facts(self) -> Mesh:
-        """Return `mesh` together with the current port conflicts, probe results and unbound tasks."""
+        """Return `mesh` updated with the current port conflicts and probe results.
+
+        The result also reports the tasks that have no secret MAC address.
+        """
         taken = self._loop.ports_taken.items()
         users = sorted((port_key(port, protocol), user) for (protocol, port), user in taken)
         users = users[:PORTS_TAKEN_MAX]
@@ -101,7 +105,7 @@ class NodeNetworking:
         )
 
     async def _report_unbound_tasks(self) -> None:
-        """Send new facts whenever the set of tasks without a secret MAC address changes."""
+        """Notify the cluster whenever the set of tasks that lack a secret MAC address changes."""
         real, reported = None, self.mesh.unbound
         while True:
             real = await self._loop.changed(real)
@@ -197,9 +201,9 @@ class NodeNetworking:
 async def inspect_host(network: Network, *, had_network: bool) -> Mesh:
     """Return the host's network capabilities, retrying while the result is uncertain.
 
-    A timeout is always retried, because tasks placed in the meantime would stay outside the
-    cluster's network. Other failures are retried only if the host was already in the network,
-    because leaving the network would break connections.
+    The check is always retried after a timeout, because tasks placed in the meantime would stay
+    outside the cluster's network. After other failures, it is retried only if the host was already
+    in the network, because leaving the network would break connections.
     """
     mesh = Mesh()
     for attempt in range(INSPECTIONS_MAX):

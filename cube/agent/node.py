@@ -56,7 +56,7 @@ from cube.worker.worker_loop import WorkerLoop
 
 # timeout for each read barrier attempt; attempts repeat until the barrier succeeds
 CATCH_UP_TIMEOUT_MS = 2_000
-VOTER_SILENCE_MS = 5_000  # voters that stay silent for this long are reported as unresponsive
+VOTER_SILENCE_MS = 5_000  # voters that do not respond for this long are reported as unresponsive
 LEADER_POLL_INTERVAL_S = 0.05  # how often a starting node checks whether a leader is known
 
 Loops = Mapping[str, Coroutine[Any, Any, None]]  # background coroutines, by name
@@ -257,7 +257,7 @@ class Node:
         self._config = config
         self.node_gc.images.set(image_settings(config.gc))
 
-    # Status
+    # Status reporting
 
     def state(self) -> ClusterState:
         return self._feed.state
@@ -280,7 +280,7 @@ class Node:
         return None if leader is None else leader.facts.http_address
 
     def is_known(self) -> bool:
-        """Return True if at least one node of the cluster still treats this node as a member."""
+        """Return True if at least one node in the cluster still treats this node as a member."""
         status = self.log.status()
         has_leader = status.role is not RaftRole.LEARNER and status.leader is not None
         return has_leader or self._follower.source is not None
@@ -325,17 +325,20 @@ class Node:
         return known_http_addresses(self._me.http_address, configured, nodes, self.members())
 
     def _on_no_log_source(self, why: str) -> None:
-        # Once the node has caught up, having no node to fetch the log from is a transient error,
-        # which each request reports separately.
+        # Once this node has caught up, losing its source for the log is only a transient error. The
+        # node stays ready, and each affected request reports the error itself.
         if not self._feed.caught_up.is_set():
             self._not_ready(why)
 
     def _not_ready(self, why: str) -> None:
-        """Record why the node is not ready, without hiding a root cause that needs operator action."""
+        """Record why the node is not ready.
+
+        If an earlier reason requires operator action, keep that reason until a leader is known.
+        """
         if not self._readiness.hint or self.log.status().leader is not None:
             self._readiness.not_ready(why)
 
-    # Lifecycle
+    # Startup and shutdown
 
     async def run(
         self,

@@ -33,7 +33,7 @@ def make_node_gc(
 ) -> GarbageCollector:
     """Create the node's garbage collector. Call this before the drivers are opened."""
     is_caught_up = feed.caught_up.is_set
-    # last known root directory of each driver, since a stopped engine cannot report it
+    # caches each driver's root directory, because a stopped engine cannot be queried for it
     roots: dict[str, str] = {}
 
     def engine_root(driver: str) -> str:

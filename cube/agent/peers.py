@@ -131,7 +131,7 @@ class PeerRequestHandler:
     def heartbeat(self, node_id: NodeId, log_index: int | None) -> bool:
         node = self._cluster.node
         # Record the sender's log index even if the leader loop keeps crashing, so that another node
-        # can become a voter and take over.
+        # can become a voter and take over as leader.
         if log_index is not None:
             node.voter_loop.note(node_id, log_index)
         return node.leader_loop.heartbeat(node_id)
@@ -147,8 +147,8 @@ class PeerRequestHandler:
 
     async def log(self, request: LogRequest) -> bytes:
         if request.node_id == self._cluster.node_id():
-            # The request was redirected back to its sender. Answering would falsely confirm that
-            # this node is still a member.
+            # This node's own request was redirected back to it. Answering the request would falsely
+            # confirm that this node is still a cluster member.
             raise Unavailable("this node is asking itself")
         log = self._cluster.node.log
         state = self._cluster.state()

@@ -23,7 +23,10 @@ _log = logging.getLogger(__name__)
 
 
 class RegistryPort:
-    """The local registry's listener. If a port is configured, it listens from open() until close()."""
+    """The HTTP listener for this node's image registry.
+
+    If a registry port is configured, the listener accepts connections from open() until close().
+    """
 
     def __init__(self, config: Config) -> None:
         self._configured_port = config.images.port

@@ -1,6 +1,6 @@
-"""Detect that an agent must exit because its node was removed or another agent took its identity.
+"""Make an agent exit if its node was removed or another agent took over its identity.
 
-Two agents share an identity when a data directory was copied.
+Two agents can end up with the same identity if a data directory is copied.
 """
 
 from __future__ import annotations

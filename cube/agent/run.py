@@ -63,7 +63,8 @@ def run(config_file: str | None, flags: Mapping[str, object]) -> int:
         config = resolve_addresses(
             loaded, read_saved_address(Path(loaded.node.data_dir)), SystemHost()
         )
-    # a restart may help, since a booting host may not have its address yet
+    # restarting the agent may help, because a host that is still booting may not have its address
+    # yet
     except BadConfig as error:
         _ = _report_error(error)
         return EXIT_FAILED
@@ -215,7 +216,8 @@ async def _serve(
     agent = Agent(config, task_files_max=task_files_max)
     stop, restart = asyncio.Event(), asyncio.Event()
     loop = asyncio.get_running_loop()
-    loop.add_signal_handler(signal.SIGINT, stop.set)  # Ctrl-C means that no restart will follow
+    # after Ctrl-C, the agent is not expected to restart
+    loop.add_signal_handler(signal.SIGINT, stop.set)
     loop.add_signal_handler(signal.SIGTERM, restart.set)
     has_terminal = _has_terminal()
 
@@ -322,7 +324,8 @@ def _second_agent_flags(config: Config, agent: Agent) -> str:
     head, _, last = agent.advertise.rpartition(".")
     if last.isdigit() and 0 < int(last) < 254:
         return f"--bind {head}.{int(last) + 1} {data_dir}"
-    bind = config.bind  # IPv6 has only one loopback address, so vary the ports
+    # IPv6 has only one loopback address, so the second agent needs different ports
+    bind = config.bind
     ports = f"--http {bind.http + 10} --raft {bind.raft + 10} --gossip {bind.gossip + 10}"
     return f"--bind {agent.advertise} {ports} {data_dir}"
 

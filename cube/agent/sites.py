@@ -25,10 +25,10 @@ class NodeSites:
     """
 
     def __init__(self, base: Base, why_not: Callable[[], str]) -> None:
-        """Create the site loop.
+        """Create the loop that serves sites on this node.
 
-        `why_not` returns the reason why this node's containers cannot mount host directories, or
-        "".
+        `why_not` returns the reason why this node's containers cannot mount host directories, or ""
+        if they can.
         """
         self._base = base
         self.loop = SiteLoop(

@@ -155,7 +155,10 @@ class NodeTrust:
         return NodeConnector(self.tls.client, self.tls.peer, self._nodes_at, limit=connections_max)
 
     def _rejection_reason(self, node_id: NodeId, key: str, shown: bytes) -> str:
-        """Return the reason to reject a peer's certificate, or "". NodeTls calls this from any thread."""
+        """Return the reason to reject a peer's certificate, or "" if it is acceptable.
+
+        NodeTls may call this from any thread.
+        """
         is_issuer = partial(is_issued_by, shown)
         try:
             return rejection_reason(self._state(), node_id, key, is_issuer, self.trusted_cas)

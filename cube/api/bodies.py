@@ -173,7 +173,10 @@ def _validation_problem(message: str, shape: object) -> Problem:
 
 
 def _choices(shape: object, key: str) -> str:
-    """Return a hint that lists the allowed values of an enum field of `shape`, or ""."""
+    """Return a hint listing the allowed values of the field `key` in `shape`.
+
+    Return "" if the field is not an enum.
+    """
     type_ = get_type_hints(shape).get(key) if isinstance(shape, type) else None
     for candidate in (type_, *get_args(type_)):
         if isinstance(candidate, type) and issubclass(candidate, enum.Enum):

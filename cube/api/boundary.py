@@ -38,7 +38,8 @@ KIND = web.RequestKey("kind", str)
 INDEX = web.RequestKey("index", int)
 # the request's Origin header, if the request comes from another node's dashboard
 PAGE = web.RequestKey("page", str)
-QUORUM = "X-Cube-Quorum"  # `yes` or `no`; absent before the node has a log
+# the value is `yes` or `no`; the header is omitted until the node has a Raft log
+QUORUM = "X-Cube-Quorum"
 PROBLEM_JSON = "application/problem+json"
 _PRECONDITIONS = ("If-Match", "If-None-Match")
 COMPRESS_BYTES_MIN = 16 * 1024  # compressing a smaller body saves no time
@@ -114,7 +115,8 @@ def _audit_write(
 ) -> None:
     """Audit and log a write request.
 
-    A rejected request is not logged if the audit counts it without recording it.
+    The audit may only count a rejected request instead of recording it. In that case the request is
+    not logged either.
     """
     note = audit.final_note(request, response, problem, api.cluster.node_id())
     if note is None:
@@ -221,7 +223,7 @@ def make_handler(route: Route) -> Answer:
         with _admitted(call):
             if route.kind is not Kind.WRITE:
                 await call.settle()
-                if call.blocks:  # the token may have expired during the wait
+                if call.blocks:  # the token may have expired while the query was blocked
                     call.recheck_access()
             response = await route.answer(call)
             request[INDEX] = call.state.index
@@ -251,7 +253,8 @@ def _compress_if_large(request: web.Request, response: web.StreamResponse) -> No
 def _check_caught_up(api: Api, request: web.Request, problem: Problem) -> None:
     """Raise `not_joined` instead of rejecting a token while this node is still catching up.
 
-    Tokens are stored in the state, so a node that is behind may not know a valid token yet.
+    Tokens are stored in the cluster state, so a node that is behind may not yet know about a valid
+    token.
     """
     not_ready_reason = api.cluster.joined()
     has_token = "Authorization" in request.headers or token_offered(request.headers) is not None

@@ -50,21 +50,23 @@ JSON = "application/json"
 INLINE_SLOTS_MAX = 4_000
 # number of recent blob uploads to remember; enough for five images of the maximum size
 SENT_BLOBS_MAX = 10_000
-DIFF_IDS_MAX = 10_000  # cached diff ids, which save unpacking a base layer for every push
+# maximum number of cached diff ids; the cache avoids unpacking a base layer on every push
+DIFF_IDS_MAX = 10_000
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
 View = TypeVar("View")
-_KEY = re.compile(r"[\x21-\x7e]{1,128}")  # an Idempotency-Key; long enough for a UUID and a prefix
+# matches an Idempotency-Key; allows enough characters for a UUID and a prefix
+_KEY = re.compile(r"[\x21-\x7e]{1,128}")
 _VERSION = re.compile(r'"(\d{1,15})"')
 
 
 class ApiSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The API's limits and timeouts. Times are in milliseconds."""
 
-    body_bytes_max: int = 1 << 20  # an encoded job takes at most a quarter of this
+    body_bytes_max: int = 1 << 20  # an encoded job is at most a quarter of this size
     body_timeout_ms: int = 30_000  # a slow sender must not keep a request open forever
-    requests_max: int = 256  # concurrent requests, not counting streams
-    # limit for each other class of request (see Lane), where requests hold a socket for a long time
+    requests_max: int = 256  # maximum number of concurrent requests, not counting streams
+    # concurrency limit for each class of long-lived request (see Lane)
     streams_max: int = 256
     barrier_timeout_ms: int = 5_000
     min_index_timeout_ms: int = 10_000
@@ -72,27 +74,35 @@ class ApiSettings(msgspec.Struct, frozen=True, kw_only=True):
     wait_ms_max: int = 300_000
     # maximum connections to other nodes for job logs; each stream needs one connection per node
     log_hops_max: int = 1_024
-    log_tails_max: int = 32  # job log requests that hold more than SMALL_TAIL_BYTES of last lines
-    # keep-alive interval of event streams, since proxies close connections that idle for a minute
+    # maximum number of job log requests that each buffer more than SMALL_TAIL_BYTES of past output
+    log_tails_max: int = 32
+    # keep-alive interval for event streams, since proxies close connections that are idle for a
+    # minute
     heartbeat_ms: int = 15_000
-    # how long a followed stream waits for its first output, so that an early failure can still be
-    # sent as an error response
+    # how long a stream in follow mode waits for its first output, so that an early failure can
+    # still be sent as an error response
     first_chunk_ms: int = 250
     stream_poll_ms: int = 1_000  # how often a stream checks whether its client has disconnected
     stream_write_ms: int = 30_000  # a client that reads nothing for this long is disconnected
-    connect_timeout_ms: int = 3_000  # for connections to other nodes
-    image_versions: int = 10  # versions kept per repository ([images] keep_versions)
+    connect_timeout_ms: int = 3_000  # timeout for connecting to other nodes
+    # number of image versions kept per repository ([images] keep_versions)
+    image_versions: int = 10
 
 
 class Kind(enum.StrEnum):
-    """The way a route uses the state, which determines its standard parameters and limits."""
+    """The way in which a route uses the cluster state.
 
-    PLAIN = "plain"  # does not need a cluster, so it also works before the node has joined
-    READ = "read"  # accepts consistent, min_index, index and wait
-    PAGE = "page"  # a paginated read; also accepts limit and cursor
-    WRITE = "write"  # accepts an Idempotency-Key
-    STREAM = "stream"  # long-lived; accepts min_index
-    PEER = "peer"  # node-to-node; never rejected because of load
+    This determines the route's standard parameters and limits.
+    """
+
+    # the route does not need a cluster, so it works even before the node has joined one
+    PLAIN = "plain"
+    READ = "read"  # a read; accepts the `consistent`, `min_index`, `index` and `wait` parameters
+    # a paginated read; accepts `limit` and `cursor` in addition to the read parameters
+    PAGE = "page"
+    WRITE = "write"  # a write; accepts an Idempotency-Key header
+    STREAM = "stream"  # a long-lived stream; accepts the `min_index` parameter
+    PEER = "peer"  # a request from another node; never rejected because of load
 
 
 READ_PARAMETERS = frozenset({"consistent", "min_index", "index", "wait"})
@@ -190,10 +200,11 @@ class Api:
         self.access = access = access or Access()
         self.blobs = blobs  # None if this node stores no images
         self.uploads: set[str] = set()  # blob uploads that are receiving data right now
-        # (application, digest) of recent uploads, which may not belong to an image yet.
+        # The (application, digest) pairs of recently uploaded blobs, which may not belong to an
+        # image yet.
         self.sent_blobs: deque[tuple[str, str]] = deque(maxlen=SENT_BLOBS_MAX)
-        self.diff_ids: dict[str, str] = {}  # by the layer's digest
-        self.image_check_lock = asyncio.Lock()  # see registry.app_images
+        self.diff_ids: dict[str, str] = {}  # maps each layer's digest to its diff id
+        self.image_check_lock = asyncio.Lock()  # serializes the image checks in registry.app_images
         self.cluster = cluster
         self.peers = peers
         self.tokens = tokens
@@ -203,9 +214,9 @@ class Api:
         self.host_clock = host_clock or clock  # the clock that timestamps task output
         self.new_id = new_id
         self.version = cube.__version__
-        # for requests to other nodes; open while the app runs
+        # HTTP session for requests to other nodes; stays open while the app is running
         self.session: ClientSession | None = None
-        # the same for every node's API
+        # all nodes serve their API with the same URL scheme
         self.scheme = "https" if access.node_tls is not None else "http"
         self.reading = FairQueue(READING_BYTES_MAX)
         self.plan_queue = FairQueue(QUEUED_PLANS_MAX)
@@ -237,7 +248,7 @@ class Api:
         self._request_number = 0
 
     def now_ms(self) -> int:
-        """Return the current time, but never a time earlier than the cluster's.
+        """Return the later of this host's time and the cluster's time.
 
         This prevents a slow clock from extending a token's lifetime.
         """
@@ -256,7 +267,8 @@ class Call:
     def __init__(self, api: Api, route: Route, request: web.Request, identity: Identity) -> None:
         self.api = api
         self.identity = identity
-        self.job = ""  # the job that a stream reads; set by the handler, for recheck_access()
+        # the job that a stream reads from; the handler sets this for use by recheck_access()
+        self.job = ""
         self.route = route
         self.request = request
         self._state = api.cluster.state()
@@ -265,8 +277,9 @@ class Call:
 
     @property
     def state(self) -> ClusterState:
-        """Return the state that the caller may see, which is either the whole state or one
-        application's part.
+        """Return the part of the cluster state that the caller may see.
+
+        An application token sees only its application's part. Other callers see the whole state.
         """
         if not self.identity.app:
             return self._state

@@ -20,7 +20,7 @@ from cube.model.parsing.tree_reader import closest_name
 from cube.model.views.answers import ProblemError, ProblemView
 from cube.ports.blob_parts import DiskFailed
 
-RETRY_AFTER_S = 1  # longer than an election, so a retrying client finds a leader
+RETRY_AFTER_S = 1  # longer than an election takes, so that a client finds a leader when it retries
 
 # Maps each code to (status, title). The codes are part of the API, because scripts branch on them.
 CODES: Mapping[str, tuple[int, str]] = {
@@ -157,7 +157,7 @@ def decode_problem_header(text: str) -> Problem | None:
 def problem_of(error: CubeError | web.HTTPException) -> Problem:
     """Convert an expected error into the Problem that the API responds with."""
     match error:
-        case DiskFailed():  # not transient, so do not suggest a retry
+        case DiskFailed():  # the error is permanent, so do not suggest a retry
             return Problem("disk_failed", _error_message(error))
         case Unavailable():
             return Problem(
@@ -211,7 +211,8 @@ def _http_problem(error: web.HTTPException) -> Problem:
 def refused(rejected: Rejected) -> Problem:
     """Return the Problem for a command that the state machine rejected."""
     code = _CODE_BY_REJECT_REASON[rejected.reason]
-    # the message describes a bug and was already logged by the node that applied the command
+    # Do not pass on the original message. It describes a bug, and the node that applied the command
+    # has already logged it.
     if code == "internal":
         return Problem(
             "internal", "the command failed because of a bug in Cube; nothing was changed"

@@ -71,7 +71,7 @@ def other_node(call: Call, task: Task) -> Node | None:
 
 
 def is_here(call: Call, node: Node) -> bool:
-    """Return True if `node` is this node. Raise Problem if it is another node and is unreachable."""
+    """Return True if `node` is this node. Raise Problem if it is an unreachable remote node."""
     if node.id == call.api.cluster.node_id():
         return True
     check_not_forwarded(call, f"this is not node {node.name}")
@@ -85,9 +85,9 @@ def is_here(call: Call, node: Node) -> bool:
 
 
 def _is_alive_in_gossip(call: Call, node: Node) -> bool:
-    """Return True if gossip sees the node as alive.
+    """Return True if the gossip protocol reports the node as alive.
 
-    A node with a full disk counts as down in the cluster, but still responds to requests.
+    A node with a full disk is marked as down in the cluster, but still responds to requests.
     """
     return any(
         member.node_id == node.id and member.state == "alive"
@@ -211,7 +211,8 @@ async def _store_token_key(call: Call, token: ApiToken) -> None:
     """
     command = KeepTokenKey(token.id, call.api.tokens.token_key(token.secret))
     proposed = await call.api.cluster.propose(command, actor=call.actor)
-    call.state = call.api.cluster.state()  # the other node must catch up to this index
+    # refresh the state, because the target node must catch up to the new log index
+    call.state = call.api.cluster.state()
     if isinstance(proposed.outcome, Rejected):
         raise refused(proposed.outcome)
 

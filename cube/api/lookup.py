@@ -138,7 +138,7 @@ def _by_prefix(state: ClusterState, reference: str) -> Task | None:
 
 
 def _by_name(state: ClusterState, reference: str) -> tuple[list[Task], Job | None]:
-    """Return the tasks of the named slot, oldest first, and the current job with that job name.
+    """Return the tasks in the named slot, oldest first, and the job that the slot belongs to.
 
     The tasks of a cron job are ordered by run.
     """

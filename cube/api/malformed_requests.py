@@ -46,6 +46,7 @@ class MalformedRequestFilter(logging.Filter):
 
 log = logging.getLogger("cube.api.http")
 log.addFilter(MalformedRequestFilter())
-# Engines always try TLS first on the plain registry port, so do not log those errors.
+# Docker engines always try TLS first, even on the plain HTTP registry port, so do not log the
+# resulting errors.
 engines = logging.getLogger("cube.api.engines")
 engines.addFilter(MalformedRequestFilter(is_told=False))

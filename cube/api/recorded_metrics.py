@@ -22,18 +22,18 @@ from prometheus_client import (
 from cube.model.lifecycle import NO_FAILURES, RESTART_ASKED, UNHEALTHY
 from cube.model.task import Task
 
-# avoids an extra, unused series for each counter and histogram
+# avoids exporting an extra, unused time series for each counter and histogram
 disable_created_metrics()  # type: ignore[no-untyped-call]
 
-# Histogram bucket bounds in seconds. Use few buckets, since each adds a series per label value and
-# node.
+# Histogram bucket bounds in seconds. Keep the number of buckets small, because each bucket adds one
+# time series per label value on every node.
 FAST_BUCKETS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 SLOW_BUCKETS = (0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0)
-# fewer buckets, because there are eight operations
+# Engine requests use fewer buckets, because each of the eight operations has its own histogram.
 ENGINE_BUCKETS = (0.005, 0.025, 0.1, 0.5, 2.5, 10.0, 60.0)
 
-# Maps restart reasons to label values. Drivers can report arbitrary reasons, so those all count as
-# `failed`.
+# Maps restart reasons to label values. Drivers can report arbitrary reasons, so any reason not
+# listed here counts as `failed`.
 _RESTARTS: Mapping[str, str] = {
     **{reason.value: "interrupted" for reason in NO_FAILURES},
     RESTART_ASKED: "requested",

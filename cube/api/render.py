@@ -42,7 +42,10 @@ RUNS_SHOWN_MAX = 2 * RUNS_KEPT + RUNS_ACTIVE_MAX
 
 
 def rfc3339(at_ms: int | None) -> str | None:
-    """Format a timestamp as RFC 3339. Return None for None and 0, which both mean "never"."""
+    """Format a timestamp as RFC 3339.
+
+    Return None if the timestamp is None or 0, both of which mean "never".
+    """
     if at_ms is None or at_ms <= 0:
         return None
     seconds, rest_ms = divmod(at_ms, 1000)

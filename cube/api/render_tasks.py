@@ -25,7 +25,10 @@ UNPLACED_REASON = "unplaced"
 
 
 def _bound_address(task: Task, group: GroupSpec | None, port: TaskPort) -> str | None:
-    """Return the loopback address of a host port that other hosts cannot reach."""
+    """Return the specific address that a task's port is bound to, or None if there is none.
+
+    A host port that other hosts cannot reach is bound to the loopback address.
+    """
     if task.number and group is not None and is_private_port(group, port.name):
         return "127.0.0.1"
     return port.address or None
@@ -147,7 +150,7 @@ def unplaced_view(row: Unplaced, explanations: Sequence[Explanation] | None) -> 
     )
 
 
-CACHED_TASKS_MAX = 4_096  # about 1 KiB each; a page holds at most 1,000 tasks
+CACHED_TASKS_MAX = 4_096  # each cached task takes about 1 KiB, and a page holds at most 1,000 tasks
 
 
 class RenderedTasks:

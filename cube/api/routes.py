@@ -237,8 +237,8 @@ _TRUST = (
 
 
 def _stored_routes(kind: StoredKind) -> tuple[Route, ...]:
-    # Any user who can run a job can read that job's secrets, so requiring a role above deployer
-    # would protect nothing.
+    # Any user who can run a job can read that job's secrets, so requiring a role higher than
+    # deployer would add no protection.
     noun = f"/v1/{kind.value}s"
     named = f"{noun}/{{name}}"
     return (
@@ -258,7 +258,7 @@ def _stored_routes(kind: StoredKind) -> tuple[Route, ...]:
 
 _STORED = (
     *_stored_routes(StoredKind.SECRET),
-    _route(  # comparing a secret is closed to viewers, who could otherwise guess secret values
+    _route(  # Viewers may not compare secrets, because that would let them guess secret values.
         "POST", "/v1/secrets/{name}/compare", _DEPLOYER, _READ, secrets_and_configs.compare_secret,
         body=secrets_and_configs.BODY,
     ),

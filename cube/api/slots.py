@@ -28,7 +28,8 @@ from cube.scheduler.restart import Next, slot_history, up_to_date
 SUMMARIES_MAX = 2_000  # maximum number of jobs whose summaries are cached
 # maximum number of jobs whose slots are cached; clients rarely watch more jobs at once
 CACHED_JOBS_MAX = 256
-_LAST = (1 << 63) - 1  # sorts an unplaced slot after its earlier tasks
+# makes an unplaced slot sort after the tasks that previously ran in that slot
+_LAST = (1 << 63) - 1
 
 Place = tuple[str, str, str, int, int, str]  # sort key: job, job id, group, slot, creation time, id
 
@@ -130,7 +131,7 @@ class SlotsOfJobs:
         return slots
 
     def summary(self, state: ClusterState, job: Job) -> JobSummary:
-        """Return the same summary as of(), about ten times faster for most jobs."""
+        """Return the same summary as of(), but about ten times faster for most jobs."""
         ids = state.ids_of_job(job.id)
         known = self._summaries.get(job.id)
         if known is not None and known[0] is job and known[1] is ids:
@@ -239,7 +240,10 @@ def _steady_tally(count: int, tally: GroupTally) -> Tally:
 
 
 def _slots_if_steady(state: ClusterState, job: Job) -> JobSlots | None:
-    """Return the job's slots quickly if every desired slot has exactly one task, or else None."""
+    """Return the job's slots by a fast path if every desired slot has exactly one task.
+
+    Return None otherwise.
+    """
     summary = _summary_if_steady(state, job)
     wanted = sum([group.count for group in job.spec.groups.values()])
     if summary is None or wanted != len(state.ids_of_job(job.id)):
@@ -257,7 +261,7 @@ def _slots_of_cron(state: ClusterState, job: Job, cron: CronState) -> JobSlots:
     if newest is None or child is None:
         return JobSlots(groups, JobStatus.STOPPED if job.stopped else JobStatus.PENDING, ())
     if not newest.active and newest.status is not RunStatus.STOPPED:
-        # report the run as it was when it finished
+        # report the status that the run had when it finished
         child = msgspec.structs.replace(child, stopped=False)
     groups |= slots_of_job(state, child).groups
     return JobSlots(groups, _cron_status(job, cron), ())
@@ -363,7 +367,7 @@ def _slots_everywhere(
 def count_everywhere(state: ClusterState, spec: GroupSpec, tasks: list[Task]) -> int:
     """Return the desired task count of a group that runs on every node.
 
-    `tasks` are the group's tasks, oldest first within each slot.
+    `tasks` holds the group's tasks, ordered oldest first within each slot.
     """
     by_slot: dict[int, list[Task]] = {}
     for task in tasks:

@@ -28,7 +28,7 @@ from cube.ports.log import LogStatus, RaftRole
 from cube.sites.core.certificates import secret_of
 from cube.sites.core.certified_names import certified_names
 
-# values by metric name, then by label values
+# maps each metric name to a mapping from label values to sample values
 Samples = Mapping[str, Mapping[tuple[str, ...], float]]
 
 

@@ -20,7 +20,8 @@ from cube.model.errors import CubeError
 log = logging.getLogger(__name__)
 
 AHEAD_BYTES_MAX = 64 * 1024  # read-ahead limit; the source pauses until the client catches up
-PIECE_COST_BYTES = 64  # overhead per chunk, so that many short lines also reach the limit
+# overhead counted for each chunk, so that the buffer limit also applies to many short lines
+PIECE_COST_BYTES = 64
 
 
 class ClientGone(Exception):

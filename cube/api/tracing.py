@@ -14,7 +14,8 @@ import msgspec
 from multidict import MultiMapping
 
 REQUEST_ID_HEADER = "X-Request-Id"
-# the standard requires at least 512; all headers together are limited to 8 KiB
+# The standard requires support for at least 512 characters. All headers combined are limited to 8
+# KiB.
 STATE_CHARS_MAX = 4_096
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _PARENT = re.compile(r"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?")
@@ -51,8 +52,8 @@ REQUEST: ContextVar[RequestContext | None] = ContextVar("request", default=None)
 def context_of(headers: MultiMapping[str], new_id: str) -> RequestContext:
     """Build a request's context.
 
-    The context's id is the client's request id if there is one, then the trace id, and `new_id` as
-    a last resort.
+    The context's id is the request id sent by the client, if any. Otherwise it is the trace id, or
+    `new_id` if there is no trace either.
     """
     trace = trace_of(headers)
     given = headers.get(REQUEST_ID_HEADER, "")

@@ -6,7 +6,8 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 
-RESTART_S = 1.0  # pause after the first crash; doubles after each further crash
+# delay before restarting a loop after its first crash; doubles after each further crash
+RESTART_S = 1.0
 RESTART_MAX_S = 30.0
 STABLE_AFTER_S = 60.0  # a loop's crash history is reset once it has run for this long
 
@@ -20,7 +21,8 @@ class LoopSupervisor:
     """
 
     def __init__(self) -> None:
-        self._failing: dict[str, BaseException] = {}  # root cause of the first crash, by loop name
+        # maps each loop's name to the root cause of its first crash
+        self._failing: dict[str, BaseException] = {}
 
     @property
     def failing(self) -> str:
@@ -73,13 +75,16 @@ class LoopSupervisor:
 
 
 def _root_cause(error: BaseException) -> BaseException:
-    """Return an exception's root cause. Libraries often wrap it in an error with a lengthy message."""
+    """Return an exception's root cause.
+
+    Libraries often wrap the original exception in another one with a lengthy message.
+    """
     while error.__cause__ is not None:
         error = error.__cause__
     return error
 
 
 def _one_line(cause: BaseException) -> str:
-    """Return an exception's message on one line, without directory names for import errors."""
+    """Return an exception's message on one line, omitting directory names from import errors."""
     message = " ".join(str(cause).split()) or type(cause).__name__
     return message.rpartition("/")[2] if isinstance(cause, ImportError) else message

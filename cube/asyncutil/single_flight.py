@@ -37,7 +37,8 @@ class SingleFlight(Generic[K, T]):
     def _end(self, key: K, task: asyncio.Task[T]) -> None:
         del self._tasks[key]
         if not task.cancelled():
-            task.exception()  # mark the exception as retrieved; interested callers will retry
+            # Mark the exception as retrieved. Callers that still need the result will retry.
+            task.exception()
 
     async def close(self) -> None:
         """Cancel all tasks and wait for them to finish."""

@@ -6,9 +6,10 @@ import contextlib
 import sys
 from collections.abc import Callable, Iterator
 
-# A ready thread waits up to this long for a busy thread, and the event loop pays that delay for
-# every message. While the Raft thread applies a large plan, an API response takes 2.5 ms with this
-# value and 8 ms with CPython's default of 5 ms. The Raft thread's throughput is unchanged.
+# A thread that is ready to run waits up to this long for a busy thread to release the GIL, and the
+# event loop incurs that delay for every message. While the Raft thread applies a large plan, an API
+# response takes 2.5 ms with this value and 8 ms with CPython's default of 5 ms. The Raft thread's
+# throughput is unchanged.
 SHORT_INTERVAL_S = 0.001
 # Blocking work on the event loop finishes sooner if the Raft thread waits, because alternating
 # between the two threads makes both take twice as long. This interval is well below the election

@@ -8,7 +8,7 @@ def main() -> None:
     try:
         from cube.cli.conceal import conceal_arguments
 
-        # do this first, because other users can read the arguments until they are concealed
+        # Conceal the command-line arguments first, because other users can read them until then.
         conceal_arguments()
         from cube.cli.inherited import (
             drop_relative_path_entries,

@@ -16,7 +16,8 @@ def print_answers(
 ) -> None:
     """Print a line to standard output for each externally reachable port.
 
-    `print_line` prints notes that apply to several ports. `hint` is a command that lists all addresses.
+    `print_line` is called to print notes that apply to several ports. `hint` is a command that
+    lists all addresses.
     """
     for service in services:
         for site in service.sites:

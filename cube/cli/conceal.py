@@ -11,8 +11,8 @@ from __future__ import annotations
 
 _TOKENS = (b"--token", b"--join-token")
 _JOIN_TOKENS = (b"CUBE_JOIN_TOKEN", b"CUBE_AUTH_JOIN_TOKEN")
-# Indexes of arg_start and env_start in /proc/PID/stat, counted from the field after the process
-# name.
+# Indexes of the arg_start and env_start fields in /proc/PID/stat, relative to the first field after
+# the process name.
 _ARGUMENTS_AT, _ENVIRONMENT_AT = 45, 47
 
 

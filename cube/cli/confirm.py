@@ -16,7 +16,8 @@ yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for conf
 def confirm(action: str, consequences: Sequence[str] = (), *, yes: bool, hint: str = "") -> None:
     """Ask the user to confirm `action`, such as "remove job shop", unless --yes was passed.
 
-    Raise CommandError with exit code 2 if there is no terminal, and with 1 if the user declines.
+    Raise CommandError with exit code 2 if there is no terminal, or with exit code 1 if the user
+    declines.
     """
     if yes:
         return

@@ -64,8 +64,9 @@ class Settings(Options):
         self.token, self._client = token, None
 
     def token_source(self) -> str | None:
-        """Return the file that the token was read from, or None if it came from a flag, variable or
-        pipe.
+        """Return the path of the file that the token was read from.
+
+        Return None if the token came from a flag, an environment variable or a pipe.
         """
         from cube.client.credentials import token_file_in
 
@@ -120,7 +121,7 @@ class Settings(Options):
 
     @functools.cached_property
     def report(self) -> JsonReport:
-        """Return the reporter for the `-o json` output of commands that wait for a result."""
+        """Return the reporter that prints `-o json` output while a command waits for a result."""
         from cube.cli.waiting.json_lines import JsonReport
 
         return JsonReport(is_told=self.output == "json")
@@ -134,7 +135,7 @@ class Settings(Options):
         return f" on {target.context.name if target.context is not None else target.addresses[0]}"
 
     def remember(self) -> None:
-        """Cache the node addresses that this command has learned, for later commands."""
+        """Cache the node addresses discovered by this command for use by later commands."""
         if self._client is None:
             return
         from cube.cli.target import remember
@@ -213,14 +214,17 @@ def _add_global_options(command: click.Command) -> None:
 
 
 class _GlobalOption(click.Option):
-    """An option that every command accepts, but that only `cube --help` describes."""
+    """An option that every command accepts but that is documented only in `cube --help`."""
 
     def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
         return None
 
 
 def _write_global_options(formatter: click.HelpFormatter) -> None:
-    """List the global options in one line of a command's help, referring to `cube --help`."""
+    """Write a one-line list of the global options to a command's help.
+
+    The line refers the user to `cube --help` for details.
+    """
     names = " ".join(names[0] for names, values in GLOBAL_OPTIONS if "is_flag" not in values)
     formatter.write_paragraph()
     formatter.write_text(f"Also (see cube --help): {names}")
@@ -265,8 +269,8 @@ class Command(WithExamples):
     def __init__(self, *args: Any, waits: bool = False, **kwargs: Any) -> None:
         """Initialize the command.
 
-        If `waits` is True, `-o json` prints a series of lines that ends with the outcome. See
-        `json_lines`.
+        If `waits` is True, the command's `-o json` output is a series of JSON lines, the last of
+        which reports the outcome. See `json_lines`.
         """
         super().__init__(*args, **kwargs)
         self.waits = waits
@@ -280,7 +284,8 @@ class Command(WithExamples):
         try:
             return super().parse_args(ctx, args)
         except click.UsageError as error:
-            error.ctx = error.ctx or ctx  # so that the error message points to this command's help
+            # set the context so that the error message refers to this command's help
+            error.ctx = error.ctx or ctx
             raise
 
     def invoke(self, ctx: click.Context) -> Any:
@@ -308,7 +313,10 @@ class Group(GroupWithExamples):
         return super().invoke(ctx)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        """List the subcommands, each with the full first sentence of its help. click would truncate it."""
+        """List the subcommands, each with the complete first sentence of its help text.
+
+        By default, click would truncate that sentence.
+        """
         commands = [(name, self.get_command(ctx, name)) for name in self.list_commands(ctx)]
         with formatter.section("Commands"):
             formatter.write_dl(
@@ -335,9 +343,9 @@ def group(name: str, **kwargs: Any) -> Callable[[Callable[..., Any]], click.Grou
 DIGITS_MAX = 9
 
 
-# ParamType is generic in later releases of click
+# ParamType is a generic class in newer releases of click
 class Count(click.ParamType):  # type: ignore[type-arg]
-    """An integer parameter from `least` to `most`, with error messages in Cube's style.
+    """An integer parameter in the range `least` to `most`, with Cube-style error messages.
 
     If `most` is None, there is no upper limit.
     """

@@ -42,7 +42,8 @@ _BY_STATUS = {
     503: NO_CLUSTER,
     504: TIMED_OUT,
 }
-# Command-line equivalents of the hints that the API gives to HTTP users.
+# Command-line equivalents of the hints in the API's error responses, which are written for HTTP
+# clients.
 _COMMANDS = {
     "GET /v1/jobs lists them": "cube job ls",
     "GET /v1/nodes lists them": "cube node ls",
@@ -142,7 +143,7 @@ def _from_no_agent(error: NoAgent, *, has_address: bool) -> CommandError:
 
 
 def is_service_here() -> bool:
-    """Return True if a node on this host runs as root and the user cannot read its operator token."""
+    """Return True if a local node runs as root and its operator token is unreadable by the user."""
     return os.geteuid() != 0 and os.path.exists(default_data_dir({}, is_root=True))
 
 

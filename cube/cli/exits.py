@@ -6,7 +6,7 @@ import re
 import sys
 
 OK = 0
-FAILED = 1  # the operation failed, or a plan has changes
+FAILED = 1  # the operation failed, or `cube plan` found changes
 USAGE = 2  # invalid arguments or an invalid file
 UNPLACED = 3
 NOT_FOUND = 4
@@ -20,7 +20,10 @@ CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 
 
 class CommandError(Exception):
-    """An error that ends a command with exit code `code`. Empty message parts are not printed."""
+    """An error that ends a command with the exit code given by `code`.
+
+    Empty parts of the message are not printed.
+    """
 
     def __init__(self, code: int, what: str, why: str = "", hint: str = "") -> None:
         super().__init__(what)

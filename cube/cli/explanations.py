@@ -34,8 +34,11 @@ def print_explanations(
 
 
 def _format_reason(reason: ReasonView) -> str:
-    """Format a reason with any amounts, e.g. `not enough cpu (needs 0.1, 0.067 free)`."""
-    # "none" refers to a missing driver, which the message already mentions.
+    """Format a scheduler's reason for rejecting a node, including any resource amounts.
+
+    An example is `not enough cpu (needs 0.1, 0.067 free)`.
+    """
+    # Omit the value "none". It indicates a missing driver, which the message already mentions.
     have = "" if reason.have == "none" else reason.have
     amounts = [("needs ", reason.need), ("", have)]
     details = ", ".join(

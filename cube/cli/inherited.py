@@ -35,8 +35,8 @@ def ignore_write_errors(name: Literal["stdout", "stderr"]) -> None:
     """Replace a standard stream with a line-buffered stream that discards text it cannot write.
 
     Use this for diagnostics, which must not change a command's result when the terminal is closed,
-    the pipe is broken or the disk is full. An ordinary stream keeps unwritten text in its buffer,
-    fails again when Python exits, and changes the exit code to 120.
+    the pipe is broken or the disk is full. An ordinary stream keeps unwritten text in its buffer
+    and fails again when Python exits, which changes the exit code to 120.
     """
     stream = getattr(sys, name)
     # the stream is closed or was replaced

@@ -54,9 +54,9 @@ def from_cluster(images: Sequence[str]) -> str:
 
 
 def is_unplaceable(task: TaskView) -> bool:
-    """Return True if no node can run the task, as opposed to the task being queued for placement.
+    """Return True if no node can run the task, and False if it is merely awaiting placement.
 
-    If a slot has no task yet, `reason` holds the kind of explanation that the scheduler gave.
+    If a slot has no task yet, `reason` holds the type of explanation that the scheduler gave.
     """
     return task.node_id is None and task.reason not in _MAKING_PROGRESS
 
@@ -109,7 +109,7 @@ def has_checks(job: JobView, group: str) -> bool:
 
 
 def update_s(job: JobView, key: str) -> float:
-    """Return the largest value of the duration `update.KEY` among the job's groups, in seconds."""
+    """Return the largest `update.KEY` duration among the job's groups, in seconds."""
     updates = [spec_of(job, group).get("update") for group in job.groups]
     return max(
         (_time_s(update, key) for update in updates if isinstance(update, dict)), default=0.0
@@ -150,7 +150,7 @@ def version_number(text: str, job: str) -> int:
 
 
 def spec_of(job: JobView, group: str) -> Mapping[str, Any]:
-    """Return a group's spec in job-file form, or an empty mapping if there is no such group."""
+    """Return a group's spec in job file format, or an empty mapping if the group does not exist."""
     groups = job.spec.get("groups")
     spec = groups.get(group) if isinstance(groups, dict) else None
     return spec if isinstance(spec, dict) else {}

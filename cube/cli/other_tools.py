@@ -1,7 +1,7 @@
 """Suggest Cube equivalents for commands and options that users know from other tools.
 
-The functions here are pure. Only unknown commands are looked up, so an entry is simply ignored if
-its name later becomes a real command.
+The functions in this module are pure. The suggestion tables are consulted only for unknown
+commands, so an entry has no effect if Cube later gains a real command with the same name.
 """
 
 from __future__ import annotations
@@ -133,7 +133,8 @@ _READ_VERBS: Mapping[str, str] = {
     "list": "ls",
     "ls": "ls",
 }
-# Top-level commands to suggest in place of subcommands that do not exist or are meant for scripts.
+# Top-level commands to suggest when the user types a subcommand that does not exist or is intended
+# for scripts.
 _TOP_LEVEL_EQUIVALENTS: Mapping[tuple[str, str], str] = {
     ("job", "show"): "status",
     ("task", "ls"): "ps",
@@ -168,7 +169,8 @@ OPTIONS: Mapping[str, tuple[str, ...]] = {
     "--wide": ("-o wide",),
     "--yes": ("",),
 }
-_SIMILARITY_CUTOFF = 0.7  # similarity cutoff for typos such as `stauts`
+# minimum similarity for recognizing a typo such as `stauts` (for `status`)
+_SIMILARITY_CUTOFF = 0.7
 
 Tree = Mapping[str, Sequence[str]]  # maps each command to its subcommands, if any
 
@@ -208,7 +210,7 @@ def suggest_subcommand(noun: str, words: Sequence[str], tree: Tree) -> str:
     word, rest = words[0].lower(), _without_tokens(words[1:])
     verbs = tree[noun]
     if noun == "secret":
-        rest = rest[:1]  # Keep only the name, so that a secret value is never echoed.
+        rest = rest[:1]  # Keep only the secret's name, so that its value is never echoed.
     if word in _READ_VERBS and not rest:
         word = "list"
     if (noun, _READ_VERBS.get(word, "")) in _TOP_LEVEL_EQUIVALENTS:

@@ -1,4 +1,4 @@
-"""Output helpers: tables, colours and times for users, and raw API responses for scripts."""
+"""Helpers that print tables, colours and times for users, and raw API responses for scripts."""
 
 from __future__ import annotations
 
@@ -77,7 +77,8 @@ STATE_COLORS = {
     "left": "grey",
 }
 COLUMNS_DEFAULT = 80  # used if the terminal does not report its width
-# Text below a row is never wrapped narrower than this, even if it overflows the terminal.
+# Minimum wrap width for text below a table row. It applies even if the text then overflows the
+# terminal.
 COLUMNS_MIN = 20
 UNDER_INDENT = 4  # indentation of text printed below a row
 _ANSI = re.compile(r"\x1b\[[0-9;]*m")
@@ -104,7 +105,7 @@ def actor_name(name: str, actor: str) -> str:
 def clean_but_colors(text: str) -> str:
     """Replace control characters as `clean` does, but keep colour codes.
 
-    Colour codes are safe, because the worst they can do is hide text.
+    Colour codes are safe, because at worst they make text invisible.
     """
     return _ESCAPES.sub(lambda found: found[1] or "?", text)
 
@@ -150,7 +151,7 @@ def table(
 
 
 def out_with_comment(line: str, text: str) -> None:
-    """Print `line` followed by `text`, moving `text` below it if the terminal is too narrow."""
+    """Print `line` followed by `text`, on separate lines if the terminal is too narrow for both."""
     width = terminal_width()
     if width is None or len(_plain(line)) + 2 + len(text) <= width or not text:
         out(f"{line}  {text}".rstrip())
@@ -161,7 +162,7 @@ def out_with_comment(line: str, text: str) -> None:
 
 
 def _wrap_below_row(text: str, width: int) -> list[str]:
-    """Wrap text into indented lines for printing below a row."""
+    """Wrap text into indented lines for printing below a table row."""
     indent = " " * UNDER_INDENT
     width = max(width, COLUMNS_MIN)
     return textwrap.wrap(text, width, initial_indent=indent, subsequent_indent=indent)
@@ -220,9 +221,9 @@ def _lines(
     under: int | None,
     width: int,
 ) -> Iterator[str]:
-    """Yield the table's lines, using the column indexes in `shown`.
+    """Yield the lines of a table, including only the columns whose indexes are in `shown`.
 
-    The text of column `under` is printed indented below each row except the header.
+    The text in the column `under` is indented and printed below each row except the header.
     """
     for number, line in enumerate(lines):
         cells = (line[i] + " " * (widths[i] - len(_plain(line[i]))) for i in shown)
@@ -236,7 +237,10 @@ def _plain(cell: str) -> str:
 
 
 def age(at: str | None, until: datetime.datetime | None = None) -> str:
-    """Return the time since an RFC 3339 timestamp, such as `5m`, or `–` if it is None."""
+    """Return the time elapsed since an RFC 3339 timestamp, in a short form such as `5m`.
+
+    Return `–` if the timestamp is None.
+    """
     if at is None:
         return "–"
     moment = datetime.datetime.fromisoformat(at)
@@ -245,7 +249,10 @@ def age(at: str | None, until: datetime.datetime | None = None) -> str:
 
 
 def until(at: str) -> str:
-    """Return the time until an RFC 3339 timestamp, such as `5m`, or `0s` if it has passed."""
+    """Return the time remaining until an RFC 3339 timestamp, in a short form such as `5m`.
+
+    Return `0s` if the timestamp is in the past.
+    """
     left_s = (datetime.datetime.fromisoformat(at) - now()).total_seconds()
     return format_duration(max(0, int(left_s)) * 1000) if left_s >= 1 else "0s"
 

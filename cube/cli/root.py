@@ -15,7 +15,8 @@ from cube.cli.context import GLOBAL_OPTIONS, GroupWithExamples, Settings
 from cube.cli.exits import FAILED, INTERRUPTED, OK, USAGE, CommandError, print_error
 
 # Maps each command name to (module in cube.cli.commands, summary), in the order shown by --help.
-# The module defines the command under the same name, unless it is written as `module:attribute`.
+# The command is the module attribute with the same name as the command, unless the entry has the
+# form `module:attribute`.
 COMMANDS: dict[str, tuple[str, str]] = {
     "agent": ("agent", "Run this host's agent."),
     "dev": ("dev", "Start a temporary cluster on this machine."),
@@ -73,8 +74,8 @@ class Root(GroupWithExamples):
     def invoke(self, ctx: click.Context) -> Any:
         try:
             code = super().invoke(ctx)
-            # Flush now so that write errors are reported. If they happened at exit, Python would
-            # just exit with code 120.
+            # Flush now so that write errors are reported. If they occurred during interpreter
+            # shutdown, Python would just exit with code 120.
             sys.stdout.flush()
             return code
         except BrokenPipeError:

@@ -24,7 +24,8 @@ from cube.model.parsing.addresses import is_loopback, join_address
 if TYPE_CHECKING:
     from cube.client.client import Client
 
-LOCAL_CONTEXT = Context(name="", addresses=("127.0.0.1:7700",))  # this machine's agent
+# the context for the agent on this machine
+LOCAL_CONTEXT = Context(name="", addresses=("127.0.0.1:7700",))
 # Refresh the cached node list hourly, since each refresh adds a few milliseconds to a command.
 REFRESH_INTERVAL_MS = 3_600_000
 
@@ -72,9 +73,9 @@ def choose(contexts: Contexts, *, addr: str | None, context_name: str | None) ->
 def _may_belong_to(addresses: tuple[str, ...], context: Context) -> bool:
     """Return True if the addresses may belong to the context's cluster.
 
-    Known addresses qualify. So do unknown remote addresses, because they must still pass TLS
-    verification. Unknown loopback addresses do not qualify: a local agent keeps its credentials in
-    its own data directory, and `cube dev` uses none.
+    Known addresses are accepted. Unknown remote addresses are also accepted, because they must
+    still pass TLS verification. Unknown loopback addresses are rejected, because a local agent
+    keeps its credentials in its own data directory and `cube dev` does not use credentials.
     """
     known = {_host_and_port(address) for address in context.addresses}
     return any(

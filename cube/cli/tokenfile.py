@@ -24,7 +24,7 @@ def read_token(path: str, kind: str) -> str:
 
             line = getpass(f"{kind}: ").encode()
         else:
-            # leave the rest of the input for the command
+            # Read only one line, leaving the rest of standard input for the command.
             line = sys.stdin.buffer.readline(LINE_BYTES_MAX)
     except EOFError:
         line = b""

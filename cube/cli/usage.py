@@ -62,7 +62,7 @@ def _synopsis(ctx: click.Context) -> str:
 
 
 def _list_of(ctx: click.Context, kind: str) -> list[str]:
-    """Return the command that lists the valid names for a missing argument."""
+    """Return the command that lists the valid values for an argument that the user omitted."""
     noun = ctx.parent.command if ctx.parent is not None else None
     if isinstance(noun, click.Group) and "ls" in noun.commands and noun.name:
         return [f"cube {noun.name} ls"]

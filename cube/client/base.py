@@ -14,7 +14,7 @@ from cube.client.retries import ReadRetries
 from cube.client.transport import Address, Request, Transport, random_key
 from cube.model.views.answers import Page
 
-TIMEOUT_S = 30.0  # longer than any server-side wait for an ordinary request
+TIMEOUT_S = 30.0  # longer than the server ever waits while handling an ordinary request
 PAGE_LIMIT = "1000"
 JSON = "application/json"
 TOML = "application/toml"
@@ -48,7 +48,10 @@ class BaseClient:
 
     @property
     def address(self) -> Address:
-        """Return the address of the agent that responded last, or else the first address."""
+        """Return the address of the agent that responded most recently.
+
+        Return the first address if no agent has responded yet.
+        """
         return self._transport.first
 
     @property
@@ -80,7 +83,7 @@ class BaseClient:
 
     @property
     def scheme(self) -> str:
-        """Return the scheme, http or https, used with the agent that responded last."""
+        """Return the URL scheme (http or https) of the agent that responded most recently."""
         return self._transport.scheme
 
     def read_raw(self, path: str, **query: str) -> bytes:
@@ -111,7 +114,7 @@ class BaseClient:
         return _decode(self._transport.send(request).body, shape)
 
     def _all(self, path: str, shape: type[Page[T]], **filters: str) -> list[T]:
-        """Fetch all pages of a list and return their items."""
+        """Fetch every page of a paginated list and return all of the items."""
         query = {**given(**filters), "limit": PAGE_LIMIT}
         items: list[T] = []
         while True:

@@ -29,8 +29,8 @@ def cause_of(error: Exception, host: str, port: int, *, is_tls: bool, has_ca: bo
         return NO_HTTPS
     if isinstance(error, ssl.SSLError) and error.reason == _WANTS_CERTIFICATE:
         return RAFT
-    # Probe only after these errors. There is no need if the server sent a partial response or was
-    # verified as a node.
+    # Probe the port only after these errors. A probe is unnecessary if the server sent a partial
+    # response or was verified as a cluster node.
     if isinstance(error, (*_UNANSWERED, ssl.SSLCertVerificationError)):
         found = probe_port(host, port)
         if found == RAFT or (found and not is_tls):
@@ -67,7 +67,8 @@ def probe_port(host: str, port: int) -> str:
     try:
         plain = socket.create_connection((host, port), PROBE_TIMEOUT_S)
         with tls_handshake(unauthenticated_context(), plain, host) as connection:
-            # a rejection arrives immediately
+            # A short timeout is enough, because a server that requires a client certificate rejects
+            # the connection immediately.
             connection.settimeout(0.2 if is_loopback(host) else 0.5)
             with contextlib.suppress(TimeoutError):
                 connection.recv(1)

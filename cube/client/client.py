@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 
 
 class Client(BaseClient):
-    # Cluster
+    # Cluster operations
 
     def status(self) -> StatusView:
         return self._get("/v1/status", StatusView)
@@ -84,7 +84,7 @@ class Client(BaseClient):
         return self._write_json("POST", "/v1/raft/transfer", RaftView, body)
 
     def save_state(self) -> Iterator[bytes]:
-        """Stream a state snapshot (cube.model.encoding.saved_state) in arbitrary chunks.
+        """Stream a state snapshot (cube.model.encoding.saved_state) in chunks of arbitrary size.
 
         Raise StreamBroken if the stream is interrupted.
         """
@@ -149,7 +149,7 @@ class Client(BaseClient):
     # Secrets and configs
 
     def stored(self, kind: str) -> list[StoredView]:
-        """List the stored values of a kind, which is "secret" or "config"."""
+        """List the stored secrets or configs, depending on whether the kind is "secret" or "config"."""
         return self._all(f"/v1/{kind}s", Page[StoredView])
 
     def stored_path(self, kind: str, name: str) -> str:
@@ -159,7 +159,7 @@ class Client(BaseClient):
         return self._get(self.stored_path(kind, name), StoredView)
 
     def config_value(self, name: str, version: int | None = None) -> bytes:
-        """Return the given version of a config's value, or the newest version."""
+        """Return the value of a config at the given version, which defaults to the newest."""
         query = {} if version is None else {"version": str(version)}
         return self.read_raw(self.stored_path("config", name) + "/value", **query)
 
@@ -227,7 +227,7 @@ class Client(BaseClient):
         body = {"reason": reason, **({"compromised": True} if compromised else {})}
         return self._write_json("POST", "/v1/cluster/rotate-ca", CaView, body)
 
-    # Jobs
+    # Job operations
 
     def jobs(self, type_: str = "", status: str = "") -> list[JobView]:
         return self._all("/v1/jobs", Page[JobView], type=type_, status=status)
@@ -262,8 +262,8 @@ class Client(BaseClient):
         ApiProblem 412 if the job is no longer at `expected_version`.
         """
         headers = {"Content-Type": JSON, **_precondition(expected_version)}
-        # msgspec would encode NaN as null, which means the default. The API must see the invalid
-        # number.
+        # msgspec would encode NaN as null, which the API treats as the default value. Send the
+        # invalid number itself so that the API can reject it.
         data = json.dumps(tree).encode()
         return self._write(
             "POST", "/v1/jobs", JobChanged, data, headers, given(edit="1", image=image)
@@ -322,7 +322,7 @@ class Client(BaseClient):
     def why(self, name: str) -> WhyView:
         return self._get(_job(name, "/why"), WhyView)
 
-    # Deployments
+    # Deployment operations
 
     def deployments(self, job: str = "", latest: bool = False) -> list[DeploymentView]:
         """List deployments. If `latest` is True, return only each job's newest deployment."""
@@ -337,7 +337,7 @@ class Client(BaseClient):
         """Promote, pause, resume or fail a deployment, according to `action`."""
         return self._write("POST", f"{_deployment(name)}/{action}", DeploymentView)
 
-    # Tasks
+    # Task operations
 
     def tasks(
         self, job: str = "", group: str = "", node: str = "", state: str = ""
@@ -369,7 +369,10 @@ class Client(BaseClient):
         follow: bool = False,
         timestamps: bool = False,
     ) -> Iterator[bytes]:
-        """Stream a task's output in arbitrary chunks. Raise StreamBroken if it is interrupted."""
+        """Stream a task's output in chunks of arbitrary size.
+
+        Raise StreamBroken if the stream is interrupted.
+        """
         query = given(
             stream=",".join(streams),
             tail="" if tail is None else str(tail),
@@ -396,7 +399,7 @@ class Client(BaseClient):
 
         return connect(self._transport, _task(task, "/exec"), order)
 
-    # Nodes
+    # Node operations
 
     def nodes(self) -> list[NodeView]:
         return self._all("/v1/nodes", Page[NodeView])
@@ -418,9 +421,9 @@ class Client(BaseClient):
         return self._write("DELETE", _node(node, path), VolumeRemoved)
 
     def recover_volume(self, name: str, node: str, lost_with: str = "") -> VolumeRecovered:
-        """Record that `node` has the data of a lost volume.
+        """Record that the data of a lost volume is now on `node`.
 
-        If no node is given, the volume is recreated empty.
+        If no node is given, the volume is recreated without its data.
         """
         body = {"name": name, "node": node, "empty": not node, "lost_with": lost_with}
         return self._write_json("POST", "/v1/volumes/recover", VolumeRecovered, body)
@@ -430,7 +433,10 @@ class Client(BaseClient):
         return self._all("/v1/images", Page[ImageView])
 
     def image(self, name: str) -> RepositoryView:
-        """Return a repository, restricted to one image if `name` has a tag or digest."""
+        """Return an image repository.
+
+        If `name` includes a tag or digest, the result contains only that image.
+        """
         return self._get(_image(name), RepositoryView)
 
     def remove_image(self, name: str) -> ImageRemoved:
@@ -468,7 +474,7 @@ class Client(BaseClient):
     def set_labels(self, node: str, labels: Mapping[str, str]) -> NodeChanged:
         return self._write_json("PUT", _node(node, "/labels"), NodeChanged, dict(labels))
 
-    # Images
+    # Image operations
 
     def registry(self) -> ClusterRegistry:
         """Return a client for the cluster's image registry, for use by a single thread."""

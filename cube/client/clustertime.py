@@ -1,4 +1,4 @@
-"""Track the cluster's clock, so that ages are correct even if the local clock is wrong."""
+"""Track the cluster time, so that elapsed times are correct even if the local clock is off."""
 
 from __future__ import annotations
 
@@ -7,11 +7,13 @@ import datetime
 from cube.model.units import whole_number
 
 HEADER = "x-cube-time"
-DIGITS_MAX = 14  # digits of a millisecond timestamp, enough until the year 5138
-# Smaller clock offsets are ignored, because they may just be network latency.
+# maximum number of digits in a millisecond timestamp, which is sufficient until the year 5138
+DIGITS_MAX = 14
+# Clock offsets smaller than this are ignored, because they may be caused by network latency.
 LATENCY_TOLERANCE = datetime.timedelta(seconds=2)
 
-_offset = [datetime.timedelta()]  # global, because a process runs one command against one cluster
+# a global variable is sufficient, because each process runs one command against one cluster
+_offset = [datetime.timedelta()]
 
 
 def update_clock_offset(text: str) -> None:

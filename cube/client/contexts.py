@@ -21,10 +21,11 @@ from pathlib import Path
 import msgspec
 
 FILE_BYTES_MAX = 64 << 10
-CONTEXTS_MAX = 100  # maximum number of contexts listed; users create them manually
-# maximum addresses stored per cluster, enough that at least one should be reachable
+# maximum number of contexts listed; users create contexts manually, so there are few
+CONTEXTS_MAX = 100
+# maximum number of addresses stored per cluster; with this many, at least one should be reachable
 ADDRESSES_MAX = 16
-# The address that responded last is remembered for at most this many address lists.
+# Maximum number of address lists for which the most recently responding address is remembered.
 ANSWERED_MAX = 32
 PREVIOUS_SUFFIX = "~previous"  # no valid context name has this suffix
 NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,61}[A-Za-z0-9])?")
@@ -120,7 +121,7 @@ class Contexts:
     def save(self, context: Context, ca_pem: str, token: str) -> None:
         """Store a context atomically, so that a crash leaves either the old or the new version."""
         directory, previous = self._directories(context.name)
-        # cannot collide with a valid context name
+        # This temporary name cannot collide with a valid context name.
         temporary = self._context_dir(f"{context.name}.{os.getpid()}~")
         shutil.rmtree(temporary, ignore_errors=True)
         self._make_private_dir(temporary)
@@ -156,7 +157,7 @@ class Contexts:
         if self.current() == name:
             self.use("")
 
-    # Remembering which address responded
+    # Methods that track which address responded most recently
 
     def order(self, addresses: Sequence[str]) -> list[str]:
         """Return the addresses, starting with the one that responded most recently."""

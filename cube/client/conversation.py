@@ -26,7 +26,7 @@ from cube.model.views.answers import ProblemView
 from cube.sockets import keep_alive
 
 READ_BYTES = 64 * 1024
-UNSENT_BYTES_MAX = 256 * 1024  # stop reading input while this much is waiting to be sent
+UNSENT_BYTES_MAX = 256 * 1024  # stop reading input while this many bytes are waiting to be sent
 _MESSAGE_DECODER = msgspec.json.Decoder(FromCommand)
 
 
@@ -52,10 +52,11 @@ class ExecSession:
         self._socket.setblocking(False)
         keep_alive(self._socket)
         self._websocket = Connection(CLIENT)
-        self._message = bytearray()  # the message received so far
+        # the fragments of the current message that have been received so far
+        self._message = bytearray()
         self._unsent = bytearray()
-        # The pong and the resize message to send once the buffer has space. Only the latest of each
-        # is kept, which bounds memory use if the agent stops reading.
+        # The pong and resize messages to send once the buffer has space. Only the most recent
+        # message of each type is kept, which bounds memory use if the agent stops reading.
         self._pong: Pong | None = None
         self._size: tuple[int, int] | None = None
         self._ended: ExecResult | None = None
@@ -105,7 +106,8 @@ class ExecSession:
             if self._unsent:
                 self._send()
             if takes_input and stdin is not None:
-                # poll() would report a closed descriptor even with no events requested.
+                # Unregister stdin, because poll() reports a closed descriptor even if no events are
+                # requested.
                 poll.unregister(stdin)
                 if stdin in ready and not self._read_input(stdin):
                     stdin = None
@@ -126,7 +128,10 @@ class ExecSession:
         return isinstance(self._socket, ssl.SSLSocket) and self._socket.pending() > 0
 
     def _read_input(self, stdin: int) -> bool:
-        """Queue some input for sending. At end of input, notify the command and return False."""
+        """Read available input and queue it for sending.
+
+        At end of input, notify the remote command and return False.
+        """
         try:
             data = os.read(stdin, READ_BYTES)
         except BlockingIOError:
@@ -171,7 +176,7 @@ class ExecSession:
                         raise BadAnswer(f"what answers does not speak WebSocket: {event.reason}")
                     raise StreamBroken(_broken_connection_message(None))
                 case _:
-                    pass  # an unsolicited Pong
+                    pass  # ignore unsolicited WebSocket pong frames
             if self._ended is not None:
                 return
 
@@ -226,7 +231,7 @@ def connect(transport: Transport, path: str, order: ExecOrder) -> ExecSession:
 
 
 def _write_all(fd: int, data: bytes) -> None:
-    """Write all of `data`, blocking for as long as the reader needs."""
+    """Write all of `data`, blocking indefinitely if the reader is slow."""
     view = memoryview(data)
     while view:
         try:

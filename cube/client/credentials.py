@@ -39,10 +39,10 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_any(self) -> bool:
-        """Return True if there is a token, CA or node certificate.
+        """Return True if a token, CA or node certificate is available.
 
-        In that case, nothing is sent to an unverified server unless its address starts with
-        http://.
+        If so, requests are sent only to verified servers, or to addresses that explicitly start
+        with http://.
         """
         return any((self.token, self.ca_file, self.node_files))
 
@@ -90,7 +90,7 @@ def _token_in(path: Path) -> str | None:
 
 
 def _is_insecure(directory: Path) -> bool:
-    """Return True if the node was created with --insecure, in which case its API ignores the CA."""
+    """Return True if the node was created with --insecure, so that its API does not use the CA."""
     try:
         data = (directory / NODE_RECORD_FILE).read_bytes()
         return bool(msgspec.json.decode(data, type=_Record).insecure)

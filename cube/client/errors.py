@@ -43,7 +43,7 @@ class NoAgent(ClientError):
 
     @property
     def unencrypted(self) -> list[str]:
-        """Return the addresses that speak plain HTTP and were therefore not sent the request."""
+        """Return the addresses that were skipped because they use plain HTTP."""
         return [address for address, cause in self.causes if cause == NO_HTTPS]
 
 

@@ -1,6 +1,7 @@
-"""Connect to whichever of several agents accepts first, as browsers do (RFC 8305).
+"""Connect to several agents in parallel and use the first that accepts (RFC 8305).
 
-Only the connection attempts race. The request is sent once, over the winning connection.
+Browsers use the same technique. Only the connection attempts run concurrently. The request is sent
+once, over the first connection that succeeds.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from typing import Any
 
 import msgspec
 
-HEAD_START_S = 0.2  # delay before trying the next address, unless the previous one fails sooner
+# delay before trying the next address; skipped if the previous attempt fails first
+HEAD_START_S = 0.2
 _IN_PROGRESS = (errno.EINPROGRESS, errno.EWOULDBLOCK, errno.EINTR)
 
 HostPort = tuple[str, int]  # host and port

@@ -22,13 +22,14 @@ _CERTIFICATE = re.compile(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE
 def sync_ca_file(
     path: Path, trusted_ids: tuple[str, ...], fetch_certificates: Callable[[], str]
 ) -> str:
-    """Add the new CA to the file during a rotation, or remove the old CA afterwards.
+    """Add the new CA to the CA file during a rotation, or remove the old CA afterwards.
 
     `trusted_ids` lists the ids of the CAs that the cluster trusts, newest first, and
-    `fetch_certificates` fetches their
-    certificates. Return a description of the change, or "" if there was none. May raise OSError.
+    `fetch_certificates` fetches their certificates. Return a description of the change, or "" if
+    nothing changed. May raise OSError.
     """
-    # In a data directory, the agent maintains the file itself.
+    # Do not modify a CA file in an agent's data directory, because the agent keeps that file up to
+    # date.
     if not trusted_ids or path.with_name(NODE_KEY_FILE).exists():
         return ""
     with path.open(encoding="ascii", errors="replace") as file:

@@ -35,7 +35,7 @@ class Positions:
         return min((at for at, _ in self._latest.values()), default="")
 
     def is_new(self, line: LogLine) -> bool:
-        """Return True and advance the position if the line has not been delivered before."""
+        """Return True and advance the read position if this log line has not been delivered yet."""
         task, at = line.task_id, line.at or ""
         if not task:
             return True

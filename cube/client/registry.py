@@ -18,19 +18,18 @@ from cube.model.views.answers import ProblemView
 
 PIECE_BYTES = 1 << 20
 TEXT_BYTES_MAX = 64 * 1024  # maximum bytes read from an error response; only one line is shown
-ATTEMPTS = 3  # attempts per blob, in case its node stops responding during the upload
+ATTEMPTS = 3  # number of upload attempts per blob, in case the receiving node stops responding
 # the same error codes as in the rest of the API
 _CODES = {401: "unauthenticated", 403: "forbidden"}
-# Statuses worth retrying, possibly on another node. 404 means that the node does not know the
-# upload.
+# HTTP status codes that justify a retry, possibly on another node. 404 means that the node has no
+# record of the upload.
 _RETRYABLE_STATUSES = frozenset({404, 408, 416, 429, 500, 502, 503, 504})
 
 
 class Answered(msgspec.Struct, frozen=True):
-    """A registry response.
+    """A response from the image registry.
 
-    `at` is the agent that responded. If the request started an upload, the upload lives on that
-    agent.
+    `at` is the agent that responded. If the request started an upload, that agent holds the upload.
     """
 
     at: Address

@@ -35,7 +35,8 @@ from cube.client.registry import (
 from cube.client.transport import Address, Request
 from cube.model.images.manifests import MANIFEST_BYTES_MAX
 
-CHUNK_LINE_BYTES_MAX = 64  # enough for a hex chunk size; chunk extensions are not used in practice
+# long enough for a hexadecimal chunk size; HTTP chunk extensions are not used in practice
+CHUNK_LINE_BYTES_MAX = 64
 TLS_HANDSHAKE = b"\x16"  # first byte of a TLS handshake record (RFC 8446, 5.1)
 _BLOB = re.compile(r"/v2/(.+)/blobs/(sha256:[0-9a-f]{64})")
 _MANIFEST = re.compile(r"/v2/(.+)/manifests/[^/]+")
@@ -79,7 +80,10 @@ class Passed(msgspec.Struct):
 
     @property
     def layers(self) -> dict[str, int]:
-        """Return the manifest's layer sizes by digest. The result is empty for an image index."""
+        """Return a mapping from the digest of each layer in the manifest to its size.
+
+        The mapping is empty for an image index.
+        """
         try:
             found = json.loads(self.manifest).get("layers", ())
             return {str(layer["digest"]): int(layer["size"]) for layer in found}
@@ -105,7 +109,7 @@ class RegistryPort:
         return int(self._server.server_address[1])
 
     def begin(self) -> Passed:
-        """Start counting a new push and return its statistics."""
+        """Start collecting statistics for a new push, and return the statistics object."""
         self._server.passed = Passed()
         return self._server.passed
 
@@ -120,14 +124,16 @@ class RegistryPort:
 
 class _Server(ThreadingHTTPServer):
     daemon_threads = True
-    block_on_close = False  # the engine keeps its connections open
+    # do not wait for handler threads on close, because the Docker Engine keeps its connections open
+    block_on_close = False
     make_client: Callable[[], Client]
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.passed = Passed()
         self.lock = threading.Lock()
-        self.homes: dict[str, Address] = {}  # the agent that holds each upload, by upload path
+        # maps each upload path to the agent that holds the upload
+        self.homes: dict[str, Address] = {}
 
     def verify_request(self, request: object, client_address: object) -> bool:
         """Accept connections only from this user and root, because the proxy uses the user's token."""
@@ -135,7 +141,7 @@ class _Server(ThreadingHTTPServer):
         return is_trusted(int(client_address[1]), self.server_address[1])
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """Ignore broken connections, since the engine retries them."""
+        """Ignore broken connections, since the Docker Engine retries the affected requests."""
 
 
 def is_trusted(port: int, own_port: int) -> bool:
@@ -206,7 +212,7 @@ class _Handler(BaseHTTPRequestHandler):
         try:
             at, connection, response = self._transport.forward(request, self.server.homes.get(path))
         except (OSError, http.client.HTTPException, NoAgent) as error:
-            # The engine will retry the layer, which then goes to another agent.
+            # The Docker Engine will retry the layer upload, and the retry is sent to another agent.
             self.server.homes.pop(path, None)
             where = str(self._client.address)
             passed.refused = error if isinstance(error, NoAgent) else NoAgent([(where, str(error))])
@@ -220,7 +226,7 @@ class _Handler(BaseHTTPRequestHandler):
             connection.close()
 
     def _is_from_page(self) -> bool:
-        """Return True if the request comes from a web page in a browser rather than from an engine.
+        """Return True if the request comes from a web page rather than from a Docker Engine.
 
         See cube.api.security.browsers.check_browser.
         """
@@ -295,7 +301,10 @@ for _method in ("GET", "HEAD", "POST", "PATCH", "PUT", "DELETE"):
 
 
 class _Body:
-    """A request body that is streamed from the engine. For a manifest, `kept` holds a copy."""
+    """A request body that is streamed from the Docker Engine.
+
+    If the body is a manifest, a copy is saved in `kept`.
+    """
 
     def __init__(self, handler: _Handler, passed: Passed, *, is_manifest: bool) -> None:
         self._handler, self._passed = handler, passed

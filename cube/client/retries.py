@@ -9,7 +9,7 @@ from typing import TypeVar
 from cube.client.errors import ApiProblem, NoAgent
 
 RETRY_DELAY_S = 0.5
-REPORT_AFTER_S = 3.0  # most elections finish within this time
+REPORT_AFTER_S = 3.0  # most leader elections finish within this time
 # The error codes from cube.api.errors that indicate a temporary condition.
 _TRANSIENT_CODES = frozenset({"unavailable", "not_joined", "not_ready", "behind", "overloaded"})
 

@@ -14,7 +14,8 @@ from cube.client.transport import Request, Transport, check_complete
 READ_BYTES = 64 * 1024
 EVENT_IDLE_S = 45.0  # three times the stream's heartbeat interval
 LINE_BYTES_MAX = 1 << 20  # maximum line length in an event stream
-RECONNECTS_MAX = 20  # maximum consecutive reconnects without receiving an event
+# maximum number of consecutive reconnection attempts without receiving an event
+RECONNECTS_MAX = 20
 RECONNECT_DELAY_S = 0.5
 
 
@@ -78,7 +79,7 @@ def read_events(
             if not follow:
                 return
         except (OSError, http.client.HTTPException):
-            pass  # reconnect, just as when the stream ends normally
+            pass  # reconnect in the same way as when the stream ends normally
         finally:
             response.close()
             connection.close()

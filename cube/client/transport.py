@@ -33,7 +33,8 @@ PORT_DEFAULT = 7700
 ANSWER_BYTES_MAX = 256 << 20
 # Response timeout for uploads. The agent copies an upload to another node before it responds.
 UPLOAD_TIMEOUT_S = 300.0
-# how many times to go through all addresses when a connection breaks or an outcome is unknown
+# number of passes through the address list when a connection breaks or a request's outcome is
+# unknown
 ROUNDS = 2
 # After an error with one of these codes, the request may still succeed on another agent.
 _FAILOVER_CODES = frozenset(
@@ -122,8 +123,9 @@ class Transport:
         self.has_answered = False
         # whether the cluster had a quorum at the last response; None if unknown
         self.has_quorum: bool | None = None
-        # Called at most once, if the first response that includes the quorum status reports no
-        # quorum. If `retries` is set, later responses can trigger the callback too.
+        # Callback that runs at most once, if the first response with a quorum status reports that
+        # the cluster has no quorum. If `retries` is set, later responses can also trigger the
+        # callback.
         self.on_no_quorum: Callable[[], None] | None = None
         self.retries: ReadRetries | None = None  # retry policy for reads during an outage
         # ids of the CAs that the cluster trusts, from the last response
@@ -183,7 +185,7 @@ class Transport:
 
     @property
     def scheme(self) -> str:
-        """Return the scheme of the agent that responded last."""
+        """Return the URL scheme of the agent that responded most recently."""
         return self._addresses[0].scheme
 
     @property
@@ -213,9 +215,9 @@ class Transport:
     def _reach(
         self, *, is_new: bool = False, only: Address | None = None
     ) -> Iterator[tuple[Address, _Reached]]:
-        """Yield each address once with its connection or connection error, fastest first.
+        """Yield each address with its connection or connection error, in order of completion.
 
-        If `is_new` is True, pooled connections are not used.
+        Each address is yielded once. If `is_new` is True, pooled connections are not used.
         """
         remaining = list(self._addresses) if only is None else [only]
         while remaining:
@@ -236,7 +238,7 @@ class Transport:
             remaining = rest
 
     def _connection_for(self, address: Address, reached: _Reached) -> http.client.HTTPConnection:
-        """Turn a result from `_reach` into an HTTP connection, or raise its OSError."""
+        """Convert a result from `_reach` to an HTTP connection, or raise it if it is an OSError."""
         if isinstance(reached, OSError):
             raise reached
         if isinstance(reached, http.client.HTTPConnection):
@@ -249,7 +251,7 @@ class Transport:
         return connection
 
     def _no_agent(self, failures: list[tuple[Address, Exception]]) -> NoAgent:
-        """Return a NoAgent error with the last failure of each address."""
+        """Return a NoAgent error that lists the most recent failure for each address."""
         has_ca = self._credentials.ca_file is not None
         return NoAgent(
             [
@@ -261,7 +263,8 @@ class Transport:
     def _try(self, address: Address, reached: _Reached, request: Request) -> Answer:
         """Send a request to one address and read the whole response.
 
-        A pooled connection may turn out to be closed, in which case the second round retries.
+        If a pooled connection turns out to be closed, the request is retried on the caller's second
+        pass through the addresses.
         """
         connection = self._connection_for(address, reached)
         done = False
@@ -296,8 +299,8 @@ class Transport:
         try:
             connection.request(request.method, target, body=request.body, headers=headers)
         except (BrokenPipeError, ConnectionResetError):
-            # The agent may have rejected the body before receiving all of it, so read its response
-            # for the reason.
+            # The agent may have rejected the request before receiving the whole body, so read the
+            # response to find out why.
             if request.body is None or connection.sock is None:
                 raise
         return connection.getresponse()
@@ -352,10 +355,11 @@ class Transport:
     def forward(
         self, request: Request, only: Address | None = None
     ) -> tuple[Address, http.client.HTTPConnection, http.client.HTTPResponse]:
-        """Forward a request and return the address, connection and unread response of any status.
+        """Forward a request, and return the address, the connection and the unread response.
 
-        The caller must close the connection. If `only` is given, no other agent is tried. Raise
-        NoAgent if no agent is reachable, and OSError or HTTPException if sending a body fails.
+        The response is returned regardless of its status. The caller must close the connection. If
+        `only` is given, no other agent is tried. Raise NoAgent if no agent is reachable, and
+        OSError or HTTPException if sending a body fails.
         """
         failures: list[tuple[Address, Exception]] = []
         result: tuple[Address, http.client.HTTPConnection, http.client.HTTPResponse] | None = None
@@ -377,7 +381,8 @@ class Transport:
             if result is not None:
                 result[1].close()
             result = address, connection, response
-            # On 503 (e.g. a full disk), another agent may succeed, but a body cannot be sent twice.
+            # After a 503 response (e.g. for a full disk), another agent might succeed, but a
+            # request body cannot be sent twice.
             if response.status != 503 or request.body is not None:
                 self._prefer(address)
                 break
@@ -399,7 +404,7 @@ def _with_scheme(address: Address, credentials: Credentials) -> Address:
 
 
 def check_complete(response: http.client.HTTPResponse) -> None:
-    """Raise IncompleteRead if a fully read response was shorter than announced.
+    """Raise IncompleteRead if a fully read response body was shorter than its declared length.
 
     http.client does not check this itself.
     """
@@ -449,7 +454,8 @@ def _context(credentials: Credentials) -> ssl.SSLContext:
     except (OSError, ssl.SSLError) as error:
         raise ValueError(f"{ca_file} holds no CA certificate ({error})") from None
     if credentials.node_files is not None:
-        # without a node certificate, the agent will ask for a token
+        # Ignore errors. If the node certificate cannot be loaded, the agent will ask for a token
+        # instead.
         with contextlib.suppress(OSError, ssl.SSLError):
             context.load_cert_chain(*credentials.node_files)
     context.minimum_version = ssl.TLSVersion.TLSv1_3

@@ -1,7 +1,8 @@
-"""Audit records for rejected API writes and node-local actions, which produce no Raft command.
+"""Audit records for rejected API writes and node-local actions.
 
-The records are batched into no-op commands in the Raft log, so that every node has them. Rate
-limits ensure that even a million requests cost the cluster only an occasional small entry.
+These events produce no Raft command of their own, so the records are batched into no-op commands in
+the Raft log, which replicates them to every node. Rate limits ensure that even a million requests
+add only an occasional small entry to the log.
 """
 
 from __future__ import annotations
@@ -21,16 +22,18 @@ from cube.ports.clock import Clock
 from cube.statemachine.handlers.audit import REFUSED
 
 WINDOW_MS = 60_000
-# Limits on the number of notes per time window. Further requests are only counted. Rejected
-# requests have a small separate quota, so that a flood of them can neither hide real actions nor
-# evict a large cluster's history from memory.
+# Limits on the number of audit notes per time window. Requests beyond a limit are counted but not
+# recorded individually. Rejected requests have a small separate quota, so that a flood of them
+# cannot hide real actions or evict a large cluster's history from memory.
 NOTES_PER_ACTOR_MAX = 20
-NOTES_MAX = 60  # total for all actors; takes about 20 KB in the log
+NOTES_MAX = 60  # limit for all actors combined; this many notes take about 20 KB in the Raft log
 REFUSED_PER_ACTOR_MAX = 5  # all unauthenticated clients count as one actor
 REFUSED_MAX = 20
-ACTORS_MAX = 1_000  # maximum number of actors with a counter, roughly the number of tokens
-TOGETHER_S = 2.0  # notes that arrive within this time share one log entry
-FLUSH_INTERVAL_S = 10.0  # how often to check for counts that have not been reported
+# maximum number of actors whose requests are counted, which is roughly the number of tokens
+ACTORS_MAX = 1_000
+TOGETHER_S = 2.0  # audit notes that arrive within this interval are batched into one Raft log entry
+# how often to check for suppressed requests that have not been reported yet
+FLUSH_INTERVAL_S = 10.0
 
 
 def _is_same(first: AuditNote, second: AuditNote) -> bool:
@@ -46,17 +49,19 @@ class AuditNotes:
         self._clock = clock
         self._new_id = new_id
         self._since_ms = 0
-        self._done: Counter[str] = Counter()  # notes recorded in this window, by actor
+        # number of audit notes recorded for each actor in the current time window
+        self._done: Counter[str] = Counter()
         self._refused: Counter[str] = Counter()
-        # requests suppressed since each actor's last note
+        # number of requests suppressed for each actor since that actor's last audit note
         self._suppressed: Counter[str] = Counter()
-        self._waiting: list[AuditNote] = []  # at most NOTES_MAX notes
+        self._waiting: list[AuditNote] = []  # holds at most NOTES_MAX audit notes
         self._wake = asyncio.Event()
 
     def note(self, note: AuditNote) -> bool:
         """Queue an audit note for the Raft log and return True.
 
-        If the note repeats a queued note or exceeds a rate limit, only count it and return False.
+        If the note duplicates a queued note or exceeds a rate limit, count it without queuing it
+        and return False.
         """
         self._advance_window()
         actor = note.actor
@@ -87,7 +92,7 @@ class AuditNotes:
             self._refused.clear()
 
     def _flush_counts(self) -> None:
-        """Queue the counts of suppressed requests that have not been reported in a later note."""
+        """Queue notes that report the number of suppressed requests not yet covered by another note."""
         self._advance_window()
         if self._done or self._refused:
             return
@@ -99,7 +104,7 @@ class AuditNotes:
             )
 
     async def run(self, propose: ProposeWithId) -> None:
-        """Propose queued notes forever.
+        """Submit queued audit notes to the Raft log in an endless loop.
 
         Notes that are still queued when the agent exits appear only in this node's local log.
         """

@@ -1,8 +1,8 @@
 """Scheduled backups, written by every node that has a backup directory.
 
-No node is elected for this. Each node checks the age of the newest backup in its directory. Nodes
-that share a directory check at staggered times. The first live node writes the backup, and the
-other nodes then find that none is due.
+There is no designated backup node. Instead, each node checks the age of the newest backup in its
+directory. Nodes that share a directory check at staggered times. The first live node writes the
+backup, and the other nodes then find that no backup is due.
 """
 
 from __future__ import annotations
@@ -20,11 +20,14 @@ from cube.ports.backups import Backup, Backups
 from cube.ports.clock import Clock
 from cube.ports.cluster import MemberView
 
-TURN_MS = 10_000  # stagger between nodes, usually long enough to write a backup
+# delay between one node's turn to write a backup and the next node's turn; usually long enough to
+# finish a backup
+TURN_MS = 10_000
 RECHECK_INTERVAL_MS = 600_000  # Recheck this often, in case a backup or the directory was deleted.
 RETRY_MS = 60_000
 BARRIER_MS = 5_000
-# A backup dated further in the future than this was made with a wrong clock.
+# If a backup's timestamp is further in the future than this, assume that the writer's clock was
+# wrong.
 FUTURE_TOLERANCE_MS = 60_000
 NAMED_MAX = 5  # maximum number of nodes named in a warning
 
@@ -120,8 +123,9 @@ class BackupLoop:
         existing = await backups.found(state.cluster_id)
         if saved in existing:
             for old in existing[: -self._keep]:
-                # Never delete the new backup. It may not sort last, because after a second restore,
-                # backups from the first restore sort later.
+                # Never delete the backup that was just written. It may not sort as the newest,
+                # because if the cluster was restored twice, backups made after the first restore
+                # sort later.
                 if old != saved:
                     await backups.remove(old.name)
         return TURN_MS

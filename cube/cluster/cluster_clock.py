@@ -19,9 +19,10 @@ class ClusterClock:
         self._own = own
         self._epoch_ms: int | None = None  # cluster time at which the monotonic clock was 0
         self._clocks: Clocks | None = None  # set only while this node is the leader
-        self.led_ms = 0  # the last cluster time at which this node knew of a leader
-        # True once other nodes have confirmed the time, or the wait for them has expired (see
-        # LeaderLoop)
+        # the most recent time, on the cluster clock, at which this node knew of a leader
+        self.led_ms = 0
+        # True once other nodes have confirmed the time, or waiting for their confirmation has timed
+        # out (see LeaderLoop)
         self.is_sure = False
 
     def now_ms(self) -> int:
@@ -51,7 +52,8 @@ class ClusterClock:
     def adopt_majority_time(self, nodes: int, last_ms: int | None = None) -> bool:
         """Adopt the majority's time and return True if most of `nodes` have reported their clocks.
 
-        Otherwise the clock keeps running unchanged. See `Clocks.agree` for `last_ms`.
+        If too few nodes have reported, the clock keeps running unchanged. See `Clocks.agree` for
+        the meaning of `last_ms`.
         """
         now_ms = self._own.monotonic_ms()
         if self._clocks is None:

@@ -29,10 +29,10 @@ from cube.ports.datagrams import DATAGRAM_BYTES_MAX, Datagrams
 
 assert PACKET_BYTES_MAX + SEAL_BYTES_MAX <= DATAGRAM_BYTES_MAX
 
-# About a second's worth of inputs, at 1.4 kB each, in a cluster of a few hundred nodes.
+# The queue holds about one second of inputs (1.4 kB each) in a cluster of a few hundred nodes.
 QUEUE_MAX = 1_024
 QUEUE_RESERVED = 64  # slots reserved for local calls, so that a packet flood cannot crowd them out
-BATCH_MAX = 64  # inputs handled between two timer checks
+BATCH_MAX = 64  # maximum number of inputs to handle between two timer checks
 # Maximum concurrent outgoing exchanges. Further exchanges are skipped, and the state machine
 # retries them later.
 EXCHANGES_MAX = 8
@@ -142,13 +142,13 @@ class GossipLoop:
             log.info("goodbye_unfinished timeout_ms=%d", timeout_ms)
 
     def join(self, seeds: Iterable[str]) -> None:
-        """Keep contacting the seed addresses until they have answered once."""
+        """Keep contacting the seed addresses until a join request is answered."""
         addresses = tuple(seeds)
         if addresses:
             self._call("join", lambda now_ms: self._swim.on_join(now_ms, addresses))
 
     def set_meta(self, meta: bytes) -> None:
-        """Publish this node's metadata, which may be at most META_BYTES_MAX long."""
+        """Publish this node's metadata, which must not exceed META_BYTES_MAX bytes."""
         self._call("set_meta", lambda now_ms: self._swim.set_meta(now_ms, meta))
 
     def set_stats(self, stats: bytes) -> None:
@@ -258,9 +258,9 @@ class GossipLoop:
             return None
 
     def _notify_of_restart(self, sender: str) -> None:
-        """Notify a member that this node has restarted, so that packets from the member are accepted again.
+        """Notify a member that this node has restarted.
 
-        See cube.gossip.replay_filter.
+        This allows packets from that member to be accepted again. See cube.gossip.replay_filter.
         """
         now_ms = self._clock.monotonic_ms()
         if now_ms >= self._greet_after_ms:

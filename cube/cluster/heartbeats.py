@@ -55,13 +55,13 @@ class Heartbeats:
         self._send_now = asyncio.Event()
 
     def hurry(self) -> None:
-        """Send the next heartbeat immediately, because a lease is needed now."""
+        """Send the next heartbeat immediately, without waiting for the interval, to obtain a lease."""
         self._send_now.set()
 
     async def run(self) -> None:
         now_s = asyncio.get_running_loop().time
         while True:
-            next_s = now_s() + HEARTBEAT_S  # a slow reply must not stretch the interval
+            next_s = now_s() + HEARTBEAT_S  # a slow reply must not delay the next heartbeat
             self._send_now.clear()
             leader = self._leader_http()
             if leader is not None:
@@ -89,7 +89,7 @@ class Heartbeats:
                 leases.on_leased(sent_ms, index)
 
     async def _renew_own_lease(self) -> None:
-        """Renew the lease for the leader's own tasks. The renewal needs the followers' confirmation."""
+        """Renew the lease for the leader's own tasks, which requires confirmation from followers."""
         leases = self._leases
         if not leases.wanted():
             return

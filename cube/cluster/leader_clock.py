@@ -1,4 +1,4 @@
-"""The cluster time with which the leader timestamps log entries."""
+"""The clock that the leader uses to timestamp log entries with cluster time."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from cube.ports.clock import Clock
 # While log timestamps are ahead of cluster time, they advance 10% slower. This absorbs a one-second
 # lead in ten seconds and barely delays timers.
 SLOWDOWN_DIVISOR = 10
-# A longer gap since the last entry means either an outage or a wrong local clock. Only the other
-# nodes' clocks can distinguish the two (see LeaderLoop).
+# A longer gap than this since the last log entry means either an outage or a wrong local clock. The
+# only way to tell which is to compare with the other nodes' clocks (see LeaderLoop).
 SUSPICIOUS_GAP_MS = 60_000
 
 
@@ -37,8 +37,8 @@ class LeaderClock:
     ) -> None:
         """Create the clock.
 
-        `is_sure` reports whether the ClusterClock can be trusted yet. Until then, time does not
-        jump ahead from the last timestamp.
+        `is_sure` reports whether the ClusterClock can be trusted yet. Until it can be trusted, this
+        clock continues from the last timestamp and never jumps forward.
         """
         self._is_sure = is_sure
         self._clock = clock

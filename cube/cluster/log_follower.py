@@ -20,13 +20,15 @@ from cube.ports.cluster import LogRequest
 from cube.ports.log import Log, LogPosition, RaftRole
 from cube.ports.remote import NodeRemoved, Redirected, RemoteNodes
 
-# A voter replies after this long even without new entries, so that a dead voter is noticed.
+# A voter answers a poll after this long even if it has no new entries, so that the polling node can
+# detect a dead voter.
 LONG_POLL_MS = 1_000
 # how often to check whether this node should follow another node, and which one
 POLL_INTERVAL_S = 0.25
 # length of each sleep, kept short so that a pause can end early when a local caller awaits an entry
 STEP_S = 0.005
-# A voter that has had no leader for this long may have been removed without knowing it.
+# A voter that has had no leader for this long may have been removed from the cluster without being
+# notified.
 LEADERLESS_MS = 2_000
 
 _log = logging.getLogger(__name__)
@@ -68,14 +70,17 @@ class LogFollower:
         self._on_obstacle = on_obstacle
         self._on_removed = on_removed
         self._sources = Sources(node_id)
-        self._next: LogPosition | None = None  # next position to request from `source`
+        self._next: LogPosition | None = None  # next log position to request from the source node
         self._has_more = False
         self._cached_candidates: list[Source] = []
         self._candidates_expire_ms = 0
         self._leaderless_since_ms: int | None = None
-        # Last logged failure cause, by source. Cleared when a source responds.
+        # The most recently logged cause of failure for each source node. Cleared when a source
+        # responds.
         self._causes: dict[str, str] = {}
-        self._is_removed = False  # True if another node last reported this node as removed
+        # True if the latest report from another node says that this node was removed from the
+        # cluster
+        self._is_removed = False
         self.source: str | None = None
 
     async def run(self) -> None:
@@ -114,7 +119,10 @@ class LogFollower:
         return since_ms is not None and now_ms - since_ms >= LEADERLESS_MS
 
     def _candidates(self, now_ms: int) -> list[Source]:
-        """Return the nodes that could be followed, cached briefly to avoid scanning all nodes."""
+        """Return the nodes that this node could fetch log entries from.
+
+        The result is cached briefly to avoid scanning all nodes on every call.
+        """
         if now_ms < self._candidates_expire_ms:
             return self._cached_candidates
         self._candidates_expire_ms = now_ms + round(POLL_INTERVAL_S * 1000)
@@ -136,10 +144,10 @@ class LogFollower:
         return self._cached_candidates
 
     async def _pause(self, until_ms: int) -> None:
-        """Sleep one short step towards `until_ms`.
+        """Sleep for one short interval while waiting for the time `until_ms`.
 
-        Short steps let the loop react when a caller starts waiting for an entry or the sources
-        change.
+        Short sleeps let the loop react when a caller starts waiting for an entry or the source
+        nodes change.
         """
         left_s = (until_ms - self._clock.monotonic_ms()) / 1000
         await asyncio.sleep(min(left_s, STEP_S if left_s < POLL_INTERVAL_S else POLL_INTERVAL_S))

@@ -37,7 +37,8 @@ class MemberAddresses:
 
     def __init__(self, feed: StateFeed) -> None:
         self._feed = feed
-        self._gossiped: dict[str, str] = {}  # gossiped Raft address, by NodeFacts.member
+        # maps each member name (NodeFacts.member) to the Raft address learned through gossip
+        self._gossiped: dict[str, str] = {}
 
     def on_change(self, change: MemberChanged) -> None:
         """Record a member's address change. Pass this method to GossipLoop.subscribe()."""

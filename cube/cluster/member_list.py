@@ -1,4 +1,7 @@
-"""Present gossip members to the API and the leader, and build this node's gossip payload."""
+"""Expose the gossip member list to the API and the leader.
+
+This module also builds the data that this node publishes through gossip.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,8 @@ from cube.ports.cluster import MemberStats, MemberView
 STATS_INTERVAL_S = 5.0  # slightly stale values are good enough for dashboard gauges
 
 NAME_CHARS_MAX = 64
-TEXTS_BYTES_MAX = 138  # total for all text fields: STATS_BYTES_MAX minus the numeric fields
+# bytes available for all text fields: STATS_BYTES_MAX minus the size of the numeric fields
+TEXTS_BYTES_MAX = 138
 _UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 _log = logging.getLogger(__name__)
 _STATES = {
@@ -97,7 +101,7 @@ def encode_stats(stats: MemberStats) -> bytes:
 def decode_meta(data: bytes) -> Meta:
     try:
         return msgspec.msgpack.decode(data, type=Meta)
-    # written by a different release of Cube, so show the member without addresses
+    # a different release of Cube wrote this metadata, so show the member without addresses
     except _UNREADABLE:
         return Meta("", "", "")
 
@@ -111,7 +115,10 @@ def _decode_stats(data: bytes) -> MemberStats | None:
 
 
 class MemberList:
-    """A read-only view of gossip members that also publishes this node's statistics."""
+    """A read-only view of the gossip members.
+
+    This class also publishes this node's statistics.
+    """
 
     def __init__(self, gossip: GossipLoop, measure: Callable[[], MemberStats]) -> None:
         """Create the list. `measure` returns this node's statistics or raises Unavailable."""
@@ -123,7 +130,8 @@ class MemberList:
         while True:
             try:
                 self._gossip.set_stats(encode_stats(self._measure()))
-            except Unavailable as error:  # other nodes keep the previous values
+            # if measuring fails, other nodes keep this node's previous statistics
+            except Unavailable as error:
                 _log.debug("not_measured reason=%s", error)
             await asyncio.sleep(STATS_INTERVAL_S)
 

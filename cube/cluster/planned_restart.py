@@ -14,8 +14,8 @@ from cube.model.outcome import Rejected
 from cube.model.restarts import AnnounceRestart
 from cube.ports.cluster import Cluster
 
-# Long enough to elect a leader. Without a quorum the announcement fails, but no tasks are moved
-# either.
+# This timeout is long enough for a leader election. Without a quorum, the restart announcement
+# fails, but the cluster cannot move any tasks either.
 ANNOUNCE_TIMEOUT_S = 2.0
 
 _log = logging.getLogger(__name__)
@@ -46,9 +46,9 @@ async def announce_restart(
 
 
 def back_within_ms(state: ClusterState, node_id: NodeId, grace_ms: int) -> int:
-    """Return the grace period, capped at the shortest lease of any task on the node.
+    """Return the restart grace period, capped at the shortest lease of any task on the node.
 
-    A task stops when its lease expires, so waiting longer would only leave its slot empty.
+    A task stops when its lease expires, so waiting longer would only delay its replacement.
     """
     leases = [
         wait_ms(state.jobs[task.job_id], task)

@@ -19,7 +19,8 @@ from cube.ports.clock import Clock
 from cube.ports.cluster import Proposed
 from cube.ports.log import ENTRY_BYTES_MAX, Log, LogStatus, LogStopped
 
-# Maximum proposals in flight from this node. It bounds memory use when the log is stuck.
+# Maximum number of proposals in flight from this node. This limit bounds memory use when the log
+# cannot make progress.
 PROPOSALS_MAX = 1_024
 RETRY_PAUSE_MS = 50  # pause between retries, which ends early if the leader changes
 ATTEMPT_MS_MIN = 100  # do not retry if too little time is left for a round trip
@@ -146,10 +147,10 @@ async def propose_until_committed(
     retry_s: float,
     log_event: str,
 ) -> Proposed:
-    """Retry a proposal indefinitely until it is committed. It is committed only once.
+    """Retry a proposal indefinitely until it is committed.
 
-    Use this for background work that has no waiting caller. `log_event` is the event name that is
-    logged after each failed attempt.
+    Retries never cause the command to be committed twice. Use this for background work that has no
+    waiting caller. `log_event` is the event name that is logged after each failed attempt.
     """
     while True:
         try:

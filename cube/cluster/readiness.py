@@ -1,4 +1,7 @@
-"""Track why this node is not ready yet, for clients and for the process that starts it."""
+"""Track why this node is not ready yet.
+
+The reason is reported to clients and to the process that started the node.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Explain that a starting node cannot rejoin its cluster because too few voters respond."""
+"""Build the message shown when too few voters respond for a node to rejoin its cluster."""
 
 from __future__ import annotations
 

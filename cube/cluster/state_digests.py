@@ -1,8 +1,8 @@
 """Compute the digest of this node's state and, on the leader, compare all nodes' digests.
 
-With 100,000 tasks, a digest takes 1.6 s of CPU time, in small slices (`scripts/bench snapshot`). If
-a new node copies its state from a diverged node, it reports the same digest and adds to that
-digest's count.
+With 100,000 tasks, a digest takes 1.6 s of CPU time, split into short time slices (see
+`scripts/bench snapshot`). A new node that copies its state from a diverged node reports the same
+digest, and therefore counts as another node that agrees with the diverged state.
 """
 
 from __future__ import annotations
@@ -41,19 +41,19 @@ class StateDigests:
         self._feed = feed
         self._clock = clock
         self._own: StateDigest | None = None
-        self._next_ms = 0  # earliest start of the next digest
+        self._next_ms = 0  # earliest time at which the next digest computation may start
         self._restored = 0  # value of StateFeed.restored when `_own` was computed
         self._judged = Judged()
         self.leader = ""
-        # Used only while this node is the leader.
+        # The following attributes are used only while this node is the leader.
         self._reported: dict[NodeId, StateDigest] | None = None
         self._since_ms = 0  # when this node became leader or last computed its own digest
         self._verdicts: dict[NodeId, Judged] = {}
 
     async def hash_if_due(self) -> None:
-        """Hash the newest state set aside for comparison (a Milestone), if a digest is due.
+        """Hash the newest Milestone (a state saved for comparison) if a new digest is due.
 
-        This may take seconds.
+        This may take several seconds.
         """
         now_ms = self._clock.monotonic_ms()
         if not self._feed.milestones or now_ms < self._next_ms:
@@ -61,7 +61,7 @@ class StateDigests:
         restored = self._feed.restored
         try:
             milestone = self._feed.milestones.pop()
-        except IndexError:  # a snapshot has just been loaded
+        except IndexError:  # loading a snapshot has just cleared the milestones
             return
         digest = await asyncio.to_thread(content_digest, milestone.state, pause)
         self._own, self._restored = StateDigest(milestone.at, digest), restored
@@ -69,7 +69,7 @@ class StateDigests:
         self._next_ms = self._since_ms + REST_RATIO * (self._since_ms - now_ms)
 
     def own_digest(self) -> StateDigest | None:
-        """Return this node's digest, or None if there is none for the current state yet."""
+        """Return the digest of this node's current state, or None if it is not computed yet."""
         return self._own if self._restored == self._feed.restored else None
 
     def record_verdict(self, leader: str, judged: Judged) -> None:
@@ -99,7 +99,8 @@ class StateDigests:
         ids = [id_ for id_, node in nodes.items() if node.facts.member in voters]
         waited_ms = self._clock.monotonic_ms() - self._since_ms
         verdicts = judge(self._node_id, ids, self._reported, waited_ms)
-        if len(nodes) == 1:  # a lone node cannot diverge; any node that differed has been removed
+        # a single node cannot diverge, and any node with a different state has left the cluster
+        if len(nodes) == 1:
             verdicts = {self._node_id: Verdict.SAME}
         self._verdicts = {id_: Judged(own.index, verdict) for id_, verdict in verdicts.items()}
         self.record_verdict("", self._verdicts.get(self._node_id, Judged()))
@@ -116,5 +117,5 @@ class StateDigests:
         return self._verdicts.get(node_id, Judged())
 
     def end(self) -> None:
-        """Stop comparing digests because another node is the leader."""
+        """Stop comparing state digests. Called when another node is the leader."""
         self._reported = None

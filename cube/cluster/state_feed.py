@@ -1,6 +1,6 @@
 """Apply committed log entries to this node's state and publish the results.
 
-This is the only place where entries become state.
+No other module applies log entries to the state.
 """
 
 from __future__ import annotations
@@ -33,14 +33,15 @@ from cube.statemachine.divergence import DIGEST_INTERVAL
 # minutes of a busy cluster, and takes about 20 MB. The limit counts events rather than entries,
 # because one entry may have ten thousand events.
 EVENTS_KEPT = 50_000
-# maximum entries tracked between two polls by the leader; a few seconds' worth under load
+# Maximum number of log entries tracked between two of the leader's polls. Under load, this covers a
+# few seconds.
 TRACKED_STEPS_MAX = 10_000
 # Entries with at least this many placements are applied with the garbage collector off, because
 # collection took 40% of the time. Any cyclic garbage that exists at that moment is never freed, but
 # such entries are too rare for the leak to matter.
 LARGE_PLACEMENTS = 500
-# Limit on the entries buffered while a state is being fetched, about a minute of a busy cluster. If
-# it is exceeded, the fetch is retried.
+# Size limit for the log entries buffered while a state is being fetched. A busy cluster reaches it
+# in about a minute. If the limit is exceeded, the fetch is retried.
 REPLACEMENT_BYTES_MAX = 64 << 20
 _ALL_EVENTS = 1 << 32  # greater than the number of events in any entry
 
@@ -48,7 +49,10 @@ _log = logging.getLogger(__name__)
 
 
 class StateChange(NamedTuple):
-    """Two states and the events that led from one to the other (None if they are unknown)."""
+    """An old state, a new state, and the events between them.
+
+    The events are None if they are unknown.
+    """
 
     before: ClusterState
     after: ClusterState
@@ -100,7 +104,10 @@ class Milestone(NamedTuple):
 
 
 class Replaced(NamedTuple):
-    """The local state before and after it was replaced by another node's, at the same log index."""
+    """The local state before and after it was replaced by a copy from another node.
+
+    Both states are at the same log index.
+    """
 
     before: ClusterState
     after: ClusterState
@@ -125,9 +132,9 @@ class Replacement:
     def complete(
         self, state: ClusterState, apply_entry: Callable[[ClusterState, Entry], Step]
     ) -> ClusterState:
-        """Apply to `state` the buffered entries that it lacks, and return the result.
+        """Bring `state` up to date by applying the buffered entries, and return the result.
 
-        Stop at the first gap in the entries.
+        Entries that `state` already includes are skipped. Stop at the first gap in the entries.
         """
         while self._entries:
             after, entry = self._entries.popleft()
@@ -193,7 +200,7 @@ class StateFeed:
         self.milestones: deque[Milestone] = deque(maxlen=1)
         self.restored = 0  # number of times the state was loaded from a snapshot
         self._replacement: Replacement | None = None
-        self._writing = threading.Lock()  # held while `state` is being set
+        self._writing = threading.Lock()  # this lock is held while `state` is being set
         self._loop: asyncio.AbstractEventLoop | None = None
         self.caught_up = asyncio.Event()
         self._changed = asyncio.Event()
@@ -290,7 +297,10 @@ class StateFeed:
 
     @contextlib.contextmanager
     def replacing(self) -> Iterator[Replacement]:
-        """Buffer applied entries for replace(). Only one replacement can be active at a time."""
+        """Buffer log entries as they are applied, for later use by replace().
+
+        Only one state replacement can be active at a time.
+        """
         replacement = self._replacement = Replacement()
         try:
             yield replacement
@@ -333,7 +343,8 @@ class StateFeed:
         self._wake_pending = False
         while self._incoming:
             entry = self._incoming.popleft()
-            if self._published and entry.at_ms < self._published[-1].at_ms:  # time was corrected
+            # the cluster time was set back
+            if self._published and entry.at_ms < self._published[-1].at_ms:
                 self._published = _shift_times_back(self._published, entry.at_ms)
             self._published.append(entry)
             self._events_kept += len(entry.events)
@@ -350,7 +361,10 @@ class StateFeed:
 
     @contextlib.contextmanager
     def tracker(self) -> Iterator[ChangeTracker]:
-        """Track changes from now on. Only the most recently created tracker is updated."""
+        """Return a new tracker that records state changes from now on.
+
+        Only the most recently created tracker is updated.
+        """
         tracker = self._tracker = ChangeTracker(self.state)
         try:
             yield tracker

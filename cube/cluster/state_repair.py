@@ -28,7 +28,8 @@ from cube.statemachine.divergence import Judged, Verdict
 from cube.statemachine.snapshot import differences
 
 POLL_INTERVAL_S = 1.0  # heartbeats carry digests once a second
-RETRY_MS = 30_000  # delay after a failure; long because a state may be large
+# delay before retrying a failed repair; it is long because the state may be large
+RETRY_MS = 30_000
 # A bug that makes the state diverge is likely to recur, so allow only one state transfer a day.
 # Each replacement is also reported for a day.
 REPLACE_INTERVAL_MS = 24 * 3_600_000
@@ -39,9 +40,10 @@ _log = logging.getLogger(__name__)
 
 
 class Record(msgspec.Struct, frozen=True):
-    """A record of the last state replacement. `at_ms` is 0 if there has been none.
+    """A record of the last time this node's state was replaced.
 
-    `differed` is True if the two states differed in content rather than just in encoding.
+    `at_ms` is 0 if the state has never been replaced. `differed` is True if the old and new states
+    differed in content rather than just in encoding.
     """
 
     index: int = 0
@@ -108,7 +110,7 @@ class StateRepair:
 
     @property
     def _is_recent(self) -> bool:
-        """Return True if the last replacement was recent.
+        """Return True if the state was replaced recently.
 
         Also return True if the clock was set back, so that a clock change does not allow an extra
         replacement.
@@ -132,7 +134,8 @@ class StateRepair:
             if status.leads:
                 is_done = await self._hand_over(judged, deps)
             elif self._is_recent or not self.digests.leader:
-                is_done = True  # replaced too recently, or no leader to copy from
+                # the state was replaced too recently, or there is no leader to copy it from
+                is_done = True
             else:
                 is_done = await self._replace(judged, deps)
             self._retry_at_ms = 0 if is_done else self._clock.monotonic_ms() + RETRY_MS
@@ -149,7 +152,8 @@ class StateRepair:
                 self._divergence = f"{Verdict.ODD} {judged.index}"
             case Verdict.SAME:
                 self._divergence = ""
-            case _:  # there is no verdict yet, or it comes from a newer release
+            # the leader has not judged this state yet, or its verdict is from a newer release
+            case _:
                 pass
 
     async def _hand_over(self, judged: Judged, deps: RepairDependencies) -> bool:
@@ -212,4 +216,5 @@ def _read(disk: Disk) -> Record:
         data = disk.read(RECORD)
         return Record() if data is None else msgspec.json.decode(data, type=Record)
     except msgspec.MsgspecError:
-        return Record()  # without the record, the state may at worst be replaced again too soon
+        # ignoring a corrupt record at worst allows the state to be replaced again too soon
+        return Record()

@@ -32,7 +32,7 @@ from cube.model.parsing.tree_text import FILE
 
 DOTENV = ".env"
 DEPTH_MAX = 8  # maximum nesting of includes
-INCLUDES_MAX = 64  # a file that is included several times counts each time
+INCLUDES_MAX = 64  # a file that is included several times counts toward this limit each time
 # Limit on the total number of YAML nodes in all files. A file that is read twice counts twice. The
 # limit corresponds to the time and memory needed for five large files.
 READ_NODES_MAX = 5 * NODES_MAX
@@ -106,7 +106,7 @@ class Assembly:
         return root
 
     def _reject(self, at: str, problem: str, hint: str = "") -> None:
-        """Record an error that causes definitions to be dropped.
+        """Record an error that causes definitions to be dropped from the compose project.
 
         Other parts of the project may still refer to the dropped definitions.
         """
@@ -281,7 +281,10 @@ class Assembly:
     def _variables(
         self, item: YamlNode, directory: str, project: _Project
     ) -> Mapping[str, str] | None:
-        """Return the included project's variables, overridden by those of the including project."""
+        """Return the variables for an included project.
+
+        Variables of the parent project override the included project's own variables.
+        """
         requested = item.inner("env_file")
         files: list[tuple[str, str, bool]] = []
         if requested is None or not requested.value:

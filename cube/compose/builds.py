@@ -115,9 +115,10 @@ def _flags(section: ComposeSection, context: str) -> list[str]:
 
 
 def _cache_exports(section: ComposeSection) -> list[str]:
-    """Return the --cache-to flags for caches on this machine, and warn about all other caches.
+    """Return the --cache-to flags for local build caches, and warn about all other caches.
 
-    A remote cache would let the file's author push with the user's registry logins.
+    A remote cache would let the compose file's author push to a registry with the user's
+    credentials.
     """
     flags = []
     for entry in section.words("cache_to") or ():
@@ -194,8 +195,8 @@ def _secrets(
             value = (section.reading.inputs.variables or {}).get(variable)
             if value is None:
                 section.reading.errors.add(path, f"the variable {shown(variable)} is not set")
-            # Prefix the name. A variable such as PATH or LD_PRELOAD could otherwise control which
-            # programs and libraries docker runs.
+            # Add a prefix to the variable's name. Otherwise, a variable such as PATH or LD_PRELOAD
+            # could control which programs and libraries docker runs.
             env_name = f"CUBE_SECRET_{variable}"
             variables[env_name] = value or ""
             flags += ["--secret", f"id={name},env={env_name}"]

@@ -11,7 +11,7 @@ from cube.model.job import COUNT_MAX, GroupSpec
 from cube.model.parsing.tree_reader import shown
 from cube.model.parsing.tree_text import limited_int
 
-# The job type for each `deploy.mode`, used when all services have the same mode.
+# Maps each `deploy.mode` to a job type. Used when all services have the same mode.
 MODES = {
     "replicated": "service",
     "global": "system",
@@ -124,7 +124,7 @@ def _update(inner: ComposeSection, group: GroupDraft) -> None:
             count = group.get("count")
             all_tasks = count if isinstance(count, int) and count > 0 else 1
             if inner.raw("mode") in ("global", "global-job"):
-                all_tasks = COUNT_MAX  # all nodes at once
+                all_tasks = COUNT_MAX  # a global service is updated on all nodes at once
             group.put("update.parallelism", parallelism or all_tasks, table.at("parallelism"))
         if (order := table.text("order")) is not None:
             group.put("update.order", order, table.at("order"))

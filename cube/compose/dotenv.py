@@ -10,7 +10,8 @@ from cube.model.errors import BadConfig
 from cube.model.parsing.tree_reader import Errors, shown
 from cube.model.parsing.tree_text import decoded
 
-FILE_BYTES_MAX = 64 * 1024  # per file; the same as the limit on a group's environment
+# limit per dotenv file; equal to the limit on a group's environment variables
+FILE_BYTES_MAX = 64 * 1024
 NAMES_MAX = 4_096
 
 _ASSIGNMENT = re.compile(r"(?:export[ \t]+)?([A-Za-z_][A-Za-z0-9_.-]*)[ \t]*(?:([=:])[ \t]*(.*))?")
@@ -18,8 +19,8 @@ _COMMENT = re.compile(r"(?:^|[ \t])#.*")
 _ESCAPE = re.compile(r"\\(.)", re.DOTALL)
 _INSIDE = {"'": re.compile(r"[^']*"), '"': re.compile(r'(?:[^"\\]|\\.)*')}
 _ESCAPED = {"n": "\n", "r": "\r", "t": "\t"}
-# The only whitespace in this format. Other characters that Python treats as whitespace or line
-# breaks are part of the value.
+# The only characters that count as whitespace in a dotenv file. Other characters that Python treats
+# as whitespace or line breaks are part of the value.
 _BLANKS = " \t"
 
 
@@ -105,5 +106,5 @@ def _quoted(
 def _unescaped(match: re.Match[str]) -> str:
     letter = match[1]
     if letter == "$":
-        return "$$"  # interpolation runs next and turns this back into $
+        return "$$"  # interpolation runs next and turns $$ back into $
     return _ESCAPED.get(letter, letter if letter in "\"\\'" else match[0])

@@ -14,8 +14,8 @@ from cube.model.parsing.tree_reader import Errors, shown
 
 CHAIN_MAX = 16  # maximum length of a chain such as "a extends b extends c"
 CHAIN_CHARS_SHOWN = 400
-# Limit on all merged YAML nodes, counting every merge, because many services may extend one large
-# service.
+# Limit on the total number of YAML nodes merged. Every merge counts, because many services may
+# extend one large service.
 MERGED_NODES_MAX = 5 * NODES_MAX
 
 
@@ -26,14 +26,14 @@ class Source(msgspec.Struct):
     project. If `read` is None, `services` are already prepared.
     """
 
-    name: str  # "" for the main file
+    name: str  # empty for the main compose file
     directory: str  # base directory for the file's relative paths
     services: Tree
     read: Callable[[YamlNode], YamlNode] | None = None
     ready: Tree = {}
 
     def service(self, name: str) -> YamlNode:
-        """Return the prepared service with this name, which must exist."""
+        """Return the named service, with variables and paths resolved. The service must exist."""
         if self.read is None:
             return self.services[name]
         if name not in self.ready:

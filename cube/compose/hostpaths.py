@@ -24,10 +24,10 @@ from cube.model.storage.copies import FILE_VOLUME_SUFFIX
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import format_size
 
-FILES_MAX = 32  # per directory; each file takes one of a group's 64 mounts
+FILES_MAX = 32  # maximum files per mounted directory; each file uses one of a group's 64 mounts
 _PLACEHOLDER_FILES = frozenset(
     {".gitkeep", ".gitignore", ".keep"}
-)  # placeholders that keep an empty directory in a repository
+)  # placeholder files whose only purpose is to keep an empty directory in version control
 _WEB_ASSET_SUFFIXES = (
     ".gif",
     ".ico",
@@ -51,9 +51,10 @@ Files = Mapping[str, LocalFile]
 
 
 def path_name(project: str, path: str) -> str:
-    """Return the name of the volume, config or secret that represents the path.
+    """Return the name of the volume, config or secret that represents a local path.
 
-    Resources declared in the compose file are named PROJECT_NAME, so the names cannot collide.
+    This name cannot collide with resources declared in the compose file, which are named
+    PROJECT_NAME.
     """
     return storage_name(f"{project}.{path.replace('/', '_')}").rstrip("._-")
 

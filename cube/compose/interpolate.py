@@ -12,7 +12,8 @@ from collections.abc import Mapping
 from cube.model.parsing.tree_reader import Errors, join, shown
 
 NESTED_MAX = 8  # maximum nesting depth, as in ${A:-${B:-…}}
-# Limit on a value that contains variables, because each nesting level rescans the value.
+# Length limit for a value that contains variables. It is needed because each nesting level rescans
+# the value.
 VALUE_CHARS_MAX = 64 * 1024
 # Limit on the total size of a file's interpolated values, because a long variable may be used many
 # times.
@@ -23,7 +24,10 @@ _OPERATORS = (":-", ":?", ":+", "-", "?", "+")
 
 
 class _InterpolationError(Exception):
-    """The error raised when a value cannot be interpolated, at most once per value."""
+    """The error raised when a value cannot be interpolated.
+
+    It is raised at most once per value.
+    """
 
     def __init__(self, problem: str, hint: str = "") -> None:
         super().__init__(problem)
@@ -150,7 +154,7 @@ class Interpolation:
 
 
 def _closing_brace(text: str, start: int) -> int:
-    """Return the position of the closing brace that matches the brace open at `start`, or -1."""
+    """Return the position of the `}` that closes the expression at `start`, or -1 if missing."""
     depth, position = 1, start
     while position < len(text):
         if text.startswith("${", position):

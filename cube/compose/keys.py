@@ -33,7 +33,7 @@ class Key(msgspec.Struct, frozen=True):
     words: str
     hint: str = ""
     neutral: tuple[object, ...] = ()
-    weight: Weight = Weight.QUIET  # severity of the note
+    weight: Weight = Weight.QUIET  # severity of the note that is reported for this key
 
 
 def _honoured(words: str) -> Key:
@@ -52,7 +52,7 @@ def _refused(words: str, hint: str = "", *neutral: object) -> Key:
     return Key(Support.REFUSED, words, hint, neutral)
 
 
-# The sections whose named entries are imported from an included file.
+# The top-level sections whose entries are imported from an included compose file.
 KINDS = ("services", "networks", "volumes", "secrets", "configs", "models")
 _NO_WINDOWS = "is for Windows, where Cube does not run"
 _NO_ADDRESS = "Cube gives tasks their addresses: others find the service by its name"

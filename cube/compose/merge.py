@@ -95,7 +95,7 @@ def _value(old: YamlNode, new: YamlNode, path: Path) -> YamlNode:
     if path in _REPLACED:
         return new
     if path == ("logging",) and _drivers_differ(old, new):
-        return new  # one logging driver's options do not apply to another
+        return new  # options for one logging driver do not apply to a different driver
     if path == ("build",):
         old, new = (
             YamlNode({"context": side}, side.at) if isinstance(side.value, str) else side
@@ -122,7 +122,7 @@ def _value(old: YamlNode, new: YamlNode, path: Path) -> YamlNode:
 def _appended(
     old: list[YamlNode], new: list[YamlNode], key: Callable[[YamlNode], Hashable]
 ) -> list[YamlNode]:
-    """Concatenate two lists. A new item replaces the old item with the same key in place."""
+    """Concatenate two lists. If a new item has the same key as an old one, it takes its place."""
     by_key = {key(item): item for item in new}
     merged: dict[Hashable, YamlNode] = {}
     for item in old:

@@ -78,7 +78,10 @@ def read_mounts(
 
 
 def writable_paths(service: object) -> set[str]:
-    """Return the relative paths that a service mounts read-write. read_mounts() reports errors."""
+    """Return the relative paths that a service mounts read-write.
+
+    Errors are not reported here, because read_mounts() reports them.
+    """
     items = service.get("volumes") if isinstance(service, dict) else None
     paths = set()
     for item in items if isinstance(items, list) else ():
@@ -126,20 +129,23 @@ def _read_short_syntax(
 
 
 def _anonymous_volume_name(reading: Reading, path: str, target: str) -> str:
-    """Name an anonymous volume PROJECT_SERVICE-PATH, so that the next task reuses it."""
+    """Return a name of the form PROJECT_SERVICE-PATH for an anonymous volume.
+
+    The stable name lets the service's next task reuse the volume.
+    """
     service = path.split(".")[1] if path.startswith("services.") else ""
     return storage_name(f"{reading.job.get('name', '')}_{service}{target}").rstrip("-")
 
 
-# System directories. A missing path under these directories is not application data, so creating an
-# empty directory in its place would do harm.
+# System directories. A missing path under one of these is not application data, so creating an
+# empty directory at that path would be harmful.
 _SYSTEM_DIRECTORIES = ("/boot", "/dev", "/etc", "/lib", "/proc", "/run", "/sys", "/usr", "/var/run")
 
 
 def _create_if_missing(
     reading: Reading, path: str, mount: dict[str, object], *, is_asked: bool = False
 ) -> None:
-    """Make a bind mount create its host directory if it is missing on the node."""
+    """Configure a bind mount to create its source directory if that is missing on the node."""
     source = str(mount.get("source"))
     if mount.get("type") != "bind":
         return

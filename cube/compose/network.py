@@ -45,7 +45,7 @@ class ComposeNetwork(msgspec.Struct, frozen=True):
 
 
 class Name(msgspec.Struct, frozen=True):
-    """A name that the compose file gives to a group, declared at `path`."""
+    """An alias for a group. `path` is the location where the compose file declares it."""
 
     group: str
     text: str
@@ -107,8 +107,8 @@ def read_ports(section: ComposeSection, group: GroupDraft) -> None:
 def _ports_key(section: ComposeSection) -> str:
     """Return the key that lists the service's ports.
 
-    This is normally `ports`. A service with `x-cube.ingress` but no `ports` uses `expose`, because
-    ingress needs a port to route to but need not publish it.
+    This is normally `ports`. If a service has `x-cube.ingress` but no `ports`, the key is `expose`,
+    because ingress needs a port to route to but the port does not have to be published.
     """
     x_cube = section.raw("x-cube")
     has_site = isinstance(x_cube, dict) and bool(x_cube.get("ingress"))
@@ -344,8 +344,8 @@ def links(section: ComposeSection) -> list[tuple[str, str]]:
 def put_names(reading: Reading, names: list[Name], groups: dict[str, str]) -> None:
     """Set each group's aliases.
 
-    If several groups claim a name, it resolves to the first of them. Service names take precedence
-    over all other names.
+    If several groups claim the same alias, it resolves to the first of those groups. Service names
+    take precedence over all aliases.
     """
     owners = {name: name for name in groups.values()}
     for service, name in groups.items():

@@ -1,4 +1,4 @@
-"""Notes on where Cube deviates from a compose file, and the short summary shown to users."""
+"""Notes about compose settings that Cube treats differently, and their summary for users."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from collections.abc import Sequence
 
 import msgspec
 
-LINES_MAX = 10  # limit on the warning summary; users will not read more before a rollout starts
+# maximum lines in the warning summary; users will not read more than this before a rollout starts
+LINES_MAX = 10
 
 _IN_SERVICE = re.compile(r'(?:.*: )?services\.("(?:[^"\\]|\\.)*"|[^.\[]+)\.(.+)', re.DOTALL)
 _INDEX = re.compile(r"\[\d+\]")

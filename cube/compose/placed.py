@@ -73,7 +73,7 @@ def plain(node: YamlNode) -> object:
 
 
 def settled(node: YamlNode) -> YamlNode:
-    """Finish a merge by dropping !reset nodes and removing the remaining tags."""
+    """Finish a merge by dropping YAML nodes tagged !reset and removing the remaining tags."""
     value = node.value
     if isinstance(value, dict):
         tree: dict[str, YamlNode] = value
@@ -96,7 +96,10 @@ def size(node: YamlNode) -> int:
 
 
 def places(root: YamlNode) -> dict[str, str]:
-    """Map paths in the merged tree to their source locations, where the two differ."""
+    """Map paths in the merged tree to their source locations.
+
+    A path is omitted if it is the same as its source location.
+    """
     locations: dict[str, str] = {}
 
     def walk(node: YamlNode, path: str, expected: str) -> None:
@@ -136,7 +139,7 @@ class PlacedErrors(Errors):
         error_key = (self.at(path), problem)
         if error_key in self._reported:
             return
-        if not self.full:  # errors beyond the limit are only counted
+        if not self.full:  # errors beyond the limit are counted but not stored
             self._reported.add(error_key)
         super().add(error_key[0], problem, hint)
 

@@ -1,4 +1,7 @@
-"""The secrets and configs to store and images to build before submitting a compose project."""
+"""The work to do before submitting a compose project.
+
+This consists of the secrets and configs to store and the images to build.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,8 @@ class ValueToStore(msgspec.Struct, frozen=True):
     ref: StoredRef
     data: bytes
     said: str
-    is_file: bool = False  # True if `said` is a path relative to the compose file
+    # True if the value's source (`said`) is a path relative to the compose file
+    is_file: bool = False
 
     def __repr__(self) -> str:
         return f"ValueToStore({self.ref}, {len(self.data)} bytes)"
@@ -38,7 +42,8 @@ class Build(msgspec.Struct, frozen=True):
     contexts: tuple[tuple[str, str], ...] = ()  # additional build contexts
     buildkit: tuple[str, ...] = ()
     variables: tuple[tuple[str, str], ...] = ()  # environment variables that supply build secrets
-    is_named: bool = False  # True if `image` names the image, in which case a registry may have it
+    # True if the service has an explicit `image`, which may therefore exist in a registry
+    is_named: bool = False
 
     def __repr__(self) -> str:
         return f"Build({' '.join(self.services)}: {' '.join(self.images)})"

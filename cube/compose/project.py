@@ -47,7 +47,7 @@ class Composed(msgspec.Struct, frozen=True):
     notes: tuple[str, ...]
     warnings: tuple[str, ...] = ()
     to_store: tuple[ValueToStore, ...] = ()
-    builds: tuple[Build, ...] = ()  # in dependency order
+    builds: tuple[Build, ...] = ()  # sorted in dependency order
     # maps each volume name to its legacy name; see keep_volume_names()
     former_volumes: dict[str, str] = {}
 
@@ -63,7 +63,8 @@ class FilesWanted(msgspec.Struct, frozen=True):
     mounted: tuple[str, ...] = ()
 
 
-API = ProjectInputs()  # inputs for an API request body: no files and no environment
+# inputs for a compose file submitted through the API, which has no local files or environment
+API = ProjectInputs()
 
 
 def parse_compose(data: bytes, inputs: ProjectInputs = API) -> Composed | FilesWanted:
@@ -283,7 +284,7 @@ def _format_profiles(profiles: Sequence[object]) -> str:
 def _type(
     reading: Reading, root: ComposeSection, services: dict[str, tuple[str, object]]
 ) -> object:
-    """Return the job's type, from x-cube or else from the services' common deploy.mode.
+    """Return the job's type, from x-cube or else from the deploy.mode that all services share.
 
     If the modes differ, the type is "service", and each group specifies whether it runs on every
     node or runs to completion.
@@ -344,7 +345,7 @@ def _volumes(root: ComposeSection, project: str, job: str) -> dict[str, str]:
 
 
 def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:
-    """Return the job with legacy names restored for volumes that exist only under those names.
+    """Return the job, using the legacy name for each volume that exists only under that name.
 
     Releases up to 0.2.0 named volumes after the job (`my-shop_data`) instead of the project
     (`my_shop_data`). Changing the name would give such a job a new, empty volume.
@@ -371,11 +372,11 @@ def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:
 
 
 def _share_volumes(reading: Reading) -> None:
-    """Mark a volume as shared if several services mount it, so that they run on the same node."""
+    """Mark volumes that several services mount as shared, so those services run on one node."""
     mounted: dict[str, list[dict[str, object]]] = {}
     for group, found in reading.mounts():
         if group.get("everywhere") is True:
-            continue  # a global group has its own volume on each node
+            continue  # a group that runs on every node has a separate volume on each node
         own: dict[str, list[dict[str, object]]] = {}
         for mount in found:
             if mount.get("type") == "volume" or mount.get("create"):
@@ -434,7 +435,7 @@ def _mark_one_shots(reading: Reading, known: ProjectDefinitions) -> None:
         if known.is_batch or reading.get(("groups", group)) is None:
             continue
         reading.put(("groups", group, "one_shot"), True, path)
-        # Swarm retries failed jobs.
+        # Swarm-style jobs are an exception, because Docker Swarm retries failed jobs.
         is_swarm_job = reading.modes.get(group, ("", ""))[0] in deploy.JOB_MODES
         if group in reading.without_restart and not is_swarm_job:
             reading.put(policy, "never", path)  # a migration that failed halfway must not run again

@@ -21,9 +21,9 @@ from cube.model.parsing.tree_reader import INTEGER_MAX, join, kind, shown, spell
 from cube.model.parsing.tree_text import limited_int
 from cube.model.storage.stored_values import StoredRef
 
-ITEMS_MAX = 512  # per list in a compose file
+ITEMS_MAX = 512  # maximum number of items in any list in a compose file
 TEXT_CHARS_MAX = 64 * 1024
-NOTES_MAX = 200  # per compose file
+NOTES_MAX = 200  # maximum number of notes per compose file
 
 _WHOLE = re.compile(r"[-+]?[0-9]+(?:_[0-9]+)*")
 _DURATION_PART = re.compile(rf"{units.NUMBER}(us|µs|ms|s|m|h|d|w)")
@@ -53,10 +53,11 @@ class Reading:
         self.inputs = inputs
         self.errors = PlacedErrors()
         self.notes: list[Note] = []
-        self.wanted: dict[str, None] = {}  # files that the caller must read first
+        # files that the caller must read before conversion can continue
+        self.wanted: dict[str, None] = {}
         self.paths_to_inspect: dict[
             str, None
-        ] = {}  # mounted paths that the caller must inspect first
+        ] = {}  # mounted paths that the caller must inspect before conversion can continue
         # maps each volume name to the local path that the volume replaces
         self.volumes: dict[str, str] = {}
         self.writable_paths: set[str] = set()  # local paths that any service mounts read-write

@@ -16,7 +16,7 @@ from cube.jobfile.keys import NAME
 from cube.model.parsing.tree_reader import join, kind, shown, spelling_hint
 
 SHELL = ("/bin/sh", "-c")
-# this value and the next two are the defaults in the Compose specification
+# The default health check interval, timeout and retry count from the Compose specification.
 HEALTH_INTERVAL_MS = 30_000
 HEALTH_TIMEOUT_MS = 30_000
 HEALTH_RETRIES = 3
@@ -30,7 +30,7 @@ _PULL = {
     "daily": "always",
     "weekly": "always",
 }
-_LISTS = (  # list fields of DockerOptions with the same names in Compose
+_LISTS = (  # list-valued fields of DockerOptions that have the same names in Compose
     "cap_add",
     "cap_drop",
     "security_opt",
@@ -47,9 +47,9 @@ class ProjectDefinitions(msgspec.Struct, frozen=True):
 
     project: str
     groups: dict[str, str]  # maps service names to group names
-    left_out: dict[str, tuple[str, ...]]  # profiles of each inactive service
+    left_out: dict[str, tuple[str, ...]]  # maps each inactive service to its profiles
     volumes: dict[str, str]  # maps volume keys in the file to volume names
-    # like `volumes`, with one map for secrets and one for configs
+    # maps keys in the file to stored names, with one map for secrets and one for configs
     stored: dict[str, dict[str, str]]
     networks: dict[str, network.ComposeNetwork]
     secrets: dict[str, object]  # unparsed top-level secrets
@@ -138,7 +138,7 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
 
 
 def _env_files(section: ComposeSection) -> list[tuple[str, str, bool, bool]]:
-    """Return (key path, file name, is required, is raw) for each env_file entry."""
+    """Return a (key_path, file_name, is_required, is_raw) tuple for each env_file entry."""
     value = section.raw("env_file")
     if isinstance(value, str):
         return [(section.at("env_file"), value, True, False)]
@@ -177,7 +177,8 @@ def _copy_simple_keys(section: ComposeSection, group: GroupDraft) -> None:
     for key in ("init", "privileged", "read_only", "tty", "stdin_open"):
         flag = section.flag(key)
         if flag is None and key == "init" and not _is_process(section):
-            # Default to no init, because many images have their own, which must be PID 1.
+            # Do not add an init process by default, because many images have their own init, which
+            # must run as PID 1.
             flag = False
         if flag is not None:
             group.put(f"docker.{key}", flag, section.at(key))

@@ -39,7 +39,10 @@ def stored_names(root: ComposeSection, kind: StoredKind, project: str) -> dict[s
 
 
 def read_values(root: ComposeSection, kind: StoredKind, names: Mapping[str, str]) -> None:
-    """Add the secrets and configs that tasks mount to `reading.to_store`, skipping unused ones."""
+    """Add the secrets and configs that tasks mount to `reading.to_store`.
+
+    Secrets and configs that no task mounts are skipped.
+    """
     reading = root.reading
     used = {
         str(mount.get("source"))

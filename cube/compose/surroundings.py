@@ -41,4 +41,5 @@ class ProjectInputs(msgspec.Struct, frozen=True):
     variables: Mapping[str, str] | None = None
     files: Mapping[str, bytes | None] = {}
     mounted: Mapping[str, LocalFiles | None] = {}
-    profiles: tuple[str, ...] = ()  # active profiles; if empty, COMPOSE_PROFILES applies
+    # active profiles; if this is empty, COMPOSE_PROFILES is used instead
+    profiles: tuple[str, ...] = ()

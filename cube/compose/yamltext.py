@@ -17,9 +17,9 @@ from cube.model.errors import BadConfig, ConfigError
 from cube.model.parsing.tree_reader import ERRORS_MAX, join, shown
 from cube.model.parsing.tree_text import FILE, INT_DIGITS_MAX, decoded
 
-DEPTH_MAX = 48  # the deepest path in the specification has ten levels
-NODES_MAX = 20_000  # scalars, lists and maps, with aliases expanded
-CHARS_MAX = 1 << 20  # total length of all scalars, with aliases expanded
+DEPTH_MAX = 48  # maximum nesting depth; the Compose specification needs only ten levels
+NODES_MAX = 20_000  # maximum number of scalars, lists and maps after aliases are expanded
+CHARS_MAX = 1 << 20  # maximum total length of all scalars after aliases are expanded
 PROBLEM_CHARS_MAX = 200
 
 _NULL = frozenset({"", "~", "null", "Null", "NULL"})
@@ -73,7 +73,7 @@ def yaml_tree(data: bytes) -> object:
     The result consists of dicts, lists and scalars. Any value except the root may be wrapped in
     Tagged. Raise BadConfig, with line and column, if the document is invalid.
     """
-    import yaml  # imported lazily because it takes 40 ms
+    import yaml  # imported lazily because the import takes 40 ms
 
     loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
     text = decoded(data)
@@ -132,7 +132,9 @@ class _Builder:
                     self._scalar(event)
                 case yaml.AliasEvent():
                     self._alias(event)
-                case _:  # stream boundaries and document ends
+                # ignore the events for the start and end of the stream and for the end of a
+                # document
+                case _:
                     pass
         if self._errors:
             raise BadConfig(self._errors[:ERRORS_MAX])

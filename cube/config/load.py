@@ -61,10 +61,10 @@ ELECTION_MS_MAX = 3_000  # a cluster should never be without a leader for longer
 VOTERS_MAX = 9  # more voters slow every write and add little fault tolerance
 BOOTSTRAP_MAX = 9
 WRITE_TIMEOUT_MS_MIN = 100
-# from the minimum that every host accepts (RFC 791) up to jumbo frames
+# The MTU may range from the minimum that every host accepts (RFC 791) to the size of a jumbo frame.
 MTU_MIN, MTU_MAX = 576, 9_000
 BACKUP_MS_MIN = 60_000  # more frequent backups would leave little time for other work
-# with a shorter grace period, an interpreter pause would look like a dead node
+# With a shorter grace period, a pause in the Python interpreter could make a node appear dead.
 GRACE_MS_MIN = 1_000
 
 
@@ -87,8 +87,8 @@ SECTIONS: dict[str, type[msgspec.Struct]] = {
     "telemetry": TelemetrySection,
 }
 
-# Removed keys that older, still supported releases accept, by section. They are ignored with a
-# warning, so that an upgraded agent can start with its old configuration.
+# Obsolete keys that older supported releases still accept, grouped by section. They are ignored
+# with a warning, so that an upgraded agent can start with its old configuration.
 _REMOVED_KEYS = {"images": ("share",)}
 
 _BOUNDS = {
@@ -135,8 +135,8 @@ _ENV_NAMES = {
 _HOST = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
 _NODE_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,61}[A-Za-z0-9])?")
 _USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}\$?(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,62})?")
-# The kernel limits interface names to 15 bytes. Leave space for the node's number and one or two
-# letters, which are appended.
+# The kernel limits interface names to 15 bytes. Leave room for a suffix that consists of the node's
+# number and one or two letters.
 _INTERFACE = re.compile(r"[a-z][a-z0-9]{0,7}")
 _RANGE = re.compile(r"([0-9]{1,5})-([0-9]{1,5})")
 
@@ -192,7 +192,7 @@ def build(tree: object, env: Mapping[str, str], flags: Mapping[str, object]) -> 
         ignored_keys.extend(reader.discard(_REMOVED_KEYS.get(path, ())))
         return reader
 
-    # merged with the file's labels instead of replacing them
+    # these labels are merged with the labels in the file and do not replace them
     labels = layers["node"].pop("labels", None)
     insecure = bool(flags.get("insecure"))
     docker = _docker(section("drivers.docker"))
@@ -530,7 +530,10 @@ def parse_address(text: str, port: int = HTTP_PORT) -> str:
 
 
 def _is_host(host: str) -> bool:
-    """Return True for an IP address or host name. A bare number counts as a port instead."""
+    """Return True if the text is an IP address or a host name.
+
+    A bare number is treated as a port, not as a host.
+    """
     return _ip(host) is not None or (_HOST.fullmatch(host) is not None and not host.isdigit())
 
 

@@ -116,7 +116,7 @@ class SectionReader(Table):
     def _choice(self, key: str, type_: type[enum.StrEnum], default: enum.StrEnum) -> enum.StrEnum:
         value = self.raw(key)
         choices = {choice.value for choice in type_}
-        if {"on", "off"} <= choices:  # a switch also accepts TOML's true and false
+        if {"on", "off"} <= choices:  # an on/off/auto setting also accepts TOML's true and false
             if isinstance(value, bool):
                 return type_("on" if value else "off")
             if isinstance(value, str) and value.lower() in (*_TRUE, *_FALSE):

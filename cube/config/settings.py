@@ -1,7 +1,8 @@
-"""The agent's configuration types, with one struct per file section and all defaults.
+"""The agent's configuration types and defaults, with one struct per section of the file.
 
-A field's name is the file's key plus its unit, so `node_grace_ms` is `[cluster] node_grace = "5s"`.
-cluster.example.toml documents every key, and a test keeps it in sync with this module.
+Each field is named after its key in the file, plus a unit suffix. For example, `node_grace_ms`
+corresponds to `[cluster] node_grace = "5s"`. cluster.example.toml documents every key, and a test
+keeps that file in sync with this module.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from cube.model.resources import NOTHING, Resources
 from cube.model.security.privileges import ACCOUNTS_DEFAULT, USERS_DEFAULT
 
 LOOPBACK = "127.0.0.1"
-HTTP_PORT = 7700  # also the default port for addresses in `join`
+HTTP_PORT = 7700  # this is also the default port for the addresses in `join`
 
 
 class Switch(enum.StrEnum):
@@ -46,8 +47,8 @@ class LogFormat(enum.StrEnum):
 class NodeSection(msgspec.Struct, frozen=True, kw_only=True):
     """The [node] section.
 
-    An empty name defaults to the host name. Resource quantities of zero are detected automatically.
-    After load(), data_dir is never empty.
+    An empty name defaults to the host name. If a resource quantity is zero, the real amount is
+    detected automatically. After load(), data_dir is never empty.
     """
 
     name: str = ""

@@ -9,7 +9,8 @@ import msgspec
 from cube.model.launch import LogChunk
 
 TAIL_BYTES_MAX = 8 << 20  # how much output is searched for the last lines; older lines are dropped
-CHUNK_COST_BYTES = 128  # memory overhead of a chunk, so that many small writes also count
+# memory overhead per chunk, which is counted so that many small writes also reach the limit
+CHUNK_COST_BYTES = 128
 
 
 def last_lines(chunks: Sequence[LogChunk], count: int) -> list[LogChunk]:

@@ -31,7 +31,7 @@ FOLDER = {StoredKind.SECRET: "secrets", StoredKind.CONFIG: "configs"}
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}")
 _NAME = re.compile(r"(?!\.{1,2}$)[A-Za-z0-9._-]{1,128}")
 
-# Held while creating or removing a directory that is shared between tasks or drivers.
+# This lock is held while creating or removing a directory that tasks or drivers share.
 _SHARED_DIRS_LOCK = threading.Lock()
 
 Owner = tuple[int, int]
@@ -42,13 +42,13 @@ TRAVERSE_ALL, TRAVERSE_GROUP, TRAVERSE_OWNER = 0o711, 0o710, 0o700
 class TaskFiles:
     """The secret and config files of one driver on one node.
 
-    Methods block, but only for a few small writes to memory.
+    The methods are blocking, but each performs only a few small writes to memory.
     """
 
     def __init__(self, node_id: NodeId, driver: str, roots: Sequence[str] = ROOTS) -> None:
         assert _ID.fullmatch(node_id), node_id
         self._roots = roots
-        # The first component is shared by all nodes on the host that run as the same user.
+        # The first path component is shared by all nodes on the host that run as the same user.
         self._path_parts = (f"cube-{os.geteuid()}", node_id, driver)
 
     def write(
@@ -88,7 +88,7 @@ class TaskFiles:
         return list(zip(launch.files, paths, strict=True))
 
     def folders(self, launch: Launch) -> dict[StoredKind, Path]:
-        """Return the attempt's secrets and configs directories, omitting any that it does not use."""
+        """Return the attempt's directories for secrets and configs, omitting unused directories."""
         kinds = {file.value.ref.kind for file in launch.files}
         if not kinds:
             return {}
@@ -112,7 +112,7 @@ class TaskFiles:
             for directory in (home, home.parent):
                 try:
                     os.rmdir(directory)
-                except OSError:  # not empty, or already removed
+                except OSError:  # the directory is not empty, or has already been removed
                     return
 
     def sweep(self, is_known: Callable[[TaskId], bool]) -> None:
@@ -136,16 +136,16 @@ class TaskFiles:
             self._prune(home)
 
     def reap(self, removed: Set[NodeId]) -> None:
-        """Delete the files of removed nodes whose agents ran as the same user as this agent."""
+        """Delete the files of removed nodes whose agents ran under the same account as this agent."""
         for node_id in sorted(removed):
             if _ID.fullmatch(node_id):
                 TaskFiles(node_id, self._path_parts[-1], self._roots).sweep(lambda _: False)
 
     def _owns_path_below(self, root: str) -> bool:
-        """Return True if the agent's user owns every directory from `root` down to the node's files.
+        """Return True if the agent's user owns every directory from `root` to the node's files.
 
-        In a world-writable directory, another user could plant a symlink to other files of the
-        agent.
+        In a world-writable directory, another user could plant a symlink that points to other files
+        owned by the agent.
         """
         return all(
             _is_agent_owned(Path(root, *self._path_parts[:depth]))

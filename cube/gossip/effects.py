@@ -19,7 +19,10 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class Exchange(msgspec.Struct, frozen=True):
-    """A request over a reliable transport. The response goes to on_answer(); failures are ignored."""
+    """A request to send over a reliable transport.
+
+    The response is passed to on_answer(). Failures are ignored.
+    """
 
     address: str
     packet: Packet

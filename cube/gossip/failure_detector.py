@@ -18,16 +18,19 @@ from cube.gossip.roster import Roster
 from cube.gossip.settings import GossipSettings
 from cube.model.ids import NodeId
 
-RELAYS_MAX = 256  # limit on concurrent relayed pings; requesters also ask other helpers
+# Maximum number of pings relayed at once. Dropping a request is safe, because the requester also
+# asks other members.
+RELAYS_MAX = 256
 SEQUENCE_BITS = 63  # sequence numbers are random, so an ack cannot be forged by guessing
-WITNESSES_WANTED = 4  # average number of nodes that probe a new suspect, including spares
-# A helper sends a nack after this fraction of the probe timeout, so that the nack arrives within
-# the requester's period.
+# average number of nodes that probe a newly suspected member, including a safety margin
+WITNESSES_WANTED = 4
+# A member that relays a ping sends a nack after this fraction of the probe timeout, so that the
+# nack arrives before the requester's probe period ends.
 NACK_AFTER = 0.8
 
 
 class _Probe:
-    """The state of the current period's probe."""
+    """The state of the probe for the current probe period."""
 
     __slots__ = ("asked", "ends_ms", "indirect_ms", "is_answered", "nacks", "sequence", "target")
 
@@ -37,7 +40,8 @@ class _Probe:
         self.indirect_ms = indirect_ms
         self.ends_ms = ends_ms
         self.is_answered = False
-        self.asked: set[NodeId] | None = None  # helpers asked to ping the target; None until then
+        # members that were asked to ping the target, or None if none have been asked yet
+        self.asked: set[NodeId] | None = None
         self.nacks: set[NodeId] = set()
 
 
@@ -83,9 +87,9 @@ class FailureDetector:
         self._next_ms = 0
 
     def restart(self, now_ms: int) -> None:
-        """Abandon the current probe and schedule the next at a random time within one period.
+        """Abandon the current probe, and schedule the next probe at a random time within a period.
 
-        The random delay keeps nodes that start together from probing in lockstep.
+        The random delay prevents nodes that start together from probing in lockstep.
         """
         self._probe = None
         self._next_ms = now_ms + self._rng.randrange(self._settings.probe_ms)
@@ -112,7 +116,7 @@ class FailureDetector:
             self._start_probe(now_ms)
 
     def on_heard(self, now_ms: int, source: NodeId) -> None:
-        """Record that a packet arrived directly from `source`, which shows that it is alive."""
+        """Record that a packet arrived directly from `source`, proving that the member is alive."""
         if source in self._heard_ms:
             self._heard_ms[source] = now_ms
 
@@ -185,7 +189,7 @@ class FailureDetector:
         self._probe = None
         if probe.is_answered:
             return
-        # If the helpers did not respond either, the fault may be with this node.
+        # If the members asked to relay the ping did not respond either, this node may be at fault.
         asked = probe.asked or set()
         self._health.worsen(len(asked - probe.nacks) if asked else 1)
         self._roster.suspect(now_ms, probe.target)
@@ -207,8 +211,8 @@ class FailureDetector:
         target.
         """
         others = self._roster.live_others()
-        # Place a new member randomly in the round, so that not all nodes probe it in the same
-        # period.
+        # Give a new member a random position in the probe order, so that the nodes do not all probe
+        # it in the same period.
         round_ms = len(others) * self._settings.probe_ms
         self._heard_ms = {
             member.node_id: self._heard_ms[member.node_id]
@@ -216,7 +220,7 @@ class FailureDetector:
             else now_ms - self._rng.randrange(round_ms)
             for member in others
         }
-        # nodes that could probe the suspect: all but itself and its accuser
+        # number of nodes that could probe the suspect, which excludes the suspect and its accuser
         witnesses = len(others) - 1
         for node_id in self._roster.accused:
             is_witness = self._rng.random() * witnesses < WITNESSES_WANTED

@@ -17,7 +17,7 @@ from cube.model.ids import NodeId
 # small enough for a rumour about the member to fit in a datagram, including the envelope
 META_BYTES_MAX = 512
 STATS_BYTES_MAX = 256  # small enough for several members' statistics to fit in a datagram
-NODE_ID_CHARS_MAX = 64  # a UUID has 36 characters
+NODE_ID_CHARS_MAX = 64  # leaves room for a UUID, which has 36 characters
 ADDRESS_CHARS_MAX = 260  # the longest DNS name plus a port
 VERSION_MAX = (1 << 63) - 1  # the largest value that fits in msgpack and in a signed 64-bit integer
 
@@ -34,9 +34,9 @@ class MemberState(enum.IntEnum):
     """A member's liveness state. Within one incarnation, the higher value takes precedence."""
 
     ALIVE = 0
-    SUSPECT = 1  # missed a probe and must refute the suspicion before it times out
-    DEAD = 2  # did not refute the suspicion in time
-    LEFT = 3  # left gracefully
+    SUSPECT = 1  # the member missed a probe and must refute the suspicion before the timeout
+    DEAD = 2  # the member did not refute the suspicion in time
+    LEFT = 3  # the member left the cluster gracefully
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
@@ -59,7 +59,10 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_live(self) -> bool:
-        """Return True if the member is alive or suspect. Such members take part in gossip."""
+        """Return True if the member's state is alive or suspect.
+
+        Such members take part in gossip.
+        """
         return self.state <= MemberState.SUSPECT
 
 

@@ -25,7 +25,7 @@ _ARRAY_HEADER_GROWTH_BYTES = 2
 
 
 class Outbox:
-    """A queue that collects the gossip machine's effects until drain() is called."""
+    """A queue that collects the effects of the gossip state machine until drain() is called."""
 
     def __init__(self, roster: Roster, rumours: RumourQueue) -> None:
         self._roster = roster
@@ -57,8 +57,8 @@ class Outbox:
         rumours: tuple[Rumour, ...] = ()
         known = self._roster.members.get(recipient)
         if known is not None and known.state in (MemberState.SUSPECT, MemberState.DEAD):
-            # Lifeguard's buddy system: notify an accused member first, so that it can refute
-            # quickly.
+            # Lifeguard's buddy system: tell a suspected member about the suspicion first, so that
+            # it can refute the suspicion quickly.
             accusation = Rumour(liveness_of(known), NOBODY)
             free_bytes -= rumour_bytes(accusation)
             rumours = (accusation,)

@@ -17,9 +17,11 @@ from cube.model.ids import NodeId
 
 WIRE_VERSION = 1
 PACKET_BYTES_MAX = 1_300  # a 1,400-byte datagram minus SEAL_BYTES_MAX
-# Limits memory use. Dead members count too; Cube is designed for a few hundred nodes.
+# The member limit bounds memory use and includes dead members. Cube is designed for a few hundred
+# nodes.
 MEMBERS_MAX = 4_096
-RUMOURS_MAX = 64  # per packet; even the smallest rumours would overflow a packet beyond this count
+# maximum rumours per packet; more would not fit even if they were as small as possible
+RUMOURS_MAX = 64
 
 Sequence = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
@@ -28,7 +30,10 @@ NOBODY = NodeId("")
 
 
 class Rumour(msgspec.Struct, frozen=True, array_like=True):
-    """A partial update about a member. For a suspect, `accuser` is the node whose probe failed."""
+    """A partial update about a member.
+
+    If the member is suspected of having failed, `accuser` is the node whose probe went unanswered.
+    """
 
     member: Member
     accuser: NameOrNone = NOBODY
@@ -47,7 +52,7 @@ class Ping(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """The response to a Ping, sent by the target or relayed by a helper."""
+    """The response to a Ping, sent by the target or relayed by another member."""
 
     source: Name
     sequence: Sequence
@@ -57,7 +62,7 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=2):
 class PingRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """A request to ping `target` on the sender's behalf.
 
-    The helper replies with Ack if the target responds in time, and with Nack otherwise.
+    The recipient replies with an Ack if the target responds in time, and with a Nack otherwise.
     """
 
     source: Name
@@ -68,9 +73,9 @@ class PingRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Nack(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """A helper's reply that the target has not responded.
+    """The reply to a PingRequest whose target has not responded.
 
-    Receiving a Nack shows the requester that its own network works.
+    Receiving a Nack tells the requester that its own network connection works.
     """
 
     source: Name

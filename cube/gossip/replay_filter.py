@@ -16,18 +16,19 @@ from collections.abc import Mapping
 
 from cube.model.errors import BadPacket
 
-WINDOW = 1_024  # how far one sender's packets may be reordered
-RESERVE = 4_096  # at three packets per second, a saved bound lasts twenty minutes
+WINDOW = 1_024  # how many positions out of order a sender's packets may arrive
+# at three packets per second, the replay bound needs saving only every twenty minutes
+RESERVE = 4_096
 # same as cube.gossip.packets.MEMBERS_MAX; the least recently seen sender is evicted
 SENDERS_MAX = 4_096
 NUMBER_MAX = (1 << 64) - 1
 _WINDOW_MASK = (1 << WINDOW) - 1
 
-Bound = tuple[int, int]  # (epoch, highest packet number that may have been accepted in it)
+Bound = tuple[int, int]  # (epoch, highest packet number that may have been accepted in that epoch)
 
 
 class StalePacket(BadPacket):
-    """An authentic packet that may be a replay.
+    """An error raised for an authentic packet that may be a replay.
 
     The sender's packets will be accepted again once the sender has received a packet from this
     node.
@@ -89,14 +90,15 @@ class ReplayFilter:
         return False
 
     def must_save(self, sender: str) -> bool:
-        """Return True if the sender's highest accepted number exceeds its saved bound."""
+        """Return True if the highest packet number accepted from the sender exceeds the saved bound."""
         window = self._windows[sender]
         return window.top > window.bound
 
     def bounds(self) -> dict[str, Bound]:
-        """Return each sender's bound, first raising it to RESERVE above its highest accepted number.
+        """Advance the replay bound of each sender, and return the bounds.
 
-        The caller must save the bounds before handling the packet.
+        Each bound is set to the highest packet number accepted from that sender plus RESERVE. The
+        caller must save the bounds before handling the packet.
         """
         for window in self._windows.values():
             window.bound = min(window.top + RESERVE, NUMBER_MAX)
@@ -118,5 +120,8 @@ class PacketCounter:
         return self._next
 
     def skip_ahead(self) -> None:
-        """Skip packet numbers that a restarted peer may reject as replays because of its saved bound."""
+        """Skip the packet numbers that a restarted peer may reject as replays.
+
+        Such a peer rejects every number up to the bound that it saved before restarting.
+        """
         self._next += RESERVE

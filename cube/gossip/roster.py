@@ -44,8 +44,8 @@ class Roster:
         self._gone_ms: dict[NodeId, int] = {}
         self.self_id = me.node_id
         self.members: dict[NodeId, Member] = {me.node_id: me}
-        self.changes: list[MemberChanged] = []  # drained by the outbox
-        # members newly suspected by other nodes; drained by the prober
+        self.changes: list[MemberChanged] = []  # membership changes, which the outbox consumes
+        # members that other nodes have newly suspected; the failure detector consumes this list
         self.accused: list[NodeId] = []
 
     @property
@@ -67,7 +67,7 @@ class Roster:
     def newly_dead(self, now_ms: int) -> list[Member]:
         """Return the members that were recently declared dead.
 
-        They still receive gossip, in case they are actually alive.
+        Gossip is still sent to these members, in case they are actually alive.
         """
         since_ms = now_ms - self._settings.dead_gossip_ms
         return [m for m in self.dead() if self._gone_ms[m.node_id] > since_ms]
@@ -103,7 +103,7 @@ class Roster:
             self._learn(now_ms, claim, self.self_id)
 
     def expire(self, now_ms: int) -> None:
-        """Declare timed-out suspects dead, and forget members that departed long ago."""
+        """Mark members as dead if their suspicion has timed out, and forget long-departed members."""
         expired = [i for i, s in self._suspicions.items() if s.deadline_ms <= now_ms]
         for node_id in expired:
             dead = msgspec.structs.replace(self.members[node_id], state=MemberState.DEAD)
@@ -120,7 +120,7 @@ class Roster:
         return min(times, default=None)
 
     def postpone(self, by_ms: int) -> None:
-        """Extend all suspicion deadlines by the time for which this node was paused."""
+        """Extend all suspicion deadlines by the length of time that this node was paused."""
         for suspicion in self._suspicions.values():
             suspicion.postpone(by_ms)
 
@@ -165,7 +165,7 @@ class Roster:
             self._rumours.add_accuser(after, accuser)
 
     def _refute(self, claim: Member) -> None:
-        """Refute a claim about this node by announcing a higher version."""
+        """Refute a claim about this node by announcing a higher version of its member record."""
         before = self.me
         merged = merge(before, claim)
         after = before
@@ -176,7 +176,8 @@ class Roster:
                 self._health.worsen()
             after = msgspec.structs.replace(after, incarnation=_next_version(claim.incarnation))
         elif claim.incarnation < before.incarnation and claim.state is not MemberState.ALIVE:
-            # the sender missed this node's refutation
+            # The sender has not heard this node refute the accusation, so spread the refutation
+            # again.
             self._rumours.add_life(before, with_meta=True)
         if merged.meta_version != before.meta_version or merged.meta != before.meta:
             after = msgspec.structs.replace(after, meta_version=_next_version(claim.meta_version))

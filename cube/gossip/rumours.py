@@ -15,7 +15,7 @@ from cube.model.ids import NodeId
 
 
 class Topic(enum.IntEnum):
-    """The subject of a rumour, in decreasing order of urgency."""
+    """The subject of a rumour. Topics are listed in decreasing order of urgency."""
 
     LIFE = 0
     STATS = 1
@@ -32,7 +32,8 @@ class _Entry:
         self.order = order
 
     def urgency(self) -> tuple[int, int, int]:
-        # Prefer the least-sent rumours, so that new ones overtake old ones. Break ties by recency.
+        # Prefer the rumours that have been sent least often, so that new rumours overtake old ones.
+        # Break ties by recency.
         return (self.topic, self.sent, -self.order)
 
 
@@ -82,7 +83,7 @@ class RumourQueue:
         for entry in sorted(self._entries.values(), key=_Entry.urgency):
             if (
                 len(taken) == RUMOURS_MAX - 1
-            ):  # reserve a place for an accusation against the recipient
+            ):  # leave room for a rumour that tells the recipient it is suspected
                 break
             if entry.rumour.member.node_id == recipient:
                 # Count the rumour as sent, or it would never expire in a two-node cluster.

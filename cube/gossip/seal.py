@@ -4,11 +4,15 @@ from __future__ import annotations
 
 from typing import Protocol
 
-SEAL_BYTES_MAX = 100  # maximum overhead: key id, sender, epoch, counter, nonce and tag
+# maximum size of the envelope, which holds the key id, sender, epoch, counter, nonce and tag
+SEAL_BYTES_MAX = 100
 
 
 class Seal(Protocol):
-    """An envelope for gossip packets that, where possible, identifies packets from outsiders."""
+    """An envelope for gossip packets.
+
+    Where possible, the envelope makes packets from outside the cluster detectable.
+    """
 
     def seal(self, data: bytes) -> bytes:
         """Wrap `data` in an envelope, adding at most SEAL_BYTES_MAX bytes."""

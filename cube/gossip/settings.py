@@ -16,27 +16,29 @@ from cube.model.errors import BadConfig, ConfigError
 class GossipSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Gossip timing settings, tuned for a LAN. check() verifies the constraints in RELATIONS."""
 
-    probe_ms: int = 1_000  # one member is probed per period
+    probe_ms: int = 1_000  # length of a probe period; one member is probed in each period
     probe_timeout_ms: int = 500  # how long to wait before falling back to indirect probes
-    indirect_probes: int = 3  # number of helpers asked to probe indirectly
+    indirect_probes: int = 3  # number of members that are asked to probe the target indirectly
     # multiplier in the minimum suspicion timeout: suspicion_mult × max(1, log10 n) × probe_ms
     suspicion_mult: float = 1.5
     # duration of an unconfirmed suspicion, as a multiple of the minimum timeout
     suspicion_max_mult: float = 6.0
-    confirmations: int = 2  # additional accusers needed to reach the minimum timeout
+    # number of additional accusers needed to reduce the suspicion timeout to its minimum
+    confirmations: int = 2
     health_max: int = 8  # an unhealthy node slows its probes by a factor of up to health_max + 1
     gossip_ms: int = 200  # interval between gossip rounds while rumours are pending
     gossip_fanout: int = 3  # number of recipients per gossip round
     # each member forwards a rumour ceil(retransmit_mult × ln(n + 1)) times
     retransmit_mult: int = 3
-    # retransmit_mult for statistics; lower because they quickly become stale
+    # like retransmit_mult, but for statistics; lower because statistics quickly become stale
     stats_retransmit_mult: int = 2
     sync_ms: int = 30_000  # interval between full state syncs with a random member
     reconnect_ms: int = 5_000  # interval between attempts to reach a dead member or a seed address
     exchange_timeout_ms: int = 3_000  # timeout for one full state sync
-    dead_gossip_ms: int = 30_000  # how long dead members still get gossip, in case they are alive
+    # how long gossip is still sent to dead members, in case they are actually alive
+    dead_gossip_ms: int = 30_000
     reap_ms: int = 24 * 3_600_000  # time until dead and departed members are forgotten
-    pause_ms: int = 1_000  # a tick this late means that this node itself was paused
+    pause_ms: int = 1_000  # if a timer tick is this late, this node itself must have been paused
     tick_ms: int = 100  # minimum interval between timer checks
 
     def check(self) -> GossipSettings:
@@ -59,7 +61,7 @@ RELATIONS: tuple[tuple[str, str, Callable[[GossipSettings], bool]], ...] = (
         lambda s: s.probe_timeout_ms >= s.tick_ms,
     ),
     (
-        # The rest of the period is reserved for indirect probes.
+        # The rest of the probe period is reserved for indirect probes.
         "probe_timeout_ms",
         "must be at most two thirds of probe_ms",
         lambda s: s.probe_timeout_ms * 3 <= s.probe_ms * 2,
@@ -83,7 +85,8 @@ RELATIONS: tuple[tuple[str, str, Callable[[GossipSettings], bool]], ...] = (
     ("exchange_timeout_ms", "must be positive", lambda s: s.exchange_timeout_ms > 0),
     ("dead_gossip_ms", "must not be negative", lambda s: s.dead_gossip_ms >= 0),
     (
-        # Otherwise a delayed "alive" rumour could revive a forgotten member.
+        # If members were forgotten sooner, a delayed "alive" rumour could revive a forgotten
+        # member.
         "reap_ms",
         "must be above dead_gossip_ms and ten times sync_ms",
         lambda s: s.reap_ms > max(s.dead_gossip_ms, 10 * s.sync_ms),

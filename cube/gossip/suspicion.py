@@ -1,4 +1,4 @@
-"""The timeout within which a suspect must prove that it is alive.
+"""The timeout within which a suspected member must prove that it is alive.
 
 Sources: Lifeguard §III-B (LHA-Suspicion) and memberlist's suspicion.go and
 util.go:suspicionTimeout.
@@ -13,10 +13,10 @@ from cube.model.ids import NodeId
 
 
 class Suspicion:
-    """A suspect's timer, which starts long and shrinks with each independent accuser.
+    """The timeout for a suspected member, which shrinks with each independent accuser.
 
-    A single accuser may itself be faulty, but it is unlikely that several are. A node that merely
-    relays an accusation does not count as an accuser.
+    The timeout starts long because a single accuser may itself be faulty. Several accusers are
+    unlikely to all be faulty. A node that merely relays an accusation does not count as an accuser.
     """
 
     def __init__(
@@ -25,7 +25,8 @@ class Suspicion:
         scale = max(1.0, math.log10(max(1, live_count)))
         self._min_ms = round(settings.suspicion_mult * scale * settings.probe_ms)
         self._max_ms = round(settings.suspicion_max_mult * self._min_ms)
-        # nodes that could confirm the suspicion: all but the suspect and the first accuser
+        # number of nodes that could confirm the suspicion, which excludes the suspect and the first
+        # accuser
         others = live_count - 2
         self._wanted = settings.confirmations if others >= settings.confirmations else 0
         self._started_ms = now_ms
@@ -40,12 +41,15 @@ class Suspicion:
         return self._started_ms + max(self._min_ms, span_ms)
 
     def confirm(self, accuser: NodeId) -> bool:
-        """Record an accuser, and return True if it is a new confirmation worth spreading."""
+        """Record a node that also suspects the member.
+
+        Return True if this is a new confirmation that should be spread to other nodes.
+        """
         if accuser in self._accusers or len(self._accusers) > self._wanted:
             return False
         self._accusers.add(accuser)
         return True
 
     def postpone(self, by_ms: int) -> None:
-        """Extend the deadline, so that a pause of this node does not count against the suspect."""
+        """Extend the deadline, so that time this node spent paused is not held against the suspect."""
         self._started_ms += by_ms

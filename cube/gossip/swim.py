@@ -31,11 +31,12 @@ from cube.gossip.rumours import RumourQueue
 from cube.gossip.settings import GossipSettings
 from cube.model.ids import NodeId
 
-SEEDS_MAX = 64  # limit on seed addresses that are retried until they respond; any more are dropped
-LEAVE_FANOUT = 10  # members that a leaving node notifies directly
+# Maximum number of seed addresses to retry until they respond. Additional addresses are dropped.
+SEEDS_MAX = 64
+LEAVE_FANOUT = 10  # number of members that a leaving node notifies directly
 # above this cluster size, full syncs become less frequent each time the cluster doubles
 SYNC_SCALE_FROM = 32
-IDLE_MS = 60_000  # tick interval while the machine is idle
+IDLE_MS = 60_000  # tick interval while the gossip state machine is idle
 
 
 class Swim:
@@ -115,7 +116,10 @@ class Swim:
 
     @property
     def has_pending_rumours(self) -> bool:
-        """Return True if rumours are waiting to be sent. A leaving node should wait until they are."""
+        """Return True if rumours are waiting to be sent.
+
+        A node that is leaving should wait until they have been sent.
+        """
         return bool(self._rumours)
 
     @property
@@ -194,7 +198,10 @@ class Swim:
         return answer, self._outbox.drain()
 
     def on_answer(self, now_ms: int, address: str, answer: Packet) -> list[Effect]:
-        """Handle the response to an Exchange. The timers take care of missing responses."""
+        """Handle the response to an Exchange request.
+
+        Missing responses are handled by the timers.
+        """
         match answer:
             case Sync():
                 if address in self._seeds:
@@ -271,12 +278,12 @@ class Swim:
             self._request_sync(self._rng.sample(others, 1)[0].address)
 
     def _reconnect_if_due(self, now_ms: int) -> None:
-        """Try to contact one dead member or unresponsive seed address, so that partitions heal."""
+        """Try to contact one dead member or unresponsive seed node, to recover from partitions."""
         if now_ms < self._reconnect_ms:
             return
         period_ms = self.settings.reconnect_ms
         if self._roster.live_count() == 1:
-            # A node without peers has probably just started, so retry faster at first.
+            # A node without peers has probably just started, so it retries more often at first.
             period_ms = min(period_ms, self.settings.probe_ms << min(self._attempts, 16))
         self._reconnect_ms = now_ms + period_ms
         unreached = self._unreached()
@@ -297,9 +304,9 @@ class Swim:
         return [address for address in missing if address not in reached]
 
     def _sync_with_unknown_sender(self, now_ms: int, sender: str, source: NodeId) -> None:
-        """Request a full sync from an unknown sender.
+        """Request a full state sync from an unknown sender.
 
-        Such a sender knew this node before this node restarted.
+        An unknown sender must have learned about this node before this node restarted.
         """
         if source in self._roster.members or now_ms < self._unknown_sender_sync_ms or self.has_left:
             return

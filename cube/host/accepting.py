@@ -14,8 +14,10 @@ from collections.abc import Callable
 from cube.model.diagnostics.log_throttle import LogThrottle
 from cube.model.parsing.addresses import join_address
 
-ACCEPTS_PER_TURN_MAX = 16  # limit per wakeup, so that other callbacks are not starved
-RETRY_DELAY_S = 1.0  # pause after running out of descriptors or memory, to avoid a busy loop
+# maximum connections accepted per wakeup, so that other callbacks are not starved
+ACCEPTS_PER_TURN_MAX = 16
+# how long to pause after running out of descriptors or memory, to avoid a busy loop
+RETRY_DELAY_S = 1.0
 
 log = logging.getLogger(__name__)
 

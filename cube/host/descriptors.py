@@ -26,7 +26,7 @@ def raise_limit() -> int:
     limit, and select() supports only 1,024 descriptors.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(OSError, ValueError):  # a sandbox may forbid this
+    with contextlib.suppress(OSError, ValueError):  # a sandbox may forbid raising the limit
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     return soft
 
@@ -41,7 +41,7 @@ def limit() -> int:
 
 
 def is_reserved(descriptor: int) -> bool:
-    """Return True if a newly opened descriptor falls within the reserve.
+    """Return True if a newly opened descriptor is in the range reserved for internal use.
 
     The kernel always assigns the lowest free number, so True means that all unreserved descriptors
     are in use.

@@ -28,7 +28,8 @@ def write_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
     Other accounts must not have write access to the directory. May raise OSError.
     """
     new = path.with_name(path.name + ".new")
-    new.unlink(missing_ok=True)  # may be left over from a crash, or be a symlink
+    # the temporary file may be left over from a crash, or may be a symlink
+    new.unlink(missing_ok=True)
     fd = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     with open(fd, "wb") as file:
         os.fchmod(fd, mode)
@@ -106,6 +107,6 @@ class FileDisk:
         if not directory.is_dir():
             self._make_directory(directory.parent, 0o777)
             directory.mkdir(mode=mode, exist_ok=True)
-            # the parent may be writable but not readable
+            # Syncing can fail because the parent directory may be writable but not readable.
             with contextlib.suppress(PermissionError):
                 sync_path(directory.parent)

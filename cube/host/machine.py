@@ -85,5 +85,6 @@ def stats(data_dir: Path) -> MemberStats:
             disk_total_bytes=disk.total,
             disk_used_bytes=disk.used,
         )
-    except OSError as error:  # probably out of descriptors, since psutil reads files
+    # psutil reads files, so this process has probably run out of descriptors
+    except OSError as error:
         raise Unavailable(f"cannot measure this host: {error}") from error

@@ -43,5 +43,8 @@ class ServiceManager:
             out.sendto("\n".join(lines).encode(), self._address)
 
     def notify_reloading(self) -> None:
-        """Report that a reload has started. The next READY=1 marks it as complete."""
+        """Report that a reload has started.
+
+        The next READY=1 notification marks the reload as complete.
+        """
         self.notify(RELOADING="1", MONOTONIC_USEC=str(time.monotonic_ns() // 1000))

@@ -35,7 +35,7 @@ async def is_host_shutting_down(
             answer, _ = await process.communicate()
     except TimeoutError:
         with contextlib.suppress(ProcessLookupError):
-            # Kill the whole group, because child processes also hold the output pipe open.
+            # Kill the whole process group, because child processes also hold the output pipe open.
             os.killpg(process.pid, signal.SIGKILL)
         await process.wait()
         return False

@@ -18,14 +18,15 @@ DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 PINNED = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 DEPTH_MAX = 200  # maximum depth of walk(); each level holds an open descriptor
 LEVELS_MAX = 100_000  # keeps a removal from running forever if a process keeps creating directories
-FAILED_ROUNDS_MAX = 20  # consecutive failed passes before a removal gives up
+FAILED_ROUNDS_MAX = 20  # number of consecutive failed passes after which a removal is abandoned
 _REMOVAL_SUFFIX = ".gone"
 
 
 def remove_tree(path: Path) -> None:
-    """Remove a directory tree of any depth. Its parent directory must belong to the agent.
+    """Remove a directory tree of any depth.
 
-    Raise OSError on failure. Calling it again resumes the removal.
+    The tree's parent directory must belong to the agent. Raise OSError on failure. Calling this
+    function again resumes the removal.
     """
     staging = path.with_name(f".{path.name}{_REMOVAL_SUFFIX}")
     for _ in range(FAILED_ROUNDS_MAX):
@@ -41,14 +42,15 @@ def _remove(path: Path, staging: Path) -> None:
         staging.mkdir(mode=0o700)
     top = os.open(staging, DIRECTORY)
     try:
-        # Move the tree away first, so that only processes already inside can still reach it.
+        # Move the tree aside first, so that only processes that are already inside it can still
+        # access it.
         with contextlib.suppress(FileNotFoundError):
             _make_accessible(None, str(path))
             os.rename(path, str(os.lstat(path).st_ino), dst_dir_fd=top)
         _empty(top)
     finally:
         os.close(top)
-    with contextlib.suppress(OSError):  # new entries have appeared
+    with contextlib.suppress(OSError):  # the staging directory may have gained new entries
         staging.rmdir()
 
 
@@ -65,7 +67,8 @@ def unfinished_removals(directory: Path) -> list[str]:
 def _empty(top: int) -> None:
     """Empty `top` by repeatedly moving nested directories up into it and deleting them.
 
-    Flattening avoids recursion. Moved directories are named by inode number, which is unique.
+    Flattening the tree avoids recursion. Each moved directory is named after its inode number,
+    which is unique.
     """
     failed = 0
     for _ in range(LEVELS_MAX):
@@ -108,7 +111,10 @@ def _flatten_entry(top: int, name: str) -> None:
 
 
 def _make_accessible(parent: int | None, name: str) -> None:
-    """Give the owner full access to `name` if it is a directory. Root does not need this."""
+    """Give the owner full access to `name` if it is a directory.
+
+    This is unnecessary when running as root.
+    """
     if os.geteuid() == 0:
         return
     pinned = os.open(name, PINNED, dir_fd=parent)
@@ -131,7 +137,8 @@ def chown_tree(path: Path, uid: int, gid: int) -> None:
         for parent, entry in walk(os.dup(top)):
             with contextlib.suppress(FileNotFoundError):
                 _chown_entry(parent, entry.name, former, uid, gid)
-        # Change the top directory last, so that an interrupted call is retried.
+        # Change the owner of the top directory last, so that an interrupted operation is retried
+        # later.
         os.fchown(top, uid, gid)
     finally:
         os.close(top)

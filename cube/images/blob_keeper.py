@@ -32,7 +32,7 @@ from cube.ports.blob_parts import (
 from cube.ports.blobs import PIECE_BYTES, FoundBlob, Secured
 from cube.ports.clock import Clock
 
-UPLOADS_MAX = 256  # one push uploads five layers at a time
+UPLOADS_MAX = 256  # maximum concurrent uploads; a single image push uploads five layers at a time
 UPLOAD_IDLE_MS = 3_600_000
 # The idle timeout is shorter when the disk is full. After a broken connection, container engines
 # start a new upload and abandon the partial one.
@@ -75,15 +75,16 @@ class BlobKeeper:
         self._clock = clock
         self._new_id = new_id
         self._started_at_ms = clock.monotonic_ms()
-        self._used_at_ms: dict[str, int] = {}  # time of last use, by digest of a local blob
+        # maps the digest of each local blob to the time it was last used
+        self._used_at_ms: dict[str, int] = {}
         self._uploads: dict[str, _Upload] = {}
-        # distribution plan and time of last request, by digest
+        # maps each digest to its distribution plan and the time the plan was last requested
         self._spreads: dict[str, tuple[Spread, int]] = {}
 
     def idle_ms(self) -> dict[str, int]:
         """Return the idle time of each local blob.
 
-        For a blob that has not been used yet, this is the time since the agent started.
+        For a blob that has not been used yet, the idle time is the time since the agent started.
         """
         now_ms, here = self._clock.monotonic_ms(), self.store.sizes
         self._used_at_ms = {digest: at for digest, at in self._used_at_ms.items() if digest in here}
@@ -92,7 +93,7 @@ class BlobKeeper:
         }
 
     async def drop(self, digest: str, idle_ms: int) -> None:
-        """Remove a blob if it is still idle for at least `idle_ms`."""
+        """Remove a blob, provided that it has not been used in the last `idle_ms` milliseconds."""
         used_at_ms = self._used_at_ms.get(digest, self._started_at_ms)
         if self._clock.monotonic_ms() - used_at_ms >= idle_ms:
             await self.store.remove(digest)
@@ -182,7 +183,10 @@ class BlobKeeper:
         return found.arriving.size_bytes
 
     def _claim_upload(self, upload: str) -> _Upload:
-        """Mark the upload as busy and return it. Raise Unavailable if it is unknown or already busy."""
+        """Mark the upload as busy and return it.
+
+        Raise Unavailable if the upload is unknown or already busy.
+        """
         found = self._uploads.get(upload)
         if found is None:
             raise Unavailable(
@@ -197,7 +201,8 @@ class BlobKeeper:
         found = self._claim_upload(upload)
         size_bytes = found.arriving.size_bytes
         del self._uploads[upload]
-        self._mark_used(digest)  # keeps the cleanup of an older copy from deleting this one
+        # Mark the blob as used, so that the cleanup of an older copy does not delete the new one.
+        self._mark_used(digest)
         if not await found.arriving.finish(digest):
             return False
         self._arrived(Blob(digest, size_bytes))
@@ -232,7 +237,7 @@ class BlobKeeper:
         return await self.copies.secure(blobs)
 
     async def expire_idle(self) -> None:
-        """Cancel idle uploads and discard expired distribution plans."""
+        """Cancel idle uploads and discard expired plans for distributing blobs."""
         now_ms = self._clock.monotonic_ms()
         timeout_ms = UPLOAD_IDLE_DISK_FULL_MS if self.full else UPLOAD_IDLE_MS
         for upload, found in tuple(self._uploads.items()):

@@ -12,7 +12,7 @@ from cube.model.derived import Derived
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 
-# how many nodes are queried at once after the blob's designated holders have been tried
+# number of nodes queried at once, after trying the nodes that are assigned to store the blob
 QUERY_BATCH_SIZE = 8
 T = TypeVar("T")
 
@@ -26,7 +26,7 @@ class BlobMembers:
         self._needed = Derived(needed)
 
     def wanted(self) -> Mapping[str, int]:
-        """Return the sizes of the blobs that the cluster's images use, by digest."""
+        """Return a mapping from digest to size for the blobs that the cluster's images use."""
         return self._needed.of(self.state().repositories)
 
     def places(self) -> tuple[NodeId, ...]:
@@ -49,8 +49,9 @@ class BlobMembers:
     def to_ask(self, digest: str) -> list[list[NodeId]]:
         """Return batches of nodes that may know where the blob is stored.
 
-        The blob's designated holders come first, one per batch, so that all nodes ask the same
-        holder. The whole cluster is asked only if an image references the blob.
+        The nodes that are assigned to store the blob come first, one per batch, so that every
+        requester asks the same node. The whole cluster is asked only if an image references the
+        blob.
         """
         reachable = {node.id for node in responding(self.state())} - {self.me}
         order = [node for node in ranked(digest, self.places()) if node in reachable]
@@ -72,9 +73,10 @@ def in_batches(nodes: Sequence[NodeId]) -> list[list[NodeId]]:
 async def first_answer(
     batches: Iterable[Sequence[NodeId]], ask: Callable[[NodeId], Awaitable[T | None]]
 ) -> T:
-    """Query the batches in order and return the first response that is not None.
+    """Query batches of nodes in order, and return the first response that is not None.
 
-    If there is no such response, raise KeyError, or Unavailable if any node was unreachable.
+    If there is no such response, raise Unavailable if any node was unreachable, and KeyError
+    otherwise.
     """
     last_error: Unavailable | None = None
     for batch in batches:

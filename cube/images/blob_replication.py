@@ -15,11 +15,13 @@ from cube.model.lifecycle import NodeStatus
 from cube.ports.blob_parts import BlobPeers, BlobStore, Holding, HoldRequest
 from cube.ports.blobs import Secured
 
-# one large blob saturates most networks, but small ones are limited by latency
+# One large blob saturates most networks, but small blobs are limited by latency, so copy several at
+# once.
 CONCURRENT_COPIES_MAX = 4
-TARGETS_MAX = 8  # nodes to try per blob; each may take seconds to time out
-# A copy counts as stalled after this many consecutive responses without progress. Each response
-# takes a few seconds.
+# maximum number of nodes to try per blob; each attempt may take seconds to time out
+TARGETS_MAX = 8
+# A transfer is considered stalled after this many consecutive responses that show no progress. Each
+# response takes a few seconds.
 STALLED_MAX = 3
 
 
@@ -34,7 +36,7 @@ class BlobCopies:
         self._work: SingleFlight[str, Secured] = SingleFlight()
 
     def begin(self, blob: Blob) -> None:
-        """Start replicating a blob in the background, so that secure() has less to wait for."""
+        """Start replicating a blob in the background, to shorten the later wait in secure()."""
         _ = self._task(blob)
 
     def _task(self, blob: Blob) -> asyncio.Task[Secured]:
@@ -46,7 +48,8 @@ class BlobCopies:
         See ClusterBlobs.
         """
         tasks = [self._task(blob) for blob in {blob.digest: blob for blob in blobs}.values()]
-        # Shield the tasks, because other callers may be waiting for the same blobs.
+        # Shield the asyncio tasks from cancellation, because other callers may be waiting for the
+        # same blobs.
         found = await asyncio.gather(*map(asyncio.shield, tasks))
         return min(found, key=lambda one: one.copies, default=Secured(COPIES))
 
@@ -69,7 +72,7 @@ class BlobCopies:
         copies = int(is_here)
         reachable = {one.id for one in responding(state)}
         if is_here:
-            reachable.discard(me)  # without a local copy, this node is a valid target too
+            reachable.discard(me)  # this node is a valid target only if it has no local copy
         order = ranked(blob.digest, self._members.places())
         targets = [one for one in order if one in reachable][:TARGETS_MAX]
         reasons = [

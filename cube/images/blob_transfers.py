@@ -19,8 +19,8 @@ from cube.ports.blob_parts import (
 )
 from cube.ports.blobs import PIECE_BYTES
 
-TRANSFERS_MAX = 64  # concurrent transfers; each buffers a few MiB
-ROUNDS_MAX = 3  # passes over all nodes that may have the blob
+TRANSFERS_MAX = 64  # maximum number of concurrent transfers; each one buffers a few MiB
+ROUNDS_MAX = 3  # maximum number of times to try all the nodes that may have the blob
 ROUND_PAUSE_S = 1.0
 # how many complete downloads may fail the digest check before the transfer gives up
 DAMAGED_MAX = 3
@@ -45,7 +45,7 @@ async def write_all(
     try:
         async for piece in pieces:
             if len(piece) >= PIECE_BYTES and not buffer:
-                buffer = piece  # avoid a copy
+                buffer = piece  # avoid copying the data
             else:
                 buffer = buffer or bytearray()
                 buffer += piece
@@ -62,7 +62,7 @@ async def write_all(
 
 
 class _Tail:
-    """A reference-counted reader for the file of one download attempt."""
+    """A reference-counted reader for the file that one download attempt writes to."""
 
     def __init__(self, reader: BlobReader) -> None:
         self.reader = reader
@@ -95,7 +95,7 @@ class Transfer:
         self._changed = asyncio.Event()
 
     def note(self) -> None:
-        """Wake everything that is waiting for this transfer to change."""
+        """Wake all coroutines that are waiting for this transfer to change."""
         event, self._changed = self._changed, asyncio.Event()
         event.set()
 
@@ -103,7 +103,7 @@ class Transfer:
         await self._changed.wait()
 
     async def wait(self, is_so: Callable[[], bool], timeout_s: float) -> None:
-        """Wait until `is_so()` is true, the transfer ends or the timeout expires."""
+        """Wait until the `is_so` predicate is true, the transfer ends or the timeout expires."""
         try:
             async with asyncio.timeout(timeout_s):
                 while not (is_so() or self.is_done or self.failure):
@@ -242,7 +242,8 @@ class BlobTransfers:
     async def _find_source(self, transfer: Transfer, avoid: list[NodeId]) -> NodeId:
         """Return a node to download the blob from.
 
-        If no such node is found, raise KeyError, or Unavailable if any peer was unreachable.
+        If no such node is found, raise Unavailable if any peer was unreachable, and KeyError
+        otherwise.
         """
         if transfer.hint is not None and transfer.hint not in avoid:
             return transfer.hint
@@ -258,10 +259,10 @@ class BlobTransfers:
     async def follow(
         self, transfer: Transfer, first: int, last: int | None, *, is_last_sure: bool
     ) -> AsyncGenerator[bytes, None]:
-        """Yield bytes `first` to `last` as they arrive.
+        """Yield the blob's bytes from `first` to `last` as they arrive.
 
-        With `is_last_sure`, the final chunk is withheld until the digest has been verified. May
-        raise Unavailable or KeyError.
+        If `is_last_sure` is true, the final chunk is withheld until the digest has been verified.
+        May raise Unavailable or KeyError.
         """
         offset = first
         tail: _Tail | None = None

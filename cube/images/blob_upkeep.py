@@ -27,13 +27,15 @@ from cube.model.ids import NodeId
 from cube.model.images.repository import Blob
 
 POLL_INTERVAL_S = 10.0
-CONCURRENT_FETCHES_MAX = 2  # kept low, so that users' downloads take priority
-# time limit for fetching per pass, so that cleanup and replanning also get to run
+# Fetch only a few blobs at once, so that users' downloads take priority.
+CONCURRENT_FETCHES_MAX = 2
+# Time limit for fetching blobs in each pass, so that cleanup and replanning also get to run.
 FETCH_BUDGET_MS = 60_000
-# Limits how many surplus copies a pass tries to remove, because each needs a confirmation from two
-# nodes.
+# Maximum number of surplus blob copies that one pass tries to remove. Each removal needs
+# confirmation from two nodes.
 HANDOVERS_PER_PASS_MAX = 100
-SCRUB_MS = 7 * 86_400_000  # only rehashing can detect silent bit rot
+# interval for rehashing stored blobs, which is the only way to detect silent corruption
+SCRUB_MS = 7 * 86_400_000
 
 _log = logging.getLogger(__name__)
 
@@ -41,8 +43,8 @@ _log = logging.getLogger(__name__)
 class BlobUpkeep:
     """A loop that fetches, verifies and removes this node's blobs.
 
-    `on_full` is called whenever the disk becomes too full for images or recovers
-    (`BlobKeeper.full`).
+    `on_full` is called whenever the disk becomes too full for images or has enough space again (see
+    `BlobKeeper.full`).
     """
 
     def __init__(
@@ -63,9 +65,11 @@ class BlobUpkeep:
         self._is_caught_up = is_caught_up
         self._monotonic_ms = monotonic_ms
         self._share: tuple[Mapping[str, int], tuple[NodeId, ...], frozenset[str]] | None = None
-        # time of the last failed fetch, by digest; these failures have already been logged
+        # maps each digest to the time of its last failed fetch; these failures have already been
+        # logged
         self._missing: dict[str, int] = {}
-        self._verified_at_ms: dict[str, int] = {}  # time of the last full verification, by digest
+        # maps each digest to the time of its last full verification
+        self._verified_at_ms: dict[str, int] = {}
 
     async def run(self) -> None:
         """Open the blob store and run the maintenance loops until cancelled."""
@@ -119,7 +123,8 @@ class BlobUpkeep:
         wanted = {blob.digest for blob in plan.fetch}
         self._missing = {one: at for one, at in self._missing.items() if one in wanted}
         until_ms = self._monotonic_ms() + FETCH_BUDGET_MS
-        # Put previously failed blobs at the end, because each failure takes several seconds.
+        # Move blobs that previously failed to download to the end of the list, because each failure
+        # takes several seconds.
         rest = deque(sorted(plan.fetch, key=lambda one: self._missing.get(one.digest, -1)))
 
         async def fetch() -> None:
@@ -137,9 +142,9 @@ class BlobUpkeep:
         return upkeep(wanted, self._share[2], idle_ms, is_short=is_short)
 
     async def _hand_over(self, digest: str, idle_ms: int) -> None:
-        """Remove the local copy of a blob if all of its holders confirm that they have a copy.
+        """Remove the local copy of a blob if all nodes assigned to store it confirm they have it.
 
-        The holders must be asked, because the cluster state does not track copies.
+        Those nodes must be asked directly, because the cluster state does not track copies.
         """
         blob = Blob(digest, self._members.wanted().get(digest, 0))
         holders = self._members.holders(digest)

@@ -30,8 +30,8 @@ from cube.ports.driver import Driver
 from cube.ports.images import ImageStore
 
 FILE = "images.json"
-# An image used more briefly than this may go unnoticed. That is acceptable, since unused images are
-# kept for a day.
+# Image use that is briefer than this interval may go unnoticed. That is acceptable, because unused
+# images are kept for a day.
 POLL_INTERVAL_S = 60.0
 REMOVALS_PER_PASS_MAX = 20  # limits removals per pass, so the engine stays available for other work
 REFUSED_PAUSE_MS = 3_600_000  # delay before retrying an image that the engine declined to remove
@@ -77,9 +77,10 @@ class ImageGc:
         self._changed = asyncio.Event()
         self._saved = b""
         self._is_failing = False
-        # monotonic time of the next removal attempt, by image id
+        # maps each image id to the monotonic time of its next removal attempt
         self._retry_at_ms: dict[str, int] = {}
-        self._failures: dict[str, str] = {}  # error code of the last pass, by driver name
+        # maps each driver name to the error code from the last collection pass
+        self._failures: dict[str, str] = {}
         self._removing = asyncio.Lock()
         known = self._read()
         for name in sorted(drivers):
@@ -90,7 +91,7 @@ class ImageGc:
                 driver.report_pulls(partial(self._on_pulled, memory))
 
     def set(self, settings: ImageSettings) -> None:
-        """Replace the settings, starting with the next pass."""
+        """Replace the settings. The new settings take effect from the next collection pass."""
         self._settings = settings
         for memory in self._memories.values():
             memory.unused_for_ms = settings.unused_for_ms
@@ -149,7 +150,7 @@ class ImageGc:
             self._is_failing = False
             self._saved = data
 
-    # Inspection
+    # Image inspection
 
     def wanted(self) -> frozenset[str]:
         """Return the image names and digests that tasks on this host refer to.
@@ -185,7 +186,7 @@ class ImageGc:
     def room(self, driver: str) -> tuple[str, DiskRoom | None, int]:
         """Return the driver's image directory, its disk space and the cleanup threshold.
 
-        Unused images are removed while fewer bytes than the threshold are free.
+        Unused images are removed while the free space is below the threshold.
         """
         path = self._path_of(driver)
         room = self._disk_space(path) if path else None
@@ -195,7 +196,7 @@ class ImageGc:
         _, room, wanted_bytes = self.room(driver)
         return room is not None and room.free_bytes < wanted_bytes
 
-    # Removal
+    # Image removal
 
     async def run_once(self) -> int:
         """Record image usage, remove unused images from full disks and return the number removed."""

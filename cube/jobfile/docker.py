@@ -24,7 +24,7 @@ _HOST_GATEWAY = "host-gateway"  # the engine's alias for the host's address
 _SYSCTL = re.compile(r"[a-z0-9_]+([./][A-Za-z0-9_-]+)+")
 ENGINE_ID_MAX = (1 << 31) - 1  # highest uid or gid in a container
 ID_TOO_HIGH = f"must be at most {ENGINE_ID_MAX}, the highest id that Docker Engine accepts"
-# the docker driver identifies its containers by these labels
+# Label prefixes that are reserved because the docker driver uses them to identify its containers.
 _RESERVED_LABELS = ("cube.", "io.cube.")
 
 
@@ -62,7 +62,10 @@ def _capabilities(table: Table, key: str, accepted: str) -> tuple[str, ...]:
 
 
 def _extra_hosts(table: Table) -> tuple[str, ...]:
-    """Read `extra_hosts` in the engine's format, `name:address`, with no brackets around IPv6."""
+    """Read `extra_hosts` in the engine's `name:address` format.
+
+    IPv6 addresses are not enclosed in brackets.
+    """
     hosts = []
     for position, entry in enumerate(DOCKER.read(table, "extra_hosts")):
         match = EXTRA_HOST.fullmatch(entry)

@@ -45,7 +45,7 @@ from cube.model.resources import Resources
 from cube.model.units import DURATION_MS_MAX, format_duration
 
 DOCKER_MEMORY_MIN = 6 << 20  # the engine rejects a limit below 6 MiB
-# default for groups with ports; gives clients time to stop using the task's address
+# default shutdown delay for groups with ports; gives clients time to stop using the task's address
 SHUTDOWN_DELAY_MS = 2_000
 ENV_NAME_CHARS_MAX = 256
 
@@ -372,7 +372,8 @@ def _update(group: Table, count: int | None, checks: tuple[CheckSpec, ...]) -> U
     """Read the update policy. `count` is None if the group runs on every node."""
     table, default = group.table("update"), _DEFAULT.update
     min_healthy_ms = UPDATE.read(table, "min_healthy")
-    # The default deadline is twice the longest startup time that the health checks allow.
+    # The default deadline is twice as long as the longest startup time that the health checks
+    # allow.
     slowest_ms = max([min_healthy_ms, *(check.start_period_ms for check in checks)])
     deadline_ms = min(max(default.deadline_ms, 2 * slowest_ms), DURATION_MS_MAX)
     fields = UPDATE.read_all(

@@ -204,7 +204,7 @@ MOUNT = Section(
     Key(
         "copy_to",
         type=Text(),
-        # omit the key unless it is set, because older agents reject it
+        # Omit the `copy_to` key unless it is set, because older agents reject the key.
         applies=lambda mount: _is_file(mount) and mount.copy_to,
         help="`secret`, `config`: the `target` of a volume. The file is copied into that volume, "
         "where the task can modify it, and is copied again when its value changes.",

@@ -1,4 +1,4 @@
-"""Parse a group's network settings: ports, aliases, networks and sites."""
+"""Parse a group's network settings: ports, aliases, networks and ingress sites."""
 
 from __future__ import annotations
 
@@ -69,9 +69,9 @@ def read_names(table: Table, key: str) -> tuple[str, ...]:
 
 
 def read_ingress(table: Table) -> tuple[str, ...]:
-    """Read one site or a list of sites, as `host` or `host/path`.
+    """Read one ingress site or a list of sites, each written as `host` or `host/path`.
 
-    The host is converted to lower case, and a trailing slash is removed.
+    The host is converted to lower case, and any trailing slash is removed.
     """
     sites = GROUP.read(table, "ingress")
     if isinstance(sites, str):

@@ -1,8 +1,8 @@
-"""Build single-task jobs from `cube run --image` arguments or from the book's task JSON.
+"""Build single-task jobs from `cube run --image` arguments or from a task in JSON.
 
-"The book" is Build an Orchestrator in Go, whose task API Cube supports. Both inputs are converted
-to a tree and passed to the job file parser, so the same rules apply. Error messages about task JSON
-use the book's key names.
+The JSON format is that of the book "Build an Orchestrator in Go", whose task API Cube supports.
+Both inputs are converted to a tree and passed to the job file parser, so the same rules apply.
+Error messages about JSON tasks use the book's key names.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from cube.model.parsing.tree_reader import Errors, Table, as_text, shown
 from cube.model.parsing.tree_text import json_tree
 
 GROUP = "main"  # name of the only group in a single-task job
-# key in the job's `meta` that stores the task id sent by clients of the book's API
+# key in the job's `meta` for the task id sent by clients of the "Build an Orchestrator in Go" API
 BOOK_ID = "book.task.id"
 BOOK_ID_CHARS_MAX = 64
 BOOK_PORTS_MAX = 64
@@ -37,8 +37,8 @@ BOOK_STATES = {
     "lost": FAILED,
 }
 
-# The book API uses Docker's restart policies. A task that can finish without being restarted
-# becomes a batch job.
+# The API of "Build an Orchestrator in Go" uses Docker's restart policies. A task that can finish
+# without being restarted becomes a batch job.
 _POLICIES = {
     "always": ("service", "always"),
     "unless-stopped": ("service", "always"),
@@ -46,8 +46,8 @@ _POLICIES = {
     "no": ("batch", "never"),
     "": ("batch", "never"),
 }
-# Fields that only the book's worker sets. Clients may still send them, so they are accepted and
-# ignored.
+# Fields that only the worker sets in "Build an Orchestrator in Go". Clients may still send them, so
+# they are accepted and ignored.
 _IGNORED = (
     "State",
     "ContainerID",
@@ -139,7 +139,10 @@ def safe_name(text: str) -> str:
 
 
 def _last_part(reference: str) -> str:
-    """Return the base name: nginx for docker.io/library/nginx:1.27, python3 for /usr/bin/python3."""
+    """Return the base name of an image or program.
+
+    For example, docker.io/library/nginx:1.27 gives nginx, and /usr/bin/python3 gives python3.
+    """
     return re.split(r"[:@]", reference.rstrip("/").rpartition("/")[2])[0]
 
 
@@ -206,7 +209,10 @@ def _book_job(task: Table) -> dict[str, object]:
 
 
 def _book_resources(task: Table) -> dict[str, object]:
-    """Read Cpu (in cores), and Memory and Disk (in bytes). Zero means unspecified."""
+    """Read a task's resource fields: Cpu in cores, and Memory and Disk in bytes.
+
+    A value of zero means unspecified.
+    """
     resources: dict[str, object] = {}
     for key, cube_key in (("Cpu", "cpu"), ("Memory", "memory"), ("Disk", "disk")):
         value = task.raw(key)
@@ -215,7 +221,8 @@ def _book_resources(task: Table) -> dict[str, object]:
         elif value:
             resources[cube_key] = value
     if "memory" in resources:
-        resources["memory_max"] = resources["memory"]  # the book's worker treats Memory as a limit
+        # In "Build an Orchestrator in Go", the worker treats Memory as a limit.
+        resources["memory_max"] = resources["memory"]
     return resources
 
 

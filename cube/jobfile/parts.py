@@ -147,7 +147,10 @@ def _is_same_place(mount: MountSpec, other: MountSpec) -> bool:
 
 
 def _check_copy(table: Table, mount: MountSpec, mounts: list[MountSpec]) -> None:
-    """Check that each copied file has a volume, and that each single-file volume has a file to copy."""
+    """Check that mounts that copy a file match up with the volumes that they copy into.
+
+    Each copied file needs a volume, and each single-file volume needs a file to copy.
+    """
     if mount.copy_to:
         volume, target = volume_at(mount.copy_to, mounts), plain_path(mount.target)
         if volume is None or not f"{target}/".startswith(f"{plain_path(volume.target)}/"):
@@ -206,7 +209,7 @@ def _mount(table: Table, driver: DriverName) -> MountSpec:
         table.error("exec", "is for tmpfs mounts only")
     if mount.create and type_ is not MountType.BIND and table.ok("type"):
         table.error("create", "only bind mounts have it: volumes are always made")
-    # the engine receives this as SOURCE:TARGET
+    # The engine receives this mount as SOURCE:TARGET, so neither path may contain a colon.
     if mount.create and ":" in mount.source + mount.target:
         table.error("create", "is not possible with a : in a path")
     if mount.shared and not mount.is_sticky and table.ok("type"):

@@ -146,7 +146,8 @@ def _schedule_problem(schedule: str) -> str:
         next(CronSim(schedule, start))
     except (CronSimError, StopIteration):
         return f"{shown(schedule)} never comes: no month has such a day"
-    except (AssertionError, TypeError, ValueError):  # raised by cronsim 2.8 for 1L,2 or 5L/2
+    # cronsim 2.8 raises these errors for fields such as "1L,2" or "5L/2"
+    except (AssertionError, TypeError, ValueError):
         return f"{shown(schedule)} is not a schedule"
     return ""
 
@@ -165,11 +166,12 @@ def _near_timezone(name: str) -> str:
 def _is_timezone(name: str) -> bool:
     import zoneinfo
 
-    if name == "UTC":  # valid even without a time zone database
+    if name == "UTC":  # UTC is valid even without a time zone database
         return True
     try:
         zoneinfo.ZoneInfo(name)
-    # unknown zone, path traversal, or (on some systems) a directory
+    # Raised for an unknown time zone, a path traversal attempt or, on some systems, a directory
+    # name.
     except (KeyError, ValueError, OSError):
         return False
     return True
@@ -241,7 +243,10 @@ def _check_fixed_ports(groups: dict[str, GroupSpec], table: Table) -> None:
 
 
 def _check_unique_names(groups: dict[str, GroupSpec], tables: dict[str, Table]) -> None:
-    """Check that each alias and site refers to only one group. Host names are case-insensitive."""
+    """Check that each alias and ingress site refers to only one group.
+
+    Host names are compared case-insensitively.
+    """
     names = {name: name for name in groups}
     sites: dict[str, str] = {}
     for name, group in groups.items():
@@ -332,7 +337,10 @@ def _check_shared_networks(groups: dict[str, GroupSpec], tables: dict[str, Table
 
 
 def _find_cycle(edges: dict[str, list[str]]) -> list[str]:
-    """Return a dependency cycle as [a, b, a], or []. GROUPS_MAX limits the recursion depth."""
+    """Return a dependency cycle, such as [a, b, a], or an empty list if there is no cycle.
+
+    GROUPS_MAX limits the recursion depth.
+    """
     done: set[str] = set()
     path: list[str] = []
 

@@ -13,7 +13,10 @@ def type_of(path: str, name: str) -> str:
 
 
 def default_of(path: str, name: str) -> str:
-    """Return a key's default as TOML, REQUIRED, or "" if the default is missing or empty."""
+    """Return a key's default value as TOML text.
+
+    Return REQUIRED for a required key, and "" if the default is missing or empty.
+    """
     section = SECTIONS[path]
     key = section.keys[name]
     if key.type.is_required or key.default_note == REQUIRED:

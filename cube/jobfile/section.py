@@ -18,37 +18,46 @@ from cube.model.parsing.tree_reader import Table
 
 Tree = dict[str, object]
 
-# the `default_note` of a key that is usually required, depending on other keys
+# The `default_note` value for a key that is required unless other keys make it optional.
 REQUIRED = "required"
-ONLY_CONTAINERS = None  # reference text for a job file key that processes do not support
+# `process_help` value that marks a job file key as supported only for containers
+ONLY_CONTAINERS = None
 
 _LINK = re.compile(r" ?\(?\[([^\]]+)\]\([^)]*\)\)?")
 
 
 @dataclass
 class Key:
-    """One key of a job file. Its default is the default of its field in the model."""
+    """One key of a job file.
+
+    The key takes its default value from the corresponding field in the model.
+    """
 
     name: str
     _: KW_ONLY
     type: ValueType
-    field: str = ""  # the model's attribute, if it differs from `name`; may be a dotted path
+    # name of the model's attribute, if it differs from `name`; may be a dotted path
+    field: str = ""
 
-    # Rendering
-    nullable: bool = False  # render an empty or zero value as null
-    # called with the spec; the key is omitted if the result is false
+    # Rendering options
+    nullable: bool = False  # if True, an empty or zero value is rendered as null
+    # A predicate that is called with the spec. The key is omitted if the predicate returns false.
     applies: Callable[[Any], object] | None = None
-    inline: bool = False  # the keys of this table are fields of the enclosing model
-    # the key that this key is read and rendered after, if the order differs from the model's
+    inline: bool = False  # if True, the keys of this table are fields of the enclosing model
+    # Name of the key that precedes this one in reading and rendering, if the order differs from
+    # that of the model.
     after: str = ""
 
     # Documentation, in Markdown
-    help: str = ""  # empty for a table that has its own section in the reference
-    # help text for processes; replaces `help`, or is appended to it if it starts with "+"
+    # help text; empty for a table that has its own section in the reference documentation
+    help: str = ""
+    # Help text for the process driver. It replaces `help`, unless it starts with "+", in which case
+    # it is appended to `help`.
     process_help: str | None = ""
-    example: str = ""  # a TOML value, for keys without a default
-    default_note: str = ""  # shown in the reference instead of the default
-    default_varies: bool = False  # leave the default out of the schema
+    example: str = ""  # an example TOML value, for keys that have no default
+    # text that the reference documentation shows instead of the default value
+    default_note: str = ""
+    default_varies: bool = False  # if True, the default value is omitted from the JSON schema
     needs: str = ""  # a TOML line that must accompany this key
     more: str = ""  # a link to further documentation
 
@@ -105,7 +114,7 @@ class Section:
         return fields
 
     def render(self, spec: object) -> Tree:
-        """Return `spec` as a tree, with all keys that apply to it."""
+        """Return `spec` as a tree that includes every applicable key."""
         return {
             key.name: key.render(spec)
             for key in self._ordered
@@ -147,7 +156,10 @@ class Subtable(ValueType):
 
 @dataclass
 class Subtables(Subtable):
-    """A list of tables, such as [[groups.X.mounts]]. Reading it returns a Table for each item."""
+    """A list of tables, such as [[groups.X.mounts]].
+
+    Reading the list returns a Table for each item.
+    """
 
     description = "list of tables"
 

@@ -28,7 +28,8 @@ CONDITIONS = "groups.X.placement.affinities[]"
 INTRO = """\
 # A job file with every key. To use one, remove the # in front of it, and in front of its [heading].
 # The values are the defaults, or examples where there is none. `cube job validate FILE` checks them."""
-# The uncommented lines, by table. They define the program to run and its port.
+# The lines of the template that are not commented out, keyed by table. They define the program to
+# run and its port.
 _UNCOMMENTED = {
     DriverName.DOCKER: {
         "groups.X": 'image = "nginx:1.27"',

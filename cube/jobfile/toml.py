@@ -11,7 +11,7 @@ from cube.jobfile.render import Tree, render
 from cube.model.job import JobSpec
 from cube.model.units import exact_duration, exact_size
 
-LINE_CHARS_MAX = 88  # longer lists are written with one item per line
+LINE_CHARS_MAX = 88  # lists longer than this are written with one item per line
 
 # Tables with user-chosen keys. Their values are never formatted as sizes or durations.
 _FREEFORM_TABLES = frozenset({"env", "labels", "meta", "sysctls"})
@@ -64,7 +64,7 @@ def _pruned(tree: Tree, defaults: Tree, path: str) -> Tree:
     for key, value in tree.items():
         inner = f"{path}.{key}" if path else key
         default = defaults.get(key)
-        section = ".".join(inner.split(".")[2:])  # path relative to the group
+        section = ".".join(inner.split(".")[2:])  # the key's path relative to its group
         if (key == "driver" and value == "docker") or value == [] == default:
             continue
         if (

@@ -8,7 +8,8 @@ from cube.jobfile.docker_keys import ULIMIT
 from cube.model.job import DriverName, Ulimit
 from cube.model.parsing.tree_reader import Table
 
-# Limits that both drivers support. Each driver also supports one limit that the other does not.
+# Limits that both drivers support. In addition, each driver supports one limit that the other
+# driver does not.
 _COMMON_NAMES = frozenset(
     {
         "core",

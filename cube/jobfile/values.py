@@ -14,28 +14,29 @@ from cube.model.parsing.tree_reader import LINE_CHARS_MAX, Table, shown
 Schema = dict[str, Any]
 
 SCALARS = ("boolean", "number", "string")  # JSON types that the parser converts to text
-_RANGE_SHOWN_MAX = 10**9  # higher limits are not worth showing in the reference documentation
+# upper limits above this value are not worth showing in the reference documentation
+_RANGE_SHOWN_MAX = 10**9
 
 
 class ValueType:
     """The base class of all value types."""
 
-    description = ""  # Markdown for the reference
+    description = ""  # description of the type in Markdown, for the reference documentation
 
     def read(self, table: Table, name: str, default: Any) -> Any:
         """Return the key's value for the model, or `default` if it is absent or invalid."""
         raise NotImplementedError(f"{name} needs its own parser")
 
     def render(self, value: Any) -> object:
-        """Convert a value of the model to a value in a job tree."""
+        """Convert a value from its form in the model to its form in a job tree."""
         return value
 
     def literal(self, value: Any) -> object:
-        """Convert a value of the model to the form that users write, with units."""
+        """Convert a value from its form in the model to the form that users write, with units."""
         return self.render(value)
 
     def schema(self) -> Schema:
-        """Return a new JSON schema for the values."""
+        """Return a new JSON schema for values of this type."""
         raise NotImplementedError
 
     def describe(self) -> str:
@@ -99,8 +100,8 @@ class Integer(ValueType):
 class Text(ValueType):
     """A single line of text.
 
-    `accepted` is the hint shown in error messages. `choices` are shown in the reference
-    documentation.
+    `accepted` is the hint shown in error messages. `choices` lists the values shown in the
+    reference documentation.
     """
 
     pattern: re.Pattern[str] | None = None
@@ -148,7 +149,7 @@ class Keyword(Text):
 
 @dataclass
 class Choice(ValueType):
-    """Any member of an enum except `excluded`."""
+    """A value that can be any member of an enum, except those in `excluded`."""
 
     members: type[enum.StrEnum]
     required: bool = False
@@ -205,7 +206,7 @@ class Duration(ValueType):
 
 
 class Size(ValueType):
-    """A size in bytes."""
+    """A data size, stored in bytes."""
 
     description = "size"
 

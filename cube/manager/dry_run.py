@@ -1,6 +1,7 @@
-"""Predict a command's effects by running it on a fork of the state and comparing slot by slot.
+"""Predict a command's effects by running it on a copy of the cluster state.
 
-This module is pure, so it can run on any node.
+The states before and after are compared slot by slot. This module is pure, so it can run on any
+node.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ Slots = dict[tuple[str, int], list[Task]]
 
 
 def dry_run(state: ClusterState, now_ms: int, body: Foreseeable) -> DryRun:
-    """Return the predicted result of a command once all of its consequences have settled."""
+    """Return the predicted result of a command after the cluster has finished reacting to it."""
     refused = usable(state, body)
     if isinstance(refused, str):
         return DryRun(Rejected(RejectReason.REFUSED, refused), state.index)

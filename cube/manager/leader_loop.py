@@ -32,7 +32,7 @@ from cube.scheduler.plan_draft import Plan
 from cube.statemachine.handlers.timekeeping import has_deadlines
 
 TICK_MS = 250  # interval between liveness checks; every state change also triggers planning
-COALESCE_MS = 5  # a burst of reports and submissions is merged into one plan
+COALESCE_MS = 5  # a burst of task reports and job submissions is handled in a single plan
 # During a flood of task reports, each plan examines nearly the whole state. Pausing between plans
 # leaves two thirds of the event loop's time for other work, and delays planning by at most a
 # second.
@@ -40,8 +40,10 @@ PAUSE_RATIO = 2
 PAUSE_MS_MAX = 1_000
 # Checking ten thousand nodes takes tens of milliseconds, so large clusters are checked less often.
 NODE_CHECK_RATIO = 20
-NODE_CHECK_MS_MAX = 1_000  # one heartbeat interval, so that status changes are never delayed much
-# Long enough to commit a barrier and the plan before it, but shorter than the heartbeat timeout.
+# at most one heartbeat interval, so that node status changes are never delayed for long
+NODE_CHECK_MS_MAX = 1_000
+# Long enough to commit a barrier entry and the plan that precedes it, but shorter than the
+# heartbeat timeout.
 LEASE_MS = 800
 # limits lease renewals to five log entries per second, regardless of the number of nodes
 LEASE_COALESCE_MS = 200
@@ -58,9 +60,10 @@ _log = logging.getLogger(__name__)
 
 
 class LevelWatch:
-    """The leader's tracker of the feature level that all nodes support (see model.levels).
+    """A tracker for the feature level that all nodes support (see model.levels).
 
-    A new leader restarts the waiting period. This is harmless, because it only delays the upgrade.
+    The tracker runs on the leader. A new leader restarts the waiting period before the level is
+    raised. This is harmless, because it only delays the upgrade.
     """
 
     def __init__(self) -> None:
@@ -129,13 +132,13 @@ class LeaderLoop:
         self._levels = LevelWatch()
         self._status_changed = asyncio.Event()
         self._confirming: asyncio.Task[bool] | None = None
-        # held from the time the state is read until the plan is in the log
+        # This lock is held from the time the state is read until the plan is in the log.
         self._planning = asyncio.Lock()
         # Cluster time and monotonic time at the last clock check.
         self._last_clock_check = (0, 0)
         self._spent_ms = 0  # time spent planning since the last pause
-        # why apparently dead nodes are not being marked down (too many failed at once); shown in
-        # /v1/status
+        # The reason why apparently dead nodes are not being marked as down (too many failed at
+        # once). It is shown in /v1/status.
         self.brake: str | None = None
 
     def on_log_status(self, _status: LogStatus) -> None:
@@ -198,8 +201,8 @@ class LeaderLoop:
 
     async def run(self) -> None:
         if self._warm_up_attempted:
-            # The warm-up failed. Keep retrying and reporting it, even while another node is the
-            # leader.
+            # The scheduler warm-up failed. Keep retrying it and reporting the failure, even while
+            # another node is the leader.
             await self._ensure_warmed_up()
         while True:
             changed = self._status_changed
@@ -245,7 +248,7 @@ class LeaderLoop:
                     TICK_MS, min(NODE_CHECK_RATIO * took_ms, NODE_CHECK_MS_MAX)
                 )
             if await self._correct_time(term):
-                # the old scheduler's cached results are based on the old time
+                # the old scheduler's cached results are based on the time before the correction
                 scheduler = Scheduler()
                 continue
             planner = _Planner(scheduler, tracker, term, next_look_ms)
@@ -304,14 +307,14 @@ class LeaderLoop:
         return True
 
     async def _wait_for_change(self, index: int, wake_at_ms: int | None) -> None:
-        """Wait until the state advances past `index`, a plan timer is due or a tick has passed."""
+        """Wait until the state advances past `index`, a planning timer expires or a tick elapses."""
         wait_ms = TICK_MS
         if wake_at_ms is not None:
             wait_ms = max(1, min(wait_ms, wake_at_ms - self._leader_clock.now_ms()))
         await within(wait_ms / 1000, self._feed.changed(index))
 
     async def _pause(self) -> None:
-        """Yield to the event loop for twice the time spent planning since the last pause."""
+        """Yield to the event loop for twice as long as was spent planning since the last pause."""
         spent_ms, self._spent_ms = self._spent_ms, 0
         pause_ms = max(COALESCE_MS, min(PAUSE_RATIO * spent_ms, PAUSE_MS_MAX))
         await asyncio.sleep(pause_ms / 1000)
@@ -341,7 +344,10 @@ class LeaderLoop:
         return took_ms
 
     async def _plan(self, planner: _Planner) -> tuple[bool, int | None]:
-        """Make and propose plans. Return whether more work remains, and when to plan next."""
+        """Compute scheduling plans and propose them.
+
+        Return whether more work remains, and the time at which to plan next.
+        """
         if self._feed.state.jobs:
             await self._ensure_warmed_up()
         async with self._planning:
@@ -352,7 +358,7 @@ class LeaderLoop:
                 proposing = asyncio.create_task(self._try_propose(command))
                 try:
                     if plan.more and _is_large(command) and self._may_plan_ahead(planner):
-                        await asyncio.sleep(0)  # let the proposal start
+                        await asyncio.sleep(0)  # let the proposal task start running
                         following = self._make_plan(planner, ahead=command)
                     proposed = await proposing
                 finally:
@@ -398,7 +404,10 @@ class LeaderLoop:
         )
 
     async def _was_fully_applied(self, proposed: Proposed | None) -> bool:
-        """Return True if the plan was fully applied. Pause briefly if any part of it was rejected."""
+        """Return True if the plan was fully applied.
+
+        Pause briefly if any part of the plan was rejected.
+        """
         if proposed is None:
             return False
         match proposed.outcome:

@@ -41,8 +41,8 @@ _STARTING_STATES = (TaskState.SCHEDULED, TaskState.PREPARING, TaskState.STARTING
 class Simulation:
     """A simulated cluster with its own `state` and `now_ms`.
 
-    `touched` contains the jobs whose tasks have changed. `halted` gives the reason, by job, for
-    each rollout that would fail. `cut` explains why `run` stopped before the cluster settled.
+    `touched` contains the jobs whose tasks have changed. `halted` maps each job whose rollout would
+    fail to the reason for the failure. `cut` explains why `run` stopped before the cluster settled.
     """
 
     def __init__(self, state: ClusterState, now_ms: int) -> None:
@@ -196,7 +196,7 @@ class Simulation:
         return bool(reports)
 
     def _completed_run(self, task: Task) -> c.TaskReport | None:
-        """Complete a cron run as soon as it starts, so that runs do not pile up and use capacity."""
+        """Complete a cron run as soon as it starts, so that runs do not pile up and consume capacity."""
         job = self.state.jobs.get(task.job_id)
         if job is None or not job.parent or not task.live or not task.serving:
             return None
@@ -274,7 +274,8 @@ def _report_of(task: Task) -> c.TaskReport | None:
     if (
         first
         or task.state in _STARTING_STATES
-        or task.state is TaskState.LOST  # its node is reachable, so the task is still running
+        # the lost task's node is reachable, so the task is still running
+        or task.state is TaskState.LOST
         or (task.state is TaskState.RUNNING and task.health is Health.UNKNOWN)
     ):
         return c.TaskReport(task.id, task.attempt, TaskState.RUNNING, Health.HEALTHY, task.handle)

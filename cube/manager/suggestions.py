@@ -22,16 +22,17 @@ from cube.scheduler.why.explain import explain, explain_job
 from cube.scheduler.why.suggest import UNDO, Remedy, candidates
 from cube.scheduler.work import PlacementRequest
 
-SUGGESTIONS_MAX = 5  # suggestions shown per explanation; more would not help
-PER_KIND_MAX = 2  # suggestions shown per kind of change, so that several kinds appear
-TRIES_MAX = 24  # simulations per explanation
-EXPLAINED_MAX = 8  # maximum number of a job's explanations that get suggestions
+SUGGESTIONS_MAX = 5  # maximum number of suggestions shown per explanation; more would not help
+# maximum number of suggestions per kind of change, so that several kinds are shown
+PER_KIND_MAX = 2
+TRIES_MAX = 24  # maximum number of simulations per explanation
+EXPLAINED_MAX = 8  # maximum number of explanations per job for which suggestions are generated
 # maximum number of plans per simulation; a useful change places a task within a few plans
 STEPS_MAX = 200
 
 
 class Tried(msgspec.Struct, frozen=True):
-    """A simulated change, and the number of affected slots that could be placed as a result."""
+    """A simulated change, and the number of affected slots that it allows to be placed."""
 
     remedy: Remedy
     placed: int
@@ -49,7 +50,7 @@ def why(state: ClusterState, now_ms: int, job_name: str) -> list[Explanation]:
     base = Simulation(state, now_ms)
     if job.cron is None:
         return _with_hints(base, job, found)
-    # the first explanation is about the cron schedule, and the others are about its runs
+    # the first explanation is about the cron schedule, and the others are about the job's runs
     explanations = found[:1]
     for run in state.runs_of(job):
         explanations.extend(_with_hints(base, run, explain_job(state, now_ms, run)))
@@ -115,7 +116,7 @@ def try_remedies(
 ) -> list[Tried]:
     """Simulate the remedies, smallest first, and return those that place all affected slots.
 
-    If no remedy places all slots, return the remedies that place the most.
+    If no remedy places all of the slots, return the remedies that place the most slots.
     """
     whole: list[Tried] = []
     partly: list[Tried] = []

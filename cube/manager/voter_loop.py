@@ -1,4 +1,4 @@
-"""Maintain the set of voters, as decided by cube.cluster.core.voter_selection.
+"""Maintain the set of Raft voters, as decided by cube.cluster.core.voter_selection.
 
 The loop runs on every node but is active only while the node is the leader.
 """
@@ -36,8 +36,9 @@ from cube.ports.clock import Clock
 from cube.ports.log import Log, LogStatus, Progress
 from cube.ports.remote import Redirected, RemoteNodes
 
-TICK_S = 0.25  # interval between checks; a change of leader also triggers one
-STEP_MS = 5_000  # timeout for one membership change, including waiting for the previous one
+TICK_S = 0.25  # interval between checks of the voter set; a change of leader also triggers a check
+# timeout for one membership change, including the wait for the previous change to finish
+STEP_MS = 5_000
 # delay after a failed membership change; the cause usually lasts longer than one tick
 RETRY_S = 1.0
 # How long a manual leadership transfer waits for a voter that is unresponsive or lagging. A newly
@@ -93,9 +94,10 @@ class VoterLoop:
         self._leader_http = leader_http
         self._voters_max = voters_max
         self._grace_ms = dead_voter_grace_ms
-        self._handed_over_in = -1  # last term in which this leader attempted a handover
+        self._handed_over_in = -1  # last Raft term in which this node tried to transfer leadership
         self._positions: dict[NodeId, _LogPosition] = {}
-        self._positions_term = -1  # term of the recorded positions; a new leader starts afresh
+        # Raft term in which the log positions were recorded; a new leader starts afresh
+        self._positions_term = -1
         self._status_changed = asyncio.Event()
         self.why = ""
 
@@ -176,9 +178,10 @@ class VoterLoop:
             raise Unavailable(f"the leader has just changed to {redirect.leader}") from None
 
     def progress_here(self) -> tuple[Progress, ...]:
-        """Return all members' replication progress, sorted by address. Call this on the leader.
+        """Return the replication progress of all members, sorted by address.
 
-        Voters' progress comes from the Raft log, and learners' from their heartbeats.
+        This must be called on the leader. The progress of voters comes from the Raft log, and the
+        progress of learners comes from their heartbeats.
         """
         now_ms = self._clock.monotonic_ms()
         nodes = self._feed.state.nodes

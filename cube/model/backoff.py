@@ -10,5 +10,6 @@ def doubling_ms(attempts: int, delay_ms: int, max_delay_ms: int) -> int:
     """
     if attempts < 1:
         return 0
-    exponent = min(attempts - 1, 40)  # 2^40 times any delay exceeds every maximum
+    # cap the exponent, since any delay multiplied by 2^40 exceeds the maximum anyway
+    exponent = min(attempts - 1, 40)
     return int(min(max_delay_ms, delay_ms << exponent))

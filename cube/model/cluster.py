@@ -59,13 +59,16 @@ class ClusterSettings(msgspec.Struct, frozen=True):
     """
 
     policy: PlacementPolicy = PlacementPolicy.EPVM
-    preemption: bool = False  # let high-priority jobs evict others (scheduler.placement.preempt)
+    # allow high-priority jobs to evict other jobs (see scheduler.placement.preempt)
+    preemption: bool = False
     rebalance: bool = False  # move tasks after a node joins (scheduler.placement.rebalance)
     finished_per_slot: int = 5  # like Docker Swarm's --task-history-limit
     finished_for_ms: int = 0
-    finished_beyond_ms: int = 600_000  # long enough to read the tasks' logs
-    network: NetworkSettings = NetworkSettings()  # the network between tasks
-    certificates: CertificateSettings = CertificateSettings()  # TLS certificates for sites
+    # long enough for a user to read the logs of the finished tasks
+    finished_beyond_ms: int = 600_000
+    network: NetworkSettings = NetworkSettings()  # settings of the network that connects tasks
+    # settings for the TLS certificates of ingress sites
+    certificates: CertificateSettings = CertificateSettings()
     ingress: IngressSettings = IngressSettings()
     hold_level: bool = False  # if True, ClusterState.level is not raised automatically
 
@@ -93,8 +96,10 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     port_last: int = 29999
     keys: NodeKeyFacts = NO_KEY_FACTS
     mesh: Mesh = Mesh()
-    images_full: str = ""  # reason for rejecting more cluster images; empty if they are accepted
-    raft_name: str = ""  # see `member`; if empty, the Raft address is used
+    # the reason why the node cannot store more cluster images, or empty if it can
+    images_full: str = ""
+    # the node's Raft member name (see `member`); if empty, the Raft address is used
+    raft_name: str = ""
     level: int = 1  # highest feature level that the node's release supports (model.levels)
 
     @property
@@ -104,21 +109,22 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Node(msgspec.Struct, frozen=True, kw_only=True):
-    """A registered host, with its self-reported facts and the status that the cluster assigns."""
+    """A registered host, with its self-reported facts and the status that the cluster assigns it."""
 
     id: NodeId
     name: str  # unique name, assigned by apply() at registration
-    facts: NodeFacts  # reported by the node itself
+    facts: NodeFacts  # facts that the node reports about itself
     # Unique number that selects the node's subnet in the task network. Assigned by apply(); 0 if
     # the cluster has no task network.
     number: int = 0
-    # Set by the leader. Also set by apply() when a node that is marked down reports a running task.
+    # The leader sets the status. apply() also sets it when a node that is marked as down reports a
+    # running task.
     status: NodeStatus = NodeStatus.READY
     status_reason: str = ""
     status_at_ms: int = 0
     eligible: bool = True  # False if an operator has cordoned the node
     drain_deadline_ms: int | None = None  # set by an operator; None unless the node is draining
-    labels: dict[str, str] = {}  # set by an operator; these override facts.labels
+    labels: dict[str, str] = {}  # labels set by an operator, which override facts.labels
     joined_at_ms: int = 0
     # When the node's planned restart (AnnounceRestart) ends, or 0 if there is none. The node's
     # tasks are not moved until then. Set by apply().
@@ -136,9 +142,10 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def may_be_removed(self) -> bool:
-        """Return True if the node is down, or if only mass-failure protection keeps it marked as up.
+        """Return True if the node is down, or would be down without mass-failure protection.
 
-        The second case is allowed because an operator may know that the node is really gone.
+        Mass-failure protection keeps nodes marked as up when too many fail at once. Removing such a
+        node is allowed, because an operator may know that the node is really gone.
         """
         is_down = self.status in (NodeStatus.DOWN, NodeStatus.LEFT)
         return is_down or self.is_braked
@@ -181,14 +188,14 @@ class JobVersion(msgspec.Struct, frozen=True):
     generation: int = 0
     uses: dict[str, int] = {}
     reason: str = ""
-    digests: dict[str, str] = {}  # set by apply()
-    format: str = ""  # for example "compose"
+    digests: dict[str, str] = {}  # image digests, which apply() records
+    format: str = ""  # source format of the spec, such as "compose"
     origin: str = ""
     edits: tuple[str, ...] = ()
     pinned: tuple[str, ...] = ()
     looked_up: tuple[str, ...] = ()
-    # True if this version of the proxy's job may be given the sites' private keys; see
-    # cube.model.proxy_trust.
+    # True if this version of the proxy job may receive the private keys of the ingress sites (see
+    # cube.model.proxy_trust).
     approved: bool = False
 
     def known_images(self) -> Iterator[tuple[str, str]]:
@@ -226,7 +233,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     created_at_ms: int = 0
     modified_at_ms: int = 0
     modified_index: int = 0
-    deployments: tuple[Deployment, ...] = ()  # oldest first; only for service and system jobs
+    # deployments, oldest first; only service and system jobs have them
+    deployments: tuple[Deployment, ...] = ()
     cron: CronState | None = None  # run history, for cron jobs only
     parent: JobId = JobId("")  # for a cron run, the id of its cron job; empty for submitted jobs
     run: int = 0  # run number, or 0 if this is not a cron run
@@ -350,16 +358,19 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     tasks: immutables.Map[TaskId, Task] = immutables.Map()
     # Limit on the total size of all job specs, or 0 until a command first sets it.
     specs_bytes_max: int = 0
-    rebalance_since_ms: int = 0  # start time of the current rebalancing round, or 0
-    # by job id, then by volume_key
+    # start time of the current rebalancing round, or 0 if no round is in progress
+    rebalance_since_ms: int = 0
+    # volume records, keyed by job id and then by volume_key
     volumes: immutables.Map[JobId, immutables.Map[str, Volume]] = immutables.Map()
-    stored: immutables.Map[str, Stored] = immutables.Map()  # secrets and configs, by StoredRef.key
-    certificates: immutables.Map[str, SiteCertificate] = immutables.Map()  # by host name
-    # by token; may include expired challenges
+    # secrets and configs, keyed by StoredRef.key
+    stored: immutables.Map[str, Stored] = immutables.Map()
+    # site certificates, keyed by host name
+    certificates: immutables.Map[str, SiteCertificate] = immutables.Map()
+    # ACME challenges, keyed by token; some may have expired
     acme_challenges: immutables.Map[str, Challenge] = immutables.Map()
-    # the cluster's own image repositories, by name
+    # the cluster's own image repositories, keyed by name
     repositories: immutables.Map[str, Repository] = immutables.Map()
-    apps: dict[str, App] = {}  # by name, sorted
+    apps: dict[str, App] = {}  # apps, keyed and sorted by name
     outcomes: immutables.Map[CommandId, RememberedOutcome] = immutables.Map()
     outcome_first: int = 0  # sequence number of the oldest remembered outcome
     outcome_next: int = 0
@@ -371,23 +382,24 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     tasks_by_node: immutables.Map[NodeId, TaskIdSet] = immutables.Map()
     # Scheduled and running tasks are not indexed (see UNINDEXED).
     tasks_by_state: immutables.Map[TaskState, immutables.Map[TaskId, None]] = immutables.Map()
-    # preempted tasks that are not yet released
+    # preempted tasks whose resources have not yet been released
     preempted: immutables.Map[TaskId, None] = immutables.Map()
     reserved: immutables.Map[NodeId, Resources] = immutables.Map()
     ports: immutables.Map[str, immutables.Map[int, TaskId]] = immutables.Map()
     # For each node, a bitmap of the addresses in its subnet (Task.number) that unreleased tasks
     # use.
     task_numbers: immutables.Map[NodeId, int] = immutables.Map()
-    # the job that owns each service address, by the address's number (Job.addresses)
+    # Maps the number of each service address (see Job.addresses) to the job that owns the address.
     service_numbers: immutables.Map[int, JobId] = immutables.Map()
-    # The jobs that publish each port, by port_key. The first job listed owns the port; a rollback
-    # may add a second job.
+    # Maps each port_key to the jobs that publish that port. The first job listed owns the port; a
+    # rollback may add a second job.
     published: immutables.Map[int, tuple[JobId, ...]] = immutables.Map()
     outcome_order: immutables.Map[int, CommandId] = immutables.Map()
     # Tasks that should stop but may still be running, keyed by the volumes and host paths that they
     # write to (model.storage.volumes.written_by).
     ending: immutables.Map[str, immutables.Map[TaskId, None]] = immutables.Map()
-    # The ids of deleted jobs that still have tasks, by name. A new job may have reused the name.
+    # Maps a job name to the ids of the deleted jobs with that name that still have tasks. A new job
+    # may have reused the name.
     removed: immutables.Map[str, tuple[JobId, ...]] = immutables.Map()
 
     def ids_of_job(self, job_id: JobId) -> JobTaskIds:
@@ -413,7 +425,10 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         return node_id if node is None else node.name
 
     def service_named(self, text: str, own_job: str) -> NamedPort | NoAddress:
-        """Resolve a service name as seen from `own_job`. See cube.model.network.service_names."""
+        """Resolve a service name from the perspective of `own_job`.
+
+        See cube.model.network.service_names.
+        """
         job_name, group, port = split(text, own_job)
         job = self.job_named(job_name)
         if job is None:
@@ -421,7 +436,10 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         return service_in(job.spec, group, port)
 
     def runs_of(self, job: Job) -> list[Job]:
-        """Return the retained runs of a cron job, oldest first. Other jobs have none."""
+        """Return the retained runs of a cron job, oldest first.
+
+        Jobs of other types have no runs.
+        """
         if job.cron is None:
             return []
         known = [self.jobs.get(run.job_id) for run in job.cron.runs]
@@ -450,7 +468,10 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         return digest_in(group.image) or entry.digests.get(group.image, "")
 
     def repository_of(self, image: str, digest: str) -> str:
-        """Return the cluster repository named by `image`, or "" if it does not contain `digest`."""
+        """Return the name of the cluster's own repository that `image` refers to.
+
+        Return "" if there is no such repository or if the repository does not contain `digest`.
+        """
         own = split_own(image) if self.repositories else None
         repository = None if own is None else self.repositories.get(own[0])
         return repository.name if repository is not None and repository.image(digest) else ""
@@ -476,7 +497,10 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
         return [self.tasks[task_id] for task_id in sorted(self.tasks_by_node.get(node_id, ()))]
 
     def free(self, node: Node) -> Resources:
-        """Return the node's unreserved capacity, which may be negative if the node has shrunk."""
+        """Return the node's unreserved capacity.
+
+        The result may be negative if the node's total capacity has decreased.
+        """
         return node.facts.capacity - self.reserved.get(node.id, NOTHING)
 
 
@@ -491,7 +515,7 @@ def in_mesh(settings: ClusterSettings, node: Node) -> bool:
 
 
 def published_keys(job: Job) -> frozenset[int]:
-    """Return the port_key of each port that the job's desired version publishes."""
+    """Return the port_key() of each port that the desired version of the job publishes."""
     if not job.listed:
         return frozenset()
     return frozenset(

@@ -12,9 +12,10 @@ import msgspec
 
 from cube.model.ids import JobId
 
-RUNS_KEPT = 10  # finished runs that are retained, with their task records and output
+# number of finished runs that are retained, along with their task records and output
+RUNS_KEPT = 10
 RUNS_ACTIVE_MAX = 10  # limit on unfinished runs per job, so that hung runs cannot fill the cluster
-# missed or skipped due times are counted up to this limit; more are shown as "many"
+# missed or skipped runs are counted up to this limit; larger counts are shown as "many"
 DUE_COUNTED_MAX = 1_000
 LATE_MS = 60_000  # a run is reported as late if its start is delayed by more than this
 
@@ -23,15 +24,18 @@ class RunStatus(enum.StrEnum):
     RUNNING = "running"
     COMPLETED = "completed"
     FAILED = "failed"
-    SKIPPED = "skipped"  # an earlier run was still active, and `overlap` forbade another
-    MISSED = "missed"  # there was no leader at the due time, and a later run took its place
-    STOPPED = "stopped"  # stopped by a user or replaced; its tasks may still be shutting down
+    # an earlier run was still active, and the `overlap` policy did not allow a second run
+    SKIPPED = "skipped"
+    # the cluster had no leader at the scheduled time, and a later run replaced this one
+    MISSED = "missed"
+    # the run was stopped by a user or replaced; its tasks may still be shutting down
+    STOPPED = "stopped"
 
 
 class Run(msgspec.Struct, frozen=True, kw_only=True):
-    """A history entry for one cron run, or for consecutive due times that had no run.
+    """A history entry for one cron run, or for consecutive scheduled times that had no run.
 
-    For due times without a run, `run` is 0 and `job_id` is empty. `count` is then the number of due
+    In the second case, `run` is 0 and `job_id` is empty. `count` is then the number of scheduled
     times, and `scheduled_at_ms` is the latest of them.
     """
 
@@ -39,9 +43,9 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
     job_id: JobId = JobId("")
     version: int
     status: RunStatus
-    scheduled_at_ms: int  # due time, or the request time for a manual run
+    scheduled_at_ms: int  # the scheduled time, or the time of the request for a manual run
     started_at_ms: int = 0
-    finished_at_ms: int = 0  # 0 until the run finishes
+    finished_at_ms: int = 0  # finish time, or 0 until the run finishes
     by_hand: bool = False
     count: int = 1
     completed: int = 0  # number of completed tasks, counted when the run finishes
@@ -57,8 +61,8 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
 class CronState(msgspec.Struct, frozen=True, kw_only=True):
     """The scheduling state of a cron job, with its `runs` ordered oldest first.
 
-    Only times later than `after_ms` are due. `after_ms` never decreases, so no due time is handled
-    twice.
+    Only scheduled times later than `after_ms` are considered. `after_ms` never decreases, so no
+    scheduled time is handled twice.
     """
 
     after_ms: int

@@ -18,7 +18,8 @@ import msgspec
 
 from cube.model.units import whole_number
 
-DEPLOYMENTS_MAX = 10  # deployments retained per job, the same as the number of versions
+# number of deployments retained per job, which equals the number of versions retained
+DEPLOYMENTS_MAX = 10
 
 
 class DeploymentStatus(enum.StrEnum):

@@ -13,9 +13,9 @@ T = TypeVar("T")
 
 
 class Derived(Generic[S, T]):
-    """A single-entry cache in which `of(source)` returns make(source).
+    """A single-entry cache for the result of calling `make` on a source object.
 
-    Sources must be immutable, and are compared by identity.
+    `of(source)` returns `make(source)`. Sources must be immutable, and are compared by identity.
     """
 
     def __init__(self, make: Callable[[S], T]) -> None:
@@ -30,7 +30,10 @@ class Derived(Generic[S, T]):
 
 
 def once_per_object(make: Callable[[S], T]) -> Callable[[S], T]:
-    """Return `make` with each result cached for as long as its immutable argument exists."""
+    """Wrap `make` so that each result is cached for as long as its argument exists.
+
+    The argument must be immutable.
+    """
     cache: dict[int, tuple[weakref.ref[S], T]] = {}
 
     @functools.wraps(make)

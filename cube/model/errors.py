@@ -1,10 +1,13 @@
-"""Cube's exception types. A rejected command returns a value instead of raising (see outcome.py)."""
+"""Cube's exception types.
+
+A rejected command is reported through a return value, not an exception (see outcome.py).
+"""
 
 from __future__ import annotations
 
 
 class CubeError(Exception):
-    """The base class of Cube's exceptions, which is never raised directly."""
+    """The base class of Cube's exceptions. This class is never raised directly."""
 
 
 class Unavailable(CubeError):
@@ -37,11 +40,14 @@ class DriverFailed(CubeError):
 
 
 class BadBytes(CubeError):
-    """Input that cannot be parsed. Only codecs and configuration parsers raise this."""
+    """An error raised for input that cannot be parsed.
+
+    Only codecs and configuration parsers raise this error.
+    """
 
 
 class BadPacket(BadBytes):
-    """A malformed datagram, frame, log record or snapshot."""
+    """An error raised for a malformed datagram, frame, log record or snapshot."""
 
 
 class TooOld(BadPacket):
@@ -59,7 +65,10 @@ class ConfigError(Exception):
 
 
 class BadConfig(BadBytes):
-    """An invalid job file or agent configuration. `errors` lists all errors in the file."""
+    """An error raised for an invalid job file or agent configuration.
+
+    `errors` lists all the errors in the file.
+    """
 
     def __init__(self, errors: list[ConfigError]) -> None:
         assert errors

@@ -1,6 +1,6 @@
-"""Events that describe what applying a log entry changed.
+"""Events that describe the changes made by applying a log entry.
 
-Events are only hints. A consumer that misses one must read the state.
+Events are only hints. A consumer that misses an event must read the cluster state instead.
 """
 
 from __future__ import annotations
@@ -13,9 +13,10 @@ from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 
 
 class ClusterEvent(msgspec.Struct, frozen=True, tag="cluster", tag_field="topic"):
-    """A cluster-wide event. Its message names the actor.
+    """A cluster-wide event, whose message says who caused it.
 
-    `name` is the id of the token or key concerned. For a `leader` event, it is the new leader.
+    `name` is the id of the affected token or key. For a `leader` event, `name` identifies the new
+    leader.
     """
 
     # created | leader | level | settings | rebalance | trust_created | join_token_created |
@@ -29,10 +30,10 @@ class ClusterEvent(msgspec.Struct, frozen=True, tag="cluster", tag_field="topic"
 
 
 class NodeEvent(msgspec.Struct, frozen=True, tag="node", tag_field="topic"):
-    """A change to a node, with the node's state afterwards.
+    """A change to a node, together with the node's resulting state.
 
     `eligible` means that the node accepts new tasks. `draining` means that its tasks are being
-    moved away.
+    moved to other nodes.
     """
 
     node_id: NodeId
@@ -59,7 +60,7 @@ class JobEvent(msgspec.Struct, frozen=True, tag="job", tag_field="topic"):
 
 
 class DeploymentEvent(msgspec.Struct, frozen=True, tag="deployment", tag_field="topic"):
-    """A change to a deployment, with its state afterwards."""
+    """A change to a deployment, together with the deployment's resulting state."""
 
     job_id: JobId
     job: str

@@ -13,25 +13,26 @@ import msgspec
 
 from cube.model.resources import Resources
 
-NAME_CHARS_MAX = 63  # the length of a DNS label, since names are used for hosts and containers
+# maximum length of a DNS label, since these names are used in host and container names
+NAME_CHARS_MAX = 63
 JOB_BYTES_MAX = 256 * 1024  # an encoded spec must fit in one log entry
 # Total encoded size of all job versions; enough for ten thousand typical jobs with five versions
 # each.
 SPECS_BYTES_MAX = 64 << 20
-GROUPS_MAX = 64  # per job
-COUNT_MAX = 100_000  # per group, and also per job in total
+GROUPS_MAX = 64  # maximum number of groups per job
+COUNT_MAX = 100_000  # maximum number of tasks, both per group and per job
 # Maximum number of constraints and affinities per job. The limit is needed because the leader
 # evaluates each one against every node, on its event loop.
 CONDITIONS_MAX = 128
-PORTS_MAX = 64  # per group
-CHECKS_MAX = 16  # per group
-MOUNTS_MAX = 64  # per group
-ENV_MAX = 512  # per group
-ENV_BYTES_MAX = 64 * 1024  # per group, names and values together
-ARGV_MAX = 1024  # arguments per command
+PORTS_MAX = 64  # maximum number of ports per group
+CHECKS_MAX = 16  # maximum number of health checks per group
+MOUNTS_MAX = 64  # maximum number of mounts per group
+ENV_MAX = 512  # maximum number of environment variables per group
+ENV_BYTES_MAX = 64 * 1024  # maximum total size of a group's variable names and values
+ARGV_MAX = 1024  # maximum number of arguments per command
 ARGV_BYTES_MAX = 64 * 1024
-# The minimum allows for one lost heartbeat. The maximum limits clock drift during a lease (see
-# singleton.py).
+# Bounds for `lost_after`. The minimum tolerates one lost heartbeat. The maximum limits how far
+# clocks can drift during a lease (see singleton.py).
 LOST_AFTER_MS_MIN = 2_000
 LOST_AFTER_MS_MAX = 3_600_000
 ID_MAX = (1 << 32) - 2  # the kernel's highest uid or gid; the next value means "unchanged"
@@ -59,7 +60,10 @@ class Protocol(enum.StrEnum):
 
 
 class OnPartition(enum.StrEnum):
-    """Whether a task keeps running once its node has been cut off from the leader for `lost_after`."""
+    """The policy for a task whose node has been cut off from the leader for `lost_after`.
+
+    The task either keeps running or stops.
+    """
 
     KEEP = "keep"
     STOP = "stop"
@@ -129,7 +133,7 @@ class Operator(enum.StrEnum):
 
 
 class SecretRef(msgspec.Struct, frozen=True):
-    """An environment variable's value that comes from a secret.
+    """A reference to the secret that supplies an environment variable's value.
 
     The job version determines which version of the secret is used.
     """
@@ -154,7 +158,7 @@ class PortSpec(msgspec.Struct, frozen=True):
 
     @property
     def service_number(self) -> int:
-        """Return the port on which clients reach the group's virtual IP, or 0 if it differs per task."""
+        """Return the port that clients use on the group's virtual IP, or 0 if it varies by task."""
         return self.target or self.host or self.publish
 
 
@@ -176,7 +180,7 @@ class MountSpec(msgspec.Struct, frozen=True):
     mode: int = 0
     uid: int | None = None
     gid: int | None = None
-    exec: bool = False  # tmpfs only; allows executing programs from it
+    exec: bool = False  # tmpfs mounts only; allows programs in the mount to be executed
     shared: bool = False
     create: bool = False
     copy_to: str = ""
@@ -191,8 +195,8 @@ class CheckSpec(msgspec.Struct, frozen=True):
     name: str
     type: CheckType
     port: str = ""  # name of one of the group's ports, for http and tcp checks
-    path: str = "/"  # for http checks
-    command: tuple[str, ...] = ()  # for exec checks
+    path: str = "/"  # used only by HTTP checks
+    command: tuple[str, ...] = ()  # used only by exec checks
     interval_ms: int = 10_000
     timeout_ms: int = 2_000
     start_period_ms: int = 0
@@ -281,7 +285,9 @@ class DockerOptions(msgspec.Struct, frozen=True):
     be "ALL"), plus `cap_add`.
     """
 
-    init: bool = True  # as PID 1, a program without a SIGTERM handler would ignore the signal
+    # Run an init process, because a program running as PID 1 ignores SIGTERM unless it has a
+    # handler.
+    init: bool = True
     privileged: bool = False
     network_mode: str = ""
     cap_add: tuple[str, ...] = ()
@@ -290,7 +296,7 @@ class DockerOptions(msgspec.Struct, frozen=True):
     gpus: str = ""
     ulimits: tuple[Ulimit, ...] = ()  # legacy location of GroupSpec.ulimits
     shm_size_bytes: int = 0
-    memory_swap_bytes: int = 0  # in addition to the memory limit
+    memory_swap_bytes: int = 0  # swap allowed in addition to the memory limit
     read_only: bool = False
     security_opt: tuple[str, ...] = ()
     dns: tuple[str, ...] = ()
@@ -309,9 +315,9 @@ class DockerOptions(msgspec.Struct, frozen=True):
     device_cgroup_rules: tuple[str, ...] = ()
     # Namespace modes: empty for a separate namespace, or "host" (cube.model.security.privileges).
     pid: str = ""
-    ipc: str = ""  # may also be private, shareable or none
+    ipc: str = ""  # the IPC mode also accepts "private", "shareable" and "none"
     uts: str = ""
-    cgroup: str = ""  # may also be private
+    cgroup: str = ""  # the cgroup mode also accepts "private"
     userns_mode: str = ""
     healthcheck: bool = True  # use the image's health check if the group has none
 
@@ -349,15 +355,17 @@ class GroupSpec(msgspec.Struct, frozen=True):
     update: UpdatePolicy = UpdatePolicy()
     docker: DockerOptions = DockerOptions()
     placement: Placement = Placement()
-    ulimits: tuple[Ulimit, ...] = ()  # names must not overlap with docker.ulimits
+    ulimits: tuple[Ulimit, ...] = ()  # a limit set here must not also be set in docker.ulimits
     aliases: tuple[str, ...] = ()  # additional host names for the group
-    # groups that share a network can communicate; defaults to the job's name
+    # Names of the networks that the group joins. Groups that share a network can communicate. The
+    # default is a network named after the job.
     networks: tuple[str, ...] = ()
     # host names, with optional paths, that are routed to the group over HTTPS
     ingress: tuple[str, ...] = ()
-    # in a service, the tasks run to completion before dependent groups start
+    # In a service job, run this group's tasks to completion before starting the groups that depend
+    # on it.
     one_shot: bool = False
-    everywhere: bool = False  # in a service, run one task per suitable node and ignore `count`
+    everywhere: bool = False  # in a service job, run one task per suitable node and ignore `count`
     # Additional environment variables that are set to the address of a service such as `db.5432`
     # (see cube.model.network.service_names).
     env_services: dict[str, str] = {}
@@ -386,7 +394,7 @@ class GroupSpec(msgspec.Struct, frozen=True):
 
     @property
     def canaries(self) -> int:
-        """Return the number of canaries, which are the first slots to be updated in a rollout."""
+        """Return the number of canaries (slots that are updated first in a rollout)."""
         return self.update.canaries if self.everywhere else min(self.update.canaries, self.count)
 
     @property
@@ -420,7 +428,10 @@ class JobSpec(msgspec.Struct, frozen=True, weakref=True):
 
     @property
     def has_everywhere(self) -> bool:
-        """Return True if any group runs on every node. Such a job depends on the set of nodes."""
+        """Return True if any group runs on every node.
+
+        The tasks that such a job needs depend on which nodes are in the cluster.
+        """
         return self.type is JobType.SYSTEM or any(
             [group.everywhere for group in self.groups.values()]
         )

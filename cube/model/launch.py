@@ -81,12 +81,14 @@ class LaunchFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that a driver needs to run one attempt, identified by (task_id, attempt).
+    """The launch spec: everything that a driver needs to run one attempt of a task.
 
-    `env` is final and includes the CUBE_* variables. A limit of 0 means unlimited, and an empty
-    `user` means the driver's default. By the time a launch reaches a driver, it contains secrets:
-    `env_from` and `login_from` have been resolved into `env` and `login` (trust.stored_values), and
-    the files have their data. repr() does not show any secrets.
+    The attempt is identified by (task_id, attempt). `env` is final and includes the CUBE_*
+    variables. A limit of 0 means unlimited, and an empty `user` means the driver's default.
+
+    By the time the spec reaches a driver, it contains secrets: `env_from` and `login_from` have
+    been resolved into `env` and `login` (trust.stored_values), and the files' data has been filled
+    in. repr() does not show any secrets.
     """
 
     cluster_id: ClusterId
@@ -111,25 +113,26 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     # If True, the job must prove to the registry that it may pull the image, and cannot rely on the
     # node's cached images or logins.
     must_prove_access: bool = False
-    clears_image_labels: bool = False  # the container gets the image's labels with empty values
-    # For each volume name, the application that the volume must have been created for; see
-    # App.claimed.
+    # if True, the labels that the container inherits from its image are set to empty values
+    clears_image_labels: bool = False
+    # Maps each volume name to an application. The volume must have been created for that
+    # application; see App.claimed.
     volume_claims: dict[str, str] = {}
     user: str = ""
     working_dir: str = ""
     stop_signal: str = "SIGTERM"
     stop_timeout_ms: int = 10_000
     lease: LaunchLease | None = None  # some drivers enforce the lease even if the agent is dead
-    cpu_milli: int = 0  # reservation, applied as a CPU share
-    cpu_max_milli: int = 0  # hard limit
-    memory_bytes: int = 0  # reservation
-    memory_limit_bytes: int = 0  # hard limit
+    cpu_milli: int = 0  # reserved CPU, applied as a CPU share
+    cpu_max_milli: int = 0  # hard limit on CPU usage
+    memory_bytes: int = 0  # reserved memory
+    memory_limit_bytes: int = 0  # hard limit on memory usage
     pids_limit: int = 0
     ports: tuple[LaunchPort, ...] = ()
     # if None, the `docker` options or the engine's default determine the network
     network: LaunchNetwork | None = None
     partner: str = ""  # handle of the container whose network is shared
-    resolver: str = ""  # DNS server in the shared network, if it is not the engine's
+    resolver: str = ""  # the shared network's DNS server, if it differs from the container engine's
     mounts: tuple[MountSpec, ...] = ()
     # Cube's internal mounts, exempt from the node's restrictions
     own_mounts: tuple[MountSpec, ...] = ()
@@ -230,9 +233,9 @@ class TaskStats(msgspec.Struct, frozen=True, kw_only=True):
     memory_bytes: int | None = None
     memory_limit_bytes: int | None = None
     pids: int | None = None
-    read_bytes: int | None = None  # disk I/O
+    read_bytes: int | None = None  # bytes read from disk
     written_bytes: int | None = None
-    received_bytes: int | None = None  # only for a task with its own network
+    received_bytes: int | None = None  # available only if the task has its own network
     sent_bytes: int | None = None
 
 

@@ -22,7 +22,7 @@ LATENESS_MS = 2_000
 
 
 def wait_ms(job: Job, task: Task) -> int | None:
-    """Return how long after its node's last contact a task is guaranteed to have stopped.
+    """Return the time from a node's last contact until its task is certain to have stopped.
 
     Return None if the task has no lease. The longest lease of any job version applies, because the
     node may not have seen the newest version.
@@ -39,7 +39,7 @@ def wait_ms(job: Job, task: Task) -> int | None:
 
 
 def silence_ms(node: Node, now_ms: int) -> int:
-    """Return how long a node has been marked as down, in cluster time."""
+    """Return how long a node has been marked as down, measured by the cluster's clock."""
     return max(0, now_ms - node.status_at_ms)
 
 

@@ -24,9 +24,9 @@ from cube.model.restarts import AnnounceRestart
 from cube.model.units import listed
 
 LEVEL = 4  # the highest feature level that this release supports
-# From this level on, RemoveNode waits for tasks with leases and keeps the records of completed
-# batch work. The state also records when mass-failure protection started to keep a node from being
-# marked down.
+# From this feature level on, RemoveNode waits for tasks with leases and keeps the records of
+# completed batch work. If mass-failure protection prevents a node from being marked as down, the
+# state also records when that protection began.
 CAREFUL_REMOVAL = 2
 # From this level on, volume records outlive their node and job, and stored values record whether
 # they were set manually.
@@ -170,7 +170,7 @@ def behind(state: ClusterState, level: int) -> list[str]:
 
 
 def too_old(level: int, known: int = LEVEL) -> str:
-    """Return the error message for a release that is too old for the cluster's level."""
+    """Return the error message for a Cube release that is too old for the cluster's feature level."""
     return (
         f"this version of Cube is too old for its cluster, which uses level {level}; this one knows "
         f"{known}"

@@ -20,20 +20,24 @@ from cube.model.reasons import TaskReason
 
 
 class TaskState(enum.StrEnum):
-    PENDING = "pending"  # waiting on its node for the restart delay to pass
-    SCHEDULED = "scheduled"  # placed, but not yet picked up by its node
+    PENDING = "pending"  # the task is on its node, waiting for the restart delay to pass
+    SCHEDULED = "scheduled"  # the task is assigned to a node, but the node has not picked it up yet
     PREPARING = "preparing"  # pulling the image and creating directories
     STARTING = "starting"
     RUNNING = "running"
     STOPPING = "stopping"
-    COMPLETED = "completed"  # stopped on request, or a batch task that exited with code 0
-    FAILED = "failed"  # exited for another reason and has no restarts left
-    REJECTED = "rejected"  # its node rejected it before it ran
-    LOST = "lost"  # its node was declared down
+    # the task was stopped on request, or is a batch task that exited with code 0
+    COMPLETED = "completed"
+    FAILED = "failed"  # the task exited without completing and has no restarts left
+    REJECTED = "rejected"  # the node rejected the task without running it
+    LOST = "lost"  # the task's node was declared down
 
 
 class Desired(enum.StrEnum):
-    """The desired state of a task, set only by apply(). It moves from run to stop to remove."""
+    """The desired state of a task, set only by apply().
+
+    The state advances in the order `run`, `stop`, `remove`.
+    """
 
     RUN = "run"
     STOP = "stop"
@@ -61,8 +65,8 @@ NO_FAILURES = frozenset({RESTART_ASKED, PARTNER_CHANGED, INTERRUPTED, VANISHED})
 
 # The status_reason of a node that reported a running task while it was marked as down.
 REVIVED = "it was down, and its tasks run"
-# The status_reason of a node that would be marked as down if too many nodes had not failed at once.
-# The reason is stored in the state so that every node can see it.
+# The status_reason of a node that was not marked as down only because too many nodes failed at
+# once. The reason is stored in the cluster state so that every node can see it.
 BRAKED = "looks down, and so do too many others at once: its tasks are not replaced"
 
 
@@ -126,7 +130,7 @@ _DESIRED_ORDER = {Desired.RUN: 0, Desired.STOP: 1, Desired.REMOVE: 2}
 
 
 def may_move(state: TaskState, attempt: int, to_state: TaskState, to_attempt: int) -> bool:
-    """Return True if a report may move a task from (state, attempt) to (to_state, to_attempt)."""
+    """Return True if a node may report this change to a task's state and attempt number."""
     if to_attempt == attempt:
         return to_state in TASK_MOVES[state]
     if to_attempt > attempt:

@@ -11,7 +11,7 @@ import re
 from collections.abc import Sequence
 
 COMMAND, API, FILES = "command", "api", "files"
-ORIGIN_CHARS_MAX = 200  # enough for a few directory names
+ORIGIN_CHARS_MAX = 200  # long enough for a few directory names
 # Generic directory names, which describe a project's layout or a machine but do not identify the
 # project.
 _GENERIC = frozenset(
@@ -72,7 +72,7 @@ _NUMBERED = re.compile(r"tmp.*|[0-9_.-]+|[0-9a-f-]{12,}", re.IGNORECASE)
 
 
 def project_of(directories: Sequence[str]) -> str:
-    """Return the end of a path, starting at the last directory that identifies a project.
+    """Return the tail of a path, starting at the last directory that identifies a project.
 
     For example, /builds/1234/shop/deploy gives `shop/deploy`. Return an empty string if no
     directory name is distinctive.
@@ -93,7 +93,7 @@ def files_of(project: str) -> str:
 
 
 def is_origin(text: str) -> bool:
-    """Return True if the text is a valid origin for a client to send."""
+    """Return True if the text is a job origin that clients are allowed to send."""
     kind, _, project = text.partition(" ")
     if len(text) > ORIGIN_CHARS_MAX or not text.isprintable():
         return False

@@ -15,13 +15,15 @@ from cube.model.storage.stored_values import StoredKind
 
 class RejectReason(enum.StrEnum):
     NOT_FOUND = "not_found"
-    CONFLICT = "conflict"  # the object is not at the version the caller named (412)
-    KEY_REUSED = "key_reused"  # an idempotency key was reused with a different body (409)
-    REFUSED = "refused"  # the current state does not allow the command (409)
-    INVALID = "invalid"  # the command is invalid in any state (422)
-    LIMIT = "limit"  # a cluster limit has been reached (409)
+    # the object's version differs from the one the caller specified (HTTP 412)
+    CONFLICT = "conflict"
+    # an idempotency key was reused with a different request body (HTTP 409)
+    KEY_REUSED = "key_reused"
+    REFUSED = "refused"  # the current state does not allow the command (HTTP 409)
+    INVALID = "invalid"  # the command is invalid regardless of the state (HTTP 422)
+    LIMIT = "limit"  # a cluster limit has been reached (HTTP 409)
     STALE_TERM = "stale_term"  # the command came from a leader that has since been replaced
-    FORBIDDEN = "forbidden"  # the token or the application lacks permission (403)
+    FORBIDDEN = "forbidden"  # the token or the application lacks permission (HTTP 403)
     INTERNAL = "internal"  # a bug in apply(); the state is unchanged
 
 
@@ -58,7 +60,10 @@ class NodeRegistered(msgspec.Struct, frozen=True, tag="node"):
 
 
 class RefusedPlacement(msgspec.Struct, frozen=True):
-    """A planned placement that no longer fit when applied. `code` is an explain.Reason code."""
+    """A planned placement that no longer fit when the plan was applied.
+
+    `code` is an explain.Reason code.
+    """
 
     job_id: JobId
     group: str
@@ -99,7 +104,9 @@ class StoredAccepted(msgspec.Struct, frozen=True, tag="stored"):
     job_count: int = 0
 
 
-REFUSED_MAX = 20  # per outcome; only used for logging, since the scheduler plans again anyway
+# Maximum number of rejected placements listed in one outcome. The list is used only for logging,
+# since the scheduler retries these placements anyway.
+REFUSED_MAX = 20
 
 Outcome = (
     Done

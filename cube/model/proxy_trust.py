@@ -1,4 +1,4 @@
-"""Decide which versions of the proxy's job may be given the sites' private keys."""
+"""Decide which versions of the proxy job may receive the private keys of the hosted sites."""
 
 from __future__ import annotations
 
@@ -46,7 +46,10 @@ def _is_by_operator(state: ClusterState, version: JobVersion) -> bool:
 
 
 def untrusted_image(state: ClusterState, version: JobVersion) -> str:
-    """Return an image of this version that a non-operator pushed to the cluster, or "" if none."""
+    """Return an image in this job version that was pushed to the cluster by a non-operator.
+
+    Return an empty string if there is no such image.
+    """
     for image in sorted({group.image for group in version.spec.groups.values()}):
         name, reference = split_own(image) or ("", "")
         repository = state.repositories.get(name)

@@ -27,18 +27,19 @@ class StopReason(enum.StrEnum):
     DRAIN_DEADLINE = "drain_deadline"
     REBALANCE = "rebalance"
     PREEMPTED = "preempted"  # stored as the PREEMPTED prefix plus a name
-    DUPLICATE = "duplicate"  # another task holds its slot
-    REPLACED = "replaced"  # replaced while its node was down
-    # LOST and the next two values mean that the task ended in that state and was replaced.
+    DUPLICATE = "duplicate"  # another task occupies the same slot
+    REPLACED = "replaced"  # the task was replaced while its node was down
+    # LOST, FAILED and REJECTED mean that the task ended in the state of the same name and was
+    # replaced.
     LOST = "lost"
     FAILED = "failed"
     REJECTED = "rejected"
     PARTNER_MOVED = "partner_moved"
     NOT_ELIGIBLE = "not_eligible"
     GROUP_REMOVED = "group_removed"
-    TASK_STOPPED = "task_stopped"  # by user request
-    JOB_STOPPED = "job_stopped"  # by user request
-    JOB_DELETED = "job_deleted"  # by user request
+    TASK_STOPPED = "task_stopped"  # a user stopped the task
+    JOB_STOPPED = "job_stopped"  # a user stopped the job
+    JOB_DELETED = "job_deleted"  # a user deleted the job
     RUN_REPLACED = "run_replaced"  # replaced by a newer run of the same cron job
     RUN_OVER = "run_over"
     OTHER = "other"  # unknown value from another release
@@ -67,11 +68,12 @@ class TaskReason(enum.StrEnum):
     RESTART_ASKED = "restart_requested"
     PARTNER_CHANGED = "partner_changed"  # the container whose network the task shared was replaced
     INTERRUPTED = "interrupted"  # stopped externally, by the engine, the host or `docker stop`
-    VANISHED = "vanished"  # stopped externally and removed without a trace
-    # never became healthy, and checks still fail after the start period
+    # the task was stopped and removed by something other than Cube, leaving no trace
+    VANISHED = "vanished"
+    # the task never became healthy, and its checks still fail after the start period
     CHECK_FAILING = "check_failing"
-    NO_LEASE = "no_lease"  # cannot start until a leader acknowledges the node
-    # cannot start until the container whose network it shares is running
+    NO_LEASE = "no_lease"  # the task cannot start until a leader acknowledges its node
+    # the task cannot start until the container whose network it shares is running
     NO_PARTNER = "no_partner"
     NODE_DOWN = "node_down"
     NODE_LEFT = "node_left"

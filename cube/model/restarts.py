@@ -10,11 +10,14 @@ import msgspec
 from cube.model.ids import NodeId
 from cube.model.units import format_duration
 
-AWAY_MS_MAX = 600_000  # for a longer absence, the node should be drained instead
+AWAY_MS_MAX = 600_000  # if a node will be away for longer than this, it should be drained instead
 
 
 class AnnounceRestart(msgspec.Struct, frozen=True, tag="restart_node"):
-    """A node's announcement that its agent will be back within `within_ms` of the entry's time."""
+    """A node's announcement that its agent is restarting.
+
+    The agent promises to be back within `within_ms` of the log entry's timestamp.
+    """
 
     node_id: NodeId
     within_ms: int

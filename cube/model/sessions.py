@@ -10,7 +10,7 @@ import msgspec
 from cube.model.job import ID_MAX
 
 ROWS_DEFAULT, COLUMNS_DEFAULT = 24, 80  # used when the terminal's size is unknown
-SIDE_MAX = 10_000  # rows or columns; no real terminal is larger
+SIDE_MAX = 10_000  # maximum number of rows or columns; no real terminal is larger
 ARGV_BYTES_MAX = 128 * 1024  # the kernel's limit for a single argument
 TERM_CHARS_MAX = 64
 PATH_CHARS_MAX = 4096  # the kernel's limit for a path
@@ -103,7 +103,9 @@ class ExecCaller(msgspec.Struct, frozen=True):
 PROGRAM_CHARS_MAX = 100
 # maximum length of the program's name when it is shown with a file path
 _COPY_PROGRAM_CHARS_MAX = 30
-CALLER_CHARS_MAX = 250  # per caller field; a token's description has up to 200 characters
+# maximum length of each field that describes the caller; a token's description has up to 200
+# characters
+CALLER_CHARS_MAX = 250
 _UNPRINTABLE = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
@@ -122,7 +124,7 @@ def program_of(order: ExecOrder) -> str:
 
 
 def one_line(text: str, chars_max: int) -> str:
-    """Truncate the text and replace control characters with `?`."""
+    """Truncate the text and replace control characters with question marks."""
     return _UNPRINTABLE.sub("?", text[:chars_max])
 
 
@@ -141,7 +143,8 @@ class ExecOutput(msgspec.Struct, frozen=True):
 # first an ExecOrder, then ToCommand and FromCommand messages.
 
 STREAM_BYTES = {"stdout": b"\x01", "stderr": b"\x02"}
-MESSAGE_BYTES_MAX = 256 * 1024  # fits a request with the longest argv; output chunks are smaller
+# large enough for a request with the longest allowed argv; output chunks are smaller
+MESSAGE_BYTES_MAX = 256 * 1024
 
 
 class ToCommand(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):

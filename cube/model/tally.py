@@ -39,7 +39,7 @@ class GroupTally(msgspec.Struct):
     versions: dict[int, int] = {}
 
     def has_one_task_per_slot(self, count: int) -> bool:
-        """Return True if all tasks are live and each has its own slot below `count`."""
+        """Return True if all tasks are live and occupy distinct slots numbered below `count`."""
         return not self.off and len(self.slots) == self.tasks and max(self.slots) < count
 
     def count(self, task: Task, by: int) -> None:
@@ -71,7 +71,10 @@ def tally_of(tasks: Iterable[Task]) -> JobTally:
 
 
 def _tally_of_group(tasks: list[Task]) -> GroupTally:
-    """Count the tasks in bulk, which is three times as fast as GroupTally.count per task."""
+    """Count the tasks in bulk.
+
+    This is three times as fast as calling GroupTally.count for each task.
+    """
     running = [task for task in tasks if task.state is TaskState.RUNNING]
     none, healthy, unhealthy = Health.NONE, Health.HEALTHY, Health.UNHEALTHY
     return GroupTally(

@@ -10,9 +10,11 @@ from cube.model.lifecycle import ENDED, Desired, Health, TaskState
 from cube.model.reasons import PREEMPTED, StopReason, stop_reason_of
 from cube.model.resources import NOTHING, Resources
 
-# maximum entries per task, so that a crash loop cannot grow the state without limit
+# maximum number of history entries per task, so that a crash loop cannot make the state grow
+# without limit
 HISTORY_MAX = 20
-EXECS_MAX = 8  # number of recent exec commands kept per task; the events record every command
+# number of recent exec commands kept per task; every command is still recorded as an event
+EXECS_MAX = 8
 
 
 class TaskPort(msgspec.Struct, frozen=True, gc=False):
@@ -55,42 +57,44 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     resources: Resources = NOTHING
     ports: tuple[TaskPort, ...] = ()
     number: int = (
-        # Determines the task's address on its node (see model.network.addressing.task_address), or
-        # 0 if it has no address. Set by the state machine.
+        # The number that determines the task's IP address on its node (see
+        # model.network.addressing.task_address), or 0 if the task has no address. Set by the state
+        # machine.
         0
     )
     created_at_ms: int = 0
-    # Index of the log entry that placed the task, which is higher than for any earlier task in the
-    # slot. Set by the state machine.
+    # Index of the log entry that placed the task. It is higher than the index of any earlier task
+    # in the same slot. Set by the state machine.
     fence: int = 0
     placed_reason: str = ""
-    # consecutive failed tasks that preceded this one in the slot; set by the manager
+    # number of consecutive failed tasks that preceded this task in its slot; set by the manager
     reschedules: int = 0
-    desired: Desired = Desired.RUN  # set by the manager
+    desired: Desired = Desired.RUN  # desired state, set by the manager
     desired_reason: str = ""
-    # Attempts up to this number must stop and restart immediately. The state machine sets this
-    # field when a restart is requested.
+    # If the current attempt number is at most this value, the task must stop and restart
+    # immediately. The state machine sets this field when a restart is requested.
     restart_after: int = 0
-    state: TaskState = TaskState.SCHEDULED  # reported by the node, except for `lost`
-    attempt: int = 1  # reported by the node
-    health: Health = Health.NONE  # reported by the node
+    state: TaskState = TaskState.SCHEDULED  # the node reports every state except `lost`
+    attempt: int = 1  # current attempt number, as reported by the node
+    health: Health = Health.NONE  # health status, as reported by the node
     health_at_ms: int = 0  # when the task's health or checks last changed
     replaces: TaskId = TaskId("")  # the live task in the same slot that this task takes over from
     handle: str = ""  # the container id or pid, as reported by the node
     # digest of this attempt's image as reported by the node; empty if unknown or no image
     image_digest: str = ""
     restarts: int = 0  # number of attempts after the first; reported by the node
-    exit_code: int | None = None  # reported by the node
-    oom_killed: bool = False  # reported by the node
+    exit_code: int | None = None  # exit code, as reported by the node
+    oom_killed: bool = False  # whether the node reported an out-of-memory kill
     # Number of processes in the running attempt that the kernel killed for lack of memory. The node
     # resets the count to 0 after a while (see cube.worker.core.kills).
     oom_kills: int = 0
-    reason: str = ""  # short code reported by the node
+    reason: str = ""  # short reason code reported by the node
     message: str = ""  # readable explanation reported by the node
     started_at_ms: int = 0  # start of the current attempt; 0 if not started
-    finished_at_ms: int = 0  # 0 if not finished
+    finished_at_ms: int = 0  # when the task finished, or 0 if it has not finished
     state_at_ms: int = 0  # when the task entered its current state
-    released: bool = False  # set by the node, or by the manager when the node is removed
+    # The node sets this flag. If the node is removed, the manager sets it instead.
+    released: bool = False
     history: tuple[HistoryEntry, ...] = ()
     # Exec commands are stored separately, so that a flood of them cannot push entries out of
     # `history`.
@@ -137,5 +141,8 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def serving_since_ms(self) -> int:
-        """Return the time when a serving task last began serving under its current health checks."""
+        """Return the time when a serving task most recently began serving.
+
+        Only the time under the task's current health checks is counted.
+        """
         return max(self.started_at_ms, self.health_at_ms)

@@ -11,7 +11,7 @@ from typing import cast
 from cube.model.ids import TaskId
 from cube.model.tally import JobTally
 
-_SEPARATOR = " "  # never occurs in ids, which are hexadecimal
+_SEPARATOR = " "  # a space never occurs in task ids, which are hexadecimal
 
 
 class TaskIdSet(Collection[TaskId]):
@@ -49,7 +49,7 @@ class TaskIdSet(Collection[TaskId]):
         return f"TaskIdSet({sorted(self)})"
 
     def with_(self, ids: Iterable[TaskId]) -> TaskIdSet:
-        """Return a copy with the ids added. None of them may already be in the set."""
+        """Return a copy of the set with the given ids added. The ids must not already be present."""
         result = TaskIdSet(ids)
         result._text = self._text + result._text
         return result

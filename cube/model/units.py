@@ -25,7 +25,7 @@ _SIZE_BYTES = {
     "b": 1, "k": 1024, "m": 1024**2, "g": 1024**3, "t": 1024**4,
 }  # fmt: skip
 
-DURATION_MS_MAX = 10 * 365 * 86_400_000  # ten years; anything longer is a typo
+DURATION_MS_MAX = 10 * 365 * 86_400_000  # ten years; any longer duration is assumed to be a typo
 SIZE_BYTES_MAX = 1 << 50  # 1 PiB
 CPU_MILLI_MAX = 1_000_000  # a thousand cores
 TEXT_CHARS_MAX = 64  # maximum length of a duration or size string
@@ -47,7 +47,7 @@ def parse_duration_ms(value: object) -> int:
     if isinstance(value, int | float):
         if isinstance(value, float) and not math.isfinite(value):
             raise ValueError("must be a finite number of seconds")
-        # check the range first, because 10**400 overflows a float
+        # check the range first, because a value such as 10**400 would overflow a float
         if not 0 <= value <= DURATION_MS_MAX / 1000:
             raise ValueError("must be between 0 and ten years")
         ms = round(value * 1000)
@@ -97,7 +97,8 @@ def parse_cpu_milli(value: object) -> int:
         raise ValueError("must be a number of cores such as 0.25")
     else:
         try:
-            if isinstance(value, str) and not _CORES.fullmatch(value):  # float() accepts 1_0 and １
+            # float() alone would accept strings such as "1_0" and full-width digits
+            if isinstance(value, str) and not _CORES.fullmatch(value):
                 raise ValueError
             cores = float(value)
         except (ValueError, OverflowError):
@@ -157,7 +158,7 @@ def plural(count: int, noun: str) -> str:
 
 
 def listed(names: Sequence[str], limit: int) -> str:
-    """Join up to `limit` names and count the rest, as in `a, b and 3 more`."""
+    """Join up to `limit` names and summarize the rest as a count, as in `a, b and 3 more`."""
     more = f" and {len(names) - limit} more" if len(names) > limit else ""
     return ", ".join(names[:limit]) + more
 

@@ -39,7 +39,10 @@ def claims_of(state: ClusterState, node_id: NodeId, name: str) -> tuple[str, ...
 
 
 def all_volumes(state: ClusterState, *, retired: bool = False) -> list[Volume]:
-    """Return all slots' active volumes, or their retired volumes if `retired` is set, unordered."""
+    """Return the active volumes of all slots, in no particular order.
+
+    If `retired` is true, return the retired volumes instead.
+    """
     return [
         volume
         for job_volumes in state.volumes.values()
@@ -49,7 +52,10 @@ def all_volumes(state: ClusterState, *, retired: bool = False) -> list[Volume]:
 
 
 def records_named(state: ClusterState, name: str) -> list[Volume]:
-    """Return all records of volumes with this name, including retired records, unordered."""
+    """Return all records, including retired ones, of the volumes with this name.
+
+    The records are in no particular order.
+    """
     return [
         volume
         for job_volumes in state.volumes.values()
@@ -59,7 +65,7 @@ def records_named(state: ClusterState, name: str) -> list[Volume]:
 
 
 def volume_names_of(state: ClusterState, job_name: str) -> set[str]:
-    """Return the names of all volumes of current or former jobs with this name."""
+    """Return the names of all volumes that belong to any current or former job with this name."""
     job = state.job_named(job_name)
     ids = [retired_id(job_name), *([] if job is None else [job.id])]
     names = {
@@ -84,7 +90,10 @@ def lost_volume_warnings(volumes: Mapping[JobId, Mapping[str, Volume]]) -> list[
 
 
 def _on_same_host(state: ClusterState, node_id: NodeId) -> set[NodeId]:
-    """Return the ids of the nodes on this node's host, which share its advertise address."""
+    """Return the ids of the nodes that are on the same host as this node.
+
+    Such nodes have the same advertise address.
+    """
     node = state.nodes.get(node_id)
     if node is None:
         return {node_id}

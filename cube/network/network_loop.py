@@ -19,9 +19,10 @@ from cube.network.core.host_interface import Network
 from cube.network.core.plan import Planner
 from cube.network.core.values import NodeNetwork
 
-BATCH_DELAY_S = 0.05  # delay after a change, to batch the next changes into one transaction
-POLL_INTERVAL_S = 0.25  # how often to poll gossip for suspects
-RETRY_S, RETRY_MAX_S = 0.5, 30.0  # backoff after a failure, doubling each time
+BATCH_DELAY_S = 0.05  # delay after a change, so that later changes join the same transaction
+POLL_INTERVAL_S = 0.25  # how often to check gossip for unresponsive nodes
+# initial and maximum retry delay; the delay doubles after each failure
+RETRY_S, RETRY_MAX_S = 0.5, 30.0
 READY_TIMEOUT_S = (
     # how long a starting task waits for its network; after that, the start fails and is retried
     20.0
@@ -35,23 +36,26 @@ _log = logging.getLogger(__name__)
 
 
 class PortHolder(Protocol):
-    """An interface for reserving the host ports that Cube's rules redirect.
+    """An interface for reserving the host ports that Cube's firewall rules redirect.
 
-    A local program listening on such a port would receive no traffic.
+    Without the reservation, a local program could listen on such a port but would receive no
+    traffic.
     """
 
     def hold(
         self, wanted: frozenset[Port], at_loopback: Mapping[Port, frozenset[str]] | None = None
     ) -> frozenset[Port]:
-        """Reserve these ports, release all others, and return the ports that other programs use.
+        """Reserve the ports in `wanted` and release all other ports.
 
-        If a port in `wanted` is also in `at_loopback`, it is reserved only on the addresses listed
-        in `at_loopback`.
+        Return the wanted ports that other programs are using. If a port is also in `at_loopback`,
+        it is reserved only on the addresses listed there.
         """
         ...
 
     def is_used_elsewhere(self, port: Port) -> bool:
-        """Return whether a program has bound the port to a specific address other than the node's."""
+        """Return whether a program has bound the port to a specific IP address other than this
+        node's address.
+        """
         ...
 
     async def user_of(self, host: str, port: int, protocol: PortProtocol) -> str:
@@ -60,9 +64,9 @@ class PortHolder(Protocol):
 
 
 class NetworkLoop:
-    """The loop that manages the node's Network.
+    """The loop that manages this node's part of the task network.
 
-    `wanted` is the newest plan, which the DNS resolver also uses.
+    `wanted` is the newest network plan, which the DNS resolver also uses.
     """
 
     def __init__(
@@ -85,25 +89,28 @@ class NetworkLoop:
         self._disturbed = asyncio.Event()
         self._is_first = True
         self._is_removed = False
-        self._is_in_sync = False  # the last apply completed, so `real` is accurate
+        self._is_in_sync = False  # True if the last network update completed, so `real` is accurate
         self._network_changed = asyncio.Event()  # replaced whenever `real` changes
         self._last_error = ""
         self.wanted: NodeNetwork | None = None
         self.real: NodeNetwork | None = None
-        # Ports that are skipped because another program uses them, with that program's name if
-        # known.
+        # Ports that are skipped because another program is using them, mapped to that program's
+        # name if it is known.
         self.ports_taken: dict[Port, str] = {}
         self._on_ports_taken = on_ports_taken
 
     def on_caught_up(self) -> None:
-        """Start applying the state, now that the replica has caught up.
+        """Start applying the cluster state to the network, now that the replica has caught up.
 
-        Until this call, the network is left untouched.
+        The network is left untouched until this method is called.
         """
         self._may_start.set()
 
     def on_removed(self) -> None:
-        """Tear down the network because this node was removed, regardless of the last known state."""
+        """Tear down the network because this node was removed from the cluster.
+
+        This happens regardless of the last known cluster state.
+        """
         self._is_removed = True
         self._may_start.set()
 
@@ -156,7 +163,8 @@ class NetworkLoop:
             for id_, gossip_state in gossip_states.items()
             if gossip_state in UNRESPONSIVE_STATES and not _is_restarting(state, id_)
         )
-        if silent != self._suspects:  # the planner compares by identity
+        # keep the old set if it is equal, since the planner compares by identity
+        if silent != self._suspects:
             self._suspects = silent
         wanted = None if self._is_removed else self._planner.plan(state, self._suspects)
         if wanted is None:
@@ -165,7 +173,7 @@ class NetworkLoop:
         self.wanted = wanted
         wanted = await self._without_taken(wanted)
         if self._disturbed.is_set():
-            # clear first, so changes during the apply are repaired next time
+            # clear the flag first, so that changes made during this update are repaired next time
             self._disturbed.clear()
             self._is_in_sync = False
             _log.info("network_disturbed")
@@ -179,13 +187,14 @@ class NetworkLoop:
         self._set_real(wanted)
 
     async def _leave(self, state: ClusterState) -> None:
-        """Tear down the network of a node that is no longer part of it.
+        """Tear down the local network because this node is no longer part of the task network.
 
-        Do nothing while the node's tasks still have addresses, unless the node was removed.
+        Do nothing while the node's tasks still have addresses, unless the node was removed from the
+        cluster.
         """
         if self.has_left or (state.task_numbers.get(self._node_id) and not self._is_removed):
             return
-        await self._network.take_down()  # a previous agent may have created it
+        await self._network.take_down()  # a previous agent may have created the network
         self._is_first = False
         if self.real is not None:
             _log.info("network_left")
@@ -199,16 +208,17 @@ class NetworkLoop:
         event.set()
 
     async def _without_taken(self, wanted: NodeNetwork) -> NodeNetwork:
-        """Return the plan without the ports that other programs use.
+        """Return the network plan without the ports that other programs are using.
 
-        Otherwise, a rule for port 22, for example, would lock users out of sshd.
+        This prevents a redirect rule for port 22, for example, from locking users out of sshd.
         """
         ports = {(entry.protocol, entry.port) for entry in wanted.published}
         ports |= {(entry.protocol, entry.port) for entry in wanted.host_ports}
-        shared = ports.intersection(wanted.process_ports)  # a local process task listens there
+        # ports on which a local process task is listening
+        shared = ports.intersection(wanted.process_ports)
         awaited = ports.intersection(
             wanted.awaited_ports
-        )  # reserving these would make the task fail to start
+        )  # reserving these ports would keep the task from starting
         ports -= shared | awaited
         loopback: dict[Port, frozenset[str]] = {}
         for entry in wanted.loopback_ports:
@@ -236,12 +246,15 @@ class NetworkLoop:
         )
 
     async def _program_at(self, port: Port) -> str:
-        """Return the name of the program that uses the port. The pid is omitted because it may change."""
+        """Return the name of the program that is using the port.
+
+        The process id is omitted because it may change.
+        """
         user = await self._holder.user_of(ANY_ADDRESS, port[1], port[0])
         return user.partition(" (pid ")[0]
 
     async def changed(self, real: NodeNetwork | None) -> NodeNetwork | None:
-        """Wait until the applied network differs from `real`, and return it."""
+        """Wait until the applied network configuration differs from `real`, and return the new one."""
         while self.real is real:
             await self._network_changed.wait()
         return self.real

@@ -21,7 +21,10 @@ _log = logging.getLogger(__name__)
 
 
 class PathProbes:
-    """A loop that probes the paths between tasks. `report` is None while probing is impossible."""
+    """A loop that probes the network paths between tasks.
+
+    `report` is None while probing is impossible.
+    """
 
     def __init__(
         self,
@@ -52,9 +55,10 @@ class PathProbes:
             self._probe.close()
 
     async def _send(self) -> tuple[int, set[int]] | None:
-        """Start a round of probes, and return this node's number and the numbers of all targets.
+        """Start a round of probes.
 
-        As a target, this node's own number stands for the local resolver.
+        Return this node's number and the node numbers of all targets. Among the targets, this
+        node's own number stands for the local DNS resolver.
         """
         network, state = self._network(), self._state()
         if network is None:

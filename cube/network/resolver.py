@@ -39,7 +39,8 @@ class Resolver:
         self._state = state
         self._upstreams = upstreams
         self._table: tuple[NodeNetwork, NameTable] | None = None
-        self.obstacle = ""  # why the resolver cannot listen; empty if it can
+        # why the resolver cannot listen for queries; empty if there is no problem
+        self.obstacle = ""
 
     async def run(self) -> None:
         """Listen on the gateway's address, and rebind whenever that address changes."""
@@ -91,7 +92,10 @@ class Resolver:
         return failed(packet)
 
     def _upstreams_of(self, network: NodeNetwork, table: NameTable, client: str) -> tuple[str, ...]:
-        """Return the client's upstream servers. A group's `docker.dns` overrides the node's servers."""
+        """Return the upstream DNS servers to use for this client.
+
+        A group's `docker.dns` setting overrides the node's servers.
+        """
         task = network.clients.get(client)
         job = None if task is None else self._state().jobs.get(task.job_id)
         group = None if job is None or task is None else job.spec.groups.get(task.group)

@@ -1,4 +1,5 @@
-"""Protocols between the pure state machines and their environment. See DESIGN.md.
+"""Protocols between the pure state machines and their environment.
 
-The docstrings are contracts, which tests/contract checks against each fake and real implementation.
+The docstrings are contracts. The tests in tests/contract check every fake and real implementation
+against them. See DESIGN.md.
 """

@@ -16,10 +16,10 @@ class Backup(msgspec.Struct, frozen=True):
 
 
 class Backups(Protocol):
-    """A directory of saved states, which other nodes and clusters may share.
+    """A directory of cluster state backups, which other nodes and clusters may share.
 
-    Every call raises Unavailable, with advice for the operator, if the directory is unusable or
-    unresponsive.
+    If the directory is unusable or unresponsive, every method raises Unavailable with advice for
+    the operator.
     """
 
     async def found(self, cluster_id: str) -> list[Backup]:

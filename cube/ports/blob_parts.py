@@ -32,10 +32,11 @@ class BlobReader(Protocol):
         ...
 
     async def read(self, first: int, count: int) -> bytes:
-        """Read `count` bytes from offset `first`, or fewer at the end of the available data.
+        """Read up to `count` bytes starting at offset `first`.
 
-        A file read from its start is hashed along the way. If the digest does not match, reading
-        the last piece raises Unavailable.
+        Fewer bytes are returned at the end of the available data. If the file is read from the
+        beginning, it is hashed as it is read, and the final read raises Unavailable if the digest
+        does not match.
         """
         ...
 
@@ -43,7 +44,10 @@ class BlobReader(Protocol):
 
 
 class Arriving(Protocol):
-    """A blob that a single writer is writing. It cannot be found by digest until finish() is called."""
+    """An incomplete blob that is being written by a single writer.
+
+    The blob cannot be looked up by digest until finish() is called.
+    """
 
     @property
     def size_bytes(self) -> int:
@@ -66,7 +70,10 @@ class Arriving(Protocol):
         ...
 
     async def discard(self) -> None:
-        """Delete the data and free its space. This is idempotent and safe after finish()."""
+        """Delete the data and free its disk space.
+
+        This method is idempotent and is safe to call after finish().
+        """
         ...
 
 
@@ -74,12 +81,15 @@ class BlobStore(Protocol):
     """The blobs on this node's disk. Every method may raise DiskFailed."""
 
     async def open(self) -> None:
-        """Open the store before any other call, deleting partial blobs left by the previous process."""
+        """Open the store and delete any partial blobs left by the previous process.
+
+        Call this before any other method.
+        """
         ...
 
     @property
     def sizes(self) -> Mapping[str, int]:
-        """Return the last known size of each local blob, by digest."""
+        """Return a mapping from the digest of each local blob to its last known size."""
         ...
 
     async def check(self, digest: str, *, again: bool = False) -> str:
@@ -106,7 +116,10 @@ class BlobStore(Protocol):
 
 
 class BlobSize(msgspec.Struct, frozen=True):
-    """The size of a blob, or None if the node neither has the blob nor is fetching it."""
+    """The size of a blob on a node.
+
+    The size is None if the node does not have the blob and is not fetching it.
+    """
 
     size_bytes: int | None
 
@@ -120,7 +133,8 @@ class BlobSource(msgspec.Struct, frozen=True):
 class SourceRequest(msgspec.Struct, frozen=True):
     """A request to find a node that has a blob.
 
-    `asker` is the requesting node. It already failed to fetch the blob from the nodes in `avoid`.
+    `asker` is the requesting node. `avoid` lists the nodes from which it has already failed to
+    fetch the blob.
     """
 
     asker: NodeId
@@ -158,7 +172,7 @@ class BlobServer(Protocol):
     """Handlers for blob requests from other nodes, implemented by this node's ClusterBlobs."""
 
     async def size(self, digest: str) -> int | None:
-        """Return the size of a blob that is stored or arriving here, or None."""
+        """Return the size of a blob that this node has or is receiving, or None for any other blob."""
         ...
 
     def source(self, digest: str, request: SourceRequest) -> NodeId | None:
@@ -174,7 +188,7 @@ class BlobServer(Protocol):
         ...
 
     async def send(self, digest: str, first: int) -> Sending | None:
-        """Stream a blob from byte `first`, even while the blob is still arriving.
+        """Stream a blob starting at offset `first`, even if it is still being received.
 
         Return None if this node does not have the blob.
         """
@@ -182,7 +196,10 @@ class BlobServer(Protocol):
 
 
 class BlobPeers(Protocol):
-    """A client for other nodes' BlobServers, by HTTP address. Every method may raise Unavailable."""
+    """A client for the BlobServers of other nodes, which are identified by HTTP address.
+
+    Every method may raise Unavailable.
+    """
 
     async def size(self, address: str, digest: str) -> int | None: ...
 

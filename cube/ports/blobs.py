@@ -17,7 +17,10 @@ PIECE_BYTES = 1 << 20
 
 
 class FoundBlob(msgspec.Struct, frozen=True):
-    """A located blob. `path` is its verified local file, or empty if the caller must use read()."""
+    """The result of a successful blob lookup.
+
+    `path` is the blob's verified local file, or empty if the caller must use read().
+    """
 
     size_bytes: int
     path: str = ""
@@ -45,10 +48,11 @@ class ClusterBlobs(Protocol):
         ...
 
     def read(self, digest: str, first: int = 0, last: int | None = None) -> AsyncIterator[bytes]:
-        """Stream bytes `first` to `last` (inclusive, or None for the end) from this or another node.
+        """Stream bytes `first` through `last` of a blob from this node or another node.
 
-        This node then caches the blob for a while. If the data does not match the digest, an error
-        is raised before the stream completes. Raise KeyError if no node has the blob.
+        If `last` is None, read to the end. This node then caches the blob for a while. If the data
+        does not match the digest, an error is raised before the stream completes. Raise KeyError if
+        no node has the blob.
         """
         ...
 
@@ -61,9 +65,10 @@ class ClusterBlobs(Protocol):
         ...
 
     async def append(self, upload: str, pieces: AsyncIterator[bytes]) -> int:
-        """Append pieces to an upload and return its new size. Calls must not overlap.
+        """Append chunks of data to an upload and return the upload's new size.
 
-        If `pieces` raises, the error propagates and the data received so far is kept.
+        Calls must not overlap. If `pieces` raises an exception, the exception propagates and the
+        data received so far is kept.
         """
         ...
 

@@ -14,7 +14,10 @@ class Clock(Protocol):
         ...
 
     def monotonic_ms(self) -> int:
-        """Return a process-local time that never decreases, for elapsed times and deadlines."""
+        """Return a time in milliseconds that never decreases and is valid only in this process.
+
+        Use it to measure elapsed time and to set deadlines.
+        """
         ...
 
 

@@ -39,9 +39,10 @@ from cube.statemachine.divergence import Judged, StateDigest
 
 
 class MemberStats(msgspec.Struct, frozen=True, kw_only=True):
-    """Metrics that a node measures and spreads by gossip.
+    """Metrics that a node measures and shares through gossip.
 
-    The values are a few seconds old. They cover the whole host, not just Cube's share.
+    The values are a few seconds old. They cover the whole host, not just the resources that Cube
+    uses.
     """
 
     cpu_percent: float = 0.0  # across all cores
@@ -52,10 +53,10 @@ class MemberStats(msgspec.Struct, frozen=True, kw_only=True):
     disk_total_bytes: int = 0
     disk_used_bytes: int = 0
     applied_index: int = 0
-    clock_off_ms: int = 0  # how far the node's wall clock is ahead of most other nodes
-    failing: str = ""  # which parts of the agent keep crashing and why; empty if none
+    clock_off_ms: int = 0  # how far the node's wall clock is ahead of most other nodes' clocks
+    failing: str = ""  # the agent components that keep crashing, and why; empty if there are none
     backup_at_ms: int = 0  # time of the newest backup known to the node
-    backup_fault: str = ""  # why the node cannot write backups, and how to fix that
+    backup_fault: str = ""  # why the node cannot write backups, and how to fix the problem
 
 
 class MemberView(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,7 +90,7 @@ def silent_voters(
 ) -> tuple[str, ...]:
     """Return the voters that gossip does not report as alive.
 
-    `own_name` is this node's NodeFacts.member.
+    `own_name` is this node's Raft member name (NodeFacts.member).
     """
     alive = (member for member in members if member.state == "alive")
     responding = {member.raft_name or member.raft_address for member in alive} | {own_name}
@@ -152,16 +153,22 @@ class Cluster(Protocol):
     async def transfer_leadership(self, to: NodeId | None) -> None:
         """Transfer leadership, and wait until this node knows the new leader.
 
-        Unlike Peers.transfer, this works on any node.
+        Unlike Peers.transfer, this method can be called on any node.
         """
         ...
 
     async def progress(self) -> tuple[Progress, ...]:
-        """Return the leader's Log.progress. This works on any node, and raises Unavailable on failure."""
+        """Return the replication progress that the leader reports (see Log.progress).
+
+        This method can be called on any node. Raise Unavailable on failure.
+        """
         ...
 
     async def remove_vote(self, node_id: NodeId) -> None:
-        """Remove a node from the voters. Unlike Peers.remove_vote, this works on any node."""
+        """Remove a node from the set of voters.
+
+        Unlike Peers.remove_vote, this method can be called on any node.
+        """
         ...
 
     def warnings(self) -> tuple[str, ...]:
@@ -185,7 +192,7 @@ class Cluster(Protocol):
         ...
 
     def joined(self) -> str | None:
-        """Return the message for 503 responses, or None once this node has joined a cluster."""
+        """Return None if this node has joined a cluster, or else the error message for 503 responses."""
         ...
 
     def joined_hint(self) -> str:
@@ -193,10 +200,10 @@ class Cluster(Protocol):
         ...
 
     def events_since(self, index: int, number: int) -> list[AppliedEvents] | None:
-        """Return the retained entries that have events after (index, number), oldest first.
+        """Return the retained log entries that have events after the given position, oldest first.
 
-        The entry at `index` is included in full if it has events after `number`. Return None if the
-        position is too old or unknown to this node.
+        The position is event `number` of the entry at `index`. That entry is included in full if it
+        has later events. Return None if the position is too old or unknown to this node.
         """
         ...
 
@@ -232,7 +239,7 @@ class Cluster(Protocol):
 
 
 def not_ready(cluster: Cluster) -> str | None:
-    """Return why this node is not ready, or None if it is ready."""
+    """Return the reason why this node is not ready, or None if it is ready."""
     message = cluster.joined()
     if message is not None:
         return message
@@ -257,14 +264,14 @@ class CheckAnswer(msgspec.Struct, frozen=True):
 
 
 class PastStats(msgspec.Struct, frozen=True):
-    """An earlier sample of the resource usage of a task's attempt."""
+    """A past sample of the resource usage of one task attempt."""
 
     attempt: int
     stats: TaskStats
 
 
 class LocalTasks(Protocol):
-    """This node's own tasks, for requests that only the task's node can serve."""
+    """Access to this node's own tasks, for requests that only a task's own node can serve."""
 
     def logs(
         self, task: Task, *, streams: tuple[str, ...], tail: int | None, since_ms: int, follow: bool
@@ -277,15 +284,18 @@ class LocalTasks(Protocol):
         ...
 
     def past_stats(self, task: Task) -> tuple[PastStats, ...]:
-        """Return the usage samples that this node has from the last ten minutes, oldest first."""
+        """Return this node's resource usage samples from the last ten minutes, oldest first."""
         ...
 
     def last_answer(self, task: Task, check: str) -> CheckAnswer | None:
-        """Return the check's latest result for the running attempt, or None if there is none yet."""
+        """Return the health check's latest result for the running attempt.
+
+        Return None if there is no result yet.
+        """
         ...
 
     async def signal(self, task: Task, name: str, actor: str) -> None:
-        """Signal the task, as Driver.signal does, and log the action under `actor`."""
+        """Send a signal to the task, as Driver.signal does, and log the action on behalf of `actor`."""
         ...
 
     def exec(
@@ -298,17 +308,18 @@ class LocalTasks(Protocol):
         ...
 
     async def image_digest(self, image: str, secret: str, *, is_anonymous: bool = False) -> str:
-        """Return the digest that the image's tag currently has in its registry.
+        """Return the digest that the image's tag currently points to in its registry.
 
-        `secret` names the secret with the registry login; if it is empty, the host's login is used.
-        With `is_anonymous`, no login is used. Raise DriverFailed on failure.
+        `secret` names the secret that holds the registry credentials; if it is empty, the host's
+        credentials are used. If `is_anonymous` is True, no credentials are used. Raise DriverFailed
+        on failure.
         """
         ...
 
     async def volume_names(self) -> list[str]:
-        """Return the volume names from VolumeStore, or no names if no driver supports volumes.
+        """Return the names of this node's volumes, as VolumeStore.volume_names does.
 
-        Raise DriverFailed on failure.
+        The result is empty if no driver supports volumes. Raise DriverFailed on failure.
         """
         ...
 
@@ -349,7 +360,7 @@ class BootstrapView(msgspec.Struct, frozen=True, kw_only=True):
     expect: int
     vouches_for: NodeId | None
     ca_fingerprint: str = ""  # fingerprint of the cluster's CA, for hosts with the shared secret
-    gossip_address: str = ""  # lets members that have lost contact reconnect
+    gossip_address: str = ""  # lets members reconnect after they have lost contact
 
 
 class TokenIssuer(Protocol):
@@ -371,7 +382,7 @@ class TokenIssuer(Protocol):
         ...
 
     def sign_saved(self, header: SavedHeader) -> SavedHeader:
-        """Return the header of a saved state with its MAC."""
+        """Sign the header of a saved cluster state, and return the header with its MAC added."""
         ...
 
     def new_gossip_key(self, seed: str | None) -> InstallGossipKey: ...
@@ -384,9 +395,9 @@ class TokenIssuer(Protocol):
         ...
 
 
-# Takes a secret's name and value, and returns the sealed value for the log and a fingerprint. The
-# same name and value always give the same fingerprint, but the fingerprint does not help to guess
-# the value. Raises Unavailable while this node has no keys.
+# A function that takes a secret's name and value, and returns the encrypted value for the log and a
+# fingerprint. The same name and value always give the same fingerprint, but the fingerprint cannot
+# be used to guess the value. Raises Unavailable while this node has no keys.
 SealSecret = Callable[
     [str, bytes], tuple[bytes, bytes]
 ]  # raises BadPacket if the value is invalid for that name
@@ -395,8 +406,8 @@ SealSecret = Callable[
 class LogRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A node's request for the next log entries.
 
-    `was_member` means that the node is registered according to its own state. If the cluster does
-    not know such a node, the node must have been removed.
+    `was_member` is True if the node's own copy of the state lists it as registered. If it is True
+    and the cluster does not know the node, the node must have been removed.
     """
 
     node_id: NodeId
@@ -434,7 +445,10 @@ class Peers(Protocol):
         ...
 
     def progress(self) -> tuple[Progress, ...]:
-        """Return Log.progress, or raise Unavailable unless this node is the leader."""
+        """Return the replication progress (see Log.progress).
+
+        Raise Unavailable if this node is not the leader.
+        """
         ...
 
     def leader_http(self) -> str | None:
@@ -458,7 +472,7 @@ class Peers(Protocol):
         ...
 
     def judge_state(self, node_id: NodeId, digest: StateDigest | None) -> Judged | None:
-        """Report whether a node's state digest matches that of the majority of voters.
+        """Report whether a node's state digest matches the digest held by a majority of the voters.
 
         Return None if this node is not the leader.
         """

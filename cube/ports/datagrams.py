@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
-DATAGRAM_BYTES_MAX = 1400  # fits one Ethernet frame, including headers
-EXCHANGE_BYTES_MAX = 4 << 20  # fits a full member table of a few thousand nodes
+DATAGRAM_BYTES_MAX = 1400  # fits in one Ethernet frame, including headers
+EXCHANGE_BYTES_MAX = 4 << 20  # large enough for a full member table of a few thousand nodes
 
 
 class Datagrams(Protocol):

@@ -10,7 +10,7 @@ class Disk(Protocol):
     """
 
     def read(self, name: str) -> bytes | None:
-        """Return the contents from the last completed replace(), or None if there is no such file.
+        """Return the contents written by the last completed replace(), or None if there is no file.
 
         Raise Unavailable on I/O errors.
         """

@@ -32,8 +32,9 @@ class Driver(Protocol):
     async def open(self, on_change: Callable[[Observation], None]) -> None:
         """Prepare the driver and start reporting changes to `on_change` on this event loop.
 
-        The callback runs soon after an attempt exits, vanishes, or changes health according to its
-        image's check. Notifications may be lost or duplicated, so inspect() is authoritative.
+        The callback runs soon after an attempt exits or vanishes, or after the result of the
+        image's built-in health check changes. Notifications may be lost or duplicated, so inspect()
+        is authoritative.
         """
         ...
 
@@ -56,16 +57,16 @@ class Driver(Protocol):
         """Set up everything that start() needs, such as the image and directories.
 
         This may take minutes and can be cancelled. Return the digest of the image that start()
-        would run. That is `launch.image_digest` if it is set and available, and otherwise the tag's
-        current digest. Return "" if there is no digest.
+        would run: `launch.image_digest` if it is set and available, and otherwise the tag's current
+        digest. Return "" if there is no digest.
         """
         ...
 
     async def start(self, launch: Launch) -> Observation:
         """Start the attempt, or return its current status if it was already started.
 
-        Each identity starts at most once, even across agent restarts. An earlier, ended attempt of
-        the task is cleaned up, but its output is kept.
+        Each (task_id, attempt) pair is started at most once, even across agent restarts. If an
+        earlier attempt of the task has ended, it is cleaned up, but its output is kept.
         """
         ...
 
@@ -85,16 +86,17 @@ class Driver(Protocol):
         ...
 
     async def signal(self, task_id: TaskId, attempt: int, name: str) -> None:
-        """Send a signal ("SIGHUP", "HUP" or "1") to the attempt, the same way as stop() does.
+        """Send a signal ("SIGHUP", "HUP" or "1") to the attempt, in the same way as stop() does.
 
-        Raise DriverFailed with "not_running" or "bad_signal".
+        On failure, raise DriverFailed with the code "not_running" or "bad_signal".
         """
         ...
 
     async def remove(self, task_id: TaskId, *, keep_logs: bool) -> None:
-        """Remove all attempts of the task. With `keep_logs`, their output remains available to logs().
+        """Remove all attempts of the task.
 
-        Raise DriverFailed "still_running" while an attempt is running.
+        If `keep_logs` is True, their output remains available through logs(). Raise DriverFailed
+        with the code "still_running" if an attempt is running.
         """
         ...
 
@@ -109,9 +111,9 @@ class Driver(Protocol):
     ) -> AsyncIterator[LogChunk]:
         """Stream the output of all of the task's attempts, oldest first.
 
-        Yield the last `tail` lines, or all retained lines if `tail` is None. With `follow`, then
-        yield END_OF_PAST and continue with new output until the task ends or the caller stops
-        reading. Yield nothing for an unknown task.
+        Yield the last `tail` lines, or all retained lines if `tail` is None. If `follow` is True,
+        these lines are followed by END_OF_PAST and then by new output, until the task ends or the
+        caller stops reading. Yield nothing for an unknown task.
         """
         ...
 
@@ -126,13 +128,16 @@ class Driver(Protocol):
         ...
 
     async def stats(self, task_id: TaskId, attempt: int) -> TaskStats:
-        """Return the attempt's resource usage. Raise DriverFailed "not_running" if it is not running."""
+        """Return the attempt's resource usage.
+
+        Raise DriverFailed with the code "not_running" if the attempt is not running.
+        """
         ...
 
     async def open_exec(self, task_id: TaskId, attempt: int, order: ExecOrder) -> Session:
         """Start an interactive command in the task, in the same context as execute().
 
-        The session cannot outlive the attempt or this agent. Raise DriverFailed "not_running" if
-        the attempt is not running.
+        The session cannot outlive the attempt or this agent. Raise DriverFailed with the code
+        "not_running" if the attempt is not running.
         """
         ...

@@ -1,4 +1,4 @@
-"""Check whether a host port is free for a task, and which program uses it."""
+"""Check whether a host port is free for a task and, if not, which program is using it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from cube.model.job import Protocol as PortProtocol
 
 
 class HostPorts(Protocol):
-    """Queries about the ports of this host."""
+    """An interface for checking which of this host's ports are in use."""
 
     def port_free(self, host: str, port: int, protocol: PortProtocol) -> bool:
         """Return True if a task could bind the port now.

@@ -1,4 +1,4 @@
-"""The interface for managing images on a node's engine."""
+"""The interface for managing images in a node's container engine."""
 
 from __future__ import annotations
 
@@ -29,19 +29,21 @@ class ImageStore(Protocol):
         ...
 
     async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
-        """Return the digest that the image's tag currently has in its registry, without pulling.
+        """Return the digest that the image's tag currently points to, without pulling the image.
 
-        See Launch for `login`. If it is empty, the host's login is used. With `is_anonymous`, no
-        login is used.
+        `login` holds the registry credentials (see the Launch class); if it is empty, the host's
+        credentials are used. If `is_anonymous` is True, no credentials are used.
         """
         ...
 
     async def remove_image(self, image_id: str, names: Sequence[str]) -> bool:
-        """Remove the image if it has exactly these names. Return False if the image does not exist.
+        """Remove the image if it has exactly the given names.
 
-        Names use the same format as images(). Raise DriverFailed "image_in_use" if a container or
-        another image needs the image, and "image_renamed" if its names differ. In both cases the
-        image is kept. If a container starts using the image during the call, some of the image's
-        names may still be removed.
+        Return False if the image does not exist. Names use the same format as in images().
+
+        Raise DriverFailed with the code "image_in_use" if a container or another image needs the
+        image, or with "image_renamed" if its names differ. In both cases the image is kept. If a
+        container starts using the image during the call, some of the image's names may still be
+        removed.
         """
         ...

@@ -1,4 +1,4 @@
-"""The interface for listing task output that remains after its task was removed."""
+"""The interface for listing the output left behind by removed tasks."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ class OutputKeeper(Protocol):
     """An optional extension of cube.ports.driver.Driver for drivers that retain task output."""
 
     async def kept(self) -> list[TaskId]:
-        """Return the sorted ids of this node's tasks that have output but no attempts left.
+        """Return the sorted ids of this node's tasks whose attempts are gone but whose output remains.
 
         Raise DriverFailed on failure.
         """

@@ -18,7 +18,10 @@ class RaftRole(enum.StrEnum):
 
 
 class Voter(msgspec.Struct, frozen=True, order=True):
-    """A voting member. `address` is its Raft listener's host:port, unique in the cluster."""
+    """A voting member of the Raft cluster.
+
+    `address` is the host:port of its Raft listener, which is unique within the cluster.
+    """
 
     address: str
 
@@ -54,11 +57,11 @@ class LogStatus(msgspec.Struct, frozen=True):
 
 
 class LogPosition(msgspec.Struct, frozen=True):
-    """A member's position in the log, as the index and term of its last known committed entry.
+    """A member's position in the log: the index and term of its last known committed entry.
 
     During a snapshot transfer, `snapshot` is the snapshot's index and `offset` is the number of
-    bytes received. `office` identifies the leader reported in the last response from Log.feed().
-    With it, feed() can wait until either the log or the leader changes.
+    bytes received. `office` identifies the leader reported in the last response from Log.feed(),
+    which allows feed() to wait until either the log or the leader changes.
     """
 
     index: int
@@ -120,7 +123,7 @@ class Replica(Protocol):
         ...
 
     def dump(self) -> Callable[[], Iterator[bytes]]:
-        """Capture the state as of the last applied entry, without copying, and return an encoder.
+        """Capture the state as of the last applied entry, without copying it, and return an encoder.
 
         The encoder may run on any thread, and yields a chunk of bytes after about a millisecond of
         work. The encoding thread sleeps between chunks, so that it does not stall other threads.
@@ -180,14 +183,15 @@ class Log(Protocol):
         ...
 
     def watch(self, callback: Callable[[LogStatus], None]) -> None:
-        """Call `callback` whenever the role, term, leader, voters, quorum, ready or fault changes.
+        """Register a callback that runs whenever the log's status changes.
 
+        The watched fields are `role`, `term`, `leader`, `voters`, `quorum`, `ready` and `fault`.
         The callback runs on the event loop that called start().
         """
         ...
 
     def position(self) -> LogPosition:
-        """Return the position from which this member needs entries. This is cheap."""
+        """Return the log position from which this member needs entries. This call is cheap."""
         ...
 
     def is_awaited(self) -> bool:
@@ -244,12 +248,13 @@ class Log(Protocol):
         ...
 
 
-ENTRY_BYTES_MAX = 1 << 20  # 1 MiB: one append batch (cube/raft/settings.py)
+ENTRY_BYTES_MAX = 1 << 20  # 1 MiB, the size of one batch of entries (see cube/raft/settings.py)
 # The number of learners that a cluster is designed for. Each learner keeps two idle connections to
 # the leader.
 LEARNERS_MAX = 200
-# The number of members that may wait for new entries in this member's feed() at once. Further
-# members must use another voter.
+# The maximum number of members that may wait for new entries in this member's feed() at once. Any
+# additional members must use another voter.
 FOLLOWERS_MAX = 128
-# The size limit of a feed() response. It fits a batch, or one entry of any size, plus metadata.
+# The maximum size of a feed() response. It leaves room for a batch, or a single entry of any size,
+# plus metadata.
 FEED_BYTES_MAX = 8 << 20

@@ -14,13 +14,16 @@ class NodeGc(Protocol):
     """
 
     async def waste(self) -> Waste:
-        """List this node's images and task outputs and mark the removable items, changing nothing."""
+        """List this node's images and task output, and indicate which items can be removed.
+
+        Nothing is changed.
+        """
         ...
 
     async def clean(self, actor: str) -> Cleaned:
         """Start removing everything that waste() lists as removable, regardless of free space.
 
-        The action is logged under `actor`. Return within a few seconds with the items removed since
-        the last call. While `is_more` is true, removal continues in the background.
+        The action is logged on behalf of `actor`. Return within a few seconds with the items
+        removed since the last call. While `is_more` is True, removal continues in the background.
         """
         ...

@@ -1,4 +1,4 @@
-"""The interface for cleaning up tasks that removed nodes left behind."""
+"""The interface for cleaning up tasks left behind by removed nodes."""
 
 from __future__ import annotations
 

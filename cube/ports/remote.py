@@ -21,11 +21,17 @@ class RemoteNodes(Protocol):
     async def join(self, address: str, request: JoinRequest) -> JoinGrant: ...
 
     async def remove_vote(self, address: str, node_id: NodeId) -> None:
-        """Ask the leader to remove a voter. This may also raise OutcomeUnknown."""
+        """Ask the leader to remove a voter.
+
+        In addition to the usual errors, this may raise OutcomeUnknown.
+        """
         ...
 
     async def transfer(self, address: str, node_id: NodeId | None) -> None:
-        """Ask the leader to transfer leadership (see Peers). This may also raise OutcomeUnknown."""
+        """Ask the leader to transfer leadership (see Peers.transfer).
+
+        In addition to the usual errors, this may raise OutcomeUnknown.
+        """
         ...
 
     async def progress(self, address: str) -> tuple[Progress, ...]: ...
@@ -58,11 +64,17 @@ class RemoteNodes(Protocol):
 
 
 class NodeRemoved(Unavailable):
-    """This node was permanently removed from the cluster and can only join as a new node."""
+    """Raised when this node was permanently removed from the cluster.
+
+    The host can rejoin only as a new node.
+    """
 
 
 class Redirected(Exception):
-    """The request must be sent to `leader`, an HTTP host:port, instead."""
+    """Raised when the request must be sent to the leader instead.
+
+    `leader` is the leader's HTTP address as host:port.
+    """
 
     def __init__(self, leader: str) -> None:
         super().__init__(f"ask {leader}")

@@ -7,7 +7,7 @@ from typing import Protocol
 
 from cube.model.sessions import ExecOutput
 
-CLOSE_GRACE_MS = 2_000  # time for a command to exit by itself after its caller disconnects
+CLOSE_GRACE_MS = 2_000  # time allowed for a command to exit on its own after its caller disconnects
 
 
 class Session(Protocol):
@@ -30,7 +30,7 @@ class Session(Protocol):
         ...
 
     async def end_input(self) -> None:
-        """Signal the end of input to the command, which is ^D on a terminal."""
+        """Signal the end of input to the command. On a terminal, this sends Ctrl-D."""
         ...
 
     async def resize(self, rows: int, columns: int) -> None:
@@ -40,8 +40,8 @@ class Session(Protocol):
     async def exit_code(self) -> int | None:
         """Return the exit code after output() has ended, or None if it is unknown.
 
-        Death by signal N gives 128 + N. A command that could not be found gives 126 or 127, with an
-        explanation in its output.
+        The code is 128 + N if the command was killed by signal N. It is 126 or 127 if the command
+        could not be found, in which case the output contains an explanation.
         """
         ...
 

@@ -110,7 +110,7 @@ class Certificates(Protocol):
         ...
 
     def node_of(self, certificate_pem: str) -> CertificateIdentity:
-        """Return the identity of the node that the certificate names."""
+        """Return the identity of the node named in the certificate."""
         ...
 
     def issue(
@@ -127,9 +127,10 @@ class Certificates(Protocol):
 
 
 class TicketSigner(Protocol):
-    """A signer that uses an API token's secret and never raises.
+    """A ticket signer that uses an API token's secret.
 
-    Signatures are verified with the public key derived from that secret (Certificates.token_key).
+    Signing never raises an exception. Signatures are verified with the public key derived from that
+    secret (Certificates.token_key).
     """
 
     def sign(self, secret: bytes, message: bytes) -> bytes: ...

@@ -1,4 +1,4 @@
-"""An implementation of the Log port on top of PySyncObj, with fixes. See DESIGN.md."""
+"""An implementation of the Log interface on top of PySyncObj, with fixes. See DESIGN.md."""
 
 from cube.raft.log import PySyncObjLog
 from cube.raft.settings import RaftSettings

@@ -17,7 +17,8 @@ class Roles:
     """
 
     VOTER: Final = 1
-    LEARNER: Final = 2  # about to become a voter; this leader sends it the log
+    # a peer that is receiving the log from this leader before it becomes a voter
+    LEARNER: Final = 2
     LEADER: Final = 4  # this member's leader
     GUEST: Final = 8  # any other member
 
@@ -35,8 +36,8 @@ _ALLOWED_SENDERS: dict[str, int] = {
     "term_hint": Roles.VOTER | Roles.LEARNER,
     "apply_command_response": Roles.LEADER,
     "timeout_now": Roles.LEADER,
-    # Learners also propose commands. A learner may be unknown here, because a node is registered
-    # only by its first command.
+    # Learners can also propose commands. This member may not know a learner yet, because a node is
+    # not registered until its first command.
     "apply_command": ANYONE,
 }
 
@@ -50,7 +51,7 @@ def accepts_message(kind: str, roles: int, *, heard_a_leader: bool) -> bool:
 
     `heard_a_leader` means that there was a leader recently, possibly this member. In that case,
     messages from an unknown leader or candidate are rejected. This delays a legitimate peer by a
-    few seconds, and prevents any other peer from disrupting the cluster.
+    few seconds, but prevents an illegitimate peer from disrupting the cluster.
     """
     roles = roles or Roles.GUEST
     if not roles & _ALLOWED_SENDERS[kind]:

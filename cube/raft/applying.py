@@ -27,13 +27,13 @@ from cube.raft.storage.snapshots import SnapshotHeader, SnapshotStore
 
 logger = logging.getLogger(__name__)
 
-# Limits on the entries applied per iteration. A large entry takes 0.1 s, and peers elect another
-# leader if they hear nothing for too long.
+# Limits on the entries applied per loop iteration. Applying a large entry takes 0.1 s, and peers
+# elect another leader if this member is silent for too long.
 APPLY_BATCH_MAX = 2_000
 APPLY_S_MAX = 0.02
-# The journal is compacted at this size, however few entries it has.
+# The journal is compacted when it reaches this size, even if it has few entries.
 JOURNAL_BYTES_MAX = 64 << 20
-# Size limit for the entries that stay in the journal although the snapshot covers them.
+# Size limit for the entries that are kept in the journal after a snapshot covers them.
 TAIL_BYTES_MAX = 4 << 20
 
 
@@ -76,7 +76,7 @@ class Applier:
     def apply_committed(self) -> bool:
         """Apply a batch of committed entries, and return True if there were any.
 
-        A leader then notifies its followers immediately.
+        If this member is the leader, it then notifies its followers immediately.
         """
         if self.is_loading and not self._finish_loading():
             return False
@@ -117,7 +117,8 @@ class Applier:
         member, header = self._member, self._snapshots.header
         if header is None or header.index <= member.commit_index:
             return
-        self.end_loading()  # wait for any older snapshot, since only one thread may use the replica
+        # wait for any older snapshot to load; only one thread may use the replica
+        self.end_loading()
         data = self._snapshots.open_data()
         logger.info("raft_snapshot_installed index=%d term=%d", header.index, header.term)
         align_journal(self._journal, header)
@@ -161,7 +162,7 @@ class Applier:
         if self._loader is not None:
             self._loader.join()
             if self._load_error is not None:
-                raise self._load_error  # raised on every call, so nothing more is applied
+                raise self._load_error  # raised on every call, so that no more entries are applied
             self._loader = None
             self._member.applied_to(self._loading_index)
 
@@ -169,7 +170,7 @@ class Applier:
 class Compaction:
     """The component that periodically writes a snapshot and trims the journal.
 
-    The last few entries before the snapshot are kept.
+    The last few entries that the snapshot covers are kept in the journal.
     """
 
     def __init__(self, member: Member, snapshots: SnapshotStore, replica: Replica) -> None:

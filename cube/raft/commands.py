@@ -14,16 +14,16 @@ import msgspec
 
 from cube.model.errors import BadPacket
 
-KIND_DATA = 0  # the leader's time at_ms (8 bytes), then the proposer's bytes
-KIND_NO_OP = 1  # no content; a new leader's first entry, or a barrier
-KIND_MEMBERS = 2  # a msgpack list of the addresses of all voters from this entry on
+KIND_DATA = 0  # contains the leader's timestamp (8 bytes), followed by the proposed data
+KIND_NO_OP = 1  # has no content; used for a new leader's first entry and for barriers
+KIND_MEMBERS = 2  # contains a msgpack list of the addresses of all voters as of this entry
 KINDS = frozenset((KIND_DATA, KIND_NO_OP, KIND_MEMBERS))
 
 NO_OP = bytes((KIND_NO_OP,))
 _STAMP = struct.Struct(">Bq")
 _DATA_PREFIX = bytes((KIND_DATA,))
 
-# More voters make a cluster slower, not safer.
+# Adding voters beyond this limit makes a cluster slower, not safer.
 MEMBERS_MAX = 31
 ADDRESS_CHARS_MAX = 300
 

@@ -38,9 +38,9 @@ class Configuration(msgspec.Struct, frozen=True):
         return Configuration(self.base, (*self.changes, (index, members)))
 
     def cut_from(self, index: int) -> Configuration:
-        """Return a copy without the changes at `index` and above."""
+        """Return a copy of the voter history without the changes at or after `index`."""
         return Configuration(self.base, tuple(c for c in self.changes if c[0] < index))
 
     def rebased(self, index: int) -> Configuration:
-        """Return a copy with the changes up to `index` folded into `base`."""
+        """Return a copy of the voter history with the changes up to `index` merged into `base`."""
         return Configuration(self.at(index), tuple(c for c in self.changes if c[0] > index))

@@ -24,9 +24,9 @@ SNAPSHOT = "snapshot"
 class MemberFile(msgspec.Struct, frozen=True):
     """The JSON file `member`, which records how this member was created.
 
-    `founders` applies only until the log itself lists the voters. A joining member is not among its
-    founders, so it cannot elect itself. `lineage` changes when the cluster is recovered or
-    restored, and members of different lineages ignore each other.
+    `founders` is the initial set of voters, and applies only until the log itself lists the voters.
+    A joining member is not in its own `founders`, so it cannot elect itself. `lineage` changes when
+    the cluster is recovered or restored, and members of different lineages ignore each other.
     """
 
     address: str
@@ -51,7 +51,10 @@ def lock(directory: Path) -> int:
 
 
 def open_journal(path: Path, header: SnapshotHeader | None, settings: RaftSettings) -> FileJournal:
-    """Open the journal that follows the snapshot. Raise BadPacket if there is a gap between them."""
+    """Open the journal that continues from the snapshot.
+
+    Raise BadPacket if there is a gap between the snapshot and the journal.
+    """
     journal = FileJournal(path, fsync=settings.fsync, segment_bytes=settings.segment_bytes)
     continue_snapshot(journal, header, path)
     return journal

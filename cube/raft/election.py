@@ -22,10 +22,10 @@ from cube.raft.member import Member
 logger = logging.getLogger(__name__)
 
 # Delay before campaigning after the leader's connection closes. The range is wide enough that two
-# followers rarely campaign together.
+# followers rarely campaign at the same time.
 LEADER_GONE_S = (0.02, 0.15)
-# Delay after a failed pre-vote. It is short because a pre-vote is cheap and changes no term, and a
-# peer may simply not have noticed yet that the leader is gone.
+# Delay after a failed pre-vote. The delay is short because a pre-vote is cheap and does not change
+# the term, and a peer may simply not have noticed yet that the leader is gone.
 RETRY_S = (0.1, 0.3)
 # A leader that is not a known voter is accepted only after the previous leader has been silent for
 # this many election timeouts. By then the known voters would have elected a leader among
@@ -53,13 +53,16 @@ class Election:
         self._pre_votes: set[str] = set()
         self._pre_vote_term = -1  # the term in which `_pre_votes` were requested
         self._votes: set[tuple[int, str]] = set()  # (term, voter) of each counted vote
-        self._may_campaign = False  # allows PySyncObj to hold an election
+        self._may_campaign = False  # True while PySyncObj is allowed to hold an election
 
     def on_joined(self) -> None:
         self.is_joining = False
 
     def step(self, *, is_late: bool) -> None:
-        """Start a campaign if one is due. `is_late` means that peers' messages may still be unread."""
+        """Start an election campaign if one is due.
+
+        `is_late` means that there may still be unread messages from peers.
+        """
         member, now = self._member, monotonic()
         is_electable = member.is_voter and not self.is_joining and not member.journal.fault
         has_majority = len(self._pre_votes) + 1 >= member.quorum_size
@@ -111,7 +114,11 @@ class Election:
         )
 
     def heard_a_leader_lately(self) -> bool:
-        """Return True unless the leader has been silent long enough for the voters to replace it."""
+        """Return True if a leader has been heard from recently.
+
+        The result is False once the leader has been silent long enough for the voters to replace
+        it.
+        """
         settings = self._member.settings
         return self._silence_s() < UNKNOWN_LEADER_TIMEOUTS * settings.election_max_ms / 1000
 

@@ -75,7 +75,7 @@ class Entries(msgspec.Struct, frozen=True, tag=True):
 
 
 class Piece(msgspec.Struct, frozen=True, tag=True):
-    """A response with one chunk of the snapshot taken at `index`."""
+    """A response that contains one chunk of the snapshot taken at `index`."""
 
     office: Office
     index: _Index
@@ -132,7 +132,8 @@ class LogFeed:
         """Set up a feed that serves the snapshot stored in `directory`."""
         self.view: View | None = None
         self._pieces = SnapshotPieces(directory / "snapshot")
-        self._reading = asyncio.Lock()  # read one piece at a time, to limit disk and memory use
+        # read one snapshot chunk at a time, to limit disk and memory use
+        self._reading = asyncio.Lock()
         self._waiting = 0
         self._view_changed = asyncio.Event()
         self._answers: dict[tuple[object, ...], bytes] = {}
@@ -232,7 +233,7 @@ class LogFeed:
 
 
 def _limit_size(entries: Sequence[Entry]) -> list[Entry]:
-    """Return as many entries as fit in one response, but at least one."""
+    """Return as many entries as fit in one response, but always at least one entry."""
     size = 0
     for number, entry in enumerate(entries):
         size += len(entry[0])

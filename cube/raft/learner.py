@@ -87,7 +87,8 @@ class Learner:
         journal, committed = self._journal, self._member.commit_index
         index, term = answer.previous_index, answer.previous_term
         if index > journal.last_index:
-            # the entries do not follow this journal, because they were requested before a restart
+            # The entries were requested before a restart, so they do not continue from the end of
+            # this journal.
             return
         if index >= journal.first_index and journal.term_at(index) != term:
             if index > committed:
@@ -106,7 +107,10 @@ class Learner:
         self._member.commit_to(fresh[-1][1])
 
     def _take_piece(self, source: str, piece: Piece) -> int:
-        """Store a snapshot piece and return the next offset, or 0 when done or starting over."""
+        """Store a snapshot chunk and return the offset to request next.
+
+        Return 0 if the snapshot is complete or the transfer must start over.
+        """
         snapshots = self._snapshots
         try:
             index = snapshots.receive(source, [piece.data, piece.offset, piece.is_last])
@@ -123,7 +127,7 @@ class Learner:
         return 0
 
     def _observe_leadership(self, office: Office) -> None:
-        """Adopt the reported term and, on a learner, the reported leader.
+        """Adopt the reported term and, if this member is a learner, the reported leader.
 
         A voter must hear from the leader directly.
         """
@@ -138,12 +142,16 @@ class Learner:
         member.set_leader(leader, is_heard=has_leader and office.is_current)
 
     def step(self) -> None:
-        """Keep a learner connected to the leader, and forget the leader if its confirmation expires."""
+        """Keep a learner connected to the leader.
+
+        Forget the leader if no recent response has confirmed that it still leads.
+        """
         member, transport = self._member, self._transport
         if not member.is_voter and monotonic() - member.heard_at > LEADER_CONFIRMATION_TIMEOUT_S:
             member.set_leader(None)
         wanted = None if member.is_voter else member.leader
-        # Applying old entries, from before the leader was a voter, may have dropped the connection.
+        # The connection to the leader may have been dropped while applying old entries that predate
+        # the leader's addition as a voter.
         if wanted == self._dialled_leader and (wanted is None or transport.dials(wanted)):
             return
         previous, self._dialled_leader = self._dialled_leader, wanted

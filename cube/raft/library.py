@@ -14,7 +14,7 @@ from pysyncobj.poller import POLL_EVENT_TYPE
 # A log entry in PySyncObj's format: command, index, term.
 Entry = tuple[bytes, int, int]
 Message = dict[str, Any]
-# Called on the Raft thread with (result, Reason).
+# A callback that is called on the Raft thread with a result and a Reason code.
 Callback = Callable[[object, int], None]
 
 if TYPE_CHECKING:
@@ -55,7 +55,7 @@ class Reason:
     UNKNOWN_OUTCOME: Final = 7
 
 
-# This clock is CLOCK_MONOTONIC_RAW, so never compare its times with times from another clock.
+# This clock uses CLOCK_MONOTONIC_RAW, so never compare its readings with those of another clock.
 monotonic: Callable[[], float] = pysyncobj.monotonic.monotonic
 
 POLL_READ: int = POLL_EVENT_TYPE.READ

@@ -1,4 +1,4 @@
-"""PySyncObjLog, the implementation of the Log port.
+"""PySyncObjLog, the implementation of the Log interface.
 
 It runs on the caller's event loop and passes requests to the Raft thread in thread.py.
 """
@@ -40,14 +40,14 @@ logger = logging.getLogger(__name__)
 
 # How long stop() tries to transfer leadership before shutting down.
 STOP_TRANSFER_MS = 1_000
-# The Raft thread should answer each request by the request's deadline. If the answer is this much
-# later, the thread is considered hung.
+# The Raft thread should answer each request by the request's deadline. If the answer is overdue by
+# this much, the thread is considered hung.
 BACKSTOP_MS = 1_000
 # Timeout for storing one batch of entries or one snapshot piece fetched from another member.
 TAKE_MS = 60_000
 # Delay between barrier attempts while there is no leader.
 BARRIER_RETRY_MS = 25
-EXIT_CODE_BUG = 70  # EX_SOFTWARE
+EXIT_CODE_BUG = 70  # EX_SOFTWARE from sysexits.h: internal software error
 
 # Results that mean the command was not applied and never will be.
 _REFUSED = {
@@ -76,7 +76,7 @@ def exit_process(error: BaseException) -> None:
 class _Pending:
     """A request that is waiting for the Raft thread.
 
-    `withdraw` returns True if the thread has not taken the command yet and never will.
+    `withdraw` returns True if the command was cancelled before the thread picked it up.
     """
 
     __slots__ = ("_thread", "future", "withdraw")
@@ -218,7 +218,10 @@ class PySyncObjLog:
         return await self._commit(unstamped(data), timeout_ms)
 
     async def barrier(self, timeout_ms: int) -> int:
-        """Wait for a barrier. Callers that arrive during a pending barrier share the next barrier."""
+        """Wait until all entries committed before this call are applied on this member.
+
+        Callers that arrive while a barrier entry is pending share the next barrier entry.
+        """
         deadline = monotonic() + timeout_ms / 1000
         while (left_s := deadline - monotonic()) > 0:
             if self._barrier_next is None:
@@ -296,8 +299,8 @@ class PySyncObjLog:
 
         Call this whenever such a change may have happened, on the event loop that called start().
         """
-        # Save the commit index. A restart applies the log only up to the saved index, so it could
-        # otherwise readmit the removed nodes.
+        # Save the commit index. After a restart, the log is applied only up to the saved index, so
+        # a stale index could let removed nodes connect again.
         self._thread.call(lambda node: node.journal.note_commit_index())
         self._thread.call(lambda node: node.transport.recheck_peers())
 
@@ -318,7 +321,8 @@ class PySyncObjLog:
             self._pending.discard(pending)
             raise Unavailable(_REFUSED[Reason.QUEUE_FULL])
         node.member.wake()
-        # Every write takes this path, and call_later() costs a third as much as asyncio.timeout().
+        # Use call_later(), because this code runs for every write and asyncio.timeout() costs three
+        # times as much.
         deadline = pending.future.get_loop().call_later(
             timeout_ms / 1000,
             pending.give_up,

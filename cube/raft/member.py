@@ -54,13 +54,15 @@ class Member:
     """One Raft member's state, owned by the Raft thread. Only wake() is thread-safe.
 
     `peers` are the other voters. `newcomers` are about to become voters, so the leader sends them
-    the log but does not count them yet. Replication maintains `next_index`, `match_index` and
-    `answered_at` for both. All other state is changed by this class's methods.
+    the log but does not count them towards the quorum yet. The Replication class maintains
+    `next_index`, `match_index` and `answered_at` for both peers and newcomers. All other state is
+    changed by this class's methods.
     """
 
     term: int = _private("raftCurrentTerm")
     leader: Peer | None = _private("raftLeader")
-    # Index of the leader's first entry. Once it is committed, so are all earlier entries.
+    # Index of the first entry in the leader's term. Once that entry is committed, so are all
+    # earlier entries.
     no_op_index: int | None = _private("noopIDx")
     heartbeat_due: float = _private("newAppendEntriesTime")
     # The time at which this member will campaign, unless it hears from a leader first.
@@ -145,11 +147,12 @@ class Member:
             self.heard_at = monotonic()
         self._conf.leaderFallbackTimeout = quorum_s
         self._raft._onTick(wait_s)
-        self._is_woken = False  # reset before checking for work that arrived in the meantime
+        # reset the flag before checking for work that arrived in the meantime
+        self._is_woken = False
 
     def wake(self) -> None:
         """Interrupt the Raft thread's current or next wait. Any thread may call this."""
-        if not self._is_woken:  # at most one byte per iteration, so the pipe never fills
+        if not self._is_woken:  # write at most one byte per iteration, so that the pipe never fills
             self._is_woken = True
             self._raft._SyncObj__pipeNotifier.notify()
 
@@ -185,11 +188,15 @@ class Member:
         had_leader = self.leader is not None
         self._raft._SyncObj__onMessageReceived(peer, message)
         if had_leader and self.leader is None:
-            # PySyncObj omits this notification when a message makes it forget the leader
+            # PySyncObj does not report the leader change when a message causes it to forget the
+            # leader.
             self._raft._SyncObj__onLeaderChanged()
 
     def become_follower(self, term: int, leader: Peer | None) -> None:
-        """Follow `leader`, which has just sent a message. If `leader` is None, wait for a leader."""
+        """Become a follower of `leader`, which has just sent a message.
+
+        If `leader` is None, become a follower and wait for a leader.
+        """
         if term > self.term:
             self.is_transferee = False
             self._raft._SyncObj__setCurrentTerm(term, None)
@@ -260,7 +267,7 @@ class Member:
         self._track(peer)
 
     def keep_newcomers(self, addresses: frozenset[str]) -> None:
-        """Drop all newcomers except those with the given addresses."""
+        """Stop tracking all prospective voters except those with the given addresses."""
         for peer in [peer for peer in self.newcomers if peer.id not in addresses]:
             self.newcomers.discard(peer)
             self._forget(peer)

@@ -22,10 +22,10 @@ from cube.raft.proposing import Proposals
 from cube.raft.replication import Replication
 
 CHANGES_WAITING_MAX = 64
-# A newcomer this close to the end of the log has caught up, since the rest fits in a message or
-# two.
+# A prospective voter counts as caught up when it is this close to the end of the log, since the
+# remaining entries fit in a message or two.
 CATCH_UP_ENTRIES_MAX = 100
-# The Raft thread wakes this often while changes are queued.
+# Interval at which the Raft thread wakes while voter changes are queued.
 STEP_S = 0.025
 
 
@@ -123,7 +123,10 @@ class Membership:
         self._replication.release()
 
     def progress(self) -> tuple[Progress, ...]:
-        """Return the other members' replication progress. The result is empty except on the leader."""
+        """Return the other members' replication progress.
+
+        The result is empty unless this member is the leader.
+        """
         member, now = self._member, monotonic()
         if not member.is_leader:
             return ()

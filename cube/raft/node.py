@@ -39,10 +39,11 @@ from cube.raft.transport.transport import PeerTransport
 
 logger = logging.getLogger(__name__)
 
-# Maximum interval for two periodic jobs: saving the commit index and checking for overdue replies.
+# Maximum interval between runs of two periodic actions: saving the commit index and checking for
+# overdue replies.
 POLL_S_MAX = 1.0
-# A voter that lacks more committed entries than this is still catching up, so learners should not
-# follow it.
+# A voter that is missing more than this many committed entries is still catching up, so learners
+# should not fetch the log from it.
 BEHIND_ENTRIES_MAX = 10_000
 # Delay between attempts to use a failed disk again.
 DISK_RETRY_S = 1.0
@@ -90,7 +91,8 @@ class RaftNode:
             header = self.snapshots.header
             self.journal = open_journal(directory / JOURNAL, header, settings)
             voters = open_configuration(self.journal, header, frozenset(file.founders))
-            # The lineage excludes members that were left out of a cluster recovery.
+            # Adding the lineage (the id of the log's history) to the cluster id shuts out members
+            # that were not part of a cluster recovery.
             cluster = f"{cluster}/{file.lineage}" if file.lineage else cluster
             self.transport = PeerTransport(address, cluster, tls, listen_at, at=at, find=find)
             self.member = Member(address, self.journal, voters, self.transport, settings)
@@ -152,7 +154,7 @@ class RaftNode:
             try:
                 write_member(self._member_path, file)
             except OSError as error:
-                # The next start will learn from the log that this member has joined.
+                # On its next start, this member will learn from the log that it has joined.
                 self.journal.fail(error)
 
     def listen(self) -> None:
@@ -185,10 +187,10 @@ class RaftNode:
         self.transport.flush()
 
     def tick(self, wait_s: float, late_s: float = 0.0) -> None:
-        """Run PySyncObj's part of an iteration.
+        """Run PySyncObj's part of a loop iteration.
 
-        `late_s` is how long this thread was paused. Peers' messages from that period are still
-        unread, so the pause does not count towards their timeouts.
+        `late_s` is how long this thread was paused. Messages that peers sent during the pause are
+        still unread, so the pause does not count towards the peers' timeouts.
         """
         is_late = late_s > self.member.settings.heartbeat_ms / 1000
         self.replication.hold()
@@ -210,7 +212,7 @@ class RaftNode:
         if self._may_take_proposals:
             self.proposals.take_waiting()
         self.replication.release()
-        self.transport.flush()  # so that followers sync in parallel with this member
+        self.transport.flush()  # send first, so that followers sync in parallel with this member
         self.journal.sync()
         is_alone = member.quorum_size == 1 and member.is_leader
         if is_alone and self.journal.last_index > member.commit_index:
@@ -250,10 +252,12 @@ class RaftNode:
         """
         member = self.member
         if member.is_leader:
-            # Uncommitted entries are settled by the next leader's log, or their callers time out.
+            # The next leader's log decides the outcome of uncommitted entries, unless their callers
+            # time out first.
             logger.warning("raft_stepped_down term=%d reason=%s", member.term, self.journal.fault)
             member.become_follower(member.term, None)
-            self.transport.hang_up()  # so that the others hold an election immediately
+            # disconnect, so that the other members hold an election immediately
+            self.transport.hang_up()
             self._disk_retry_at = now + DISK_RETRY_S
         elif now >= self._disk_retry_at:
             self._disk_retry_at = now + DISK_RETRY_S
@@ -300,7 +304,10 @@ class RaftNode:
     # --- status
 
     def _has_quorum(self) -> bool:
-        """Return True if this member has recently heard from the leader or, as leader, from a majority."""
+        """Return True if this member is in contact with a quorum.
+
+        A follower must have heard from the leader recently, and a leader from a majority.
+        """
         member, now = self.member, monotonic()
         window = member.settings.election_max_ms / 1000
         if self.journal.fault:

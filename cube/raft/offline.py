@@ -48,8 +48,8 @@ from cube.raft.storage.records import SegmentHead, Tail
 from cube.raft.storage.snapshots import SnapshotHeader, read_snapshot, write_snapshot
 
 ORDER = "order"
-# A recovery adds this to the highest term. The excluded members would need a week of elections to
-# reach the new term.
+# A recovery adds this number to the highest known term. Members left out of the recovery would need
+# a week of elections to reach the new term.
 TERM_LEAP = 1 << 20
 
 
@@ -91,7 +91,7 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def unproved(self) -> tuple[LoggedEntry, ...]:
-        """Return the entries that may or may not have been committed."""
+        """Return the log entries whose commit status is unknown."""
         return tuple(entry for entry in self.entries if entry.index > self.commit_index)
 
 
@@ -175,9 +175,9 @@ def _decode_entry(command: bytes, index: int, term: int) -> LoggedEntry:
 
 
 def start_recovery(directory: Path, order: Order, copy: Path) -> None:
-    """Back up the directory to `copy`, then apply the recovery order.
+    """Back up the directory to `copy`, then apply the recovery instructions.
 
-    May raise Unavailable, OSError or BadPacket. If the order file does not exist after such an
+    May raise Unavailable, OSError or BadPacket. If the `order` file does not exist after such an
     error, the member is unchanged.
     """
     lock_fd = lock(directory)
@@ -191,9 +191,9 @@ def start_recovery(directory: Path, order: Order, copy: Path) -> None:
 
 
 def apply_recovery_order(directory: Path, settings: RaftSettings) -> None:
-    """Apply and delete the pending recovery order, if there is one.
+    """Apply and then delete the pending recovery instructions, if there are any.
 
-    The caller must hold the lock. May raise BadPacket or OSError.
+    The caller must hold the directory lock. May raise BadPacket or OSError.
     """
     path = directory / ORDER
     if not path.exists():
@@ -223,7 +223,7 @@ def apply_recovery_order(directory: Path, settings: RaftSettings) -> None:
 
 
 def _append(journal: FileJournal, order: Order, address: str) -> None:
-    """Append the recovery order's entries in one batch, so that a crash leaves all or none of them.
+    """Append the recovery's entries in one batch, so that a crash leaves all or none of them.
 
     The entries are committed immediately because there is no other voter.
     """
@@ -238,9 +238,9 @@ def _append(journal: FileJournal, order: Order, address: str) -> None:
 def make_member(
     directory: Path, address: str, index: int, term: int, state: Sequence[bytes], order: Order
 ) -> None:
-    """Create the directory of a cluster's only voter and apply the recovery order.
+    """Create the directory for a cluster's only voter and apply the recovery instructions.
 
-    The slices in `state` become the snapshot at (index, term). May raise OSError.
+    The chunks in `state` become the snapshot at (index, term). May raise OSError.
     """
     directory.mkdir(mode=0o700)
     write_snapshot(directory / SNAPSHOT, SnapshotHeader(index, term, (address,)), iter(state))
@@ -252,7 +252,7 @@ def make_member(
 
 
 def _copy(directory: Path, copy: Path) -> None:
-    """Copy the directory durably. `copy` appears only when it is complete."""
+    """Copy the directory durably. The destination `copy` appears only once it is complete."""
     partial_copy = copy.with_name(copy.name + ".partial")
     shutil.rmtree(partial_copy, ignore_errors=True)
     try:

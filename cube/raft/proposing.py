@@ -46,7 +46,7 @@ class Submission:
         self.command = command
         self.settle = settle
         self.on_placed = on_placed
-        self.is_waiting = True  # neither taken by the Raft thread nor withdrawn
+        self.is_waiting = True  # not yet picked up by the Raft thread or withdrawn
 
 
 class SubmissionQueue:
@@ -183,8 +183,8 @@ class Proposals:
             submission.settle(None, Reason.NOT_LEADER)
             return
         if not member.is_voter and not self._transport.is_heard(leader):
-            # The leader replies over its own connection, which it opens only after it sees this
-            # member's connection.
+            # The leader replies over its own outgoing connection, which it opens only after this
+            # member has connected to it.
             submission.settle(None, Reason.MISSING_LEADER)
             return
         self._request_id += 1
@@ -227,7 +227,7 @@ class Proposals:
             self.on_leader_changed()
 
     def on_leader_changed(self) -> None:
-        """Fail all forwarded commands, because no reply will show whether they were appended."""
+        """Fail all forwarded commands, because the old leader will not confirm that it appended them."""
         forwarded, self._forwarded = self._forwarded, {}
         for _, settle in forwarded.values():
             settle(None, Reason.LEADER_CHANGED)

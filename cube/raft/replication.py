@@ -32,7 +32,7 @@ APPEND_BATCH_ENTRIES_MAX = 5_000
 # Maximum bytes queued for a peer's socket before the leader pauses sending.
 SEND_WINDOW_BYTES = 4 << 20
 
-_Frames = dict[int, tuple[bytes, int]]  # next index → (encoded message, number of its entries)
+_Frames = dict[int, tuple[bytes, int]]  # maps a next index to (encoded message, entry count)
 
 
 class EntriesLost(AssertionError):
@@ -87,7 +87,7 @@ class Replication:
             self._ack(peer, journal.last_index + 1, success=False, reset=True)
             return
         if previous < journal.first_index:
-            # Compacted entries were committed, so they match the leader's.
+            # Compacted entries were committed, so they match the leader's entries.
             compacted = entries[: journal.first_index - previous]
             if compacted and compacted[-1][1] == journal.first_index:
                 previous_term = compacted[-1][2]
@@ -107,7 +107,7 @@ class Replication:
             self._member.commit_to(commit_index)
 
     def _first_of_term_at(self, index: int) -> int:
-        """Return the index at which the leader should retry to skip the whole conflicting term."""
+        """Return the index at which the leader should retry in order to skip the conflicting term."""
         journal = self._journal
         term = journal.term_at(index)
         lowest_index = max(self._member.commit_index, journal.first_index) + 1
@@ -171,7 +171,7 @@ class Replication:
 
     def flush_acks(self) -> None:
         if self._acks:
-            self._journal.sync()  # if this fails, the transport stops sending
+            self._journal.sync()  # if the sync fails, the transport stops sending messages
             acks, self._acks = self._acks, {}
             for peer, message in acks.items():
                 self._transport.send(peer, message)
@@ -209,8 +209,8 @@ class Replication:
         member = self._member
         self._snapshots.cancel_sending(peer.id)
         if peer in member.newcomers:
-            # The newcomer may have lost its disk, so probe its log again. (A voter that loses its
-            # disk never returns under its old address.)
+            # The prospective voter may have lost its disk, so probe its log again. (An existing
+            # voter that loses its disk never returns under its old address.)
             member.match_index[peer] = 0
             member.next_index[peer] = self._journal.last_index + 1
         if member.is_leader and peer in member.match_index:
@@ -232,7 +232,7 @@ class Replication:
             self._send_to(peer, {}, is_heartbeat=False)
 
     def hold(self) -> None:
-        """Delay sending until release(), so that new entries share a message."""
+        """Delay sending until release() is called, so that new entries are sent in one message."""
         self._is_held = True
 
     def release(self) -> None:
@@ -290,7 +290,10 @@ class Replication:
                 return
 
     def _send_snapshot_to(self, peer: Peer, *, is_heartbeat: bool) -> None:
-        """Send one window of the snapshot. Each reply from the peer triggers the next window."""
+        """Send as much of the snapshot as fits in the peer's send window.
+
+        Each reply from the peer triggers the next part.
+        """
         while self._transport.pending_bytes(peer) <= SEND_WINDOW_BYTES:
             try:
                 chunk = self._snapshots.next_chunk(peer.id)

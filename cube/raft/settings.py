@@ -7,8 +7,8 @@ import msgspec
 from cube.ports.log import ENTRY_BYTES_MAX
 from cube.raft.storage.journal import SEGMENT_BYTES
 
-# This must exceed the size of any command. PySyncObj splits commands of this size into chunks and
-# may flag the last chunk twice.
+# This limit must exceed the size of any command. PySyncObj splits a command that reaches the limit
+# into chunks, and may mark two chunks as the last one.
 APPEND_BATCH_BYTES_MAX = ENTRY_BYTES_MAX + 1024
 # A leader steps down if no majority has replied for this long. The library's default of 30 s would
 # keep a partitioned leader in place for too long.
@@ -31,8 +31,8 @@ class RaftSettings(msgspec.Struct, frozen=True):
     # Number of entries between snapshots. Each member increases this by up to 50%, depending on its
     # address, so that members do not all write snapshots at the same time.
     snapshot_every: int = 10_000
-    # Number of entries kept in the journal although a snapshot covers them, so that a briefly
-    # absent member can catch up without a snapshot.
+    # Number of entries kept in the journal after a snapshot covers them, so that a member that was
+    # briefly offline can catch up without a snapshot.
     snapshot_tail: int = 1_000
     # Size of a journal file. Compaction deletes whole files.
     segment_bytes: int = SEGMENT_BYTES

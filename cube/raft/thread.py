@@ -106,12 +106,15 @@ class RaftThread:
             await asyncio.to_thread(self._thread.join)
         node, self.node = self.node, None
         if node is not None:
-            node.member.close_pipe()  # closed last, because wake() above uses the pipe
+            node.member.close_pipe()  # close the pipe last, because the wake() call above uses it
 
     # -- called on the Raft thread -----------------------------------------------------------------
 
     def settle(self, outcome: Outcome) -> None:
-        """Queue an outcome, so that this iteration's outcomes are delivered in one event loop callback."""
+        """Queue an outcome for delivery.
+
+        All outcomes from one iteration are delivered in a single event loop callback.
+        """
         self._outcomes.append(outcome)
 
     def _run(self, started: asyncio.Future[None]) -> None:
@@ -136,7 +139,8 @@ class RaftThread:
                 while self._calls:
                     self._calls.popleft()(node)
                 node.turn()
-        except Exception as error:  # deliberate catch-all: a bug terminates the process
+        # catch everything on purpose, because any bug must terminate the process
+        except Exception as error:
             is_bug = not isinstance(error, (TooOld, EntriesLost))
             logger.critical("raft_died error=%r", error, exc_info=is_bug)
             self._is_dead = True
@@ -195,7 +199,10 @@ class RaftThread:
             self._post(_deliver_outcomes, outcomes)
 
     def _post(self, function: Callable[..., None], *arguments: object) -> None:
-        """Run `function` on the caller's event loop, unless the loop is closed. Never raise."""
+        """Schedule `function` on the caller's event loop, unless the loop is closed.
+
+        This method never raises an exception.
+        """
         assert self._loop is not None
         try:
             self._loop.call_soon_threadsafe(function, *arguments)

@@ -31,7 +31,8 @@ class LeadershipTransfer:
     def __init__(self, member: Member) -> None:
         self._member = member
         self._waiting: list[Transfer] = []
-        self._campaign_requested_at = 0.0  # when a follower was told to campaign
+        # the time at which a follower was told to start an election
+        self._campaign_requested_at = 0.0
 
     @property
     def is_under_way(self) -> bool:

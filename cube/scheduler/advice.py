@@ -23,7 +23,10 @@ def is_job_error(code: str) -> bool:
 
 
 def advice(failure: Reason | None, group: str, task: str) -> tuple[str, ...]:
-    """Return suggested commands to run or keys to change. `group` and `task` are names."""
+    """Return advice on which commands to run or which job file keys to change.
+
+    `group` and `task` are the names of the group and the task.
+    """
     code = "" if failure is None else failure.code
     start_advice = start_failure_advice(code, group)
     if start_advice is not None:

@@ -1,4 +1,4 @@
-"""The queue that determines which jobs a plan examines, and in which order.
+"""The queue that determines which jobs a scheduling plan examines, and in which order.
 
 High-priority and older jobs come first. A job with nothing to do leaves the queue until the job
 changes or a node change may affect it. Each plan examines a limited number of jobs, and the next
@@ -27,17 +27,17 @@ REQUESTS_MAX = 400
 PLAN_COST_MAX = 10_000
 JOB_COST = 30  # fixed cost per job, whether or not its tasks are checked
 RECONCILE_COST = 5  # cost of reconciling one task
-SLOTS_PER_COST_UNIT = 10  # requested slots per cost unit, whether or not they are placed
-COMPARE_COST = 2  # cost of matching one node against a condition that no plan has cached yet
-# Maximum schedules parsed per plan; each takes 70 µs. A new leader has to parse the schedule of
-# every cron job.
+SLOTS_PER_COST_UNIT = 10  # this many requested slots cost one unit, whether or not they are placed
+COMPARE_COST = 2  # cost of matching one node against a condition whose results are not cached yet
+# Maximum number of cron schedules parsed per plan; each takes 70 µs. A new leader has to parse the
+# schedule of every cron job.
 SCHEDULES_MAX = 250
 
 _QueueKey = tuple[int, int, str, JobId]
 
 
 class _Budget:
-    """The amount of work that a plan may still do."""
+    """The amount of work that may still be done for the current scheduling plan."""
 
     def __init__(self, cost_units: int) -> None:
         self.cost_units = cost_units
@@ -57,12 +57,14 @@ class Agenda:
     def __init__(self) -> None:
         self._state: ClusterState | None = None  # the state that the caches describe
         self._changed: set[JobId] = set()  # jobs reported through `note` since the last plan
-        self._queue: list[_QueueKey] | None = None  # sorted; None if it must be rebuilt
+        # the sorted job queue, or None if it must be rebuilt
+        self._queue: list[_QueueKey] | None = None
         self._keys: dict[JobId, _QueueKey] = {}  # sort keys of the queued jobs
         # jobs that left the queue because they have nothing to do
         self._idle: dict[JobId, Job] = {}
-        self._idle_by_nodes: set[JobId] = set()  # idle jobs that a node change may wake
-        # jobs with nothing to do before a known time, and that time
+        # idle jobs that may have work to do after a node change
+        self._idle_by_nodes: set[JobId] = set()
+        # jobs that are idle until a known time, along with their wake-up times
         self._sleeping: dict[JobId, tuple[Job, int]] = {}
         self._well_placed = WellPlaced()
         self._draining: frozenset[NodeId] = frozenset()
@@ -90,7 +92,8 @@ class Agenda:
                 self._changed.add(event.job_id)
                 run = after.jobs.get(event.job_id) or before.jobs.get(event.job_id)
                 if event.run and run is not None and run.parent:
-                    self._changed.add(run.parent)  # a cron job tracks its runs
+                    # a change to a run also affects its parent cron job
+                    self._changed.add(run.parent)
             elif isinstance(event, NodeEvent):
                 has_nodes = True
         if before.settings is not after.settings:
@@ -102,11 +105,12 @@ class Agenda:
     def due(
         self, state: ClusterState, now_ms: int, draft: PlanDraft, ahead: ApplyPlan | None
     ) -> Iterator[tuple[Job, bool]]:
-        """Yield each job that must be reconciled, and whether its tasks are known to be on suitable nodes.
+        """Yield a (job, is_well_placed) pair for each job that must be reconciled.
 
-        The caller must report each result with `done` and exhaust the iterator, so that the draft
-        records when more work is due. `ahead` is the previous plan, if it may not have been applied
-        yet; its jobs are skipped.
+        `is_well_placed` is True if the job's tasks are known to be on suitable nodes. The caller
+        must report each result with done() and exhaust the iterator, so that `draft` records when
+        more work is due. `ahead` is the previous plan if that plan may not have been applied yet;
+        the jobs in it are skipped.
         """
         queue = self._catch_up(state)
         busy = frozenset[JobId]() if ahead is None else _jobs_of(state, ahead)
@@ -132,7 +136,8 @@ class Agenda:
                 schedules += 1
             if self._budget_of(job).is_spent:
                 is_cut = True
-                if job.id in self._revisited:  # other jobs are still waiting for their first turn
+                # skip this repeat visit; other jobs have not been examined yet
+                if job.id in self._revisited:
                     continue
                 break
             is_well_placed = self._well_placed.has(state, job)
@@ -169,7 +174,7 @@ class Agenda:
         return self._second_budget if job.id in self._revisited else self._first_budget
 
     def _record_result(self, job: Job, work: JobWork, cost_units: int) -> None:
-        """Record what the job is waiting for, and charge `cost_units` to its budget."""
+        """Record what the job is waiting for, and deduct `cost_units` from the applicable work budget."""
         self._budget_of(job).cost_units -= cost_units + JOB_COST
         if work.idle:
             self._idle[job.id] = job
@@ -180,7 +185,10 @@ class Agenda:
         self._examined_in_plan.append(job.id)
 
     def _is_sleeping(self, job: Job, draft: PlanDraft, now_ms: int) -> bool:
-        """Return True if the job has nothing to do before a later time, and pass that time to the draft."""
+        """Return True if the job has nothing to do until a later time.
+
+        In that case, record the wake-up time in `draft`.
+        """
         asleep = self._sleeping.get(job.id)
         if asleep is None or asleep[0] is not job or now_ms >= asleep[1]:
             return False
@@ -188,10 +196,10 @@ class Agenda:
         return True
 
     def _end_round(self, draft: PlanDraft, *, is_cut: bool) -> None:
-        """Finish a plan. Also finish the round, unless the plan was cut short.
+        """Finish a plan and, unless it was cut short, the current round through the job queue.
 
         If a plan is cut short, the next plan continues from that point. Together, the plans of a
-        round examine every job once. The last of them records when the next plan is due.
+        round examine every job once. The last of these plans records when the next plan is due.
         """
         draft.wake(self._round_wake_at_ms)
         if is_cut:
@@ -210,12 +218,12 @@ class Agenda:
     # Change tracking
 
     def _catch_up(self, state: ClusterState) -> list[_QueueKey]:
-        """Update the caches to match `state` and return the queue."""
+        """Update the caches to match `state` and return the job queue."""
         last = self._state
         if last is None:
             self._well_placed.affected_jobs(state)
             self._draining = draining_nodes(state)
-        elif last is not state:  # some changes were not reported through `note`
+        elif last is not state:  # some changes were not reported through note()
             self._queue = None
             self._compare_tasks(last, state)
             if last.settings is not state.settings:
@@ -259,7 +267,7 @@ class Agenda:
             self._keys[job_id] = key
 
     def _remove_idle(self, idle: set[JobId]) -> None:
-        """Remove the jobs that have become idle from the queue."""
+        """Remove newly idle jobs from the queue."""
         if idle and self._queue is not None:
             self._idle_by_nodes.update([id_ for id_ in idle if self._idle[id_].spec.has_everywhere])
             self._queue = [key for key in self._queue if key[-1] not in idle]
@@ -283,14 +291,17 @@ class Agenda:
             )
 
     def _wake_for_settings(self) -> None:
-        """Wake all jobs, because the settings determine which finished tasks are retained."""
+        """Requeue all jobs after a settings change.
+
+        The settings affect every job, because they determine which finished tasks are retained.
+        """
         self._idle.clear()
         self._sleeping.clear()
         self._begin_round()
         self._queue = None
 
     def _wake_for_nodes(self, state: ClusterState) -> None:
-        """Wake the jobs that a node change may affect."""
+        """Requeue the jobs that may be affected by a node change."""
         self._sleeping.clear()
         self._begin_round()
         self._draining = draining_nodes(state)

@@ -85,9 +85,10 @@ def format_condition(condition: Constraint | Affinity) -> str:
 
 
 def unsatisfiable_reason(condition: Constraint | Affinity) -> str:
-    """Return why the condition can never match, as a sentence fragment, or "" if it can match.
+    """Return a sentence fragment that explains why the condition can never match.
 
-    Jobs submitted under an older release may contain patterns that are now rejected.
+    Return "" if the condition can match. Jobs submitted under an older release may contain patterns
+    that are now rejected.
     """
     return (
         patterns.pattern_error(_as_string(condition.value))

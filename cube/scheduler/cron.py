@@ -79,7 +79,7 @@ def decide(job: Job, now_ms: int) -> Decision:
 
 
 class Due(msgspec.Struct, frozen=True):
-    """A summary of a schedule's due times within an interval.
+    """A summary of the times within an interval at which a schedule is due.
 
     `count` is capped at DUE_COUNTED_MAX, but the last two times are exact. `next_ms` is the first
     due time after the interval, or None if there is none.
@@ -136,7 +136,7 @@ def next_due_ms(spec: CronSpec, after_ms: int) -> int | None:
 
 
 def next_run_ms(job: Job) -> int:
-    """Return when the job's next run is due, or 0 if there is none or it cannot be computed.
+    """Return the time of the job's next run, or 0 if there is none or it cannot be computed.
 
     The result is in the past if the scheduler has not yet processed a run that is due.
     """
@@ -155,8 +155,8 @@ def times_after(spec: CronSpec, after_ms: int) -> Iterator[int]:
     start = datetime.datetime.fromtimestamp(after_ms // 1000, _UTC)
     for at in CronSim(spec.schedule, start.astimezone(_zone(spec.timezone))):
         at_ms = int(at.timestamp()) * 1000
-        # When the clocks go back, an hour repeats, and cronsim starts with times from the first
-        # occurrence of that hour.
+        # When the clocks go back, one hour occurs twice, and the cronsim library starts with times
+        # from the first occurrence of that hour.
         if at_ms > last_ms:
             last_ms = at_ms
             yield at_ms
@@ -177,7 +177,7 @@ def _zone(name: str) -> datetime.tzinfo:
 
 
 def explain_schedule(job: Job, now_ms: int) -> Explanation:
-    """Explain when the next run is due, and why the last run failed if it did."""
+    """Explain when the next run is due and, if the last run failed, why it failed."""
     groups = sorted(job.spec.groups)
     spec, cron = job.spec.cron, job.cron
     if spec is None or cron is None:
@@ -249,7 +249,7 @@ def jobs_that_ran_early(jobs: Iterable[Job], now_ms: int) -> tuple[JobId, ...]:
 
 
 def waits_for(state: ClusterState, run: Job) -> str:
-    """Return why the run's tasks cannot be placed yet, or "" if they can.
+    """Return the reason why the cron run's tasks cannot be placed yet, or "" if they can.
 
     A run waits while an earlier run is still stopping, including a run of a removed job with the
     same name.

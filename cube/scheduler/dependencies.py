@@ -30,9 +30,9 @@ def unmet(state: ClusterState, job: Job, group: GroupSpec) -> list[tuple[str, st
 
 
 def ready_at_ms(state: ClusterState, job: Job, group: GroupSpec) -> int | None:
-    """Return when the last of the group's dependencies in other jobs became ready.
+    """Return the time at which the group's dependencies in other jobs had all become ready.
 
-    Return None if some of them are not ready yet.
+    Return None if any of them is not ready yet.
     """
     latest_ms = 0
     for name in group.depends_on:
@@ -49,7 +49,10 @@ def ready_at_ms(state: ClusterState, job: Job, group: GroupSpec) -> int | None:
 
 
 def missing_services(state: ClusterState, job: Job, group: GroupSpec) -> list[tuple[str, str]]:
-    """Return (service, problem) for each service in the group's environment that has no address."""
+    """Return a (service, problem) pair for each referenced service that has no address.
+
+    The services are those named in the group's environment.
+    """
     missing = []
     for text in dict.fromkeys(group.env_services.values()):
         service = state.service_named(text, job.name)
@@ -115,7 +118,10 @@ def _problem(state: ClusterState, job: Job, name: str) -> str | None:
 
 
 def _still_done(job: Job, tasks: list[Task], slots: set[int]) -> set[int]:
-    """Return the subset of `slots` in which no task of another version has completed more recently."""
+    """Return the subset of `slots` that still count as completed.
+
+    A slot no longer counts if a task of another version has completed in it more recently.
+    """
     by_slot: dict[int, list[Task]] = {}
     for task in tasks:
         by_slot.setdefault(task.slot, []).append(task)
@@ -158,7 +164,7 @@ def _everywhere_problem(
 def blocked_groups(spec: JobSpec, given_up: Collection[str]) -> set[str]:
     """Return a batch job's groups that depend, directly or indirectly, on a group in `given_up`.
 
-    If such a group has not started yet, it never will.
+    If such a dependent group has not started yet, it never will.
     """
     blocked: set[str] = set()
     while True:
@@ -175,7 +181,7 @@ def blocked_groups(spec: JobSpec, given_up: Collection[str]) -> set[str]:
 
 
 def _local_group_name(spec: JobSpec, dependency: str) -> str:
-    """Return the group that a dependency refers to, or "" if it belongs to another job."""
+    """Return the name of the group that a dependency refers to, or "" if it is in another job."""
     job_name, slash, group_name = dependency.rpartition("/")
     return group_name if not slash or job_name == spec.name else ""
 

@@ -21,17 +21,17 @@ from cube.scheduler.work import WaitCause, WorkDraft
 # A deployment fails once nodes have rejected one slot's task this many times, because the nodes are
 # then unlikely to be at fault.
 REJECTIONS_MAX = 3
-# Task failures in one slot that fail the deployment of a job's first version. One retry is allowed,
-# because a group may fail only because other groups are not ready yet.
+# Number of task failures in one slot after which the deployment of a job's first version fails. One
+# retry is allowed, because a group may fail merely because other groups are not ready yet.
 FIRST_FAILURES_MAX = 2
 NO_END_MS = 1 << 62  # a far-future time, used to suspend a deployment's progress deadline
-# how long one image pull may delay the deadline; the driver itself aborts and reports a stalled
-# pull
+# Maximum time by which one image pull may extend the progress deadline. The driver itself aborts
+# and reports a stalled pull.
 PULL_MS_MAX = 3_600_000
 
 
 def judge(draft: WorkDraft, passes: Sequence[GroupPass], has_leftovers: bool) -> None:
-    """Record in the draft whether the deployment has succeeded or failed.
+    """Record in `draft` whether the deployment has succeeded or failed.
 
     If that cannot be decided yet, record when to check again. `has_leftovers` is True if tasks
     remain from groups that the newest version no longer has.
@@ -81,7 +81,10 @@ def _fail(
 
 
 def _failure(group_pass: GroupPass) -> str:
-    """Return why the group's tasks show that the new version has failed, or "" if they do not."""
+    """Return a failure reason if the group's tasks show that the new version has failed.
+
+    Return "" otherwise.
+    """
     rejections: dict[int, int] = {}
     failures: dict[int, int] = {}
     failure_limit = _failure_limit(group_pass.draft.job)
@@ -103,8 +106,8 @@ def _failure(group_pass: GroupPass) -> str:
 def _stays_unhealthy(group_pass: GroupPass) -> str:
     """Return a failure reason if a new task has been unhealthy for `min_healthy`, or "" otherwise.
 
-    If its health checks do not trigger a restart, an unhealthy task never fails. Without this rule,
-    the task would block the rollout until the deadline.
+    An unhealthy task never fails unless its health checks trigger a restart. Without this rule,
+    such a task would block the rollout until the deadline.
     """
     deployment = group_pass.draft.job.deployment
     if deployment is None or not (deployment.may_go_back and group_pass.phase.is_judged):
@@ -179,7 +182,10 @@ def _watch_deadline(draft: WorkDraft, deployment: Deployment, passes: Sequence[G
 
 
 def _is_waiting_for_promotion(group_pass: GroupPass) -> bool:
-    """Return True if the group's canaries have been healthy long enough and await manual promotion."""
+    """Return True if the group's canaries are ready and waiting for manual promotion.
+
+    Canaries are ready once they have been healthy for long enough.
+    """
     if not group_pass.phase.is_gated:
         return False
     job = group_pass.draft.job
@@ -243,7 +249,7 @@ def progress_ms(state: ClusterState, job: Job, tasks: Iterable[Task]) -> int:
 
 
 def task_progress_ms(job: Job, task: Task) -> int:
-    """Return the time of this task's latest contribution to the rollout's progress, or 0."""
+    """Return the last time at which this task advanced the rollout, or 0 if it has not."""
     if task.desired is not Desired.RUN:
         return _expected_exit_ms(job, task)
     if not up_to_date(job, task):
@@ -272,8 +278,9 @@ def _expected_exit_ms(job: Job, task: Task) -> int:
 def untried_until_ms(draft: WorkDraft) -> int:
     """Return the time until which empty slots are expected to wait for other tasks to stop.
 
-    The state keeps no record of this wait afterwards. For a slot that has not yet run the newest
-    version, the deadline therefore starts when the slot can be filled.
+    The cluster state keeps no record of this wait afterwards. Therefore, if a slot has not yet run
+    the newest version, its progress deadline is measured from the time at which the slot can be
+    filled.
     """
     state, job = draft.state, draft.job
     leases = [entry for entry in draft.waiting if entry.cause is WaitCause.ON_PARTITION]
@@ -300,9 +307,10 @@ def untried_until_ms(draft: WorkDraft) -> int:
 
 
 def _dependencies_ready_ms(state: ClusterState, job: Job) -> int:
-    """Return when the job's dependencies in other jobs became ready, or NO_END_MS if any is not ready.
+    """Return the time at which the job's dependencies in other jobs became ready.
 
-    A version that is waiting for another job has not been tried yet and must not be rolled back.
+    Return NO_END_MS if any dependency is not ready. A version that is waiting for another job has
+    not been tried yet and must not be rolled back.
     """
     latest_ms = 0
     for group in job.spec.groups.values():

@@ -20,13 +20,14 @@ from cube.model.units import format_duration
 from cube.scheduler.restart import up_to_date
 
 FAILED_STATES = frozenset({TaskState.FAILED, TaskState.REJECTED})
-# A group avoids a node after this many failures there within `FAILING_WINDOW_MS` (as in Swarm).
+# A group avoids a node after failing on it this many times within `FAILING_WINDOW_MS` (as in Docker
+# Swarm).
 FAILING_MIN = 5
-FAILING_WINDOW_MS = 300_000  # older failures are forgotten
+FAILING_WINDOW_MS = 300_000  # failures older than this are ignored
 # A slot is flapping after this many failures within `FLAP_WINDOW_MS`. A single failure may be bad luck.
 FLAP_FAILURES_MIN = 3
 FLAP_WINDOW_MS = 600_000
-SETTLED_MS = 60_000  # uptime after which a task has recovered from a single failure
+SETTLED_MS = 60_000  # uptime after which a task counts as recovered from a single failure
 
 
 def is_failure(state: TaskState, reason: str) -> bool:
@@ -77,7 +78,7 @@ def status_message(task: Task) -> str:
 
 
 def current_failure(task: Task) -> Reason | None:
-    """Return the task's current failure, or None.
+    """Return the task's current failure, or None if there is none.
 
     The failure comes from the current attempt, or from the previous attempt if the current attempt
     is not running yet.
@@ -135,14 +136,13 @@ def restart_cause(task: Task, earlier: Sequence[Task]) -> Reason | None:
 def failing_nodes(
     job: Job, group: GroupSpec, tasks: Sequence[Task], now_ms: int
 ) -> dict[NodeId, int]:
-    """Return the failure count by node id, for nodes on which the group keeps failing.
+    """Return a mapping from each node on which the group keeps failing to its failure count.
 
     The group is placed on these nodes only if it fits nowhere else. `tasks` holds all retained
-    tasks of the group.
+    tasks of the group. In-place restarts and rejections count as failures. Failures of older
+    versions are ignored, because they say nothing about the newest version.
 
-    In-place restarts and rejections count as failures. Failures of older versions are ignored,
-    because they say nothing about the newest version. Source: moby/swarmkit
-    manager/scheduler/nodeinfo.go, taskFailed and countRecentFailures.
+    Source: moby/swarmkit manager/scheduler/nodeinfo.go, taskFailed and countRecentFailures.
     """
     since_ms = now_ms - FAILING_WINDOW_MS
     counted: dict[NodeId, int] = {}
@@ -179,13 +179,13 @@ def failures_since(task: Task, since_ms: int) -> int:
 
 
 def flaps(job: Job, group: GroupSpec, tasks: Sequence[Task], now_ms: int) -> str | None:
-    """Describe how a slot is flapping, or return None if it is not.
+    """Describe a slot's repeated failures, or return None if the slot is not flapping.
 
     `tasks` holds the slot's tasks, oldest first.
     """
     live = next((task for task in reversed(tasks) if task.live), None)
     if live is None or not live.serving:
-        return None  # a slot that is not serving is reported elsewhere
+        return None  # slots without a serving task are reported elsewhere
     # A rejected task never ran, and its problem (such as a port in use) has since been resolved.
     counted = [
         task

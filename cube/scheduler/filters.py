@@ -36,10 +36,10 @@ from cube.scheduler.ports import awaited_port
 
 
 class Context(msgspec.Struct, frozen=True):
-    """The inputs of a filter, apart from the node.
+    """The inputs to a placement filter, other than the node.
 
-    `on_node` counts the group's unfinished tasks by node. `avoid_until_ms` lists the nodes that
-    recently rejected this task.
+    `on_node` maps each node to the number of the group's unfinished tasks on it. `avoid_until_ms`
+    lists the nodes that recently rejected this task.
     """
 
     state: ClusterState
@@ -50,7 +50,7 @@ class Context(msgspec.Struct, frozen=True):
 
 
 class NodeSelector(msgspec.Struct, frozen=True):
-    """The requirements that a group places on its node.
+    """The requirements that a node must meet to run a group's tasks.
 
     The `STANDING` filters depend only on these requirements, so groups with equal requirements can
     share filter results.
@@ -154,7 +154,7 @@ def rejected_here(context: Context, node: Node) -> Reason | None:
 
 
 def unsuited(group: GroupSpec, node: Node) -> Reason | None:
-    """Return why the node must not run even the group's existing tasks, or None if it may.
+    """Return the reason why the group's existing tasks cannot stay on the node, or None.
 
     Temporary conditions, such as an unhealthy driver or a node that is not accepting tasks, do not
     count.
@@ -173,7 +173,7 @@ def unsuited(group: GroupSpec, node: Node) -> Reason | None:
 
 
 def suits(group: GroupSpec, node: Node) -> bool:
-    """Return True if a group that runs everywhere should have a task on this node."""
+    """Return True if this node is suitable for a group that runs on every node."""
     return unsuited(group, node) is None
 
 
@@ -190,7 +190,7 @@ def _is_known(node: Node, name: str) -> bool:
 
 
 def may_ever_take(group: GroupSpec, node: Node, since_ms: int) -> bool:
-    """Return True if the node, when empty, could run a task of the group.
+    """Return True if the node could run a task of the group, assuming that it had no other tasks.
 
     The node must either accept tasks now or have become unavailable after `since_ms`.
     """
@@ -212,7 +212,7 @@ def max_per_node(context: Context, node: Node) -> Reason | None:
 def _has_enough(
     code: Obstacle, amount: Callable[[Resources], int], format_amount: Callable[[int], str]
 ) -> Filter:
-    """Return a filter for one kind of resource."""
+    """Return a filter that checks whether a node has enough of one kind of resource."""
 
     def check(context: Context, node: Node) -> Reason | None:
         need, have = amount(context.group.resources), amount(context.state.free(node))
@@ -315,7 +315,7 @@ def fits(context: Context, node: Node) -> bool:
 
 
 def summary(code: Obstacle, count: int, total: int) -> str:
-    """Summarise an obstacle across nodes, such as `not enough memory on 2 of 3 nodes`."""
+    """Summarise a placement problem across nodes, such as `not enough memory on 2 of 3 nodes`."""
     nodes = f"{count} of {total} nodes"
     are = "is" if count == 1 else "are"
     match code:

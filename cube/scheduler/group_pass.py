@@ -32,7 +32,7 @@ _PLACED_REASON = {
 
 
 class Vacancy(msgspec.Struct, frozen=True):
-    """A slot that may be filled, and the job version that its new task should run."""
+    """An empty slot that may be given a new task, and the job version that the task should run."""
 
     past: SlotHistory
     version: int
@@ -62,16 +62,16 @@ class GroupPass:
         # numbers of the slots that are updated first, as canaries
         self.canaries: Collection[int] = range(group.canaries)
         self.fresh: Sequence[int] = []  # slots that never had a task
-        self.empty: dict[int, Vacancy] = {}  # slots that get a task now
+        self.empty: dict[int, Vacancy] = {}  # slots that will get a new task in this pass
         self.progress = GroupProgress()
         # failed tasks of the newest version that will not be retried
         self.given_up: list[Task] = []
         self._vacant: list[int] = []  # slots whose tasks have all ended
-        # waiting slots, by the cause and end time of their wait
+        # waiting slots, keyed by the cause of the wait and the time at which it ends
         self._waiting: dict[tuple[WaitCause, int], list[int]] = {}
         self._backlog = Backlog()
         self._misplaced_tasks = MisplacedTasks(draft, name, group)
-        self._unfilled_count = 0  # number of slots without a task that should run
+        self._unfilled_count = 0  # number of slots that lack a task that is meant to be running
         self._in_transit = 0
         self._moving = 0  # number of slots being updated to the newest version
 
@@ -123,7 +123,7 @@ class GroupPass:
     def _keep_key(self, slot: Slot, task: Task) -> tuple[bool, bool, bool, bool, int, TaskId]:
         """Return a sort key for a slot's tasks. The task with the smallest key keeps the slot.
 
-        Among up-to-date tasks, a task that is being replaced sorts later. Among outdated tasks, a
+        Among up-to-date tasks, a task that is being replaced sorts last. Among outdated tasks, a
         serving task sorts first.
         """
         job = self.draft.job
@@ -144,7 +144,7 @@ class GroupPass:
         job = self.draft.job
         is_update = up_to_date(job, survivor) and not up_to_date(job, other)
         if is_update and (self.phase.is_held or (self.phase.is_gated and self._is_base(other))):
-            return False  # canaries do not replace the version that a rollback would restore
+            return False  # keep tasks of the rollback version running alongside the canaries
         if self.is_settled(survivor):
             return True
         self.draft.wake(rollout.settled_at_ms(self.group, survivor))
@@ -166,9 +166,9 @@ class GroupPass:
         return reason
 
     def _record_progress(self, task: Task) -> bool:
-        """Record the task in the group's progress.
+        """Update the group's rollout progress to account for this task.
 
-        Return True if the task is up to date and has been healthy long enough.
+        Return True if the task is up to date and has been healthy for long enough.
         """
         if not up_to_date(self.draft.job, task):
             self.progress.unsettled += 1
@@ -219,13 +219,14 @@ class GroupPass:
         if not draft.is_well_placed and self._will_move(task):
             return
         if not is_settled:
-            # the task is updated in place, so count it as in transit and not also as unreliable
+            # The task is being updated in place, so count it as in transition rather than as
+            # unreliable.
             backlog.shaky.discard(task.id)
             self._in_transit += 1
             self._moving += self.phase.base is not None
 
     def _obstacle(self, task: Task) -> Reason | None:
-        """Return why the task's own job version does not allow the task to stay on its node."""
+        """Return the reason why the task may not stay on its node, according to its own job version."""
         if self._is_everywhere:
             return None
         return self._misplaced_tasks.obstacle(
@@ -233,7 +234,7 @@ class GroupPass:
         )
 
     def _will_move(self, task: Task) -> bool:
-        """Return True if the task is misplaced and will be moved when its turn comes."""
+        """Return True if the task is on an unsuitable node and will be moved when its turn comes."""
         obstacle = self._obstacle(task)
         if obstacle is None and not self._is_everywhere:
             obstacle = self._misplaced_tasks.crowding(task)
@@ -246,10 +247,10 @@ class GroupPass:
         return True
 
     def _filter_misplaced(self) -> None:
-        """Remove misplaced tasks from the backlog if they fit on no other node.
+        """Cancel the pending moves of misplaced tasks that do not fit on any other node.
 
-        Such a task keeps the newest version's deployment from succeeding if that version caused the
-        misplacement.
+        If the newest version made such a task's node unsuitable, the task prevents that version's
+        deployment from succeeding.
         """
         deployment, backlog = self.draft.job.deployment, self._backlog
         found = backlog.misplaced
@@ -270,7 +271,7 @@ class GroupPass:
         if not ended or not up_to_date(job, ended[-1]):
             return False
         if up_to_date(job, task) and ended[-1].created_at_ms < task.created_at_ms:
-            return False  # the failure predates this task
+            return False  # the failed task is older than this task
         past = slot_history(
             self.draft.job, self.group, ended, self.draft.state.nodes, self.draft.now_ms
         )
@@ -281,7 +282,10 @@ class GroupPass:
         return True
 
     def _wait(self, number: int, past: SlotHistory) -> None:
-        """Record that the slot gets no new task, temporarily or permanently depending on `past`."""
+        """Record that the slot will not get a new task for now.
+
+        The slot's history, `past`, determines whether this is temporary or permanent.
+        """
         cause = WaitCause.OVER
         if past.verdict is Next.OVER and past.last is not None:
             self.given_up.append(past.last)
@@ -300,7 +304,7 @@ class GroupPass:
     # Slots without a live task
 
     def _fill(self) -> None:
-        """Choose a version for each vacant slot, and classify the slot as waiting, done or empty."""
+        """Choose a job version for each vacant slot, and classify the slot as waiting, done or empty."""
         vacant = [(number, self.slots[number].ended[-1]) for number in self._vacant]
         vacant.sort(key=lambda item: (item[1].stop_reason is not StopReason.UPDATE, item[0]))
         for number, last in vacant:
@@ -312,7 +316,8 @@ class GroupPass:
                 self._apply_slot_history(number, version)
         self.progress.unsettled += len(self.fresh)
         self._in_transit += len(self.fresh)
-        if self.phase.base is None:  # no rollback target, so all slots get the newest version
+        # there is no version to roll back to, so all slots get the newest version
+        if self.phase.base is None:
             return
         fresh = []
         for number in self.fresh:
@@ -326,10 +331,10 @@ class GroupPass:
         self.fresh = fresh
 
     def _version_for(self, number: int, last: Task | None) -> int | None:
-        """Return the version to place in a slot, or None if the slot must wait.
+        """Return the job version to place in a slot, or None if the slot must wait.
 
         If the rollout has not reached the slot yet, the slot must have lost its task for another
-        reason. It then gets the last healthy version.
+        reason. In that case, the slot gets the last healthy version.
         """
         newest, phase = self.draft.job.version, self.phase
         if phase.base is None or (last is not None and up_to_date(self.draft.job, last)):
@@ -380,7 +385,7 @@ class GroupPass:
     # Resulting actions
 
     def finish(self, is_behind: bool = False) -> None:
-        """Add the resulting stops, updates, start-first replacements and waiting slots to the draft.
+        """Add the resulting stops, updates, start-first replacements and waiting slots to the plan.
 
         `is_behind` is True if one of this group's dependencies is not up to date yet.
         """
@@ -445,7 +450,7 @@ class GroupPass:
     def _replace(self, reason: StopReason, tasks: Sequence[Task]) -> None:
         """Request replacements that start while the given tasks are still running.
 
-        The old tasks do not count against their nodes, because they are about to stop.
+        The old tasks are left out of the per-node task counts, because they are about to stop.
         """
         leaving = {task.id for task in tasks}
         on_node = count_by_node([task for task in self.tasks if task.id not in leaving])
@@ -517,9 +522,9 @@ def count_by_node(tasks: Sequence[Task]) -> Mapping[NodeId, int]:
 
 
 def placed_reason(past: SlotHistory) -> StopReason:
-    """Return the Task.placed_reason for a new task in a slot with this history."""
+    """Return the value of Task.placed_reason for a new task, given its slot's history."""
     if past.last is None:
         return StopReason.NONE
     if past.is_refused:
-        return StopReason.FAILED  # with this reason, the node treats another rejection as a failure
+        return StopReason.FAILED  # this reason makes the node treat another rejection as a failure
     return _PLACED_REASON.get(past.last.state, StopReason.REPLACED)

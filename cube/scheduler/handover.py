@@ -22,7 +22,7 @@ from cube.scheduler.work import PlacementRequest
 
 
 class Writer(msgspec.Struct, frozen=True):
-    """A task that has yet to stop, and the volume name or path that it writes to."""
+    """A task that has not stopped yet, and the name of the volume or the path that it writes to."""
 
     task: Task
     source: str
@@ -47,16 +47,21 @@ class Writers:
         self._state = state
         self._now_ms = now_ms
         self._silent_ms = silent_ms
-        # stopping tasks, by the volume or directory that they write to and then by host
+        # stopping tasks, keyed by the volume or directory that they write to and then by host
         self._writers: dict[str, dict[str, list[Writer]]] = {}
-        self._jobs: dict[str, set[JobId]] = {}  # ids of those tasks' jobs, by volume or directory
-        self._nodes: dict[str, list[NodeId]] = {}  # node ids, by host
-        # Cached results of `writers_by_node`. They are the same for all jobs that have no stopping task
-        # writing to the same storage.
+        # job ids of the stopping tasks, keyed by volume or directory
+        self._jobs: dict[str, set[JobId]] = {}
+        self._nodes: dict[str, list[NodeId]] = {}  # the ids of the nodes on each host
+        # Cached results of `writers_by_node`. A result is shared by all jobs that have no stopping
+        # task of their own writing to the same storage.
         self._writers_by_node: dict[tuple[tuple[str, ...], JobId | None], dict[NodeId, Writer]] = {}
 
     def writers_by_node(self, request: PlacementRequest) -> dict[NodeId, Writer]:
-        """Return, by node, a stopping task that still writes to storage that the requested tasks need."""
+        """Return a mapping from each node to a stopping task that blocks the request there.
+
+        A stopping task blocks the request if it still writes to storage that the requested tasks
+        need.
+        """
         sources = written_by(request.spec) if self._state.ending else ()
         if not any([self._writers_of(source) for source in sources]):
             return {}
@@ -75,7 +80,10 @@ class Writers:
         return by_node
 
     def closed(self, request: PlacementRequest) -> PlacementRequest:
-        """Return a copy of the request that avoids the nodes on which its tasks would have to wait."""
+        """Return a copy of the request that avoids nodes where its storage is still in use.
+
+        On those nodes, the new tasks would have to wait for other tasks to stop.
+        """
         found = self.writers_by_node(request)
         if not found:
             return request

@@ -35,29 +35,29 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import BRAKED, REVIVED, GossipStatus, NodeStatus
 from cube.model.units import format_duration, listed
 
-HEARTBEATS_MISSING_MAX = 2  # missed heartbeats after which a node is suspect
+HEARTBEATS_MISSING_MAX = 2  # number of missed heartbeats after which a node is considered suspect
 GOSSIP_LAG_MS = 10_000  # after this long, uninterrupted heartbeats override gossip
-# Gives an operator time to free disk space. Kubernetes evicts the pods of a silent node after the
-# same time.
+# This delay gives an operator time to free disk space. Kubernetes waits just as long before
+# evicting the pods of an unresponsive node.
 HEARD_BY_GOSSIP_ONLY_MS = 300_000
 BRAKE_WINDOW_MS = 60_000
 NAMES_SHOWN_MAX = 5
-# Minimum number of failing nodes for the rule that at most half of the nodes may go down at once. A
-# single node can always be declared down, even in a two-node cluster.
+# The rule that at most half of the nodes may be declared down at once applies only if at least this
+# many nodes are failing. A single node can always be declared down, even in a two-node cluster.
 BRAKE_NODES_MIN = 2
 
 
 def braked(nodes: Mapping[NodeId, Node]) -> list[Node]:
-    """Return the unresponsive nodes that were not declared down because too many failed at once.
+    """Return the nodes that are unresponsive but were not declared down, sorted by name.
 
-    The nodes are sorted by name.
+    This happens when too many nodes fail at once.
     """
     found = [node for node in nodes.values() if node.is_braked]
     return sorted(found, key=lambda node: (node.name, node.id))
 
 
 def brake_warning(nodes: Mapping[NodeId, Node]) -> str | None:
-    """Return a warning if nodes are not being declared down because too many failed at once.
+    """Return a warning if so many nodes failed at once that some were not declared down.
 
     The result depends only on the cluster state.
     """
@@ -74,7 +74,7 @@ def brake_warning(nodes: Mapping[NodeId, Node]) -> str | None:
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """The node status changes that a liveness check found to be due.
+    """The node status changes that result from a liveness check.
 
     `changes` lists the nodes whose status must be updated, sorted by node id. At most half of the
     nodes may be declared down within BRAKE_WINDOW_MS, and `changes` also includes nodes whose
@@ -130,9 +130,9 @@ class Liveness:
         self._last_ms[node_id] = max(mono_ms, last_ms or mono_ms)
 
     def silent_ms(self, nodes: Mapping[NodeId, Node], mono_ms: int) -> dict[NodeId, int]:
-        """Return, for each down node, the time since any leader last acknowledged its heartbeat.
+        """Return a mapping from each down node to the time since its last acknowledged heartbeat.
 
-        The durations are lower bounds.
+        Acknowledgements by any leader count. The durations are lower bounds.
         """
         return {
             node_id: mono_ms - max(self._last_ms.get(node_id, 0), self._since_ms)
@@ -141,7 +141,7 @@ class Liveness:
 
     @property
     def _gap_ms(self) -> int:
-        """Return the longest interval between two heartbeats that still counts as uninterrupted.
+        """Return the longest gap between two heartbeats that does not count as an interruption.
 
         The result includes half an interval of slack, because heartbeats are never exactly on time.
         """
@@ -190,7 +190,7 @@ class Liveness:
             self._known_ms.pop(removed_id, None)
             self._last_ms.pop(removed_id, None)
             self._steady_ms.pop(removed_id, None)
-        # a newly joined node is not overdue
+        # Measure a newly joined node's silence from now, so that it does not appear overdue.
         known_ms = mono_ms if self._known_ms else self._since_ms
         for node_id in nodes:
             self._known_ms.setdefault(node_id, known_ms)
@@ -227,7 +227,7 @@ class Liveness:
             return NodeStatus.SUSPECT, f"gossip says {gossip_status}"
         if silent_ms > self._gap_ms:
             return NodeStatus.SUSPECT, f"no heartbeat for {format_duration(silent_ms)}"
-        return node.status, node.status_reason  # too early to decide
+        return node.status, node.status_reason  # too early to decide, so keep the current status
 
     def _apply_brake(
         self,
@@ -235,7 +235,7 @@ class Liveness:
         changes: list[tuple[NodeId, NodeStatus, str]],
         mono_ms: int,
     ) -> Verdict:
-        """Return the status changes, holding back those that would take too many nodes down.
+        """Return the status changes, omitting those that would declare too many nodes down.
 
         At most half of the registered nodes may be declared down within BRAKE_WINDOW_MS.
         """

@@ -1,8 +1,8 @@
 """Pin slots to the node that holds their volumes or runs the task whose network they share.
 
 Data never moves: ClusterState.volumes records where each volume is, and the state machine rejects
-any other placement. Groups that run on every node have a task and a volume on each node, so they
-need no pinning.
+any other placement. A group that runs on every node has a task and a volume on each node, so it
+needs no pinning.
 """
 
 from __future__ import annotations
@@ -55,8 +55,8 @@ def local_volumes(
 def pin_to_volumes(draft: WorkDraft) -> None:
     """Restrict each slot that has volumes to the node that holds those volumes.
 
-    A slot waits if no node is possible. It also waits if it shares a new volume with another slot
-    that this plan places, because that placement determines the volume's node.
+    A slot waits if no node is suitable. It also waits if it shares a new volume with another slot
+    that is being placed in this plan, because that placement determines the volume's node.
     """
     has_homes = draft.job.volumes_id in draft.state.volumes
     if has_homes or any(shared_by(request.spec) for request in draft.requests):
@@ -102,7 +102,8 @@ def _pinned(
         if len(nodes) > 1:
             detail = "its volumes are on different nodes: " + format_locations(draft.state, homes)
             draft.waiting.append(Waiting(request.group, (slot,), WaitCause.VOLUME, 0, detail))
-        elif until_ms > draft.now_ms:  # the slot cannot use any other node
+        # wait for the backoff to end, since the slot cannot use any other node
+        elif until_ms > draft.now_ms:
             draft.waiting.append(Waiting(request.group, (slot,), WaitCause.BACKOFF, until_ms))
             draft.wake(until_ms)
         else:
@@ -130,7 +131,7 @@ def _pin_request(request: PlacementRequest, at: Sequence[tuple[int, NodeId]]) ->
 
 
 def format_locations(state: ClusterState, volumes: Sequence[Volume]) -> str:
-    """List volumes with their nodes, such as `shop-data on n2, shop-logs on n3`."""
+    """Format a list of volumes and their nodes, such as `shop-data on n2, shop-logs on n3`."""
     return ", ".join(f"{volume.name} on {state.name_of_node(volume.node_id)}" for volume in volumes)
 
 
@@ -149,7 +150,7 @@ def describe_location(state: ClusterState, volumes: Sequence[Volume]) -> str:
 
 
 def _unavailable_reason(node: Node) -> str:
-    """Return why the node accepts no tasks, or "" if it does."""
+    """Return the reason why the node is not accepting tasks, or "" if it is accepting them."""
     if node.status is NodeStatus.LEFT:
         return "has left"
     if node.status is not NodeStatus.READY:

@@ -35,7 +35,8 @@ from cube.scheduler.work import Misplaced, PlacementRequest, WorkDraft
 # effect without this delay.
 MOVE_COOLDOWN_MS = 10_000
 MOVE_COOLDOWN_MAX_MS = 600_000
-# Interval for checking again whether another node fits, because no event signals free capacity.
+# Interval between checks for another suitable node. Polling is needed because no event signals that
+# capacity has become free.
 RECHECK_INTERVAL_MS = 30_000
 CACHED_SELECTORS_MAX = 1_000  # number of node selectors whose matching nodes are cached
 
@@ -48,12 +49,15 @@ class MisplacedTasks:
         self._name = name
         self._group = group
         self._obstacles: dict[tuple[NodeId, int], Reason | None] = {}
-        self._kept_on: dict[NodeId, int] = {}  # number of tasks that stay, by node
+        self._kept_on: dict[NodeId, int] = {}  # number of tasks that will stay on each node
         self._moving: dict[TaskId, Reason] = {}
         self._places: list[NodeId] = []  # target nodes, one for each task that may move
 
     def obstacle(self, task: Task, version: int = 0) -> Reason | None:
-        """Return why `version` (0 for the newest) forbids the task's node, or None if it is allowed."""
+        """Return the reason why the task's node is unsuitable for a job version, or None.
+
+        A `version` of 0 means the newest version.
+        """
         key = (task.node_id, version)
         if key not in self._obstacles:
             self._obstacles[key] = self._find_obstacle(task.node_id, version)
@@ -78,9 +82,10 @@ class MisplacedTasks:
         return filters.unsuited(group, node)
 
     def may_move(self, task: Task, obstacle: Reason, ended: Sequence[Task]) -> bool:
-        """Return True if the task may move when its turn comes; otherwise record why it stays.
+        """Return True if the task may be moved when its turn comes.
 
-        `ended` holds the finished tasks of the same slot.
+        Otherwise, record why the task stays on its node. `ended` holds the finished tasks of the
+        same slot.
         """
         draft, stay_reason = self._draft, self._pin_reason(task, obstacle)
         if not stay_reason:
@@ -113,9 +118,10 @@ class MisplacedTasks:
     def movable_tasks(
         self, tasks: Sequence[Task], unfilled: int, on_node: Mapping[NodeId, int]
     ) -> list[Task]:
-        """Return the tasks for which other nodes have free capacity. The rest stay where they are.
+        """Return the tasks for which other nodes have free capacity.
 
-        Capacity is first set aside for the `unfilled` slots of the group that still need a task.
+        The remaining tasks stay where they are. Capacity is first set aside for the group's slots
+        that still need a task; `unfilled` is the number of such slots.
         """
         draft = self._draft
         context = filters.Context(draft.state, self._group, draft.now_ms, on_node)
@@ -136,7 +142,7 @@ class MisplacedTasks:
     def _free_places(
         self, context: filters.Context, leaving: Sequence[Task], count_max: int
     ) -> list[NodeId]:
-        """Return up to `count_max` node ids, repeating each id for every task that it has room for.
+        """Return up to `count_max` node ids, repeating each id once for every task that fits there.
 
         Ports used by the tasks in `leaving` count as free.
         """
@@ -201,14 +207,15 @@ def _cooldown_until_ms(job: Job, ended: Sequence[Task]) -> int:
 class WellPlaced:
     """A cache of the jobs whose tasks are all on suitable nodes.
 
-    The cache avoids checking every task after each event. An entry stays valid until the job, its
-    set of tasks or the properties of their nodes change.
+    The cache avoids checking every task after each event. An entry stays valid until the job
+    changes, its set of tasks changes, or the properties of those tasks' nodes change.
     """
 
     def __init__(self) -> None:
         self._known: dict[JobId, tuple[Job, JobTaskIds]] = {}
         self._nodes: immutables.Map[NodeId, Node] = immutables.Map()
-        # Node suitability by selector, because many groups have the same requirements.
+        # Cached node suitability for each node selector, because many groups have the same
+        # requirements.
         self._eligibility: dict[filters.NodeSelector, dict[NodeId, bool]] = {}
         self._drivers: set[str] = set()  # drivers that every node has
 
@@ -222,7 +229,7 @@ class WellPlaced:
         if ids and not self._are_well_placed(state, job, ids):
             return False
         if len(self._known) > 2 * len(state.jobs):
-            self._known.clear()  # most cached jobs no longer exist
+            self._known.clear()  # clear the cache, since most of its jobs no longer exist
         self._known[job.id] = (job, ids)
         return True
 

@@ -44,7 +44,7 @@ class Scheduler:
         self._agenda = Agenda()
         self._mirror: Mirror | None = None
         self._promised = ReservedCapacity()
-        # demands that did not fit; cleared when capacity is freed
+        # resource demands that fit on no node; cleared when capacity is freed
         self._blocked: set[Demand] = set()
 
     def note(self, before: ClusterState, after: ClusterState, events: Sequence[Event]) -> None:
@@ -91,7 +91,8 @@ class Scheduler:
                     self._place(placer, draft, writers.closed(request), preemption)
             self._agenda.done(job, work, self._compared - compared)
         if ahead is not None:
-            # the previous plan may be rejected, which would free its capacity
+            # the previous plan may be rejected, which would free the capacity allocated to its
+            # tasks
             self._blocked.clear()
         elif state.rebalance_since_ms and draft.is_empty:
             self._rebalance(state, now_ms, seed, draft, placer)
@@ -118,7 +119,8 @@ class Scheduler:
             )
 
     def _placer(self, state: ClusterState, seed: str, ahead: ApplyPlan | None = None) -> Placer:
-        from cube.scheduler.placement.mirror import Mirror  # lazy, because it imports numpy
+        # imported lazily, because the module imports numpy
+        from cube.scheduler.placement.mirror import Mirror
         from cube.scheduler.placement.place import Placer
 
         if self._mirror is None:
@@ -184,8 +186,8 @@ class Scheduler:
                 )
             return None
         demand = placer.demand_of(request)
-        # If only the task's resources and node requirements (its demand) determine whether it fits,
-        # then an equal demand will also fail and can be skipped.
+        # If a task's fit depends only on its demand (its resources and node requirements), then a
+        # demand that has already failed to fit can be skipped.
         is_cacheable = not (
             request.avoid or request.spec.ports or request.spec.placement.max_per_node
         )

@@ -20,16 +20,18 @@ PLAN_BYTES_MAX = 256 * 1024
 # Maximum number of placements per plan. This limits how long planning blocks the leader.
 PLANNED_MAX = 3_000
 _HEAD_BYTES = 512  # encoded size of a plan's term, seed and structural overhead
-_GROUP_BYTES = 64  # GroupPlacement overhead, excluding slots and strings
+_GROUP_BYTES = 64  # encoded size of a GroupPlacement, excluding its slots and strings
 # encoded size of one placement: slot number, node index and the header of its port list
 _SLOT_BYTES = 5 + 3 + 1
 _PORT_BYTES = 3
 _ID_BYTES = 3  # encoded size of an id's string header; the string's length is added separately
 _UPDATE_BYTES = 6  # encoded size of a (task id, version) pair, excluding the id
-_RUN_BYTES = 64  # RunStep or RunEnd overhead, excluding strings
+_RUN_BYTES = 64  # encoded size of a RunStep or RunEnd, excluding its strings
 _NODE_ID_BYTES = 64  # a UUID takes 36 bytes; node registration limits the length of ids
-_VERDICT_BYTES = 32  # DeploymentStep overhead, excluding strings
-_SLOTS_MIN = 16  # a plan with space for fewer slots counts as full, to avoid tiny fragments
+_VERDICT_BYTES = 32  # encoded size of a DeploymentStep, excluding its strings
+# a plan with space for fewer than this many slots counts as full, so that requests are not split
+# into tiny pieces
+_SLOTS_MIN = 16
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -55,7 +57,8 @@ class PlanDraft:
         self._bytes = PLAN_BYTES_MAX - _HEAD_BYTES - len(seed.encode())
         self._placed = 0
         self._nodes: list[NodeId] = []
-        self._number_of: dict[int, int] = {}  # mirror's row → position in _nodes
+        # maps a node's row in the Mirror to its position in _nodes
+        self._number_of: dict[int, int] = {}
         self._placements: list[GroupPlacement] = []
         self._stops: list[PlannedStop] = []
         self._updates: list[tuple[TaskId, int]] = []
@@ -87,7 +90,11 @@ class PlanDraft:
         return True
 
     def add(self, job: Job, work: JobWork) -> None:
-        """Add a job's stops, updates, reaps, deployment verdict and cron steps to the plan."""
+        """Add a job's pending work, other than placements, to the plan.
+
+        This covers task stops, updates and removals, the deployment's result, and changes to cron
+        runs.
+        """
         for task_id, reason in work.stops:
             self.stop(task_id, reason)
         for task_id, version in work.updates:

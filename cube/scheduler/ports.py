@@ -41,9 +41,9 @@ def awaited_port(state: ClusterState, node: Node, group: GroupSpec) -> tuple[Por
 
 
 def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
-    """Return `path: message` warnings about published ports on nodes without a task network.
+    """Return `path: message` warnings about ports published on nodes outside the task network.
 
-    In that situation, a published port is not available on every node or does not reach every task.
+    Such a port is not available on every node, or does not reach every task.
     """
     hosts = {
         node.facts.advertise

@@ -1,8 +1,9 @@
-"""A fast check of whether a job needs any work now.
+"""Check quickly whether a job needs any scheduling work now.
 
 A typical job has one live task of its newest version in each slot, and no other tasks. That can be
-verified from the task tallies or in a single pass over the tasks. `reconcile` reaches the same
-result but takes several times as long; tests/property/test_rollout_properties.py compares the two.
+verified from the cached task counts or in a single pass over the tasks. `reconcile` reaches the
+same result but takes several times as long; tests/property/test_rollout_properties.py compares the
+two.
 """
 
 from __future__ import annotations
@@ -88,7 +89,7 @@ def draining_nodes(state: ClusterState) -> frozenset[NodeId]:
 
 
 def _may_wait(job: Job) -> bool:
-    """Return True if the rollout depends only on time and its tasks, not on manual actions."""
+    """Return True if the rollout can proceed without manual action, such as promoting canaries."""
     deployment = job.deployment
     return (
         deployment is not None
@@ -130,7 +131,7 @@ def _until_settled(
     Return None if the rollout needs a full reconcile now.
     """
     if any(task.health is Health.UNHEALTHY for task in tasks):
-        return None  # the update may have failed
+        return None  # an unhealthy task may mean that the rollout has failed
     settled = [rollout.settled_at_ms(job.spec.groups[task.group], task) for task in tasks]
     unsettled = [at_ms for at_ms in settled if at_ms is None or at_ms > now_ms]
     fails_ms = deadline_ms(job, progress_ms(state, job, tasks)) if unsettled else None

@@ -58,7 +58,7 @@ def reconcile(
     for name in dependency_order(groups, by_group):
         tasks = by_group.get(name, [])
         group = groups.get(name)
-        if group is None:  # removed groups come after the existing ones
+        if group is None:  # the group was removed from the job; such groups are processed last
             removed_groups.stop_unneeded(draft, tasks)
         elif job.stopped:
             _reconcile_stopped(draft, tasks)
@@ -94,7 +94,7 @@ def _reconcile_cron(draft: WorkDraft) -> None:
 
 
 def dependency_order(groups: Mapping[str, GroupSpec], others: Iterable[str]) -> list[str]:
-    """Return the group names sorted with dependencies first, followed by the removed groups."""
+    """Return the group names in dependency order, followed by the names of removed groups."""
     ordered: dict[str, None] = {}
     visiting: set[str] = set()
 
@@ -246,7 +246,8 @@ def _place_everywhere(
         batches[draft.job.version, StopReason.NONE] = list(group_pass.fresh)
     for number, vacancy in sorted(group_pass.empty.items()):
         until_ms = vacancy.past.avoid.get(node_of[number], 0)
-        if until_ms > draft.now_ms:  # the slot cannot use any other node
+        # wait, because the slot is tied to this node and cannot use another
+        if until_ms > draft.now_ms:
             draft.waiting.append(Waiting(group_pass.name, (number,), WaitCause.BACKOFF, until_ms))
             draft.wake(until_ms)
         else:

@@ -84,7 +84,7 @@ def _is_dispensable(job: Job, task: Task) -> bool:
 def _may_stay(draft: WorkDraft, tasks: Sequence[Task]) -> int:
     """Return how many of a removed group's tasks may keep running.
 
-    Tasks that block the new version are stopped at the same rate as in a stop-first update.
+    Tasks that block the new job version are stopped at the same rate as in a stop-first update.
     """
     may_stay = len(tasks)
     spec = draft.job.spec_of(tasks[0].version)
@@ -199,7 +199,7 @@ def _has_place(context: filters.Context, nodes: Sequence[Node]) -> bool:
 
 
 def _defer_blocked_requests(draft: WorkDraft) -> None:
-    """Defer placement requests for resources that another group's task is still using exclusively.
+    """Defer placement requests that need a resource held exclusively by another group's task.
 
     A request waits for a volume or singleton role if the other task is stopping or its group was
     removed. For a published port or other writable data, the request waits only if the other task
@@ -252,7 +252,7 @@ def _is_stopping(state: ClusterState, task: Task) -> bool:
 
 
 def _is_busy(draft: WorkDraft, request: PlacementRequest, tasks: Sequence[Task]) -> bool:
-    """Return True if as many new tasks as the update's parallelism allows are not yet stable."""
+    """Return True if the number of unstable new tasks has reached the update's parallelism."""
     unsettled = 0
     for task in tasks:
         if task.live and task.group == request.group and task.version == draft.job.version:

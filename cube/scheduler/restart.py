@@ -27,7 +27,7 @@ REJECTED_DELAY_MS = 30_000  # delay before retrying a node that has just rejecte
 REJECTED_DELAY_MAX_MS = 900_000
 # shorter delay for a port conflict, so the task starts soon after the port is free
 PORT_DELAY_MS = 2_000
-# maximum delay after a port conflict; the same as for replacements in a crash loop
+# maximum retry delay after a port conflict; equal to the maximum delay in a crash loop
 PORT_DELAY_MAX_MS = 10_000
 # Once this many nodes have permanently rejected a task, assume that the task is at fault. (Only ten
 # failed tasks are retained per slot.)
@@ -38,13 +38,20 @@ IMMEDIATE_RETRIES_MAX = 5
 REJECTED_PAUSE_MS = 1_000
 REJECTED_PAUSE_MAX_MS = 30_000
 LOOP_DELAY_MS = (
-    100  # minimum replacement delay, regardless of the job's settings; doubles per failure
+    # minimum delay before replacing a task, regardless of the job's settings; doubles with each
+    # failure
+    100
 )
-LOOP_DELAY_MAX_MS = 10_000  # at most six replacements a minute in the long run
-LOOP_GRID_MS = 1_000  # round up retry times, so that crash-looping slots share one plan per second
-# a node that has been absent for less than this may still return and accept a rejected task
+# limits a crash-looping task to six replacements a minute in the long run
+LOOP_DELAY_MAX_MS = 10_000
+# retry times are rounded up to a multiple of this, so that crash-looping slots share one plan per
+# second
+LOOP_GRID_MS = 1_000
+# A node that has been offline for less than this time may still come back and accept a rejected
+# task.
 NODE_RETURN_WINDOW_MS = 600_000
-RETURNED_WAIT_MS = 5_000  # time for a returning node to report on its lost tasks
+# how long to wait for a reconnected node to report the status of its lost tasks
+RETURNED_WAIT_MS = 5_000
 # if a task ran this long before failing, the backoff is reset (Kubernetes: 10 min)
 GOOD_RUN_MS = 600_000
 
@@ -88,7 +95,8 @@ def completed_by_itself(task: Task) -> bool:
         return False
     if task.desired is Desired.RUN:
         return True
-    # If the task never entered the stopping state, the stop request arrived after it had exited.
+    # If the task never entered the stopping state, it had already exited when the stop request
+    # arrived.
     stopping = any(
         entry.state is TaskState.STOPPING and entry.attempt == task.attempt
         for entry in task.history
@@ -97,11 +105,11 @@ def completed_by_itself(task: Task) -> bool:
 
 
 def has_run_once(job: Job, tasks: Iterable[Task], version: int = 0) -> bool:
-    """Return True if a slot of a one-shot group is done for `version` (0 for the newest).
+    """Return True if the slot's one-shot task has completed for `version` (0 for the newest).
 
     Only the most recently completed task counts. For example, rolling back after a failed migration
-    does not rerun the previous migration. Rolling back after a successful migration does rerun it,
-    and dependent groups wait for it to finish.
+    does not rerun the previous migration. Rolling back after a successful migration does rerun the
+    previous one, and dependent groups wait for it to finish.
     """
     completed = [task for task in tasks if completed_by_itself(task)]
     last = max(completed, key=lambda task: (task.fence, task.created_at_ms), default=None)
@@ -204,9 +212,10 @@ def _count_final_rejections(
     nodes: Mapping[NodeId, Node],
     now_ms: int,
 ) -> int:
-    """Count the slot's rejections since it ran out of suitable nodes, or return 0 if some remain.
+    """Return how often the slot's task has been rejected since no suitable nodes were left.
 
-    A node is ruled out once it has rejected the task with a non-transient error.
+    Return 0 if a suitable node remains. A node is ruled out once it has rejected the task with a
+    non-transient error.
     """
     if ended[-1].reason in TRANSIENT:
         return 0
@@ -224,8 +233,8 @@ def _count_final_rejections(
         or group.partner
         or job.spec.is_everywhere(group)
     ):
-        # A task cannot use another node if its group has volumes, shares a network or runs
-        # everywhere.
+        # A task cannot move to another node if its group has volumes, shares another group's
+        # network or runs on every node.
         return count
     since_ms = now_ms - NODE_RETURN_WINDOW_MS
     others = [node for node in nodes.values() if node.id not in rejecting_nodes]
@@ -245,7 +254,7 @@ def _after_final_rejection(group: GroupSpec, last: Task, count: int, now_ms: int
 
 
 def _after_rejection(ended: Sequence[Task], last: Task, now_ms: int) -> SlotHistory:
-    """Retry on another node immediately, but back off after several rejections in a row."""
+    """Retry a rejected task on another node at once, but back off after repeated rejections."""
     in_a_row = 0
     for task in reversed(ended):
         if task.state is not TaskState.REJECTED:
@@ -274,7 +283,7 @@ def _after_loss(last: Task, node: Node | None, now_ms: int) -> SlotHistory:
 
 
 def _avoid(ended: Sequence[Task], now_ms: int) -> dict[NodeId, int]:
-    """Return the nodes that rejected this slot's tasks, with the time when each may be retried.
+    """Return a mapping from each node that rejected this slot's tasks to its next retry time.
 
     The delay starts at 30 s and doubles with each rejection. It is shorter for port conflicts.
     """

@@ -25,7 +25,7 @@ from cube.model.reasons import StopReason
 from cube.model.task import Task
 from cube.scheduler.ports import binds_published_port
 
-DRAIN_PARALLELISM = 1  # number of each group's tasks that a drain moves at a time
+DRAIN_PARALLELISM = 1  # number of tasks per group that are moved at a time when a node is drained
 
 
 class RolloutPhase(msgspec.Struct, frozen=True):
@@ -113,7 +113,7 @@ def is_draining(node: Node | None) -> bool:
 class StepAction(enum.Enum):
     STOP = "stop"
     REPLACE = "replace"  # start a new task alongside the old one
-    UPDATE = "update"  # keep the task, but apply the new version's checks
+    UPDATE = "update"  # keep the task, but apply the new version's health checks
 
 
 class RolloutStep(msgspec.Struct, frozen=True):
@@ -123,11 +123,11 @@ class RolloutStep(msgspec.Struct, frozen=True):
 
 
 class Backlog(msgspec.Struct):
-    """The live tasks that are waiting to be replaced. Each task is in exactly one list.
+    """The live tasks that are waiting to be replaced.
 
-    Tasks in `rechecked` are up to date, except that their health checks have changed and may now
-    fail. `shaky` holds the ids of tasks that are already unreliable. Their slots effectively count
-    as in transit.
+    Each task is in exactly one list. Tasks in `rechecked` are up to date, except that their health
+    checks have changed and may now fail. `shaky` holds the ids of tasks that are already
+    unreliable. Their slots are treated as if a replacement were already in progress.
     """
 
     outdated: list[Task] = []
@@ -161,7 +161,7 @@ def next_steps(
     needs_stop_first = forbids_overlap(job, group)
     is_start_first = group.update.order is UpdateOrder.START_FIRST and not needs_stop_first
     chosen: list[RolloutStep] = []
-    # the flag is True if only the task's checks have changed
+    # In each tuple, the boolean is True if only the task's health checks have changed.
     pending: list[tuple[Task, StopReason, bool]] = []
     for task in backlog.drained:
         if drain_due(nodes.get(task.node_id), now_ms):
@@ -227,7 +227,10 @@ def _step(task: Task, reason: StopReason, is_start_first: bool) -> RolloutStep:
 
 
 def replacements(steps: Sequence[RolloutStep]) -> dict[StopReason, list[Task]]:
-    """Return the tasks that get a start-first replacement, grouped by reason and sorted by slot."""
+    """Return the tasks whose replacements start before they stop.
+
+    The tasks are grouped by stop reason and sorted by slot.
+    """
     found: dict[StopReason, list[Task]] = {}
     for step in sorted(steps, key=lambda step: step.task.slot):
         if step.how is StepAction.REPLACE:

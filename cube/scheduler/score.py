@@ -35,9 +35,11 @@ if TYPE_CHECKING:
 
 N = TypeVar("N", float, "npt.NDArray[np.float64]")
 
-BASE = 100.0  # cost ratio of a full resource to an empty one; the paper uses the node count
-STEPS = 1024  # table entries per unit of utilisation
-SHARE_MAX = 2.0  # cap on utilisation, which can exceed 1 if a node's capacity shrinks
+# cost of a fully used resource relative to an unused one; the E-PVM paper uses the number of nodes
+BASE = 100.0
+STEPS = 1024  # number of lookup table entries per unit of utilisation
+# upper limit on utilisation; a node's utilisation can exceed 1 if its capacity shrinks
+SHARE_MAX = 2.0
 
 RANK_BITS = 17
 COST_BITS = 26
@@ -46,15 +48,17 @@ NODES_MAX = 1 << RANK_BITS
 COST_MAX = (1 << COST_BITS) - 1
 # one below the maximum, so that mirror.NO_PLACE is greater than every key
 POINTS_MAX = (1 << (POINT_BITS - 1)) - 2
-COST_UNITS = float(1 << 24)  # converts costs that range up to about 2 to integers
+COST_UNITS = float(1 << 24)  # scale factor that converts costs (at most about 2) to integers
 MARGINAL_UNITS = float(
     1 << 19
 )  # scale factor for normalised marginal costs (at most BASE); stays below COST_MAX
 
 # penalty for each task of the same group on a node; equals the default weight of one affinity
 SAME_GROUP_POINTS = 50
-SAME_GROUP_MAX = 4_000  # maximum number of tasks counted, so that the points fit in their bit field
-FAILED_HERE_POINTS = 100_000  # outweighs all affinities, so any other node is preferred
+# maximum number of same-group tasks counted on a node, so that the penalty fits in its bit field
+SAME_GROUP_MAX = 4_000
+# this penalty outweighs all affinities, so any other node is preferred
+FAILED_HERE_POINTS = 100_000
 
 _LOG = math.log(BASE) / STEPS
 C1, C2, C3 = _LOG, _LOG * _LOG / 2, _LOG * _LOG * _LOG / 6

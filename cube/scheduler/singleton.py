@@ -97,7 +97,7 @@ def predecessor_tasks(state: ClusterState, job: Job, name: str, group: GroupSpec
         for task in state.tasks_of_job(other.id)
         if task.group == name or (group.at_most_one and _was_renamed(other, task, job, name))
     ]
-    # only lost tasks matter, because removed_groups stops unfinished tasks first
+    # Only lost tasks matter here, because the removed_groups module stops unfinished tasks first.
     if group.at_most_one:
         own = state.tasks_of_job(job.id)
         predecessors += [
@@ -151,7 +151,7 @@ def _held_by(
         unconfirmed = f"{task.name} ({task.id}) on {node_name} has not stopped yet"
     if node is None or node.status not in _DEAD_STATUSES:
         return LeaseWait(0, unconfirmed)
-    # a task of an earlier run belongs to another job
+    # Look up the task's own job, because a task of an earlier cron run belongs to a different job.
     needed_ms = wait_ms(state.jobs.get(task.job_id, job), task)
     if needed_ms is None:
         return LeaseWait(0, f"{unconfirmed}, and it was placed without a lease: it may run on")

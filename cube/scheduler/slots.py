@@ -12,7 +12,8 @@ from cube.scheduler.failures import FAILING_WINDOW_MS, failed_since
 from cube.scheduler.restart import completed_by_itself
 from cube.scheduler.work import WorkDraft
 
-FAILED_PER_SLOT_MAX = 10  # enough failed tasks to detect failing nodes: five each on two nodes
+# keep enough failed tasks to detect two failing nodes, with five failures on each
+FAILED_PER_SLOT_MAX = 10
 
 
 class Slot:
@@ -22,7 +23,8 @@ class Slot:
 
     def __init__(self) -> None:
         self.live: list[Task] = []
-        self.stopping: list[Task] = []  # asked to stop but not yet finished
+        # tasks that have been asked to stop but have not finished yet
+        self.stopping: list[Task] = []
         self.ended: list[Task] = []
 
     def serves(self) -> bool:
@@ -46,7 +48,7 @@ def slots_of(tasks: Sequence[Task]) -> dict[int, Slot]:
 
 
 def reap_surplus(draft: WorkDraft, slot: Slot) -> None:
-    """Reap excess or expired finished tasks from a slot that is still needed.
+    """Remove the records of excess or expired finished tasks from a slot that is still needed.
 
     The newest task and the newest successfully completed task are kept, because they show whether
     the slot is waiting or done. Recently failed tasks are also kept.
@@ -72,7 +74,7 @@ def reap_surplus(draft: WorkDraft, slot: Slot) -> None:
 
 
 def reap_unwanted_slot(draft: WorkDraft, slot: Slot) -> None:
-    """Reap all finished tasks of a slot that is no longer needed, after a retention period."""
+    """Remove the finished tasks of a slot that is no longer needed, after a retention period."""
     for task in slot.ended:
         if task.released:
             at_ms = _ended_at_ms(task) + draft.state.settings.finished_beyond_ms

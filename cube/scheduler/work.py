@@ -51,7 +51,8 @@ class WaitCause(enum.StrEnum):
 
     DEPENDS_ON = "depends_on"
     BACKOFF = "backoff"
-    RETURNING = "returning"  # a lost task's node is back and may still report it running
+    # the node of a lost task has reconnected and may report that the task is still running
+    RETURNING = "returning"
     ON_PARTITION = "on_partition"
     OVER = "over"
     RUN = "run"  # an earlier run of the cron job has not finished
@@ -59,7 +60,8 @@ class WaitCause(enum.StrEnum):
     ROLLOUT = "rollout"
     VOLUME = "volume"
     VOLUME_LOST = "volume_lost"
-    SHARED = "shared"  # placing another slot will determine which node holds the shared volume
+    # the slots wait until another slot is placed, which determines the node of their shared volume
+    SHARED = "shared"
     PARTNER = "partner"  # the slots share the network of a task that is not running
 
 
@@ -129,10 +131,10 @@ class JobWork(msgspec.Struct, frozen=True):
 
 
 class GroupProgress(msgspec.Struct):
-    """A group's progress towards the newest version.
+    """A group's progress towards the newest job version.
 
-    `unsettled` counts the slots that are not in their desired state. `due_ms` is when the next slot
-    may settle.
+    `unsettled` counts the slots that are not in their desired state. `due_ms` is the time at which
+    the next slot may reach that state.
     """
 
     unsettled: int = 0
@@ -143,10 +145,10 @@ class GroupProgress(msgspec.Struct):
 
 
 class ReservedCapacity:
-    """Node capacity reserved for tasks that will move there once they have stopped elsewhere.
+    """Node capacity reserved for tasks that will move to the node after stopping elsewhere.
 
-    The leader that moves the tasks keeps these reservations. They prevent it from stopping more
-    tasks in order to move them to the same capacity.
+    The leader that moves the tasks keeps these reservations, so that it does not stop further tasks
+    that would need the same capacity.
     """
 
     def __init__(self) -> None:

@@ -34,12 +34,13 @@ from cube.sites.core.acme_interface import (
 from cube.sites.core.certified_names import certified_names
 
 TICK_S = 0.5  # interval for checking that this node is still the leader
-DECISION_INTERVAL_S = 1.0  # pause between decisions, because jobs may change constantly
-SLEEP_MAX_S = 60.0  # maximum sleep, because the leader's clock may be adjusted
+# pause between checks for certificates to order, because jobs may change constantly
+DECISION_INTERVAL_S = 1.0
+SLEEP_MAX_S = 60.0  # maximum time to sleep, in case the leader's clock is adjusted meanwhile
 # How long to wait for a host name to serve Cube's own test challenge (before an order) and the
 # authority's challenge (during an order), and the polling interval.
 PROBE_TIMEOUT_S, CHALLENGE_TIMEOUT_S, POLL_INTERVAL_S = 3.0, 20.0, 0.25
-# Cube's own test challenge is published again if it would expire sooner than this.
+# Cube's own test challenge is published again if it has less than this time left before it expires.
 PROBE_LEFT_MS = 60_000
 
 _log = logging.getLogger(__name__)
@@ -54,7 +55,7 @@ class Secrets(Protocol):
 
 
 class _StoredOrder(msgspec.Struct, frozen=True):
-    """An order in progress, as stored in the secret `acme/order`."""
+    """A certificate order in progress, as stored in the secret `acme/order`."""
 
     name: str
     directory: str
@@ -116,7 +117,7 @@ async def _lead(deps: CertificateDependencies, term: int) -> None:
 
 
 class CertificateOrderer:
-    """The certificate ordering logic for one leadership term."""
+    """An object that orders certificates for the duration of one leadership term."""
 
     def __init__(self, deps: CertificateDependencies, term: int) -> None:
         self._deps = deps
@@ -128,7 +129,7 @@ class CertificateOrderer:
         self._probe = (f"cube-{deps.new_token()}", deps.new_token())
 
     async def step(self) -> None:
-        """Process one order, or sleep until there may be work."""
+        """Process one certificate order, or sleep until an order may be due."""
         state, now_ms = self._deps.states.state, self._deps.now_ms()
         if state.jobs is not self._jobs:
             self._jobs, self._names = state.jobs, certified_names(state.jobs)
@@ -194,7 +195,10 @@ class CertificateOrderer:
     # Ordering a certificate for one name
 
     async def _may_order(self, name: str) -> bool:
-        """Return True if an order for the name may start. If not, record the reason in the state."""
+        """Return True if a certificate may be ordered for the host name now.
+
+        Otherwise, record the reason in the cluster state.
+        """
         now_ms, state = self._deps.now_ms(), self._deps.states.state
         before = self._known(name)
         certificate = machine.waiting(

@@ -52,7 +52,7 @@ async def keep_ingress(
         try:
             outcome = (await propose(step, actor=ACTOR)).outcome
         except (Unavailable, OutcomeUnknown):
-            continue  # no pause needed, because propose() has already waited
+            continue  # no need to pause before retrying, because propose() has already waited
         if isinstance(outcome, Rejected):
             if outcome.message != last_rejection:
                 _log.warning("ingress_refused cause=%s", outcome.message)

@@ -26,7 +26,7 @@ from cube.sites.core.proxy_config import Certificate, SitePlanner, challenges_of
 from cube.sites.core.proxy_interface import SiteCertificates, SiteProxy
 from cube.trust.stored_values import StoredValues
 
-DEBOUNCE_S = 0.05  # changes within this time are batched into one configuration
+DEBOUNCE_S = 0.05  # changes made within this interval are batched into one configuration update
 DAY_MS = 86_400_000
 POLL_INTERVAL_S = 1.0  # how often to check for a new proxy or a certificate to renew
 
@@ -124,7 +124,8 @@ class SiteLoop:
         # invalidates the cache daily, so that generated certificates are renewed
         day = self._clock.now_ms() // DAY_MS
         inputs = (sites, state.stored, self._values.site_key(), day)
-        if inputs != self._document_inputs:  # usually a cheap identity comparison
+        # this comparison is usually cheap, because unchanged inputs are the same objects
+        if inputs != self._document_inputs:
             found = {host: self._certificate(state, host) for host in {site.host for site in sites}}
             config = document(sites, found)
             self._document_inputs, self._cached_document = (
@@ -156,7 +157,10 @@ class SiteLoop:
             return None
 
     def ready(self, launch: Launch) -> Launch:
-        """Add the proxy's directories and user to its launch settings. May raise DriverFailed."""
+        """Return the launch settings with the proxy's directories and user added.
+
+        May raise DriverFailed.
+        """
         if launch.job != INGRESS_JOB:
             return launch
         if reason := self._why_not():

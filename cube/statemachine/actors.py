@@ -31,7 +31,7 @@ def change_trust(
 
 
 def announce_leader(draft: Draft) -> None:
-    """Emit a leader event if the actor is a leader.
+    """Emit a "became leader" event if the command came from a leader.
 
     A new leader starts by writing a no-op entry, so every node learns of the leadership change.
     """

@@ -45,10 +45,11 @@ from cube.statemachine.handlers import (
 )
 from cube.statemachine.handlers.audit import audit_events
 
-# How much a spec may grow when `count` changes, so that jobs can be scaled even above the size
-# limit.
+# Number of bytes by which a spec may grow when `count` changes. This allows jobs to be scaled even
+# if the total spec size exceeds the limit.
 COUNT_BYTES_MAX = 16
-# A rejection may quote the client's input, and the state keeps the last OUTCOMES_MAX outcomes.
+# Rejection messages are limited in size, because they may quote client input and the state keeps
+# the last OUTCOMES_MAX outcomes.
 REJECTION_BYTES_MAX = 1_000
 
 

@@ -18,16 +18,18 @@ from cube.model.ids import NodeId
 from cube.model.launch import STATE_FACT
 from cube.model.units import listed
 
-# Number of entries between digests. A digest costs as much as a snapshot, so it is computed just as
-# rarely.
+# Number of log entries between state digests. A digest is as expensive as a snapshot, so both are
+# computed at the same interval.
 DIGEST_INTERVAL = 10_000
-# minimum size of a majority with equal digests, since a single node trivially agrees with itself
+# minimum number of nodes with equal digests that can form a majority, since a single node trivially
+# agrees with itself
 AGREEING_MIN = 2
-# A node that has not reported a digest within this time is slow or offline, so decide without it.
+# A node that has not reported a digest within this time is slow or offline, so the digests are
+# compared without it.
 SPLIT_AFTER_MS = 60_000
 NAMED_MAX = 5  # maximum number of nodes listed in a warning
 
-# file in the data directory that holds the last replaced state
+# file in the data directory that keeps the node's old state after it was last replaced
 REPLACED_STATE_FILE = "replaced-state"
 
 
@@ -38,8 +40,8 @@ class Verdict(enum.StrEnum):
     """
 
     SAME = "same"
-    ODD = "differs"  # differs from the majority of voters
-    SPLIT = "disputed"  # nodes differ, and there is no majority
+    ODD = "differs"  # the node's state differs from that of the majority of voters
+    SPLIT = "disputed"  # the nodes' states differ, and no majority agrees
     REPLACED = "replaced"  # the node reports that it replaced its divergent state with the leader's
 
 

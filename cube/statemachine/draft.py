@@ -198,7 +198,7 @@ class Draft:
         )
 
     def taken_service_numbers(self) -> bytearray:
-        """Return a new array in which the byte at each service number is 1 if the number is taken."""
+        """Return a new byte array, indexed by service number, in which 1 marks a number in use."""
         if self._service_flags is None:
             self._service_flags = bytearray(SERVICE_NUMBER_MAX + 1)
             for job in self._jobs.values():
@@ -251,20 +251,20 @@ class Draft:
         return self._tasks.get(task_id)
 
     def tasks_of_job(self, job_id: JobId) -> list[Task]:
-        """Return the job's tasks in this draft, sorted by group, slot, age and id."""
+        """Return the job's tasks, including pending changes, sorted by group, slot, age and id."""
         found = [self._tasks[task_id] for task_id in self._by_job.of(job_id)]
         found.sort(key=lambda task: (task.group, task.slot, task.created_at_ms, task.id))
         return found
 
     def tasks_of_group(self, job_id: JobId, name: str) -> list[Task]:
-        """Return the group's tasks in this draft, sorted by slot, age and id."""
+        """Return the group's tasks, including pending changes, sorted by slot, age and id."""
         job_tasks = [self._tasks[task_id] for task_id in self._by_job.of(job_id)]
         found = [task for task in job_tasks if task.group == name]
         found.sort(key=lambda task: (task.slot, task.created_at_ms, task.id))
         return found
 
     def tasks_of_node(self, node_id: NodeId) -> list[Task]:
-        """Return the node's tasks in this draft, sorted by id."""
+        """Return the node's tasks, including pending changes, sorted by id."""
         return [self._tasks[task_id] for task_id in sorted(self._by_node.of(node_id))]
 
     def reserved(self, node_id: NodeId) -> Resources:
@@ -319,7 +319,8 @@ class Draft:
         if old.address != task.address:
             for port in task.ports:
                 key = port_key(port.host, port.protocol)
-                if self._ports.get(old.address, key) == task.id:  # two nodes may swap addresses
+                # if two nodes swapped addresses, another task may already hold this port
+                if self._ports.get(old.address, key) == task.id:
                     self._ports.discard(old.address, key)
                 self._ports.set(task.address, key, task.id)
         if old.state is not task.state:
@@ -351,7 +352,10 @@ class Draft:
         self._tasks[task.id] = task
 
     def drop_task(self, task: Task) -> None:
-        """Remove a reaped task entirely. `task` must be the draft's current record."""
+        """Remove a task's record from the state.
+
+        `task` must be the current record, including any pending changes.
+        """
         assert self._tasks[task.id] is task, "an older one was counted otherwise"
         if not task.released:
             self._release_resources(task)
@@ -373,7 +377,7 @@ class Draft:
             self._drop_job(job)
 
     def _index_ending(self, task: Task, *, is_ending: bool) -> None:
-        """Update the index of stopping tasks, keyed by the volumes and directories that they write to.
+        """Update the index from volumes and directories to the stopping tasks that write to them.
 
         The task's job version is still available, because it is retained until the node releases
         the task.

@@ -20,7 +20,9 @@ from cube.model.encoding.content import encode_content
 from cube.model.job import JobSpec
 
 
-@once_per_object  # a new secret value gives up to JOBS_MAX_EACH jobs a version with the same spec
+# cached because changing a secret gives up to JOBS_MAX_EACH jobs a new version with an unchanged
+# spec
+@once_per_object
 def size_of(spec: JobSpec) -> int:
     return len(encode_content(spec))
 

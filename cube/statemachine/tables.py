@@ -1,4 +1,4 @@
-"""Mutable drafts of the state's immutable maps, nested maps and id sets."""
+"""Mutable working copies of the cluster state's immutable maps, nested maps and id sets."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ S = TypeVar("S", bound=Collection[TaskId])
 
 
 class NestedMapDraft(Generic[K, IK, V]):
-    """A mutable draft of an immutable map of maps. Inner maps that become empty are dropped.
+    """A mutable working copy of an immutable map of maps. Empty inner maps are dropped.
 
     An inner map is either open (being mutated) or folded (immutable and safe to iterate).
     """
@@ -81,10 +81,10 @@ class NestedMapDraft(Generic[K, IK, V]):
 
 
 class MapDraft(Generic[K, V]):
-    """A mutable draft of an immutable map.
+    """A mutable working copy of an immutable map.
 
-    An unchanged draft returns the original map object, because readers compare maps by identity
-    first.
+    If nothing changed, the result is the original map object, because callers compare maps by
+    identity first.
     """
 
     def __init__(self, base: immutables.Map[K, V]) -> None:
@@ -126,7 +126,7 @@ class MapDraft(Generic[K, V]):
 
 
 class _IdSets(Generic[K, S]):
-    """A mutable draft of a map from keys to sets of task ids. Empty sets are dropped.
+    """A mutable working copy of a map from keys to sets of task ids. Empty sets are dropped.
 
     Additions and removals are collected and applied to each set in one batch.
     """
@@ -139,7 +139,7 @@ class _IdSets(Generic[K, S]):
         self._removed: dict[K, set[TaskId]] = {}  # removals not yet applied to `_changed`
 
     def add(self, key: K, id_: TaskId) -> None:
-        """Add an id that is not in the key's set yet."""
+        """Add a task id to the set for `key`. The id must not already be in the set."""
         added = self._added.get(key)
         if added is None:
             self._added[key] = [id_]
@@ -155,7 +155,7 @@ class _IdSets(Generic[K, S]):
         self._removed.setdefault(key, set()).add(id_)
 
     def of(self, key: K) -> S:
-        """Return the key's current set, applying any pending changes."""
+        """Return the set of task ids for `key`, after applying any pending changes."""
         found = self._changed.get(key)
         if found is None:
             found = self._base.get(key, self._empty)

@@ -20,9 +20,10 @@ from cube.ports.clock import Clock
 from cube.ports.cluster import Proposed
 from cube.ports.trust import EnrolRefusal, RefusalCode
 
-WRONG_MAX = 5  # wrong secrets in a row from one host; allows for a few paste errors
+# maximum number of consecutive wrong secrets from one host; allows for a few copy-and-paste errors
+WRONG_MAX = 5
 WRONG_FORGET_MS = 10_000  # time after which one failed attempt no longer counts towards the limit
-HOSTS_MAX = 1_024  # hosts tracked; the least recently seen is dropped first
+HOSTS_MAX = 1_024  # maximum number of hosts tracked; the least recently seen host is dropped first
 # Timeout for each of the two requests to the leader. Together they must take less than the joining
 # node's timeout (see http_join).
 LEADER_TIMEOUT_MS = 2_000
@@ -31,7 +32,7 @@ _NEW_TOKEN_HINT = "`cube cluster join-token` creates a new one"
 
 
 class Consensus(Protocol):
-    """The part of ports.cluster.Cluster that admission needs."""
+    """The subset of ports.cluster.Cluster that is needed to admit new nodes."""
 
     def state(self) -> ClusterState: ...
 
@@ -115,8 +116,8 @@ class Admission:
                 use, actor=self._actor, timeout_ms=LEADER_TIMEOUT_MS
             )
         except (Unavailable, OutcomeUnknown) as error:
-            # If the use was recorded despite the error, it was recorded for this node, so a retry
-            # will succeed.
+            # A retry is safe. Even if the token's use was recorded despite the error, it was
+            # recorded for this node, so the retry will succeed.
             return _not_ready(error)
         outcome = proposed.outcome
         if not isinstance(outcome, Rejected):

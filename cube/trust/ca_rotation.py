@@ -1,8 +1,10 @@
-"""Rotate the cluster's CA and cluster key. This covers both the leader's and each node's part.
+"""Rotate the cluster's CA and cluster key, both on the leader and on every other node.
 
-`cube.statemachine.handlers.rotation` defines what each phase waits for. The new cluster key is
-never stored in the log. Instead, nodes that have the key push it to other nodes at their registered
-addresses, after verifying the recipient's identity. A node cannot request the key.
+`cube.statemachine.handlers.rotation` defines what each phase waits for.
+
+The new cluster key is never stored in the log. Instead, nodes that have the key push it to other
+nodes at their registered addresses, after verifying the recipient's identity. A node cannot request
+the key.
 """
 
 from __future__ import annotations
@@ -83,8 +85,8 @@ def keys_to_keep(trust: TrustState, keys: NodeKeys, offered: Iterable[bytes] = (
     if rotation is not None and new_key is not None:
         is_next = rotation.phase is RotationPhase.SPREAD
         kept = [*kept, new_key] if is_next else [new_key, *kept]
-    # The keys in the data directory do not match the state, but keeping them is better than having
-    # no keys.
+    # The keys in the data directory do not match the cluster state, but keeping them is better than
+    # having no keys.
     if not kept:
         return keys
     return msgspec.structs.replace(
@@ -104,7 +106,8 @@ def key_recipients(
         node
         for node in nodes
         if rotation.cluster_key_id not in node.facts.keys.cluster_keys
-        and node.facts.keys.certificate_key  # needed to verify the node's identity
+        # the certificate key is needed to verify the recipient's identity
+        and node.facts.keys.certificate_key
         and node.id != here
         and node.status is not NodeStatus.DOWN
         and leader in (here, node.id)
@@ -280,7 +283,7 @@ class CaRotations:
             if not any(sealed):
                 return self._tokens.new_gossip_key(None)
             if not all(sealed):
-                return None  # keyring.rotate_keys removes the old gossip keys
+                return None  # wait until keyring.rotate_keys has removed the old gossip keys
         if behind(state.nodes.values(), rotation):
             return None
         return EndRotationPhase(id_, rotation.phase)

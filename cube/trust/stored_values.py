@@ -1,6 +1,7 @@
-"""Encrypt secrets for the log, and resolve secrets and configs for task launches.
+"""Encrypt secrets for the Raft log, and fill in secrets and configs when tasks start.
 
-A task's secrets are only decrypted on the node that runs it, just before they go to the driver.
+A task's secrets are decrypted only on the node that runs the task, just before they are passed to
+the driver.
 """
 
 from __future__ import annotations
@@ -48,17 +49,19 @@ class StoredValues:
         self._seal_envelope = seal_envelope
 
     def seal(self, name: str, value: bytes) -> tuple[bytes, bytes]:
-        """Return the encrypted secret and its fingerprint, for storing in the log.
+        """Return the encrypted secret and its fingerprint, to be stored in the Raft log.
 
-        Equal values of the same secret have equal fingerprints. Without the cluster key, a
-        fingerprint does not help to guess the value. Raise Unavailable if the node has no keys yet.
+        For a given secret, the same value always has the same fingerprint. Without the cluster key,
+        the fingerprint cannot be used to guess the value. Raise Unavailable if the node has no keys
+        yet.
         """
         keys, ref = self._keyring.known, StoredRef(StoredKind.SECRET, name)
         known = self._state().stored.get(ref.key)
         if known is not None and keys.other_cluster_key is not None:
             newest = known.newest
             if newest.fingerprint == _fingerprint(keys.other_cluster_key, name, value):
-                # During a key rotation, an unchanged value must keep its fingerprint.
+                # A secret whose value has not changed must keep its fingerprint during a key
+                # rotation.
                 return newest.data, newest.fingerprint
         sealed = self._seal_envelope(keys.cluster_key, ref.key, value)
         return sealed, _fingerprint(keys.cluster_key, name, value)
@@ -101,14 +104,20 @@ class StoredValues:
         return self._text(LaunchValue(StoredRef(StoredKind.SECRET, secret), 0), "registry_secret")
 
     def with_login(self, launch: Launch) -> Launch:
-        """Return the launch with its registry credentials filled in. May raise DriverFailed."""
+        """Return the launch spec with its registry credentials filled in.
+
+        May raise DriverFailed.
+        """
         if launch.login_from is None:
             return launch
         login = self._text(launch.login_from, "registry_secret")
         return msgspec.structs.replace(launch, login=login, login_from=None)
 
     def complete(self, launch: Launch) -> Launch:
-        """Return the launch with all secrets and configs filled in. May raise DriverFailed."""
+        """Return the launch spec with all secrets and configs filled in.
+
+        May raise DriverFailed.
+        """
         launch = self.with_login(launch)
         if not launch.env_from and not launch.files:
             return launch
@@ -118,8 +127,8 @@ class StoredValues:
         files = tuple(
             msgspec.structs.replace(file, data=self._value(file.value)) for file in launch.files
         )
-        # Cube's own environment variables take precedence. This has no effect in practice, because
-        # a group cannot use their names.
+        # Cube's own environment variables take precedence. In practice there are no conflicts,
+        # because a task group may not define variables with those names.
         return msgspec.structs.replace(
             launch, env=resolved_env | launch.env, env_from={}, files=files
         )
@@ -175,7 +184,8 @@ class StoredValues:
             keys = self._keyring.known
             return open_sealed(keys, self._open_envelope, value.ref.key, version.data)
         except (BadPacket, Unavailable):
-            # Drop the original exception: it adds nothing, and must never reveal a value.
+            # Drop the original exception, because it adds no information and a secret's value must
+            # never be revealed.
             raise DriverFailed(
                 "secret_sealed",
                 f"{value.ref} cannot be decrypted with this cluster's key; set it again",

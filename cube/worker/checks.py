@@ -57,7 +57,10 @@ class CheckAnswers:
 
 
 def named(probe: Probe, result: ProbeResult) -> ProbeResult:
-    """Return the result with the request added to its message, as in `GET :8000/healthz → 404`."""
+    """Return the check result with the request added to its message.
+
+    An example message is `GET :8000/healthz → 404`.
+    """
     if not result.message:
         return result
     message = f"{describe_check(probe.check, probe.target)} → {result.message}"

@@ -18,8 +18,8 @@ _log = logging.getLogger(__name__)
 class DriverFacts:
     """A periodically refreshed view of the status of this node's drivers.
 
-    `infos` holds the latest status by driver name. It is empty until the first refresh completes
-    and sets `known`.
+    `infos` maps each driver name to the driver's latest status. It is empty until the first refresh
+    completes, at which point `known` is set.
     """
 
     def __init__(
@@ -52,9 +52,10 @@ class DriverFacts:
         on_change: Callable[[dict[str, DriverInfo]], Awaitable[None]],
         refresh_ms: int = REFRESH_MS,
     ) -> None:
-        """Refresh until cancelled, calling `on_change` after the first refresh and each change.
+        """Refresh the drivers' status periodically until cancelled.
 
-        The first refreshes are frequent, because the drivers are still being opened.
+        `on_change` is called after the first refresh and after each change. The first few refreshes
+        are frequent, because the drivers are still being opened.
         """
         pause_ms = FIRST_PAUSE_MS
         while True:

@@ -23,21 +23,28 @@ from cube.model.task import Task
 from cube.ports.clock import Clock
 
 WINDOW_MS = 60_000
-NOTES_PER_TASK_MAX = 6  # execs recorded individually per task and window; the rest are only counted
-NOTES_MAX = 60  # limit per window for the whole node, in case a script runs exec in many tasks
-WAITING_MAX = 256  # notes queued while there is no quorum; further execs are only counted
+# number of exec commands recorded individually for each task in one time window; any further
+# commands are only counted
+NOTES_PER_TASK_MAX = 6
+# maximum number of audit records per time window for the whole node, in case a script runs exec in
+# many tasks
+NOTES_MAX = 60
+# maximum number of audit records to queue while there is no quorum; further exec commands are only
+# counted
+WAITING_MAX = 256
 TASKS_MAX = 1_000  # maximum number of tasks with exec counters; a node rarely runs this many
-# interval between checks for counts of unrecorded execs that are due to be written
+# how often to check whether any counts of unrecorded exec commands are due to be written
 FLUSH_INTERVAL_S = 5.0
-RETRY_S = 1.0  # can be short, because propose() has already waited for a leader
+RETRY_S = 1.0  # This delay can be short, because propose() has already waited for a leader.
 
 _log = logging.getLogger(__name__)
 
 
 class _Window(msgspec.Struct):
-    """One task's window for rate-limiting audit notes.
+    """The time window used to rate-limit the audit records of one task.
 
-    `counted` is the number of unrecorded execs since the task's last audit note.
+    `counted` is the number of exec commands that have gone unrecorded since the task's last audit
+    record.
     """
 
     since_ms: int
@@ -53,9 +60,9 @@ class ExecNote(msgspec.Struct, frozen=True):
 
 
 class ExecTally:
-    """A rate limiter that decides which execs are recorded and which are only counted.
+    """A rate limiter that decides which exec commands are audited and which are only counted.
 
-    All times are monotonic.
+    All times come from the monotonic clock.
     """
 
     def __init__(self) -> None:
@@ -64,7 +71,7 @@ class ExecTally:
         self._written = 0
 
     def take(self, note: ExecNote, now_ms: int, *, has_room: bool) -> ExecNote | None:
-        """Return the audit note to record now, or None if the exec was only counted."""
+        """Return the audit record to write now, or None if the exec command was only counted."""
         self._roll_window(now_ms)
         body = note.body
         window = self._windows.get(body.task_id)
@@ -85,10 +92,10 @@ class ExecTally:
         return ExecNote(msgspec.structs.replace(body, more=more), note.actor)
 
     def due(self, now_ms: int) -> list[ExecNote]:
-        """Return a note with the number of unrecorded execs for each task whose window expired.
+        """Return an audit record for each task whose rate-limit window has expired.
 
-        This number is normally attached to the task's next note, but the task may never get another
-        note.
+        The record holds the number of the task's unrecorded exec commands. This number is normally
+        attached to the task's next audit record, but there may never be another one.
         """
         self._roll_window(now_ms)
         notes: list[ExecNote] = []
@@ -97,7 +104,7 @@ class ExecTally:
                 continue
             if window.counted:
                 if self._written >= NOTES_MAX:
-                    continue  # try again in the next window
+                    continue  # try again in the next rate-limit window
                 self._written += 1
                 notes.append(_count_note(window))
             del self._windows[task_id]
@@ -108,7 +115,10 @@ class ExecTally:
             self._since_ms, self._written = now_ms, 0
 
     def _drop_oldest_window(self) -> None:
-        """Drop the oldest window. Its count is only written to the node's local log."""
+        """Drop the oldest rate-limit window.
+
+        Its count of unrecorded exec commands is written only to the node's local log.
+        """
         task_id = next(iter(self._windows))
         window = self._windows.pop(task_id)
         if window.counted:
@@ -116,9 +126,9 @@ class ExecTally:
 
 
 def _count_note(window: _Window) -> ExecNote:
-    """Return an audit note that contains only the number of unrecorded execs in a task.
+    """Return an audit record that contains only the number of a task's unrecorded exec commands.
 
-    The note names no caller, because there may have been several.
+    The record does not identify a caller, because there may have been several callers.
     """
     about = msgspec.structs.replace(
         window.about,
@@ -135,7 +145,10 @@ def _count_note(window: _Window) -> ExecNote:
 
 
 class ExecAudit:
-    """A queue that writes exec audit notes to the replicated log. Only the event loop may use it."""
+    """A queue that writes audit records of exec commands to the replicated log.
+
+    The queue must be used only from the event loop.
+    """
 
     def __init__(self, clock: Clock, new_id: Callable[[], str]) -> None:
         self._clock = clock
@@ -145,7 +158,10 @@ class ExecAudit:
         self._wake = asyncio.Event()
 
     def note(self, task: Task, order: ExecOrder, caller: ExecCaller) -> None:
-        """Queue an audit note about an exec, to be written to the replicated log as soon as possible."""
+        """Queue an audit record for an exec command.
+
+        The record is written to the replicated log as soon as possible.
+        """
         body = NoteExec(
             task_id=task.id,
             task=task.name,
@@ -170,7 +186,7 @@ class ExecAudit:
             self._wake.set()
 
     async def run(self, propose: ProposeWithId) -> None:
-        """Write queued notes until cancelled, then log how many were left unwritten."""
+        """Write queued audit records until cancelled, then log how many were left unwritten."""
         try:
             while True:
                 while self._waiting:

@@ -1,4 +1,4 @@
-"""Add the cluster network's settings to a task's launch."""
+"""Add the cluster network's settings to a task's launch spec."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from cube.sites.site_loop import SiteLoop
 
 
 class LaunchNetworks:
-    """A helper that fills in each launch's network settings from the current state."""
+    """A helper that fills in the network settings of launch specs from the cluster state."""
 
     def __init__(
         self,
@@ -45,7 +45,10 @@ class LaunchNetworks:
         self._parent_of = parent_of
 
     def complete(self, launch: Launch) -> Launch:
-        """Return the launch with the task's address, or without a network if the task has no address."""
+        """Return the launch spec with the task's network address filled in.
+
+        If the task has no address, return the spec without network settings.
+        """
         state = self._states.state
         node, task = state.nodes.get(self._node_id), state.tasks.get(launch.task_id)
         settings = state.settings.network
@@ -69,9 +72,9 @@ class LaunchNetworks:
         return msgspec.structs.replace(launch, network=None)
 
     async def ready(self, launch: Launch) -> Launch:
-        """Wait until the task may start, then return the launch with its network and service addresses.
+        """Wait until the task may start, then return its completed launch spec.
 
-        May raise DriverFailed.
+        The spec includes the task's network settings and service addresses. May raise DriverFailed.
         """
         wants_network = launch.network is not None
         launch = self.complete(self._with_services(launch))
@@ -82,10 +85,11 @@ class LaunchNetworks:
         return launch if self._sites is None else self._sites.ready(launch)
 
     def _check_may_use_bridge(self) -> None:
-        """Raise DriverFailed if a container without an address must not use the default bridge.
+        """Raise DriverFailed unless a container without an address may use the default bridge.
 
-        Every container on the node can reach that bridge. An application could otherwise use up
-        the node's addresses to expose other jobs' new containers there.
+        Every container on the node can reach that bridge. Without this check, an application could
+        use up the node's addresses in order to force other jobs' new containers onto the bridge,
+        where they would be exposed.
         """
         state = self._states.state
         node = state.nodes.get(self._node_id)
@@ -97,7 +101,7 @@ class LaunchNetworks:
             raise DriverFailed("not_allowed", message, transient=False)
 
     def _with_services(self, launch: Launch) -> Launch:
-        """Return the launch with environment variables for stable service addresses."""
+        """Return the launch spec with environment variables added for stable service addresses."""
         state = self._states.state
         node, task = state.nodes.get(self._node_id), state.tasks.get(launch.task_id)
         job = None if task is None else state.jobs.get(task.job_id)

@@ -10,9 +10,10 @@ _log = logging.getLogger(__name__)
 
 
 class LeaseKeeper:
-    """A loop that writes the node's newest lease to disk, skipping superseded ones.
+    """A loop that writes the node's newest lease to disk, skipping superseded leases.
 
-    It writes in a thread, so that a hanging disk blocks neither heartbeats nor the event loop.
+    Writes run in a separate thread, so that an unresponsive disk blocks neither heartbeats nor the
+    event loop.
     """
 
     def __init__(self, write: Callable[[int], None], on_leased: Callable[[int, int], None]) -> None:

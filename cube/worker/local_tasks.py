@@ -23,7 +23,8 @@ from cube.worker.usage_history import UsageHistory
 
 log = logging.getLogger(__name__)
 
-SESSIONS_MAX = 32  # concurrent exec sessions; each costs a process, a connection and buffers
+# maximum number of concurrent exec sessions; each session uses a process, a connection and buffers
+SESSIONS_MAX = 32
 # Maximum number of concurrent stats requests per driver. They may use only half of a driver's
 # threads, so that tasks can still start. A remote engine takes a second per request.
 STATS_REQUESTS_MAX = 4
@@ -123,8 +124,8 @@ class DriverTasks:
         try:
             yield session
         finally:
-            # Close in a separate task, because the caller may be cancelled and the session must
-            # count towards the limit until it has ended.
+            # Close the session in a separate asyncio task, because the caller may be cancelled, and
+            # the session must count towards the limit until it has ended.
             closing = asyncio.create_task(
                 self._close_session(session, number, caller.actor, started_ms)
             )

@@ -12,7 +12,8 @@ from cube.model.diagnostics.node_gc import Cleaned, ImageVerdict, OutputVerdict,
 from cube.model.errors import DriverFailed
 from cube.worker.output_gc import OutputGc
 
-# longest wait before responding; well below the timeouts of clients and other nodes
+# maximum time to wait for a cleanup before responding; well below the timeouts of clients and other
+# nodes
 CLEAN_WAIT_S = 10.0
 NOT_YET = "this node is still catching up with its cluster"
 REMEMBERED = "the cluster still keeps the task's record"
@@ -42,7 +43,7 @@ class GarbageCollector:
         self._removed_images: list[ImageVerdict] = []
         self._removed_outputs: list[OutputVerdict] = []
         self._problems: list[str] = []
-        # free space at the time of the last response, by path
+        # maps each path to its free space at the time of the last response
         self._free_bytes: dict[str, int] = {}
 
     async def run(self) -> None:
@@ -132,15 +133,19 @@ class GarbageCollector:
             return []
 
     def _record_problem(self, driver: str, error: DriverFailed, problems: list[str]) -> None:
-        """Record a driver's failure once. Ignore drivers whose engine has never been available."""
+        """Record a driver's failure, unless it has already been recorded.
+
+        Drivers whose engine has never been available are ignored.
+        """
         problem = f"{driver}: {error.message}"
         is_there = driver not in self.images.drivers or self.images.is_known(driver)
         if is_there and problem not in problems:
             problems.append(problem)
 
     async def _outputs(self, problems: list[str]) -> list[OutputVerdict]:
-        """Return whether each task's output can be removed, sorted by driver with removable output
-        first.
+        """Return a verdict for each task's output, stating whether the output can be removed.
+
+        The verdicts are sorted by driver, with removable output first.
         """
         verdicts = []
         for driver in self._output_gc.drivers:

@@ -11,7 +11,8 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId
 from cube.ports.reaper import Reaper
 
-# Periodic checks catch orphans that appeared later, or that survived an engine outage.
+# The periodic check finds orphaned tasks that appeared after the node was removed, or that could
+# not be stopped during an engine outage.
 POLL_INTERVAL_S = 60.0
 
 _log = logging.getLogger(__name__)
@@ -47,7 +48,7 @@ class Orphans:
         try:
             ended = await reaper.reap(removed)
         except DriverFailed as failed:
-            # Log only once, because a host without Docker fails every time.
+            # Log the error only once, because the check fails every time on a host without Docker.
             if failed.code != self._failures.get(name):
                 _log.info("orphans_left driver=%s code=%s %s", name, failed.code, failed.message)
             self._failures[name] = failed.code

@@ -20,8 +20,10 @@ INITIAL_DELAY_S = (
     # delay after startup, so that the drivers are open and the worker has recovered its tasks
     120.0
 )
-SWEEP_INTERVAL_S = 3600.0  # sweeps can be rare, because leftover output only costs disk space
-REMOVED_AT_ONCE_MAX = 100  # limit per sweep, so that a sweep does not monopolise the driver
+# Cleanup can run infrequently, because leftover output only wastes disk space.
+SWEEP_INTERVAL_S = 3600.0
+# maximum number of tasks cleaned up in one pass, so that cleanup does not monopolise the driver
+REMOVED_AT_ONCE_MAX = 100
 
 _log = logging.getLogger(__name__)
 
@@ -44,7 +46,7 @@ class OutputGc:
         self._drivers = drivers
 
     async def run(self) -> None:
-        """Sweep periodically until cancelled."""
+        """Remove leftover task output periodically, until cancelled."""
         await asyncio.sleep(INITIAL_DELAY_S)
         while True:
             if self._is_caught_up():

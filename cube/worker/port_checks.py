@@ -12,7 +12,8 @@ from cube.model.launch import Launch, LaunchPort
 from cube.ports.driver import Driver
 from cube.ports.host_ports import HostPorts, PortPublisher
 
-# This process listens on behalf of a container, so report the container's name instead.
+# docker-proxy listens on behalf of a container, so port conflicts are reported with the container's
+# name instead.
 _PROXY = "docker-proxy"
 
 
@@ -26,7 +27,7 @@ class PortTests:
         ]
 
     async def check(self, launch: Launch, driver: str) -> None:
-        """Raise DriverFailed("port_taken") if any of the launch's host ports is unavailable."""
+        """Raise DriverFailed("port_taken") if any host port in the launch spec is unavailable."""
         for port in launch.ports:
             try:
                 is_free = self._ports.port_free(port.address, port.host, port.protocol)
@@ -44,7 +45,7 @@ class PortTests:
                 raise _port_taken(f"{_name(port)} is in use{_by(await self._user_of(port))}")
 
     async def explained(self, failure: DriverFailed, launch: Launch) -> DriverFailed:
-        """Return the start failure. If it is a port conflict, add the program that uses the port."""
+        """Return the start failure, naming the program that uses the port if there is a conflict."""
         if failure.code == PORT_TAKEN and "in use by" not in failure.message:
             for port in launch.ports:
                 if user := await self._user_of(port):

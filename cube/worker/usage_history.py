@@ -18,7 +18,8 @@ from cube.ports.cluster import PastStats
 
 # At this rate, sampling fifty containers or processes costs 0.4 % of a core.
 SAMPLE_INTERVAL_MS = 15_000
-SAMPLES_PER_TASK = 40  # samples per task: ten minutes, about 8 KB
+# number of samples kept per task, which covers ten minutes and takes about 8 KB
+SAMPLES_PER_TASK = 40
 TASKS_MAX = 500  # maximum number of tasks with a history; about 4 MB in total
 _SLACK_MS = 1_000  # how early a sample may arrive and still be recorded
 
@@ -26,7 +27,10 @@ _PAST = msgspec.msgpack.Decoder(PastStats)
 
 
 class UsageHistory:
-    """A history of task usage, fed by periodic sampling and by users' stats requests."""
+    """A history of tasks' resource usage.
+
+    The samples come from periodic sampling and from users' requests for statistics.
+    """
 
     def __init__(self, sample: Callable[[Task], Awaitable[TaskStats]]) -> None:
         """Create the history.
@@ -34,13 +38,13 @@ class UsageHistory:
         `sample` is a callback that samples a task and calls note(). It may raise DriverFailed.
         """
         self._sample = sample
-        # samples are stored encoded, which takes a fifth of the memory
+        # samples are stored in encoded form, which needs only a fifth as much memory
         self._samples: dict[TaskId, deque[bytes]] = {}
         self._newest_ms: dict[TaskId, int] = {}
 
     def note(self, task: Task, stats: TaskStats) -> None:
         since_ms = stats.at_ms - self._newest_ms.get(task.id, 0)
-        # a negative value means that the clock was corrected
+        # a negative elapsed time means that the clock was set back
         if 0 <= since_ms < SAMPLE_INTERVAL_MS - _SLACK_MS:
             return
         if task.id not in self._samples and len(self._samples) >= TASKS_MAX:

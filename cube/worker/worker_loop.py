@@ -37,8 +37,10 @@ from cube.worker.port_checks import PortTests
 # Change notifications from drivers are dropped when this many inputs are queued. The next resync
 # catches the missed changes.
 HINTS_MAX = 4_096
-INPUTS_PER_STEP_MAX = 512  # so that a burst of inputs cannot block the event loop
-# Number of recent input batches kept for debugging. Each may list all tasks of the node.
+# limits the inputs handled in one step, so that a burst of inputs cannot block the event loop
+INPUTS_PER_STEP_MAX = 512
+# Number of recent input batches kept for debugging. A single batch may list all of the node's
+# tasks.
 INPUTS_KEPT = 50
 
 # Maximum number of concurrent calls per driver. An engine slows down above 4 to 8 concurrent calls
@@ -53,8 +55,9 @@ _SLOTS: dict[type[do.DriverInstruction], int] = {
     do.Remove: 8,
 }
 
-# Maximum number of concurrent calls per application. Its images and exec checks decide how long
-# these calls take, so it could otherwise hold all of the driver's slots.
+# Maximum number of concurrent driver calls per application. An application's images and exec checks
+# determine how long these calls take, so without a limit one application could use up the driver's
+# capacity.
 _APP_SLOTS: dict[type, int] = {do.Prepare: 2, do.Start: 4, do.Probe: 16}
 
 _TIMED: dict[type[do.DriverInstruction], str] = {do.Prepare: "prepare", do.Start: "start"}
@@ -117,10 +120,10 @@ class WorkerLoop:
         # (sent_ms, index) of a pending lease, which takes effect when the state reaches that index
         self._lease: tuple[int, int] | None = None
         self._last_queued: tuple[list[Task], bool] | None = None
-        # The queue's size is bounded by one result per instruction in progress (one per task and
-        # one per check), one view of the state, and HINTS_MAX hints.
+        # The queue holds at most one result for each instruction in progress (one per task and one
+        # per health check), one view of the cluster state, and HINTS_MAX change notifications.
         self._inputs: asyncio.Queue[i.Input] = asyncio.Queue()
-        # newest assignments; when an older value is read from the queue, this one is used instead
+        # the newest assignments, which replace any older assignments read from the queue
         self._newest: i.Assignments | None = None
         self._wake_at_ms: int | None = None
         self._running: dict[int, asyncio.Task[None]] = {}
@@ -128,7 +131,8 @@ class WorkerLoop:
         self._app_slots: dict[tuple[str, type], asyncio.Semaphore] = {}
         self._opened: set[str] = set()
         self._opening: dict[str, asyncio.Lock] = {}
-        # error code of the last Recover, by driver; empty on success
+        # maps each driver to the error code of its last Recover instruction, or to an empty string
+        # on success
         self._recovery_codes: dict[str, str] = {}
         self._recovered_once: set[str] = set()
         self._hints_dropped = 0
@@ -197,10 +201,10 @@ class WorkerLoop:
             item, self._newest = self._newest, None
         return item
 
-    # Following the cluster state
+    # Watching the cluster state
 
     async def _watch(self) -> None:
-        """Pass this node's tasks to the state machine whenever they change."""
+        """Pass this node's tasks to the state machine whenever the tasks change."""
         while True:
             state = self._states.state
             self._queue_assignments(state)
@@ -253,7 +257,7 @@ class WorkerLoop:
     # Instructions
 
     def _spawn(self, work: Coroutine[None, None, None]) -> asyncio.Task[None]:
-        # the task group keeps a reference and propagates errors
+        # the asyncio task group keeps a reference to the new task and propagates its errors
         return self._group.create_task(work)
 
     def _carry_out(self, instruction: do.Instruction) -> None:
@@ -302,10 +306,10 @@ class WorkerLoop:
         )
 
     def _note_recovery(self, name: str, failure: DriverFailed | None) -> None:
-        """Log when listing a driver's attempts starts or stops failing, but not every retry.
+        """Log a message when a driver starts or stops failing to list its attempts.
 
-        An engine that has never been available is logged at INFO, because Cube tries every driver
-        that might work.
+        Individual retries are not logged. An engine that has never been available is logged at INFO
+        level, because Cube tries every driver that might work.
         """
         is_first = name not in self._recovery_codes
         before = self._recovery_codes.get(name, "")
@@ -329,7 +333,7 @@ class WorkerLoop:
     def _app_slot(
         self, instruction: do.DriverInstruction | do.Probe
     ) -> contextlib.AbstractAsyncContextManager[None]:
-        """Return a context that counts the call toward the limit of its task's application."""
+        """Return a context manager that enforces the concurrency limit of the task's application."""
         state, job = self._states.state, ""
         if isinstance(instruction, do.Prepare | do.Start):
             job = instruction.launch.job
@@ -376,7 +380,10 @@ class WorkerLoop:
         self._inputs.put_nowait(answer)
 
     def _hide_secrets(self, observation: Observation) -> Observation:
-        """Return the observation with secrets redacted, since its text is stored in the state and log."""
+        """Return the observation with secrets redacted.
+
+        The observation's text is stored in the cluster state and in the Raft log.
+        """
         hide = functools.partial(self._values.hide, observation.task_id)
         return msgspec.structs.replace(
             observation,

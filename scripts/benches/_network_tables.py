@@ -36,7 +36,7 @@ from tests.support.builders import job
 TASKS_PER_SERVICE = 10  # tasks per service
 TASKS_PER_NODE = 200  # tasks per node; at most 253 can have addresses
 CHANGES = 40
-# concurrent DNS queries (the limit for one task), and duration of the test
+# number of concurrent DNS queries (the most that one task may send), and the duration of the test
 CONCURRENT_QUERIES, QUERY_DURATION_S = 32, 3.0
 
 
@@ -130,7 +130,8 @@ def ask(source: str, address: str) -> int:
         count, started = 0, time.monotonic()
         while time.monotonic() - started < QUERY_DURATION_S:
             answer = client.recv(512)
-            assert answer[7] == 1, answer  # the answer has one record
+            # check that the DNS response has exactly one answer record
+            assert answer[7] == 1, answer
             client.send(question)
             count += 1
     return round(count / QUERY_DURATION_S)

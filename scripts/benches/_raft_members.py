@@ -56,9 +56,9 @@ class Replica:
         return index
 
     def dump(self) -> Callable[[], Iterator[bytes]]:
-        """Return a function that encodes a snapshot in slices, as Cube's own replica does.
+        """Return a function that encodes a snapshot in chunks, as Cube's own replica does.
 
-        Encoding it in one piece would hold the GIL and distort the measurement.
+        Encoding the whole snapshot at once would hold the GIL and distort the measurement.
         """
         count = len(self.payloads)
         starts = range(0, count, DUMP_SLICE)
@@ -103,7 +103,7 @@ class Authority:
         self.pem = make_ca(CLUSTER, self.key, time.time_ns() // 1_000_000)
 
     def enrol(self, directory: Path, node_id: str) -> None:
-        """Create `directory` with a key and certificate for the node, and the CA certificate."""
+        """Create `directory` and write the node's key and certificate and the CA certificate to it."""
         directory.mkdir(parents=True)
         key = make_key()
         identity = CertificateIdentity(CLUSTER, NodeRole.NODE, NodeId(node_id))

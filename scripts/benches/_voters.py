@@ -37,7 +37,7 @@ from cube.raft import PySyncObjLog, RaftSettings
 
 # as in real workers, a node's changes within this time are batched into one report
 REPORT_DELAY_S = 0.02
-REPORTERS = 500  # reports in flight at once
+REPORTERS = 500  # number of task reports that may be in progress at the same time
 READS_PER_S = 20
 TIMEOUT_MS = 60_000
 YIELD_MS = 2_000
@@ -57,7 +57,8 @@ class Member:
             replica=feed,
             stamp=self.leader_clock.now_ms,
             members=() if address == founder else (founder,),
-            # All three voters share one machine, so a stall must not trigger an election.
+            # All three voters share one machine, so use long timeouts to prevent a stall from
+            # triggering an election.
             settings=ELECTION,
             joining=address != founder,
             cluster="bench",
@@ -77,7 +78,7 @@ class Member:
 
 
 class Workers:
-    """A simulation of all nodes that immediately reports every placed task as running."""
+    """A simulation of all worker nodes, which immediately report every placed task as running."""
 
     def __init__(self, member: Member) -> None:
         self._member = member
@@ -88,7 +89,7 @@ class Workers:
         self.entries = 0
 
     async def run(self) -> None:
-        """Report the tasks that are already placed, and then every new task, until cancelled."""
+        """Report existing and newly placed tasks as running, until cancelled."""
         feed = self._member.feed
         state = feed.state
         self._last_index = state.index
@@ -128,7 +129,10 @@ class Workers:
 
 
 async def follow(address: str, founder: str, directory: Path) -> None:
-    """Run a voter, and start the simulated nodes on request. Reply to each stdin line with JSON."""
+    """Run a voter, and start the simulated nodes on request.
+
+    Each line read from stdin is answered with JSON.
+    """
     logging.basicConfig(level=os.environ.get("CUBE_LOG_LEVEL", "WARNING"))
     member = Member(address, founder, directory, StateFeed())
     await member.start()

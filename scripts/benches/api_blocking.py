@@ -68,7 +68,7 @@ def busy_state(nodes: int, tasks: int) -> ClusterState:
 
 
 class Node(FakeCluster):
-    """A fake cluster that runs explanations and dry runs in a thread, like the real one."""
+    """A fake cluster that runs `why` queries and dry runs in a thread, as a real cluster does."""
 
     def __init__(self, world: World, node: str = "n0000", leader: str | None = "n0000") -> None:
         super().__init__(world, node, leader)

@@ -60,7 +60,8 @@ def write(node: Node, name: str) -> bool:
 def start(cluster: TestCluster, times: int) -> dict[str, Any]:
     """Measure the time from `cube run hello` until the job's three tasks are healthy.
 
-    Report the time both with and without the CLI's own startup and exit time.
+    Report the time both including and excluding the time that the CLI itself takes to start and
+    exit.
     """
     text = (EXAMPLES / "hello.toml").read_text()
     job = text.replace('min_healthy = "2s"', 'min_healthy = "0s"').encode()
@@ -104,8 +105,8 @@ def death(cluster: TestCluster, times: int) -> dict[str, Any]:
     cluster.cube("run", "--name", "spread", "--count", "3", "--", "sleep", "100000")
     for number in range(times):
         cluster.serving("spread", 3)
-        # After an earlier kill, some nodes may not run any of the job's tasks, so choose a node
-        # that does.
+        # After an earlier agent was killed, some nodes may be running none of the job's tasks.
+        # Choose a node that runs at least one.
         holders = {task["node_id"] for task in cluster.tasks("spread")}
         leader = cluster.leader()
         leader_id = leader.get("/v1/status")["node"]["id"]

@@ -28,7 +28,7 @@ HALF_A_BODY = (
     b"POST /v1/internal/enrol HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
     b"Content-Length: %d\r\n\r\n" % BODY_BYTES
 ) + b" " * (BODY_BYTES - 10)
-SETTLE_S = 3.0  # time for the agent to free the closed connections
+SETTLE_S = 3.0  # time allowed for the agent to free the closed connections
 
 
 def open_stalled_connections(node: Node, count: int, payload: bytes) -> list[socket.socket]:

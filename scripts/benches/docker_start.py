@@ -93,7 +93,11 @@ class Bare:
 
 
 def cube_run(cluster: TestCluster, bare: Bare, name: str, count: int) -> tuple[float, float]:
-    """Run a job, and return the seconds until its last task starts and until the API shows it."""
+    """Run a job, and measure how long its last task takes to start.
+
+    Return the seconds until the task has started, and the seconds until the API reports it as
+    running.
+    """
     group = {
         "count": count,
         "image": IMAGE,

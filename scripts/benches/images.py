@@ -185,7 +185,7 @@ def spread(directory: Path, mib: int, hosts: int) -> dict[str, Any]:
     network = Hosts(hosts)
     cluster = FaultCluster(
         directory, network, {"CUBE_RAFT_VOTERS": "9"}
-    )  # 9 is the number of voters that form() waits for
+    )  # set the number of voters to 9, which is the number that form() waits for
     try:
         cluster.form(hosts)
         blob = directory / "blob"
@@ -193,7 +193,8 @@ def spread(directory: Path, mib: int, hosts: int) -> dict[str, Any]:
         token = (cluster.agents[0].directory / "operator-token").read_text().strip()
         idle = {agent.name: memory(agent.process) for agent in cluster.agents}
         sent = [sent_bytes(network, number) for number in range(1, hosts + 1)]
-        with inside(network.space(1)):  # open this thread's sockets in that host's namespace
+        # open this thread's sockets in the first host's network namespace
+        with inside(network.space(1)):
             push(f"127.0.0.1:{REGISTRY_PORT}", blob, digest, token)
         after_push = [sent_bytes(network, number) for number in range(1, hosts + 1)]
         started = time.monotonic()
@@ -240,7 +241,7 @@ def memory(process: subprocess.Popen[bytes] | None) -> int:
 
 
 def sent_bytes(network: Hosts, number: int) -> int:
-    """Return the number of bytes that the host has sent to all other hosts."""
+    """Return the total number of bytes that the host has sent to other hosts."""
     output = subprocess.run(
         network.wrap(number, ["cat", "/proc/net/dev"]), capture_output=True, text=True, check=True
     ).stdout

@@ -88,7 +88,7 @@ class Desk(FakePeers):
     def __init__(self, log: PySyncObjLog) -> None:
         super().__init__()
         self.log_here = log
-        self.told: dict[str, int] = {}  # last reported log index, by learner
+        self.told: dict[str, int] = {}  # maps each learner to the last log index that it reported
 
     async def log(self, request: LogRequest) -> bytes:
         return await self.log_here.feed(request.position, request.wait_ms)
@@ -124,7 +124,7 @@ async def serve(log: PySyncObjLog, address: str) -> tuple[Desk, web.AppRunner]:
 
 
 async def run_learner(log: PySyncObjLog, address: str, voters: Sequence[str]) -> None:
-    """Follow the log and send heartbeats over separate connections, until cancelled."""
+    """Replicate the Raft log and send heartbeats until cancelled, using separate connections."""
     remote = HttpPeers()
     leader = voters[0]
     feed = StateFeed()
@@ -243,8 +243,8 @@ async def run(learners: int, *, fsync: bool) -> dict[str, Any]:
         while len(desk.told) < learners or min(desk.told.values(), default=9) < 3:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         results = await measure(log)
-        # This uses the last heartbeats, which are up to a second old. The log has been idle for
-        # three seconds.
+        # The lag is computed from the latest heartbeats, which are up to a second old. By now the
+        # log has been idle for three seconds.
         last = log.status().commit_index
         results["learner_lag_max_after_3_s"] = last - min(desk.told.values(), default=last)
         await runner.cleanup()

@@ -27,7 +27,7 @@ from cube.tls import client_context
 from tests.e2e.harness import ROOT, Node, TestCluster, wait_for
 
 READ_BYTES = 256 * 1024
-# writes 19 MB, just under the 20 MB that are retained
+# this task writes 19 MB of output, just under the 20 MB retention limit
 WRITE_OUTPUT_COMMAND = "head -c 14000000 /dev/urandom | base64 -w 100; sleep 100000"
 
 
@@ -70,7 +70,7 @@ def kept(ways: dict[str, Node], times: int) -> dict[str, Any]:
 
 
 def talker(cluster: TestCluster, ways: dict[str, Node], seconds: float) -> dict[str, Any]:
-    """Measure the cost of following a task's log through the other node.
+    """Measure the cost of following a task's log through a node that does not run the task.
 
     The task writes output as fast as it can.
     """
@@ -255,7 +255,7 @@ def measure(cluster: TestCluster, options: argparse.Namespace) -> dict[str, Any]
 
 
 def local_and_remote(cluster: TestCluster, node_id: str) -> tuple[Node, Node]:
-    """Return the node that runs the task, followed by the other node."""
+    """Return a pair of nodes: the one that runs the task, and the one that does not."""
     first, second = cluster.nodes
     has_it = first.get("/v1/status")["node"]["id"] == node_id
     return (first, second) if has_it else (second, first)

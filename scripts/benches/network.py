@@ -46,7 +46,10 @@ Measure = Callable[[], float]
 
 
 def compare(measures: Mapping[str, Measure], rounds: int, *, base: str) -> dict[str, Any]:
-    """Return each measurement's median, and its median ratio to `base` in the same round."""
+    """Return the median of each measurement, and its median ratio to the `base` measurement.
+
+    Each ratio compares two values from the same round.
+    """
     samples: dict[str, list[float]] = {name: [] for name in measures}
     for _ in range(rounds):
         for name, measure in measures.items():

@@ -72,7 +72,7 @@ from tests.support.builders import GIB, World, facts, group, job
 from tests.support.ports import free_port
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-# environment of the child processes
+# environment variables for the child processes
 ENVIRONMENT = {**os.environ, "PYTHONPATH": f"{ROOT}:{ROOT / 'scripts'}"}
 VOTERS = Path(__file__).with_name("_voters.py")
 CAPACITY = Resources(64_000, 256 * GIB, 1_000 * GIB)
@@ -84,7 +84,7 @@ def node_name(number: int) -> str:
 
 
 def job_spec(number: int, count: int) -> JobSpec:
-    """Return the spec of the workload's job with this number."""
+    """Return the spec of the job with the given number in the benchmark workload."""
     rng = random.Random(number)
     placement = Placement(
         constraints=(Constraint("node.labels.disk", Operator.EQ, "ssd"),)
@@ -452,7 +452,7 @@ def rolling_out(feed: StateFeed) -> bool:
 
 
 def reads(requests: list[tuple[float, str, float]], since: float, until: float) -> dict[str, Any]:
-    """Summarise the latency of the API requests made in the given period, by path."""
+    """Summarise the latency of the API requests made in the given period, grouped by URL path."""
     by_path: dict[str, list[float]] = {}
     for started, path, took in requests:
         if since <= started <= until:

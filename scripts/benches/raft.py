@@ -30,7 +30,7 @@ from benches._raft_members import (
     summary,
 )
 
-# Number of runs for each repeated measurement.
+# Number of times that each repeated measurement is run.
 REPETITIONS = 5
 
 

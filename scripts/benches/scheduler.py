@@ -101,7 +101,10 @@ def with_affinity(template: GroupSpec, number: int) -> GroupSpec:
 def with_jobs(
     state: ClusterState, counts: list[int], seed: int, wishes: bool = False
 ) -> ClusterState:
-    """Return the state with one new, unplaced single-group job for each task count in `counts`."""
+    """Return the state with a new job added for each task count in `counts`.
+
+    Each job has a single group, and none of its tasks are placed yet.
+    """
     rng = random.Random(seed)
     templates = shapes(rng)
     if wishes:
@@ -214,7 +217,7 @@ def naive(state: ClusterState, most: int) -> float:
 
 
 def counts_for(nodes: int, tasks: int, seed: int) -> list[int]:
-    """Return log-uniform group sizes from 1 to 1,000 that add up to `tasks`."""
+    """Return group sizes that add up to `tasks`, distributed log-uniformly from 1 to 1,000."""
     rng = random.Random(seed)
     counts: list[int] = []
     while sum(counts) < tasks:

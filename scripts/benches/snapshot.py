@@ -71,7 +71,7 @@ class Stalls:
         self.loop_ms: list[float] = []
         self.barrier_ms: list[float] = []
         self.sync_ms: list[float] = []
-        self._in_turn_ms = 0.0  # time spent in syncs during the current iteration
+        self._in_turn_ms = 0.0  # time spent syncing to disk during the current iteration
 
     def watch_syncs(self) -> None:
         """Time the journal's fdatasync calls by patching `os` in the journal module only."""
@@ -134,7 +134,7 @@ class Stalls:
 
 
 async def measure(tasks: int, directory: Path, times: int) -> dict[str, Any]:
-    keep_collections_short()  # same setting as in a real agent
+    keep_collections_short()  # use the same garbage collection settings as a real agent
     use_short_switch_interval()
     feed = StateFeed()
     log = PySyncObjLog(
@@ -200,7 +200,8 @@ async def measure_load(
     await asyncio.sleep(0.5)
     stalls.take()
     seconds = []
-    # Load into new StateFeed objects, not the one that the concurrent barriers are applied to.
+    # Load the snapshot into new StateFeed objects, because barrier entries are being applied to the
+    # existing feed at the same time.
     loaded = [StateFeed() for _ in range(times)]
     for fresh in loaded:
         started = time.perf_counter()

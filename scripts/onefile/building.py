@@ -16,7 +16,7 @@ ROOT = HERE.parents[1]
 CACHE = ROOT / ".build"
 SHOWN_BYTES_MIN = 300_000  # smaller packages are combined into one row of the table
 GZIP_LEVEL = 7  # level 9 takes three times as long and saves only 0.6 %
-SIZE_CHARS = 10  # width of the field in head.sh that holds the file's size
+SIZE_CHARS = 10  # width of the field in head.sh that holds the executable's size
 
 
 def identify() -> tuple[str, str]:
@@ -48,7 +48,8 @@ def assemble(payload: Path, version: str, out: Path) -> str:
     part = out.with_name(f".{out.name}.new")
     part.write_bytes(head.encode() + data)
     part.chmod(0o755)
-    # Rename instead of overwriting, because agents may be running from the old file.
+    # Replace the file by renaming rather than overwriting it, because agents may be running from
+    # the old file.
     part.rename(out)
     return name
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 MAGIC = b"\x7fELF\x02\x01"
 _SECTION_DYNAMIC, _SECTION_DYNSYM = 6, 11
 _NEEDED, _IGNORED = 1, 21  # dynamic tags: DT_NEEDED, and DT_DEBUG, which only debuggers read
-_GLOBAL, _WEAK = 1, 2  # symbol bindings; a weak symbol may be missing
+_GLOBAL, _WEAK = 1, 2  # ELF symbol bindings; a weak symbol is allowed to be missing at run time
 
 
 def strip(data: bytes) -> bytes:

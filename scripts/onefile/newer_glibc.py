@@ -20,7 +20,7 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = (
     424,
     434,
-)  # system call numbers, which are the same on all architectures
+)  # Linux system call numbers; these particular numbers are the same on all architectures
 _SETSIGDEF, _SETSIGMASK, _SETSID = 0x04, 0x08, 0x80  # flags for posix_spawnattr_setflags
 _STRUCT_BYTES = (
     # buffer size in bytes; enough for posix_spawnattr_t (336), posix_spawn_file_actions_t (80) and

@@ -19,7 +19,7 @@ from collections import Counter
 from pathlib import Path
 
 LIB = "lib/python3.11/"
-# .pyc flag for hash-based files that are not checked against their source
+# .pyc header flag that marks a hash-based file that is not checked against its source
 _UNCHECKED = (1).to_bytes(4, "little")
 
 

@@ -127,7 +127,10 @@ def _read_source(path: Path, package: str) -> Files:
 
 
 def stage(into: Path, cache: Path, version: str, build: str) -> dict[str, str]:
-    """Fill `into` with the build's files, and return the owning package of each path prefix."""
+    """Fill the directory `into` with the files of the build.
+
+    Return a mapping from each path prefix to the package that owns it.
+    """
     owners = {}
     pins = read_pins()
     archives = download(pins, cache)
@@ -154,7 +157,7 @@ def stage(into: Path, cache: Path, version: str, build: str) -> dict[str, str]:
 
 
 def _destination(path: str, package: str) -> str | None:
-    """Return the destination of a package's file in the build, or None to leave it out."""
+    """Return the path of a package's file in the build, or None if the file should be omitted."""
     if (found := _LICENSE.search(path)) is not None:
         return f"licenses/{package}/{found[1] or found[2]}"
     if path == f"bin/{PurePosixPath(LIB).name}":

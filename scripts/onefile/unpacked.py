@@ -18,11 +18,15 @@ import sys
 # Prefix of temporary directories. The full name is `.new-VERSION.PID`, where PID is the process
 # that is unpacking or deleting the directory.
 NEW = ".new-"
-VERSION = r"[0-9][0-9A-Za-z.+_-]*-[0-9a-f]{12}"  # matches the names from building.assemble()
+# matches the directory names returned by building.assemble()
+VERSION = r"[0-9][0-9A-Za-z.+_-]*-[0-9a-f]{12}"
 
 
 def settle(base: str, name: str, new: str) -> None:
-    """Sync the unpacked directory and move it into place. If two processes race, the first wins."""
+    """Sync the unpacked directory to disk and move it into place.
+
+    If two processes do this at the same time, the first one wins.
+    """
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "memfd_create"):
         sys.exit("this host's glibc is older than 2.27")
@@ -39,7 +43,8 @@ def settle(base: str, name: str, new: str) -> None:
 
 def tidy(base: str, name: str) -> None:
     """Delete unused copies of Cube in `base`, leaving any other files alone."""
-    base = os.path.realpath(base)  # resolve symbolic links, as /proc does
+    # resolve symbolic links, so that the path can be compared with paths from /proc
+    base = os.path.realpath(base)
     used = set(_running(base))
     for other in os.listdir(base):
         if other == name or other in used or os.path.islink(f"{base}/{other}"):

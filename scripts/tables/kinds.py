@@ -29,7 +29,7 @@ _AT_LEAST = re.compile(r"must be at least (\d\S*)")
 def kind_of(errors_with: Callable[[object], Sequence[ConfigError]]) -> str:
     """Return a key's type and limits as Markdown, or an empty string if there is no such key.
 
-    `errors_with` returns the parser's errors for a given value of the key.
+    `errors_with` is a function that takes a value for the key and returns the parser's errors.
     """
     errors = errors_with(_WRONG_TYPE)
     found = [

@@ -34,7 +34,7 @@ ACCOUNTS = {"root": 0, "www-data": 33, "redis": 998, "postgres": 999}
 @dataclass(frozen=True)
 class BaseImage:
     packages: tuple[str, ...]
-    changes: tuple[str, ...] = ()  # Dockerfile instructions
+    changes: tuple[str, ...] = ()  # Dockerfile instructions to apply to the image
 
 
 POSTGRES, REDIS, NGINX, DJANGO = "base/postgres:15", "base/redis:7", "base/nginx:1", "base/django:5"
@@ -63,7 +63,10 @@ IMAGES = {
 
 
 def import_image(engine: str, name: str) -> None:
-    """Add one of IMAGES to an engine. The first call on a machine downloads the packages."""
+    """Import one of the images in IMAGES into a Docker engine.
+
+    The first call on a machine downloads the packages.
+    """
     repository, tag = name.split(":")
     dockerfile = "\n".join([f"FROM {name}", f"ENV PATH={PATH} LANG=C.UTF-8", *IMAGES[name].changes])
     with contextlib.closing(docker.APIClient(base_url=engine, timeout=300)) as client:
@@ -106,7 +109,7 @@ def _unpack(packages: tuple[str, ...], work: Path, tree: Path, lists: Path) -> N
 
 
 def _configure(name: str, tree: Path) -> None:
-    """Configure the tree as the packages' install scripts and the official Dockerfile would."""
+    """Configure the file tree as the packages' install scripts and the official Dockerfile would."""
     for directory in ("tmp", "run", "run/postgresql", "var/log/nginx", "var/lib/nginx"):
         (tree / directory).mkdir(parents=True, exist_ok=True)
         (tree / directory).chmod(0o1777)

@@ -41,7 +41,7 @@ class Migration(migrations.Migration):
 
 @dataclass
 class Team:
-    """A developer with a checkout on the first host, and clients outside the cluster."""
+    """A simulated developer with a checkout on the first host, plus clients outside the cluster."""
 
     cluster: Networked
     checkout: Path
@@ -86,7 +86,7 @@ class Team:
 
     @contextlib.contextmanager
     def load(self) -> Iterator[dict[str, Any]]:
-        """Write notes continuously through every host while the context is active.
+        """Continuously write notes to the test application through every host while in the context.
 
         On exit, the yielded dict holds the load report.
         """
@@ -118,7 +118,7 @@ def team(tmp_path: Path) -> Iterator[Team]:
         yield Team(cluster, shutil.copytree(HERE / "notes", tmp_path / "notes"))
 
 
-def test_application_loses_no_write_during_rollout_rollback_and_staging_deployment(
+def test_application_loses_no_writes_during_rollout_rollback_or_deployment_to_staging(
     team: Team,
 ) -> None:
     start_the_unchanged_file(team)

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from cube.model.job import GroupSpec, JobSpec, MountType, Protocol
 
-# Default ports of well-known images, keyed by part of the image name. The first match wins.
+# Default ports of well-known images, keyed by a substring of the image name. The first match wins.
 KNOWN_PORTS = {
     "postgres": (5432,), "pgvecto": (5432,), "mysql": (3306,), "mariadb": (3306,), "mongo": (27017,),
     "redis": (6379,), "valkey": (6379,), "memcached": (11211,), "rabbitmq": (5672, 15672),
@@ -71,7 +71,7 @@ def connections(spec: JobSpec, configs: Mapping[str, str]) -> list[Connection]:
 
 
 def listening(spec: JobSpec, implied: Iterable[Connection]) -> dict[str, set[int]]:
-    """Return the ports that each image is expected to listen on, by image name."""
+    """Return a mapping from each image name to the ports that the image should listen on."""
     found: dict[str, set[int]] = {}
     for group in spec.groups.values():
         ports = found.setdefault(group.image, set())

@@ -35,17 +35,18 @@ from tests.faults.engines import CHECKOUT, HostsWithEngines
 from tests.faults.networks import inside
 
 NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
-SELECTOR_FILE = ".campaign-file"  # names the compose file to run when a directory has several
+# specifies which compose file to run when a directory contains several
+SELECTOR_FILE = ".campaign-file"
 HOSTS = 3
 RUN_S = 120
 CONNECT_S = 30
-# Digests are stripped, because a stand-in image does not have the real image's digest.
+# Digests are stripped, because a placeholder image does not have the real image's digest.
 _DIGEST = re.compile(rb"@sha256:[0-9a-f]{64}")
 _LIMIT = re.compile(rb"\b(soft|hard|nofile): *([0-9]+)")
 _LABEL = "node.labels."
 # Standard Docker host paths that compose files commonly mount.
 _ON_HOSTS = ("/run/docker.sock", "/var/lib/docker/volumes", "/var/lib/docker/containers")
-# Host directories that compose files mount. Writes to them are discarded after the campaign.
+# Host directories that compose files mount. Writes to them are discarded after the test run.
 _WRITTEN_TO = ("/etc", "/home", "/media", "/mnt", "/opt", "/srv", "/var/lib")
 
 
@@ -60,7 +61,8 @@ class Result(msgspec.Struct, kw_only=True):
     works: bool = False
     reasons: list[str] = []
     builds: list[str] = []  # services that have `build` but no image
-    works_with_images: bool = False  # whether the file works once those services are given images
+    # whether the compose file works once images are specified for its build-only services
+    works_with_images: bool = False
     groups: int = 0
     connections: int = 0
     ports: int = 0
@@ -135,7 +137,7 @@ class Stacks:
         return result
 
     def _prepare(self, spec: JobSpec, wanted: list[Connection]) -> list[str]:
-        """Create the stand-in images and node labels that the job needs. Return the image names."""
+        """Create the placeholder images and node labels that the job needs. Return the image names."""
         ports = listening(spec, wanted)
 
         def make(engine: StandIns) -> None:
@@ -246,10 +248,10 @@ class Stacks:
                         yield f"port {port.publish or port.host} does not answer on n{number}"
 
     def _responds(self, number: int, port: int, loopback: str) -> bool:
-        """Return True if the port answers an HTTP request, as every stand-in does.
+        """Return True if the port answers an HTTP request, as every placeholder image does.
 
-        Connecting is not enough, because a forwarding rule without a backend could accept the
-        connection.
+        A successful connection is not enough, because a forwarding rule without a backend could
+        accept the connection.
         """
         try:
             if loopback:
@@ -265,7 +267,7 @@ class Stacks:
 
 
 def _adapt_to_machine(text: bytes) -> bytes:
-    """Adjust compose settings that would not work with the stand-in images or on this machine."""
+    """Adjust compose settings that would not work with the placeholder images or on this machine."""
     text = _LIMIT.sub(_within_limit, _DIGEST.sub(b"", text))
     status = Path("/proc/self/status").read_text()
     rights = int(status.partition("CapBnd:")[2].split()[0], 16)
@@ -294,7 +296,10 @@ def _services_to_build(file: Path) -> list[str]:
 
 
 def _read(files: list[Path]) -> tuple[JobSpec, dict[str, str]]:
-    """Parse the files as `cube run` would, but without output. Return the spec and config texts."""
+    """Parse the compose files as `cube run` would, but without printing anything.
+
+    Return the job spec and the text of each config.
+    """
     with contextlib.redirect_stderr(io.StringIO()):
         composed = read_compose([(str(file), file.read_bytes()) for file in files])
     texts = {one.ref.name: one.data.decode(errors="replace") for one in composed.to_store}
@@ -302,7 +307,7 @@ def _read(files: list[Path]) -> tuple[JobSpec, dict[str, str]]:
 
 
 def files_in(directory: Path) -> list[Path]:
-    """Return the compose file to run from each subdirectory."""
+    """Return the compose files to run, one from each subdirectory."""
     found = []
     for subdirectory in sorted(path for path in directory.iterdir() if path.is_dir()):
         which = subdirectory / SELECTOR_FILE
@@ -318,7 +323,7 @@ def prepare_machine() -> None:
     """
     with contextlib.suppress(ValueError, OSError):
         limit = int(Path("/proc/sys/fs/nr_open").read_text())
-        # Raise the limit as a normal Docker installation does.
+        # Raise the resource limit, as a normal Docker installation does.
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limit))
     subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/run"], check=True)
     for top in filter(Path.exists, map(Path, _WRITTEN_TO)):

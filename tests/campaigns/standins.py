@@ -21,7 +21,7 @@ from cube.model.job import GroupSpec
 BASE = "busybox:latest"
 SCRIPT = Path(__file__).with_name("stand-in.sh")
 SCRIPT_IN_IMAGE = "/stand-in"
-FOLDER = "/usr/local/sbin"  # first in PATH
+FOLDER = "/usr/local/sbin"  # this directory comes first in PATH
 ACCOUNTS = ("/etc/passwd", "/etc/group")
 PROBES = (
     "curl", "wget", "pg_isready", "psql", "redis-cli", "valkey-cli", "mysql", "mysqladmin", "mariadb",
@@ -30,7 +30,8 @@ PROBES = (
 )  # fmt: skip
 _BUSYBOX = ("/bin", "/sbin", "/usr/bin", "/usr/sbin")
 WORKING_DIR = "/work"
-PAGES = ("index.html", "healthz")  # pages that health checks request; the script serves /etc
+# web pages that health checks request; the placeholder script serves them from /etc
+PAGES = ("index.html", "healthz")
 _CHANGES = [
     f'ENTRYPOINT ["{SCRIPT_IN_IMAGE}"]',
     f"WORKDIR {WORKING_DIR}",
@@ -53,7 +54,7 @@ def programs(group: GroupSpec) -> set[str]:
 
 
 class StandIns:
-    """A builder of stand-in images on one Docker engine."""
+    """A builder of placeholder images on one Docker engine."""
 
     def __init__(self, engine: str) -> None:
         self._client = docker.APIClient(base_url=engine, timeout=60)
@@ -70,11 +71,12 @@ class StandIns:
         self._base = filtered.getvalue()
 
     def make(self, image: str, ports: Iterable[int], groups: Iterable[GroupSpec]) -> None:
-        """Import a stand-in image that can run the given groups of a job."""
+        """Import a placeholder image that can run the given groups of a job."""
         buffer = io.BytesIO(self._base)
         used = list(groups)
         with tarfile.open(fileobj=buffer, mode="a", format=tarfile.GNU_FORMAT) as tar:
-            folder = tarfile.TarInfo("var/spool/cron/crontabs")  # needed by `crontab`
+            # the `crontab` command needs this directory
+            folder = tarfile.TarInfo("var/spool/cron/crontabs")
             folder.type, folder.mode = tarfile.DIRTYPE, 0o755
             tar.addfile(folder)
             _add(tar, SCRIPT_IN_IMAGE, SCRIPT.read_bytes(), 0o755)
@@ -92,7 +94,7 @@ class StandIns:
         )
 
     def _link(self, tar: tarfile.TarFile, name: str, folders: set[str]) -> None:
-        """Link the program name to the stand-in script, unless busybox provides the program."""
+        """Link the program name to the placeholder script, unless busybox provides the program."""
         if name.startswith("/"):
             places = {name} - self._base_paths
         elif "/" in name:
@@ -109,7 +111,8 @@ class StandIns:
     def remove(self, images: Iterable[str]) -> None:
         """Remove the images, so that the next compose file does not reuse them."""
         for image in images:
-            with contextlib.suppress(docker.errors.APIError):  # a container is still stopping
+            # removal can fail if a container is still stopping
+            with contextlib.suppress(docker.errors.APIError):
                 self._client.remove_image(image, force=True)
 
     def run(self, container: str, script: str) -> str:

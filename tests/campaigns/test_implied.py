@@ -1,4 +1,4 @@
-"""Tests for how the compose campaign infers connections between services."""
+"""Tests for how the compose compatibility suite infers connections between services."""
 
 from __future__ import annotations
 

@@ -34,7 +34,7 @@ async def read(blobs: ClusterBlobs, digest: str, first: int = 0, last: int | Non
 
 
 class BlobContract:
-    """A base class of blob store tests. Subclasses provide the `blobs` fixture."""
+    """A base class for blob store tests. Subclasses provide the `blobs` fixture."""
 
     @pytest.mark.parametrize("size", SIZES)
     async def test_uploaded_blob_can_be_found_and_read(
@@ -110,12 +110,12 @@ class BlobContract:
         with pytest.raises(Unavailable):
             await blobs.append(upload, pieces(b"two"))
 
-    async def test_put_stores_small_blob_idempotently(self, blobs: ClusterBlobs) -> None:
+    async def test_put_stores_small_blob_and_is_idempotent(self, blobs: ClusterBlobs) -> None:
         for _ in range(2):
             assert await blobs.put(b"{}") == digest_of(b"{}")
         assert await read(blobs, digest_of(b"{}")) == b"{}"
 
-    async def test_replicating_blob_returns_copy_count_or_fails_if_blob_is_missing(
+    async def test_replicating_blob_returns_number_of_copies_or_fails_if_blob_is_missing(
         self, blobs: ClusterBlobs
     ) -> None:
         digest = await blobs.put(b"{}")

@@ -17,7 +17,7 @@ def docker_host() -> str:
 
 @pytest.fixture
 async def rig(docker_host: str) -> AsyncIterator[DockerRig]:
-    """Yield a Docker driver rig with its own cluster id, and clean up afterwards."""
+    """Yield a test harness for the Docker driver with its own cluster id, then clean up."""
     rig = DockerRig(docker_host)
     await rig.open()
     yield rig

@@ -63,7 +63,8 @@ class DockerRig:
     """An implementation of tests.contract.driver_cases.Rig for the Docker engine at `host`."""
 
     has_paths = True  # required by tests.contract.file_cases.FileRig
-    patience_s = 60.0  # allows for a loaded machine; a start normally takes 0.3 s
+    # generous timeout to allow for a heavily loaded machine; starting a task normally takes 0.3 s
+    patience_s = 60.0
 
     def __init__(self, host: str, settings: DockerSettings | None = None) -> None:
         self.host = host
@@ -71,7 +72,8 @@ class DockerRig:
         self.node_id = NodeId(f"node-{secrets.token_hex(4)}")
         self.settings = settings or DockerSettings(host=host)
         self.changes: list[Observation] = []
-        # untyped, because tests use parts of the client that the stubs lack
+        # left untyped, because the tests use parts of the client that are missing from the type
+        # stubs
         self.client: Any = connect(host)
         self.driver: Driver = self._new_driver()
         self._generation = 0
@@ -93,7 +95,7 @@ class DockerRig:
         return self.driver
 
     async def kill_agent(self) -> None:
-        # close() sends nothing, so the engine cannot distinguish it from a killed agent.
+        # close() sends nothing, so to the engine it looks as if the agent was killed.
         self._generation += 1
         await self.driver.close()
 
@@ -116,7 +118,7 @@ class DockerRig:
         return DockerDriver(self.cluster_id, self.node_id, self.settings, SystemClock())
 
     def containers(self, task_id: TaskId | None = None) -> list[dict[str, Any]]:
-        """Return the engine's containers that belong to this rig's cluster."""
+        """Return the engine's containers that belong to this test harness's cluster."""
         labels = [f"cube.cluster={self.cluster_id}"]
         if task_id is not None:
             labels.append(f"cube.task={task_id}")
@@ -166,9 +168,9 @@ class DockerRig:
         )
 
     def cannot_start(self, launch: Launch) -> Launch:
-        """Return a launch of a nonexistent command, with Docker's init disabled.
+        """Return a launch spec for a nonexistent command, with Docker's init process disabled.
 
-        With an init process, the container would start and exit with 127. See
+        With an init process, the container would start and then exit with code 127. See
         test_docker_driver.py.
         """
         without = DockerOptions(init=False)
@@ -190,7 +192,7 @@ class DockerRig:
         return ("sh", "-c", "head -c 67108864 /dev/zero | tr '\\0' x")
 
     async def process_count(self, task_id: TaskId) -> int:
-        """Count the task's processes, once each container's init process has started its command."""
+        """Count the task's processes, after waiting for each container's command to start."""
         ids = [container["Id"] for container in self.containers(task_id)]
         return sum([len(await started_pids(self, container_id)) for container_id in ids])
 

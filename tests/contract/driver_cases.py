@@ -26,14 +26,15 @@ from cube.ports.driver import Driver
 from cube.ports.kept import OutputKeeper
 
 BOTH_STREAMS = ("stdout", "stderr")
-NEVER_MS = 600_000  # a stop timeout so long that pytest's own deadline expires first
+NEVER_MS = 600_000  # a stop timeout so long that pytest's own timeout would expire first
 
 
 class Rig(Protocol):
     """A test host that runs one node's driver and cleans up after the test."""
 
     driver: Driver  # the current driver, already open
-    changes: list[Observation]  # every on_change notification from this rig's drivers
+    # all on_change notifications received from this test harness's drivers
+    changes: list[Observation]
     patience_s: float  # timeout for any wait in a test
 
     async def restart(self) -> Driver:
@@ -53,37 +54,45 @@ class Rig(Protocol):
         ...
 
     def launch(self, task_id: TaskId, attempt: int = 1) -> Launch:
-        """Return a launch that runs until SIGTERM, labelled with this rig's cluster and node.
+        """Return a launch spec for a task that runs until it receives SIGTERM.
 
-        The exit code after SIGTERM is unspecified.
+        The task is labelled with this test harness's cluster and node. Its exit code after SIGTERM
+        is unspecified.
         """
         ...
 
     def exits(self, launch: Launch, code: int) -> Launch:
-        """Return a launch that exits immediately with the given code."""
+        """Return a launch spec for a task that exits immediately with the given code."""
         ...
 
     def prints(self, launch: Launch, stdout: str, stderr: str = "") -> Launch:
-        """Return a launch that writes the texts verbatim to stdout and stderr, then exits with 0."""
+        """Return a launch spec for a task that prints the given texts and exits with code 0.
+
+        The texts are written verbatim to stdout and stderr.
+        """
         ...
 
     def prints_forever(self, launch: Launch, line: str) -> Launch:
-        """Return a launch that prints the line several times a second, forever."""
+        """Return a launch spec for a task that prints the line several times a second, forever."""
         ...
 
     def ignores_sigterm(self, launch: Launch) -> Launch:
-        r"""Return a launch that prints "ready\\n" and from then on can be stopped only by SIGKILL."""
+        """Return a launch spec for a task that ignores SIGTERM.
+
+        The task prints the line "ready", after which only SIGKILL can stop it.
+        """
         ...
 
     def forks(self, launch: Launch) -> Launch:
-        r"""Return a launch that starts child processes, prints "ready\\n" and runs forever.
+        """Return a launch spec for a task that starts child processes and runs forever.
 
-        It starts at least two children, one of them in a new session.
+        The task starts at least two children, one of them in a new session, and then prints the
+        line "ready".
         """
         ...
 
     def cannot_start(self, launch: Launch) -> Launch:
-        """Return a launch whose command does not exist."""
+        """Return a launch spec whose command does not exist."""
         ...
 
     def argv_that_prints(self, text: str, code: int) -> tuple[str, ...]:
@@ -95,7 +104,10 @@ class Rig(Protocol):
         ...
 
     def argv_that_copies(self) -> tuple[str, ...]:
-        """Return a command for open_exec() that copies stdin to stdout and exits with 0 at EOF."""
+        """Return a command for open_exec() that copies stdin to stdout.
+
+        The command exits with code 0 at EOF.
+        """
         ...
 
     def argv_that_prints_terminal_size(self) -> tuple[str, ...]:
@@ -103,7 +115,10 @@ class Rig(Protocol):
         ...
 
     def argv_that_floods_stdout(self) -> tuple[str, ...]:
-        """Return a command for open_exec() that writes 64 MiB of "x" to stdout and exits with 0."""
+        """Return a command for open_exec() that writes 64 MiB of "x" to stdout.
+
+        The command then exits with code 0.
+        """
         ...
 
     async def process_count(self, task_id: TaskId) -> int:
@@ -160,7 +175,7 @@ async def wait_for_output(rig: Rig, task_id: TaskId, wanted: str) -> None:
 
 
 class DriverContract:
-    """A base class of driver tests. Subclasses provide the `rig` fixture."""
+    """A base class for driver tests. Subclasses provide the `rig` fixture."""
 
     # -- starting ---------------------------------------------------------------------------------
 
@@ -346,7 +361,7 @@ class DriverContract:
             if isinstance(rig.driver, OutputKeeper):
                 assert await rig.driver.kept() == []
 
-    async def test_running_or_exited_task_is_not_listed_as_having_retained_logs(
+    async def test_task_that_has_not_been_removed_is_not_listed_as_having_retained_logs(
         self, rig: Rig
     ) -> None:
         launch = rig.prints(rig.launch(new_task_id()), "said\n")
@@ -393,7 +408,7 @@ class DriverContract:
         assert text(await read(rig, launch.task_id, streams=("stderr",))) == "err 1\n"
         assert text(await read(rig, launch.task_id, streams=("stdout",))) == "out 1\nout 2\n"
 
-    async def test_logs_with_tail_return_only_the_last_lines(self, rig: Rig) -> None:
+    async def test_logs_with_tail_option_return_only_the_last_lines(self, rig: Rig) -> None:
         lines = [f"line {number}\n" for number in range(100)]
         launch = rig.prints(rig.launch(new_task_id()), "".join(lines))
         await self._prepare_and_start(rig, launch)
@@ -402,7 +417,7 @@ class DriverContract:
             wanted = "".join(lines[len(lines) - min(tail, 100) :])
             assert text(await read(rig, launch.task_id, tail=tail)) == wanted, tail
 
-    async def test_logs_with_since_omit_older_output(self, rig: Rig) -> None:
+    async def test_logs_with_since_option_omit_older_output(self, rig: Rig) -> None:
         launch = rig.prints(rig.launch(new_task_id()), "old\n")
         await self._prepare_and_start(rig, launch)
         observation = await ended(rig, launch.task_id)
@@ -453,7 +468,8 @@ class DriverContract:
                 past += chunk.data
             assert past.startswith(b"tick\ntick\n")
             assert b"tick" in (await anext(following)).data
-        await following.aclose()  # type: ignore[attr-defined]  # every driver returns a generator
+        # every driver's logs() method returns a generator
+        await following.aclose()  # type: ignore[attr-defined]
 
     async def test_task_keeps_running_when_log_follower_disconnects(self, rig: Rig) -> None:
         launch = rig.prints_forever(rig.launch(new_task_id()), "tick")
@@ -464,7 +480,7 @@ class DriverContract:
             )
             async with asyncio.timeout(rig.patience_s):
                 assert b"tick" in (await anext(following)).data
-            # every driver returns a generator
+            # every driver's logs() method returns a generator
             await following.aclose()  # type: ignore[attr-defined]
         assert (await rig.driver.inspect(launch.task_id, 1)).state is RunState.RUNNING
 

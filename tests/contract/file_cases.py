@@ -23,7 +23,10 @@ class FileRig(Rig, Protocol):
     has_paths: bool  # True if each file has its own path, False if they share one directory
 
     def runs(self, launch: Launch, script: str) -> Launch:
-        """Return a launch that runs a shell script. SIGTERM stops the script while it is waiting."""
+        """Return a launch spec for a task that runs a shell script.
+
+        SIGTERM stops the script while it is waiting.
+        """
         ...
 
 

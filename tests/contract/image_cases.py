@@ -44,7 +44,7 @@ class ImageRig(Protocol):
 
 
 class ImageContract:
-    """A base class of image store tests. Subclasses provide the `image_rig` fixture."""
+    """A base class for image store tests. Subclasses provide the `image_rig` fixture."""
 
     async def test_image_prepared_twice_is_reported_as_pulled_only_once(
         self, image_rig: ImageRig
@@ -84,7 +84,9 @@ class ImageContract:
         await image_rig.driver.prepare(launch_with_image(image_rig, other))
         assert pulls[1:] == [ImagePulled(id=found.id, name=canonical(other), was_here=True)]
 
-    async def test_image_pulled_by_digest_is_reported_by_digest(self, image_rig: ImageRig) -> None:
+    async def test_pull_by_digest_is_reported_with_digest_in_image_name(
+        self, image_rig: ImageRig
+    ) -> None:
         store, pulls = record_pulls(image_rig)
         image = image_rig.publish("app", "1", "one")
         digest = await image_rig.driver.prepare(launch_with_image(image_rig, image))
@@ -119,7 +121,7 @@ class ImageContract:
         for image in images:
             assert await find_image(store, image) is None
 
-    async def test_image_of_task_cannot_be_removed_until_task_logs_are_removed(
+    async def test_image_used_by_task_cannot_be_removed_until_logs_of_task_are_removed(
         self, image_rig: ImageRig
     ) -> None:
         store, _ = record_pulls(image_rig)

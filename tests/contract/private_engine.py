@@ -87,7 +87,8 @@ def private_engine(*flags: str, own_network: bool = False) -> Iterator[PrivateEn
     path = f"{os.environ['PATH']}:/usr/sbin:/sbin"
     if missing := [name for name in PROGRAMS if not shutil.which(name, path=path)]:
         pytest.skip(f"needs {', '.join(missing)}: apt-get install docker.io busybox-static")
-    home = Path(tempfile.mkdtemp(prefix="engine-"))  # tmp_path is too long for a socket path.
+    # tmp_path is too long to be used in a Unix socket path.
+    home = Path(tempfile.mkdtemp(prefix="engine-"))
     engine = PrivateEngine(home, *flags, own_network=own_network)
     try:
         engine.start()

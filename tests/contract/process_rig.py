@@ -27,7 +27,7 @@ CLUSTER = ClusterId("cluster-1")
 # a real cgroup v2 hierarchy that is mounted alongside v1 and enforces no limits
 UNIFIED = Path("/sys/fs/cgroup/unified")
 
-SETTINGS = ProcessSettings(users=("nobody",))  # Tests run tasks under this account.
+SETTINGS = ProcessSettings(users=("nobody",))  # The tests run their tasks as this user.
 
 
 def settings_for(kind: str, tmp_path: Path) -> ProcessSettings:

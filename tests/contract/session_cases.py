@@ -66,7 +66,7 @@ class SessionContract:
 
     async def test_exec_session_receives_all_of_a_large_input(self, rig: Rig) -> None:
         launch = await self._running(rig)
-        sent = b"0123456789abcdef" * 16_384  # larger than any pipe buffer
+        sent = b"0123456789abcdef" * 16_384  # The data is larger than any pipe buffer.
         async with session(rig, launch, ExecOrder(argv=rig.argv_that_copies())) as opened:
 
             async def send() -> None:
@@ -79,7 +79,8 @@ class SessionContract:
                 assert (await read_all(opened))[0] == sent.decode()
                 await sending
             assert await opened.exit_code() == 0
-            await opened.write(b"too late")  # silently dropped
+            # Input written after the command has exited is silently dropped.
+            await opened.write(b"too late")
 
     async def test_session_input_written_after_eof_is_dropped(self, rig: Rig) -> None:
         launch = await self._running(rig)
@@ -90,7 +91,9 @@ class SessionContract:
             await opened.end_input()
             assert await read_all(opened) == ("given", "")
 
-    async def test_terminal_session_gets_initial_size_and_resizes(self, rig: Rig) -> None:
+    async def test_terminal_session_starts_with_the_requested_size_and_can_be_resized(
+        self, rig: Rig
+    ) -> None:
         launch = await self._running(rig)
         order = ExecOrder(argv=rig.argv_that_prints_terminal_size(), tty=True, rows=33, columns=101)
         async with session(rig, launch, order) as opened:
@@ -106,7 +109,7 @@ class SessionContract:
                     if "40 90\n" in received:
                         break
 
-    async def test_session_with_missing_command_exits_127_with_error_message(
+    async def test_session_exits_with_code_127_and_an_error_message_when_command_is_not_found(
         self, rig: Rig
     ) -> None:
         launch = await self._running(rig)

@@ -75,7 +75,7 @@ async def test_two_agents_form_cluster_over_ipv4_and_ipv6(host: str, tmp_path: P
 async def test_node_that_was_never_reachable_can_rejoin_from_another_address(
     tmp_path: Path,
 ) -> None:
-    """The node's first join was accepted, but no other node could reach its address."""
+    """The node's first join request was accepted, but no other node could reach its address."""
     async with running("127.0.0.1", tmp_path / "one") as one:
         two = tmp_path / "two"
         two.mkdir()
@@ -94,10 +94,9 @@ async def test_node_that_was_never_reachable_can_rejoin_from_another_address(
 
 
 async def test_node_keeps_its_identity_after_address_change(tmp_path: Path) -> None:
-    """The nodes' addresses change because every restart uses new ports.
-
-    The cluster has one voter and one other node. In the first restart, both change address. In the
-    second, only the other node does.
+    """The nodes' addresses change because every restart uses new ports. The cluster has one voter
+    and one non-voter. In the first restart, both nodes change address. In the second restart, only
+    the non-voter does.
     """
     entry, two = tmp_path / "one", tmp_path / "two"
     async with (

@@ -35,7 +35,7 @@ from tests.support.ports import free_port
 from tests.unit.api.security.test_api_auth import IDS, SECRET, bearer
 
 HOST = "127.0.0.1"
-HEADER_TIMEOUT_S = 0.3  # replaces the normal header timeout of ten seconds
+HEADER_TIMEOUT_S = 0.3  # The tests use this instead of the normal header timeout of ten seconds.
 DEADLINE_S = 20.0
 OPEN_REQUEST = b"GET /v1/livez HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
@@ -86,13 +86,15 @@ async def send_slowly(writer: asyncio.StreamWriter, reader: asyncio.StreamReader
     writer.close()
 
 
-async def test_connection_with_slow_header_is_closed(port: int) -> None:
+async def test_connection_is_closed_when_request_header_arrives_too_slowly(port: int) -> None:
     reader, writer = await asyncio.open_connection(HOST, port)
     writer.write(b"GET / HTTP/1.1\r\nX: ")
     await send_slowly(writer, reader)
 
 
-async def test_connection_is_closed_when_second_request_has_slow_header(port: int) -> None:
+async def test_connection_is_closed_when_header_of_second_request_arrives_too_slowly(
+    port: int,
+) -> None:
     reader, writer = await asyncio.open_connection(HOST, port)
     writer.write(OPEN_REQUEST)
     assert b"200 OK" in await reader.readuntil(b"\r\n\r\n")
@@ -111,15 +113,15 @@ async def test_header_timeout_does_not_apply_to_idle_connections_or_long_polls(p
         assert b"200 OK" in head
         [length] = re.findall(rb"Content-Length: (\d+)", head)
         await reader.readexactly(int(length))
-        await asyncio.sleep(2 * HEADER_TIMEOUT_S)  # longer than the header timeout
+        await asyncio.sleep(2 * HEADER_TIMEOUT_S)  # Wait longer than the header timeout.
     writer.close()
 
 
 async def test_new_client_is_served_despite_many_connections_that_send_nothing(
     port: int, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The server closes the oldest of those connections and logs a single line about them."""
-    # effectively disables the timeout
+    """The server closes the oldest silent connections and logs a single line about them."""
+    # Make the header timeout so long that it never expires during the test.
     monkeypatch.setattr(connection_guard, "HEADER_TIMEOUT_S", 10 * DEADLINE_S)
     silent = [await asyncio.open_connection(HOST, port) for _ in range(600)]
     assert await status(port) == 200

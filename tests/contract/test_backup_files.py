@@ -43,7 +43,7 @@ async def test_saved_backup_is_listed_and_readable_only_by_owner(tmp_path: Path)
     assert (tmp_path / later.name).stat().st_mode & 0o777 == 0o600
     await files.remove(first.name)
     assert await files.found(CLUSTER) == [later]
-    # A backup from the same second is not overwritten.
+    # An existing backup that was made in the same second is not overwritten.
     with pytest.raises(Unavailable, match="exists"):
         await files.save("n1", lambda: sample_state(START_MS + 1_000))
 
@@ -78,7 +78,7 @@ async def test_backup_fails_when_directory_is_missing_or_disk_is_too_full(tmp_pa
         await files_in(tmp_path, 1 << 50).save("n1", sample_state)
 
 
-async def test_backup_to_hanging_disk_times_out(
+async def test_backup_times_out_when_the_disk_does_not_respond(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(backup_files, "CALL_TIMEOUT_S", 0.01)
@@ -117,7 +117,7 @@ async def test_backup_listing_ignores_forged_copied_and_special_files(tmp_path: 
     assert await files.found(CLUSTER) == [genuine]
 
 
-async def test_symlink_in_place_of_partial_backup_is_not_followed(tmp_path: Path) -> None:
+async def test_symlink_at_the_path_of_a_partial_backup_is_not_followed(tmp_path: Path) -> None:
     victim = tmp_path / "victim"
     victim.write_text("untouched")
     (tmp_path / ".cube-n1.partial").symlink_to(victim)
@@ -128,7 +128,9 @@ async def test_symlink_in_place_of_partial_backup_is_not_followed(tmp_path: Path
 
 
 @pytest.mark.parametrize("path", ["link", "link/below"])
-async def test_backup_directory_behind_symlink_is_rejected(tmp_path: Path, path: str) -> None:
+async def test_backup_directory_is_rejected_if_its_path_contains_a_symlink(
+    tmp_path: Path, path: str
+) -> None:
     (tmp_path / "etc/below").mkdir(parents=True)
     (tmp_path / "link").symlink_to(tmp_path / "etc")
     with pytest.raises(Unavailable, match="its path has a symbolic link"):

@@ -103,10 +103,11 @@ def rig(request: pytest.FixtureRequest) -> Rig:
 
 
 class FakeOrderHost:
-    """A fake of the cluster's side of a certificate order. It records each step of the order.
+    """A fake of the cluster's side of a certificate order.
 
-    The step named `dies_at` fails as if leadership were lost. If `leads_here` is true, the domain
-    points to this cluster and its challenges are answered.
+    The fake records each step of the order. The step named by `dies_at` fails as if the node had
+    lost leadership. If `leads_here` is true, the domain points to this cluster and the domain's
+    ACME challenges are answered.
     """
 
     def __init__(self, rig: Rig, dies_at: str = "", *, leads_here: bool = True) -> None:
@@ -195,7 +196,7 @@ async def error_message(rig: AcmeRig, **changes: str) -> str:
     return str(caught.value)
 
 
-async def test_error_for_unusable_acme_server_includes_the_reason(acme: AcmeRig) -> None:
+async def test_error_explains_why_the_acme_server_cannot_be_used(acme: AcmeRig) -> None:
     assert "its CA is not trusted" in await error_message(acme, ca_pem="")
     unreachable = f"https://127.0.0.1:{free_port()}/dir"
     assert (
@@ -248,7 +249,7 @@ def children() -> list[psutil.Process]:
     """Return the subprocesses that handle certificate orders, ignoring zombies from earlier tests."""
     found = []
     for child in psutil.Process().children():
-        with contextlib.suppress(psutil.NoSuchProcess):  # includes ZombieProcess
+        with contextlib.suppress(psutil.NoSuchProcess):  # This also catches ZombieProcess.
             if MODULE in child.cmdline():
                 found.append(child)
     return found
@@ -298,7 +299,7 @@ def test_agent_does_not_import_acme_library() -> None:
     assert done.stdout.strip() == "[]"
 
 
-# Checking a domain before ordering
+# Tests for the domain check that precedes a certificate order
 
 
 async def test_domain_check_passes_only_if_domain_serves_expected_acme_challenge_response() -> None:

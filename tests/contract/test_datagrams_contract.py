@@ -21,10 +21,7 @@ LOOPBACK = "127.0.0.1"
 
 
 class Peer:
-    """A test endpoint that records incoming datagrams and gives configurable replies.
-
-    It replies to exchanges, which consist of one request and one response.
-    """
+    """A test endpoint that records incoming datagrams and sends configurable responses to requests."""
 
     def __init__(self, datagrams: Datagrams) -> None:
         self.datagrams = datagrams
@@ -37,7 +34,7 @@ class Peer:
     def address(self) -> str:
         if isinstance(self.datagrams, UdpDatagrams):
             return f"{LOOPBACK}:{self.datagrams.port}"
-        # the in-memory implementation
+        # Otherwise, this peer uses the in-memory implementation.
         return self.datagrams.address  # type: ignore[attr-defined, no-any-return]
 
     async def open(self) -> Peer:
@@ -197,7 +194,7 @@ async def test_half_open_connections_do_not_block_other_traffic(real: tuple[Peer
     a, b = real
     host, _, port = b.address.rpartition(":")
     silent = [await asyncio.open_connection(host, int(port)) for _ in range(udp.ANSWERING_MAX // 2)]
-    silent[0][1].write(b"\x00\x00")  # half of a length prefix
+    silent[0][1].write(b"\x00\x00")  # Send only half of a length prefix.
     silent[1][1].write(b"\x00\x00\x00\x09half")
     assert await a.datagrams.exchange(b.address, b"x", 5_000) == b"re: x"
     a.datagrams.send(b.address, b"y")
@@ -316,7 +313,8 @@ async def test_closing_endpoint_closes_newly_accepted_connection() -> None:
     await datagrams.open(lambda _sender, _data: None, _never_called)
     ours, theirs = socket.socketpair()
     ours.setblocking(False)
-    datagrams._accept(ours, "a stranger")  # The connection's task has not started yet.
+    # The asyncio task that handles the connection has not started yet.
+    datagrams._accept(ours, "a stranger")
     await datagrams.close()
     assert ours.fileno() == -1
     assert datagrams.answering == 0

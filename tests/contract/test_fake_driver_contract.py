@@ -172,7 +172,7 @@ async def test_fake_driver_fails_as_configured_by_environment_variables(rig: Fak
     assert rig.host.starts == {}
 
 
-async def test_fake_driver_is_unhealthy_and_fails_transiently_during_simulated_engine_outage(
+async def test_fake_driver_is_unhealthy_and_raises_transient_errors_during_simulated_engine_outage(
     rig: FakeRig,
 ) -> None:
     rig.host.engine_down = True
@@ -182,6 +182,6 @@ async def test_fake_driver_is_unhealthy_and_fails_transiently_during_simulated_e
     assert (failed.value.code, failed.value.transient) == ("engine_down", True)
 
 
-def test_fake_driver_harness_implements_driver_test_harness_interface() -> None:
+def test_harness_for_fake_driver_implements_the_same_interface_as_other_driver_harnesses() -> None:
     rig: Rig = FakeRig()
     assert rig.driver.name == "fake"

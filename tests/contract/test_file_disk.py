@@ -42,7 +42,7 @@ def test_file_name_may_contain_directories(disk: Disk) -> None:
     assert disk.read("a/b/c") == b"x"
 
 
-def test_deleted_file_reads_as_none(disk: Disk) -> None:
+def test_reading_a_deleted_file_returns_none(disk: Disk) -> None:
     disk.delete("a")
     disk.replace("a", b"x")
     disk.delete("a")
@@ -112,7 +112,7 @@ def test_a_failed_write_leaves_the_old_content(
     assert files.read("a") == b"newer"
 
 
-def test_replace_syncs_file_then_renames_then_syncs_directory(
+def test_replacing_a_file_syncs_it_then_renames_it_then_syncs_the_directory(
     files: FileDisk, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     order: list[str] = []
@@ -132,7 +132,9 @@ def test_replace_syncs_file_then_renames_then_syncs_directory(
     files.replace("a", b"x")
     assert order == ["sync file", "rename", f"sync {place}"]
     order.clear()
-    files.replace("sub/a", b"x")  # The new directory must be synced too, or its file could be lost.
+    # The creation of the new directory must also be synced, or a crash could lose the file inside
+    # it.
+    files.replace("sub/a", b"x")
     assert order == [f"sync {place}", "sync file", "rename", f"sync {place / 'sub'}"]
 
 

@@ -31,7 +31,7 @@ from tests.support.ports import free_port
 from tests.support.waiting import until
 
 PACKETS = 100_000
-CONNECTIONS = 200  # TCP connections
+CONNECTIONS = 200  # the number of hostile TCP connections to open
 # Number of packets to send before yielding to the members, which run in this process. With larger
 # batches, the kernel drops most packets.
 BATCH = 1
@@ -155,7 +155,8 @@ async def test_hostile_gossip_packets_do_not_affect_membership(
     arrived = counts["bad"] + members[0].socket.dropped
     assert arrived > PACKETS / 2, dict(counts)
     assert psutil.Process().memory_info().rss - before < GROWTH_BYTES_MAX
-    # A member busy with the flood may respond late, become suspect and then refute the suspicion.
+    # A member that is busy with the flood may respond late, be suspected of having failed, and then
+    # refute the suspicion.
     harmless = {
         (m.name, state) for m in members for state in (MemberState.ALIVE, MemberState.SUSPECT)
     }

@@ -29,7 +29,7 @@ def test_host_reports_attributes_capacity_and_stats(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("machine", "arch"), [("x86_64", "amd64"), ("aarch64", "arm64"), ("riscv64", "riscv64")]
 )
-def test_host_architecture_uses_container_image_naming(
+def test_host_architecture_is_reported_with_the_names_that_container_images_use(
     monkeypatch: pytest.MonkeyPatch, machine: str, arch: str
 ) -> None:
     monkeypatch.setattr("platform.machine", lambda: machine)

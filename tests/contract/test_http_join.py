@@ -1,4 +1,4 @@
-"""Tests for ports.trust.JoinRemote over real TLS, including which servers receive the secret."""
+"""Tests for ports.trust.JoinRemote over real TLS, including which servers get the join secret."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ async def test_join_secret_is_not_sent_to_impostor_that_relays_real_ca_certifica
         received.append(await request.read())
         return web.Response(body=msgspec.json.encode(GRANT))
 
-    for context in (impostor.api_server, None):  # None is a server without TLS.
+    for context in (impostor.api_server, None):  # A context of None starts a server without TLS.
         async with served(context, responding_with(ca.pem), enrol) as address:
             with pytest.raises(Unavailable):
                 await HttpJoin().enrol(address, ca.pem, REQUEST)

@@ -134,7 +134,7 @@ class FakeComparedState:
         self.heard.append((leader, judged))
 
 
-async def test_heartbeat_sends_state_digest_and_learns_whether_it_matches_the_leader(
+async def test_heartbeat_sends_state_digest_and_response_says_whether_it_matches_the_digest_of_the_leader(
     server: Server,
 ) -> None:
     compared = FakeComparedState()
@@ -212,7 +212,7 @@ async def test_error_detail_from_peer_is_included_in_exception(
 async def test_http_504_from_peer_raises_outcome_unknown_only_when_removing_a_voter(
     peers: HttpPeers, server: Server
 ) -> None:
-    """The other calls change nothing on the peer, so their callers do not expect OutcomeUnknown."""
+    """All other calls leave the peer unchanged, so their callers do not expect OutcomeUnknown."""
     server.says(504, {"detail": "on the way"})
     join, remove_vote, heartbeat, bootstrap, log = calls(peers, server.address)
     for call in (join, heartbeat, bootstrap, log):
@@ -269,7 +269,7 @@ async def test_endless_peer_response_is_cut_off(peers: HttpPeers, server: Server
     assert sent[0] < 20 * ANSWER_BYTES_MAX
 
 
-async def test_raft_log_fetch_sends_log_position_and_rejects_oversized_response(
+async def test_fetching_the_raft_log_sends_the_position_and_rejects_an_oversized_response(
     peers: HttpPeers, server: Server
 ) -> None:
     queries: list[dict[str, str]] = []
@@ -311,7 +311,7 @@ async def test_calls_to_silent_peer_time_out(
         await remove_vote()  # The request was sent and may still take effect.
 
 
-async def test_peer_that_drops_connection_raises_unavailable(
+async def test_call_raises_unavailable_when_peer_drops_the_connection(
     peers: HttpPeers, server: Server
 ) -> None:
     async def hang_up(request: web.Request) -> web.StreamResponse:
@@ -327,7 +327,8 @@ async def test_peer_that_drops_connection_raises_unavailable(
 @pytest.mark.parametrize("number", range(5))
 async def test_calls_to_closed_port_raise_unavailable(peers: HttpPeers, number: int) -> None:
     with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))  # bound, but not listening
+        # Bind the port without listening on it, so that connections are refused.
+        taken.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         with pytest.raises(Unavailable, match=f"cannot reach {address}"):
             await calls(peers, address)[number]()
@@ -357,7 +358,8 @@ async def test_heartbeat_sends_local_time_and_receives_clock_offset(
     peers = HttpPeers(clock=Own())
     server.says(200, {"noted": True, "index": 1, "clock_off_ms": -7})
     assert await peers.heartbeat(server.address, NodeId("n"), 7) is None
-    server.says(200, {"noted": True, "index": 1})  # response from an older release
+    # This is the response that an older release sends.
+    server.says(200, {"noted": True, "index": 1})
     await peers.heartbeat(server.address, NodeId("n"), 7)
     await peers.close()
     assert Own.told == [-7]

@@ -61,7 +61,7 @@ async def test_dns_handler_receives_query_with_client_address(server: AsyncNameS
     writer.close()
 
 
-async def test_flooding_dns_client_is_dropped_while_others_are_answered(
+async def test_queries_from_a_flooding_dns_client_are_dropped_while_other_clients_are_answered(
     server: AsyncNameServer,
 ) -> None:
     release = asyncio.Event()
@@ -103,7 +103,7 @@ async def test_dns_server_limits_tcp_connections_per_client_address(
             writer.close()
 
 
-async def test_dns_client_is_answered_while_many_others_hold_every_query_slot(
+async def test_dns_client_is_answered_even_when_other_clients_have_reached_the_concurrent_query_limit(
     server: AsyncNameServer,
 ) -> None:
     async def answer(packet: bytes, client: str, is_tcp: bool) -> bytes | None:
@@ -118,7 +118,7 @@ async def test_dns_client_is_answered_while_many_others_hold_every_query_slot(
     assert server.dropped == 1
 
 
-async def test_dns_client_is_served_while_many_others_hold_every_tcp_connection(
+async def test_dns_client_is_served_even_when_other_clients_have_reached_the_tcp_connection_limit(
     server: AsyncNameServer,
 ) -> None:
     await server.listen(LOOPBACK, echo)

@@ -42,18 +42,18 @@ async def rig(tmp_path: Path) -> AsyncIterator[ProcessRig]:
         yield instance
 
 
-def test_host_stats_are_unavailable_without_file_descriptors(tmp_path: Path) -> None:
+def test_host_stats_are_unavailable_when_file_descriptors_run_out(tmp_path: Path) -> None:
     with no_descriptors(), pytest.raises(Unavailable):
         machine.stats(tmp_path)
 
 
-def test_port_check_fails_transiently_without_file_descriptors() -> None:
+def test_port_check_raises_transient_error_when_file_descriptors_run_out() -> None:
     with no_descriptors(), pytest.raises(DriverFailed) as failed:
         port_free(HOST, 1234, Protocol.TCP)
     assert failed.value.transient
 
 
-async def test_health_check_is_inconclusive_without_file_descriptors() -> None:
+async def test_health_check_is_inconclusive_when_file_descriptors_run_out() -> None:
     prober = SocketProber()
     with socket.create_server((HOST, 0)) as listening:
         port = listening.getsockname()[1]
@@ -67,8 +67,8 @@ async def test_health_check_is_inconclusive_without_file_descriptors() -> None:
 
 
 @pytest.mark.parametrize("left", [0, 1])
-def test_live_process_is_not_reported_dead_without_file_descriptors(left: int) -> None:
-    """Either the process handle or the /proc entry may be the file that cannot be opened."""
+def test_live_process_is_not_reported_dead_when_file_descriptors_run_out(left: int) -> None:
+    """The shortage of descriptors may prevent opening either the process handle or the /proc entry."""
     own_pid = os.getpid()
     started = start_time(own_pid)
     with no_descriptors(left), pytest.raises(OSError, match="open files"):
@@ -76,7 +76,9 @@ def test_live_process_is_not_reported_dead_without_file_descriptors(left: int) -
     assert is_process(own_pid, started)
 
 
-async def test_process_driver_reports_exit_once_file_descriptors_are_free(rig: ProcessRig) -> None:
+async def test_process_driver_reports_task_exit_once_file_descriptors_are_available_again(
+    rig: ProcessRig,
+) -> None:
     launch = rig.launch(new_task_id())
     observation = await rig.driver.start(launch)
     with no_descriptors():
@@ -91,15 +93,15 @@ async def test_process_driver_reports_exit_once_file_descriptors_are_free(rig: P
     assert [result.state for result in rig.changes] == [RunState.EXITED]
 
 
-async def test_stopping_tasks_of_removed_nodes_fails_without_file_descriptors(
+async def test_stopping_tasks_of_removed_nodes_fails_when_file_descriptors_run_out(
     rig: ProcessRig,
 ) -> None:
     with no_descriptors(), pytest.raises(DriverFailed):
         await rig.process_driver.reap({NodeId("removed")})
 
 
-async def test_tasks_get_open_file_limit_that_agent_started_with(rig: ProcessRig) -> None:
-    """The agent raises its own limit, which tasks must not inherit."""
+async def test_tasks_inherit_the_original_open_file_limit_of_the_agent(rig: ProcessRig) -> None:
+    """The agent raises its own open file limit, and tasks must not inherit the raised limit."""
     hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     output = await output_of(rig, rig.shell(rig.launch(new_task_id()), "ulimit -Sn; ulimit -Hn"))
     assert output.split() == ["77", str(hard)]

@@ -51,7 +51,10 @@ async def rig(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[P
 async def neighbour(
     rig: ProcessRig, cluster: ClusterId = CLUSTER
 ) -> AsyncIterator[tuple[ProcessDriver, Launch]]:
-    """Yield a driver and a launch for another node on this host, with its own data directory."""
+    """Yield a driver and a task launch spec for another node on this host.
+
+    That node has its own data directory.
+    """
     node = NodeId(f"node-{secrets.token_hex(4)}")
     driver = rig._new(cluster, node)
     await driver.open(lambda _: None)
@@ -123,7 +126,8 @@ async def test_tasks_of_removed_node_are_killed_even_if_their_supervisor_is_susp
         os.kill(supervisor, signal.SIGSTOP)
         wanted = 1
         if rig.process_driver.cgroup_version != "none":
-            # Without cgroups, nothing would identify the orphan's node.
+            # Without cgroups, there would be no way to tell which node an orphaned process belongs
+            # to.
             os.kill(other, signal.SIGKILL)
             wanted = 2
         assert await rig.process_driver.reap({launch.node_id}) >= wanted

@@ -138,7 +138,9 @@ def test_proxy_is_not_root_and_can_write_only_its_socket_directory(tmp_path: Pat
     assert int(proxy.user.partition(":")[0]) > 0
 
 
-def test_symlinks_in_proxy_directory_left_by_older_release_are_not_followed(tmp_path: Path) -> None:
+def test_symlinks_that_an_older_release_left_in_the_proxy_directory_are_not_followed(
+    tmp_path: Path,
+) -> None:
     victim, old = tmp_path / "victim", tmp_path / "ingress"
     victim.mkdir()
     old.mkdir()

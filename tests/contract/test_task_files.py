@@ -61,22 +61,25 @@ def test_secret_directories_are_traversable_but_not_listable_under_any_umask(mem
     assert [stat.S_IMODE(parent.stat().st_mode) for parent in list(path.parents)[:6]] == [0o711] * 6
 
 
-def test_secret_files_for_containers_are_numbered_to_avoid_name_clashes(memory: str) -> None:
+def test_names_of_secret_files_for_containers_are_numbered_to_avoid_clashes(memory: str) -> None:
     written = TaskFiles(NODE, "docker", [memory]).write(
         launch(file("/a/key", data=b"1"), file("/b/key", data=b"2")), None
     )
     assert [(path.name, path.read_bytes()) for _, path in written] == [("0", b"1"), ("1", b"2")]
 
 
-def test_writing_secret_files_without_tmpfs_fails_with_reason(tmp_path: Path) -> None:
+def test_writing_secret_files_fails_with_an_explanation_when_no_tmpfs_is_available(
+    tmp_path: Path,
+) -> None:
     files = TaskFiles(NODE, "process", [str(tmp_path / "none")])
     with pytest.raises(DriverFailed, match="require a tmpfs") as caught:
         _ = files.write(launch(file()), None)
     assert (caught.value.code, caught.value.transient) == ("no_memory_files", False)
-    assert files.write(launch(), None) == []  # A task without files needs no tmpfs.
+    # A task that has no secret or config files does not need a tmpfs.
+    assert files.write(launch(), None) == []
 
 
-def test_dev_shm_counts_as_tmpfs_but_proc_and_root_do_not() -> None:
+def test_dev_shm_is_detected_as_tmpfs_but_proc_and_the_root_directory_are_not() -> None:
     assert not task_files._is_memory("/proc")
     assert not task_files._is_memory("/")
     assert task_files._is_memory("/dev/shm") or not Path("/dev/shm").is_mount()
@@ -109,7 +112,9 @@ def test_secret_file_cleanup_skips_directory_owned_by_another_user(memory: str) 
     assert (home / "image").is_dir()
 
 
-def test_secrets_are_not_written_to_planted_directory_or_symlink(memory: str) -> None:
+def test_secrets_are_not_written_to_a_directory_or_symlink_planted_by_an_attacker(
+    memory: str,
+) -> None:
     trap = Path(memory, f"cube-{os.geteuid()}")
     trap.mkdir()
     trap.chmod(0o777)
@@ -138,7 +143,7 @@ def _no_space(_fd: int, _mode: int) -> None:
 
 
 @pytest.mark.skipif(not IS_ROOT, reason="only root gives files away")
-def test_root_agent_sets_requested_owner_on_each_file(memory: str) -> None:
+def test_agent_running_as_root_gives_each_file_the_requested_owner(memory: str) -> None:
     written = TaskFiles(NODE, "docker", [memory]).write(
         launch(file("/a"), file("/b", uid=7), file("/c", uid=7, gid=8)), (101, 102)
     )
@@ -146,7 +151,7 @@ def test_root_agent_sets_requested_owner_on_each_file(memory: str) -> None:
     assert owners == [(101, 102), (7, 102), (7, 8)]
 
 
-def test_unprivileged_agent_rejects_files_that_need_another_owner(
+def test_unprivileged_agent_rejects_files_that_must_be_owned_by_another_user(
     memory: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home = Path(memory, "cube-4321")
@@ -162,7 +167,7 @@ def test_unprivileged_agent_rejects_files_that_need_another_owner(
     assert len(files.write(launch(file("/a", mode=0o444)), (101, 101))) == 1
 
 
-def test_secrets_directory_of_node_is_removed_with_files_of_its_last_task(memory: str) -> None:
+def test_secrets_directory_of_a_node_is_removed_once_no_task_has_files_in_it(memory: str) -> None:
     docker, process = (TaskFiles(NODE, driver, [memory]) for driver in ("docker", "process"))
     home = Path(memory, f"cube-{os.geteuid()}", NODE)
     _ = docker.write(launch(file("/a")), None), process.write(launch(file("a")), None)
@@ -173,7 +178,9 @@ def test_secrets_directory_of_node_is_removed_with_files_of_its_last_task(memory
     assert len(docker.write(launch(file("/a")), None)) == 1
 
 
-def test_secret_file_cleanup_fails_transiently_when_file_descriptors_run_out(memory: str) -> None:
+def test_secret_file_cleanup_raises_transient_error_when_file_descriptors_run_out(
+    memory: str,
+) -> None:
     files = TaskFiles(NODE, "process", [memory])
     files.write(launch(file()), None)
     with no_descriptors(), pytest.raises(DriverFailed) as failed:
@@ -209,7 +216,7 @@ def test_cleanup_after_node_removal_keeps_secret_files_of_other_nodes_and_driver
         ("4294967295", None), ("1:99999999999", None),
     ],
 )  # fmt: skip
-def test_file_owner_is_parsed_only_from_numeric_container_user(
+def test_file_owner_is_derived_from_the_container_user_only_if_that_user_is_numeric(
     user: str, owner: tuple[int, int] | None
 ) -> None:
     assert numeric_owner(user) == owner

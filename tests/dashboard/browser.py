@@ -51,7 +51,8 @@ class DashboardBrowser:
             try:
                 upstream_reader, upstream_writer = await asyncio.open_connection(host, port)
             except OSError:
-                writer.transport.abort()  # as if nothing were listening
+                # Abort the connection, as if nothing were listening on the port.
+                writer.transport.abort()
                 return
             await asyncio.gather(_pump(reader, upstream_writer), _pump(upstream_reader, writer))
 

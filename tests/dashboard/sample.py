@@ -24,9 +24,9 @@ from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import node_facts
 
 GIB = 1 << 30
-FAILS = "fails"  # a task command that exits with 1
+FAILS = "fails"  # A task with this command exits with code 1.
 ATTEMPTS = 4
-SLOW = "slow"  # a task command that runs but is unhealthy
+SLOW = "slow"  # A task with this command runs but is unhealthy.
 
 
 class Sample(Cluster):
@@ -84,7 +84,8 @@ class Sample(Cluster):
 class ExplainingCluster(FakeCluster):
     """A fake cluster that answers `cube why` queries as a real agent does.
 
-    If `weather` is set to an error, dry runs raise that error too.
+    If the `weather` attribute is set to an error to simulate a failure, dry runs also raise that
+    error.
     """
 
     async def dry_run(self, state: ClusterState, body: Foreseeable) -> DryRun:

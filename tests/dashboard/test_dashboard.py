@@ -58,7 +58,9 @@ async def expect_headline(page: Page, text: str | re.Pattern[str]) -> None:
     await expect(page.locator("main h1")).to_have_text(text)
 
 
-async def test_dashboard_shows_unhealthy_task_and_lets_user_scale_job(tmp_path: Path) -> None:
+async def test_dashboard_shows_an_unhealthy_task_and_lets_the_user_scale_a_job(
+    tmp_path: Path,
+) -> None:
     world = sample.calm()
     async with open_dashboard(world, tmp_path) as (api, browser):
         page = await browser.open(f"http://{api.address}/")
@@ -81,7 +83,8 @@ async def test_dashboard_shows_unhealthy_task_and_lets_user_scale_job(tmp_path: 
             .get_by_role("button", name="Scale…")
             .click()
         )
-        await page.get_by_label("Tasks").fill("")  # An empty field must not mean zero.
+        # An empty task count must not be treated as zero.
+        await page.get_by_label("Tasks").fill("")
         await page.get_by_role("button", name="Scale", exact=True).click()
         await page.get_by_label("Tasks").fill("5")
         await expect(page.locator("dialog code")).to_have_text("cube scale shop/web=5")
@@ -123,7 +126,7 @@ async def test_editing_env_variable_in_dashboard_creates_job_version_that_can_be
         await expect(versions).to_contain_text("v3")
 
 
-async def test_drain_dialog_previews_its_effect(tmp_path: Path) -> None:
+async def test_drain_dialog_shows_a_preview_of_what_the_drain_will_do(tmp_path: Path) -> None:
     world = sample.calm()
     async with open_dashboard(world, tmp_path) as (api, browser):
         page = await browser.open(f"http://{api.address}/ui/nodes/off-2")
@@ -139,7 +142,7 @@ async def test_drain_dialog_previews_its_effect(tmp_path: Path) -> None:
         await expect(page.locator("main")).to_contain_text("No tasks run here.")
 
 
-async def test_log_download_and_copy_button_provide_complete_text(tmp_path: Path) -> None:
+async def test_downloading_or_copying_logs_provides_the_complete_text(tmp_path: Path) -> None:
     async with open_dashboard(sample.calm(), tmp_path) as (api, browser):
         api.local_tasks.chunks = [
             LogChunk("stdout", f"line {number}\n".encode(), START_MS + number)
@@ -184,7 +187,9 @@ async def test_markup_in_cluster_data_is_rendered_as_text(tmp_path: Path) -> Non
             await page.context.close()
 
 
-async def test_dashboard_hides_actions_that_role_does_not_allow(tmp_path: Path) -> None:
+async def test_dashboard_hides_actions_that_the_role_of_the_user_does_not_allow(
+    tmp_path: Path,
+) -> None:
     world = sample.calm()
     secret = ApiToken("0000000a", b"s" * 32)
     world.do(c.CreateToken(secret.id, secret_hash(secret.secret), TokenRole.VIEWER))

@@ -24,7 +24,8 @@ from tests.support.builders import START_MS
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.root]
-# Simulates hiding or showing the tab, which makes the page react without waiting for its next poll.
+# This script simulates hiding or showing the browser tab. The page reacts immediately, without
+# waiting for its next poll.
 SET_HIDDEN_JS = """(hidden) => {
     Object.defineProperty(document, "hidden", { value: hidden, configurable: true });
     document.dispatchEvent(new Event("visibilitychange"));

@@ -62,7 +62,7 @@ TEXTS = [
     ("\x1b[1;32mok", [("ok", "ansi-green ansi-bold")]),
     ("a\x1b[2Kb\x07c", [("a", ""), ("b", ""), ("c", "")]),
     ("\x1b[38;5;1mx", [("x", "")]),
-    # The number of elements per line is capped.
+    # The number of HTML elements created for one line is limited.
     ("\x1b[31mx\x1b[0my" * 1000, [("x", "ansi-red"), ("y", "")] * 25 + [("xy" * 975, "")]),
 ]
 LEADERLESS = {
@@ -75,7 +75,9 @@ LEADERLESS = {
 }  # fmt: skip
 
 
-async def test_dashboard_formats_events_diffs_ansi_text_and_warnings(tmp_path: Path) -> None:
+async def test_dashboard_formats_events_and_diffs_and_ansi_text_and_warnings(
+    tmp_path: Path,
+) -> None:
     events = _events()
     assert len(events) > 40
     async with launch_browser(tmp_path) as browser, served(World()) as api:

@@ -70,7 +70,8 @@ def cube_arguments(text: str) -> Iterator[tuple[str, ...]]:
     lexer.wordchars += "…,:@%+^[]{}$!"
     try:
         tokens = list(lexer)
-    except ValueError:  # a multi-line quote, or the body of a here-document
+    # The line is inside a multi-line quoted string or the body of a here-document.
+    except ValueError:
         return
     command: list[str] = []
     tokens.append(";")
@@ -107,7 +108,7 @@ def _spans(page: Page) -> Iterator[tuple[int, str]]:
 
 
 def problem_of(command: Command) -> str:
-    """Parse the command without running it, and return the error message or ""."""
+    """Parse the command without running it, and return the error message, or "" if it is valid."""
     found: click.Command = make_root()
     rest, parent, name = list(command.words), None, "cube"
     try:

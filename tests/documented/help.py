@@ -13,8 +13,8 @@ from cube.cli.examples import EXAMPLES, examples_of
 from cube.cli.root import make_root
 from tests.documented.pages import Block, Page
 
-# Maps the prefix of each example that cannot be run to the reason. The CLI parser still checks
-# these examples.
+# Maps the prefix of each example that cannot be run to the reason why it cannot. These examples are
+# still checked with the CLI parser.
 NOT_RUN = {
     "cube agent": "changes a host",
     "cube dev": "starts a cluster of its own",
@@ -35,12 +35,13 @@ NOT_RUN = {
     "cube volume recover": "needs a node that is lost",
     "cube volume rm": "the volume has another name here: see world.py",
 }
-_ROLLOUT = "cube update shop/web --detach --env A=$RANDOM"  # takes a few seconds
+# This command starts a rollout that takes a few seconds.
+_ROLLOUT = "cube update shop/web --detach --env A=$RANDOM"
 _CANARY = r"""sed 's/^parallelism = 1/&\ncanaries = 1/' shop.toml | cube run --yes -
 shown=1 cube update shop/web --env A=$RANDOM"""
 _CRON = """sed 's/^schedule = .*/schedule = "0 0 1 1 *"/' nightly.toml | cube run --detach -"""
-# All nodes share one host here, so a task with a fixed port, left by an earlier example, could not
-# be moved.
+# All nodes share one host in these tests. If an earlier example left a task with a fixed port
+# running, that task could not be moved to another node.
 _DRAINABLE = """for name in $(cube job ls -o name); do
 case $name in shop | hello) ;; *) cube rm "$name" --detach ;; esac; done"""
 # Setup commands that run before each command's examples.
@@ -78,7 +79,8 @@ SETUP_COMMANDS = {
     "task signal": "cube rm shop; shown=1 cube run shop.toml",
     "task stop": "rolled_out",
 }
-RUN_LAST = ("stop", "start", "rm")  # run last, because the other examples need the job
+# The examples for these commands run last, because the other examples need the job to be running.
+RUN_LAST = ("stop", "start", "rm")
 
 
 def all_command_paths() -> Iterator[str]:

@@ -30,7 +30,7 @@ FIRST_STDIO_FD = 7
 
 
 def serve(fifo: Path) -> None:
-    tree(root.make_root())  # imports every command
+    tree(root.make_root())  # Building the command tree imports the module of every command.
     gc.freeze()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with os.fdopen(os.open(fifo, os.O_RDWR)) as requests:

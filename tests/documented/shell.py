@@ -16,7 +16,7 @@ PREAMBLE = Path(__file__).with_name("preamble.sh")
 PAGE_TIMEOUT_S = 240.0  # timeout for all commands of a page
 COMMAND_S = 60  # timeout for one command
 FOLLOW_S = 2  # how long to run a command that never exits by itself
-END = "end"  # printed when the shell reaches the end of the page
+END = "end"  # This marker is printed when the shell has run the last command on the page.
 TAIL_LINES = 12  # lines of output to show for a failed command
 # In expected output, this wildcard matches any text within a line. On a line by itself, it matches
 # any number of lines.
@@ -73,7 +73,9 @@ def script_of(page: Page) -> str:
     lines = [""] * (max((block.line + len(block.lines) for block in page.blocks), default=0) + 1)
     lines[0] = f'source "{PREAMBLE}"'
     for block in page.blocks:
-        if block.file and not block.not_run:  # Create the file on the line of the opening fence.
+        # In the generated script, put the command that creates the file at the line number of the
+        # block's opening fence.
+        if block.file and not block.not_run:
             lines[block.line - 2] = (
                 f'mkdir -p "$(dirname "{block.file}")"; cp "$OUT/{block.line}" "{block.file}"'
             )
@@ -87,7 +89,10 @@ def script_of(page: Page) -> str:
 
 
 def run_page(page: Page, directory: Path, environment: Mapping[str, str]) -> list[str]:
-    """Run the page in `directory` and return its problems, each with line number and output."""
+    """Run the page's commands in `directory` and return the problems found.
+
+    Each problem includes a line number and the command's output.
+    """
     out = directory.with_suffix(".out")
     out.mkdir()
     for block in page.blocks:

@@ -21,7 +21,8 @@ from tests.documented.pages import Block
 JOB_KEYS = frozenset({"name", "type", "priority", "meta", "cron", "groups"})
 CONFIG_KEYS = frozenset(path.partition(".")[0] for path in SECTIONS)
 LANGUAGES = ("toml", "yaml", "yml", "json")
-# Errors to ignore in a fragment, because the rest of the file would supply the missing parts.
+# These errors are ignored in a partial example, because the rest of the file would supply the
+# missing parts.
 _FRAGMENT_ERRORS = (
     "is required", "at least one is required", "the job has no group called", "job x has no group",
     "the group has no port called", "requires a tcp port",
@@ -78,7 +79,7 @@ def _toml(tree: dict[str, Any]) -> str:
 
 
 def _completed(group: Any) -> Any:
-    """Add a placeholder image to a group fragment that does not specify what to run."""
+    """Add a placeholder image to a partial task group that does not specify what to run."""
     if not isinstance(group, dict) or "image" in group or group.get("driver") == "process":
         return group
     return {"image": "x", **group}

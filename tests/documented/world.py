@@ -23,7 +23,8 @@ from tests.documented.shell import COMMAND_S, FOLLOW_S
 from tests.e2e.harness import EXAMPLES, TestCluster, wait_for
 
 JOBS = ("hello", "shop")  # jobs from cube/examples/, started before any page that mentions them
-STAND_IN = "cube-example-stand-in:1"  # an image that listens on PORTS regardless of its command
+# The stand-in image listens on every port in PORTS, whatever command it is given.
+STAND_IN = "cube-example-stand-in:1"
 PORTS = (80, 3000, 5000, 5432, 6379, 8000, 8080, 9000)
 # paths in the checkout that are linked into the directory where the examples run
 LINKED_PATHS = ("README.md", "docs", "scripts", "cube")
@@ -76,7 +77,7 @@ class World:
         self._reset_jobs([name for name in JOBS if re.search(rf"\b{name}\b", text)], directory)
 
     def _tag(self, images: Iterable[str]) -> None:
-        """Tag the stand-in image with these names, because tests cannot reach a registry."""
+        """Tag the stand-in image with the given image names, because tests cannot reach a registry."""
         for image in set(images) - self._tags - {"busybox", "busybox:latest"}:
             if not self._tags:
                 StandIns(self._host).make(STAND_IN, PORTS, ())

@@ -26,9 +26,11 @@ from cube.model.launch import Launch, RunState
 from tests.contract.process_rig import pids_of
 from tests.e2e.harness import Json, Node, TestCluster, wait_for
 
-JOBS = {"process": "sleepers", "docker": "boxes"}  # job name by driver
+# Maps each driver to the name of the job that uses it.
+JOBS = {"process": "sleepers", "docker": "boxes"}
 DIRECTORY = "tasks"  # the process driver's directory within an agent's data directory
-# a generous timeout for a busy machine; the measured time is what matters
+# The timeout is generous to allow for a busy machine. Speed is judged by the measured time, not by
+# this timeout.
 ADOPTION_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.005
 
@@ -70,7 +72,7 @@ class Adoption:
     """
 
     cluster: TestCluster
-    counts: dict[str, int]  # number of tasks by driver
+    counts: dict[str, int]  # Maps each driver to its number of tasks.
     engine: docker.APIClient | None = None
     wanted: set[tuple[object, ...]] = field(default_factory=set)
     _decoys: list[ProcessDriver] = field(default_factory=list)
@@ -90,7 +92,7 @@ class Adoption:
         self.wanted = self.seen()
 
     def seen(self) -> set[tuple[object, ...]]:
-        """Return each task's properties that must not change, including its handle and start time."""
+        """Return the properties of each task that must not change, such as its handle and start time."""
         found: set[tuple[object, ...]] = set()
         for driver in self.counts:
             for task in self.cluster.tasks(JOBS[driver]):
@@ -109,7 +111,7 @@ class Adoption:
         state = self.engine.inspect_container(handle)["State"]
         return state["StartedAt"] if state["Running"] else None
 
-    # Killing agents
+    # Methods that kill agents
 
     def kill(self, node: Node, *, with_strays: bool = False) -> RestartTimings:
         """Kill and restart the agent, check the outcome, and return the timings.
@@ -154,7 +156,7 @@ class Adoption:
                     adopted[driver] = _since_ms(started)
         return adopted, import_ms
 
-    # Stray tasks
+    # Stray tasks, which have an agent's labels but are unknown to the cluster
 
     def _plant_strays(self, node: Node, cluster_id: ClusterId, node_id: NodeId) -> list[TaskId]:
         """Start tasks that look like the agent's own but are unknown to the cluster state."""
@@ -178,7 +180,7 @@ class Adoption:
         except docker.errors.NotFound:
             return True
 
-    # Decoys
+    # Decoys, which resemble tasks but must be left alone
 
     async def _plant_processes(self) -> None:
         """Start decoy processes: two tasks of other nodes on this host, and one unmanaged process."""
@@ -216,7 +218,8 @@ class Adoption:
             (f"cube-{secrets.token_hex(8)}-1", without_task),
             (f"cube-{task_id}-1", _labels(ClusterId("another"), node_id, task_id)),
             (f"cube-{secrets.token_hex(8)}-1", _labels(cluster_id, NodeId("other"), task_id)),
-            (f"mine-{secrets.token_hex(8)}", all_labels),  # a manual copy with all the labels
+            # This container simulates a user's copy of a task's container, with all of its labels.
+            (f"mine-{secrets.token_hex(8)}", all_labels),
         ):
             self._containers.append(self._run_container(name, labels))
 
@@ -240,7 +243,7 @@ class Adoption:
             assert self.engine.inspect_container(container)["State"]["Running"], container
 
     def clean_up(self) -> None:
-        """Remove all decoys."""
+        """Remove all decoy processes and containers."""
         if self.engine is not None:
             for container in self._containers:
                 self.engine.remove_container(container, force=True)
@@ -286,7 +289,7 @@ def _driver(directory: Path, launch: Launch) -> ProcessDriver:
 
 
 async def _start_one(directory: Path, launch: Launch) -> str:
-    """Start the task, close its driver to simulate an agent crash, and return the task's handle."""
+    """Start the task and return its handle, after closing its driver to simulate an agent crash."""
     driver = _driver(directory, launch)
     await driver.open(lambda _: None)
     await driver.prepare(launch)

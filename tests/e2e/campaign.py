@@ -1,7 +1,7 @@
 """Apply random faults and changes to a real cluster, and check invariants after each round.
 
-The checks read /proc rather than trusting Cube. Every slot that should run must have exactly one
-process, and the campaign's jobs must have no others.
+The checks read /proc rather than trusting Cube. Every task that should be running must have exactly
+one process, and the test's jobs must have no other processes.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from tests.e2e.harness import Json, Node, TestCluster, wait_for
 NODES = 3
 COUNT_MAX = 4
 JOBS_MAX = 6
-CONVERGE_S = 60.0  # allows for node_grace, rescheduling and a loaded machine
+# The timeout allows for the node_grace period, rescheduling and a heavily loaded machine.
+CONVERGE_S = 60.0
 
 
 def job_file(name: str, count: int) -> bytes:
@@ -85,7 +86,7 @@ class Campaign:
             self.converge()
             self.recovery_s.append(time.monotonic() - started)
 
-    # Faults, each healed when its `with` block ends
+    # Faults. Each fault lasts until the end of its `with` block.
 
     def faults(self) -> list[Callable[[], contextlib.AbstractContextManager[None]]]:
         return [self.kill_leader, self.kill_one, self.kill_two, self.kill_all, self.pause_leader,
@@ -139,12 +140,12 @@ class Campaign:
         finally:
             os.kill(node.pid, signal.SIGCONT)
 
-    # Changes
+    # Random changes to jobs
 
     def change(self) -> None:
         """Make one random write through a random running node.
 
-        If the write fails, the job is marked as doubtful and its state is read from the cluster
+        If the write fails, its outcome is unknown, so the job's state is read from the cluster
         later.
         """
         nodes = self.cluster.running()
@@ -191,12 +192,13 @@ class Campaign:
             self.wanted.pop(name, None)
             self.doubtful.discard(name)
         else:
-            # A restarted job gets the count from its spec, so read it from the cluster later.
+            # A restarted job takes its task count from its spec, so read the count from the cluster
+            # later.
             self.doubtful.add(name)
             if kind == "stop":
                 self.wanted[name] = 0
 
-    # Invariants
+    # Invariant checks
 
     def converge(self) -> None:
         for node in self.cluster.nodes:

@@ -84,7 +84,10 @@ class Target:
         return str(self.cluster.nodes[0].directory / "ca.crt")
 
     def ask(self, method: str, path: str, body: Any = ..., status: int = 0) -> Any:
-        """Send a request as an operator and return its JSON, asserting success or the given status."""
+        """Send a request as an operator and return the JSON response.
+
+        Assert that the request succeeds or returns the given status.
+        """
         data, headers = None, {"Authorization": f"Bearer {self.tokens['operator']}"}
         if body is not ...:
             data, headers["Content-Type"] = json.dumps(body), "application/json"
@@ -125,7 +128,7 @@ class Target:
 
 @contextlib.contextmanager
 def target(directory: Path) -> Iterator[Target]:
-    """Yield a target that is a single-node cluster, so that requests cannot change other nodes."""
+    """Yield a single-node cluster to fuzz, so that requests cannot affect other nodes."""
     cluster = TestCluster(directory, {"CUBE_DRIVERS_DOCKER_ENABLED": "off"}, is_secure=True)
     try:
         node = cluster.start(cluster.add("n1"))
@@ -225,7 +228,7 @@ class Fuzz:
             assert status in (401, 403), f"{role} got {status}"
         elif response.request.headers.get("Authorization") == headers.get(
             "Authorization"
-        ):  # The fuzzer did not alter the header.
+        ):  # The fuzzer did not alter the Authorization header.
             assert status not in (401, 403), f"{role} got {status}: {response.text}"
 
 
@@ -250,7 +253,8 @@ def _defuse(case: Any) -> None:
     """Adjust a generated request so that it neither blocks for minutes nor changes the host."""
     query = case.query if isinstance(case.query, dict) else {}
     for name in ("wait", "min_index"):
-        if re.fullmatch(r"[0-9.]+\w*", str(query.get(name, ""))):  # replace only valid values
+        # Replace only valid values, so that invalid ones are still tested.
+        if re.fullmatch(r"[0-9.]+\w*", str(query.get(name, ""))):
             query[name] = "0.01" if name == "wait" else 1
     if "index" in query and "wait" not in query:
         query["wait"] = "0.01"

@@ -35,11 +35,11 @@ from tests.support.ports import free_ports, task_port_range
 
 ROOT = Path(__file__).resolve().parents[2]
 EXAMPLES = ROOT / "cube" / "examples"
-WAIT_S = 60.0  # generous, because a loaded machine is slow
+WAIT_S = 60.0  # The timeout is generous because a heavily loaded machine is slow.
 LOG_TAIL_LINES = 40  # lines of each agent's log to show on failure
 # timeout for fetching an agent's status for a failure message; a paused agent never responds
 STATUS_TIMEOUT_S = 1.0
-DEFAULT_VOTERS = 5  # the default of `[raft] voters`
+DEFAULT_VOTERS = 5  # the default value of the `[raft] voters` setting
 REMOVED = 78  # exit code of an agent that was removed from its cluster
 
 T = TypeVar("T")
@@ -121,7 +121,7 @@ class Connection(http.client.HTTPConnection):
 class Node:
     """An agent, together with its ports, data directory and current process."""
 
-    timeout_s: ClassVar[float] = 15.0  # default for requests
+    timeout_s: ClassVar[float] = 15.0  # default timeout for API requests
 
     name: str
     directory: Path
@@ -130,7 +130,9 @@ class Node:
     gossip: int
     process: subprocess.Popen[bytes] | None = None
     host: str = "127.0.0.1"
-    trusted: Path | None = None  # directory with the CA and operator token; None if --insecure
+    # directory that holds the CA certificate and operator token, or None if the agent runs with
+    # --insecure
+    trusted: Path | None = None
 
     @property
     def address(self) -> str:
@@ -187,7 +189,8 @@ class Node:
             refused = urllib.error.HTTPError(
                 path, response.status, response.reason, response.msg, io.BytesIO(text)
             )
-            refused.add_note(text.decode(errors="replace"))  # shows the body in test failures
+            # Include the response body in test failure messages.
+            refused.add_note(text.decode(errors="replace"))
             raise refused
         return text
 
@@ -229,7 +232,8 @@ class AgentCluster(abc.ABC, Generic[N]):
     directory: Path
     environment: dict[str, str] = field(default_factory=dict)
     nodes: list[N] = field(default_factory=list)
-    is_secure: bool = False  # use certificates, tokens and one address per node
+    # If true, the cluster uses certificates, tokens and a separate address for each node.
+    is_secure: bool = False
     token: str = ""  # join token, set only in a secure cluster
     program: Path = ROOT  # directory from which new agents import the `cube` package
 
@@ -239,7 +243,7 @@ class AgentCluster(abc.ABC, Generic[N]):
 
     @abc.abstractmethod
     def _wrap(self, node: N, command: list[str]) -> list[str]:
-        """Return a command line that execs `command` where the node's agent should run."""
+        """Return a command line that execs `command` on the host of the node's agent."""
 
     @abc.abstractmethod
     def _default_environment(self, node: N) -> dict[str, str]:
@@ -426,7 +430,7 @@ class TestCluster(AgentCluster[Node]):
             except CubeError as error:
                 print(f"{node.name}: {error}")
 
-    # User actions
+    # Helpers for common user actions
 
     def cube(
         self,
@@ -469,7 +473,7 @@ class TestCluster(AgentCluster[Node]):
     def run(self, *arguments: str, at: Node | None = None, stdin: bytes = b"") -> str:
         """Submit a new job with `cube run`, wait for its tasks and return the command's stderr.
 
-        This skips the period during which `cube run` normally watches newly started tasks.
+        The period during which `cube run` normally watches newly started tasks is skipped.
         """
         stderr: str = self.cube("run", "--detach", *arguments, at=at, stdin=stdin).stderr
         found = re.search(r"^(\S+) v1 submitted", stderr, re.MULTILINE)

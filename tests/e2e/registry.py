@@ -37,7 +37,8 @@ class Registry:
         self.address = address
         self.login = ""
         self.pulled: list[str] = []
-        self._responses: dict[str, tuple[str, bytes]] = {}  # media type and body, by path
+        # Maps each URL path to the media type and body of its response.
+        self._responses: dict[str, tuple[str, bytes]] = {}
 
     def push(self, name: str, tag: str, content: str, user: str = "") -> str:
         """Tag a new image whose /version file holds `content`, and return its digest.
@@ -102,7 +103,8 @@ def _layer(content: str) -> bytes:
             tar.addfile(entry, io.BytesIO(data))
 
         add("version", content.encode(), 0o644)
-        add("bin/busybox", Path("/bin/busybox").read_bytes(), 0o755)  # from busybox-static
+        # This binary comes from the busybox-static package.
+        add("bin/busybox", Path("/bin/busybox").read_bytes(), 0o755)
         for applet in _APPLETS:
             link = tarfile.TarInfo(f"bin/{applet}")
             link.type, link.linkname = tarfile.SYMTYPE, "busybox"
@@ -142,7 +144,9 @@ def registry() -> Iterator[Registry]:
         thread.start()
         try:
             yield served
-        finally:  # otherwise the thread would spin on a closed socket for the rest of the run
+        # Shut the server down, or its thread would busy-loop on a closed socket for the rest of the
+        # test run.
+        finally:
             server.shutdown()
             thread.join()
 

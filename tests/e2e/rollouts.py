@@ -17,7 +17,7 @@ COUNT = 6
 PARALLELISM = 2
 JOB = "shop"
 SERVICE = "shop.web.http"
-ROLLOUT_S = 180.0  # a rollout takes 12 s on an idle machine
+ROLLOUT_S = 180.0  # The timeout is generous. A rollout takes 12 s on an idle machine.
 POLL_INTERVAL_S = 0.02
 
 
@@ -33,7 +33,8 @@ def service(word: str, order: str = "start-first", **changes: object) -> Json:
         "command": ["httpd", "-f", "-p", "8080", "-h", "/etc"],
         "env": {"WORD": word},
         "shutdown_delay": "1s",
-        "stop_signal": "SIGKILL",  # PID 1 ignores SIGTERM; there is no data to save
+        # Use SIGKILL, because PID 1 ignores SIGTERM and the server has no data to save.
+        "stop_signal": "SIGKILL",
         "resources": {"cpu": 0.02, "memory": "16MiB"},
         "ports": {"http": {"target": 8080}},
         "checks": [{"type": "http", "port": "http", "path": "/hostname", "interval": "1s"}],
@@ -103,7 +104,7 @@ def is_serving(task: Json) -> bool:
     return served and task["desired"] == "run"
 
 
-# Leader failures
+# Helpers for killing the leader during a rollout
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,7 @@ from tests.e2e.harness import ROOT
 from tests.support.examples import examples
 
 PAGE = (ROOT / "docs" / "api.md").read_text()
-SHELL_TIMEOUT_S = 180.0  # the machine may be busy
+SHELL_TIMEOUT_S = 180.0  # The timeout is generous because the machine may be busy.
 
 
 @pytest.fixture(scope="module")

@@ -120,7 +120,7 @@ def test_cli_reports_missing_object_or_conflict_without_traceback(
     assert "Traceback" not in done.stderr
 
 
-def test_invalid_job_file_exits_with_2_and_lists_every_error(
+def test_invalid_job_file_makes_cli_list_every_error_and_exit_with_code_2(
     one: TestCluster, tmp_path: Path
 ) -> None:
     file = tmp_path / "bad.toml"

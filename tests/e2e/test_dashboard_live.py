@@ -25,7 +25,7 @@ min_healthy = "1s"
 """
 
 
-async def test_dashboard_keeps_working_when_the_leader_serving_it_dies(
+async def test_dashboard_keeps_working_when_it_is_served_by_the_leader_and_the_leader_dies(
     cluster: TestCluster, tmp_path: Path
 ) -> None:
     cluster.is_secure = True

@@ -53,12 +53,12 @@ class Dev:
 
     @property
     def agents(self) -> dict[str, int]:
-        """Return the printed agent pids, by node name."""
+        """Return a mapping from each node name to the agent pid that `cube dev` printed."""
         return {name: int(pid) for name, pid in re.findall(r"^  (n\d)  pid (\d+)", self.told, re.M)}
 
     @property
     def urls(self) -> list[str]:
-        """Return the printed task URLs."""
+        """Return the task URLs that `cube dev` printed."""
         return re.findall(r"^  hello\S+ on n\d  (http://\S+)", self.told, re.M)
 
     @property
@@ -114,7 +114,9 @@ def folder(tmp_path: Path) -> Iterator[Path]:
     assert (directories, processes) == ([], [])
 
 
-def test_dev_cluster_serves_example_survives_leader_crash_and_cleans_up(folder: Path) -> None:
+def test_dev_cluster_serves_the_example_then_survives_a_leader_crash_and_cleans_up(
+    folder: Path,
+) -> None:
     dev = Dev(folder, 1)
     try:
         dev.wait()

@@ -151,7 +151,7 @@ def test_prometheus_discovers_nodes_and_tasks_and_all_queries_return_data(
     with prometheus(configured) as address:
 
         def up() -> dict[str, str]:
-            """Return the health of each scrape target, by node or task name.
+            """Return a mapping from each node or task name to the health of its scrape target.
 
             On a test machine, an individual scrape may exceed its one-second timeout.
             """
@@ -165,7 +165,10 @@ def test_prometheus_discovers_nodes_and_tasks_and_all_queries_return_data(
         wait_for("three nodes and two tasks are up", lambda: up() == every)
 
         def empty_queries() -> list[str]:
-            """Return the queries that have no data yet. Rate queries have none until the second scrape."""
+            """Return the queries that have no data yet.
+
+            Rate queries have no data until the second scrape.
+            """
             queries = [(title, query) for title, query in expressions() if title not in EMPTY]
             queries += [
                 (rule["alert"], selector) for rule in RULES for selector in selectors(rule["expr"])
@@ -177,7 +180,8 @@ def test_prometheus_discovers_nodes_and_tasks_and_all_queries_return_data(
             ]
 
         wait_for("every query has an answer", lambda: not empty_queries() or None)
-        for title, query in expressions():  # the queries of panels in EMPTY must be valid too
+        # Every query must be valid, even for the panels in EMPTY, which have no data.
+        for title, query in expressions():
             assert query_prometheus(address, "query", query=query) is not None, (title, query)
         groups = query_prometheus(address, "rules")["groups"]
         rules = [rule for group in groups for rule in group["rules"]]

@@ -46,7 +46,8 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def test_single_file_build_is_reproducible(built: Path, tmp_path: Path) -> None:
     payload = tmp_path / "payload"
-    pack(payload, *identify(), level=1)  # higher gzip levels would double the run time
+    # Use the lowest gzip level, because higher levels would double the test's run time.
+    pack(payload, *identify(), level=1)
     head, magic, packed = built.read_bytes().partition(b"\n\x1f\x8b")
     assert b"exec" in head
     first, second = gzip.decompress(magic[1:] + packed), gzip.decompress(payload.read_bytes())
@@ -131,7 +132,7 @@ def test_docker_image_builds_from_the_single_file_executable(built: Path, tmp_pa
     env = {**os.environ, "DOCKER_HOST": host}
     build = ["docker", "build", "--build-arg", "BASE=cube-test-base", "-f", str(DOCKERFILE)]
     try:
-        # Tag the first stage so that it can be removed afterwards.
+        # Tag the first Docker build stage so that its image can be removed afterwards.
         for options in (["--target", "unpacked", "-t", "cube-test-unpacked"], ["-t", "cube-test"]):
             done = subprocess.run(
                 [*build, *options, context], env=env, capture_output=True, text=True, check=False

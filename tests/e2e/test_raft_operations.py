@@ -17,7 +17,9 @@ from tests.e2e.harness import Node, TestCluster, task_identity, wait_for
 pytestmark = pytest.mark.e2e
 
 
-def test_leadership_is_transferred_on_request_and_on_drain(cluster: TestCluster) -> None:
+def test_leadership_is_transferred_on_request_and_when_the_leader_is_drained(
+    cluster: TestCluster,
+) -> None:
     cluster.form(4)
     voters = cluster.voters(3)
     leader = cluster.leader()
@@ -126,8 +128,8 @@ def test_old_voter_cannot_disrupt_a_recovered_cluster(cluster: TestCluster) -> N
     assert back.process is not None
     assert back.process.wait(60) == 78
     back.process = None
-    # Together, the two old voters form a majority of the old cluster, so nothing can stop them from
-    # continuing to run it. Both clusters warn about the split, and neither changes the other's
+    # The two old voters form a majority of the old cluster, so nothing can stop them from keeping
+    # that cluster running. Both clusters warn about the split, and neither changes the other's
     # state.
     third = cluster.nodes[2]
     for node in (back, third):
@@ -142,7 +144,7 @@ def test_old_voter_cannot_disrupt_a_recovered_cluster(cluster: TestCluster) -> N
     assert "w" not in try_jobs_at(back)
 
 
-def test_snapshot_saved_on_follower_is_restored_on_new_node(cluster: TestCluster) -> None:
+def test_snapshot_saved_on_a_follower_can_be_restored_on_a_new_node(cluster: TestCluster) -> None:
     cluster.form(3)
     cluster.run("--name", "x", "--count", "2", "--", "sleep", "1000")
     cluster.serving("x", 2)

@@ -60,7 +60,7 @@ def test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks(cluster: TestClus
         assert refused.returncode
         assert "n3 runs an older version of Cube without this" in refused.stderr
         assert "n1, n2 run 99.0.0, n3 runs " in cluster.cube("status", at=n1).stdout
-        change(n2, old)  # downgrade
+        change(n2, old)  # Downgrade n2 to the old version.
         change(n2, new)
         change(n3, new)
         wait_for(
@@ -75,7 +75,8 @@ def test_rolling_upgrade_loses_no_writes_and_restarts_no_tasks(cluster: TestClus
         )
         assert {task_identity(task) for task in cluster.serving("hello", 3, at=node)} == before
 
-    # n3 must fail to start with the old version, which is now too old for the cluster
+    # Node n3 must fail to start with the old version, because the cluster no longer supports that
+    # version.
     n3.terminate()
     cluster.program = old
     cluster.start(n3)

@@ -38,7 +38,7 @@ WITH_IGNORED_SIGNALS = ("env", "--ignore-signal")
 WITH_BLOCKED_SIGNALS = ("env", "--block-signal")
 
 
-def test_agent_notifies_service_manager_of_readiness_reloads_and_liveness(
+def test_agent_notifies_service_manager_when_ready_or_reloading_and_sends_watchdog_heartbeats(
     cluster: TestCluster,
 ) -> None:
     (cluster.directory / "sitecustomize.py").write_text(FREEZING)
@@ -96,7 +96,9 @@ def test_agent_starts_with_warning_when_configuration_has_obsolete_key(
     assert "images.share no longer exists and is ignored" in node.log.read_text()
 
 
-def test_agent_in_terminal_prints_join_token_and_exits_0_on_hangup(tmp_path: Path) -> None:
+def test_agent_in_terminal_prints_join_token_and_exits_with_code_0_on_hangup(
+    tmp_path: Path,
+) -> None:
     http, raft, gossip = map(str, free_ports(3))
     controller_fd, terminal_fd = pty.openpty()
     command = [
@@ -123,7 +125,8 @@ def test_agent_in_terminal_prints_join_token_and_exits_0_on_hangup(tmp_path: Pat
 
         wait_for("it prints the line for the next node", is_shown)
         os.close(controller_fd)
-        os.kill(agent.pid, signal.SIGHUP)  # as the kernel and the shell do on hangup
+        # Send SIGHUP, as the kernel and the shell do when a terminal hangs up.
+        os.kill(agent.pid, signal.SIGHUP)
         assert agent.wait(WAIT_S) == 0
 
 

@@ -97,7 +97,7 @@ def test_voter_replacement_completes_when_leader_dies_midway(quick: TestCluster)
         follower = quick.follower()
         first = quick.leader()
         follower.kill()
-        time.sleep(GRACE_S)  # the replacement should be in progress about now
+        time.sleep(GRACE_S)  # The voter replacement should be in progress at about this time.
         first.kill()
         writer.wait_for(3)
         wait_for(
@@ -110,12 +110,13 @@ def test_voter_replacement_completes_when_leader_dies_midway(quick: TestCluster)
     writer.check()
 
 
-def test_removing_a_down_voter_promotes_the_learner(cluster: TestCluster) -> None:
+def test_removing_a_voter_that_is_down_promotes_the_learner(cluster: TestCluster) -> None:
     cluster.form(4)
     voters = cluster.voters(3)
     leader = cluster.leader()
     victim = next(node for node in cluster.nodes if node.name in voters and node is not leader)
-    cluster.cube("node", "rm", victim.name, at=leader, code=None)  # rejected because the node is up
+    # The removal is rejected because the node is still up.
+    cluster.cube("node", "rm", victim.name, at=leader, code=None)
     assert len(leader.get("/v1/nodes")["items"]) == 4
     victim.kill()
     observer = next(node for node in cluster.running() if node is not leader)
@@ -126,7 +127,8 @@ def test_removing_a_down_voter_promotes_the_learner(cluster: TestCluster) -> Non
             == "down"
         ),
     )
-    cluster.cube("node", "rm", victim.name, at=observer)  # long before dead_voter_grace expires
+    # Remove the node long before dead_voter_grace expires.
+    cluster.cube("node", "rm", victim.name, at=observer)
     spare = next(n.name for n in cluster.nodes if n.name not in voters)
     wait_for(
         "the learner votes in its place",

@@ -105,7 +105,7 @@ def test_cli_can_inspect_and_scale_the_example_job_through_any_node(cluster: Tes
     cluster.serving("hello", 5)
     cluster.cube("rm", "--yes", "hello")
     cluster.cube("status", "hello", code=4)
-    cluster.cube("run", HELLO)  # the name can be reused immediately
+    cluster.cube("run", HELLO)  # The name can be reused immediately.
     cluster.serving("hello", 3)
 
 
@@ -117,7 +117,7 @@ def test_killing_the_leader_leaves_tasks_on_other_nodes_running(cluster: TestClu
     victim_id = victim.get("/v1/status")["node"]["id"]
     survivors = [node for node in cluster.nodes if node is not victim]
     victim.kill()
-    # Reads and writes keep working through either survivor.
+    # Reads and writes keep working through either surviving node.
     done = cluster.cube("run", "--name", "second", "--", "sleep", "1000", at=survivors[0])
     assert "second v1 is running: 1 task running" in done.stderr
     assert cluster.leader() is not victim
@@ -281,7 +281,9 @@ def test_graceful_agent_restart_moves_no_tasks(cluster: TestCluster) -> None:
         assert {task_identity(task) for task in cluster.serving("hello", 3)} == before
 
 
-def test_run_command_explains_why_job_cannot_be_placed_and_exits_3(cluster: TestCluster) -> None:
+def test_run_command_explains_why_job_cannot_be_placed_and_exits_with_code_3(
+    cluster: TestCluster,
+) -> None:
     cluster.form(1)
     big = """
 name = "big"
@@ -302,7 +304,7 @@ memory = "900GiB"
     assert [(t["name"], t["state"]) for t in pending] == [("big.g.0", "pending")]
 
 
-def test_run_command_reports_failed_batch_job_and_exits_1(cluster: TestCluster) -> None:
+def test_run_command_reports_failed_batch_job_and_exits_with_code_1(cluster: TestCluster) -> None:
     cluster.form(1)
     done = cluster.cube(
         "run",
@@ -344,7 +346,9 @@ update = { min_healthy = "2s" }
     assert "v3 failed and is rolled back to v2" in cluster.cube("status", "site").stdout
 
 
-def test_ad_hoc_command_runs_in_callers_directory_if_accessible(cluster: TestCluster) -> None:
+def test_ad_hoc_command_runs_in_the_current_directory_if_the_task_can_access_it(
+    cluster: TestCluster,
+) -> None:
     cluster.form(1)
     cluster.directory.joinpath("here").touch()
     stderr = cluster.run("--name", "x", "--", "sh", "-c", "ls; sleep 1000")

@@ -66,7 +66,7 @@ def test_cluster_time_recovers_from_clocks_set_far_ahead(cluster: TestCluster) -
     events = at.get("/v1/nodes")["items"]
     assert all(from_now_s(node["joined_at"]) < 5 for node in events if node.get("joined_at"))
 
-    # Keep all hosts off until their certificates have expired.
+    # Simulate all hosts staying powered off until their certificates have expired.
     for node in cluster.nodes:
         node.terminate()
     for node in cluster.nodes:

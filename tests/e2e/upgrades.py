@@ -13,10 +13,10 @@ from tests.e2e.harness import ROOT
 
 
 def released(commit: str, directory: Path) -> Path:
-    """Fill the directory with a runnable Cube from the given commit, and return it.
+    """Fill the directory with a runnable Cube from the given commit, and return the directory.
 
-    If the checkout lacks that commit, use the current code. The versions then differ only in their
-    feature level.
+    If the checkout lacks that commit, use the current code. The old and new versions then differ
+    only in their feature level.
     """
     found = subprocess.run(
         ["git", "archive", commit, "cube"], cwd=ROOT, capture_output=True, check=False
@@ -31,7 +31,7 @@ def released(commit: str, directory: Path) -> Path:
 
 
 def following(directory: Path, feature: str, settled_ms: int) -> Path:
-    """Fill the directory with a copy of Cube one feature level ahead, and return it.
+    """Fill the directory with a copy of Cube at the next feature level, and return the directory.
 
     `feature` names the feature that the new level introduces.
     """

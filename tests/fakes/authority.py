@@ -23,7 +23,7 @@ class _Order(msgspec.Struct):
     account: str
     key: str
     token: str
-    stage: str = "pending"  # later becomes "valid" or "invalid"
+    stage: str = "pending"  # The stage later changes to "valid" or "invalid".
 
 
 class FakeAuthority:

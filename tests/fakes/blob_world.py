@@ -1,4 +1,7 @@
-"""A cluster of blob-storing nodes with real disks, the real API and a test-controlled state."""
+"""A test cluster for blob storage, with real disks and the real API.
+
+Tests control the cluster state directly.
+"""
 
 from __future__ import annotations
 

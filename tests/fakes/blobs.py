@@ -15,8 +15,8 @@ class FakeBlobs:
     """A fake blob store that keeps its blobs in the dict `kept`, keyed by digest.
 
     For blobs stored on disk, `paths` maps each digest to a file. If `trouble` is set to an
-    exception, store operations raise it. secure() would normally copy blobs to a second node; here
-    it only records them in `asked_to_secure` and returns `secured`.
+    exception, store operations raise it. The real secure() copies blobs to a second node. The fake
+    only records the blobs in `asked_to_secure` and returns `secured`.
     """
 
     def __init__(self) -> None:

@@ -1,7 +1,7 @@
 """In-memory implementations of the cube.ports.cluster interfaces that the API depends on.
 
-The real state machine applies each command immediately. It is wrapped in a Machine (such as a
-World), which tests use to act as the scheduler and the workers.
+The real state machine applies each command immediately. The state machine is wrapped in a Machine
+test helper (such as a World), through which tests play the roles of the scheduler and the workers.
 """
 
 from __future__ import annotations
@@ -90,9 +90,10 @@ class FakeCluster:
         self.barriers = 0
         self.transfers: list[NodeId | None] = []
         self.seen: tuple[Progress, ...] = ()  # replication progress, as the leader sees it
-        self.voters: tuple[str, ...] | None = None  # voter names; None means all nodes
+        # names of the voters, or None if every node is a voter
+        self.voters: tuple[str, ...] | None = None
         self.votes_removed: list[NodeId] = []
-        self.told: tuple[str, ...] = ()  # returned by warnings()
+        self.told: tuple[str, ...] = ()  # the messages that warnings() returns
         # the crashing agent components that this node reports (MemberStats.failing)
         self.failing = ""
         self.local_tasks = FakeLocalTasks()
@@ -248,7 +249,8 @@ class FakeLocalTasks:
         self.failure: CubeError | None = None
         self.followers = 0
         self.volumes: dict[str, bool] = {}
-        self.tags: dict[str, str] = {}  # registry digest, by image; other images fail to resolve
+        # Maps each image name to its registry digest. Images that are not listed fail to resolve.
+        self.tags: dict[str, str] = {}
         self.tags_asked: list[tuple[str, str, bool]] = []
         self.sessions: list[tuple[ExecOrder, str, FakeSession]] = []
         self.callers: list[ExecCaller] = []

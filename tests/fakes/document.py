@@ -75,9 +75,10 @@ def response_violations(method: str, path: str, status: int, media: str, body: b
 
 
 async def check_response(request: web.Request, response: web.StreamResponse) -> None:
-    """Record any OpenAPI violations of the response in the app.
+    """Record any ways in which the response violates the OpenAPI document.
 
-    This function is an on_response_prepare handler.
+    The violations are stored in the aiohttp application. This function is an on_response_prepare
+    handler.
     """
     if request.transport is None or request.transport.is_closing():
         return  # the client has disconnected
@@ -89,8 +90,8 @@ async def check_response(request: web.Request, response: web.StreamResponse) -> 
     ):
         return
     body = response.body if isinstance(response, web.Response) else b""
-    # Compression happens after this point, so the body is still plain. The exception is the OpenAPI
-    # document, which is precompressed.
+    # Compression happens after this point, so the body is still uncompressed. The exception is the
+    # OpenAPI document, which is compressed in advance.
     if isinstance(body, bytes | None) and not (body or b"").startswith(_GZIP):
         found = response_violations(
             request.method, path, response.status, response.content_type, body or b""

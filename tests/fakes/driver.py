@@ -48,7 +48,8 @@ from tests.fakes.images import FakeImages
 from tests.fakes.sessions import FakeSession
 
 TICK_MS = 20
-OUTPUT_CHUNKS_MAX = 10_000  # per task, to bound memory in long simulations
+# The limit applies to each task and bounds memory use in long simulations.
+OUTPUT_CHUNKS_MAX = 10_000
 EXEC_BYTES_MAX = 4096
 
 Listener = Callable[[Observation], None]
@@ -95,7 +96,7 @@ class FakeHost:
     ) -> None:
         """End the task's running attempt and notify the node's driver.
 
-        The attempt appears to have exited by itself unless `interrupted` is set.
+        Unless `interrupted` is set, the task appears to have exited on its own.
         """
         attempt = self.attempts[node_id, task_id]
         if attempt.seen.state is not RunState.RUNNING:
@@ -191,7 +192,7 @@ class FakeDriver:
         return digest
 
     def _ensure_image(self, launch: Launch, digest: str) -> None:
-        """Pull the launch's image if it is missing or if the pull policy requires it."""
+        """Pull the task's image if it is missing or if the pull policy requires it."""
         images = self._host.images
         reference = pinned(launch.image, launch.image_digest)
         if launch.docker.pull == "always" or images.find(reference) is None:

@@ -1,4 +1,4 @@
-"""A node with a fake engine, for testing garbage collection when its disk fills up."""
+"""A node with a fake container engine, for testing garbage collection as the disk fills up."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from tests.support.builders import World, node_facts
 
 CLUSTER = ClusterId("cluster-1")
 N1 = node_facts("n1", 1).id
-FULL_BYTES = 100 * SIZE_BYTES  # disk size; by default, 20% must stay free
+# This is the size of the fake disk. By default, 20% of it must stay free.
+FULL_BYTES = 100 * SIZE_BYTES
 
 
 class GcNode:

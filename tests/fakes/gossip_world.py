@@ -89,7 +89,10 @@ class World:
         self.run_until(lambda: False, duration_ms, must=False)
 
     def run_until(self, condition: Callable[[], bool], within_ms: int, *, must: bool = True) -> int:
-        """Run until the condition holds, checking every 10 ms, and return the virtual ms elapsed."""
+        """Run until the condition holds, and return the elapsed virtual time in milliseconds.
+
+        The condition is checked every 10 ms.
+        """
         started_ms = self.now_ms
         next_check_ms = started_ms
         while self.now_ms < next_check_ms or not condition():

@@ -29,7 +29,8 @@ class ImageRegistry(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.lock = threading.Lock()
         self.blobs: dict[str, bytes] = {}
-        self.manifests: dict[tuple[str, str], tuple[str, bytes]] = {}  # (media type, body)
+        # Each value is a (media type, body) tuple.
+        self.manifests: dict[tuple[str, str], tuple[str, bytes]] = {}
         self.uploads: dict[str, bytearray] = {}
         self.tokens: set[str] = set()
         self.warning = ""

@@ -30,7 +30,10 @@ class FakeImages:
         return next((id_ for id_, names in sorted(self.names.items()) if wanted in names), None)
 
     def pull(self, image: str, digest: str) -> ImagePulled | None:
-        """Store the image under its name and return details of the pull, or None if it was present."""
+        """Store the image under its name and return details of the pull.
+
+        Return None if the image was already present.
+        """
         name = canonical(pinned(image.partition("@")[0], digest) if "@" in image else image)
         id_ = digest or name
         before, was_here = self.find(name), id_ in self.names

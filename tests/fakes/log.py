@@ -143,7 +143,7 @@ class FakeLog:
         self._results: dict[int, object] = {}
         self._watchers: list[Callable[[LogStatus], None]] = []
         self._watched: tuple[object, ...] = ()
-        # on a learner, the leader reported by the followed node
+        # If this member is a learner, this is the leader reported by the node that it follows.
         self.told_leader: str | None = None
         self._waiting = 0
 

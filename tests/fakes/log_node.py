@@ -73,7 +73,7 @@ class Leader(LogNode):
         )
         self.proposed: list[c.Body] = []
         self.outcomes: list[Proposed] = []
-        # errors for upcoming proposals to raise before they commit
+        # Upcoming proposals raise these errors instead of committing.
         self.failures: list[Exception] = []
         self.loop = LeaderLoop(
             node_id=self.id,

@@ -1,4 +1,4 @@
-"""A manually driven state machine whose nodes belong to the task network."""
+"""A manually driven state machine whose nodes belong to the overlay network for tasks."""
 
 from __future__ import annotations
 

@@ -145,7 +145,10 @@ def in_mesh(name: str) -> NodeFacts:
 
 
 def networked(*nodes: str, settings: NetworkSettings = ON) -> MeshCluster:
-    """Return a cluster with one shop.db task scheduled on each node. Node names are letters."""
+    """Return a cluster with one shop.db task scheduled on each node.
+
+    Each node is named with a single letter.
+    """
     cluster = MeshCluster(*map(in_mesh, nodes), settings=settings)
     cluster.submit(job("shop", {"db": container(count=len(nodes))}))
     cluster.run("shop", "db", *nodes, state="scheduled")
@@ -153,7 +156,10 @@ def networked(*nodes: str, settings: NetworkSettings = ON) -> MeshCluster:
 
 
 class World:
-    """A running network loop for node `a`. The node has not yet caught up with the log."""
+    """A test harness that runs the network maintenance loop of node `a`.
+
+    The node has not yet caught up with the replicated log.
+    """
 
     def __init__(self, machine: Machine) -> None:
         self.machine = machine

@@ -23,7 +23,7 @@ class FakeRemote:
     def __init__(self) -> None:
         self.joins: dict[str, Callable[[JoinRequest], JoinGrant]] = {}
         self.beats: dict[str, Callable[[NodeId], None]] = {}
-        # the log index that each address returns when it grants a lease
+        # Maps each node address to the log index that the node returns when it grants a lease.
         self.leases: dict[str, int] = {}
         # the log index that was sent with the last heartbeat
         self.log_index_told: int | None = None

@@ -50,7 +50,7 @@ class PlaceholderCertificates(X509Certificates):
 
 
 class Killed(Exception):
-    """A simulated crash between two disk writes."""
+    """The exception that simulates a crash between two disk writes."""
 
 
 class Disk(FakeDisk):
@@ -222,7 +222,7 @@ class Member:
         outcome = self.world.commit(c.RegisterNode(facts(self.name, keys=shown)))
         assert not isinstance(outcome, Rejected), outcome
 
-    # Simulation steps
+    # Methods that advance the simulation
 
     def follow(self, dies_after: int | None = None) -> None:
         """Update this node's files to match the rotation's current phase.

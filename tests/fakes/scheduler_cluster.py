@@ -25,7 +25,7 @@ class Cluster(Machine):
     """A state machine together with a scheduler.
 
     `silent_ms` maps each node that is down to the time since the leader last heard from that node.
-    None means that the leader does not provide this information.
+    If `silent_ms` is None, the leader does not provide this information.
     """
 
     def __init__(self, *nodes: str | NodeFacts, state: ClusterState | None = None) -> None:
@@ -60,8 +60,9 @@ class Cluster(Machine):
         raise AssertionError("the scheduler does not come to rest")
 
     def roll(self, until_ms: int = 3_600_000) -> None:
-        """Run the cluster until it is stable, advancing time to each scheduler wake-up within
-        `until_ms`.
+        """Run the cluster until it is stable.
+
+        Time is advanced to each of the scheduler's wake-up times that falls within `until_ms`.
         """
         end_ms = self.now_ms + until_ms
         for _ in range(500):

@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator
 
 from cube.model.sessions import NOT_FOUND, ExecOrder, ExecOutput
 
-WAITING_MAX = 4  # unread chunks to buffer before the command blocks
+WAITING_MAX = 4  # maximum number of unread chunks that are buffered before the command blocks
 PIECE_BYTES = 16 * 1024
 
 

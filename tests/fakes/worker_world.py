@@ -84,7 +84,8 @@ class World:
         self.reports: list[c.TaskReport] = []
         self.commits_ms: list[int] = []
         self.skipped: list[c.TaskReport] = []
-        self.beside: dict[str, Driver] = {}  # extra drivers for the next agent start
+        # additional drivers that the agent gets the next time it starts
+        self.beside: dict[str, Driver] = {}
         self.loop: WorkerLoop | None = None
         self._agent: asyncio.Task[None] | None = None
 
@@ -171,10 +172,10 @@ class World:
         """
         assert self.loop is not None
         sent_ms = VirtualClock().monotonic_ms() if sent_ms is None else sent_ms
-        self.leased_from_ms = sent_ms  # stands in for the lease file
+        self.leased_from_ms = sent_ms  # This attribute takes the place of the lease file.
         self.loop.on_leased(sent_ms, self.states.state.index if index is None else index)
 
-    # Leader actions
+    # Actions that the test performs in the role of the leader
 
     def run(
         self,
@@ -209,7 +210,7 @@ class World:
     def reap(self, task_id: TaskId) -> None:
         self.states.do(c.ApplyPlan(1, "", reaps=(task_id,)))
 
-    # Inspection
+    # Methods for inspecting the state
 
     def task(self, task_id: TaskId) -> Task:
         return self.states.state.tasks[task_id]

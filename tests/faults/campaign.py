@@ -9,7 +9,7 @@ from tests.faults.cluster import FaultCluster
 from tests.faults.nemeses import ALL
 from tests.faults.rounds import Result, Round
 
-# Fault durations range from shorter to longer than the election timeout and the other timeouts.
+# Some faults are shorter than the election timeout and the other timeouts, and some are longer.
 FAULT_S_MIN, FAULT_S_MAX = 0.5, 6.0
 FIVE_NODE_PERCENT = 25
 
@@ -22,12 +22,12 @@ class Planned:
     fault_s: float
 
     def run(self, cluster: FaultCluster) -> Result:
-        """Run the round on the cluster. Raise AssertionError if it fails."""
+        """Run one round of fault injection on the cluster. Raise AssertionError if a check fails."""
         return Round(cluster, self.nemesis, self.seed, self.fault_s).run()
 
 
 def plan(seed: int, nodes: int | None = None, nemesis: str | None = None) -> Planned:
-    """Return a round whose cluster size, fault and fault duration are chosen from `seed`.
+    """Return a test round whose cluster size, fault and fault duration are derived from `seed`.
 
     `nodes` and `nemesis` (the fault injector) override the random choices.
     """

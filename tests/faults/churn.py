@@ -23,7 +23,7 @@ from tests.faults.rounds import final_reads
 from tests.raft.disks import directory_for_disks
 
 INITIAL_NODES = 3
-NODES_MIN, NODES_MAX = 3, 7  # including dead members
+NODES_MIN, NODES_MAX = 3, 7  # These limits count dead members as well as live ones.
 VOTERS_MAX = 5
 # maximum pause between events; short enough that some events overlap with voter changes
 PAUSE_S_MAX = 2.5
@@ -76,8 +76,8 @@ class LeaderWatch:
                 if status is None or status["role"] != "leader" or not status["quorum"]:
                     continue
                 if status["term"] not in self.terms:
-                    # The gap starts when the old leader was last seen and ends when the new leader
-                    # is first seen.
+                    # The period without a leader starts when the old leader was last seen and ends
+                    # when the new leader is first seen.
                     self.terms.add(status["term"])
                     self.leaderless.append((seen_at, time.monotonic()))
                 last, seen_at = agent, polled_at

@@ -24,13 +24,15 @@ _ENVIRONMENT = {"CUBE_DRIVERS_DOCKER_ENABLED": "off", "PYTHONUNBUFFERED": "1"}
 class Agent(Node):
     """A node on host `number` of a network. Hosts are numbered from 1."""
 
-    timeout_s: ClassVar[float] = 1.0  # short, because a paused agent never responds
+    # The request timeout is short because a paused agent never responds.
+    timeout_s: ClassVar[float] = 1.0
 
     number: int
     network: Network
     disk: Disk | None
     clock: Clock | None
-    cluster_credentials: Credentials | None  # None on loopback, where agents run with --insecure
+    # This is None in a loopback cluster, where agents run with --insecure.
+    cluster_credentials: Credentials | None
 
     @property
     def log(self) -> Path:

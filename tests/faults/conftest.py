@@ -34,7 +34,7 @@ def three() -> Iterator[FaultCluster]:
 
 @pytest.fixture(scope="module")
 def five() -> Iterator[FaultCluster]:
-    """Yield a cluster on five hosts without disk or clock faults."""
+    """Yield a cluster on five hosts whose disks and clocks cannot be made to fail."""
     reason = why_no_hosts()
     if reason:
         pytest.skip(reason)

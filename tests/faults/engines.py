@@ -82,7 +82,8 @@ class HostsWithEngines(Hosts):
         for home in self._homes.glob("*"):
             _script(["scripts/test-engine", "stop", str(home)])
         for number in range(1, self.count + 1):
-            _kill_all(self._namespace(number))  # tunnels outlive their agent
+            # Tunnel processes keep running after their agent exits.
+            _kill_all(self._namespace(number))
         shutil.rmtree(self._homes, ignore_errors=True)
         super().close()
 

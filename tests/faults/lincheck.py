@@ -34,7 +34,7 @@ class Read:
     seen: Register
 
     def after(self, now: Register) -> Register | None:
-        """Return the register after this read, or None if the read could not have seen `now`."""
+        """Return the register's state after this read, or None if the read contradicts state `now`."""
         return now if now == self.seen else None
 
 
@@ -180,7 +180,7 @@ class _Search:
         self._missing = sum(not isinstance(first.action, Unknown) for first in operations)
         self._fewest = self._missing + 1
         self._now = Register()
-        self._placed = 0  # bit set of the operations placed so far
+        self._placed = 0  # bit set of the operations that have been linearized so far
         self._path: list[tuple[_Event, Register]] = []
         self._tried: set[tuple[int, int]] = set()
 
@@ -199,7 +199,8 @@ class _Search:
                 else:
                     event = event.after
                 continue
-            # This operation returned before it could be placed, so backtrack.
+            # The search reached the return of an operation that it has not linearized, so
+            # backtrack.
             if self._missing < self._fewest:
                 self._fewest, self.stuck = self._missing, event.number
             choice = self._backtrack()
@@ -209,9 +210,9 @@ class _Search:
         return True
 
     def _settle(self) -> _Event:
-        """Place all eligible operations that leave the register unchanged.
+        """Add all eligible operations that leave the register unchanged to the linearization.
 
-        Placing these operations later could never help the search. Return the event at which the
+        Adding these operations later could never help the search. Return the event at which the
         search continues.
         """
         event = self._head.after
@@ -223,7 +224,7 @@ class _Search:
         return self._head.after
 
     def _after(self, event: _Event) -> Register | None:
-        """Return the register after placing this operation next, or None if it does not fit."""
+        """Return the register's state after this operation, or None if it cannot come next."""
         action = self._operations[event.number].action
         then = action.after(self._now)
         if isinstance(action, Unknown) and not self._facts.allow(self._now, then):
@@ -245,7 +246,7 @@ class _Search:
         event.partner.take_out()
 
     def _backtrack(self) -> _Event | None:
-        """Undo placements back to the last operation that changed the register, and return its event."""
+        """Backtrack to the last operation that changed the register, and return that operation's event."""
         while self._path:
             event, before = self._path.pop()
             is_choice, self._now = self._now != before, before
@@ -262,7 +263,7 @@ class _Facts:
     """The constraints on versions and values that the recorded reads and writes imply.
 
     Each version is created by exactly one write and has exactly one value. These constraints keep
-    the search short when many outcomes are unknown.
+    the search short when many operations have unknown outcomes.
     """
 
     def __init__(self, operations: list[Operation]) -> None:
@@ -303,9 +304,9 @@ class _Facts:
         )
 
     def allow(self, now: Register, then: Register | None) -> bool:
-        """Return True if a write with an unknown outcome could have changed `now` into `then`.
+        """Return True if a write with an unknown outcome could have changed state `now` into `then`.
 
-        A write that would change nothing never needs to be placed.
+        A write that would change nothing never needs to be added to the linearization.
         """
         if then is None or then == now or then.version in self._made_by:
             return False

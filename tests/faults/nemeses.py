@@ -21,7 +21,8 @@ from tests.faults.networks import Hosts
 from tests.faults.registers import ATTEMPT_S, job
 
 PAUSE_S = 5.0
-CLOCK_STEP_MS_MAX = 50 * 60_000  # stays below the one hour by which certificates are backdated
+# The clock step stays below one hour, because certificates are backdated by one hour.
+CLOCK_STEP_MS_MAX = 50 * 60_000
 LOSS_PERCENT = 30
 _BALLAST = "ballast"
 LARGE_JOB = "large"
@@ -41,7 +42,7 @@ class Nemesis:
         return self.dice.choice(self.cluster.agents)
 
     def minority(self, first: Agent) -> list[Agent]:
-        """Return a minority of the agents that is as large as possible and includes `first`."""
+        """Return the largest possible minority of the agents, including the agent `first`."""
         others = [agent for agent in self.cluster.agents if agent is not first]
         count = (len(self.cluster.agents) - 1) // 2
         return [first, *self.dice.sample(others, count - 1)]
@@ -213,7 +214,10 @@ def _leader(nemesis: Nemesis) -> Agent:
 
 
 def _partial(nemesis: Nemesis) -> contextlib.AbstractContextManager[None]:
-    """Cut the link between the leader and one other node. All other nodes still reach both."""
+    """Cut the link between the leader and one other node.
+
+    The remaining nodes can still reach both of them.
+    """
     leader = _leader(nemesis)
     other = nemesis.dice.choice([a for a in nemesis.cluster.agents if a is not leader])
     return nemesis.cut("partial", [(leader, other), (other, leader)])

@@ -121,11 +121,11 @@ class Container:
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
     def start_connect_loop(self, port: int) -> None:
-        """Start a background loop in the container that keeps connecting to db."""
+        """Start a background loop in the container that keeps connecting to the `db` service."""
         self.run(f"({CONNECT_LOOP.replace('$PORT', str(port))}) >/tmp/asked", detach=True)
 
     def asked(self) -> tuple[int, int]:
-        """Return the numbers of successful and failed connection attempts to db."""
+        """Return the counts of successful and failed attempts to connect to the `db` service."""
         lines = self.run("cat /tmp/asked").split()
         return lines.count("ok"), lines.count("failed")
 
@@ -235,14 +235,17 @@ def add_server(engine: str) -> None:
 
 @contextlib.contextmanager
 def networked(count: int, **more: str) -> Iterator[Networked]:
-    """Yield a cluster of `count` hosts. `more` is added to the agents' environment."""
+    """Yield a cluster of `count` hosts.
+
+    The variables in `more` are added to each agent's environment.
+    """
     reason = why_no_engines()
     if reason:
         pytest.skip(reason)
     with directory_for_disks() as directory:
         environment = {
             "CUBE_DRIVERS_DOCKER_ENABLED": "on",
-            # long enough for a node to keep its tasks during a short outage
+            # The grace period is long enough for a node to keep its tasks during a short outage.
             "CUBE_CLUSTER_NODE_GRACE": "60s",
             "CUBE_NETWORK_INTERFACE": INTERFACE,
             **more,

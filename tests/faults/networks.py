@@ -139,8 +139,8 @@ class Hosts:
         return 7700, 7701, 7702
 
     def wrap(self, number: int, command: list[str]) -> list[str]:
-        # Avoid `ip netns exec`, because it creates a mount namespace that would keep every disk
-        # mounted.
+        # Avoid `ip netns exec`, because it creates a mount namespace that would keep every test
+        # disk mounted.
         return ["nsenter", f"--net={_NAMESPACES / self._namespace(number)}", "--", *command]
 
     def dial(self, address: str, port: int, timeout_s: float) -> socket.socket:
@@ -159,7 +159,7 @@ class Hosts:
         return inside(self._namespace("clients"))
 
     def witness(self) -> tuple[socket.socket, str]:
-        """Return a UDP socket and its address, reachable from every host despite any partition."""
+        """Return a UDP socket and its address, which every host can reach even during a partition."""
         with inside(self._namespace("clients")):
             sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         sock.bind((_CLIENTS, 0))

@@ -25,7 +25,7 @@ from tests.faults.lincheck import Action, Operation, Read, Refused, Register, Un
 
 CLIENTS = 8
 ATTEMPT_S = 2.0  # timeout before trying another node
-RESEND_PROBABILITY = 0.1  # fraction of acknowledged writes to resend with the same key
+RESEND_PROBABILITY = 0.1  # fraction of acknowledged writes to resend with the same idempotency key
 PAUSE_S_MAX = 0.04  # pause between a client's operations, to leave CPU for the agents
 # The HTTP error statuses that are acceptable during a fault.
 _NOT_DONE, _UNKNOWN = 503, 504
@@ -52,15 +52,15 @@ def register(status: int, body: Json) -> Register:
 
 
 class NotDone(Exception):
-    """The request definitely had no effect."""
+    """The exception raised when a request definitely had no effect."""
 
 
 class Lost(Exception):
-    """The request may have taken effect, or may still do so."""
+    """The exception raised when a request may have taken effect or may still take effect."""
 
 
 class Unexpected(Exception):
-    """The response cannot be explained by any injected fault."""
+    """The exception raised when no injected fault can explain a response."""
 
 
 @dataclass(eq=False)
@@ -98,7 +98,8 @@ class Client(threading.Thread):
             while not self._stopped.is_set():
                 key = self._rng.choice(self.keys)
                 draw = self._rng.random()
-                # A pinned client reads more often, because its writes may block for a long time.
+                # A client that is pinned to one node reads more often, because its writes may block
+                # for a long time.
                 if draw < (0.5 if self.pinned else 0.35):
                     self._read(key)
                 elif draw < (0.6 if self.pinned else 0.5):
@@ -181,7 +182,7 @@ class Client(threading.Thread):
             self._write_again(key, headers, action)
 
     def _write_again(self, key: str, headers: Json, done: Write) -> None:
-        """Resend an acknowledged write with the same key and check that the result is the same."""
+        """Resend an acknowledged write with the same idempotency key and expect the same result."""
         try:
             status, body = self._ask("POST", "/v1/jobs", job(key, done.value), headers)
         except (NotDone, Lost):

@@ -26,9 +26,12 @@ KEYS = 5
 BEFORE_S = 0.5
 FAULT_S = 3.0
 AFTER_S = 1.0
-CONVERGE_S = 60.0  # generous for loaded machines; campaigns report the actual time
+# The timeout is generous to allow for loaded machines. Long test campaigns report the actual
+# convergence time.
+CONVERGE_S = 60.0
 POLL_INTERVAL_S = 0.1
-# Shorter than the client timeout, so that an agent's 503 and 504 responses get checked.
+# The write timeout is shorter than the client timeout, so that clients receive and check an agent's
+# 503 and 504 responses.
 WRITE_TIMEOUT = "1s"
 
 
@@ -71,7 +74,7 @@ class Result:
     story: list[str]
     counts: Counter[str]
     undecided: int
-    converged_s: float  # measured from when the fault was healed
+    converged_s: float  # seconds from the end of the fault until the cluster converged
 
 
 class Watch:

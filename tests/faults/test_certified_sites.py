@@ -24,7 +24,7 @@ def is_trusted(cluster: Networked, agent: Agent, context: ssl.SSLContext) -> boo
     try:
         with contextlib.closing(cluster.network.dial(agent.host, 443, 10)) as sock:
             context.wrap_socket(sock, server_hostname=HOST).close()
-    except OSError:  # includes SSLError
+    except OSError:  # This also catches SSLError.
         return False
     return True
 

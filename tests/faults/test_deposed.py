@@ -1,4 +1,4 @@
-"""Tests with a real Raft log that a deposed leader's commands are rejected in a later term."""
+"""Tests that a real Raft cluster rejects a deposed leader's commands in a later term."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def proposer(log: Log) -> Proposer:
 
 
 @pytest.mark.parametrize("is_begun", [True, False])
-async def test_command_of_deposed_leader_is_rejected_for_its_stale_term(
+async def test_command_from_a_deposed_leader_is_rejected_because_its_term_is_stale(
     tmp_path: Path, is_begun: bool
 ) -> None:
     """The test covers two cases. The old leader proposes the command either while it still believes

@@ -29,7 +29,7 @@ while True:
     data, sender = s.recvfrom(100)
     s.sendto(data, sender)
 """
-# Prints how many of its datagrams are echoed back.
+# This script prints how many of the datagrams that it sends are echoed back.
 _SEND = f"""
 import socket, sys
 s = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -77,7 +77,9 @@ def returned(hosts: Hosts, source: int, target: int) -> int:
 
 
 def test_network_cut_affects_only_the_given_link_until_healed(hosts: Hosts) -> None:
-    """An echo needs both directions, so a third host is used to show which links still work."""
+    """An echo needs a link to work in both directions, so a third host is used to show which links
+    still work.
+    """
     with echoing(hosts, 1):
         assert returned(hosts, 2, 1) == SENT
         hosts.cut(2, 1)
@@ -96,11 +98,11 @@ def test_network_cut_affects_only_the_given_link_until_healed(hosts: Hosts) -> N
 def test_packet_loss_drops_the_expected_share_of_datagrams(hosts: Hosts) -> None:
     with echoing(hosts, 1):
         hosts.lose(30)
-        # expect 0.7 * 0.7 = 0.49 for a round trip
+        # A round trip is expected to succeed with probability 0.7 * 0.7 = 0.49.
         assert 0.3 * SENT < returned(hosts, 2, 1) < 0.7 * SENT
 
 
-def test_clients_reach_hosts_despite_cuts_and_packet_loss(hosts: Hosts) -> None:
+def test_clients_reach_hosts_despite_partitions_and_packet_loss(hosts: Hosts) -> None:
     server = "import socket,sys;s=socket.create_server((sys.argv[1],7));print(flush=1);s.accept()"
     command = hosts.wrap(2, [sys.executable, "-c", server, hosts.address(2)])
     hosts.cut(1, 2)

@@ -22,7 +22,9 @@ ON_FIVE = ["isolate the leader", "partial"]
 
 
 @pytest.mark.parametrize("nemesis", NEMESES)
-def test_three_nodes_stay_linearizable_under_host_faults(three: FaultCluster, nemesis: str) -> None:
+def test_three_node_cluster_stays_linearizable_under_host_faults(
+    three: FaultCluster, nemesis: str
+) -> None:
     seed = 2_000 + NEMESES.index(nemesis)
     fault_s = LEADER_S if "leader" in nemesis else OTHER_S
     result = Round(three, nemesis, seed, fault_s).run()
@@ -30,7 +32,9 @@ def test_three_nodes_stay_linearizable_under_host_faults(three: FaultCluster, ne
 
 
 @pytest.mark.parametrize("nemesis", ON_FIVE)
-def test_five_nodes_stay_linearizable_under_partitions(five: FaultCluster, nemesis: str) -> None:
+def test_five_node_cluster_stays_linearizable_under_partitions(
+    five: FaultCluster, nemesis: str
+) -> None:
     seed = 2_100 + ON_FIVE.index(nemesis)
     result = Round(five, nemesis, seed, LEADER_S).run()
     assert not result.undecided

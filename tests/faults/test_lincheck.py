@@ -224,7 +224,7 @@ def simulated(count: int, seed: int) -> list[Operation]:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_checker_accepts_long_valid_history_and_rejects_it_with_one_wrong_operation(
+def test_checker_accepts_long_valid_history_but_rejects_it_once_one_operation_is_made_wrong(
     seed: int,
 ) -> None:
     history = simulated(1_000, seed)

@@ -92,7 +92,9 @@ for at in env["DB"], env["CUBE_SERVICE_API_HTTP"], env["CUBE_SERVICE_DB_HOST"] +
 """
 
 
-def test_service_address_in_environment_reaches_the_service(tmp_path: Path) -> None:
+def test_service_is_reachable_at_the_address_given_in_an_environment_variable(
+    tmp_path: Path,
+) -> None:
     with networked(2, CUBE_DRIVERS_PROCESS_ENABLED="on") as cluster:
         cluster.cube("cluster", "settings", "policy=spread")
         for job in ("shop", "blog"):
@@ -111,7 +113,7 @@ def test_service_address_in_environment_reaches_the_service(tmp_path: Path) -> N
         assert {task["id"]: task["attempt"] for task in cluster.tasks("web")} == before
 
 
-def test_container_sharing_another_services_network_resolves_names() -> None:
+def test_container_that_shares_the_network_of_another_service_can_resolve_names() -> None:
     with networked(2) as cluster:
         # `web` reaches `client` using the host name `tunnel`.
         cluster.cube("run", str(NAMES.with_name("partners.yaml")))
@@ -121,7 +123,10 @@ def test_container_sharing_another_services_network_resolves_names() -> None:
 
 @pytest.fixture(scope="module")
 def shop() -> Iterator[Networked]:
-    """Yield three hosts with `web` on each and `db` on one. Each test must restore this setup."""
+    """Yield a three-host cluster that runs `web` on every host and `db` on one host.
+
+    Each test must restore this setup.
+    """
     with networked(3) as cluster:
         for number in EVERYWHERE:
             add_server(cluster.network.engine(number))
@@ -135,7 +140,7 @@ def shop() -> Iterator[Networked]:
 def wait_for_web(cluster: Networked) -> list[Container]:
     """Wait until `web` is healthy on all hosts, and return its containers.
 
-    Its health check connects to `db` by name.
+    The health check of `web` connects to `db` by name.
     """
     found: list[Container] = []
 
@@ -184,7 +189,7 @@ def held_connections(
             ask(sock)
 
 
-def test_name_lookups_connections_and_published_ports_all_survive_agent_crashes(
+def test_name_lookups_and_open_connections_and_published_ports_survive_agent_crashes(
     shop: Networked,
 ) -> None:
     """The agents are killed one at a time. Then two are killed at once, which leaves the cluster
@@ -236,7 +241,9 @@ def test_idle_connections_survive_switching_between_wireguard_and_vxlan(shop: Ne
             wait_for_answers(shop, containers)
 
 
-def test_status_and_why_commands_identify_node_blocked_by_firewalld(shop: Networked) -> None:
+def test_node_blocked_by_firewalld_is_identified_by_cube_status_and_cube_why(
+    shop: Networked,
+) -> None:
     """The test installs an nftables table named firewalld that rejects the same traffic as
     firewalld's default zone.
     """
@@ -259,7 +266,7 @@ def test_status_and_why_commands_identify_node_blocked_by_firewalld(shop: Networ
     wait_for_web(shop)
 
 
-def test_status_names_job_with_containers_from_an_older_release_until_it_is_restarted(
+def test_cluster_status_warns_about_job_with_containers_from_older_release_until_job_is_restarted(
     shop: Networked,
 ) -> None:
     """Release 0.2.0 wrote network.json without the key `unbound`."""
@@ -326,11 +333,11 @@ def test_killing_docker_engine_does_not_interrupt_task_traffic(shop: Networked) 
     wait_for_web(shop)
 
 
-def test_published_port_is_skipped_on_host_where_another_program_listens(
+def test_port_is_not_published_on_a_host_where_another_program_already_listens_on_it(
     shop: Networked, tmp_path: Path
 ) -> None:
-    """If the program were sshd, redirecting its port would lock users out. The other hosts still
-    publish the port.
+    """If the other program were sshd, redirecting its port would lock users out. The other hosts
+    still publish the port.
     """
     with inside(shop.network.space(3)):
         sshd = socket.socket()
@@ -351,7 +358,9 @@ def test_published_port_is_skipped_on_host_where_another_program_listens(
         sshd.settimeout(20)
         with dial(shop.network.address(3)):
             session, _ = sshd.accept()
-        session.close()  # close after the client, or TIME_WAIT would hold the port for a minute
+        # Close the server side after the client side, or TIME_WAIT would keep the port in use for a
+        # minute.
+        session.close()
     shop.wait_for("the port is free, and published", lambda: is_git(shop, 3))
     shop.cube("stop", "git")
 
@@ -373,7 +382,7 @@ def is_git(cluster: Networked, host: int) -> bool:
         return False
 
 
-def test_traffic_avoids_dead_host_and_host_can_rejoin_as_new_node(shop: Networked) -> None:
+def test_traffic_avoids_a_dead_host_and_that_host_can_rejoin_as_a_new_node(shop: Networked) -> None:
     """New connections reach other tasks within seconds, and open connections are reset once the
     node is marked down. After the node is removed, its host rejoins with an empty data directory.
     The host cannot join the task network as long as one of its addresses overlaps that network's

@@ -67,7 +67,7 @@ def test_image_built_from_source_runs_on_every_host(cluster: Networked, tmp_path
     assert "from this cluster" in cluster.cube("status", "own")
 
 
-def test_image_runs_even_if_receiving_node_dies_right_after_push(
+def test_image_runs_even_if_the_node_that_received_it_dies_right_after_the_push(
     cluster: Networked, tmp_path: Path
 ) -> None:
     receiver = cluster.agents[1]

@@ -21,7 +21,7 @@ FILE = ROOT / "tests" / "e2e" / "cases" / "replicas-one-port.yaml"
 LISTENER = "import socket, time; s = socket.create_server(('', 18080)); time.sleep(600)"
 
 
-def test_status_and_why_commands_report_node_where_published_port_is_in_use() -> None:
+def test_cli_reports_the_node_on_which_a_published_port_is_already_in_use() -> None:
     with networked(2) as cluster:
         other = subprocess.Popen(cluster.network.wrap(2, [sys.executable, "-c", LISTENER]))
         try:

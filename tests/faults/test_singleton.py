@@ -26,7 +26,8 @@ from tests.raft.disks import directory_for_disks
 pytestmark = [pytest.mark.e2e, pytest.mark.root]
 
 NODES = 5
-# Nodes are marked down long before their tasks stop, so only the lease prevents an overlap.
+# Nodes are marked down long before their tasks stop, so only the lease prevents two instances from
+# running at once.
 ENVIRONMENT = {"CUBE_DRIVERS_PROCESS_ENABLED": "on", "CUBE_CLUSTER_NODE_GRACE": "1s"}
 LOST_AFTER, STOP_TIMEOUT = "2s", "3s"
 # The task ignores SIGTERM, so it runs for as long as its lease allows.
@@ -61,7 +62,11 @@ class Witness:
         return [fence for fence, _ in itertools.groupby(fence for _, fence in list(self.heard))]
 
     def gap_s(self, before: int, after: int) -> float:
-        """Return the seconds between the last message with token `before` and the first with `after`."""
+        """Return the gap in seconds between the messages that carry two fencing tokens.
+
+        The gap runs from the last message with token `before` to the first message with token
+        `after`.
+        """
         heard = list(self.heard)
         first_s = next(at_s for at_s, fence in heard if fence == after)
         return first_s - max(at_s for at_s, fence in heard if fence == before)
@@ -147,7 +152,7 @@ CASES: dict[str, Callable[[Agent, Agent], list[Agent]]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_singleton_task_never_overlaps_with_its_replacement_during_partition(
+def test_singleton_task_never_runs_at_the_same_time_as_its_replacement_during_a_partition(
     cluster: FaultCluster, witness: Witness, case: str
 ) -> None:
     network = cluster.network

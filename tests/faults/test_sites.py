@@ -70,7 +70,8 @@ def libraries(program: str) -> list[str]:
     return [word for word in output.stdout.split() if word.startswith("/")]
 
 
-UNVERIFIED_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # accepts any certificate
+# This TLS context accepts any certificate.
+UNVERIFIED_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 UNVERIFIED_TLS.check_hostname, UNVERIFIED_TLS.verify_mode = False, ssl.CERT_NONE
 
 
@@ -205,7 +206,9 @@ def test_no_ingress_request_fails_while_tasks_or_proxies_are_replaced(shop: Shop
     assert failures == []
 
 
-def test_proxy_serves_user_supplied_certificate_and_reloads_it_when_replaced(shop: Shop) -> None:
+def test_proxy_serves_user_supplied_certificate_and_reloads_it_when_the_certificate_is_replaced(
+    shop: Shop,
+) -> None:
     before = shop.sites[0].certificate()
     assert before is not None
     for _ in range(2):
@@ -234,7 +237,7 @@ def test_reverse_proxy_serves_website_and_can_restart_while_agent_is_down(shop: 
     shop.wait()
 
 
-def test_why_command_reports_node_on_which_another_program_uses_port_80(shop: Shop) -> None:
+def test_cli_explains_that_another_program_is_using_port_80_on_a_node(shop: Shop) -> None:
     cluster = shop.cluster
     cluster.cube("stop", INGRESS_JOB)
     assert f"job {INGRESS_JOB} is stopped" in cluster.cube("why", "shop")

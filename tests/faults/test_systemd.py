@@ -40,7 +40,9 @@ def is_ready(host: SystemdHost) -> bool:
     return output == "node h1 is ready\n"
 
 
-def test_tasks_keep_running_when_systemd_agent_restarts_hangs_crashes_or_is_uninstalled() -> None:
+def test_tasks_keep_running_when_agent_under_systemd_restarts_or_hangs_or_crashes_or_is_uninstalled() -> (
+    None
+):
     with systemd_hosts(2) as [host, other]:
         output = host.cube("agent", "install", "--bind", "10.99.0.9", code=2)
         assert "10.99.0.9" in output

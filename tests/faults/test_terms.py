@@ -17,7 +17,8 @@ from tests.faults.registers import job
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root]
 
-AWAY_S = 2.0  # several election timeouts, which is long enough to trigger any election
+# This period spans several election timeouts, which is long enough to trigger any election.
+AWAY_S = 2.0
 JSON = {"Content-Type": "application/json"}
 
 

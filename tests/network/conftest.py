@@ -21,7 +21,8 @@ def skip_reason() -> str:
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     """Yield a simulated network with three hosts, one node per host and four tasks.
 
-    Tasks 1t2, 1t3 and 2t2 are in the network `shop`, and task 1t4 is in `blog`.
+    The tasks named `1t2`, `1t3` and `2t2` are in the network `shop`, and task `1t4` is in the
+    network `blog`.
     """
     if reason := skip_reason():
         pytest.skip(reason)

@@ -161,12 +161,12 @@ def echoes_large_payload(one: socket.socket) -> bool:
 class Cluster:
     """The cluster state shared by all nodes. plan() derives each node's configuration from it."""
 
-    hosts: dict[int, str]  # advertise address, by node number
+    hosts: dict[int, str]  # Maps each node number to the address that the node advertises.
     keys: dict[int, str] = field(default_factory=dict)
     down: set[int] = field(default_factory=set)
     transport: Transport = Transport.WIREGUARD
     tasks: dict[str, tuple[int, DnsClient]] = field(default_factory=dict)
-    # endpoints, by service number
+    # Maps each service number to the service's endpoints.
     services: dict[int, tuple[Endpoint, ...]] = field(default_factory=dict)
     by_port: dict[int, tuple[PortEndpoints, ...]] = field(default_factory=dict)
     published: dict[tuple[Protocol, int], tuple[Endpoint, ...]] = field(default_factory=dict)
@@ -347,7 +347,7 @@ class Lab(Hosts):
         return msgspec.convert(self.nodes[number].do("look"), Mesh)
 
     def apply(self, *numbers: int) -> None:
-        """Apply the current network plan on the given nodes, or on all nodes by default."""
+        """Apply the current network configuration on the given nodes, or on all nodes by default."""
         targets = numbers or tuple(self.nodes)
         for number in targets:
             self.nodes[number].send("apply", self.cluster.plan(number))
@@ -355,7 +355,7 @@ class Lab(Hosts):
             self.nodes[number].answer()
 
     def tries(self, number: int) -> bool:
-        """Apply the current network plan on the node. Return False if the host rejects the plan."""
+        """Apply the current network configuration on the node. Return False if the host rejects it."""
         try:
             self.apply(number)
         except AssertionError:

@@ -26,7 +26,7 @@ GATE1, GATE2 = gateway(RANGE, 1), gateway(RANGE, 2)
 CLIENT = "10.99.0.250"
 TASK_TARGETS = (DB1, DB2, service_address(RANGE, 1), service_address(RANGE, 2))
 PROCESS_PORT = 6000
-IP_PKTINFO = 8  # the socket module defines this only since Python 3.12
+IP_PKTINFO = 8  # The socket module defines this constant only in Python 3.12 and later.
 RAW = (socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW)
 
 
@@ -87,7 +87,8 @@ def nothing_arrives(lab: Lab) -> Iterator[None]:
     """Assert that no datagram sent inside the `with` block reaches a listener."""
     before = len(lab.talk.heard)
     yield
-    # these probes take the same paths, so they arrive after the attack packets
+    # These probes take the same network paths as the attack packets, so they arrive after those
+    # packets.
     for address in (DB1, DB2):
         assert lab.ask_udp(1, address).endswith(GATE1)
     assert lab.ask_udp("clients", lab.address(1), 8080).endswith(CLIENT)
@@ -163,7 +164,7 @@ def test_task_reaches_other_tasks_only_if_they_share_a_network(lab: Lab) -> None
 
 
 def test_host_can_reach_every_task(lab: Lab) -> None:
-    """This is a known limitation, documented in docs/SECURITY.md."""
+    """The host's access to every task is a known limitation, documented in docs/SECURITY.md."""
     for address in (*TASK_TARGETS, BLOG):
         assert lab.ask_udp(1, address).endswith(GATE1)
 
@@ -184,8 +185,12 @@ def bridge_named(lab: Lab, name: str) -> Iterator[None]:
 
 
 @pytest.mark.parametrize("name", ["docker0", "br-0123456789ab", "cbr-01234567", "podman1"])
-def test_task_reaches_only_published_ports_of_bridge_containers(lab: Lab, name: str) -> None:
-    """The bridge gets its name after Cube wrote its rules, like a network that is created later."""
+def test_task_can_reach_only_the_published_ports_of_containers_on_a_docker_bridge(
+    lab: Lab, name: str
+) -> None:
+    """The bridge is named only after Cube has written its firewall rules, which simulates a Docker
+    network that is created later.
+    """
     publish = f"PREROUTING -p udp --dport 8090 -j DNAT --to 172.17.0.2:{PORT}".split()
     lab.run(1, "iptables", "-t", "nat", "-A", *publish)
     try:
@@ -198,7 +203,7 @@ def test_task_reaches_only_published_ports_of_bridge_containers(lab: Lab, name: 
         lab.run(1, "iptables", "-t", "nat", "-D", *publish)
 
 
-def test_task_reaches_a_lan_behind_a_bridge_that_is_not_the_engines(lab: Lab) -> None:
+def test_task_can_reach_a_lan_behind_a_bridge_that_docker_does_not_own(lab: Lab) -> None:
     with bridge_named(lab, "br-lan"), lab.listening("bridge", "machine", "", PORT):
         lab.apply(1)
         assert lab.ask_udp("1t4", "172.17.0.2").startswith("machine ")
@@ -222,16 +227,19 @@ def test_forged_tunnel_packets_are_dropped(lab: Lab, source: int | str) -> None:
                 udp.sendto(forged, target)
 
 
-def test_bridge_container_cannot_pose_as_another_node(lab: Lab) -> None:
+def test_container_on_docker_bridge_cannot_impersonate_another_node(lab: Lab) -> None:
     """The packet is addressed to the container's own host, so NAT does not rewrite the forged source."""
     forged = vxlan(2, 1, datagram(GATE2, DB1))
-    lab.run(1, "sysctl", "-qw", "net.ipv4.conf.docker0.rp_filter=2")  # systemd's default
+    # Use the rp_filter value that systemd sets by default.
+    lab.run(1, "sysctl", "-qw", "net.ipv4.conf.docker0.rp_filter=2")
     with nothing_arrives(lab), open_socket(lab, "bridge", *RAW) as raw:
         for target in (lab.address(1), "172.17.0.1"):
             raw.sendto(datagram(lab.address(2), target, TUNNEL_PORT, forged), (target, 0))
 
 
-def test_tunnel_packet_from_0_0_0_0_is_dropped_while_a_peers_address_is_unknown(lab: Lab) -> None:
+def test_tunnel_packet_with_all_zero_source_address_is_dropped_while_a_peer_is_unresolved(
+    lab: Lab,
+) -> None:
     """An unresolved peer has the placeholder address 0.0.0.0. The kernel accepts that source in
     broadcasts because DHCP needs it.
     """
@@ -252,7 +260,7 @@ def test_tunnel_packet_from_0_0_0_0_is_dropped_while_a_peers_address_is_unknown(
     ("source", "port"),
     [("clients", INBOUND_PORT), ("1t4", INBOUND_PORT), ("bridge", TUNNEL_PORT)],
 )
-def test_forged_fragment_is_not_reassembled_with_genuine_node_fragment(
+def test_forged_fragment_is_not_reassembled_with_a_genuine_fragment_from_a_node(
     lab: Lab, source: str, port: int
 ) -> None:
     """A reassembled packet appears to come from the interface on which its last fragment arrived."""
@@ -261,7 +269,7 @@ def test_forged_fragment_is_not_reassembled_with_genuine_node_fragment(
     harmless = datagram(*ends, 9, bytes(len(forged)))
     with nothing_arrives(lab), open_socket(lab, source, *RAW) as raw:
         raw.sendto(fragments(datagram(*ends, port, forged))[0], (ends[1], 0))
-        # making a connection, which is refused, gives the fragment time to arrive
+        # Attempt a connection, which will be refused, to give the fragment time to arrive.
         lab.ask(source, lab.address(1), 9)
         with open_socket(lab, 2, *RAW) as node:
             for part in fragments(harmless):
@@ -354,7 +362,7 @@ def test_packet_mark_set_by_a_task_has_no_effect(lab: Lab) -> None:
         lab.run(1, "iptables", "-P", "INPUT", "ACCEPT")
 
 
-def test_task_cannot_take_its_neighbours_address(lab: Lab) -> None:
+def test_task_cannot_spoof_the_address_of_a_neighbouring_task(lab: Lab) -> None:
     own, gate = mac_of(lab, "1t4"), mac_of(lab, 1, lab.names(1).gateway)
     arp = struct.pack("!HHBBH", 1, 0x0800, 6, 4, 1) + bytes.fromhex(own.replace(":", ""))
     arp += socket.inet_aton(WEB) + bytes(6) + socket.inet_aton(GATE1)
@@ -368,7 +376,7 @@ def test_task_cannot_take_its_neighbours_address(lab: Lab) -> None:
     assert lab.ask_udp("2t2", WEB, timeout_s=SILENCE_S) == f"1t2 saw {DB2}"
 
 
-def test_egress_filter_drops_spoofed_frame_sent_directly_to_another_tasks_mac_address(
+def test_egress_filter_drops_spoofed_frame_sent_directly_to_the_mac_address_of_another_task(
     lab: Lab,
 ) -> None:
     victim, gate = mac_of(lab, "1t2"), mac_of(lab, 1, lab.names(1).gateway)
@@ -380,7 +388,9 @@ def test_egress_filter_drops_spoofed_frame_sent_directly_to_another_tasks_mac_ad
     assert lab.ask_udp("1t4", lab.address(1), 8080).startswith("2t2 ")
 
 
-def test_port_on_localhost_does_not_capture_traffic_to_other_loopback_addresses(lab: Lab) -> None:
+def test_port_published_on_localhost_does_not_capture_traffic_to_other_loopback_addresses(
+    lab: Lab,
+) -> None:
     port = HostPort(Protocol.TCP, 9001, Endpoint(WEB, PORT), "127.0.0.1")
     lab.cluster.loopback_ports = {1: (port,)}
     lab.apply()
@@ -398,10 +408,10 @@ def test_private_host_port_is_reachable_only_from_its_own_host(lab: Lab) -> None
         assert set(lab.ask(source, lab.address(1), 9002)) == {"ConnectionRefusedError"}
 
 
-def test_private_host_port_accepts_cluster_nodes_that_are_outside_the_overlay_network(
+def test_private_host_port_accepts_connections_from_cluster_nodes_outside_the_overlay_network(
     lab: Lab,
 ) -> None:
-    """The proxy on a node outside the task network has no other route to a site's tasks."""
+    """A proxy that runs on a node outside the overlay network has no other route to a site's tasks."""
     port = HostPort(Protocol.TCP, 9002, Endpoint(WEB, PORT), is_private=True)
     lab.cluster.host_ports = {1: (port,)}
     lab.cluster.outside_nodes = (CLIENT, "fd00::1")
@@ -414,7 +424,9 @@ def test_private_host_port_accepts_cluster_nodes_that_are_outside_the_overlay_ne
         lab.apply()
 
 
-def test_docker_user_chain_still_applies_if_the_agent_starts_after_docker(lab: Lab) -> None:
+def test_iptables_docker_user_chain_still_applies_if_the_agent_starts_after_docker(
+    lab: Lab,
+) -> None:
     """The test starts with the jump to DOCKER-USER after Cube's rule, because older releases left
     the rules in that order.
     """
@@ -476,7 +488,8 @@ def test_removed_node_cannot_reach_tasks_even_if_it_keeps_running(
             assert keys[2] not in lab.run(1, "wg", "show", tunnel, "peers")
     finally:
         lab.cluster.hosts, lab.cluster.keys = hosts, keys
-        for number in (1, 2):  # otherwise node 2 keeps its old WireGuard session for 15 s
+        # Reset the peers on both nodes, or node 2 would keep its old WireGuard session for 15 s.
+        for number in (1, 2):
             lab.nodes[number].do(
                 "apply", msgspec.structs.replace(lab.cluster.plan(number), peers=())
             )

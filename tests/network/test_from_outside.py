@@ -39,7 +39,7 @@ def published(lab: Lab) -> None:
     lab.apply()
 
 
-def test_published_port_forwards_to_other_host_and_keeps_client_address(
+def test_published_port_forwards_to_another_host_and_preserves_the_client_address(
     lab: Lab,
 ) -> None:
     replies = lab.ask("clients", lab.address(3), 8080, times=24)
@@ -54,7 +54,7 @@ def test_published_port_prefers_tasks_on_the_same_host(lab: Lab) -> None:
     assert set(lab.ask("clients", lab.address(2), 8080, times=12)) == {f"2t2 saw {CLIENT}"}
 
 
-def test_published_port_is_reachable_from_host_including_via_localhost(lab: Lab) -> None:
+def test_published_port_is_reachable_from_the_host_itself_and_through_localhost(lab: Lab) -> None:
     """A published port must be reachable whether or not the host runs one of the target tasks."""
     for host, address in (
         (1, "127.0.0.1"),
@@ -80,7 +80,7 @@ def test_published_port_without_tasks_refuses_connections_immediately(lab: Lab) 
     assert set(replies) == {"ConnectionRefusedError"}
 
 
-def test_host_port_is_open_only_on_the_tasks_own_host(lab: Lab) -> None:
+def test_host_port_is_open_only_on_the_host_that_runs_the_task(lab: Lab) -> None:
     assert set(lab.ask("clients", lab.address(1), 9000)) == {f"1t2 saw {CLIENT}"}
     assert set(lab.ask("clients", lab.address(2), 9000, timeout_s=SILENCE_S)) == {"TimeoutError"}
 
@@ -118,7 +118,7 @@ def test_process_tasks_are_reachable_over_udp(lab: Lab) -> None:
             assert lab.ask_udp("clients", lab.address(host), 8082) == f"process saw {CLIENT}"
 
 
-def test_outbound_task_traffic_uses_the_hosts_address(lab: Lab) -> None:
+def test_outbound_task_traffic_uses_the_address_of_the_host(lab: Lab) -> None:
     with lab.listening("clients", "world"):
         assert set(lab.ask("1t2", CLIENT)) == {f"world saw {lab.address(1)}"}
 
@@ -175,7 +175,7 @@ def test_task_cannot_spoof_the_address_of_another_host(lab: Lab, forged: str) ->
         for _ in range(3):
             sock.sendto(b"?", (DB1, PORT))
     lab.run("1t4", "ip", "address", "del", f"{forged}/32", "dev", "eth0")
-    # the forged packets would have arrived by now
+    # Once this reply arrives, any forged packets that got through have arrived too.
     assert lab.ask_udp("1t2", DB1) == f"1t3 saw {WEB}"
     lab.run(1, "sysctl", "-qw", "net.ipv4.conf.all.rp_filter=1")
     assert forged not in lab.talk.heard[received_before:]
@@ -191,7 +191,7 @@ def test_task_cannot_reach_unpublished_ports_of_another_host(lab: Lab) -> None:
     lab.run(2, "iptables", "-D", "INPUT", "-j", "ACCEPT")
 
 
-def test_task_cannot_reach_its_hosts_loopback_interface(lab: Lab) -> None:
+def test_task_cannot_reach_the_loopback_interface_of_its_host(lab: Lab) -> None:
     """The host's own firewall is opened, so that only Cube's rules can block the traffic."""
     space = lab.space("1t4")
     lab.run(1, "iptables", "-I", "INPUT", "-i", lab.names(1).gateway, "-j", "ACCEPT")

@@ -83,7 +83,7 @@ def test_udp_client_with_fixed_source_port_moves_to_new_endpoint(lab: Lab) -> No
 
 
 def test_service_stays_reachable_as_it_grows_to_many_endpoints_and_shrinks_again(lab: Lab) -> None:
-    """Each endpoint is repeated to simulate more tasks than fit in the small nftables map."""
+    """Endpoints are repeated to simulate more tasks than the small nftables map can hold."""
     set_endpoints(lab, *BOTH * 7)
     for where, address, port in (("1t2", SERVICE, PORT), ("clients", lab.address(3), 8090)):
         replies = lab.ask(where, address, port, times=30)
@@ -115,7 +115,7 @@ def test_no_connection_fails_during_200_endpoint_changes(lab: Lab) -> None:
             )
             (reply,) = lab.ask(where, address, port)
             count[number] += 1
-            time.sleep(0.02)  # leave some CPU for the endpoint updates
+            time.sleep(0.02)  # leave some CPU time for the endpoint updates
             if "saw" not in reply:
                 failed.append(reply)
 
@@ -179,13 +179,16 @@ def test_agent_restores_rules_and_links_removed_by_other_programs(lab: Lab, comm
     command = command.replace("TUNNEL", names.tunnel).replace("GATEWAY", names.gateway)
     lab.run(1, *command.split())
     until(lambda: lab.nodes[1].do("mended") > mended)
-    lab.heal()  # flushing the ruleset also removes the lab's own table, which later tests need
+    # flushing the ruleset also removes the test network's own nftables table, which later tests
+    # need
+    lab.heal()
     assert set(lab.ask("1t2", SERVICE)) == {f"2t2 saw {WEB}"}
 
 
 def test_pending_connection_to_dead_node_is_redirected_to_another_task(lab: Lab) -> None:
-    """The first packet was routed to the dead node, and conntrack would keep that choice for as
-    long as the client retries.
+    """The client's first packet was routed to the dead node.
+
+    Without intervention, conntrack would keep sending the client's retries to that node.
     """
     set_endpoints(lab, Endpoint(DB2))
     lab.run(2, "ip", "link", "set", "eth0", "down")
@@ -201,7 +204,9 @@ def test_pending_connection_to_dead_node_is_redirected_to_another_task(lab: Lab)
         lab.run(2, "ip", "link", "set", "eth0", "up")
 
 
-def test_connections_to_down_node_are_reset_and_new_ones_go_elsewhere(lab: Lab) -> None:
+def test_connections_to_a_down_node_are_reset_and_new_connections_go_to_other_nodes(
+    lab: Lab,
+) -> None:
     set_endpoints(lab, Endpoint(DB2))
     with (
         lab.connection("1t2", SERVICE) as task,

@@ -45,8 +45,9 @@ def tables(lab: Lab, host: int) -> str:
 
 
 def test_overlay_network_without_wireguard_works_with_two_nodes_on_one_host(tmp_path: Path) -> None:
-    """Nodes 1 and 2 share a host, and node 3 is on another. WireGuard is not used. Taking the nodes
-    down must restore their host's original network configuration.
+    """Nodes 1 and 2 share a host, and node 3 is on another host. WireGuard is not used.
+
+    Shutting the nodes down must restore their host's original network configuration.
     """
     if reason := skip_reason():
         pytest.skip(reason)
@@ -74,7 +75,8 @@ def test_overlay_network_without_wireguard_works_with_two_nodes_on_one_host(tmp_
             one.recv(100)
             assert echoes_large_payload(one)
 
-        with lab.listening(1, "resolver 2", gateway(RANGE, 2), 53):  # the only running resolver
+        # this is the only resolver that is running
+        with lab.listening(1, "resolver 2", gateway(RANGE, 2), 53):
             for node, task in zip((1, 2, 3), tasks, strict=True):
                 answer = lab.ask_udp(f"{node}t2", gateway(RANGE, node), 53)
                 assert answer == f"resolver 2 saw {task}"
@@ -90,15 +92,16 @@ def test_overlay_network_without_wireguard_works_with_two_nodes_on_one_host(tmp_
 
 
 def test_idle_connection_survives_turning_wireguard_off_and_on_again(lab: Lab) -> None:
-    """Hosts switch one at a time. Meanwhile, hosts that use different transports cannot reach each
-    other.
+    """The hosts switch transports one at a time.
+
+    During the switch, hosts that use different transports cannot reach each other.
     """
     across = task_address(RANGE, 2, 2)
     with lab.connection("1t2", across) as one:
         one.recv(100)
         for transport in (Transport.PLAIN, Transport.WIREGUARD):
-            # Only idle connections survive the change (docs/network.md). Send the delayed ACK now, and
-            # follow it with a round trip so that it has arrived.
+            # Only idle connections survive a change of transport (docs/network.md). Send the
+            # delayed ACK now, and then make a round trip to be sure that the ACK has arrived.
             one.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
             lab.ask("1t2", across)
             lab.cluster.transport = transport
@@ -114,7 +117,7 @@ def test_tasks_on_one_host_reach_each_other_without_wireguard_tools(tmp_path: Pa
     """
     if reason := skip_reason():
         pytest.skip(reason)
-    lab = Lab(tmp_path, {1: 1, 2: 1, 3: 2}, path="/nonexistent")  # Debian has wg in /usr/bin
+    lab = Lab(tmp_path, {1: 1, 2: 1, 3: 2}, path="/nonexistent")  # Debian installs wg in /usr/bin
     try:
         mesh = lab.look(1)
         assert (mesh.kind, mesh.public_key) == (MeshKind.KERNEL, "")
@@ -152,8 +155,9 @@ def test_tunnel_works_between_hosts_with_ipv6_addresses(lab: Lab) -> None:
 
 
 def test_node_with_emptied_data_directory_removes_its_old_interfaces(lab: Lab) -> None:
-    """The node rejoins with a different node number. If its old tunnel were not removed, the
-    tunnel's port would still be in use.
+    """The node rejoins with a different node number.
+
+    Its old tunnel must be removed, or the tunnel's port would still be in use.
     """
     lab.nodes[3].kill()
     shutil.rmtree(lab.directory / "n3")
@@ -179,8 +183,10 @@ def test_node_with_emptied_data_directory_removes_its_old_interfaces(lab: Lab) -
 
 
 def test_single_node_cluster_creates_no_tunnel(lab: Lab) -> None:
-    """A single node also has no other resolver to fall back on. While its resolver is down, DNS
-    queries are dropped rather than refused, so that clients retry.
+    """A single-node cluster has no second DNS resolver to fall back on.
+
+    While the node's resolver is down, queries are dropped rather than refused, so that clients
+    retry.
     """
     hosts = lab.cluster.hosts
     lab.cluster.hosts = {1: hosts[1]}

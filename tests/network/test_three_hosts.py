@@ -22,12 +22,17 @@ WEB_SERVICE, DB_SERVICE, EMPTY_SERVICE = (service_address(RANGE, n) for n in (1,
 
 @pytest.fixture(autouse=True, scope="module")
 def services(lab: Lab) -> None:
-    """Define three services. `db` has tasks on two hosts, and the third service has none."""
+    """Define three services.
+
+    The `db` service has tasks on two hosts, and the third service has no tasks.
+    """
     lab.cluster.services = {1: (Endpoint(WEB),), 2: (Endpoint(DB1), Endpoint(DB2)), 3: ()}
     lab.apply()
 
 
-def test_service_balances_across_hosts_and_keeps_client_address(lab: Lab) -> None:
+def test_service_balances_connections_across_hosts_and_preserves_the_client_address(
+    lab: Lab,
+) -> None:
     replies = lab.ask("1t2", DB_SERVICE, times=24)
     assert set(replies) == {f"1t3 saw {WEB}", f"2t2 saw {WEB}"}
 
@@ -49,8 +54,9 @@ def test_tasks_without_a_shared_network_cannot_connect_regardless_of_host(lab: L
 def test_first_connection_of_new_task_succeeds_even_if_target_host_is_updated_late(
     lab: Lab,
 ) -> None:
-    """The other host may learn of the new task a few milliseconds late. It must not refuse the
-    task's first connection in the meantime.
+    """The target host may learn about the new task a few milliseconds late.
+
+    That host must not refuse the task's first connection in the meantime.
     """
     lab.task(1, 5, "shop")
     lab.apply(1)
@@ -91,7 +97,7 @@ def test_one_running_resolver_serves_tasks_on_all_hosts(lab: Lab) -> None:
             assert replies == {f"resolver 3 saw {address}"}
 
 
-async def test_fake_network_routes_to_the_same_tasks_as_the_real_one(lab: Lab) -> None:
+async def test_fake_network_routes_to_the_same_tasks_as_the_real_network(lab: Lab) -> None:
     fake: Network = (fake_network := FakeNetwork())
     await fake.apply(lab.cluster.plan(1))
     for space, source in (("1t2", WEB), ("1t4", BLOG)):

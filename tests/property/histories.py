@@ -48,10 +48,10 @@ MESH = Mesh(MeshKind.KERNEL, "key", 7703, 1420)
 NETWORK = NetworkSettings(enabled=True, range="10.212.0.0/14")
 
 
-@cache  # strategies are slow to construct
+@cache  # cached because strategies are slow to construct
 def node_facts() -> st.SearchStrategy[NodeFacts]:
-    # Two nodes share a host, and therefore its ports. Nodes may move between hosts. A node's
-    # capacity never shrinks, because overcommitted() relies on that.
+    # Two nodes share a host, so they also share its ports. Nodes may move between hosts. A node's
+    # capacity never shrinks here, because overcommitted() assumes that it does not.
     return st.builds(
         lambda i, mesh, away: facts(
             f"n{i}",
@@ -67,7 +67,7 @@ def node_facts() -> st.SearchStrategy[NodeFacts]:
     )
 
 
-@cache  # strategies are slow to construct
+@cache  # cached because strategies are slow to construct
 def specs() -> st.SearchStrategy[JobSpec]:
     ports = st.sampled_from(
         [
@@ -87,7 +87,7 @@ def specs() -> st.SearchStrategy[JobSpec]:
             count=count,
             driver=driver,
             ports=port,
-            # also test tasks that reserve no resources
+            # include tasks that reserve no resources
             resources=Resources(cpu, (64 << 20) if cpu else 0, 0),
             command=(command,),
             mounts=tuple(
@@ -118,12 +118,12 @@ def specs() -> st.SearchStrategy[JobSpec]:
     )
 
 
-@cache  # strategies are slow to construct
+@cache  # cached because strategies are slow to construct
 def run_job_ids() -> st.SearchStrategy[JobId]:
     return st.builds(run_id, st.sampled_from([JobId("job-c"), JobId("job-a")]), st.integers(0, 3))
 
 
-@cache  # strategies are slow to construct
+@cache  # cached because strategies are slow to construct
 def run_steps() -> st.SearchStrategy[c.RunStep]:
     times = st.sampled_from([0, 1000, 1100, 1200, 5000])
     return st.builds(
@@ -138,7 +138,7 @@ def run_steps() -> st.SearchStrategy[c.RunStep]:
     )
 
 
-@cache  # strategies are slow to construct
+@cache  # cached because strategies are slow to construct
 def run_ends() -> st.SearchStrategy[c.RunEnd]:
     return st.builds(
         c.RunEnd,
@@ -150,7 +150,7 @@ def run_ends() -> st.SearchStrategy[c.RunEnd]:
     )
 
 
-@cache  # strategies are slow to construct
+@cache  # cached because strategies are slow to construct
 def task_ids() -> st.SearchStrategy[TaskId]:
     """Return a strategy for task ids that the generated plans may have created."""
     from cube.model.ids import TaskIds
@@ -162,7 +162,7 @@ def task_ids() -> st.SearchStrategy[TaskId]:
     )
 
 
-@cache  # strategies are slow to construct
+@cache  # cached because strategies are slow to construct
 def placements() -> st.SearchStrategy[c.GroupPlacement]:
     @st.composite
     def build(draw: st.DrawFn) -> c.GroupPlacement:
@@ -184,7 +184,7 @@ def placements() -> st.SearchStrategy[c.GroupPlacement]:
     return build()
 
 
-@cache  # strategies are slow to construct
+@cache  # cached because strategies are slow to construct
 def trust_bodies() -> st.SearchStrategy[c.Body]:
     """Return a strategy for token and key commands, about half of which are valid."""
     ids = st.sampled_from(["aaaaaaaa", "bbbbbbbb", "cccccccc", "dddddddd", "eeeeeeee", "no", ""])
@@ -245,8 +245,8 @@ def trust_bodies() -> st.SearchStrategy[c.Body]:
 def rotation_bodies() -> tuple[st.SearchStrategy[c.Body], ...]:
     """Return strategies for the commands that rotate the CA and the cluster key.
 
-    There are two rotations, to the keys 0a… and 0b…. The second may start after the first finishes
-    or replace it midway.
+    The commands cover two rotations, one to key 0a… and one to key 0b…. The second rotation may
+    start after the first has finished, or may replace the first while it is in progress.
     """
     ids = st.sampled_from(["0a0a0a0a", "0a0a0a0a", "0b0b0b0b"])
 
@@ -285,7 +285,7 @@ def secret_s(value: bytes) -> c.StoreVersion:
     )
 
 
-@cache  # strategies are slow to construct
+@cache  # cached because strategies are slow to construct
 def stored_bodies() -> st.SearchStrategy[c.Body]:
     names = st.sampled_from(["s", "s", "t", "no/name"])
     values = st.sampled_from([b"one", b"two", b"three", b""])
@@ -382,7 +382,7 @@ def notes() -> st.SearchStrategy[c.Body]:
     )
 
 
-@cache  # strategies are slow to construct
+@cache  # cached because strategies are slow to construct
 def bodies() -> st.SearchStrategy[c.Body]:
     term = st.integers(1, 2)
     reports = st.builds(

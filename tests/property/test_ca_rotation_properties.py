@@ -18,9 +18,12 @@ from cube.trust.adapters.envelope import open_envelope
 from tests.fakes.rotation_world import NAMES, OLD_CA, OLD_KEY, World, opens
 from tests.support.examples import examples
 
-ROUNDS_MAX = 60  # enough for three phases, a two-step gossip key change and one lost key
+# enough rounds to complete three rotation phases and a two-step gossip key change, even if one key
+# is lost
+ROUNDS_MAX = 60
 NODES = st.sampled_from(NAMES)
-# The integer is the number of rounds to run. 0 means one round in which the leader does nothing.
+# The integer is the number of rounds to run. A value of 0 runs one round in which the leader does
+# nothing.
 ROUND = st.tuples(st.just("round"), st.none(), st.integers(0, 6))
 EVENTS = st.one_of(
     ROUND,
@@ -80,7 +83,7 @@ def apply_event(world: World, what: str, who: str | None, detail: object) -> Non
 def test_ca_rotation_always_completes_without_locking_out_a_node(
     calm: int, happenings: list[tuple[str, str | None, object]]
 ) -> None:
-    """`calm` is the number of undisturbed rounds before the random events begin."""
+    """`calm` is the number of fault-free rounds to simulate before the random events begin."""
     world = World()
     world.nodes["a"].set_secret("x", b"0")
     world.commit(world.nodes["a"].tokens.new_ca("theft"))
@@ -108,7 +111,7 @@ def test_ca_rotation_always_completes_without_locking_out_a_node(
 
 
 def check_secrets(world: World, cluster_key: bytes) -> None:
-    """Assert that the secrets can be decrypted with this key but not with the old key.
+    """Assert that the secrets can be decrypted with the given key but not with the old key.
 
     Also assert that no secret has extra versions.
     """

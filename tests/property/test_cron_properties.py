@@ -16,7 +16,7 @@ from tests.support.examples import examples
 from tests.support.invariants import violations
 
 MINUTE_MS = 60_000
-PERIODS = (1, 5, 15)  # in minutes
+PERIODS = (1, 5, 15)  # cron schedule intervals, in minutes
 ACTIONS = (
     ["plan"] * 8
     + ["time"] * 5
@@ -34,7 +34,8 @@ class World(Crontab):
         self.noted = Scheduler()
         self.before, self.seen = self.state, len(self.steps)
         self.proposed: list[c.ApplyPlan] = []
-        self.due: list[int] = []  # due time of each scheduled run that started
+        # the time at which each started run was due according to the schedule
+        self.due: list[int] = []
         self.overlaps: set[Overlap] = set()
         self.schedule(period, overlap, count)
 
@@ -53,7 +54,7 @@ class World(Crontab):
             self.noted.note(self.before, step.state, step.events)
             self.before = step.state
         self.seen = len(self.steps)
-        # a scheduler that is notified of each state change must also make the same plan
+        # a scheduler that is notified of each state change must produce the same plan
         assert plan == self.noted.plan(*args)
         if plan.command is not None:
             self.proposed.append(plan.command)
@@ -130,7 +131,8 @@ def test_scheduled_run_never_starts_twice_across_leader_changes(
                 world.now_ms += data.draw(st.sampled_from([1, 20_000, MINUTE_MS, 15 * MINUTE_MS]))
             case "jump":
                 world.now_ms += data.draw(st.integers(1, 3 * 24 * 60)) * MINUTE_MS
-            case "back":  # the new leader's clock is behind, but cluster time never goes back
+            # the new leader's clock is behind, but the cluster time never moves backwards
+            case "back":
                 world.now_ms -= data.draw(st.integers(1, 120)) * MINUTE_MS
             case "leader":
                 world.change_leader()

@@ -49,7 +49,7 @@ def accepted(state: ClusterState) -> dict[str, JobSpec]:
 
 @settings(max_examples=examples(300), deadline=None)
 @given(st.lists(specs() | st.sampled_from(JOBS), min_size=2, max_size=12))
-def test_job_is_rejected_exactly_when_it_would_create_a_dependency_cycle(
+def test_job_is_rejected_if_and_only_if_it_would_create_a_dependency_cycle(
     steps: list[JobSpec | str],
 ) -> None:
     machine = Machine()

@@ -90,7 +90,7 @@ class World(Machine):
         return plan.wake_at_ms
 
     def work(self) -> None:
-        """Simulate every live node successfully bringing its tasks to their desired state."""
+        """Simulate each live node bringing all of its tasks to their desired state."""
         for task in sorted(self.state.tasks.values(), key=lambda task: task.id):
             status = self.state.nodes[task.node_id].status
             if task.released or status in (NodeStatus.DOWN, NodeStatus.LEFT):
@@ -228,7 +228,7 @@ Moves = dict[tuple[str, int], tuple[str, str]]
 
 
 def predicted_moves(prediction: DryRun, name: str) -> Moves:
-    """Return a map from (group, slot) to the predicted (kind of move, node).
+    """Return a mapping from (group, slot) to the predicted kind of move and its node.
 
     In-place updates are excluded.
     """
@@ -243,10 +243,10 @@ def predicted_moves(prediction: DryRun, name: str) -> Moves:
 
 
 def actual_moves(before: ClusterState, after: ClusterState, job_id: JobId) -> tuple[Moves, int]:
-    """Return how the job's slots changed between two states, and the number of in-place updates.
+    """Return the job's slot changes between two states and the number of in-place updates.
 
-    The changes map (group, slot) to (kind of change, node name). The kind is "create", "replace" or
-    "unplaced or stopped".
+    The slot changes are a mapping from (group, slot) to (kind of change, node name). The kind of
+    change is "create", "replace" or "unplaced or stopped".
     """
     slots: dict[tuple[str, int], list[Task]] = {}
     for task in after.tasks_of_job(job_id):
@@ -303,7 +303,8 @@ def check(prediction: DryRun, name: str, before: ClusterState, world: World) -> 
             unplaced = effect.groups[group_name].unplaced if group_name in effect.groups else 0
             filled = {task.slot for task in live}
             newest = {task.slot for task in live if task.version == found.version}
-            # With start-first, the old task keeps running if its replacement cannot be placed.
+            # In a start-first rollout, the old task keeps running if its replacement cannot be
+            # placed.
             assert spec.count - len(filled) <= unplaced <= spec.count - len(newest)
 
 

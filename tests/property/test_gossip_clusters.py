@@ -1,4 +1,4 @@
-"""Virtual-time tests of the gossip guarantees that the rest of Cube relies on."""
+"""Tests, run in virtual time, for the gossip guarantees that the rest of Cube relies on."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def formed(seed: int, size: int, *, loss: float = 0.0) -> World:
 
 
 def death_ms(world: World, victim: str) -> int:
-    """Kill the node and return the milliseconds until all survivors consider it dead."""
+    """Kill the node and return how long all survivors take to declare it dead, in milliseconds."""
     world.kill(victim)
     return world.run_until(
         lambda: all(world.state(name, victim) is DEAD for name in world.nodes), MINUTE_MS
@@ -46,7 +46,7 @@ def death_ms(world: World, victim: str) -> int:
         (100, 0.0, 1, 6_000, 6_000),
     ],
 )
-def test_all_nodes_detect_a_death_within_the_time_limit(
+def test_all_nodes_detect_a_dead_node_within_the_time_limit(
     size: int, loss: float, seeds: int, median_ms: int, max_ms: int
 ) -> None:
     times = [death_ms(formed(seed, size, loss=loss), f"n{size - 1:03}") for seed in range(seeds)]
@@ -102,7 +102,7 @@ def test_gossip_membership_converges_after_partition_heals(size: int, duration_m
     world.run(MINUTE_MS)
     assert world.all_alive()
     # Each side of the partition wrongly considered the other side dead. No node may be declared
-    # dead while this is being corrected.
+    # dead while the two sides merge again.
     late = [v for v in world.verdicts(DEAD) if v[0] > healed_ms + 5_000]
     assert late == []
 
@@ -194,7 +194,7 @@ def test_paused_node_is_declared_dead_and_does_not_suspect_peers_after_resuming(
     assert [v for v in world.verdicts(DEAD) if v[0] >= woken_ms] == []
 
 
-def test_node_that_cannot_receive_is_the_only_one_declared_dead() -> None:
+def test_node_that_cannot_receive_packets_is_the_only_node_declared_dead() -> None:
     world = formed(12, 10)
     world.deaf.add("n009")
     world.run(MINUTE_MS)
@@ -204,7 +204,7 @@ def test_node_that_cannot_receive_is_the_only_one_declared_dead() -> None:
     assert wrong == []
 
 
-def test_dead_member_is_reaped_everywhere_and_does_not_reappear() -> None:
+def test_dead_member_is_forgotten_by_all_nodes_and_does_not_reappear() -> None:
     settings = GossipSettings(sync_ms=5_000, reap_ms=60_000, dead_gossip_ms=10_000)
     world = World(13, 5, settings=settings)
     world.run(10_000)

@@ -86,7 +86,7 @@ def test_gossip_packet_survives_encode_decode_round_trip(packet: Packet) -> None
 
 @settings(deadline=None)
 @given(st.binary(max_size=1_400) | packets.map(encode), st.randoms(use_true_random=False))
-def test_arbitrary_bytes_decode_to_a_packet_or_raise_bad_packet(
+def test_decoding_arbitrary_bytes_returns_a_packet_or_raises_bad_packet_error(
     data: bytes, rng: random.Random
 ) -> None:
     mutated = bytearray(data or b"\x01")

@@ -104,8 +104,8 @@ class World(Cluster):
 def test_jobs_reach_their_desired_task_count_after_any_sequence_of_task_replacements(
     steps: list[tuple[Any, ...]],
 ) -> None:
-    # Use a single node. With more, a slot could need volumes on two different nodes and wait
-    # forever.
+    # Use a single node. With several nodes, a slot could need volumes on two different nodes and
+    # would wait forever.
     world = World("a")
     for what in steps:
         world.happen(what)

@@ -267,7 +267,8 @@ def groups(
         )
     )
     if tree.get("at_most_one"):
-        more.get("update", {}).pop("order", None)  # start-first conflicts with at_most_one
+        # the start-first update order cannot be combined with at_most_one
+        more.get("update", {}).pop("order", None)
     return tree | more
 
 
@@ -391,7 +392,9 @@ def test_arbitrary_bytes_as_job_file_yield_spec_or_config_error(data: bytes | st
     })})
 )  # fmt: skip
 @settings(max_examples=examples(200), deadline=None)
-def test_arbitrary_input_to_book_api_task_parser_yields_spec_or_config_error(tree: object) -> None:
+def test_parsing_arbitrary_input_as_a_legacy_api_task_yields_a_spec_or_a_config_error(
+    tree: object,
+) -> None:
     spec = outcome(book_task, tree)
     if isinstance(spec, JobSpec):
         assert parse_tree(render(spec)) == spec
@@ -399,7 +402,7 @@ def test_arbitrary_input_to_book_api_task_parser_yields_spec_or_config_error(tre
         assert not [error.path for error in spec if error.path.startswith("groups.")]
 
 
-def test_udp_port_spec_survives_render_and_parse() -> None:
+def test_udp_port_spec_is_unchanged_after_being_rendered_and_parsed() -> None:
     port = {"target": 53, "host": 53, "protocol": Protocol.UDP.value}
     tree = {"name": "a", "type": "service", "groups": {"g": {"image": "i", "ports": {"d": port}}}}
     spec = parse_tree(tree)

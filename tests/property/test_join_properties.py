@@ -1,8 +1,8 @@
-"""Property tests that bootstrap_expect creates exactly one cluster under any interleaving.
+"""Property tests that bootstrap_expect creates exactly one cluster for any order of events.
 
 A cluster must form as soon as all nodes can communicate. The tests may also wipe the disks of all
-nodes but one. The nodes may then fail to form a cluster and report the reason, but they must never
-form two clusters.
+nodes but one. In that case the nodes may report that they cannot form a cluster, but they must
+never form two clusters.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Node:
 
 
 class World:
-    """A set of nodes that exchange bootstrap views before any cluster state exists."""
+    """A set of nodes that exchange bootstrap information before any cluster state exists."""
 
     def __init__(self, order: list[int]) -> None:
         self.nodes = [Node(number, order, len(order)) for number in range(len(order))]
@@ -85,7 +85,7 @@ class World:
                     node.start()
             case "wipe" if number != 0:  # node 0 never loses its disk
                 self.wiped += 1
-                # the new id sorts before or after all others
+                # the new id sorts either before or after all other node ids
                 node.wipe(f"{'az'[other % 2]}-{self.wiped}")
             case "cut":
                 self.cut.add((number, other))
@@ -130,8 +130,9 @@ def stories(draw: st.DrawFn) -> tuple[list[int], list[Step]]:
         number,
         number,
     )
-    # Favor sequences in which a node queries all its peers and then acts, and rounds in which every
-    # node does so. With purely random actions, no node would ever know enough to act.
+    # Favor sequences in which a node queries all of its peers and then acts, and rounds in which
+    # every node does the same. With purely random actions, no node would ever gather enough
+    # information to act.
     read_then_act = number.map(lambda n: [*(("read", n, o) for o in range(count)), ("act", n, n)])
     rounds = st.permutations(range(count)).map(
         lambda order: [

@@ -29,7 +29,8 @@ from tests.support.examples import examples
 
 PORT, PUBLISHED, UNNAMED = 80, 8080, 99
 SQL = PortSpec(target=PORT)
-NODES = ("n1", "n2", "n3", "m3", "x")  # m3 shares n3's host; x is outside the task network
+# m3 runs on the same host as n3; node x is not part of the task network
+NODES = ("n1", "n2", "n3", "m3", "x")
 JOBS = ("a", "b")
 GROUPS = {
     "c": [container(ports={"p": SQL}), container(), container(networks=("a", "other"))],
@@ -135,8 +136,8 @@ class Packets:
     ) -> set[TaskId | None]:
         """Return the tasks that a client reaches when it connects to the service.
 
-        The client is on the given node and in the given networks. None in the result stands for a
-        rejected connection.
+        The client is on the given node and in the given networks. A None value in the result
+        represents a rejected connection.
         """
         (service,) = [
             one for one in self.plans[from_].services if (one.job_id, one.group) == (job_id, group_)
@@ -151,9 +152,9 @@ class Packets:
     def backends(self, job_id: JobId, group_: str) -> list[Task]:
         """Return the group's tasks that are eligible to receive traffic.
 
-        A task is eligible if it is serving and is supposed to be running. Its node must be in the
-        task network and must not be down. Tasks on suspect nodes are used only if there are no
-        others.
+        A task is eligible if it is serving, it is supposed to be running, and its node is in the
+        task network and is not down. Tasks on suspect nodes are used only if no other tasks are
+        eligible.
         """
         return [
             task

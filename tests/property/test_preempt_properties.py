@@ -48,7 +48,10 @@ def specs(name: str) -> st.SearchStrategy[JobSpec]:
 
 
 def cluster(nodes: int, jobs: list[JobSpec], dead: int) -> Machine:
-    """Return a cluster that runs the given jobs. One in every `dead` tasks has not started."""
+    """Return a cluster that runs the given jobs.
+
+    Some tasks are left unstarted: one in every N, where N is the value of `dead`.
+    """
     machine = Machine()
     for number in range(nodes):
         capacity = Resources(2000 + 1000 * (number % 2), 1 << 30, 0)
@@ -129,7 +132,7 @@ def best_by_brute_force(
     st.sampled_from([15, 30, 50, 59, 60, 100]),
     st.sampled_from([Resources(1000, 1 << 20, 0), Resources(2000, 600 << 20, 0)]),
 )
-def test_preemption_stops_fewest_and_lowest_priority_tasks_that_free_enough_capacity(
+def test_preemption_frees_capacity_by_stopping_the_fewest_tasks_with_the_lowest_priority(
     nodes: int, jobs: tuple[JobSpec, ...], dead: int, priority: int, need: Resources
 ) -> None:
     state = cluster(nodes, list(jobs), dead).state
@@ -150,7 +153,7 @@ def test_preemption_stops_fewest_and_lowest_priority_tasks_that_free_enough_capa
         return
     assert rank(machine.state, chosen) == best
     [node_id] = {task.node_id for task in chosen}
-    for spared in range(len(chosen)):  # every victim must be necessary
+    for spared in range(len(chosen)):  # no task may be preempted unnecessarily
         left = free[node_id]
         for task in chosen[:spared] + chosen[spared + 1 :]:
             left = left + task.resources

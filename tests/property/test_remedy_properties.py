@@ -18,9 +18,9 @@ from tests.support.examples import examples
 
 
 def check(state: ClusterState, now_ms: int, name: str) -> int:
-    """Assert that each `cube why` suggestion for the job places as many tasks as it promises.
+    """Assert that each `cube why` suggestion gets the promised number of tasks placed.
 
-    Return the number of suggestions checked.
+    Return the number of suggestions that were checked for the job.
     """
     job_ = state.job_named(name)
     assert job_ is not None
@@ -42,14 +42,15 @@ def check(state: ClusterState, now_ms: int, name: str) -> int:
                 best = max(best, suggestions.placed(state, world.state, job_, explanation))
                 world.work()
                 if world.state.tasks is before and wake_at_ms is not None:
-                    world.now_ms = wake_at_ms  # skip ahead while a rollout waits for min_healthy
+                    # advance the clock while a rollout waits out its min_healthy period
+                    world.now_ms = wake_at_ms
             assert best >= found.placed, found.remedy.told
             count += 1
     return count
 
 
 @pytest.mark.parametrize("seed", range(examples(60)))
-def test_applying_the_fix_suggested_by_why_command_lets_pending_tasks_be_placed(seed: int) -> None:
+def test_applying_a_fix_suggested_by_cube_why_allows_pending_tasks_to_be_placed(seed: int) -> None:
     rng = random.Random(seed)
     past = random_cluster(rng)
     for _ in range(4):

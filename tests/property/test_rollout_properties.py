@@ -165,7 +165,8 @@ class World(Cluster):
         gone = before - after
         if any(task.slot in gone for task in rolling):
             event("a serving task was taken away")
-            # a group that runs on every node may stop a task first, whatever its update order
+            # a group that runs on every node may stop an old task before starting its replacement,
+            # regardless of the update order
             is_alone = self.count is None
             assert is_alone or self.update.order is UpdateOrder.STOP_FIRST, "it takes nothing away"
             assert len(after) >= self.wanted() - self.update.parallelism
@@ -231,7 +232,10 @@ class World(Cluster):
                 raise AssertionError(what)
 
     def obey_some(self, only: int) -> None:
-        """Advance the tasks on node number `only`, or on all nodes if `only` is 0."""
+        """Move tasks towards their desired state, on one node or on all nodes.
+
+        `only` is the number of the node, or 0 for all nodes.
+        """
         for task in self.state.tasks_of_job(self.web.id):
             if only and not task.node_id.endswith(NODES[only]):
                 continue
@@ -264,8 +268,8 @@ def test_rollout_respects_availability_limit_and_eventually_succeeds(
         world.happen(("undrain", name))
         world.happen(("open", name))
         world.happen(("up", name))
-    # otherwise, earlier failures would have the same timestamp as the resume command and would
-    # still count
+    # Advance the clock. Otherwise, earlier failures would have the same timestamp as the resume
+    # command and would still be counted.
     world.now_ms += 1
     world.submit(world.spec("one"))
     world.do(c.SteerDeployment("web", world.web.version, DeploymentAction.RESUME))

@@ -305,13 +305,13 @@ def test_placements_match_naive_scheduler_with_and_without_caching(
         plan = used.plan(state, now_ms, 1, f"seed-{number}")
         assert plan == Scheduler().plan(state, now_ms, 1, f"seed-{number}")
         check_choices(state, now_ms, plan)
-        if number % 4 != 3:  # simulate an occasional lost plan
+        if number % 4 != 3:  # occasionally simulate a lost plan
             check_applies(machine, plan)
 
 
 @settings(max_examples=examples(60), deadline=None)
 @given(seeds, st.lists(bodies, min_size=1, max_size=14))
-def test_scheduler_makes_the_same_plans_with_and_without_change_notifications(
+def test_scheduler_produces_the_same_plans_with_and_without_change_notifications(
     nodes: list[c.RegisterNode], steps: list[c.Body | str]
 ) -> None:
     machine = Machine()
@@ -342,7 +342,7 @@ submissions = specs.map(lambda spec: c.SubmitJob(spec, JobId(f"job-{spec.name}")
         [("REQUESTS_MAX", 1), ("REQUESTS_MAX", 2), ("PLANNED_MAX", 3), ("PLANNED_MAX", 7)]
     ),
 )
-def test_plan_computed_before_previous_plan_commits_still_applies_cleanly(
+def test_plan_applies_cleanly_even_if_it_was_computed_before_the_previous_plan_was_committed(
     nodes: list[c.RegisterNode], steps: list[list[c.Body | str]], bound: tuple[str, int]
 ) -> None:
     """Both plans are computed from the same state and applied in order. No part of them may be

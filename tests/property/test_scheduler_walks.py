@@ -96,7 +96,7 @@ def random_job(rng: random.Random) -> c.SubmitJob:
     groups = {"g": shape}
     if (
         kind is JobType.SERVICE and rng.random() > 0.6
-    ):  # a group that runs on every node, with or without a second group
+    ):  # add a group that runs on every node, either alongside the existing group or in place of it
         groups[rng.choice("gh")] = msgspec.structs.replace(shape, everywhere=True)
     spec: JobSpec = job(name, groups, type=kind, priority=rng.choice((10, 50)))
     return c.SubmitJob(spec, JobId(name))
@@ -126,7 +126,8 @@ def random_step(rng: random.Random, machine: Machine, nodes: int, hosts: int) ->
 def check_columns(state: ClusterState, now_ms: int) -> None:
     """Assert that the vectorized node scan and the per-node filters accept the same nodes.
 
-    The scan ignores exhausted port ranges, which PortBook detects when it assigns ports.
+    The scan does not check whether a node has run out of ports. PortBook detects that condition
+    later, when it assigns ports.
     """
     mirror = Mirror()
     mirror.sync(state)

@@ -130,7 +130,7 @@ class World:
         self.liveness = Liveness(node_grace_ms=1_000)
         self.liveness.leader_since(self.clock_ms(node), node.id)
 
-    # Advancing the simulation
+    # Methods that advance the simulation
 
     def tick(self) -> None:
         self.now_ms += TICK_MS
@@ -181,7 +181,8 @@ class World:
             is_heard = node is self.leader or (node.heard and self.leader.hears)
             if is_heard:
                 self.liveness.on_heartbeat(node.id, self.clock_ms(self.leader))
-            if is_heard and self.reaches(node):  # the heartbeat reply and the log both arrive
+            # the node receives both the heartbeat reply and the log entries
+            if is_heard and self.reaches(node):
                 node.leased_from_ms = local_ms
                 node.inputs.append(i.Leased(local_ms))
         inputs, node.inputs = node.inputs, []
@@ -324,7 +325,7 @@ ACTIONS = st.one_of(
 
 @settings(max_examples=examples(150), deadline=None, suppress_health_check=list(HealthCheck))
 @given(RATES, st.lists(ACTIONS, min_size=4, max_size=40))
-def test_singleton_job_has_at_most_one_task_during_faults_and_exactly_one_afterwards(
+def test_singleton_job_runs_at_most_one_task_during_faults_and_exactly_one_task_afterwards(
     rates: tuple[float, ...], actions: list[tuple[str, int]]
 ) -> None:
     world = World(rates, lost_after_ms=5_000)
@@ -337,7 +338,10 @@ def test_singleton_job_has_at_most_one_task_during_faults_and_exactly_one_afterw
 
 @pytest.mark.parametrize("leader_changes", [False, True])
 def test_singleton_tasks_never_overlap_under_maximum_clock_drift(leader_changes: bool) -> None:
-    """The leader's clock is fast, the node's is slow, and a long lease magnifies the drift."""
+    """The leader's clock runs fast and the node's clock runs slow.
+
+    A long lease magnifies the drift.
+    """
     world = World((FAST, SLOW, FAST), lost_after_ms=600_000)
     isolated = world.nodes[1]
     for name in ("a", "c"):

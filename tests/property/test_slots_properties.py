@@ -14,7 +14,7 @@ from tests.support.examples import examples
 
 @settings(max_examples=examples(100), deadline=None)
 @given(histories())
-def test_cached_job_status_summary_matches_one_computed_from_scratch(
+def test_cached_job_summary_matches_a_summary_computed_from_scratch(
     entries: list[c.Entry],
 ) -> None:
     state, cache = ClusterState(), SlotsOfJobs()

@@ -73,7 +73,7 @@ def test_invariants_hold_for_any_sequence_of_commands(entries: list[c.Entry]) ->
 
 @settings(max_examples=examples(100), deadline=None)
 @given(histories(), st.integers(0, 40))
-def test_replaying_full_log_gives_same_state_as_snapshot_plus_later_entries(
+def test_replaying_the_full_log_gives_the_same_state_as_a_snapshot_followed_by_later_entries(
     entries: list[c.Entry], cut: int
 ) -> None:
     head, tail = entries[:cut], entries[cut:]
@@ -91,7 +91,8 @@ def test_applying_a_command_a_second_time_has_no_effect(
 ) -> None:
     state = run(entries)
     repeated = data.draw(st.sampled_from(entries))
-    first = state.outcomes[repeated.command.id]  # the outcome of the first command with this id
+    # the outcome of the first command that used this id
+    first = state.outcomes[repeated.command.id]
     step = apply(state, c.Entry(state.index + 1, 2, state.now_ms + 5, repeated.command))
     assert step.outcome == first.outcome
     assert step.index == first.index

@@ -33,9 +33,9 @@ STEPS_MAX = 60  # far more steps than any membership change needs
 
 
 class World:
-    """A model of a cluster and of the leader's view of it.
+    """A model of a cluster and of what its leader knows about the nodes.
 
-    The leader sees only how long each node has been silent, not whether the node is down.
+    The leader knows only how long each node has been silent, not whether the node is down.
     """
 
     def __init__(self, voters_max: int) -> None:
@@ -107,7 +107,7 @@ class World:
                 self.leader = sorted(candidates)[0]
 
     def run(self) -> list[Step]:
-        """Apply membership changes until none is needed, checking that each preserves the quorum."""
+        """Apply all required membership changes, checking that each change preserves the quorum."""
         steps: list[Step] = []
         while True:
             self.elect()
@@ -238,13 +238,13 @@ def test_cluster_stays_available_as_nodes_join_crash_recover_and_are_removed(
     [(0, 5, 1), (1, 5, 1), (2, 5, 1), (3, 5, 3), (4, 5, 3), (5, 5, 5), (6, 5, 5), (9, 5, 5),
      (6, 7, 5), (7, 7, 7), (9, 3, 3), (9, 1, 1)],
 )  # fmt: skip
-def test_voter_target_is_largest_odd_number_not_above_node_count_or_maximum(
+def test_target_voter_count_is_the_largest_odd_number_allowed_by_the_node_count_and_the_limit(
     registered: int, voters_max: int, wanted: int
 ) -> None:
     assert target(registered, voters_max) == wanted
 
 
-def test_has_quorum_counts_live_voters() -> None:
+def test_quorum_check_counts_live_voters() -> None:
     world = World(5)
     for node in "012":
         world.add(node)

@@ -28,7 +28,7 @@ S = TaskState
 CANARY = UpdatePolicy(min_healthy_ms=0, canaries=1)
 BAD = frozenset({ExplanationKind.FAILING, ExplanationKind.FLAPPING})
 
-# Actions by users and the scheduler. None of them is a failure.
+# These actions are taken by users and the scheduler, so none of them counts as a failure.
 PLANNED = (
     "plan", "obey", "begin", "wait", "update", "canaries", "promote", "scale", "stop_task", "restart_task",
     "restart_job", "stop", "start", "drain", "undrain", "lose", "return", "pause", "resume",
@@ -89,7 +89,7 @@ def apply_step(cluster: Cluster, step: str, number: int) -> None:
 
 @settings(max_examples=examples(150), deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(PLANNED), st.integers(0, 40)), max_size=25))
-def test_why_command_never_reports_intentional_job_changes_as_failures(
+def test_cube_why_never_reports_intentional_job_changes_as_failures(
     steps: list[tuple[str, int]],
 ) -> None:
     cluster = Cluster("a", "b")
@@ -103,7 +103,9 @@ def test_why_command_never_reports_intentional_job_changes_as_failures(
         )
 
 
-def test_why_command_reports_job_run_blocked_by_an_older_run_as_waiting_not_failing() -> None:
+def test_cube_why_reports_a_run_as_waiting_rather_than_failing_when_an_older_run_blocks_it() -> (
+    None
+):
     """The new run's tasks wait until the older run's tasks have exited."""
     from cube.scheduler.why.empty_slots import waiting
     from cube.scheduler.why.group import GroupView
@@ -131,7 +133,7 @@ def report_failure(cluster: Cluster, task: Task, attempt: int, **changes: Any) -
 
 @pytest.mark.parametrize("merged", [False, True])
 def test_last_failure_is_reported_in_every_phase_of_a_crash_loop(merged: bool) -> None:
-    """A task restarts twice in place and is then replaced. The cause must be shown throughout.
+    """The cause of a failure must be shown as a task restarts twice and is then replaced.
 
     If `merged` is true, the node does not report the failure separately. It reports only that the
     next attempt is running, along with the reason for the restart.

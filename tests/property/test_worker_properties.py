@@ -89,7 +89,7 @@ class World:
         self.now_ms = 10_000
         self.leased_from_ms: int | None = None  # contents of the lease file
         self.jobs = 0
-        self.tag = 0  # a number that selects the digest to which all image tags currently resolve
+        self.tag = 0  # all image tags currently resolve to the digest that this number selects
         self.told: dict[TaskId, Task] = {}  # the tasks last sent to the worker
         self.is_told = False  # whether the worker has received the latest state
         self.old_answers: list[i.Input]
@@ -227,7 +227,7 @@ class World:
                 self.leader.do(c.ApplyPlan(1, "", stops=(c.PlannedStop(task.id, what),)))
             case "tag":
                 self.tag += 1
-            case "other" if tasks:  # another node resolves the image digest first
+            case "other" if tasks:  # another node is the first to resolve the image tag to a digest
                 task = tasks[pick % len(tasks)]
                 if task.node_id != NODE and not task.ended:
                     self.leader.report(task.id, "preparing", image_digest=digest(self.tag))
@@ -477,7 +477,10 @@ def random_action(rng: random.Random) -> tuple:  # type: ignore[type-arg]
 
 @pytest.mark.parametrize("seed", range(4))
 def test_worker_keeps_invariants_over_long_random_runs(seed: int) -> None:
-    """These runs are too long for Hypothesis. Failures name their seed but are not shrunk."""
+    """These runs are too long for Hypothesis.
+
+    A failing run reports its random seed, but is not reduced to a minimal example.
+    """
     for number in range(60):
         rng = random.Random(f"{seed}/{number}")
         world = World()

@@ -45,10 +45,14 @@ class Disk:
             os.close(fd)
 
     def restore_power(self) -> None:
-        """Remount the disk with the data that survived. No file on it may be open."""
+        """Remount the disk with the data that survived the power cut.
+
+        All files on the disk must be closed first.
+        """
         _run("umount", str(self.path))
-        # Mount a copy of the image, because a container that started in the meantime may still hold
-        # the old mount. Remounting the original would then return the shut-down file system.
+        # Mount a copy of the disk image, because a container that started in the meantime may still
+        # hold the old mount. Remounting the original image would then return the file system that
+        # was shut down.
         copy = self._image.with_suffix(".copy")
         _run("cp", "--sparse=always", str(self._image), str(copy))
         copy.rename(self._image)

@@ -23,10 +23,11 @@ from cube.trust.adapters.tls import NodeTls, ca_only_context
 from tests.support.raft_tls import Authority
 
 CONNECTIONS_MAX = 40
-# This exceeds a member's limit on unauthenticated connections, so the member has to evict some.
+# This number exceeds a member's limit on unauthenticated connections, so the member has to evict
+# some of them.
 HALF_OPEN_MAX = 300
 CONNECT_S_MAX = 20.0
-# The attacker closes a connection after this long if the member has not closed it.
+# The attacker closes a connection after this timeout unless the member has already closed it.
 WAIT_S = 0.3
 HUGE_NUMBER = 1 << 61
 FRAMES_PER_CONNECTION = 30
@@ -178,7 +179,7 @@ class Attack:
         await self._send(address, hello + self.takeover() + self.legal_frame(), context=context)
 
     async def _member(self, address: str) -> None:
-        """Connect as a non-member node and send frames that only a leader or a voter may send."""
+        """Connect as a node outside the Raft group and send frames reserved for leaders and voters."""
         sender = f"127.0.0.1:{self.random.randint(1, 9)}"
         frames = [self.legal_frame() for _ in range(FRAMES_PER_CONNECTION)]
         payload = self.hello(sender, address) + self.takeover() + b"".join(frames)

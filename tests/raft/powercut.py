@@ -1,10 +1,8 @@
 """Cuts the power to a Raft cluster under load and checks that no data was lost.
 
-Each member is a process with its own disk. The tests run each kind of power cut once, and
-scripts/campaigns/powercut runs them repeatedly.
-
-The parent process records each acknowledged entry as soon as it is reported. Terms and votes are
-read from the members' status.
+Each member is a process with its own disk. The tests run each kind of power cut once, whereas
+scripts/campaigns/powercut repeats them many times. The parent process records each acknowledged
+entry as soon as it is reported, and reads terms and votes from each member's status.
 """
 
 from __future__ import annotations
@@ -86,7 +84,8 @@ class Round:
                 if any(any((disk.path / "data").glob(pattern)) for disk in self.disks):
                     break
                 await asyncio.sleep(0)
-        if self.random.random() < 0.5:  # otherwise cut the power immediately
+        # half of the time, wait briefly instead of cutting the power immediately
+        if self.random.random() < 0.5:
             await asyncio.sleep(self.random.uniform(0.0, 0.004))
 
     async def _check_recovery(self, before: list[dict[str, Any]]) -> None:

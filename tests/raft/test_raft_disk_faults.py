@@ -64,7 +64,7 @@ def break_disk(
     ("code", "call"),
     [(errno.ENOSPC, "pwrite"), (errno.EIO, "pwrite"), (errno.EIO, "fdatasync")],
 )
-async def test_leader_steps_down_and_reports_fault_when_disk_fails_then_recovers(
+async def test_leader_steps_down_and_reports_a_disk_failure_and_later_recovers(
     cluster: RealCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int, call: str
 ) -> None:
     """Unmodified PySyncObj would crash with SIGBUS in this situation."""
@@ -121,7 +121,7 @@ async def test_single_member_with_full_disk_resumes_when_space_is_freed(
 async def test_follower_with_full_disk_does_not_acknowledge_entries(
     cluster: RealCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The follower must also not depose the leader or vote for another candidate."""
+    """While its disk is full, the follower must not depose the leader or vote for a candidate."""
     leader = await cluster.found(3)
     term = leader.status().term
     repair = break_disk(monkeypatch, tmp_path / "2", errno.ENOSPC, "pwrite")
@@ -215,7 +215,7 @@ STEPS = ("before write", "after write", "after rename", "before trim", "after tr
 
 
 @pytest.mark.parametrize("step", STEPS)
-async def test_no_entries_are_lost_when_killed_at_any_point_during_a_snapshot(
+async def test_no_entries_are_lost_when_a_member_is_killed_at_any_point_during_a_snapshot(
     cluster: RealCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     """The test simulates a kill by copying the data directory at each stage of the snapshot and

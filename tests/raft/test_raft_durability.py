@@ -127,11 +127,12 @@ def test_partially_written_entry_is_never_read_as_a_command(log: Log) -> None:
 
 
 @pytest.mark.parametrize("log", BOTH, indirect=True)
-def test_kill_during_log_compaction_keeps_the_remaining_entries(
+def test_remaining_entries_survive_when_the_process_is_killed_during_log_compaction(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """PySyncObj rewrites the journal in place. Killing it during a rewrite once left only 999 of
-    4,000 entries.
+    """PySyncObj rewrites the journal in place.
+
+    In one case, killing the process during a rewrite left only 999 of 4,000 entries.
     """
     log.fill(400)
     wanted = log.entries[299:]
@@ -216,7 +217,7 @@ def test_unpatched_pysyncobj_rejects_a_compacted_log_whose_snapshot_is_missing(
     log.fill(20)
     log.drop_until(15)
     log.close()
-    stock = stock_with_journal(tmp_path / "log")  # should raise an error
+    stock = stock_with_journal(tmp_path / "log")  # opening this journal should raise an error
     stock._SyncObj__raftLog._destroy()
     pytest.fail("it begins at entry 15 with the state of entry 1")
 

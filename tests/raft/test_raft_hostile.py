@@ -47,7 +47,10 @@ def resident_bytes(processes: Any) -> list[int]:
 
 
 class Witness:
-    """An observer that writes through a follower and records each member's term, leader and memory."""
+    """An observer that writes entries through a follower and monitors every member.
+
+    It records each member's term, leader and memory usage.
+    """
 
     def __init__(self, processes: Any, writer: Any) -> None:
         self.processes = processes
@@ -102,10 +105,10 @@ async def test_attack_on_raft_port_causes_no_crash_memory_growth_or_leader_chang
         f"p50_ms={ordered[len(ordered) // 2]:.1f} max_ms={ordered[-1]:.1f}"
     )
     leader_address = leader.options["address"]
-    missed = {(term, None)}  # a busy machine may miss heartbeats for two seconds
+    missed = {(term, None)}  # on a busy machine, heartbeats may be missed for two seconds
     assert witness.beliefs - (set() if IS_FULL_ATTACK else missed) == {(term, leader_address)}
     assert max(grown) < GROWTH_BYTES_MAX
-    # After the attack, all members must still work and must have logged no traceback.
+    # After the attack, all members must still work, and no member may have logged a traceback.
     assert sum(attack.made.values()) == WARM_UP + COUNT
     assert min(attack.made.values()) > 0
     for process in processes.all:

@@ -94,7 +94,7 @@ class Bench:
     def append(self, *indexes: int, term: int = 1, commit_index: int = 1) -> None:
         """Deliver an append_entries message that contains entries with the given indexes.
 
-        The message states that the preceding entry has the same term.
+        The message states that the preceding log entry has the same term as these entries.
         """
         previous = indexes[0] - 1
         self.receive(
@@ -155,7 +155,7 @@ def bench(request: pytest.FixtureRequest, ours: RaftNode) -> Iterator[Bench]:
 @pytest.mark.parametrize("bench", IMPLEMENTATIONS, indirect=True)
 def test_duplicate_append_message_does_not_truncate_the_log(bench: Bench) -> None:
     bench.append(2, 3, 4, 5)
-    bench.append(2, 3)  # a retransmission, as after a lost acknowledgement
+    bench.append(2, 3)  # simulate the retransmission that follows a lost acknowledgement
     assert bench.indexes == [1, 2, 3, 4, 5]
 
 
@@ -168,7 +168,7 @@ def test_heartbeat_for_an_earlier_index_does_not_truncate_the_log(bench: Bench) 
 
 
 @pytest.mark.parametrize("bench", IMPLEMENTATIONS, indirect=True)
-def test_an_acknowledgement_never_moves_the_next_index_back(bench: Bench) -> None:
+def test_acknowledgement_never_decreases_the_next_index(bench: Bench) -> None:
     bench.lead(term=1, last_index=20)
     next_indexes = bench.raft._SyncObj__raftNextIndex
     next_indexes[Peer(OTHER)] = 21  # all entries have already been sent
@@ -207,7 +207,7 @@ def test_entry_is_not_applied_twice_when_its_callback_raises(bench: Bench) -> No
     assert len(applied) == 1
 
 
-def test_term_conflict_truncates_the_log_only_from_the_conflicting_entry(ours: RaftNode) -> None:
+def test_term_conflict_truncates_the_log_starting_at_the_conflicting_entry(ours: RaftNode) -> None:
     bench = Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0))
     bench.append(2, 3, 4, 5)
     entries = [(bench.make_command(i), i, 1 if i < 4 else 2) for i in (3, 4)]
@@ -229,7 +229,7 @@ def test_term_conflict_truncates_the_log_only_from_the_conflicting_entry(ours: R
     ]
 
 
-def test_follower_acknowledges_and_commits_only_entries_that_match_the_leader(
+def test_follower_acknowledges_and_commits_only_entries_that_match_the_log_of_the_leader(
     ours: RaftNode,
 ) -> None:
     bench = Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0))
@@ -308,10 +308,10 @@ def test_follower_replies_only_after_flushing_its_journal(
     assert ours.journal.getVotedForNodeId() == OTHER
 
 
-def test_voter_change_waits_for_commit_of_previous_change_and_leaders_first_entry(
+def test_voter_change_waits_until_the_previous_change_and_first_entry_of_the_term_are_committed(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Unmodified PySyncObj accepted four changes at once, before any of them was committed."""
+    """Unmodified PySyncObj accepted four voter changes before any of them was committed."""
     monkeypatch.setattr(ours.membership, "_has_caught_up", lambda _peer: True)
     Bench(ours, lambda _index: NO_OP).lead(term=1, last_index=2)
     ours.member.no_op_index = 2
@@ -332,9 +332,9 @@ def test_voter_change_waits_for_commit_of_previous_change_and_leaders_first_entr
         ours.membership.step()
         return ours.journal.last_index
 
-    assert step(1) == 2  # the leader's own first entry is not committed
+    assert step(1) == 2  # the first entry of the leader's term is not committed yet
     assert step(2) == 3
-    assert step(2) == 3  # the first change is not committed
+    assert step(2) == 3  # the first voter change is not committed yet
     assert len(ours.member.configuration.current) == 4
     assert step(3) == 4
     assert settled == [("127.0.0.1:21", Reason.SUCCESS)]
@@ -401,7 +401,7 @@ def test_command_fails_immediately_when_the_leader_is_unreachable(ours: RaftNode
     bench.append(2)
     assert not ours.member.is_leader
     ours.proposals.queue.put(Submission(unstamped(b"x"), lambda _r, reason: settled.append(reason)))
-    ours.take_proposals()  # the leader is known, but not yet connected
+    ours.take_proposals()  # the leader is known, but there is no connection to it yet
     assert settled == []
     ours.transport._links[OTHER].close()  # the connection attempt fails
     ours.take_proposals()
@@ -417,7 +417,7 @@ def missing_names() -> list[str]:
     return [name for name in names if not hasattr(stock, name)]
 
 
-def test_all_private_pysyncobj_names_in_use_exist_in_the_installed_release(
+def test_private_pysyncobj_attributes_used_by_cube_exist_in_the_installed_release(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert VERSION == "0.3.17"
@@ -426,7 +426,7 @@ def test_all_private_pysyncobj_names_in_use_exist_in_the_installed_release(
     assert missing_names() == ["_SyncObj__getEntries"]
 
 
-def test_only_one_module_uses_private_pysyncobj_names() -> None:
+def test_only_one_module_uses_private_pysyncobj_attributes() -> None:
     package = Path(member.__file__).parent
     assert [path.name for path in package.rglob("*.py") if "_SyncObj__" in path.read_text()] == [
         "member.py"

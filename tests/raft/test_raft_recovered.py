@@ -16,7 +16,7 @@ from tests.support.waiting import until
 
 
 async def found_and_recover(cluster: RealCluster) -> None:
-    """Create three members, stop them, and prepare the first to recover as the only voter."""
+    """Create and stop three members, then prepare the first one to recover as the only voter."""
     await cluster.found(3)
     for data in (b"a", b"b"):
         await cluster.logs[0].propose(data, PROPOSE_MS)
@@ -28,7 +28,7 @@ async def found_and_recover(cluster: RealCluster) -> None:
     start_recovery(directory, order, cluster.directory / "copy")
 
 
-async def test_member_recovered_from_quorum_loss_leads_as_sole_voter_and_keeps_its_log(
+async def test_member_recovered_after_quorum_loss_becomes_the_sole_voter_and_leader_and_keeps_its_log(
     tmp_path: Path,
 ) -> None:
     cluster = RealCluster(tmp_path)
@@ -40,8 +40,8 @@ async def test_member_recovered_from_quorum_loss_leads_as_sole_voter_and_keeps_i
     assert [voter.address for voter in status.voters] == [cluster.addresses[0]]
     assert (status.lineage, status.term > 1_000) == ("second", True)
     await log.propose(b"d", PROPOSE_MS)
-    # Recovery gives the cluster a new lineage id, which distinguishes it from the old cluster. New
-    # members receive that id when they join, and can then become voters.
+    # Recovery gives the cluster a new lineage id, which distinguishes the recovered cluster from
+    # the old one. New members receive that id when they join, and can then become voters.
     for number in (3, 4):
         cluster.lineages[number] = "second"
         joined = await cluster.start(number, (cluster.addresses[0],), joining=True)
@@ -57,14 +57,14 @@ async def test_member_recovered_from_quorum_loss_leads_as_sole_voter_and_keeps_i
     await cluster.close()
 
 
-async def test_force_recovered_cluster_and_the_original_cluster_ignore_each_other(
+async def test_forcibly_recovered_cluster_and_original_cluster_ignore_each_other(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nothing can prevent the old members from forming a second cluster.
 
     The two clusters keep connecting to each other, but must never exchange a vote, term or entry.
     """
-    # otherwise both sides would have the same term
+    # without this patch, the old and the recovered cluster would have the same term
     monkeypatch.setattr(election, "wall_s", lambda: 0)
     cluster = RealCluster(tmp_path)
     await found_and_recover(cluster)
@@ -83,7 +83,7 @@ async def test_force_recovered_cluster_and_the_original_cluster_ignore_each_othe
     await cluster.close()
 
 
-async def test_member_does_not_follow_a_majority_restored_from_older_disks(
+async def test_member_does_not_follow_a_majority_that_was_restored_from_old_disk_backups(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The restored majority commits different entries at the same indexes.

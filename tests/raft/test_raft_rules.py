@@ -47,7 +47,7 @@ from tests.raft.test_raft_library_bugs import (
 )
 from tests.support.raft_support import ListReplica
 
-__all__ = ["bench", "ours"]  # fixtures
+__all__ = ["bench", "ours"]  # pytest fixtures imported from another test module
 
 
 class OldRelease(pysyncobj.SyncObj):  # type: ignore[misc]
@@ -70,7 +70,9 @@ class NewRelease(OldRelease):
 
 
 @XFAIL_ON_STOCK
-def test_unpatched_pysyncobj_replays_old_entry_correctly_after_a_method_is_added() -> None:
+def test_unpatched_pysyncobj_replays_an_old_entry_correctly_after_a_replicated_method_is_added() -> (
+    None
+):
     entry = library_pickle.dumps(OldRelease()._methodToID["stop_job_v0"])
     later = NewRelease()
     later._SyncObj__doApplyCommand(b"\x00" + entry)
@@ -162,8 +164,9 @@ def settled_leader(ours: RaftNode) -> list[int]:
 
 
 def test_unreachable_node_is_not_added_as_a_voter(ours: RaftNode) -> None:
-    """PySyncObj applies the membership change immediately. If the new voter is unreachable, the two
-    live voters no longer form a quorum.
+    """PySyncObj applies a membership change immediately.
+
+    If an unreachable voter were added, the two live voters would no longer form a quorum.
     """
     reasons = settled_leader(ours)
     absent, deadline = "127.0.0.1:21", monotonic() + 60
@@ -196,7 +199,7 @@ def test_largest_allowed_command_is_not_split_into_chunks(kind: str) -> None:
 
 
 @pytest.mark.parametrize("bench", IMPLEMENTATIONS, indirect=True)
-def test_leader_counts_itself_towards_a_commit_only_after_syncing_the_entry(
+def test_leader_counts_itself_in_the_commit_quorum_only_after_syncing_the_entry_to_disk(
     bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader and one follower form a majority only after the leader has written the entry to
@@ -218,7 +221,7 @@ def test_leader_counts_itself_towards_a_commit_only_after_syncing_the_entry(
         assert member.member.commit_index == 5
 
 
-def test_repeated_votes_from_one_voter_count_once(ours: RaftNode) -> None:
+def test_repeated_votes_from_the_same_voter_are_counted_only_once(ours: RaftNode) -> None:
     """PySyncObj counts replies rather than voters, so a duplicate reply could elect a leader that
     has only two of five votes.
     """
@@ -265,8 +268,9 @@ def test_restarted_member_ignores_replies_to_commands_sent_before_the_restart(
 def test_command_forwarded_to_leader_fails_when_follower_votes_for_another_candidate(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A follower also abandons its leader by voting for another candidate. It then ignores the old
-    leader's replies.
+    """A follower that votes for another candidate abandons its current leader.
+
+    From then on, the follower ignores that leader's replies.
     """
     monkeypatch.setattr(ours.transport, "send", SilentTransport().send)
     Bench(ours, lambda index: stamped(unstamped(b"%d" % index), 0)).append(2)
@@ -280,9 +284,10 @@ def test_command_forwarded_to_leader_fails_when_follower_votes_for_another_candi
 
 
 def test_no_entry_is_applied_after_a_snapshot_fails_to_load(ours: RaftNode) -> None:
-    """The code that installs a newer snapshot also waits for the current snapshot to load, and it
-    treats an OSError as a disk fault. The failed load must still prevent later entries from being
-    applied.
+    """A failed snapshot load must prevent later entries from being applied.
+
+    This must hold even for the code that installs a newer snapshot, which waits for the current
+    snapshot to load and treats an OSError as a disk fault.
     """
 
     class Unreadable(io.BytesIO):
@@ -320,8 +325,8 @@ def test_non_member_cannot_depose_the_leader(ours: RaftNode) -> None:
     }
     bench.receive(heartbeat, sender=guest)
     assert (ours.member.leader, ours.member.term) == (Peer(OTHER), 1)
-    # Once the leader goes silent, the sender could be a legitimate new leader that this member does
-    # not know about yet.
+    # Once the leader goes silent, the sender could be a legitimate new leader that this member has
+    # not heard about yet.
     ours.member.heard_at = 0.0
     bench.receive(heartbeat, sender=guest)
     assert (ours.member.leader, ours.member.term) == (Peer(guest), 7)
@@ -359,7 +364,7 @@ def stock_leader() -> Bench:
 
 
 @XFAIL_ON_STOCK
-def test_unpatched_pysyncobj_adds_voters_one_at_a_time_and_only_if_reachable() -> None:
+def test_unpatched_pysyncobj_adds_voters_one_at_a_time_and_only_if_they_are_reachable() -> None:
     stock = stock_leader()
     for port in (21, 22):
         stock.member.addNodeToCluster(Node(f"127.0.0.1:{port}"))
@@ -412,7 +417,7 @@ def test_non_member_that_contradicts_committed_entries_is_disconnected(ours: Raf
         bench.receive({**message, "term": 8, "entries": [(NO_OP, 2, 8)]}, sender=THIRD)
 
 
-def test_tls_handshakes_get_a_limited_time_budget_per_tick(
+def test_time_spent_on_tls_handshakes_is_limited_in_each_loop_iteration(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = [0.0]
@@ -465,7 +470,10 @@ def test_outgoing_messages_are_flushed_before_the_raft_thread_blocks(
 def test_idle_leader_sends_only_one_heartbeat_per_interval(
     ours: RaftNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every reply wakes the loop, so sending a heartbeat on every tick would cause a busy loop."""
+    """Every reply wakes the Raft loop.
+
+    Sending a heartbeat on every iteration would therefore keep the loop spinning.
+    """
     Bench(ours, lambda _index: NO_OP).lead(term=1, last_index=3)
     sent: list[str] = []
 

@@ -1,4 +1,4 @@
-"""Records Raft logs and the states that they produce, so later releases can be checked against them."""
+"""Records Raft logs and their resulting states, for checking later releases against."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from cube.statemachine.content import content_digest
 from cube.statemachine.snapshot import dump
 from tests.property.histories import histories
 
-HISTORIES = 1_000  # number of histories generated; about a tenth are kept
+HISTORIES = 1_000  # number of histories to generate; about a tenth of them are kept
 
 
 class History(msgspec.Struct):
@@ -48,7 +48,8 @@ def read(path: Path) -> list[History]:
 def record(path: Path, count: int = HISTORIES) -> None:
     """Generate command logs deterministically and save a selection of them to `path`.
 
-    A log is saved only if one of its commands has a kind of outcome that no saved log has yet.
+    A log is saved only if it contains a kind of command outcome that does not appear in any log
+    saved so far.
     """
     recorded: list[History] = []
     known: set[tuple[str, ...]] = set()

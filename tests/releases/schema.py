@@ -35,7 +35,10 @@ ROOTS = (
 
 
 class Struct(msgspec.Struct, frozen=True):
-    """The description of a struct. `fields` lists each field in order, as `type` or `type = default`."""
+    """The description of a struct.
+
+    `fields` lists each field in order, formatted as `type` or `type = default`.
+    """
 
     tag: str
     is_array: bool
@@ -95,9 +98,9 @@ def _describe(kind: inspect.Type, schema: Schema, classes: dict[str, type]) -> s
 
 
 def _unique_name(cls: type, classes: dict[str, type]) -> str:
-    """Return the class's name, which must be unique.
+    """Return the class's name.
 
-    Feature levels refer to types by name.
+    The name must be unique, because feature levels refer to types by name.
     """
     assert classes.setdefault(cls.__name__, cls) is cls, f"two are called {cls.__name__}"
     return cls.__name__
@@ -131,9 +134,9 @@ def _value(value: object) -> str:
 def changes(old: Schema, new: Schema) -> tuple[dict[str, bool], list[str]]:
     """Compare two schemas and return (additions, incompatible changes).
 
-    The additions are a dict. Each key is a new name in the format that model.levels uses, and the
-    value is True if an older release can ignore the addition. A change is incompatible if an older
-    release would read the data differently.
+    The additions are a dict that maps each new name, in the format used by model.levels, to True if
+    an older release can ignore it. A change is incompatible if an older release would read the data
+    differently.
     """
     added: dict[str, bool] = {}
     broken: list[str] = []

@@ -28,7 +28,8 @@ from cube.trust.joining.record import NodeRecord
 from tests.releases.schema import IN_LOG, Schema, Struct, changes, describe
 from tests.releases.supported import RELEASES, Release
 
-# These log fields do not affect the state, so nodes that ignore them lose only events.
+# These log fields do not affect the cluster state. A node that ignores them only misses some
+# events.
 IGNORABLE_FIELDS = ("Command.notes",)
 # These messages belonged to the `[images] share` feature, whose route has been removed. A 0.2.0
 # node that calls the route gets an error and treats the peer as down. It tries the other nodes and
@@ -41,7 +42,7 @@ def test_wire_schema_stays_compatible_with_every_earlier_release(release: Releas
     old = release.schema()
     now = describe(LEVEL)
     added, broken = changes(old, now)
-    # If one of these names is used again, the new type is compared like any other.
+    # If the name of a removed message is reused, the new type is compared in the usual way.
     removed = set(REMOVED_MESSAGES) - now.structs.keys() - now.enums.keys()
     broken = [name for name in broken if name.partition(".")[0] not in removed]
     assert not broken, (

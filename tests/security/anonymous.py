@@ -103,7 +103,7 @@ def silent_connections(target: Target) -> str:
     before_mib = target.memory_mib(node)
     with contextlib.ExitStack() as stack, target.watched(target.nodes[1]):
         taken = sum(_send_partial_header(target, node, stack) for _ in range(IDLE_CONNECTIONS))
-        # A legitimate user must still get a response, though perhaps not on the first try.
+        # A legitimate user must still get a response, although the first attempt may fail.
         wait_for("an operator is answered", lambda: _is_answered(target, node))
         during_mib = target.memory_mib(node)
     wait_for("all is as before", lambda: _is_answered(target, node))

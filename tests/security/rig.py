@@ -22,7 +22,7 @@ NODES = 3
 FILES_MAX = 1_024  # the default open-file limit of a login session or a systemd service
 POLL_INTERVAL_S = 0.02
 REQUEST_TIMEOUT_S = 30.0
-# Use the host's Python rather than the test environment's, so that other users can run it.
+# Use the host's Python rather than the test environment's Python, so that other users can run it.
 PYTHON = shutil.which("python3", path="/usr/bin:/usr/local/bin:/bin") or "python3"
 
 
@@ -39,7 +39,7 @@ class Target:
 
     @property
     def directory(self) -> Path:
-        """Return a directory for attack files that every account can access."""
+        """Return a directory, accessible to every user account, for the files that attacks use."""
         return self.cluster.directory
 
     def tls(self, holder: str = "") -> ssl.SSLContext:
@@ -168,9 +168,10 @@ class Target:
 
     @contextlib.contextmanager
     def watched(self, node: Node) -> Iterator[Watched]:
-        """Monitor the node during the block, and assert that it responds and is never marked down.
+        """Monitor the node during the `with` block.
 
-        The slowest response time is recorded in the yielded object.
+        Assert that the node keeps responding and is never marked down. The slowest response time is
+        recorded in the yielded object.
         """
         observed = Watched()
         stopped = threading.Event()
@@ -208,8 +209,8 @@ class Target:
 class Watched:
     """The results of monitoring a node during an attack.
 
-    `slowest_ms` is measured from opening a new connection to the response, including the TLS
-    handshake.
+    `slowest_ms` is the longest time from opening a new connection to receiving the response,
+    including the TLS handshake.
     """
 
     answers: int = 0

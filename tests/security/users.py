@@ -10,7 +10,7 @@ import threading
 from tests.security.rig import REQUEST_TIMEOUT_S, Target
 from tests.security.table import attack
 
-# a backtracking regex engine takes exponential time to match this against a 36-character id
+# a backtracking regex engine takes exponential time to match this pattern against a 36-character id
 CATASTROPHIC_REGEX = "^([0-9a-f-]+)+!$"
 CONCURRENT_REQUESTS = 12
 STREAMS = 300
@@ -18,14 +18,17 @@ ENTRIES = 8_000
 
 
 def job_with_slow_regex(name: str) -> dict[str, object]:
-    """Return a job whose placement constraint uses the catastrophic regular expression."""
+    """Return a job whose placement constraint uses a regex with catastrophic backtracking."""
     constraint = {"attribute": "node.id", "operator": "matches", "value": CATASTROPHIC_REGEX}
     group = {"driver": "process", "command": ["true"], "placement": {"constraints": [constraint]}}
     return {"name": name, "type": "service", "groups": {"a": group}}
 
 
 def hostile_bodies() -> dict[str, tuple[str, bytes]]:
-    """Return (media type, body) pairs by name. Each body is expensive to parse and near the size limit."""
+    """Return a mapping from names to hostile (media type, body) pairs.
+
+    Each body is expensive to parse and close to the size limit.
+    """
     dotted = ".".join("abcdefghijklmnopqrstuvwxyz")
     anchors = "".join(f"a{n}: &a{n} [{', '.join([f'*a{n - 1}'] * 9)}]\n" for n in range(1, 30))
     return {

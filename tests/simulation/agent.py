@@ -49,7 +49,10 @@ RESTART_GRACE_MS = 60_000
 
 
 class NoSeal:
-    """A cube.gossip.seal.Seal that does not encrypt. Encryption is tested separately."""
+    """A stand-in for cube.gossip.seal.Seal that does not encrypt.
+
+    Encryption is tested separately.
+    """
 
     def seal(self, data: bytes) -> bytes:
         return data
@@ -198,7 +201,7 @@ class Agent:
             await node_task
 
     async def end(self) -> None:
-        """Shut down as on SIGTERM: announce the restart and hand over leadership."""
+        """Shut down as if SIGTERM had been received: announce the restart and hand over leadership."""
 
         async def is_host_ending() -> bool:
             return False

@@ -1,4 +1,4 @@
-"""Serves a simulated agent's full HTTP API in process, without a socket."""
+"""Serves a simulated agent's full HTTP API within the test process, without a socket."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from cube.model.ids import CommandId
 if TYPE_CHECKING:
     from tests.simulation.agent import Agent
 
-# statuses after which a client should retry
+# HTTP status codes after which a client should retry
 RETRYABLE_STATUSES = frozenset({408, 429, 503, 504, 507})
 BODY_BYTES_MAX = 1 << 20
 

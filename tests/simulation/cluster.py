@@ -25,7 +25,7 @@ from tests.simulation.watch import Watch
 
 T = TypeVar("T")
 HISTORY_KEPT = 200  # number of recent events kept for failure reports
-DIGEST_EVERY = 100  # compare the nodes' states after this many log entries
+DIGEST_EVERY = 100  # interval, in log entries, between comparisons of the nodes' states
 CLIENT_HOST = "world"  # the network location of simulated users
 RESTART_S = 1.0  # delay before the service manager restarts an agent that failed to start
 
@@ -107,7 +107,7 @@ class Cluster:
         if event != "ended" and agent is not None and not agent.feed.caught_up.is_set():
             self.fail(f"{name} acts by the state that it had before its absence")
 
-    # Hosts
+    # Host management
 
     def add_host(self) -> str:
         """Add a host without starting its agent, and return its name."""

@@ -18,7 +18,8 @@ from tests.simulation.users import User
 from tests.support.builders import START_MS
 from tests.support.invariants import violations
 
-RUN_MS_MAX = 180_000  # longest allowed cron run, including all its groups and a few retries
+# maximum duration of a cron run, including all of its groups and a few retries
+RUN_MS_MAX = 180_000
 
 
 def unsettled(cluster: Cluster, users: Iterable[User]) -> list[str]:

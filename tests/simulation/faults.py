@@ -15,7 +15,10 @@ Fault = Callable[["Faults"], Awaitable[None]]
 
 
 class Faults:
-    """A fault injector with one method per fault. Each method causes the fault, waits and repairs it."""
+    """A fault injector with one method per kind of fault.
+
+    Each method causes its fault, waits for a while and then repairs the fault.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -24,7 +27,10 @@ class Faults:
         self._ending: set[str] = set()  # agents that are shutting down and no longer respond
 
     async def run(self, pause_s: float) -> None:
-        """Inject faults until cancelled. Call `heal()` afterwards to undo any that are still active."""
+        """Inject faults until cancelled.
+
+        Call `heal()` afterwards to undo any faults that are still active.
+        """
         async with asyncio.TaskGroup() as group:
             while True:
                 await asyncio.sleep(self.dice.expovariate(1 / pause_s))
@@ -62,9 +68,9 @@ class Faults:
         return set(self.dice.sample(names, self.dice.randint(1, len(names) - 1)))
 
     async def _sleep_for_duration(self, longest_s: float = 60.0) -> None:
-        """Sleep for the random duration of a fault.
+        """Sleep for a random time while a fault is active.
 
-        Most durations are short, in order to also test faults that end before they are detected.
+        Most of the sleeps are short, so that some faults end before the cluster detects them.
         """
         await asyncio.sleep(longest_s * self.dice.random() ** 3 + 0.05)
 
@@ -142,7 +148,7 @@ class Faults:
         self.cluster.busy -= set(names)
 
     async def pause(self) -> None:
-        """Freeze an agent for a while, as SIGSTOP or an overloaded host would."""
+        """Freeze an agent for a while, as if it had received SIGSTOP or its host were overloaded."""
         name = self._pick()
         if name is None:
             return
@@ -166,7 +172,7 @@ class Faults:
         await self._cut(links, f"cut off {sorted(side)}{'' if len(links) % 2 == 0 else ' one way'}")
 
     async def link(self) -> None:
-        """Cut the link between two hosts, while the other hosts can still reach both."""
+        """Cut the link between two hosts, leaving both reachable from all other hosts."""
         a, b = self.dice.sample(sorted(self.cluster.hosts), 2)
         await self._cut({(a, b), (b, a)}, f"cut {a} from {b}")
 
@@ -196,10 +202,10 @@ class Faults:
         self.network.loss = 0.0
 
     async def clock(self) -> None:
-        """Skew one host's wall clock for a while, keeping a majority of clocks correct.
+        """Skew one host's wall clock for a while, keeping a majority of the clocks correct.
 
-        Half of the time, also kill the leader, so that the host with the wrong clock may be
-        elected.
+        Half of the time, this fault also kills the leader, so that the host with the wrong clock
+        may be elected.
         """
         hosts = self.cluster.hosts
         wrong = sum(host.clock.off_ms != 0 for host in hosts.values())
@@ -230,7 +236,7 @@ class Faults:
         self.cluster.note(f"disk of {host.name} is full")
         host.fill_disk(is_full=True)
         self.network.changed()
-        # sometimes long enough for the node to be marked down
+        # the fault sometimes lasts long enough for the node to be marked down
         await self._sleep_for_duration(600.0)
         self.cluster.note(f"disk of {host.name} has room")
         host.fill_disk(is_full=False)

@@ -60,7 +60,7 @@ class Host:
         self.room_since_s = 0.0
 
     def fill_disk(self, *, is_full: bool) -> None:
-        """Fill or free the disk.
+        """Make the disk full, or free its space again.
 
         While the disk is full, files can still be read and the lease file can be overwritten.
         """
@@ -70,7 +70,7 @@ class Host:
             self.room_since_s = self.room_since_s if is_full else self.engine.time()
 
     def running(self) -> dict[TaskId, FakeAttempt]:
-        """Return the attempts that are actually running on this host."""
+        """Return the task attempts that are actually running on this host."""
         return {
             task_id: attempt
             for (_, task_id), attempt in self.tasks.attempts.items()
@@ -145,7 +145,10 @@ class Driver(FakeDriver):
         await super()._misbehave(launch, step)
 
     def _watch_lease(self, attempt: FakeAttempt, lease: LaunchLease) -> None:
-        """Stop the task when its lease expires, as a supervisor does even if the agent is dead."""
+        """Stop the task when its lease expires.
+
+        A real supervisor does this even if the agent is dead.
+        """
         now_ms = self._clock.monotonic_ms()
         ends_ms = max(lease.from_ms, self._this_host.lease_ms or 0) + lease.lost_after_ms
         if now_ms < ends_ms + AGENT_GRACE_MS:

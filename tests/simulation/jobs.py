@@ -23,9 +23,10 @@ from cube.model.job import (
 )
 from tests.support.builders import group, job
 
-TASKS_MAX = 4  # per group
+TASKS_MAX = 4  # maximum number of tasks per group
 PORT = 8080  # a fixed host port, so each host can run only one task that uses it
-INTERVAL_MINUTES = {"* * * * *": 1, "*/2 * * * *": 2}  # minutes between two runs, by cron schedule
+# maps each cron schedule to the number of minutes between its runs
+INTERVAL_MINUTES = {"* * * * *": 1, "*/2 * * * *": 2}
 FINITE_JOB_TYPES = (JobType.BATCH, JobType.CRON)
 TYPES = (JobType.SERVICE,) * 5 + (JobType.BATCH,) * 2 + (JobType.SYSTEM, JobType.CRON)
 
@@ -68,7 +69,7 @@ def is_busy(spec: JobSpec) -> bool:
 
 
 def ports(spec: JobSpec) -> int:
-    """Return the number of the job's tasks that need the host port `PORT`."""
+    """Return how many of the job's tasks need the host port `PORT`."""
     return sum(
         port.host == PORT
         for group_spec in spec.groups.values()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-BATCH_MAX = 64  # entries per message
+BATCH_MAX = 64  # maximum number of log entries per message
 
 
 class Entry(NamedTuple):
@@ -42,7 +42,10 @@ class Stored:
 
     @property
     def newest_voters(self) -> tuple[str, ...]:
-        """Return the latest set of voters. A change takes effect as soon as its entry is written."""
+        """Return the latest set of voters.
+
+        A change of voters takes effect as soon as its log entry is written.
+        """
         return self.entries[-1].voters if self.entries else self.voters
 
     def term_at(self, index: int) -> int:
@@ -66,8 +69,9 @@ class Stored:
 
 
 class Append(NamedTuple):
-    """A message from the leader that holds the entries after index `before`, or a snapshot at that
-    index.
+    """A message that the leader sends to replicate its log.
+
+    It holds either the entries after index `before` or a snapshot at that index.
     """
 
     term: int

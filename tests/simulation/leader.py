@@ -10,7 +10,10 @@ from tests.simulation.raft import Member
 def serve(
     member: Member, request_kind: str, data: bytes, reply: Callable[[int, int], None]
 ) -> None:
-    """Handle a request sent to the leader. Reply (0, 0) if this member is not the leader."""
+    """Handle a request sent to the leader.
+
+    Reply with (0, 0) if this member is not the leader.
+    """
     if not member.leads:
         reply(0, 0)
     elif request_kind == "append":

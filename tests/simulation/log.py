@@ -26,7 +26,8 @@ from tests.simulation.journal import Entry, Stored
 from tests.simulation.leader import serve
 from tests.simulation.raft import Member, Wire
 
-SNAPSHOT_EVERY = 400  # in log entries; a busy cluster takes a few snapshots per hour
+# measured in log entries; at this interval, a busy cluster takes a few snapshots per hour
+SNAPSHOT_EVERY = 400
 RESULTS_KEPT = 2_000
 NO_LEADER = "nobody"
 ANSWER_ENTRIES_MAX = 200
@@ -67,7 +68,8 @@ class RaftLog:
         self._wire = wire
         self._address = address
         self._is_running = False
-        # used only by learners: the leader, according to the member that they replicate from
+        # Used only by learners. Holds the leader reported by the member that this learner
+        # replicates from.
         self._reported_leader: str | None = None
         self._status = self._compute_status()
         self._watchers: list[Callable[[LogStatus], None]] = []
@@ -75,9 +77,9 @@ class RaftLog:
         self._basis: tuple[object, ...] = ()  # the inputs from which `_status` was computed
         self._changed = asyncio.Event()
         self._waiting = 0
-        # (term, result) of the most recent entries, by index
+        # maps the index of each recent entry to its (term, result)
         self._results: dict[int, tuple[int, object]] = {}
-        # Pending requests, mapped to the leader that each was sent to.
+        # Maps each pending request to the leader that it was sent to.
         self._requests: dict[asyncio.Future[tuple[int, int]], str] = {}
         self._changing = asyncio.Lock()
 
@@ -193,7 +195,7 @@ class RaftLog:
         if index - self.member.disk.snapshot_at >= SNAPSHOT_EVERY:
             self.member.loop.call_soon(self.member.compact)
 
-    # Proposals
+    # Proposing entries
 
     async def propose(self, data: bytes, timeout_ms: int) -> Committed:
         if len(data) > ENTRY_BYTES_MAX:
@@ -236,7 +238,7 @@ class RaftLog:
     ) -> tuple[int, int]:
         """Send a request to the leader and return the (index, term) of its reply.
 
-        Raise Unavailable if the leader rejected the request or it was never sent.
+        Raise Unavailable if the request was never sent or the leader rejected it.
         """
         await asyncio.sleep(0)
         loop, leader = self.member.loop, self._leader()
@@ -329,7 +331,7 @@ class RaftLog:
         position = msgspec.structs.replace(self.position(), office=decoded.leader or NO_LEADER)
         return Taken(position, decoded.leader is not None, has_more)
 
-    # Voters
+    # Adding and removing voters
 
     async def add_voter(self, address: str, timeout_ms: int) -> None:
         async with self._change(timeout_ms) as deadline_s:

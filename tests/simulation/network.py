@@ -95,7 +95,7 @@ class Network:
         return asyncio.get_running_loop().time()
 
     def connected_for_s(self, a: str, b: str) -> float:
-        """Return how long both hosts have been running and connected without extra delay."""
+        """Return how long both hosts have been running and connected by a link with no added delay."""
         now_s = self.now_s()
         return now_s - self._connected_since_s.get((a, b), now_s)
 
@@ -109,8 +109,8 @@ class Network:
     ) -> T:
         """Run `answer` in the agent at `address`, and return its result or propagate its exception.
 
-        Raise the exception `late` on timeout. Raise Unavailable immediately if no agent is running
-        at that address.
+        On timeout, raise the exception given as `late`. Raise Unavailable immediately if no agent
+        is running at that address.
         """
         caller_loop = asyncio.get_running_loop()
         target = host_of(address)

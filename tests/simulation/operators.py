@@ -7,8 +7,8 @@ import asyncio
 from cube.model.lifecycle import NodeStatus
 from tests.simulation.users import User
 
-# Minimum and maximum number of hosts. At least three are needed to run three tasks that use the
-# same port.
+# Minimum and maximum number of hosts. At least three hosts are needed to run three tasks that use
+# the same port.
 HOSTS = (3, 8)
 POLL_INTERVAL_S = 2.0
 DRAIN_POLLS_MAX = 50  # after this many polls, a draining host is removed even if it still has tasks
@@ -40,7 +40,10 @@ class Operator(User):
         await self._drain(name, None)
 
     async def add(self) -> None:
-        """Add a host to the cluster. It is promoted to voter automatically if one is needed."""
+        """Add a host to the cluster.
+
+        The host is promoted to voter automatically if the cluster needs another voter.
+        """
         if len(self.cluster.hosts) < HOSTS[1]:
             self.cluster.counts["node: add"] += 1
             self.cluster.start(self.cluster.add_host())
@@ -55,7 +58,8 @@ class Operator(User):
             return
         name = self.dice.choice(names)
         how = self.dice.choice(("drained", "lost", "unaware"))
-        # the host's tasks keep running, which is most dangerous for singletons
+        # In this case the host's tasks keep running, so choose the host with the most singleton
+        # tasks, for which this is most dangerous.
         if how == "unaware":
             name = max(names, key=self._singletons)
         cluster.counts[f"node: remove, {how}"] += 1
@@ -70,14 +74,16 @@ class Operator(User):
         while True:
             if await self.ask("DELETE", f"/v1/nodes/{name}"):
                 break
-            await asyncio.sleep(POLL_INTERVAL_S)  # the node is not marked down yet
+            # retry, because the node has not been marked down yet
+            await asyncio.sleep(POLL_INTERVAL_S)
         if how == "unaware":
             cluster.start(name)  # the agent exits once it learns of its removal; see Cluster
 
     def _removable_hosts(self) -> list[str]:
         """Return the hosts that can be removed while leaving a majority of voters ready.
 
-        Hosts may disagree about the set of voters, so every host's version is checked.
+        Hosts may disagree about who the voters are, so the condition is checked against every
+        host's list of voters.
         """
         cluster, state = self.cluster, self.cluster.watch.state
         if len(cluster.hosts) <= HOSTS[0]:

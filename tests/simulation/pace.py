@@ -1,7 +1,8 @@
 """Controls the agents' polling intervals during a simulation.
 
-When the cluster is idle, polling finds no changes. The intervals are then lengthened so that
-simulating an hour takes about a second. This affects only how soon agents notice events.
+Polling finds no changes while the cluster is idle, so the intervals are lengthened during idle
+periods. Simulating an hour then takes about a second. The longer intervals affect only how soon
+agents notice events.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ _INTERVALS: tuple[tuple[object, str, float, float], ...] = (
     (state_digests, "PAUSE_S", 0.0, 0.0),
 )
 DRIVER_CHECK_INTERVAL_MS = 60_000  # interval between engine health checks
-LEASED_HEARTBEAT_S = 20.0  # heartbeat interval in idle periods, if any task needs a lease
+LEASED_HEARTBEAT_S = 20.0  # heartbeat interval to use during idle periods if any task needs a lease
 _GOSSIP = (("probe_ms", 120_000), ("sync_ms", 3_600_000))
 WAKE_UP_S = 125.0  # long enough for every loop to poll once after an idle period
 

@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 
 class PeerAgent(Protocol):
-    """The parts of an agent that other agents can call."""
+    """The interface that an agent exposes to other agents."""
 
     peer_handler: PeerRequestHandler
     view: ClusterView

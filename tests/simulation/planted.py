@@ -27,14 +27,15 @@ from cube.worker.core import answers, endings
 
 
 def lease_not_waited_for(patch: pytest.MonkeyPatch) -> None:
-    """Replace a lost singleton immediately, while the partitioned node may still be running it."""
+    """Replace a lost singleton task at once, while its partitioned node may still be running it."""
     patch.setattr(singleton, "leased_slots", lambda *_: {})
 
 
 def interrupted_is_done(patch: pytest.MonkeyPatch) -> None:
-    """Treat a task as complete based on its exit code, even if its host or engine interrupted it.
+    """Treat a task as complete based on its exit code, even if the task was interrupted.
 
-    A batch task that exits with 0 on SIGTERM is then never run again.
+    The interruption may come from the host or the engine. With this bug, a batch task that exits
+    with code 0 on SIGTERM is never run again.
     """
     cause_of = endings.cause_of
 
@@ -95,7 +96,7 @@ def old_state_is_obeyed(patch: pytest.MonkeyPatch) -> None:
 
 
 def nobody_wakes_the_parked(patch: pytest.MonkeyPatch) -> None:
-    """Skip retrying unplaced tasks when a node comes back up."""
+    """Do not retry unplaced tasks when a node comes back up."""
     patch.setattr(Agenda, "_wake_for_nodes", lambda *_: None)
 
 
@@ -143,7 +144,7 @@ def results_go_with_their_node(patch: pytest.MonkeyPatch) -> None:
 
 
 def removal_ends_a_lease(patch: pytest.MonkeyPatch) -> None:
-    """Allow a node to be removed while it runs a singleton, so that a second copy starts at once."""
+    """Allow removing a node that runs a singleton task, so that a second copy starts at once."""
     for judge in (node_handlers, nodes):
         patch.setattr(judge, "removal_blocker", lambda *_: "")
 
@@ -155,7 +156,7 @@ def each_version_starts_the_clock(patch: pytest.MonkeyPatch) -> None:
 
 
 def plant(name: str) -> None:
-    """Plant the named bug for the rest of this process's lifetime."""
+    """Inject the named bug for the rest of this process's lifetime."""
     {bug.__name__: bug for bug in PLANTED}[name](pytest.MonkeyPatch())
 
 

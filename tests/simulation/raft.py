@@ -17,7 +17,7 @@ from cube.ports.log import Replica
 from tests.simulation.journal import Append, Entry, Stored
 
 ELECTION_S = (0.6, 1.2)  # election timeout range, as in RaftSettings
-FALLBACK_S = 1.5  # a leader steps down after this long without a majority
+FALLBACK_S = 1.5  # a leader steps down if it has no contact with a majority for this long
 SNAPSHOT_TAIL = 50  # number of log entries that are kept even though a snapshot covers them
 
 
@@ -78,10 +78,11 @@ class Member:
         self.match: dict[str, int] = {}
         self.heard_s: dict[str, float] = {}
         self.adding: str | None = None
-        # index of the entry that precedes the next batch, by follower
+        # for each follower, the index of the entry that precedes the next batch to send
         self._next: dict[str, int] = {}
         self._in_flight: set[str] = set()
-        self._sent_commit_index: dict[str, int] = {}  # last commit index sent, by follower
+        # for each follower, the last commit index that was sent to it
+        self._sent_commit_index: dict[str, int] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._votes: set[str] = set()
 
@@ -159,7 +160,7 @@ class Member:
                 self.heard_s[node] = now_s
                 peer = self.wire.members[node]
                 if (peer.leader, peer.disk.term) != (self.address, self.disk.term):
-                    # force a message that announces the leader
+                    # force a new message to be sent, so that the peer learns who the leader is
                     self._sent_commit_index.pop(node, None)
             self._in_flight.clear()
             self._send_all()
@@ -208,7 +209,10 @@ class Member:
         return end >= self._log_end()
 
     def stand(self, *, is_asked: bool) -> None:
-        """Start an election. `is_asked` is True if the leader requested a leadership transfer."""
+        """Start an election.
+
+        `is_asked` is True if the leader asked this member to take over leadership.
+        """
         if self.address not in self.voters or self.disk.is_full:
             return
         disk = self.disk
@@ -272,7 +276,7 @@ class Member:
             self._send(node)
 
     def _send(self, peer: str) -> None:
-        """Send the peer its missing entries, keeping at most one message in flight."""
+        """Send the peer the entries that it is missing, keeping at most one message in flight."""
         disk = self.disk
         before = self._next.get(peer, disk.last)
         has_all = self.match.get(peer) == disk.last
@@ -392,7 +396,10 @@ class Member:
             self.on_applied(index, entry.term, result)
 
     def catch_up(self, committed: int) -> None:
-        """Commit and apply stored entries up to `committed`, an index learned from another member."""
+        """Commit and apply the stored entries up to index `committed`.
+
+        The index is one that another member reported as committed.
+        """
         self.disk.committed = max(self.disk.committed, min(committed, self.disk.last))
         self._apply()
         self.on_change()

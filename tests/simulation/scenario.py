@@ -24,8 +24,8 @@ from tests.simulation.users import User
 
 SIZES = (3, 3, 3, 4, 5, 7)
 STORM_S = (60.0, 400.0)
-# Possible lengths of an idle period. Except for the shortest, cron jobs and jobs that need leases
-# are stopped first, because simulating them would dominate the run time.
+# Possible lengths of an idle period. For all but the shortest length, cron jobs and jobs that need
+# leases are stopped first, because simulating them would dominate the run time.
 QUIET_S = (3_600.0, 36_000.0, 86_400.0, 259_200.0)
 # Time allowed for convergence after the last fault. It covers a few minutes of backoff, a lease
 # expiry and a rollout.
@@ -58,7 +58,10 @@ class RunResult(msgspec.Struct):
 
 
 def play(seed: int, rounds: int = 2, *, rests: bool = True) -> RunResult:
-    """Run the scenario for `seed` deterministically. If `rests` is True, include idle periods."""
+    """Run the scenario for `seed` deterministically.
+
+    If `rests` is True, the scenario includes idle periods.
+    """
     rng = random.Random(f"scenario/{seed}")
     cluster = Cluster(seed, rng.choice(SIZES))
     result = RunResult(seed, len(cluster.hosts))
@@ -139,7 +142,10 @@ async def _storm(
 
 
 async def settle(cluster: Cluster, users: Sequence[User], until_s: float) -> None:
-    """Wait until the cluster has converged and makes no further changes, or fail at `until_s`."""
+    """Wait until the cluster has converged and makes no further changes.
+
+    Fail if this has not happened by the time `until_s`.
+    """
     acted = -1
     while (problems := unsettled(cluster, users)) or acted != cluster.watch.acted:
         if asyncio.get_running_loop().time() > until_s:
@@ -149,9 +155,9 @@ async def settle(cluster: Cluster, users: Sequence[User], until_s: float) -> Non
 
 
 async def rest(cluster: Cluster, quiet_s: float) -> float:
-    """Leave the cluster idle and return the elapsed time.
+    """Leave the cluster idle for a while and return the elapsed time.
 
-    Check that nothing but cron jobs changes the cluster in the meantime.
+    Check that only cron jobs change the cluster during that time.
     """
     nodes = [agent.node for agent in cluster.agents.values()]
     is_leased = any(node._worker_loop.wants_lease for node in nodes)

@@ -16,13 +16,13 @@ LATE_MS = 5_000  # maximum delay before a due run is handled, as long as there i
 class Schedules:
     """A checker that compares every log entry with independently computed cron schedules.
 
-    All simulated schedules have a period of whole minutes.
+    The interval of every simulated schedule is a whole number of minutes.
     """
 
     def __init__(self, fail: Callable[[str], None]) -> None:
         self.runs = 0  # number of runs started by a schedule
         self._fail = fail
-        self._last_ms: dict[JobId, int] = {}  # scheduled time of the latest run, by job
+        self._last_ms: dict[JobId, int] = {}  # for each job, the scheduled time of its latest run
 
     def on_entry(self, before: ClusterState, entry: Entry, after: ClusterState) -> None:
         for job in after.jobs.values():
@@ -35,8 +35,8 @@ class Schedules:
             match entry.command.body:
                 case ApplyPlan() as plan:
                     self._check_decision(job, plan, was_ms, now_ms)
-                # after the cluster time is set back, a run may be repeated unless it was very
-                # recent
+                # After the cluster time is set back, a run may be repeated if its scheduled time is
+                # now more than one period in the future.
                 case CorrectTime():
                     if self._last_ms.get(job.id, 0) - after.now_ms > period_ms(job):
                         del self._last_ms[job.id]

@@ -58,7 +58,11 @@ async def fill(cluster: Cluster, host: Host) -> None:
 
 
 async def new_tasks_with_full_disk(cluster: Cluster) -> tuple[bool, list[bool]]:
-    """Return whether the node kept its old tasks, and whether each new task was placed on it."""
+    """Submit a new job while one node's disk is full.
+
+    Return whether that node kept its old tasks and, for each new task, whether the task was placed
+    on that node.
+    """
     await form(cluster)
     leader = cluster.agents["n1"].status().leader
     follower = next(one for name, one in cluster.hosts.items() if f"{name}:7701" != leader)
@@ -72,12 +76,12 @@ async def new_tasks_with_full_disk(cluster: Cluster) -> tuple[bool, list[bool]]:
     return follower.running().keys() == before, [one == follower.node_id for one in placed]
 
 
-def test_node_with_full_disk_keeps_its_tasks_and_gets_no_new_ones() -> None:
+def test_node_with_a_full_disk_keeps_its_tasks_and_is_assigned_no_new_tasks() -> None:
     assert run_in_subprocess(new_tasks_with_full_disk) == (True, [False] * 6)
 
 
 async def singleton_on_full_disk(cluster: Cluster) -> list[str]:
-    """Return the hosts that run the singleton after the full node has been marked down."""
+    """Return the hosts that run the singleton once the node with the full disk is marked down."""
     await form(cluster)
     await submit(cluster, "one", at_most_one=True, on_partition=OnPartition.STOP)
     [host] = [host for host in cluster.hosts.values() if host.running()]
@@ -86,5 +90,5 @@ async def singleton_on_full_disk(cluster: Cluster) -> list[str]:
     return [name for name, host in cluster.hosts.items() if host.running()]
 
 
-def test_a_singleton_is_started_elsewhere_when_the_disk_stays_full() -> None:
+def test_singleton_task_is_started_on_another_node_when_its_disk_stays_full() -> None:
     assert len(run_in_subprocess(singleton_on_full_disk)) == 1

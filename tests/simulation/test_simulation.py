@@ -1,4 +1,4 @@
-"""Tests that run simulated clusters with fixed seeds and check that planted bugs are found."""
+"""Tests that run simulated clusters with fixed seeds and check that injected bugs are found."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.simulation.planted import PLANTED
 
 SIMULATE = Path(__file__).parent.parent.parent / "scripts" / "campaigns" / "simulate"
 FAILED = 1
-SEEDS_MAX = 20  # most bugs are found with the first seed, but some take about six
+SEEDS_MAX = 20  # most bugs are found with the first seed, but some need about six seeds
 BUSY_SEEDS = (3,)
 # Every seed that has ever caused a failure, written as arguments for scripts/campaigns/simulate.
 # Never remove an entry.
 FAILED_BEFORE = (
-    # running `cube node rm` through a lagging node let two copies of a singleton run
+    # running `cube node rm` through a lagging node allowed two copies of a singleton task to run
     "--seed 70009",
 )
 
@@ -27,8 +27,8 @@ FAILED_BEFORE = (
 def simulate(*arguments: object) -> tuple[int, dict[str, Any], str]:
     """Run scripts/campaigns/simulate and return its exit code, summary and failure report.
 
-    The script runs in a separate process, because planted bugs patch Cube and because the hash seed
-    must be fixed.
+    The script runs in a separate process, because injecting a bug patches Cube's code and because
+    the hash seed must be fixed.
     """
     result = subprocess.run(
         [sys.executable, SIMULATE, *map(str, arguments)],
@@ -54,7 +54,7 @@ def test_simulated_cluster_keeps_its_invariants_for_fixed_seeds(arguments: str) 
     assert summary["acknowledged_commands"] > 0
 
 
-def test_simulator_reports_a_planted_bug() -> None:
+def test_simulator_reports_an_injected_bug() -> None:
     code, summary, _ = simulate("--planted", "all_replaced_at_once", "--seeds", SEEDS_MAX)
     assert code == FAILED
     assert summary["failed_seeds"]

@@ -18,7 +18,7 @@ from tests.simulation import jobs
 from tests.simulation.api import NO_BODY, command_id
 from tests.simulation.cluster import Cluster
 
-JOBS_MAX = 3  # per user
+JOBS_MAX = 3  # maximum number of jobs per user
 REQUEST_TIMEOUT_S = 6.0
 
 
@@ -49,7 +49,10 @@ class User:
             await self.act()
 
     async def ask(self, method: str, path: str, body: object = NO_BODY) -> bool:
-        """Send a request to random nodes until one responds, and return True if it succeeded."""
+        """Send a request to random nodes until one responds.
+
+        Return True if the request succeeded.
+        """
         self._number += 1
         key, what = f"{self.name}-{self._number}", f"{method} {path}"
         while True:

@@ -25,10 +25,11 @@ from tests.support.invariants import violations
 # A node that has been connected to the leader for this long must not be marked down.
 CONNECTED_GRACE_S = 15.0
 FULL_DISK_GRACE_S = 15.0  # a node whose disk has been full for this long must not get new tasks
-# Number of log entries between two checks of the whole state. A check costs as much as applying ten
-# entries, and a violation persists until the next check.
+# Number of log entries between two checks of the whole state. Checking less often than every entry
+# is worthwhile because a check costs as much as applying ten entries, and a violation persists
+# until the next check.
 STATE_CHECK_EVERY = 10
-# a new leader's time may be a minute off until it hears from other nodes (DOUBT_MS)
+# a new leader's time may be wrong by a minute until it hears from other nodes (see DOUBT_MS)
 TIME_OFF_MS_MAX = 62_000
 DOUBT_S = 60.0  # time allowed for the cluster time to be corrected
 Slot = tuple[JobId, int, str, int]  # (job id, job version, group, slot)
@@ -47,7 +48,7 @@ class Watch:
     ) -> None:
         self.state = ClusterState()
         self.checked = 0  # number of log entries checked
-        # number of entries that changed something other than removing finished tasks
+        # number of log entries that made any change other than removing finished tasks
         self.acted = 0
         self._hosts = hosts
         self._network = network
@@ -127,22 +128,22 @@ class Watch:
             if state.jobs[task.job_id].spec.type is JobType.BATCH:
                 self._completed_slots.add((task.job_id, task.version, task.group, task.slot))
 
-    # Nodes
+    # Checks on nodes
 
     def _check_down(self, node_id: NodeId, leader_id: str) -> None:
         name, leader = node_id.removeprefix("id-"), leader_id.removeprefix("id-")
         healthy_s, now_s = self._network.connected_for_s(name, leader), self._network.now_s()
         host = self._hosts.get(name)
         if host is not None:
-            # A node with a full disk does not count as healthy here. Only gossip shows that it is
-            # alive, so packet loss may make it suspect.
+            # A node with a full disk does not count as healthy here. Gossip is the only evidence
+            # that such a node is alive, so packet loss may cause it to be marked as suspect.
             healthy_s = 0.0 if host.disk.is_broken else min(healthy_s, now_s - host.room_since_s)
         if healthy_s > CONNECTED_GRACE_S:
             self._fail(
                 f"{leader} takes {name} for down, though they were joined for {healthy_s:.1f} s"
             )
 
-    # Tasks
+    # Checks on tasks
 
     def _check_stops(self, before: ClusterState, after: ClusterState, plan: ApplyPlan) -> None:
         planned: set[tuple[JobId, str]] = set()
@@ -163,7 +164,10 @@ class Watch:
             self._check_availability(after, after.jobs[job_id], name)
 
     def _check_new(self, before: ClusterState, after: ClusterState, plan: ApplyPlan) -> None:
-        """Check that no new task repeats completed batch work or goes to a node with a full disk."""
+        """Check each newly created task.
+
+        The task must not repeat completed batch work or be placed on a node with a full disk.
+        """
         for job_id in {item.job_id for item in plan.placements}:
             for task in after.tasks_of_job(job_id):
                 if task.id in before.tasks:

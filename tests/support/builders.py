@@ -162,7 +162,10 @@ class Machine:
         *where: tuple[int, str, tuple[int, ...]],
         reason: str = "",
     ) -> Outcome:
-        """Place tasks of a group. Each item of `where` is (slot, node name, host ports)."""
+        """Place tasks of a group on the given nodes.
+
+        Each item of `where` is a (slot, node name, host ports) tuple.
+        """
         found = self.state.job_named(job_name)
         assert found is not None
         nodes = tuple(self.state.node_names.get(name, NodeId(f"id-{name}")) for _, name, _ in where)

@@ -1,7 +1,7 @@
 """Runs the `cube` command as a script would: without a terminal or colours, and in UTC.
 
-Commands run in the test process, which is a hundred times cheaper than starting a new one. Tests
-that need a terminal or signals must start a real process.
+Commands run in the test process, which is a hundred times cheaper than starting a new process.
+Tests that need a terminal or signals must start a real process.
 """
 
 from __future__ import annotations

@@ -27,7 +27,8 @@ LAST = 8
 def make_data_dir(path: Path, voters: int = 3) -> Path:
     """Create a data directory like the one that a killed agent leaves behind.
 
-    It belongs to node n1 of a three-node cluster and contains the jobs `shop` and `late`.
+    The directory belongs to node n1 of a three-node cluster and contains the jobs `shop` and
+    `late`.
     """
     path.mkdir(parents=True)
     nodes = [facts(name) for name in NAMES]

@@ -10,7 +10,10 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def no_descriptors(left: int = 0) -> Iterator[None]:
-    """Allow this process to open only `left` more files within the block."""
+    """Limit the number of additional files that this process can open within the block.
+
+    `left` is the number of file descriptors that remain available.
+    """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.ExitStack() as held:
         lowest = [os.open(os.devnull, os.O_RDONLY) for _ in range(left + 1)]

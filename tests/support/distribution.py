@@ -57,7 +57,10 @@ class Distribution:
 
 @contextlib.contextmanager
 def distribution(home: Path) -> Iterator[Distribution]:
-    """Start a registry and yield it once it responds. Skip the test if it is not installed."""
+    """Start a registry and yield it once it responds.
+
+    Skip the test if `docker-registry` is not installed.
+    """
     if missing := [name for name in PROGRAMS if shutil.which(name) is None]:
         pytest.skip(f"try: sudo apt-get install -y {' '.join(missing)}")
     [port] = free_ports(1)

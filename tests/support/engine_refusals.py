@@ -20,7 +20,7 @@ def _mounts(*targets: str) -> Body:
     return _host(Mounts=[{"Type": "tmpfs", "Target": target} for target in targets])
 
 
-# Each case is (group lines, error path, part of the error message, request body).
+# Each case is (job file lines for the group, error path, part of the error message, request body).
 REFUSED: list[tuple[str, str, str, Body]] = [
     (
         'mounts = [{ type = "volume", source = "w", target = "/d" }]',

@@ -7,8 +7,8 @@ import pwd
 import signal
 from collections.abc import Mapping
 
-# The environment variables that tests inherit. All others are dropped, because they can hide bugs,
-# as PYTHONUNBUFFERED once did in CI.
+# The environment variables that tests inherit. All other variables are dropped because they can
+# hide bugs. For example, PYTHONUNBUFFERED once hid a bug in CI.
 KEPT = frozenset({"PATH", "HOME", "TMPDIR", "SUDO_UID", "HYPOTHESIS_STORAGE_DIRECTORY"})
 KEPT_PREFIXES = ("CUBE_TEST_", "CUBE_RAFT_", "PYTEST_")
 # The test of scripts/build downloads packages, perhaps from a mirror or through a proxy.
@@ -17,7 +17,8 @@ LOOPBACK = ",".join(["localhost", "::1", *(f"127.0.0.{last}" for last in range(1
 FIXED = {
     "LANG": "C.UTF-8",
     "no_proxy": LOOPBACK,
-    # The machine may run a real cluster and a real engine, which tests must not find.
+    # This machine may be running a real cluster and a real Docker engine. Tests must not connect to
+    # either.
     "CUBE_DATA_DIR": "/nonexistent",
     "XDG_CONFIG_HOME": "/proc/nonexistent",  # not even root can create this directory
     "DOCKER_HOST": "unix:///nonexistent/docker.sock",

@@ -9,5 +9,8 @@ EXAMPLES_MIN = 10
 
 
 def examples(count: int) -> int:
-    """Scale `count`, a number of examples or random seeds, for the suite that is running."""
+    """Return `count` scaled for the suite that is running.
+
+    `count` is a number of examples or random seeds.
+    """
     return max(min(count, EXAMPLES_MIN), round(count * SCALE))

@@ -30,9 +30,9 @@ def _json(tree: object) -> Payload:
 
 
 def _job(**keys: object) -> Payload:
-    """Return a job with 64 groups, each with the given keys.
+    """Return a job with 64 groups, each of which has the given settings.
 
-    A callable value is called with the group's number.
+    If a setting's value is callable, it is called with the group's number.
     """
     common = {"driver": "process", "command": ["true"], "resources": {"cpu": 0, "memory": 0}}
     groups = {

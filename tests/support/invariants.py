@@ -163,7 +163,8 @@ def _tasks(state: ClusterState) -> list[str]:
             problems.append(f"task {task.id} belongs to no job")
         node = state.nodes.get(task.node_id)
         if node is None:
-            # only completed, released tasks outlive their node; see nodes.remove
+            # a task outlives its node only if it has completed and released its resources; see
+            # nodes.remove
             if not task.released or task.state is not TaskState.COMPLETED:
                 problems.append(f"task {task.id} is on no node")
         elif not task.ended and node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
@@ -227,10 +228,10 @@ def _indexes(state: ClusterState) -> list[str]:
 
 
 def _capacity(state: ClusterState) -> list[str]:
-    """Check that each node's reserved resources equal the total for its unreleased tasks.
+    """Check that each node's reservations equal the total reserved by its unreleased tasks.
 
-    Reservations are not compared with capacity, because they may exceed it after a node's capacity
-    shrinks.
+    Reservations are not compared with the node's capacity, because they may exceed the capacity
+    after it shrinks.
     """
     problems: list[str] = []
     sums: dict[NodeId, Resources] = {}

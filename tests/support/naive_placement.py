@@ -1,8 +1,7 @@
 """A slow, straightforward reference scheduler that scores every node for every task.
 
-It uses the same filters and scoring formulas (cube.scheduler.score) as the real scheduler, but none
-of the search code. A property test and a benchmark compare the real scheduler's placements with
-those of this one.
+It shares the real scheduler's filters and scoring formulas (cube.scheduler.score), but not its
+search code. A property test and a benchmark compare the placements of the two schedulers.
 """
 
 from __future__ import annotations
@@ -21,10 +20,10 @@ from cube.scheduler.work import PlacementRequest
 
 
 def marginal_unit(growth_factors: list[tuple[float, float]]) -> float:
-    """Return the factor that scales a node's cost increase to a score, as in Mirror.scan.
+    """Return the factor that converts a node's cost increase into a score, as in Mirror.scan.
 
-    The largest increase maps to MARGINAL_UNITS. `growth_factors` holds, for each node, the factors
-    by which one task increases its CPU and memory costs.
+    The largest increase is scaled to MARGINAL_UNITS. Each item of `growth_factors` is the pair of
+    factors by which one more task would multiply a node's CPU and memory costs.
     """
     maximum = max(((cpu - 1.0) + (memory - 1.0) for cpu, memory in growth_factors), default=0.0)
     return score.MARGINAL_UNITS / maximum if maximum > 0.0 else 0.0
@@ -69,7 +68,7 @@ class NaiveCluster:
         return None if found is None else found[2]
 
     def on_node(self, request: PlacementRequest) -> dict[NodeId, int]:
-        """Count the group's active tasks on each node, including those placed by this object."""
+        """Count the group's active tasks on each node, including tasks placed by this scheduler."""
         on_node = dict(request.on_node)
         for node_id, count in self.placed.get((request.job.id, request.group), {}).items():
             on_node[node_id] = on_node.get(node_id, 0) + count

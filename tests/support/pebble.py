@@ -35,7 +35,7 @@ def is_installed() -> bool:
 class Pebble:
     """A Pebble ACME server that listens on `host` until `close()` is called.
 
-    It resolves every name to `address` and validates challenges on port `http`.
+    It resolves every domain name to `address` and validates challenges on the port given by `http`.
     """
 
     def __init__(
@@ -133,7 +133,7 @@ class Pebble:
         return self._get(f"{self._management}/roots/0")
 
     def status(self, serial: int) -> str:
-        """Return Valid or Revoked for the certificate with this serial number."""
+        """Return the status (Valid or Revoked) of the certificate with this serial number."""
         found = self._get(f"{self._management}/cert-status-by-serial/{serial:032x}")
         return str(json.loads(found)["Status"])
 

@@ -34,8 +34,9 @@ def task_port_range() -> str:
 def _cycle_ports(ports: range) -> Iterator[int]:
     """Cycle through `ports` forever, starting at a random position.
 
-    A port is reused as late as possible, because the server that received it may take a while to
-    start listening. The random start avoids collisions with other test runs on the same machine.
+    A port is reused as late as possible, because the server that it was assigned to may take a
+    while to start listening. The random start avoids collisions with other test runs on the same
+    machine.
     """
     start = secrets.randbelow(len(ports))
     while True:

@@ -46,7 +46,10 @@ def image(
     diff_ids: list[str] | None = None,
     **more: object,
 ) -> Image:
-    """Build a Linux image from `layers`. `more` adds fields to its manifest."""
+    """Build a Linux image from `layers`.
+
+    `more` holds extra fields for the image's manifest.
+    """
     rootfs = {"rootfs": {"type": "layers", "diff_ids": diff_ids}} if diff_ids else {}
     config = json.dumps({"os": "linux", "architecture": arch, **rootfs}).encode()
     tree = {

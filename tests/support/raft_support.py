@@ -1,4 +1,4 @@
-"""In-process clusters of fake, simulated or real logs, with a common interface for tests."""
+"""In-process clusters of fake, simulated or real Raft logs, with a common test interface."""
 
 from __future__ import annotations
 
@@ -62,9 +62,10 @@ class CompactingLog(Log, Protocol):
 
 
 class DirectRemote(FakeRemote):
-    """A remote that calls other members' logs directly and counts the calls in `asked`.
+    """A fake remote client that calls other members' logs directly.
 
-    Requests fail if either member is in `cut`, or if the target is only a learner.
+    The calls are counted in `asked`. A request fails if its sender or target is listed in `cut`, or
+    if the target is a learner rather than a voter.
     """
 
     def __init__(self, cluster: Cluster, number: int) -> None:
@@ -198,7 +199,7 @@ class FakeCluster(Cluster):
 
 
 class SimulatedCluster(Cluster):
-    """A cluster of the logs from tests/simulation, connected by a network that never fails."""
+    """A cluster of the simulated Raft logs in tests/simulation, with a network that never fails."""
 
     def __init__(self) -> None:
         super().__init__()

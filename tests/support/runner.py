@@ -1,7 +1,8 @@
-"""Implements scripts/test, which selects the tests, runs pytest once and cleans up afterwards.
+"""Implements scripts/test, which selects the tests, runs pytest once and cleans up.
 
 Tests start agents and tasks that are designed to outlive their parent. This process is a subreaper
-(see prctl(2)), so they remain its descendants and it can kill them no matter how pytest exits.
+(see prctl(2)), so those processes remain its descendants and can be killed no matter how pytest
+exits.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
 # the values of these options do not select tests to run, even if they are paths
 EXCLUDING = ("--ignore", "--ignore-glob", "--deselect", "-k", "-m")
 INTERRUPTED = 130
-WORKERS_MAX = 8  # each worker collects all tests, and may start a Docker Engine
+# limited because each pytest worker collects all tests and may start a Docker Engine
+WORKERS_MAX = 8
 TEARDOWN_TIMEOUT_S = 20  # time for fixture teardown after Ctrl-C
 KILL_TIMEOUT_S = 20
 POLL_S = 0.05
@@ -103,7 +105,8 @@ def run_pytest(arguments: Sequence[str], environment: dict[str, str]) -> int:
             signal.signal(number, interrupt)
     signal.signal(signal.SIGTSTP, suspend)
     while deadline is None or time.monotonic() < deadline:
-        ended, status = os.waitpid(-1, os.WNOHANG)  # reaps orphans too, as init would
+        # this also reaps orphaned processes, as init would
+        ended, status = os.waitpid(-1, os.WNOHANG)
         if ended == pid and deadline is None:
             code = os.waitstatus_to_exitcode(status)
             return code if code >= 0 else 128 - code
@@ -143,7 +146,8 @@ def main() -> int:
     is_nohup = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     restore_signals()
     if is_nohup:
-        # tests/conftest.py restores the default handler for the tests
+        # keep ignoring SIGHUP in this process; tests/conftest.py restores the default handler for
+        # the tests
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     if os.geteuid() == 0:  # ip, nft and dockerd are in the sbin directories
@@ -170,7 +174,7 @@ def main() -> int:
         if os.geteuid() == 0:
             remove_stale_namespaces()
     if code == INTERRUPTED:
-        with contextlib.suppress(OSError):  # the terminal may be gone
+        with contextlib.suppress(OSError):  # the terminal may already have been closed
             os.write(2, b"interrupted: the remaining tests did not run\n")
     return code
 

@@ -1,4 +1,4 @@
-"""Creates site certificates like those that a user would supply."""
+"""Creates TLS certificates for websites, like those that a user would supply."""
 
 from __future__ import annotations
 

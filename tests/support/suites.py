@@ -13,7 +13,8 @@ TESTS = Path(__file__).parents[1]
 class Suite:
     """A selection of tests and the options to run them with.
 
-    `extra_workers` adds pytest processes beyond one per core, for tests that mostly wait.
+    By default, there is one pytest process per core. `extra_workers` adds more processes, which
+    helps when the tests spend most of their time waiting.
     """
 
     summary: str
@@ -78,8 +79,8 @@ CAMPAIGNS = {
     ),
 }
 
-# Maps the pytest node id of each flaky test to the reason. These tests still run and are reported,
-# but their failures do not fail the run.
+# Maps the pytest node id of each flaky test to the reason why it is quarantined. These tests still
+# run and are reported, but their failures do not fail the run.
 QUARANTINED: dict[str, str] = {
     "tests/faults/test_network_between_tasks.py::"
     "test_traffic_avoids_dead_host_and_host_can_rejoin_as_new_node": (

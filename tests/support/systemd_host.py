@@ -23,13 +23,14 @@ from pathlib import Path
 import cube
 from tests.faults.networks import Hosts
 
-BOOT_TIMEOUT_S = 60.0  # generous, to allow for a busy machine
+BOOT_TIMEOUT_S = 60.0  # this timeout is generous, to allow for a busy machine
 COMMAND_TIMEOUT_S = 120.0
 CUBE = str(Path(sys.executable).with_name("cube"))
 # Use a tmpfs, because an overlay's upper directory cannot be inside its lower directory.
 LAYERS = Path("/dev/shm")
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-# Units that would affect this machine's shared kernel, or that only slow down booting.
+# Systemd units that would affect this machine's shared kernel, or that would only slow down
+# booting.
 MASKED = (
     "systemd-sysctl.service", "systemd-modules-load.service", "systemd-udevd.service",
     "systemd-udev-trigger.service", "systemd-udevd-control.socket", "systemd-udevd-kernel.socket",
@@ -119,7 +120,8 @@ class SystemdHost:
         paths |= {path for tree in trees for path in tree.rglob("*") if path.is_symlink()}
         paths |= {path.resolve() for path in paths}
         steps = {step for path in paths for step in (path, *path.parents)}
-        # Change only the files that need it, because each changed file is copied into the overlay.
+        # Change only the files that need changing, because each changed file is copied into the
+        # overlay.
         repair = shlex.split(
             "! -uid 0 -exec chown -h 0 {} + , ! -type l ! -perm -1000 "
             "( -perm -002 -o -perm -020 ! -gid 0 ) -exec chmod go-w {} +"
@@ -143,7 +145,10 @@ class SystemdHost:
     def run(
         self, *args: str, code: int | None = 0, text: str = "", **env: str
     ) -> subprocess.CompletedProcess[str]:
-        """Run a command as root on the host. Assert that it exits with `code`, unless `code` is None."""
+        """Run a command as root on the host.
+
+        Unless `code` is None, assert that the command's exit code equals `code`.
+        """
         result = subprocess.run(
             [*self.inside(), *args],
             capture_output=True,

@@ -10,7 +10,8 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
-from tests.support.builders import START_MS  # the wall clock at loop time 0
+# the wall-clock time that corresponds to event loop time 0
+from tests.support.builders import START_MS
 
 T = TypeVar("T")
 

@@ -18,7 +18,7 @@ from tests.documented import commands, values
 from tests.documented.help import all_command_paths
 from tests.documented.pages import ROOT, SHELL, Block, Page, pages
 
-WIDTH = 78  # fits an 80-column terminal after indentation
+WIDTH = 78  # short enough to fit an 80-column terminal after indentation
 PAGES = pages()
 
 
@@ -70,8 +70,9 @@ def test_every_example_file_in_the_docs_is_valid(page: Page) -> None:
 
 
 def test_every_command_has_examples_in_its_help() -> None:
-    """Examples are defined in cube/cli/examples.py. The most common use comes first, and each
-    example must fit on one line.
+    """Examples are defined in cube/cli/examples.py.
+
+    The example of the most common use comes first, and each example must fit on one line.
     """
     all_commands = set(all_command_paths())
     missing = [f"cube {words}" for words in all_commands - set(EXAMPLES)]

@@ -12,8 +12,8 @@ import pytest
 from tests.tidy.test_tidy import ROOT, TEXT, shown
 
 PAGES = [path for path in TEXT if path.suffix == ".md"]
-# These names refer to pages of external specifications (Compose, OCI images and registries) or to
-# the design page that each package has.
+# These names refer either to pages of external specifications (Compose, OCI images and registries)
+# or to each package's own design page.
 EXEMPT_PAGES = {
     "12-interpolation.md", "13-merge.md", "14-include.md", "image-layout.md", "spec.md", "DESIGN.md",
 }  # fmt: skip
@@ -51,7 +51,7 @@ def search_directories(file: Path) -> Iterator[Path]:
 
 
 def test_every_page_mentioned_in_code_or_docs_exists() -> None:
-    """If the reference includes an anchor, the page must also have that heading."""
+    """If a reference to a page includes an anchor, the page must contain the matching heading."""
     missing = []
     for file in TEXT:
         for number, line in enumerate(file.read_text(encoding="utf-8").splitlines(), 1):

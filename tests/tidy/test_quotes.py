@@ -1,4 +1,4 @@
-"""Tests that the messages quoted in the docs' `Cube says` table columns exist in the code."""
+"""Tests that the messages quoted in the `Cube says` columns of the docs exist in the code."""
 
 from __future__ import annotations
 

@@ -17,12 +17,12 @@ FUNCTION_LINES_MAX = 70
 # test modules may be longer, because tables and builders add length but are easy to read
 TEST_MODULE_LINES_MAX = 800
 TEST_FUNCTION_LINES_MAX = 90
-DESIGN_WORDS_MAX = 700  # one page
+DESIGN_WORDS_MAX = 700  # about one page of text
 
 # A function whose name has at least this many words is considered self-explanatory and needs no
 # docstring.
 DESCRIPTIVE_NAME_WORDS_MIN = 2
-SHORT_BODY_LINES_MAX = 8  # a body this short is quicker to read than a docstring
+SHORT_BODY_LINES_MAX = 8  # a function body this short is quicker to read than a docstring
 SHORT_CLASS_LINES_MAX = 12
 
 
@@ -68,7 +68,7 @@ def functions(tree: ast.Module) -> Iterator[ast.FunctionDef | ast.AsyncFunctionD
 
 
 @pytest.mark.parametrize("name", ["ID_MAX", "PORT_MAX"])
-def test_kernel_limit_constant_is_defined_only_once(name: str) -> None:
+def test_each_kernel_limit_constant_is_defined_only_once(name: str) -> None:
     definition = re.compile(rf"^{name} = ", re.MULTILINE)
     places = [
         shown(path) for path in PRODUCT if definition.search(path.read_text(encoding="utf-8"))
@@ -111,7 +111,7 @@ def test_functions_stay_within_the_line_limit(paths: list[Path], lines_max: int)
 
 
 def needs_docstring(node: ast.AST) -> bool:
-    """Return True if the definition is public and neither its name nor its body explains it."""
+    """Return True if the definition is public and its name and body are not self-explanatory."""
     if isinstance(node, ast.ClassDef):
         is_short = (node.end_lineno or 0) - node.lineno < SHORT_CLASS_LINES_MAX
         return not (node.name.startswith("_") or is_short or is_plain(node))
@@ -227,7 +227,7 @@ def test_production_code_never_calls_print() -> None:
     assert not found, f"use cube.cli.output, or logging in layers 4 to 7: {found}"
 
 
-def test_tls_contexts_are_created_only_in_cube_tls() -> None:
+def test_tls_contexts_are_created_only_in_the_tls_module() -> None:
     creation = re.compile(r"SSLContext\(|create_\w*_context|wrap_socket\(")
     found = [
         f"{shown(path)}:{number}"

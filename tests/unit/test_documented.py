@@ -179,6 +179,6 @@ def test_example_output_is_compared_ignoring_numbers(
     assert first_missing_line(tuple(shown.splitlines()), printed) == missing
 
 
-def test_marker_that_skips_an_example_without_a_reason_is_reported() -> None:
+def test_marker_that_skips_an_example_is_reported_if_it_gives_no_reason() -> None:
     page = parse_page("PAGE", "<!-- not run -->\n```sh\nfalse\n```")
     assert "write <!-- not run: REASON -->" in page.problems[0]

@@ -139,7 +139,7 @@ def test_unpacked_copy_writable_by_others_is_not_run(host: Host) -> None:
     host.programs.chmod(0o777)
     out, err = host.run("ps")
     assert out == "" and f"other users can write to {host.programs}" in err
-    host.programs.chmod(0o1777)  # like /tmp
+    host.programs.chmod(0o1777)  # Set the sticky bit, as on /tmp.
     assert host.run("ps") == (host.output("ps"), "")
 
 
@@ -165,7 +165,7 @@ def test_newline_in_directory_name_cannot_spoof_the_ownership_check(
     host: Host, tmp_path: Path
 ) -> None:
     """The attacker hides a parent directory from `ls`, and embeds a forged line of `ls` output for
-    it in a directory name.
+    that parent in a directory name.
     """
     parent = tmp_path / "shared"
     host.programs = parent / "a\nd 1 0 x\nd 1 0 y"
@@ -219,7 +219,7 @@ def test_root_does_not_run_a_copy_owned_by_another_user(host: Host) -> None:
     ("options", "reason"),
     [("size=64k", "No space left"), ("noexec", "Permission denied"), ("ro", "ead-only")],
 )
-def test_full_noexec_or_read_only_unpack_directory_is_reported(
+def test_unpack_directory_that_is_full_or_noexec_or_read_only_is_reported(
     host: Host, options: str, reason: str
 ) -> None:
     host.programs.mkdir()

@@ -79,7 +79,9 @@ def test_skipped_test_is_counted_and_fails_the_run_only_if_skips_are_forbidden(
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGQUIT], ids=lambda one: one.name)
-def test_interrupted_run_leaves_no_process_or_file(tmp_path: Path, number: signal.Signals) -> None:
+def test_interrupted_test_run_leaves_no_processes_or_files_behind(
+    tmp_path: Path, number: signal.Signals
+) -> None:
     runner = start(tmp_path, LEAVES_A_DAEMON, launcher=("env", "--ignore-signal=INT,QUIT"))
     try:
         wait_for("the sample test has started its daemon", (tmp_path / "left").exists)

@@ -65,7 +65,8 @@ async def _stop_all(driver: Driver, grace_ms: int) -> int:
             await asyncio.gather(
                 *(_stop_and_remove(driver, observation, grace_ms) for observation in observations)
             )
-            # the process driver keeps its data in the data directory instead
+            # Only Docker needs this cleanup, because the process driver keeps its data in the data
+            # directory.
             if isinstance(driver, DockerDriver):
                 await driver.remove_kept()
             if isinstance(driver, ProcessDriver):

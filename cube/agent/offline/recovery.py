@@ -41,7 +41,7 @@ from cube.raft.offline import (
 )
 from cube.trust.joining.record import RECORD, read_record, write_record
 
-RAFT = "raft"  # subdirectory of the data directory
+RAFT = "raft"  # name of the Raft subdirectory in the data directory
 ACTOR = "recovery"  # the actor name shown in the cluster's history
 
 
@@ -191,7 +191,8 @@ def make_order(
 def _removal_commands(node: Node, term: int) -> Sequence[Body]:
     reason = "left behind when the cluster was recovered"
     return (
-        SetNodeStatus(term, node.id, NodeStatus.DOWN, reason),  # a node must be down to be removed
+        # a node must be marked as down before it can be removed
+        SetNodeStatus(term, node.id, NodeStatus.DOWN, reason),
         RemoveNode(node.id),
     )
 

@@ -58,7 +58,7 @@ _IGNORED_ENTRIES = frozenset({"lock", "lost+found"})
 
 
 class Saved(msgspec.Struct, frozen=True):
-    """A saved state that has been read and verified."""
+    """A backup of the cluster state that has been read and verified."""
 
     header: SavedHeader
     state: ClusterState
@@ -102,9 +102,9 @@ def newest_saved(
 ) -> Saved | None:
     """Return the directory's newest complete backup that is signed with the current cluster key.
 
-    During a key rotation the second key is not accepted, because a removed node may have it.
-    `on_skipped` is called for each file that fails verification. May raise ManyClusters, TooOld or
-    OSError.
+    During a key rotation, the other cluster key is not accepted, because a removed node may have a
+    copy of it. `on_skipped` is called for each file that fails verification. May raise
+    ManyClusters, TooOld or OSError.
     """
     directory = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -289,8 +289,8 @@ def _make_raft(
 ) -> None:
     fresh = data_dir / f"{RAFT}.restoring"
     shutil.rmtree(fresh, ignore_errors=True)
-    # The old nodes are about to be removed. At a lower feature level, the cluster would forget
-    # their volumes and databases would start empty.
+    # Raise the feature level before the old nodes are removed. At a lower level, the cluster would
+    # forget those nodes' volumes, and databases would restart with no data.
     state = msgspec.structs.replace(state, level=max(state.level, KEPT_DATA))
     order = make_order(state, None, state.term + TERM_LEAP, more)
     slices = list(snapshot.dump_slices(state))

@@ -16,8 +16,9 @@ from pathlib import Path
 from cube.agent.runtime.logs import TEXT
 from cube.ports.diagnosis import Diagnosis
 
-LINES_MAX = 1_000  # about 0.2 MB, which covers hours on a healthy node or minutes on a failing node
-LINE_CHARS_MAX = 4_000  # enough for an exception with its traceback
+# about 0.2 MB, which holds hours of logs on a healthy node or minutes on a failing node
+LINES_MAX = 1_000
+LINE_CHARS_MAX = 4_000  # long enough to hold an exception and its traceback
 
 
 class RecentLog(logging.Handler):
@@ -72,7 +73,7 @@ def _host() -> dict[str, str]:
 
 
 def _first_word(path: str, number: int = 0) -> str:
-    """Return the word at index `number` of a file, or "" if the file or word does not exist."""
+    """Return the word at index `number` in a file, or "" if the file or word does not exist."""
     try:
         return Path(path).read_text().split()[number]
     except (OSError, IndexError):

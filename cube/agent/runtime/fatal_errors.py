@@ -12,11 +12,11 @@ from cube.raft.replication import EntriesLost
 
 EXIT_FAILED = 1
 EXIT_USAGE = 2
-# A restart does not help after these exit codes or after EXIT_USAGE, so the systemd unit lists them
-# all in RestartPreventExitStatus. The values are the closest matches in sysexits.h.
+# Restarting the agent does not help after these exit codes or after EXIT_USAGE, so the systemd unit
+# lists them all in RestartPreventExitStatus. The values are the closest matches in sysexits.h.
 EXIT_FOREIGN_DATA = 65  # EX_DATAERR: the data directory has files from another cluster
 EXIT_TOO_OLD = 76  # EX_PROTOCOL: the cluster uses features that this release lacks
-EXIT_REMOVED = 78  # EX_CONFIG
+EXIT_REMOVED = 78  # EX_CONFIG: the node was removed from its cluster
 NO_RESTART_EXIT_CODES = (EXIT_USAGE, EXIT_FOREIGN_DATA, EXIT_TOO_OLD, EXIT_REMOVED)
 
 

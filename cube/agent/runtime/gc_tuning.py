@@ -46,7 +46,7 @@ def keep_collections_short(now: Callable[[], float] = time.thread_time) -> Calla
         if phase == "start":
             started_s = now()
         elif now() - started_s >= SLOW_COLLECTION_S:
-            gc.freeze()  # the collection just finished, so no garbage gets frozen
+            gc.freeze()  # a collection has just finished, so this does not freeze any garbage
 
     def undo() -> None:
         gc.callbacks.remove(watch)
@@ -85,7 +85,7 @@ def give_back_memory() -> None:
     Freed connection buffers lie between live allocations and would otherwise stay resident. The
     call takes a few milliseconds and releases the GIL.
     """
-    # musl lacks malloc_trim, but retains little memory
+    # musl has no malloc_trim(), but it retains little freed memory anyway
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:
         trim(0)

@@ -103,7 +103,7 @@ def configure_logging(settings: LogSection) -> None:
     if settings.format is LogFormat.TEXT:
         formatter = TextFormatter(NAME_FIRST if to_journal else TEXT)
     root = logging.getLogger()
-    if not root.handlers:  # tests install their own handler
+    if not root.handlers:  # a handler may already exist, because tests install their own
         handler = logging.StreamHandler(sys.stderr)
         handler.name = HANDLER
         root.addHandler(handler)

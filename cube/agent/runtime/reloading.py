@@ -35,8 +35,8 @@ _JOIN_ONLY = (
     "cluster.bootstrap_expect",
     "cluster.secret_file",
 )
-# These settings apply only when a cluster is created. Afterwards, `cube cluster settings` changes
-# them.
+# These settings apply only when a cluster is created. To change them later, use `cube cluster
+# settings`.
 _CREATION_ONLY = (
     "scheduler.policy",
     "scheduler.preemption",
@@ -80,7 +80,7 @@ def changes(running: Config, loaded: Config) -> Changes:
 
 
 def adopted(running: Config, loaded: Config) -> Config:
-    """Return a copy of `running` with the values from `loaded` that can be applied without a restart."""
+    """Return a copy of `running`, updated with the values in `loaded` that need no restart."""
     values = _flatten(loaded)
     for key in sorted(APPLIED):
         running = _replace_nested(running, key.split("."), values[key])

@@ -10,7 +10,8 @@ from cube.ports.cluster import Cluster, not_ready
 
 POLL_INTERVAL_S = 1.0
 READY = "node {} is ready"
-KEEPALIVES_PER_TIMEOUT = 3  # keep-alive messages per watchdog timeout
+# number of keep-alive messages to send within each watchdog timeout period
+KEEPALIVES_PER_TIMEOUT = 3
 
 
 def status_line(cluster: Cluster, name: str) -> str:

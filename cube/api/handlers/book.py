@@ -47,7 +47,11 @@ async def add_book_task(call: Call) -> Reply[Json]:
 
 
 def _reject_foreign_name(state: ClusterState, name: str, book_id: str) -> None:
-    """Reject a name that belongs to another job, because the book's clients identify tasks by ID."""
+    """Reject a task name that is already used by another job.
+
+    Clients written for the book "Build an Orchestrator in Go" identify tasks by ID rather than by
+    name.
+    """
     job = state.job_named(name)
     if job is not None and (not book_id or job.spec.meta.get(BOOK_ID) != book_id):
         raise Problem(
@@ -94,7 +98,7 @@ def _job_of(state: ClusterState, book_id: str) -> Job | None:
 
 
 def _rows(state: ClusterState, job: Job) -> list[Json]:
-    """Return a row for the newest task of each slot, or a placeholder if the slot has no task."""
+    """Return a row for the newest task in each slot, or a placeholder if the slot has no task."""
     newest: dict[tuple[str, int], Task | Unplaced] = {}
     for run in (job, *state.runs_of(job)):
         for _, row in slots_of_job_fast(state, run).rows:
@@ -103,7 +107,10 @@ def _rows(state: ClusterState, job: Job) -> list[Json]:
 
 
 def _row(job: Job, row: Task | Unplaced | None) -> Json:
-    """Format one task in the book's format. `row` is None if the job neither has nor needs any tasks."""
+    """Convert a task to the format of the book "Build an Orchestrator in Go".
+
+    `row` is None if the job has no tasks and does not need any.
+    """
     found: Json = {
         "ID": job.spec.meta.get(BOOK_ID) or job.name,
         "Name": job.name,

@@ -28,11 +28,11 @@ from cube.ports.cluster import AppliedEvents
 
 TOPICS = ("cluster", "node", "job", "deployment", "task", "exec", "secret", "config", "audit")
 _CURSOR = re.compile(r"(\d{1,18})(?:\.(\d{1,10}))?")
-_END_OF_ENTRY = 1 << 40  # larger than the number of events in any entry
+_END_OF_ENTRY = 1 << 40  # larger than the number of events that any log entry can produce
 # maximum size of one write, so that a plan with 10,000 placements is sent in pieces
 _WRITE_BYTES = 64 * 1024
 
-Cursor = tuple[int, int]  # (entry index, number of the last event seen in that entry)
+Cursor = tuple[int, int]  # (log entry index, number of the last event seen in that entry)
 
 
 async def stream_events(call: Call) -> web.StreamResponse:
@@ -85,7 +85,10 @@ def _read_cursor(call: Call, topics: frozenset[str], *, follows: bool) -> Cursor
 
 
 def _cursor_since(buffered: Sequence[AppliedEvents], since_ms: int) -> Cursor | None:
-    """Return the cursor before the first event at or after `since_ms`, or None if there is none."""
+    """Return the cursor that precedes the first event at or after `since_ms`.
+
+    Return None if there is no such event.
+    """
     first = next((published for published in buffered if published.at_ms >= since_ms), None)
     return None if first is None else (first.index, -1)
 

@@ -34,7 +34,7 @@ class _User(msgspec.Struct):
     tasks: int = 0
 
 
-# uses of each image, by repository and digest, then by job
+# maps each image (repository and digest) to its uses, grouped by job
 _Users = dict[tuple[str, str], dict[str, _User]]
 
 

@@ -62,7 +62,7 @@ async def hold(call: Call) -> web.Response:
 
 
 async def send(call: Call) -> web.StreamResponse:
-    """Stream a blob from offset `first`, even while the blob is still arriving on this node."""
+    """Stream a blob starting at offset `first`, even if this node is still receiving the blob."""
     server, digest = _server_and_digest(call)
     first = integer(call.query, "first", 0, 0)
     sending = await server.send(digest, first)

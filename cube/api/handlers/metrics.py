@@ -97,7 +97,7 @@ async def _task_usage(call: Call) -> dict[tuple[str, str], TaskStats]:
     usage: dict[tuple[str, str], TaskStats] = {}
 
     async def measure(key: tuple[str, str], task: Task) -> None:
-        # The task has exited or its engine is down. Other metrics report both cases.
+        # The task has exited or its engine is down. Both cases are covered by other metrics.
         with contextlib.suppress(DriverFailed):
             usage[key] = await call.api.cluster.local_tasks.stats(task)
 
@@ -109,7 +109,7 @@ async def _task_usage(call: Call) -> dict[tuple[str, str], TaskStats]:
 
 
 async def _pending(call: Call, found: Sequence[tuple[Job, JobSummary]]) -> dict[str, int]:
-    """Return the number of unplaced tasks for each reason."""
+    """Return the number of unplaced tasks, grouped by the reason why they are pending."""
     counts = dict.fromkeys(PENDING_REASONS, 0)
     waiting = [
         job for job, summary in found if any(group.pending for group in summary.groups.values())

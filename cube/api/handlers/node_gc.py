@@ -12,7 +12,7 @@ from cube.model.views.node_gc import GcDiskView, GcDoneView, GcImageView, GcOutp
 
 
 async def plan_gc(call: Call) -> Reply[GcPlanView]:
-    """Show which images and old output a node could delete."""
+    """Show which images and old task output a node could delete."""
     node = find_node(call.state, call.path("node"))
     if not forwarding.is_here(call, node):
         return await forwarding.ask(call, node, f"/v1/nodes/{node.id}/gc")
@@ -29,8 +29,9 @@ async def plan_gc(call: Call) -> Reply[GcPlanView]:
 
 
 async def run_gc(call: Call) -> Reply[GcDoneView]:
-    """Delete a node's unneeded images and old output. Repeat the request to delete anything that
-    remains.
+    """Delete a node's unneeded images and old task output.
+
+    If anything is left over, repeat the request to delete the rest.
     """
     _ = await read_empty_body(call)
     node = await call.find(find_node, call.path("node"))

@@ -32,8 +32,9 @@ from cube.model.units import parse_duration_ms
 from cube.model.views.answers import Page
 from cube.model.views.nodes import NodeChanged, NodeView
 
-LABELS_MAX = 64  # per node; keeps labels manageable and the state bounded
-LABEL_CHARS_MAX = 253  # per key or value; long enough for a DNS name
+# maximum number of labels per node; keeps labels manageable and limits the size of the state
+LABELS_MAX = 64
+LABEL_CHARS_MAX = 253  # maximum length of a label key or value; long enough for a DNS name
 _LABEL_KEY = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._/-]{0,251}[A-Za-z0-9])?")
 
 
@@ -104,8 +105,8 @@ async def remove_node(call: Call) -> Reply[NodeChanged]:
     except Problem as problem:
         if problem.code != "not_found" or not call.is_repeatable:
             raise
-        # An earlier attempt may have removed the node. Its outcome is stored under the idempotency
-        # key.
+        # An earlier attempt of this request may already have removed the node. The outcome of that
+        # attempt is stored under the idempotency key.
         return await _change(call, node_ref, node_ref, commands.RemoveNode(NodeId(node_ref)), data)
     if compromised:
         await _prepare_expulsion(call, node)
@@ -145,8 +146,8 @@ async def _prepare_expulsion(call: Call, node: Node) -> None:
             hint=f"start or add nodes; or disconnect {node.name} and use cube cluster recover",
         )
     if status.leader == node.facts.member:
-        # The transfer only avoids an election. If it fails, the other voters elect a new leader
-        # once they start rejecting this node.
+        # Transferring leadership merely avoids an election. If the transfer fails, the other voters
+        # elect a new leader once they start rejecting this node.
         with contextlib.suppress(Unavailable, OutcomeUnknown):
             await cluster.transfer_leadership(None)
 
@@ -190,7 +191,10 @@ async def set_eligibility(call: Call) -> Reply[NodeChanged]:
 
 
 async def set_labels(call: Call) -> Reply[NodeChanged]:
-    """Replace the node's labels that were set through the API. Labels from its configuration remain."""
+    """Replace the node labels that were set through the API.
+
+    Labels from the node's configuration are not affected.
+    """
     node = await call.find(find_node, call.path("node"))
     labels, data = await read_json(call, dict[str, str])
     if len(labels) > LABELS_MAX:

@@ -182,7 +182,10 @@ async def _store(
 
 
 def remove(kind: StoredKind) -> Answer:
-    """Return the DELETE handler, which removes all versions of a value unless a job still needs it."""
+    """Return the DELETE handler, which removes all versions of a secret or config.
+
+    The handler does not remove a secret or config that a job still needs.
+    """
 
     async def answer(call: Call) -> Reply[StoredRemoved]:
         sent = await read_empty_body(call)
@@ -206,7 +209,7 @@ def _find(call: Call, kind: StoredKind) -> Stored:
 
 
 def _users(state: ClusterState) -> dict[str, list[str]]:
-    """Map each secret and config to the sorted names of the jobs that use it in their newest version."""
+    """Map each secret and config to the sorted names of the jobs whose newest version uses it."""
     users: dict[str, list[str]] = {}
     for name in sorted(state.job_names):
         job = state.jobs[state.job_names[name]]

@@ -41,7 +41,7 @@ def services_of(
 ) -> list[ServiceView]:
     """Return the services sorted by name, including those that have no endpoints.
 
-    If a port is reachable on every node, the address of the node `asked` is shown where possible.
+    If a port is reachable on every node, prefer the address of the node whose id is `asked`.
     """
     has_network = any(in_mesh(state.settings, node) for node in state.nodes.values())
     found: list[ServiceView] = []

@@ -30,7 +30,7 @@ async def make_code(call: Call) -> Reply[SignInCode]:
 
 
 async def sign_in(call: Call) -> Reply[SignedIn]:
-    """Exchange a one-time code for the API token that it was created with."""
+    """Exchange a one-time code for the API token that was used to create the code."""
     body, _ = await read_json(call, SignInBody)
     now_ms = call.api.now_ms()
     token = call.api.sign_ins.take(body.code, now_ms)

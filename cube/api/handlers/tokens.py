@@ -30,7 +30,7 @@ class TokenBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     role: TokenRole
     lifetime: Duration | None = None
     description: str = ""
-    app: str = ""  # limits the token to this application
+    app: str = ""  # if set, the token is restricted to this application
 
 
 class RevokeBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

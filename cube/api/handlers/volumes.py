@@ -36,7 +36,7 @@ NAME_CHARS_MAX = 255
 
 
 async def list_volumes(call: Call) -> Reply[Page[VolumeView]]:
-    """List the volumes of tasks and the nodes that store them."""
+    """List the tasks' volumes and the nodes on which they are stored."""
     state = call.state
     volumes = all_volumes(state, retired=query.flag(call.query, "retired"))
     page, following = query.sorted_page(volumes, _key, call.query)
@@ -84,7 +84,7 @@ class RecoverBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def recover_volume(call: Call) -> Reply[VolumeRecovered]:
-    """Recover a lost volume from the node that has its data, or recreate it empty."""
+    """Recover a lost volume from the node that has its data, or recreate it as an empty volume."""
     body, data = await read_json(call, RecoverBody)
     if bool(body.node) == body.empty:
         raise invalid("node", "send either node or empty")
@@ -108,8 +108,8 @@ def _find_lost(state: ClusterState, body: RecoverBody) -> list[Volume]:
         for volume in records_named(state, body.name)
         if volume.lost_with and body.lost_with in ("", volume.lost_with, volume.node_id)
     ]
-    # Prefer active records, so that the record of a volume that no job mounts any more does not
-    # make the name ambiguous.
+    # Prefer active records, so that the record of a volume that is no longer mounted by any job
+    # does not make the name ambiguous.
     lost = [volume for volume in lost if not volume.is_retired] or lost
     nodes = {volume.node_id: volume.lost_with for volume in lost}
     if not nodes:
@@ -135,10 +135,10 @@ async def list_node_volumes(call: Call) -> Reply[NodeVolumes]:
 
 
 async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
-    """Permanently delete a volume that no job uses, with all its contents."""
+    """Permanently delete an unused volume and all its contents."""
     _ = await read_empty_body(call)
-    # the node that forwarded the request has already caught up, and this node may be unable to if
-    # its disk is full
+    # Do not catch up with the log for a forwarded request. The forwarding node has already done so,
+    # and this node may be unable to catch up if its disk is full.
     if not call.request.get(PASSED_ON):
         await call.catch_up()
     node, name = find_node(call.state, call.path("node")), call.path("name")
@@ -159,8 +159,8 @@ async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
         reply = await forwarding.ask(call, node, path, "DELETE", action=f"remove volume {name}")
     is_recorded = any(volume.node_id == node.id for volume in records_named(call.state, name))
     if is_recorded and reply.status == HTTPStatus.OK and not call.request.get(PASSED_ON):
-        # If there is no leader, the volume's record stays in the state. Its only effect is to pin a
-        # future job with the same name to this node.
+        # If there is no leader, the volume's record stays in the state. The only effect of the
+        # stale record is to pin a future job with the same name to this node.
         with contextlib.suppress(Unavailable, OutcomeUnknown):
             await call.api.cluster.propose(RelocateVolume(name, node.id), actor=call.actor)
     return reply

@@ -15,8 +15,9 @@ from aiohttp import web
 
 from cube.api.limits.connection_limits import ConnectionLimits
 
-# Time allowed for receiving a request's header, counted from accept() or, for later requests, from
-# the first byte. With the TLS handshake, it must cover four trips between client and node.
+# Time allowed for receiving a request's header. It is measured from accept() for the first request,
+# and from the first byte for later requests. Including the TLS handshake, it must cover four
+# network trips between the client and the node.
 HEADER_TIMEOUT_S = 10.0
 
 

@@ -18,11 +18,12 @@ import msgspec
 # An idle connection costs 90 KiB. The limit covers all concurrent requests and streams (see
 # ApiSettings), plus the idle connections of a few hundred browsers.
 CONNECTIONS_MAX = 2_048
-# This many unauthenticated connections take about 45 MiB. A handshake and header take a few
-# milliseconds, so hundreds of clients can connect per second, or even simultaneously.
+# This many unauthenticated connections use about 45 MiB. Completing a handshake and reading a
+# header takes only a few milliseconds, so hundreds of clients can connect per second, or even
+# simultaneously.
 UNAUTHENTICATED_MAX = 512
-# When the process is short of file descriptors for any reason, it still serves this many
-# connections from its reserve.
+# Even when the process is short of file descriptors, it can serve this many connections by using
+# reserved descriptors.
 TIGHT_MAX = 16
 
 
@@ -70,7 +71,8 @@ def address_key(address: str) -> str:
     return str(ip)
 
 
-_Holder = tuple[bool, str]  # (is authenticated, actor or address)
+# a pair of an "is authenticated" flag and the connection's actor or address
+_Holder = tuple[bool, str]
 
 
 class ConnectionLimits:
@@ -88,10 +90,10 @@ class ConnectionLimits:
         return len(self._holders)
 
     def opened(self, number: int, address: str, *, is_tight: bool = False) -> int | None:
-        """Count a new connection, and return the connection to close to make room, if any.
+        """Register a new connection, and return the connection that must be closed to make room.
 
-        The result may be the new connection itself. `is_tight` means that file descriptors are
-        scarce.
+        Return None if there is enough room. The result may be the new connection itself. `is_tight`
+        means that file descriptors are scarce.
         """
         holder, bounds = (False, address_key(address)), self.bounds
         self._put(number, holder)
@@ -102,7 +104,8 @@ class ConnectionLimits:
         if len(self) <= (bounds.tight if is_tight else bounds.total):
             return None
         largest = self._largest_holding(strangers_only=False)
-        # no client has more than one connection, so keep the existing connections
+        # no client has more than one connection, so close the new connection and keep the existing
+        # ones
         if len(largest) == 1:
             return number
         return next(

@@ -19,11 +19,12 @@ from cube.api.errors import Problem
 # limit on each caller's queued input; enough for four jobs of the maximum size or a thousand
 # typical jobs
 READING_BYTES_MAX = 2 << 20
-QUEUED_PLANS_MAX = 8  # queued plans, explanations and similar work per caller
+# maximum number of plans, explanations and similar requests that one caller may queue
+QUEUED_PLANS_MAX = 8
 
 
 class FairQueue:
-    """A round-robin queue in which a busy caller delays each other caller by at most one item."""
+    """A round-robin queue in which a busy caller delays any other caller by at most one item."""
 
     def __init__(self, own_max: int) -> None:
         self._own_max = own_max

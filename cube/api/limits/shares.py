@@ -1,7 +1,7 @@
 """Limit each user's share of a node's concurrent requests. This module does no I/O.
 
-Each kind of request has its own slots, so clients that follow logs cannot starve clients that wait
-for a deployment.
+Each kind of request has its own concurrency limit, so clients that follow logs cannot starve
+clients that wait for a deployment.
 """
 
 from __future__ import annotations
@@ -18,7 +18,8 @@ class Lane(enum.StrEnum):
     WAITS = "blocking queries"
     EVENTS = "event streams"
     LOGS = "log streams"
-    READERS = "task logs"  # one stream of a job's logs reads many tasks at once
+    # counted separately, because a single job log stream reads from many tasks at once
+    READERS = "task logs"
     TAILS = "requests for many last lines"
     HOPS = "log connections to other nodes"
     EXEC = "exec sessions"
@@ -26,11 +27,11 @@ class Lane(enum.StrEnum):
     IMAGES = "image transfers"
 
 
-# One token may use half of the slots. That is enough for a team and its pipelines, and leaves room
-# for others.
+# One token may use at most half of the request slots. That is enough for a team and its pipelines,
+# and leaves room for other users.
 TOKEN_SHARE_DIVISOR = 2
-# The last sixteenth of the slots is reserved for operators, so that they can revoke a token that is
-# using up the other slots.
+# One sixteenth of the request slots is reserved for operators, so that they can revoke a token that
+# is using up the other slots.
 OPERATOR_RESERVE_DIVISOR = 16
 
 

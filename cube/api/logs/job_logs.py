@@ -49,20 +49,24 @@ from cube.model.task_ids import JobTaskIds
 from cube.model.views.answers import ProblemView
 from cube.model.views.tasks import LogLine
 
-TASKS_MAX = 50  # tasks read concurrently on one node for one request
-LINES_MAX = 10_000  # limit on a numeric `tail`, whose lines are held in memory
+TASKS_MAX = 50  # maximum number of tasks whose logs one request reads concurrently on one node
+# maximum numeric value of `tail`, because the requested lines are held in memory
+LINES_MAX = 10_000
 TAIL_DEFAULT = 100
-# Holding more last lines than this takes a slot in Lane.TAILS. Any single line is smaller.
+# A request that buffers more past output than this needs a slot in Lane.TAILS. A single line never
+# exceeds this size.
 SMALL_TAIL_BYTES = 384 * 1024
-JSON_LINE_BYTES_MAX = 8 * LINE_BYTES_MAX  # a control character takes six bytes in JSON
+# allows for JSON escaping, where a control character takes six bytes
+JSON_LINE_BYTES_MAX = 8 * LINE_BYTES_MAX
 # how long a request that follows the logs waits for past output from a slow engine
 PATIENCE_S = 2.0
-# how long to wait for past output when not following; longer, because complete, ordered output
-# matters more
+# How long to wait for past output when not following the logs. This timeout is longer, because
+# complete, ordered output matters more in that case.
 HISTORY_TIMEOUT_S = 20.0
-# wait longer for other nodes, since they apply the same timeout themselves
+# Wait longer for other nodes, because they apply the same timeout to their own tasks.
 REMOTE_TIMEOUT_FACTOR = 1.25
-# timeout for the first line from another node, which may be waiting for its state or its engine
+# timeout for the first line from another node, which may be waiting for its state to catch up or
+# for its engine to respond
 ANSWER_S = 30.0
 _LINE = msgspec.json.Decoder(LogLine)
 _PROBLEM = msgspec.json.Decoder(ProblemView)
@@ -133,7 +137,7 @@ class _Output:
         self._here = self._cluster.node_id()
         self._is_for_node = FORWARDED in call.request.headers
         self._sources = MergedLines(self._notice)
-        # local tasks and other nodes that are being read or have been read
+        # the local tasks and remote nodes whose output is being read or has been read
         self._known: set[str] = set()
         self._has_warned = False  # whether the client was warned that some tasks are omitted
         self._outdated: set[TaskId] = set()
@@ -183,7 +187,10 @@ class _Output:
                 yield newest.take()
 
     def _reserve_tail(self, slot: contextlib.ExitStack, newest: Newest) -> None:
-        """Take a slot for many last lines. If none is free, keep fewer lines and tell the client."""
+        """Reserve a request slot for buffering a large amount of past output.
+
+        If no slot is free, keep fewer lines and notify the client.
+        """
         try:
             slot.enter_context(reserve(self._call, Lane.TAILS))
         except Problem as problem:
@@ -192,8 +199,9 @@ class _Output:
             self._sources.tell(here, f"older lines are left out: {problem}")
 
     async def _watch_for_new_tasks(self) -> None:
-        """Read the output of new tasks from the start, until the job is removed or all selected
-        tasks end.
+        """Read the full output of each new task.
+
+        Continue until the job is removed or all selected tasks have ended.
         """
         log_query = msgspec.structs.replace(
             self._wanted.log, tail=None, since_ms=0, marks_past=False
@@ -214,14 +222,14 @@ class _Output:
             await asyncio.sleep(self._call.api.settings.stream_poll_ms / 1000)
 
     def _is_done(self, state: ClusterState) -> bool:
-        """Return True if the selected tasks have ended and no others will follow."""
+        """Return True if the selected tasks have ended and no more matching tasks are expected."""
         job, selection = state.jobs[self._job.id], self._wanted.tasks
         if selection.expects_tasks(job, self._call.api.slots.summary(state, job).status):
             return False
         return all(task.ended for task in state.tasks_under(job) if selection.takes(task))
 
     def _ids(self, state: ClusterState) -> dict[JobId, JobTaskIds]:
-        """Return the task ids of the job and of its runs, by job id."""
+        """Return a mapping from job ids to task ids, covering the job and all its runs."""
         job = state.jobs.get(self._job.id, self._job)
         return {run.id: state.ids_of_job(run.id) for run in (job, *state.runs_of(job))}
 
@@ -294,7 +302,8 @@ class _Output:
             try:
                 async with asyncio.timeout(ANSWER_S):
                     upstream = await stack.enter_async_context(opening)
-            except TimeoutError:  # the kernel accepts connections even for a frozen agent
+            # a timeout is needed because the kernel accepts connections even if the agent is frozen
+            except TimeoutError:
                 raise Unavailable("the node is not responding") from None
             if upstream.status != 200:
                 await _raise_remote_error(node, upstream)

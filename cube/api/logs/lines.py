@@ -17,19 +17,23 @@ from cube.model.units import format_size
 from cube.model.views.tasks import LogLine
 
 CUBE = "cube"  # the stream name for Cube's own notices about the output
-LINE_BYTES_MAX = 64 * 1024  # longer lines are split
-BATCH_LINES_MAX = 1_000  # maximum lines split from a chunk at once, to bound memory per task
-HELD_BYTES_MAX = 2 << 20  # memory for the newest past lines; about 10,000 typical lines
+LINE_BYTES_MAX = 64 * 1024  # output lines longer than this are split
+# maximum number of lines split from a chunk at once; limits memory use per task
+BATCH_LINES_MAX = 1_000
+# memory limit for buffering recent past output; enough for about 10,000 typical lines
+HELD_BYTES_MAX = 2 << 20
 LINE_COST_BYTES = 150  # memory overhead of a line in addition to its text
-PIECE_BYTES = 32 * 1024  # JSON passed on at once; each layer of the response keeps a copy of it
+# size of each chunk of JSON; kept small because every layer that handles the response copies it
+PIECE_BYTES = 32 * 1024
 _ENCODER = msgspec.json.Encoder()
 _KEY = operator.itemgetter(0)
 
 
 def drain_as_json(lines: list[LogLine]) -> Iterator[bytes]:
-    """Yield the lines as NDJSON in small pieces, which may end mid-line, and empty the list.
+    """Yield the lines as NDJSON in small chunks, removing them from the list.
 
-    JSON can be seven times as large as the output, so a slow client must not hold all of it.
+    A chunk may end in the middle of a line. The JSON can be seven times as large as the original
+    output, so it is encoded incrementally instead of being held in memory for a slow client.
     """
     lines.reverse()
     encoded = bytearray()
@@ -42,7 +46,10 @@ def drain_as_json(lines: list[LogLine]) -> Iterator[bytes]:
 
 
 def memory_bytes(line: LogLine) -> int:
-    """Estimate a line's memory use. One emoji makes every character of the text take four bytes."""
+    """Estimate a line's memory use.
+
+    If the text contains even one emoji, Python uses four bytes for every character.
+    """
     return sys.getsizeof(line.text) + len(line.raw) + LINE_COST_BYTES
 
 
@@ -54,7 +61,7 @@ def gap_text(chunk: LogChunk) -> str:
 
 
 def split_chunk(chunk: LogChunk) -> Iterator[LogChunk]:
-    """Yield a chunk in parts of at most BATCH_LINES_MAX lines."""
+    """Split a chunk of output, and yield parts of at most BATCH_LINES_MAX lines each."""
     while chunk.data.count(b"\n") > BATCH_LINES_MAX:
         rest = chunk.data.split(b"\n", BATCH_LINES_MAX)[-1]
         yield msgspec.structs.replace(chunk, data=chunk.data[: -len(rest)])
@@ -70,7 +77,8 @@ class Lines:
 
     def __init__(self, task: str, task_id: str, node: str) -> None:
         self._task, self._task_id, self._node = task, task_id, node
-        self._open: dict[str, tuple[str | None, bytes]] = {}  # the incomplete last line, by stream
+        # maps each stream to its incomplete last line
+        self._open: dict[str, tuple[str | None, bytes]] = {}
 
     def of(self, chunk: LogChunk) -> list[LogLine]:
         """Add a chunk and return the lines that it completes."""
@@ -147,7 +155,8 @@ class TimeOrder:
 class Newest:
     """A bounded buffer that keeps the last lines of an ordered stream.
 
-    Notices about nodes are not task output, so they come last and do not count towards the limit.
+    Notices about nodes are not task output, so they are returned last and do not count towards the
+    limit.
     """
 
     def __init__(self, count: int) -> None:

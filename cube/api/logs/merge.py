@@ -22,10 +22,13 @@ from cube.model.errors import CubeError
 from cube.model.views.tasks import LogLine
 
 BATCHES_WAITING_MAX = 16  # when the queue is full, all sources pause
-# A larger batch pauses its source until it is taken, so the limit on readers also bounds the queue.
+# A batch larger than this pauses its source until the batch is consumed. The limit on the number of
+# readers therefore also limits the queue's memory use.
 SMALL_BATCH_BYTES = 8 * 1024
-LINES_PER_CHUNK = 500  # small batches are joined up to this many lines
-REMEMBERED_LINES_MAX = 5_000  # lines with the same time; further ones repeat after a reconnect
+LINES_PER_CHUNK = 500  # small batches are combined into chunks of up to this many lines
+# Maximum number of lines with the same timestamp that are remembered. Any further lines are sent
+# again after a reconnect.
+REMEMBERED_LINES_MAX = 5_000
 RETRY_S, RETRY_S_MAX = 1.0, 15.0
 
 Source = Callable[[LogQuery], AsyncGenerator[Batch, None]]
@@ -44,14 +47,14 @@ class MergedLines:
         self._make_notice = tell
         self._queue: asyncio.Queue[_Entry] = asyncio.Queue(BATCHES_WAITING_MAX)
         self._reading: dict[str, asyncio.Task[None]] = {}
-        # node name of each source whose past lines are still outstanding
+        # maps each source that has not delivered all its past lines to its node's name
         self._behind: dict[str, str] = {}
         # sources that are paused until their batch of past lines has been merged
         self._paused: dict[str, asyncio.Event] = {}
         self._retries = True
         self._is_live = asyncio.Event()  # set once the past lines have been sent
         self._notices: list[LogLine] = []  # notices that have not been delivered yet
-        # the reported (node, message) of each failing source
+        # maps each failing source to the (node, message) pair that was reported for it
         self._failing: dict[str, tuple[str, str]] = {}
         self._bug: BaseException | None = None
 
@@ -79,7 +82,7 @@ class MergedLines:
         self._wake()
 
     def _wake(self) -> None:
-        # if the queue is full, the consumer is not waiting
+        # If the queue is full, the consumer is not blocked and does not need to be woken.
         with contextlib.suppress(asyncio.QueueFull):
             self._queue.put_nowait(("", [], None))
 
@@ -96,7 +99,7 @@ class MergedLines:
                 yield lines
 
     async def _refill(self, order: TimeOrder, timeout_s: float) -> None:
-        """Wait until each source has added lines to `order` or has run out of past lines."""
+        """Wait until each source has added lines to `order` or has no more past output."""
         for name in [name for name in self._paused if not order.holds(name)]:
             self._paused.pop(name).set()
         awaited = {name for name in self._behind if not order.holds(name)}
@@ -122,7 +125,7 @@ class MergedLines:
             self._paused.popitem()[1].set()
 
     def stop_retrying(self) -> None:
-        """Stop retrying sources that fail, so that the stream can end."""
+        """Stop reconnecting to failed sources, so that the stream can end."""
         self._retries = False
 
     async def next(self) -> list[LogLine] | None:
@@ -159,7 +162,8 @@ class MergedLines:
             await asyncio.wait(reading)
 
     async def _read(self, name: str, node: str, source: Source, log_query: LogQuery) -> None:
-        # The source's position and last batch are freed before the wait for a stalled consumer.
+        # Read in a separate method, so that the source's position and last batch are freed before
+        # waiting for a stalled consumer.
         await self._read_to_end(name, node, source, log_query)
         await self._put(name, None)
 
@@ -201,8 +205,8 @@ class MergedLines:
     def _report_failure(self, name: str, node: str, text: str) -> None:
         """Report a source's failure, unless the same failure has already been reported.
 
-        An engine failure is reported once for all of its tasks. A source that recovers can be
-        reported again.
+        An engine failure is reported only once, not once per task. If a source recovers and then
+        fails again, the new failure is reported.
         """
         if name in self._failing:
             return
@@ -223,7 +227,8 @@ class Place:
 
     def __init__(self) -> None:
         self._at = ""
-        # Lines are counted by hash, because each can hold 64 KiB of text.
+        # Count lines by their hash instead of storing them, because each line can be up to 64 KiB
+        # long.
         self._delivered: Counter[int] = Counter()
         self._expected_repeats: Counter[int] = Counter()
 

@@ -32,10 +32,11 @@ from cube.model.units import parse_duration_ms
 from cube.model.views.tasks import LogLine
 
 STREAMS = ("stdout", "stderr")
-TAIL_MAX = 1_000_000  # in lines; this is more than a node ever keeps
+TAIL_MAX = 1_000_000  # maximum value of `tail`; more lines than a node ever keeps
 FORMATS = ("text", "json")
 TEXT, NDJSON = "text/plain; charset=utf-8", "application/x-ndjson"
-# an empty line between JSON lines; the first empty line marks the end of past output
+# A heartbeat is an empty line in the JSON stream. The first heartbeat also marks the end of past
+# output.
 HEARTBEAT = b"\n"
 _SECONDS = re.compile(r"\d{1,12}(\.\d{1,3})?")
 
@@ -125,7 +126,10 @@ def _no_zone() -> int:
 
 @contextlib.contextmanager
 def reserve(call: Call, lane: Lane) -> Iterator[None]:
-    """Take one of the caller's slots in `lane` for the block. Raise Problem if none is free."""
+    """Hold one of the caller's request slots in `lane` for the duration of the `with` block.
+
+    Raise Problem if no slot is free.
+    """
     shares = call.api.shares
     trust = call.api.cluster.state().trust
     token, is_operator = share_of(call.identity, call.request.headers, trust)
@@ -145,7 +149,8 @@ async def _text(call: Call, task: Task, wanted: LogQuery) -> AsyncIterator[bytes
         async with contextlib.aclosing(_chunks(call, task, wanted)) as chunks:
             async for chunk in chunks:
                 for piece in () if chunk is None else gaps.told(chunk):
-                    # Timestamps make a chunk of empty lines 26 times as large, so add them in parts.
+                    # Timestamps can make a chunk of empty lines 26 times as large, so split the
+                    # chunk before adding them.
                     for data in map(stamp.of, split_chunk(piece)) if stamp else [piece.data]:
                         yield data
 
@@ -160,7 +165,8 @@ async def _json(call: Call, task: Task, wanted: LogQuery) -> AsyncIterator[bytes
 async def read_lines(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator[Batch, None]:
     """Yield the output lines of a local task in batches. May raise DriverFailed or Problem."""
     lines = Lines(task.name, task.id, call.api.cluster.state().name_of_node(task.node_id))
-    # The slot outlasts the driver's stream, because incomplete last lines are delivered after it.
+    # Keep the reader slot after the driver's stream closes, because any incomplete last lines still
+    # have to be delivered.
     with reserve(call, Lane.READERS):
         async with contextlib.aclosing(_chunks(call, task, wanted)) as chunks:
             async for chunk in chunks:
@@ -174,9 +180,10 @@ async def read_lines(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator
 async def _chunks(
     call: Call, task: Task, wanted: LogQuery
 ) -> AsyncGenerator[LogChunk | None, None]:
-    """Yield the output chunks of all of a task's attempts, and None each time the driver's stream ends.
+    """Yield the output chunks from all of a task's attempts.
 
-    A driver follows only one attempt, so this function reopens the stream until the task has ended.
+    Yield None each time the driver's stream ends. A driver follows only one attempt, so this
+    function reopens the stream until the task has ended.
     """
     # With tail=0, skip all past output, even when reading resumes.
     latest_ms = call.api.host_clock.now_ms() if wanted.tail == 0 else wanted.since_ms
@@ -221,7 +228,8 @@ async def _past_then_live(
     be.
     """
     latest_ms = wanted.since_ms
-    # bytes already sent with the timestamp `latest_ms`, by stream; the live read repeats them
+    # Number of bytes with the timestamp `latest_ms` that were already sent on each stream. Reading
+    # the live output returns these bytes again.
     sent: Counter[str] = Counter()
     past = msgspec.structs.replace(wanted, follow=False)
     async with contextlib.aclosing(_from_driver(call, task, past)) as chunks:
@@ -318,7 +326,7 @@ async def _forward(
             return await relay(call, response, chunks, follow=wanted.follow)
     except aiohttp.ClientError as error:
         raise forwarding.unreachable(node, error) from None
-    except Unavailable as error:  # raised before the first byte was sent
+    except Unavailable as error:  # this error can only occur before the response has started
         raise Problem("node_unreachable", str(error)) from None
 
 

@@ -25,12 +25,13 @@ from cube.model.sessions import ExecOrder, FromCommand, ToCommand
 from cube.ports.log import RaftRole
 
 Schema = dict[str, Any]
-# JSON's spelling of Python's literals
+# maps Python literals to their JSON equivalents
 _JSON_LITERALS = {"None": "null", "True": "true", "False": "false"}
 _PYTHON_LITERAL = re.compile(r"\b(None|True|False)\b")
 REF = "#/components/schemas/"
 
-_SPARSE = {FromCommand.__name__}  # structs that omit fields with default values
+# structs whose JSON encoding omits fields that have their default values
+_SPARSE = {FromCommand.__name__}
 # Views use plain strings where the model uses enums, so that clients from other releases can still
 # decode the views.
 _ENUM_VALUES: Mapping[str, Iterable[str]] = {
@@ -78,7 +79,7 @@ def _anything(_type: type) -> Schema:
 
 
 def _event(events: Schema) -> Schema:
-    """Add the fields that all events share to the events' schema."""
+    """Return the event schema, extended with the fields that all events have in common."""
     common = {
         "index": {"type": "integer"},
         "at": {"type": "string", "format": "date-time"},

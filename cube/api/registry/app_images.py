@@ -1,7 +1,7 @@
-"""Keep an application's image from referring to content that the application does not have.
+"""Prevent an application's image from referring to content that the application lacks.
 
-cube.model.images.layers explains the attack. Tokens without an application can read every image,
-so their pushes are not checked.
+cube.model.images.layers explains the attack. Tokens that are not restricted to an application can
+read every image, so their pushes are not checked.
 """
 
 from __future__ import annotations
@@ -17,13 +17,15 @@ from cube.model.errors import Unavailable
 from cube.model.images.layers import LayerHasher, check_unambiguous, diff_ids_in
 from cube.model.images.manifests import MANIFESTS, Manifest
 
-UNPACKED_BYTES_MAX = 64 << 30  # per push; bounds the time spent on a decompression bomb
-STEP_BYTES = 64 << 10  # unpacks to at most 64 MiB, so that other pushes soon get their turn
+# maximum unpacked size per push; limits the time spent on a decompression bomb
+UNPACKED_BYTES_MAX = 64 << 30
+# one step unpacks to at most 64 MiB, so other pushes do not have to wait long
+STEP_BYTES = 64 << 10
 T = TypeVar("T")
 
 
 class AppImageCheck:
-    """The checks for one push by an application's token."""
+    """The checks applied to an image that is pushed with an application token."""
 
     def __init__(self, call: Call) -> None:
         self._blobs = blobs_of(call)
@@ -35,7 +37,8 @@ class AppImageCheck:
         """Check a manifest whose blobs the caller may read. May raise `Refusal` or Unavailable."""
         try:
             await self._in_thread(check_unambiguous, data)
-            # An engine may read an entry as a manifest, whatever type the index declares for it.
+            # An engine may treat any index entry as a manifest, regardless of the entry's declared
+            # media type.
             if any(entry.media_type not in MANIFESTS for entry in manifest.manifests):
                 raise ValueError(
                     "an application's index can list only manifests; "

@@ -50,7 +50,7 @@ _CHUNK = re.compile(r"(\d{1,18})-(\d{1,18})")
 
 async def show_blob(call: Call) -> web.StreamResponse:
     """Serve a blob or a byte range of it (GET and HEAD /v2/{name}/blobs/{digest})."""
-    name_of(call)  # rejects an invalid name
+    name_of(call)  # called only to validate the repository name
     digest, blobs = check_digest(call.path("digest")), blobs_of(call)
     if not call.may_read_blob(digest):
         raise Refusal("BLOB_UNKNOWN", f"this cluster has no blob {digest}")

@@ -110,9 +110,10 @@ async def repository_of(call: Call) -> Repository:
 
 
 def _entry(repository: Repository | None, reference: str) -> tuple[Blob, str] | None:
-    """Return a manifest's blob and media type, or None if the repository does not have it.
+    """Return a manifest's blob and media type, or None if the repository has no such manifest.
 
-    The media type is empty for a blob that exists only as part of an index, and may be a layer.
+    The media type is empty if the blob exists only as part of an index. Such a blob may turn out to
+    be a layer.
     """
     if repository is None:
         return None
@@ -127,7 +128,8 @@ def _entry(repository: Repository | None, reference: str) -> tuple[Blob, str] | 
 async def _is_listed(blobs: ClusterBlobs, repository: Repository, part: Blob) -> bool:
     """Return True if one of the repository's indexes lists the blob as a manifest.
 
-    A layer may contain the text of a manifest, but the push has not checked that text.
+    A layer's content may look like a manifest, but that content was not validated when the layer
+    was pushed.
     """
     pending = {
         (one.manifest, one.media_type)
@@ -139,7 +141,8 @@ async def _is_listed(blobs: ClusterBlobs, repository: Repository, part: Blob) ->
         blob, type_ = pending.pop()
         try:
             entries = parse_manifest(await read_manifest(blobs, blob), type_).manifests
-        except ValueError:  # the entry was listed twice, and is valid only as its other type
+        # the blob is listed under two media types, and is valid only under the other type
+        except ValueError:
             continue
         if any(one.digest == part.digest and one.media_type in MANIFESTS for one in entries):
             return True
@@ -162,7 +165,8 @@ async def show_manifest(call: Call) -> web.StreamResponse:
         raise unknown_manifest(call, name, reference)
     headers = {DIGEST: blob.digest}
     if type_ and call.request.method == "HEAD":
-        # report it as missing, so that a push uploads it again
+        # If the manifest's blob is lost, report the manifest as missing, so that the next push
+        # uploads it again.
         if await blobs.find(blob.digest) is None:
             raise unknown_manifest(call, name, reference)
         headers |= {"Content-Type": type_, "Content-Length": str(blob.size_bytes)}
@@ -195,7 +199,7 @@ async def read_manifest(blobs: ClusterBlobs, blob: Blob) -> bytes:
         raise Unavailable(f"no node that responds has {blob.digest}") from None
 
 
-# Lists
+# Listing tags, repositories and referrers
 
 
 def page_of(call: Call, names: Iterable[str]) -> tuple[list[str], dict[str, str]]:

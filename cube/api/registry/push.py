@@ -32,7 +32,8 @@ from cube.model.images.manifests import (
 from cube.model.images.repository import BLOBS_MAX, Blob, PushedImage, digest_of
 from cube.ports.blobs import ClusterBlobs, FoundBlob, Secured
 
-DEPTH_MAX = 3  # allows an index of indexes; deeper nesting has not been seen in practice
+# allows an index to contain other indexes; deeper nesting has not been seen in practice
+DEPTH_MAX = 3
 CONFIG_BYTES_MAX = 1 << 20  # the config is read to find the platform; real configs are a few KiB
 
 
@@ -88,9 +89,10 @@ def _parsed(data: bytes, type_: str) -> Manifest:
 
 
 def _warning(secured: Secured) -> dict[str, str]:
-    """Return a Warning header if the image has too few copies. Client tools show it to the user.
+    """Return a Warning header if the cluster stores too few copies of the image.
 
-    The text is reduced to ASCII without double quotes.
+    Client tools show the warning to the user. Its text is restricted to ASCII and contains no
+    double quotes.
     """
     if secured.copies >= COPIES:
         return {}
@@ -99,7 +101,7 @@ def _warning(secured: Secured) -> dict[str, str]:
 
 
 class _Parts:
-    """A collector of the distinct blobs and the platforms that a manifest refers to."""
+    """A collector that gathers the distinct blobs and platforms referenced by a manifest."""
 
     def __init__(
         self, blobs: ClusterBlobs, may_read: Callable[[str], bool], app_check: AppImageCheck | None
@@ -163,7 +165,8 @@ class _Parts:
 
         Raise `Refusal` if the blob is missing or has the wrong size.
         """
-        # Check the size of a repeated blob too, because it decides whether a blob is read into memory.
+        # Check the declared size even for a blob that was seen before, because that size determines
+        # whether the blob is read into memory.
         found: Blob | FoundBlob | None = self.found.get(one.digest)
         if found is None and self._may_read(one.digest):
             found = await self._blobs.find(one.digest)

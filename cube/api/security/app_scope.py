@@ -125,9 +125,9 @@ def _where_nested(
 
 
 def shows_event(state: ClusterState, app: str, event: e.Event, index: int) -> bool:
-    """Return True if the application's tokens may see an event of the log entry at `index`.
+    """Return True if the application's tokens may see an event from the log entry at `index`.
 
-    An empty `app` sees all events.
+    If `app` is empty, all events are visible.
     """
     if not app:
         return True

@@ -55,7 +55,7 @@ ACTIONS: Mapping[tuple[str, str], str] = {
     ("POST", "/v1/tokens"): "create token",
     ("DELETE", "/v1/tokens/{name}"): "remove token",
     ("POST", "/v1/sign-in/codes"): "sign in to the dashboard",
-    ("POST", "/v1/sign-in"): "",  # audited when the sign-in code is created
+    ("POST", "/v1/sign-in"): "",  # a sign-in is audited earlier, when its code is created
     ("POST", "/v1/cluster/join-tokens"): "create join token",
     ("DELETE", "/v1/cluster/join-tokens/{name}"): "remove join token",
     ("POST", "/v1/cluster/rotate-keys"): "rotate gossip keys",
@@ -81,12 +81,13 @@ ACTIONS: Mapping[tuple[str, str], str] = {
 
 # the audit note that was attached to the request's command
 NOTED = web.RequestKey("noted", AuditNote)
-IN_LOG = web.RequestKey("in_log", bool)  # True if the note entered the log with its command
+# True if the audit note was written to the log together with its command
+IN_LOG = web.RequestKey("in_log", bool)
 ACTOR = web.RequestKey("actor", str)  # set once the caller has been identified
-# True if forwarded by another node, which audits the request
+# True if the request was forwarded by another node, which is responsible for auditing it
 PASSED_ON = web.RequestKey("passed_on", bool)
 ANONYMOUS_ACTOR = "anonymous"
-# the details of these errors may quote the request's body
+# HTTP statuses whose error details may quote the request body
 _QUOTING = frozenset({400, 413, 415, 422})
 # On these paths, a user might send a whole token instead of its id.
 _TOKEN_PATHS = ("/v1/tokens/", "/v1/cluster/join-tokens/")
@@ -107,7 +108,10 @@ def path_of(request: web.Request) -> str:
 
 
 def note_of(request: web.Request, here: str) -> AuditNote:
-    """Return the audit note for a request to the node `here`. The action is empty unless it is a write."""
+    """Return the audit note for a request to the node `here`.
+
+    The note's action is empty unless the request is a write.
+    """
     action = ACTIONS.get((request.method, path_of(request)), "")
     if not action:
         return AuditNote()
@@ -121,7 +125,7 @@ def note_of(request: web.Request, here: str) -> AuditNote:
 
 
 def with_command(note: AuditNote, body: c.Body) -> AuditNote:
-    """Add details to the note that are available only from the request's command."""
+    """Extend the audit note with details that are available only from the request's command."""
     match body:
         case c.SubmitJob():
             return replace(note, target=body.spec.name)

@@ -33,12 +33,12 @@ from cube.model.security.trust import (
 )
 from cube.ports.trust import TicketSigner
 
-# names the forwarding node, and prevents the request from being forwarded again
+# this header names the forwarding node and prevents the request from being forwarded again
 FORWARDED = "X-Cube-Forwarded"
 # When a node forwards a request under its own identity, this header holds the id of the original
 # caller's token. It is used for load accounting, never for authentication.
 ASKED_BY = "X-Cube-Asked-By"
-HEADER_CHARS_MAX = 256  # limit for the Authorization header; a token has 78 characters
+HEADER_CHARS_MAX = 256  # maximum length of the Authorization header; a token is 78 characters long
 CHALLENGE = {"WWW-Authenticate": 'Bearer realm="cube"'}
 _UNKNOWN_TOKEN = "unknown API token: it was removed, or belongs to another cluster"
 _TOKEN_HINT = "create one with `cube token create` and send it as Authorization: Bearer TOKEN"
@@ -62,12 +62,13 @@ class CallerKind(enum.StrEnum):
     DEPLOYER = "deployer"
     OPERATOR = "operator"
     NODE = "node"
-    TRUSTED = "trusted"  # any client that can connect, if the cluster has no tokens
+    TRUSTED = "trusted"  # any client of a cluster that does not use tokens
 
 
 _USERS = frozenset({CallerKind.VIEWER, CallerKind.DEPLOYER, CallerKind.OPERATOR})
 
-# Nodes may read, because they have the whole state anyway and forward other callers' requests.
+# Nodes have read access, because they hold the whole state anyway and forward other callers'
+# requests.
 MAY_USE: Mapping[Role, frozenset[CallerKind]] = {
     Role.OPEN: frozenset(CallerKind),
     Role.VIEWER: _USERS | {CallerKind.NODE, CallerKind.TRUSTED},
@@ -104,7 +105,8 @@ class Identity(msgspec.Struct, frozen=True):
 
 NOBODY = Identity(CallerKind.NOBODY, "anonymous")
 TRUSTED = Identity(CallerKind.TRUSTED, "anonymous")
-ENGINE = Identity(CallerKind.VIEWER, "engine")  # the Docker Engine, pulling for this node's agent
+# the local Docker Engine, which pulls images on behalf of this node's agent
+ENGINE = Identity(CallerKind.VIEWER, "engine")
 
 
 def _no_certificate(_request: web.BaseRequest) -> CertificateIdentity | None:
@@ -167,7 +169,7 @@ def authorization_of(request: web.BaseRequest) -> str | None:
     try:
         return f"Bearer {b64decode(text, validate=True).decode().partition(':')[2]}"
     except ValueError:
-        return header  # a malformed value is rejected later
+        return header  # return a malformed header unchanged; it is rejected later
 
 
 def _check_not_removed(node_id: NodeId, trust: TrustState) -> None:
@@ -307,7 +309,7 @@ def identity_of(
     if not access.tokens:
         return TRUSTED
     if role is Role.OPEN:
-        return NOBODY  # a stale token must not fail a load balancer's health check
+        return NOBODY  # a stale token must not cause a load balancer's health check to fail
     node = check_node(access, request)
     ticket = request.headers.get(TICKET)
     if node is not None and ticket is not None:
@@ -326,9 +328,10 @@ def _has_password(request: web.BaseRequest, password: str) -> bool:
 
 
 def share_of(identity: Identity, headers: Mapping[str, str], trust: TrustState) -> tuple[str, bool]:
-    """Return the token that a request's load is charged to, and whether it has operator priority.
+    """Return the token that a request counts against, and whether it has operator priority.
 
-    The token is "" for a node's own requests, in clusters without tokens, and on open routes.
+    The token is "" for a node's own requests, in clusters without tokens, and on routes that need
+    no authentication.
     """
     token_id = identity.token_id
     if identity.kind is CallerKind.NOBODY:

@@ -1,4 +1,4 @@
-"""Protect the API from other sites' pages, and read tokens from browsers' WebSocket requests.
+"""Protect the API from pages on other websites, and read tokens from WebSocket requests.
 
 Only pages served by a node of this cluster may use the API. Accepting other nodes' pages lets the
 dashboard fail over when its own node goes down.
@@ -190,7 +190,8 @@ def check_browser(
             return origin
         raise Problem("foreign_origin", f"pages of {origin[:100]!r} may not use this API")
     if headers.get("Sec-Fetch-Site") in ("cross-site", "same-site") and (
-        headers.get("Sec-Fetch-Mode") != "navigate"  # following a link to the dashboard is allowed
+        # users may follow a link from another site to the dashboard
+        headers.get("Sec-Fetch-Mode") != "navigate"
     ):
         raise Problem("foreign_origin", "pages of other sites may not use this API")
     return ""

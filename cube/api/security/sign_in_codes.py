@@ -15,7 +15,7 @@ from collections import Counter
 import msgspec
 
 CODE_LIFETIME_MS = 300_000  # long enough for the user to answer the browser's certificate warning
-CODES_MAX = 256  # limit on unredeemed codes
+CODES_MAX = 256  # maximum number of unredeemed sign-in codes
 
 
 class _Waiting(msgspec.Struct, frozen=True):
@@ -31,8 +31,8 @@ class SignInCodes:
 
     def make(self, token: str, now_ms: int) -> str:
         if len(self._waiting) >= CODES_MAX:
-            # Drop the oldest code of the token that has the most codes, so that a token that floods
-            # the table evicts only its own codes.
+            # Find the token with the most codes and drop its oldest code, so that a client that
+            # floods the table evicts only its own codes.
             counts = Counter(pending.token for pending in self._waiting.values())
             del self._waiting[max(self._waiting, key=lambda key: counts[self._waiting[key].token])]
         code = secrets.token_urlsafe(32)

@@ -25,12 +25,13 @@ import msgspec
 from cube.model.ids import NodeId
 from cube.ports.trust import TicketSigner
 
-TICKET = "X-Cube-Ticket"  # HTTP header name
-TICKET_CHARS_MAX = 4_096  # a ticket for the longest possible path takes a third of this
-# The maximum clock skew between two nodes. A shorter lifetime would gain nothing, because only a
-# ticket's creator can use it, and only with its target node.
+TICKET = "X-Cube-Ticket"  # the HTTP header that carries a ticket
+# even with the longest possible path, a ticket is only a third of this length
+TICKET_CHARS_MAX = 4_096
+# This lifetime equals the maximum clock skew between two nodes. A shorter lifetime would not
+# improve security, because only a ticket's creator can use it, and only with its target node.
 TICKET_LIFETIME_MS = 300_000
-# prevents other data signed with the same key from passing as a ticket
+# prevents other data signed with the same key from being accepted as a ticket
 _PURPOSE = b"cube-ticket-1\0"
 
 

@@ -63,7 +63,8 @@ def agent(ctx: click.Context, /, config: str | None, token_file: str | None, **f
     if token_file == "-":
         flags["token"] = read_token(token_file, "join token")
     else:
-        # pass the path unread, because a node that has already joined never needs the file
+        # Pass the path without reading the file, because a node that has already joined does not
+        # need the token.
         flags["token_file"] = token_file
     try:
         with _quick_loading():
@@ -73,7 +74,7 @@ def agent(ctx: click.Context, /, config: str | None, token_file: str | None, **f
 
         print_error(f"this installation lacks a library: {error.name}", hint="scripts/dev")
         return FAILED
-    ignore_write_errors("stdout")  # a node must not stop because its banner cannot be printed
+    ignore_write_errors("stdout")  # failing to print the startup banner must not stop the node
     return run(config, flags)
 
 

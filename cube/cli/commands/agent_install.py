@@ -27,7 +27,7 @@ _NODE_OPTIONS = (
 
 
 def node_options(command: F) -> F:
-    """Add the options for a node's name, addresses and labels, shared by `agent` and `install`."""
+    """Add the node name, address and label options that `agent` and `install` share."""
     for option in reversed(_NODE_OPTIONS):
         command = option(command)
     return command

@@ -105,10 +105,10 @@ def completion(shell: str | None, is_question: bool) -> None:
 
 
 def _answer(shell: str) -> None:
-    """Print the kind of completion and then one candidate per line, and exit the process.
+    """Print the completion type and the candidates, one per line, and exit the process.
 
-    Errors are suppressed because the output goes to a shell prompt. The exit is immediate because a
-    thread may still be waiting for the cluster.
+    Errors are suppressed because the output goes to a shell prompt. The process exits immediately
+    because a thread may still be waiting for the cluster.
     """
     with contextlib.suppress(Exception):
         from cube.cli.commands.completion_candidates import answer

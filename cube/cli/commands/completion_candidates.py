@@ -23,10 +23,11 @@ from cube.cli.root import COMMANDS, make_root
 from cube.client.client import Client
 from cube.client.contexts import Contexts
 
-TIMEOUT_S = 0.3  # short, because the user is waiting at the prompt
-# overrides the timeout, in seconds, for a distant cluster
+TIMEOUT_S = 0.3  # The timeout is short because the user is waiting at the prompt.
+# environment variable that overrides the timeout (in seconds), for clusters with high latency
 TIMEOUT_VARIABLE = "CUBE_COMPLETION_TIMEOUT"
-NAMES_MAX = 200  # a longer list is not useful, and the user can narrow it by typing another letter
+# a longer candidate list is not useful, and the user can narrow it down by typing another letter
+NAMES_MAX = 200
 
 # Completion candidates, as (value, description) pairs.
 Candidates = list[tuple[str, str]]
@@ -147,7 +148,7 @@ def _commands(group: click.Group) -> Candidates:
     return [(name, item.get_short_help_str(80)) for name, item in found if item is not None]
 
 
-# Names from the cluster
+# Completion of names fetched from the cluster
 
 
 def _complete_parameter(typed: PartialCommand, parameter: click.Parameter, word: str) -> Answer:
@@ -221,7 +222,7 @@ def _jobs(client: Client, word: str) -> list[tuple[str, list[str], str]]:
 
 
 def _counts(client: Client, word: str) -> Candidates:
-    """Return candidates of the form `shop/web=`, for `cube scale`."""
+    """Return completion candidates of the form `shop/web=` for `cube scale`."""
     found = []
     for job, groups, _ in _jobs(client, word.partition("=")[0]):
         found += [(f"{job}/{group}=", "") for group in groups]
@@ -239,7 +240,7 @@ def _tasks(client: Client, word: str) -> Candidates:
 
 
 def _items(client: Client, path: str, **query: str) -> list[dict[str, Any]]:
-    """Return the first page of an API list."""
+    """Return the items on the first page of a paginated API response."""
     if not path.endswith("/versions"):
         query["limit"] = str(NAMES_MAX)
     found: list[dict[str, Any]] = json.loads(client.read_raw(path, **query))["items"]

@@ -14,7 +14,7 @@ from cube.cli.output import note, out
 from cube.client.clustertime import now
 from cube.model.units import format_size, plural
 
-TIMEOUT_S = 10.0  # timeout per request; a node that hangs is listed as missing
+TIMEOUT_S = 10.0  # timeout per request; data from an unresponsive node is listed as missing
 MISSING_SHOWN_MAX = 20
 
 ABOUT = """A bug report of Cube, made by `cube debug bundle` of release {version} ({build}) at {at}.
@@ -41,7 +41,7 @@ def bundle(settings: Settings, file: str | None) -> None:
     from cube import BUILD, __version__
     from cube.cli.commands.debug_bundle import Bundle, write
 
-    # Fail early, because collecting data from the cluster is slow.
+    # Report errors before collecting data from the cluster, which is slow.
     if file and os.path.lexists(file):
         raise _file_exists_error(file)
     collected = Bundle(lambda: settings.another_client(TIMEOUT_S))

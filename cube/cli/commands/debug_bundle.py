@@ -18,12 +18,14 @@ from cube.cli.commands.debug_redaction import Redactor, log_without_output, with
 from cube.cli.errors import to_command_error
 from cube.client.client import Client
 
-# maximum number of jobs whose versions and explanations are fetched; unhealthy jobs come first
+# maximum number of jobs whose versions and scheduling explanations are fetched; unhealthy jobs take
+# priority
 JOBS_MAX = 100
 EVENTS_MAX = 1_000
 FILE_CHARS_MAX = 16 << 20  # size limit per file; a list of 10,000 tasks takes 8 MB
 CONCURRENCY = 8  # number of nodes or jobs queried in parallel
-# API paths of cluster-wide data, by file name. The lists of secrets and configs contain no values.
+# Maps each file name to the API path of the cluster-wide data saved in that file. The secret and
+# config listings do not include the stored values.
 _LISTS = {
     "status": "/v1/status",
     "settings": "/v1/cluster/settings",

@@ -67,7 +67,8 @@ _PATTERNS = tuple(
         (r"(?s)-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(-----END [A-Z ]*PRIVATE KEY-----|$)", HIDDEN),
         (r"(://[^/@\s:\"]*):[^/@\s\"]+@", rf"\1:{HIDDEN}@"),
         (r"\beyJ[\w-]+\.[\w-]+\.[\w-]+", HIDDEN),  # a JSON Web Token
-        # Arguments of `cube exec` in a node's log. No pattern can recognize `mysql -pSECRET`.
+        # Matches the arguments of `cube exec` in a node's log. They are redacted because no pattern
+        # can detect a secret in a command such as `mysql -pSECRET`.
         (r"(?m)\bargv=(['\"])(?:\\.|(?!\1).)*(?:\1|$)", f"argv={HIDDEN}"),
         (
             r"(?i)((?:passw(?:or)?d|pwd|secret|token|api_?key|credentials?)=)[^\s\"&,;\\]+",
@@ -75,22 +76,24 @@ _PATTERNS = tuple(
         ),
     )
 )
-# Messages quote task output after the name of a check or after an exit code. The quotation may be
-# truncated when one message is embedded in another, so all text after that point is hidden.
+# Messages quote task output after a check name or an exit code. The quotation may be truncated when
+# one message is embedded in another, so everything from the start of the quotation onwards is
+# redacted.
 _QUOTE = (
     r"(\bcheck [^\n]+?: |\bexit code -?\d+: |(?:exited with code|killed by signal) \d+ (?=\()"
     r"|\[FATAL tini[^\]]*\] )"
 )
 _QUOTED_IN_MESSAGE, _QUOTED_IN_LOG = re.compile(_QUOTE + ".*", re.DOTALL), re.compile(_QUOTE + ".*")
-# Shorter hidden values are not removed from other text, because `sh` and `-c` appear everywhere.
+# Redacted values shorter than this are not removed from other text, because strings such as `sh`
+# and `-c` appear everywhere.
 SECRET_CHARS_MIN = 6
-# Plain words, numbers and paths reveal nothing by themselves, and hiding them would erase half of a
-# log.
+# Plain words, numbers and paths reveal nothing by themselves, and redacting them would erase much
+# of a log.
 _HARMLESS = re.compile(r"[a-z]{1,11}|[\d.:]+|(/[\w.-]{1,24})+/?")
 
 
 def without_output(tree: object) -> object:
-    """Return a JSON value without the text that tasks printed."""
+    """Return a copy of a JSON value with all task output removed."""
     match tree:
         case dict():
             return {key: without_output(value) for key, value in tree.items()}
@@ -103,7 +106,7 @@ def without_output(tree: object) -> object:
 
 
 def log_without_output(text: str) -> str:
-    """Return an agent's log without the text that tasks printed."""
+    """Return an agent's log with all task output removed."""
     return _QUOTED_IN_LOG.sub(rf"\1{HIDDEN}", text)
 
 
@@ -117,7 +120,10 @@ class Redactor:
         self._hidden: set[str] = set()
 
     def spec(self, tree: object, key: str = "", *, is_free: bool = False) -> object:
-        """Return a copy of a spec with possibly secret strings hidden. Keys and numbers are kept."""
+        """Return a copy of a job spec in which strings that may be secrets are redacted.
+
+        Keys and numbers are kept.
+        """
         match tree:
             case dict():
                 if key == "env" and not is_free:

@@ -47,14 +47,14 @@ from cube.model.units import plural
 from cube.model.views.tasks import TaskView
 
 PORT_FIRST = 7700
-# A node uses three ports (HTTP, Raft, gossip). A step of ten makes it easy to see which node owns a
-# port.
+# Each node uses three ports (HTTP, Raft and gossip). Spacing nodes ten ports apart makes it easy to
+# see which node owns a port.
 PORT_STEP = 10
 # Offset of the port that is bound to reserve a block of ports. The reservation gives concurrent
 # runs of `cube dev` different blocks.
 PORT_CLAIM = 9
 PORT_BLOCKS = 50  # number of port blocks to try if the first one is in use
-NODES_MAX = 9  # more agents would only compete for the same few cores
+NODES_MAX = 9  # additional agents would just compete for the same few CPU cores
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 START_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 15.0
@@ -89,7 +89,7 @@ class DevAgent:
 
 @dataclass
 class DevCluster:
-    """The agents that `cube dev` has started, and whether shutdown was requested."""
+    """The state of a dev cluster: its agents, and whether shutdown has been requested."""
 
     directory: Path
     agents: list[DevAgent] = field(default_factory=list)
@@ -127,7 +127,7 @@ def dev(settings: Settings, nodes: int, job: str | None, keep: bool) -> int:
     first = _first_job(job)
     clean_up_abandoned_clusters()
     cluster = DevCluster(Path(tempfile.mkdtemp(prefix=PREFIX)))
-    # Tasks must be able to traverse this directory to reach their own directories.
+    # Tasks need permission to traverse this directory in order to reach their working directories.
     cluster.directory.chmod(0o711)
     hold(cluster.directory)
     # SIGINT is ignored by default in a command that a script starts with `&`.
@@ -160,7 +160,7 @@ def dev(settings: Settings, nodes: int, job: str | None, keep: bool) -> int:
 
 
 def _first_job(job: str | None) -> ReadJob | None:
-    """Load the packaged example named `job`, or else the job file at that path.
+    """Load the packaged example named `job`, or treat `job` as a path if no example matches.
 
     Raise CommandError if the file cannot be read.
     """
@@ -171,7 +171,7 @@ def _first_job(job: str | None) -> ReadJob | None:
     packaged = files("cube") / "examples" / f"{job}.toml"
     if packaged.is_file():
         text = packaged.read_text()
-        # The host may have no Python other than the one bundled with Cube.
+        # The Python interpreter bundled with Cube may be the only one on the host.
         if shutil.which("python3") is None:
             text = text.replace('"python3"', f'"{sys.executable}"')
         return ReadJob(text.encode(), FORMATS["toml"])
@@ -180,7 +180,7 @@ def _first_job(job: str | None) -> ReadJob | None:
     return read
 
 
-# Startup
+# Starting the cluster
 
 
 def _start(cluster: DevCluster, nodes: int) -> None:
@@ -282,7 +282,8 @@ def _resource_share_env(nodes: int) -> dict[str, str]:
     return {
         "CUBE_NODE_CPU": f"{1000 * cores // nodes / 1000:.3f}",
         "CUBE_NODE_MEMORY": str(pages * page_bytes // nodes),
-        # A user who stops an agent wants to see right away what happens to its tasks.
+        # Disable the restart grace period, so that a user who stops an agent immediately sees what
+        # happens to its tasks.
         "CUBE_CLUSTER_RESTART_GRACE": "0s",
     }
 
@@ -379,7 +380,7 @@ def _print_cluster(settings: Settings, cluster: DevCluster) -> None:
 
 
 def uses_default_address(settings: Settings) -> bool:
-    """Return True if commands without --addr use plain HTTP on this machine's default port."""
+    """Return True if commands run without --addr connect to the default local port over HTTP."""
     try:
         return not settings.target.said_by and not settings.credentials.has_any
     # An unknown context or an invalid token is not a reason to stop the cluster.
@@ -418,7 +419,7 @@ def _wait_for_agents_to_exit(cluster: DevCluster) -> None:
         time.sleep(0.2)
 
 
-# Shutdown
+# Shutting down the cluster
 
 
 def _stop(cluster: DevCluster) -> None:
@@ -439,7 +440,7 @@ def _stop(cluster: DevCluster) -> None:
             agent.process.wait()
     if cluster.is_known_here:
         Contexts(os.environ).forget_local()
-    stop_agents(cluster.directory)  # agents that the user restarted manually
+    stop_agents(cluster.directory)  # stop any agents that the user restarted manually
     end_tasks(cluster.directory)
 
 

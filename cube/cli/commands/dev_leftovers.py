@@ -20,8 +20,9 @@ from cube.model.errors import CubeError
 from cube.model.units import plural
 
 PREFIX = "cube-dev-"
-LOCK = "dev.lock"  # locked while the `cube dev` process that owns the directory is alive
-EXIT_TIMEOUT_S = 5.0  # time that an agent has to exit after SIGTERM
+# this file stays locked as long as the `cube dev` process that owns the directory is alive
+LOCK = "dev.lock"
+EXIT_TIMEOUT_S = 5.0  # time allowed for an agent to exit after SIGTERM
 
 
 def hold(directory: Path) -> int:

@@ -14,11 +14,12 @@ from cube.client.clustertime import now
 
 TAIL = 100  # same default as `cube logs`
 TOPIC_CHARS = len("deployment")
-NAME_CHARS = 20  # fits most task names; a longer name shifts the rest of its line
+# wide enough for most task names; a longer name pushes the rest of its line to the right
+NAME_CHARS = 20
 # The default topics. `audit` is omitted because each audit event either duplicates another event or
 # records a rejected request.
 DEFAULT_TOPICS = ("cluster", "node", "job", "deployment", "task", "exec", "secret", "config")
-KIND_CHARS = 10  # fits `registered` and `preparing`
+KIND_CHARS = 10  # wide enough for the words `registered` and `preparing`
 
 
 @command("events")
@@ -60,7 +61,7 @@ def events(
         state = str(data.get("state") or data.get("status") or "")
         reason = str(data.get("message") or str(data.get("reason") or "").replace("_", " "))
         actor = str(data.get("actor") or "")
-        # the actor is a user or a user's program rather than Cube itself
+        # Show the actor if it is a user or a user's program rather than Cube itself.
         if actor.startswith("token:") and actor not in reason:
             actor = actor_name(str(data.get("by") or ""), actor)
             reason = f"{reason}, by {actor}" if reason else f"by {actor}"
@@ -71,7 +72,7 @@ def events(
             reason = f"on {data['node']}"
         if kind in ("health", "desired"):
             state = str(data.get(kind) or state)
-        # These kinds of event are best described by their new value.
+        # For these kinds of event, show the new state instead of the event kind.
         if kind in ("", "state", "status", "health", "desired"):
             kind, state = state or kind, ""
         happened = f"{clean(kind):<{KIND_CHARS}}"

@@ -164,8 +164,8 @@ def _choose_context_name(
 ) -> str:
     """Choose a name for the context.
 
-    Use `name` if it is given, and otherwise the cluster's name. If another cluster's context
-    already has the cluster's name, use the host name instead.
+    Use `name` if it is given, and otherwise the cluster's name. If that name is already taken by
+    the context of a different cluster, use the host name instead.
     """
     if name is not None:
         if not NAME.fullmatch(name):

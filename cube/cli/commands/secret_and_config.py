@@ -187,8 +187,8 @@ def _rm_command(kind: str) -> click.Command:
     @click.argument("name")
     @yes_option
     def rm(settings: Settings, name: str, yes: bool) -> None:
-        # Ask for confirmation only if no job uses the value. Otherwise the API rejects the removal
-        # anyway.
+        # Ask for confirmation only if no job uses the secret or config. If a job does use it, the
+        # API rejects the removal anyway.
         if not settings.client.stored_value(kind, name).used_by:
             confirm(f"permanently delete {kind} {name}{settings.at_cluster}", yes=yes)
         removed = settings.client.remove_stored(kind, name)

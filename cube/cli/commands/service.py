@@ -32,7 +32,7 @@ def service_ls(settings: Settings, job: str | None) -> None:
     db.shop. ADDRESS stays the same as long as the job exists."""
     client = settings.client
     if job:
-        client.job(job)  # An unknown job must be an error rather than an empty list.
+        client.job(job)  # Report an error for an unknown job instead of printing an empty list.
     name = job or ""
     services = listing(settings, client, "/v1/services", lambda: client.services(name), job=name)
     if services is None:
@@ -59,7 +59,10 @@ def _print_sites(services: Sequence[ServiceView]) -> None:
 
 
 def by_group(services: Sequence[ServiceView]) -> list[list[ServiceView]]:
-    """Group the per-port entries by job and group, since each group is one service."""
+    """Group the per-port service entries by job and task group.
+
+    Each task group forms one service.
+    """
     found: dict[tuple[str, str], list[ServiceView]] = {}
     for entry in services:
         found.setdefault((entry.job, entry.group), []).append(entry)

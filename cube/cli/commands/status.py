@@ -22,7 +22,7 @@ from cube.model.views.nodes import NodeView
 from cube.model.views.tasks import TaskView
 
 BAR_CELLS = 10
-RUNS_SHOWN = 5  # `cube job runs` shows all runs
+RUNS_SHOWN = 5  # number of cron runs shown; `cube job runs` lists them all
 
 
 @command("status")
@@ -73,7 +73,7 @@ def _print_cluster(settings: Settings, client: Client) -> None:
 
 
 def _out_of_memory(job: JobView) -> int:
-    """Return the number of running tasks in which the kernel's OOM killer is killing processes."""
+    """Return the number of running tasks whose processes are being killed by the OOM killer."""
     return sum(group.out_of_memory for group in job.groups.values())
 
 

@@ -16,7 +16,10 @@ CERTIFICATES_REPLACED = "site certificates that Cube ordered are replaced, and t
 
 
 def exposed(client: Client, node_id: str) -> list[str]:
-    """Return lines that list the secrets exposed by a stolen node, other than site certificates."""
+    """Return lines that list the secrets exposed by a compromised node.
+
+    Site certificates are not included.
+    """
     jobs = {task.job for task in client.tasks(node=node_id)}
     secrets = [
         secret

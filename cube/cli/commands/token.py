@@ -31,8 +31,8 @@ def token_create(
     settings: Settings, role: str, lifetime: str | None, description: str, app: str | None
 ) -> None:
     """Create a token and print it. It is shown only once."""
-    # An empty name, such as an unset shell variable, must not produce a token for the whole
-    # cluster.
+    # An empty name (e.g. from an unset shell variable) must not produce a token that is valid for
+    # the whole cluster.
     if app == "":
         raise click.UsageError("--app needs the name of an application")
     created = settings.client.create_token(

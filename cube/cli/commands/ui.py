@@ -65,13 +65,13 @@ def ui(settings: Settings, is_printed: bool) -> None:
 
 
 def _sign_in_code(settings: Settings, client: Client) -> SignInCode:
-    """Request a sign-in code, and return an empty code if none is available.
+    """Request a sign-in code, returning an empty code if the request is not possible or fails.
 
-    Without a code, the dashboard asks for a token if the cluster requires one.
+    Without a code, the dashboard prompts for a token if the cluster requires authentication.
     """
     none = SignInCode("", 0)
     if not settings.credentials.token:
-        _ = client.is_alive()  # finds a responsive agent and needs no token
+        _ = client.is_alive()  # this call finds a responsive agent without requiring a token
         if client.scheme == "https":
             note("no API token here; the dashboard asks for one")
         return none
@@ -85,12 +85,15 @@ def _sign_in_code(settings: Settings, client: Client) -> SignInCode:
 
 
 def _ssh_server_address() -> str:
-    """Return the address at which the user reached this host over SSH, or "" without SSH."""
+    """Return the address at which the user reached this host over SSH.
+
+    Return an empty string if this is not an SSH session.
+    """
     parts = os.environ.get("SSH_CONNECTION", "").split()
     return parts[2] if len(parts) == 4 else ""
 
 
-BROWSER_TIMEOUT_S = 20.0  # long enough for a browser to start
+BROWSER_TIMEOUT_S = 20.0  # allows enough time for a browser to start
 POLL_INTERVAL_S = 0.1
 
 

@@ -63,7 +63,7 @@ def volume_ls(settings: Settings) -> None:
 
 
 def unowned_volumes(client: Client, nodes: list[NodeView]) -> list[tuple[NodeView, str]]:
-    """Return the volumes on the nodes' disks that do not belong to any slot.
+    """Return the volumes on the nodes' disks that do not belong to any task slot.
 
     Each volume is listed once per host. Print a note for each node that cannot list its volumes.
     """
@@ -108,7 +108,7 @@ def volume_rm(settings: Settings, name: str, node_name: str | None, yes: bool) -
 
 
 def _owner(client: Client, node: str, name: str) -> str:
-    """Return the name of a slot that owns the volume, or "" if no slot does."""
+    """Return the name of a task slot that owns the volume, or "" if the volume has no owner."""
     claims = (
         claim
         for item in client.node_volumes(node).items
@@ -212,7 +212,7 @@ def _check_data_is_on(client: Client, node: str, names: tuple[str, ...]) -> None
     """Raise CommandError if a volume is missing from the node, since Docker would create an empty
     volume.
     """
-    # host directories cannot be listed
+    # Skip host directories, because a node's volume listing does not include them.
     wanted = [name for name in names if not name.startswith("/")]
     present = {item.name for item in client.node_volumes(node).items} if wanted else set()
     if missing := [name for name in wanted if name not in present]:

@@ -2,8 +2,8 @@
 
 Archives come from tasks and are untrusted. No member may escape the destination or be written
 through a link. Only files, directories and links to targets inside the destination are created.
-Links that point outside are skipped and reported. The user can still copy the target of such a link
-by naming it.
+Links that point outside the destination are skipped and reported. The user can still copy the
+target of such a link by specifying the target's path directly.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ READ_BYTES = 256 * 1024
 HEADER_BYTES_MAX = 64 * 1024  # the maximum size of a Linux extended attribute
 GLOBAL_HEADERS_MAX = 64  # pax headers that apply to all following files
 LINKS_REPORTED_MAX = 5
-NAME_CHARS_MAX = 200  # length limit for a task's file name when it is quoted in a message
+NAME_CHARS_MAX = 200  # maximum length of a file name from a task when quoted in a message
 PARTIAL_SUFFIX = ".cube-part"  # suffix of a partially written file
 
 
@@ -72,8 +72,8 @@ def _sparse_file_error(name: str) -> ArchiveRefused:
 class Counts(msgspec.Struct):
     files: int = 0
     bytes: int = 0
-    skipped: int = 0  # devices, sockets and pipes
-    links: int = 0  # links that were skipped because they point outside
+    skipped: int = 0  # number of devices, sockets and pipes that were skipped
+    links: int = 0  # number of links that were skipped because they point outside the destination
     left_out: list[str] = []  # the first `LINKS_REPORTED_MAX` skipped links, as "NAME -> TARGET"
 
 
@@ -127,10 +127,10 @@ def unpack(archive: IO[bytes], directory: Path, name: str, *, has_top: bool = Tr
             for member in tar:
                 if len(tar.pax_headers) > GLOBAL_HEADERS_MAX:
                     raise ArchiveRefused(f"more than {GLOBAL_HEADERS_MAX} headers for all files")
-                # otherwise tarfile keeps every member in memory
+                # prevent tarfile from keeping every member in memory
                 tar.members.clear()  # type: ignore[attr-defined]
                 _unpack_member(tar, member, destination, counts)
-        # Drain the trailing padding, or the sender would get a broken pipe.
+        # Read the trailing padding, so that the sender does not get a broken pipe error.
         while archive.read(READ_BYTES):
             pass
     return counts
@@ -152,7 +152,8 @@ def _unpack_member(
     directory, target = destination.directory, _target(destination, member.name)
     _check_parents(directory, target)
     if member.isdir():
-        if not target.is_dir() or target.is_symlink():  # an existing directory keeps its mode
+        # leave the permissions of an existing directory unchanged
+        if not target.is_dir() or target.is_symlink():
             target.mkdir()
             target.chmod(member.mode & 0o777 | 0o700)
     elif member.issparse():
@@ -180,7 +181,7 @@ def _unpack_member(
         _check_parents(directory, other)
         try:
             mode = os.lstat(other).st_mode
-        except FileNotFoundError:  # a hard link to a skipped file
+        except FileNotFoundError:  # the member is a hard link to a file that was skipped
             _leave_out(member, counts)
             return
         if not stat.S_ISREG(mode):
@@ -220,7 +221,7 @@ def _stays_inside(directory: Path, target: Path, link: str) -> bool:
     where = os.path.normpath(os.path.join(os.path.dirname(target), link))
     inside = os.path.commonpath([where, str(directory)]) == str(directory)
     parts = [part for part in link.split("/") if part not in ("", ".")]
-    # After a component that may be a symlink, `..` can lead somewhere unexpected.
+    # A `..` that follows a possible symlink in a path may resolve to an unexpected location.
     has_inner_dotdot = any(
         part == ".." and before != ".." for before, part in itertools.pairwise(parts)
     )

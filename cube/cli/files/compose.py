@@ -1,4 +1,4 @@
-"""Read compose files, with the local files and variables they use, and convert them to a job."""
+"""Convert compose files to a job, reading the local files and variables that they use."""
 
 from __future__ import annotations
 
@@ -55,8 +55,8 @@ def read_compose(
     files: dict[str, bytes | None] = {}
     mounted: dict[str, LocalFiles | None] = {}
     try:
-        # Parse in rounds until all needed files are loaded. One round reads .env, and each later
-        # round reads at least one more file or all of the mounts.
+        # Parse repeatedly until all required files are loaded. One pass reads .env, and each later
+        # pass reads either at least one more file or all of the mounted files.
         for _ in range(FILES_MAX + 3):
             surroundings = ProjectInputs(
                 directory=str(directory),
@@ -85,19 +85,19 @@ def read_compose(
 
 
 def _check_directory(files: Sequence[str]) -> None:
-    """Raise CommandError if a symlink would let a compose file read outside its own directory tree.
+    """Raise CommandError if a symlink would let a compose file read outside its directory tree.
 
-    Paths in all files are relative to the first file's directory. For each later file, that
-    directory must really lie under the two files' common parent. Each file is checked separately,
-    so that a file in a distant directory does not enlarge the tree that is allowed for the other
-    files.
+    Paths in all compose files are relative to the first file's directory. For each later file, that
+    directory must still be inside the two files' common parent after symlinks are resolved. Each
+    file is checked separately, so that a file in a distant directory does not expand the tree that
+    the other files may read.
     """
     base = directory_of(files[0])
     for file in files[1:]:
         if real_path(directory_of(file)) == real_path(base):
             continue
         common = Path(os.path.commonpath([_written_directory(files[0]), _written_directory(file)]))
-        # A symlink to an ancestor directory must not enlarge the allowed tree either.
+        # Do not let a symlink to an ancestor directory expand the tree that may be read.
         trees = [
             directory for directory in (common, *common.parents) if _is_within(directory, common)
         ]
@@ -119,7 +119,7 @@ def _is_within(path: Path, directory: Path) -> bool:
 
 
 def with_existing_volumes(client: Client, composed: Composed) -> Composed:
-    """Return the job, using the legacy name for each volume that already exists under that name."""
+    """Return the job, keeping the legacy names of volumes that already exist under those names."""
     if not composed.former_volumes:
         return composed
     from cube.cli.files.volumes import volume_names
@@ -147,7 +147,8 @@ def _read(gate: ReadGate, directory: Path, path: str) -> bytes | None:
         return None
     except OSError as error:
         raise CommandError(USAGE, f"cannot read {path}: {error.strerror}") from None
-    except (ValueError, RuntimeError) as error:  # a NUL in the path, or ~USER for an unknown user
+    # the path contains a NUL byte, or starts with ~USER for an unknown user
+    except (ValueError, RuntimeError) as error:
         raise CommandError(USAGE, f"cannot read {path!r}: {error}") from None
 
 
@@ -187,7 +188,7 @@ _GROUP_PATH = re.compile(r"\bgroups\.([a-z0-9-]+)(?:\.([a-z_]+(?:[.\[][A-Za-z0-9
 
 
 def advice_translator(job: JobView) -> Callable[[str], str]:
-    """Return a function that rewrites advice to use the keys of the job's original file format."""
+    """Return a function that rewrites hints to use the key names of the job's source format."""
     if job.format != "compose":
         return str
     groups = job.spec.get("groups")
@@ -196,7 +197,7 @@ def advice_translator(job: JobView) -> Callable[[str], str]:
         for alias in group.get("aliases", ()) if isinstance(group, dict) else ():
             if (
                 _INVALID_NAME_CHARS.sub("-", str(alias).lower()) == name
-            ):  # `my_db` became the group `my-db`
+            ):  # e.g. the compose service `my_db` was converted to the group `my-db`
                 services[name] = str(alias)
     return lambda text: to_compose_terms(text, services)
 
@@ -205,7 +206,7 @@ _INVALID_NAME_CHARS = re.compile(r"[^a-z0-9-]+")
 
 
 def to_compose_terms(text: str, services: Mapping[str, str] = {}) -> str:
-    """Rewrite advice about a job file so that it refers to compose keys.
+    """Rewrite a hint about a job file so that it uses the key names of a compose file.
 
     `services` maps group names to service names where the two differ.
     """

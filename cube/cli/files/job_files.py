@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from cube.compose.preparation import Build, ValueToStore
     from cube.model.job import JobSpec
 
-JOB_BYTES_MAX = 1 << 20  # same limit as the API
+JOB_BYTES_MAX = 1 << 20  # the same limit that the API enforces
 FILES_MAX = 16  # maximum number of compose files that can be merged
 FORMATS = {"toml": "application/toml", "json": "application/json", "compose": "application/yaml"}
 FILES_SCANNED_MAX = 100  # maximum number of files scanned for suggestions when a file is not found
@@ -34,8 +34,8 @@ _IMAGE = re.compile(
 )
 _PROJECT = re.compile(r"[a-z0-9][a-z0-9_-]*")  # the project names that Docker Compose accepts
 _BY_SUFFIX = {".toml": "toml", ".json": "json", ".yaml": "compose", ".yml": "compose"}
-# The default file names of Docker Compose. Cube only suggests them and never picks one
-# automatically.
+# The file names that Docker Compose looks for by default. Cube only suggests these files and never
+# selects one automatically.
 _COMPOSE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
 
 
@@ -53,7 +53,7 @@ class JobFiles(NamedTuple):
         return (self.format_ or _BY_SUFFIX.get(suffix)) == "compose"
 
     def advice(self, text: str) -> str:
-        """Rewrite advice about a job to use the keys of these files' format."""
+        """Rewrite a hint about a job to use the key names of the format that these files are in."""
         if not self.are_compose:
             return text
         from cube.cli.files.compose import to_compose_terms
@@ -146,7 +146,8 @@ def resolve_job_files(
         if not profile.strip() or "," in profile:
             hint = "--profile a --profile b"
             raise CommandError(USAGE, f"--profile takes one profile, not {profile!r}", hint=hint)
-    if project is not None and not _PROJECT.fullmatch(project):  # also catches an unset "$VARIABLE"
+    # this check also rejects the empty string produced by an unset shell variable
+    if project is not None and not _PROJECT.fullmatch(project):
         why = "a name has lower-case letters, digits, - and _, and begins with a letter or digit"
         raise CommandError(USAGE, f"--project: {project!r} is not a valid name", why)
     return JobFiles(tuple(names), format_, profiles, project or "")
@@ -218,7 +219,7 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
 
 
 def check_local_processes(job: ReadJob) -> None:
-    """Raise CommandError if a compose file has process tasks and may not read every file.
+    """Raise CommandError if a compose file has process tasks but lacks access to all files.
 
     Call this before submitting the job to an agent on the user's own machine.
     """
@@ -293,8 +294,8 @@ def read_file(file: str, format_: str | None) -> tuple[bytes, str]:
     if file == "-":
         return sys.stdin.buffer.read(JOB_BYTES_MAX + 1), format_ or "toml"
     path = Path(file)
-    # Check a symlink's target, because the project controls the target even though the user chose
-    # the file name. /dev/fd/N is exempt because shells use it for pipes.
+    # If the file is a symlink, check its target, because the project controls the target even
+    # though the user chose the file name. /dev/fd/N is exempt because shells use it for pipes.
     if os.path.islink(path) and not file.startswith(("/dev/", "/proc/self/fd/")):
         ReadGate(path.parent).check_file(path)
     try:
@@ -311,9 +312,9 @@ def read_file(file: str, format_: str | None) -> tuple[bytes, str]:
 
 
 def _suggestions_for_missing(path: Path) -> list[str]:
-    """Suggest commands for a file that does not exist.
+    """Return suggested commands for when the given file does not exist.
 
-    The user may have omitted the suffix, named an image, or made a typo.
+    The user may have omitted the file extension, given an image name instead, or made a typo.
     """
     context = click.get_current_context(silent=True)
     verb = "cube run" if context is None else context.command_path

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from cube.model.origin import files_of, project_of
 
-_CONFIG_BYTES_MAX = 64 << 10  # read limit for a Git repository's config file
+_CONFIG_BYTES_MAX = 64 << 10  # maximum number of bytes read from a Git repository's config file
 _REMOTE = re.compile(r'\[remote "origin"\][^\[]*?^\s*url\s*=\s*(\S+)', re.MULTILINE)
 # the host part of a remote's URL; it may include a user name and password, so it is always stripped
 _HOST = re.compile(r"[a-z+]+://[^/]*/|[^/:]+:")
@@ -77,7 +77,7 @@ def _remote_path(git: Path) -> list[str]:
     For example, https://github.com/acme/shop.git gives ["acme", "shop"].
     """
     try:
-        if git.is_file():  # a worktree, or a submodule
+        if git.is_file():  # the directory is a Git worktree or submodule
             found = _WORKTREE.match(_read(git))
             git = git.parent / found[1].strip() if found else git
             if (git / "commondir").is_file():

@@ -16,7 +16,8 @@ _TOKEN_VARIABLES = ("CUBE_TOKEN", "CUBE_JOIN_TOKEN", "CUBE_AUTH_JOIN_TOKEN")
 
 
 def _remember(context: click.Context, _: click.Parameter, paths: tuple[str, ...]) -> None:
-    if "" in paths:  # an unset "$VARIABLE" must not grant access to the current directory
+    # an empty path from an unset shell variable must not grant access to the current directory
+    if "" in paths:
         raise click.BadParameter("the path is empty")
     context.meta[_ALLOWED] = paths
 
@@ -32,13 +33,13 @@ allow_read_option = click.option(
 
 
 def allowed_paths() -> tuple[str, ...]:
-    """Return the values of the current command's --allow-read."""
+    """Return the paths passed to the current command with --allow-read."""
     context = click.get_current_context(silent=True)
     return () if context is None else tuple(context.meta.get(_ALLOWED, ()))
 
 
 def project_environment() -> dict[str, str]:
-    """Return the environment without Cube's tokens."""
+    """Return the environment variables, excluding those that hold Cube's tokens."""
     return {name: value for name, value in os.environ.items() if name not in _TOKEN_VARIABLES}
 
 
@@ -47,8 +48,8 @@ def real_path(path: Path | str) -> Path:
     try:
         return Path(os.path.realpath(path, strict=True))
     except OSError as error:
-        # Beyond PATH_MAX, realpath() treats symlinks as plain files, but the kernel still follows
-        # them.
+        # In paths longer than PATH_MAX, realpath() treats symlinks as plain files, but the kernel
+        # still follows them.
         if error.errno == errno.ENAMETOOLONG:
             raise CommandError(
                 USAGE, f"refusing to use {str(path)!r}: its real path is too long"
@@ -73,21 +74,22 @@ class ReadGate:
             os.environ.get("CUBE_DATA_DIR"),
             os.environ.get("CUBE_AUTH_JOIN_TOKEN_FILE"),
             "/etc/cube/join-token",
-            "/proc",  # exposes process environments
+            "/proc",  # /proc exposes the environment variables of processes
         )
         self._private = [
             real_path(location) for location in private if location and os.path.exists(location)
         ]
 
     def check(self, path: Path) -> None:
-        """Raise CommandError if `path` exists and the project is not allowed to read all of its
-        contents.
-        """
+        """Raise CommandError if `path` exists and the project lacks read access to any part of it."""
         if os.path.exists(path):
             self._check(real_path(path), "read")
 
     def check_output(self, path: Path) -> None:
-        """Raise CommandError if the project may not write to `path`, which need not exist yet."""
+        """Raise CommandError unless the project is allowed to write to `path`.
+
+        The path does not have to exist.
+        """
         self._check(real_path(path), "write")
 
     def _check(self, real: Path, verb: str) -> None:

@@ -20,9 +20,10 @@ NAMED_MAX = 5  # maximum number of names in one line
 
 
 class PendingValue(NamedTuple):
-    """A secret or config that comes with a job, paired with the cluster's entry of that name.
+    """A secret or config that comes with a job, paired with the stored entry of the same name.
 
-    `is_changed` is None if the values cannot be compared, because viewers may not compare secrets.
+    `is_changed` is None if the values cannot be compared, because the viewer role is not permitted
+    to compare secrets.
     """
 
     value: ValueToStore
@@ -47,15 +48,15 @@ def _differs(client: Client, value: ValueToStore) -> bool | None:
     try:
         return not client.compare_secret(value.ref.name, value.data).same
     except ApiProblem as problem:
-        # These statuses mean that the token is only a viewer's, or that the agent is too old to
-        # compare secrets.
+        # These status codes mean that the token has only the viewer role, or that the agent is too
+        # old to compare secrets.
         if problem.status not in (403, 404, 405):
             raise
         return None
 
 
 def overwritten(job: str, values: Sequence[PendingValue]) -> list[str]:
-    """Return a warning for each secret or config that would be replaced but does not belong to the job."""
+    """Return warnings about secrets and configs that the job would overwrite but does not own."""
     changed = []
     for value, stored, is_changed in values:
         if stored is None or not is_changed:
@@ -96,7 +97,7 @@ def store(
 
 
 def plan_to_store(values: Sequence[PendingValue]) -> tuple[str, ...]:
-    """Print which values `cube run` would store, and return their keys."""
+    """Print the secrets and configs that `cube run` would store, and return their keys."""
     fresh = [item.value.ref for item in values if item.is_changed]
     uncomparable = [str(item.value.ref) for item in values if item.is_changed is None]
     if fresh:

@@ -23,9 +23,9 @@ def run_order(
     stdout: int | None,
     stderr: int | None,
 ) -> int | None:
-    """Run an exec request in a task with the given file descriptors and return its exit code.
+    """Run an exec request in a task with the given file descriptors, and return its exit code.
 
-    Output is discarded where the descriptor is None.
+    If the descriptor for an output stream is None, that stream is discarded.
     """
     with contextlib.ExitStack() as stack:
         conversation = client.exec(task, order)

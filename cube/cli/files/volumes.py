@@ -19,11 +19,12 @@ Copies = dict[str, PendingValue]
 
 
 def volume_names(client: Client, job: str) -> set[str]:
-    """Return the names of the job's volumes, and of the unclaimed volumes on the nodes' disks."""
+    """Return the names of the job's volumes and of any unclaimed volumes on the nodes' disks."""
     names = {volume.name for volume in client.volumes() if volume.job == job} | _retired_names(
         client, job
     )
-    with contextlib.suppress(ApiProblem):  # Groups that run on every node have no volume records.
+    # No volume records are kept for task groups that run on every node.
+    with contextlib.suppress(ApiProblem):
         groups = client.job(job).spec.get("groups")
         for group in groups.values() if isinstance(groups, dict) else ():
             names.update(str(mount.get("source")) for mount in group.get("mounts", ()))

@@ -1,1 +1,1 @@
-"""Building local images and pushing them to the cluster."""
+"""Support for building local images and pushing them to the cluster."""

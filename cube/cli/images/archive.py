@@ -29,8 +29,9 @@ from cube.client.registry_port import Passed
 from cube.model.images.manifests import DOCKER_IMAGE, INDEXES, MANIFEST_BYTES_MAX, parse_manifest
 from cube.model.images.repository import BLOB_DIGEST, BLOBS_MAX, digest_of
 
-MEMBERS_MAX = 5 * BLOBS_MAX  # the legacy format has four members per layer
-GZIP_LEVEL = 3  # twice as fast as level 6, with 5% larger output
+MEMBERS_MAX = 5 * BLOBS_MAX  # the legacy archive format has four tar members per image layer
+# this compression level is twice as fast as level 6, and its output is only 5% larger
+GZIP_LEVEL = 3
 DEPTH_MAX = 3  # maximum nesting of image indexes
 _GZIP, _ZSTD = b"\x1f\x8b", b"\x28\xb5\x2f\xfd"
 _DOCKER = "application/vnd.docker."
@@ -44,7 +45,10 @@ Descriptor = dict[str, Any]
 
 
 class SavedImages:
-    """An image archive whose files may be in any order. All methods may raise ArchiveRefused."""
+    """An image archive whose files may appear in any order.
+
+    All methods may raise ArchiveRefused.
+    """
 
     def __init__(self, file: IO[bytes]) -> None:
         self._members: dict[str, tarfile.TarInfo] = {}
@@ -60,7 +64,7 @@ class SavedImages:
         self.images = self._images_by_name()
 
     def _images_by_name(self) -> dict[str, Descriptor]:
-        """Return the archive's images by name, using "" for an unnamed image.
+        """Return a mapping from names to the archive's images, using "" for an unnamed image.
 
         Descriptors in the legacy format have the keys Config and Layers.
         """
@@ -80,7 +84,8 @@ class SavedImages:
             name = next(
                 (_strip_hub_prefix(item) for item in names if ":" in item or "/" in item), ""
             )
-            # The name is only in manifest.json, where older engines look for it.
+            # The image name appears only in manifest.json, which is where older Docker Engines look
+            # for it.
             if not name and len(listed) == 1 and found:
                 return dict.fromkeys(found, image)
             found[name] = image
@@ -120,7 +125,10 @@ class SavedImages:
             raise ArchiveRefused(f"{name[:200]} is not JSON") from None
 
     def has_all(self, image: Descriptor) -> bool:
-        """Return True if all parts of an image are present. An index may list absent platforms."""
+        """Return True if the archive contains all parts of an image.
+
+        An image index may list platforms that are missing from the archive.
+        """
         if self.find(_blob(image)) is None:
             return False
         tree = _as_dict(self.json(_blob(image)))
@@ -278,18 +286,19 @@ def _strip_hub_prefix(name: str) -> str:
 
 
 def send_archive(settings: Settings, file: str, names: Sequence[str]) -> str:
-    """Push the named images in an archive, or all images if none are named. Return the first name.
+    """Push the named images from an archive, or all of its images if no names are given.
 
-    May raise CommandError, ApiProblem or NoAgent.
+    Return the name of the first image. May raise CommandError, ApiProblem or NoAgent.
     """
     with _opened(file) as opened:
         return _send(settings, opened, "standard input" if file == "-" else file, names)
 
 
 def send_saved(settings: Settings, image: str) -> None:
-    """Push an image through `docker save`, for an engine that cannot connect to this process.
+    """Push an image by exporting it with `docker save`.
 
-    May raise CommandError, ApiProblem or NoAgent.
+    This is used when the Docker Engine cannot connect to this process. May raise CommandError,
+    ApiProblem or NoAgent.
     """
     with subprocess.Popen(["docker", "save", image], stdout=subprocess.PIPE) as saving:
         assert saving.stdout is not None
@@ -302,7 +311,10 @@ def send_saved(settings: Settings, image: str) -> None:
 
 
 def _send(settings: Settings, archive: IO[bytes], what: str, names: Sequence[str]) -> str:
-    """Push the selected images and return the first name. `what` names the archive in errors."""
+    """Push the selected images and return the name of the first image.
+
+    `what` identifies the archive in error messages.
+    """
     try:
         saved = SavedImages(archive)
         chosen = _select_images(saved, names)

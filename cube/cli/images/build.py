@@ -21,7 +21,8 @@ from cube.client.errors import ApiProblem
 from cube.compose.preparation import Build
 from cube.model.images.repository import split_own
 
-# Attestations contain the build time, so every build would get a new digest and replace all tasks.
+# Attestations contain the build time, so every build would get a new digest and cause all tasks to
+# be replaced.
 _REPRODUCIBLE_ENV = {"BUILDX_NO_DEFAULT_ATTESTATIONS": "1"}
 # A repository hidden in the build context could use its Git configuration to run programs. Git
 # would also fetch private repositories with the user's credentials.
@@ -127,5 +128,5 @@ def _cluster_has_image(settings: Settings, image: str) -> bool:
     own = split_own(image)
     try:
         return own is not None and settings.client.registry().has_image(*own)
-    except ApiProblem:  # the agent has no registry
+    except ApiProblem:  # the agent does not provide an image registry
         return False

@@ -33,7 +33,8 @@ def check_build(build: Build, directory: Path) -> None:
         _check_route(store)
         gate.check_output(store)
         for link in _links(real_path(store)):
-            # Even a link within the project could make the build write to .git/config.
+            # Reject all links, because even a link that stays within the project could make the
+            # build write to .git/config.
             why = "a cache that the build writes must not contain links"
             raise CommandError(USAGE, f"cannot build with {str(link)!r}", why)
 
@@ -54,11 +55,13 @@ def _check_route(path: Path) -> None:
             remaining += reversed(step.readlink().parts)
         elif os.path.exists(step):
             current = step
-        # Reject `..` after a missing directory, which an earlier build could create as its cache.
+        # Reject `..` after a missing directory, because an earlier build could create that
+        # directory as its cache.
         elif ".." in remaining:
             raise CommandError(USAGE, what, f"it leads through {str(step)!r}, which does not exist")
         else:
-            real_path(step)  # raises if the path only appears to be missing because it is too long
+            # raises an exception if the path appears to be missing only because it is too long
+            real_path(step)
             return
 
 
@@ -99,7 +102,7 @@ def _links(store: Path) -> Iterator[Path]:
 
 
 def _stores(build: Build) -> Iterator[str]:
-    """Yield the cache and image directories that the build reads."""
+    """Yield the cache directories and image directories that the build reads from."""
     for flag, value in itertools.pairwise(build.flags):
         if flag == "--cache-from":
             yield from _field_paths(flag, value)
@@ -146,7 +149,10 @@ def _paths(build: Build) -> Iterator[str]:
 
 
 def _field_paths(flag: str, value: str) -> Iterator[str]:
-    """Yield the paths in a CSV option, rejecting text that could hide or add a field."""
+    """Yield the paths in a comma-separated option.
+
+    Reject any text that could conceal a field or inject an extra field.
+    """
     fields = value.split(",")
     if any(sign in value for sign in '"\r\n') or (flag == "--secret" and len(fields) != 2):
         why = "names and paths must not contain quotes, commas or line breaks"
@@ -154,7 +160,7 @@ def _field_paths(flag: str, value: str) -> Iterator[str]:
     for field in fields:
         key, _, path = field.partition("=")
         if key.strip().lower() in ("src", "source", "dest"):
-            # With an empty path, BuildKit would read the file named by the secret's id.
+            # If the path is empty, BuildKit uses the secret's id as the name of the file to read.
             if not path:
                 raise CommandError(
                     USAGE, f"cannot build with {flag} {value!r}", "the path is empty"

@@ -1,7 +1,7 @@
 """Wrappers around the local `docker` command.
 
-Because the command is used, the user's contexts, DOCKER_HOST and logins all apply. podman's
-`docker` shim works too.
+Running the command ensures that the user's Docker contexts, DOCKER_HOST and logins all apply.
+Podman's `docker` shim also works.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ def is_podman() -> bool:
 
 
 def remove_tag(name: str) -> None:
-    """Remove a tag from the engine, ignoring Ctrl-C while doing so."""
+    """Remove an image tag from the Docker Engine, ignoring Ctrl-C during the removal."""
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         with contextlib.suppress(subprocess.TimeoutExpired):

@@ -16,7 +16,7 @@ from cube.cli.output import note
 from cube.client.registry_port import Passed, RegistryPort
 
 POLL_INTERVAL_S = 0.2  # interval between progress updates
-EXIT_TIMEOUT_S = 10.0  # time that `docker push` has to exit after SIGTERM
+EXIT_TIMEOUT_S = 10.0  # time allowed for `docker push` to exit after SIGTERM
 
 
 def send(settings: Settings, images: Sequence[str]) -> None:
@@ -78,7 +78,7 @@ def _run_push(address: str, passed: Passed, progress: Progress) -> str | None:
                     return stderr if pushing.returncode else None
                 except subprocess.TimeoutExpired:
                     progress.show(passed)
-                # Give up now, because the engine would keep retrying for a minute.
+                # Give up now, because the Docker Engine would otherwise keep retrying for a minute.
                 if passed.is_final:
                     return ""
         finally:

@@ -46,7 +46,10 @@ def cluster_image_name(image: str) -> tuple[str, str]:
 
 
 def check_rights(registry: ClusterRegistry, repository: str) -> None:
-    """Check, before a long upload, that the agents accept images and that the user may push."""
+    """Check that the agents accept images and that the user has permission to push.
+
+    Call this before starting a long upload.
+    """
     registry.check()
     registry.check_push(repository)
 
@@ -62,12 +65,12 @@ def print_push_summary(image: str, passed: Passed) -> None:
             text += (
                 f", {plural(existing, 'layer')} {'was' if existing == 1 else 'were'} there already"
             )
-    elif not layers and passed.sent:  # a multi-platform image
+    elif not layers and passed.sent:  # the pushed image is a multi-platform image
         text = f"sent {format_size(passed.sent_bytes)}"
     else:
         text = "every layer was there already"
-    # The number of copies is known only if the manifest was pushed. Some engines skip a manifest
-    # that already exists.
+    # The number of nodes that store the image is known only if the manifest was pushed. Some Docker
+    # Engines do not push a manifest that already exists.
     is_known = passed.manifest and not passed.warning
     note(f"pushed {image}: {text}" + ("; it is on two nodes" if is_known else ""))
     if passed.warning:

@@ -63,7 +63,7 @@ def find_program() -> str:
     path = os.environ.get(PROGRAM) or (
         str(invoked) if invoked.name == "cube" and invoked.exists() else ""
     )
-    if not path and sibling.exists():  # started as `python -m cube`
+    if not path and sibling.exists():  # the program was started as `python -m cube`
         path = str(sibling)
     program = path or shutil.which("cube")
     if not program:
@@ -76,7 +76,10 @@ def find_program() -> str:
 
 
 def read_config(text: str) -> Config:
-    """Parse a configuration as an agent running as root would. Raise CommandError with all errors."""
+    """Parse a configuration in the same way as an agent that runs as root.
+
+    If the configuration is invalid, raise a CommandError that lists all errors.
+    """
     with _reporting_config_errors():
         config = build(toml_tree(text.encode()), {}, {})
     if config.node.data_dir:
@@ -137,7 +140,10 @@ def _lock_holder(inode: int) -> str:
 
 
 def groups_of(user: str) -> tuple[str, ...]:
-    """Return the service user's supplementary groups. The only one is the docker group, if it exists."""
+    """Return the service user's supplementary groups.
+
+    The result contains only the docker group, and is empty if that group does not exist.
+    """
     with contextlib.suppress(KeyError):
         return (grp.getgrnam(ENGINE_GROUP).gr_name,) if user else ()
     return ()

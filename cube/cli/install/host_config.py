@@ -34,9 +34,9 @@ _FLAGS = {
 
 
 def values_of(flags: Mapping[str, Any], text: str) -> dict[str, object]:
-    """Convert the flags of `cube agent install` to values keyed by configuration key.
+    """Convert the flags of `cube agent install` to a mapping of configuration keys to values.
 
-    Labels are merged with those already in the file.
+    Labels are merged with those already in the configuration file.
     """
     values: dict[str, object] = {
         _FLAGS[name]: list(value) if isinstance(value, tuple) else value
@@ -61,8 +61,8 @@ def _parsed(text: str) -> dict[str, Any]:
 
 def template() -> str:
     """Return a configuration file that has every key commented out."""
-    # The file is inside the package so that the wheel and the single-file build include it. In a
-    # checkout it is a symlink.
+    # The file is located inside the package so that the wheel and the single-file build include it.
+    # In a source checkout, the file is a symlink.
     text = Path(cube.__file__).with_name("cluster.example.toml").read_text()
     text = text[text.index("\n[") :]
     return _HEAD + re.sub(r"^(?=[a-z_]+ *=)", "# ", text, flags=re.MULTILINE)
@@ -144,4 +144,4 @@ def _toml(value: object) -> str:
         return f"{{ {', '.join(pairs)} }}"
     return json.dumps(
         value, ensure_ascii=False
-    )  # Strings, numbers and lists of them look the same in JSON and TOML.
+    )  # Strings, numbers, and lists of strings or numbers have the same syntax in JSON and TOML.

@@ -39,10 +39,11 @@ def check_root_only(program: str, config: Path, *, is_one_file: bool) -> None:
 def check_data_directory(data_dir: Path, user: str, config: Path) -> None:
     """Raise CommandError unless the service can have exclusive use of the data directory.
 
-    An empty `user` means root. This check matters because root either writes to the directory or,
-    on each start, changes the owner of all its contents to `user`.
+    An empty `user` means root. This check matters because root either writes to the directory
+    directly or transfers ownership of all its contents to `user` each time the service starts.
     """
-    directory = Path("/", data_dir)  # a service's working directory is /
+    # resolve relative paths against /, which is the working directory of a systemd service
+    directory = Path("/", data_dir)
     what = f"refusing to use {directory} as the data directory"
     default_dir_hint = "--data-dir /var/lib/cube"
     # Check each parent separately, so that sticky directories are rejected too. In a sticky
@@ -80,7 +81,8 @@ def _has_other_files(directory: Path) -> bool:
 def replaceable_part(path: Path, checked: set[Path]) -> Path | None:
     """Return the first component of `path` that a non-root account can change, or None.
 
-    Symlinks are followed. Components in `checked` are skipped, and new ones are added to it.
+    Symlinks are followed. Components that are already in `checked` are skipped, and newly examined
+    components are added to `checked`.
     """
     for step in (*reversed(path.parents), path):
         if step in checked or not os.path.lexists(step):
@@ -93,7 +95,8 @@ def replaceable_part(path: Path, checked: set[Path]) -> Path | None:
             if weak := replaceable_part(step.parent / step.readlink(), checked):
                 return weak
             continue
-        # With an ACL, the group's bits are the upper limit for all users and groups that it names.
+        # If a file has an ACL, its group permission bits are the upper limit for all users and
+        # groups named in the ACL.
         is_group_shared = info.st_mode & stat.S_IWGRP and (info.st_gid or _has_acl(step))
         is_shared = info.st_mode & stat.S_IWOTH or is_group_shared
         # In a sticky directory, other users cannot replace root's entries.
@@ -104,12 +107,13 @@ def replaceable_part(path: Path, checked: set[Path]) -> Path | None:
 
 
 def _has_acl(path: Path) -> bool:
-    with contextlib.suppress(OSError):  # the file system has no extended attributes
+    with contextlib.suppress(OSError):  # the file system may not support extended attributes
         return "system.posix_acl_access" in os.listxattr(path)
     return False
 
 
 def _walk(top: Path) -> Iterator[Path]:
     yield top
-    # Installers leave a world-writable lock file, which is never executed.
+    # Skip the world-writable lock file that package installers leave behind, since it is never
+    # executed.
     yield from (path for path in top.rglob("*") if path != top / ".lock")

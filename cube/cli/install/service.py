@@ -50,7 +50,7 @@ from cube.network.adapters.linux.tools import attempt
 # unreachable, so a timeout is needed.
 READY_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.2
-STOP_TIMEOUT_MS = 10_000  # time that tasks get to shut down, equal to the default stop_timeout
+STOP_TIMEOUT_MS = 10_000  # time allowed for tasks to shut down, equal to the default stop_timeout
 
 
 def install(
@@ -62,7 +62,8 @@ def install(
     Raise CommandError on failure.
     """
     conceal_join_token()
-    token = os.environ.pop("CUBE_JOIN_TOKEN", "")  # keep the token away from child processes
+    # prevent child processes from inheriting the token
+    token = os.environ.pop("CUBE_JOIN_TOKEN", "")
     check_host("install")
     if join_token or token_file:
         token = join_token or read_token(token_file or "", "join token")
@@ -144,10 +145,11 @@ def _start(before: systemd.Service, *, has_changed: bool) -> str:
         systemd.call("daemon-reload")
     systemd.call("enable", "--quiet", NAME)
     is_new = has_changed or not before.is_active
-    # Stop first, so that an old agent in a restart loop is not mistaken for the new one.
+    # Stop the service first, so that an old agent in a restart loop is not mistaken for the new
+    # agent.
     if is_new:
         systemd.call("stop", NAME)
-        # Reread the restart counter, which stopping may or may not have reset.
+        # Read the restart counter again, because stopping the service may have reset it.
         before = systemd.service_status()
     end = systemd.journal_end()
     if is_new:
@@ -213,7 +215,7 @@ def uninstall(*, stop_tasks: bool) -> None:
     if is_installed:
         text = _read(UNIT)
         _back_up_custom_unit(text)
-        # Stop the agent with SIGINT. After SIGTERM, the cluster would wait for the agent to
+        # Stop the agent with SIGINT, because SIGTERM would make the cluster wait for the agent to
         # restart.
         write(UNIT, text.replace("\nKillMode=", "\nKillSignal=SIGINT\nKillMode="), 0o644)
         systemd.call("daemon-reload")
@@ -238,7 +240,10 @@ def uninstall(*, stop_tasks: bool) -> None:
 
 
 def _leftovers() -> list[str]:
-    """Describe what uninstalling leaves on this host, apart from node state and configuration."""
+    """Describe what remains on this host after uninstalling.
+
+    The node's state and configuration are not included.
+    """
     leftovers = ["images that tasks used, including the cluster's own (docker image ls)"]
     leftovers.append(f"{find_program()} (the program)")
     if PROGRAM in os.environ:

@@ -57,7 +57,10 @@ def service_status() -> Service:
 
 
 def log_since(cursor: str) -> str:
-    """Return the agent's last log lines written after a cursor from `journal_end`."""
+    """Return the last lines that the agent logged after `cursor`.
+
+    The cursor must come from `journal_end`.
+    """
     after = [f"--after-cursor={cursor}"] if cursor else []
     arguments = ("--output=cat", "--no-pager", "--quiet", *after)
     text = _run("journalctl", f"--unit={NAME}", *arguments).stdout

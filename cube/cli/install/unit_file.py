@@ -13,10 +13,10 @@ GENERATED_HEADER = "# `cube agent install` writes this file."
 CONFIG = "/etc/cube/cube.toml"
 _PLAIN = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789/._+-")
 
-# These settings allow only what the agent and its networking tools need. Child processes inherit
-# them, so they are not used on nodes that run process tasks. Process tasks must be able to trace,
-# sandbox and run 32-bit programs. Tasks that run as root may also mount, and their mounts must be
-# visible to the host.
+# These settings grant only the privileges that the agent and its networking tools need. Child
+# processes inherit the restrictions, so the settings are not used on nodes that run process tasks.
+# Process tasks must be able to trace processes, create sandboxes and run 32-bit programs. Tasks
+# that run as root may also mount file systems, and those mounts must be visible to the host.
 _CONFINING = f"""\
 Environment={CONFINED}=1
 NoNewPrivileges=yes

@@ -19,7 +19,7 @@ _TROUBLES_MAX = 10
 
 
 def describe_failures(tasks: Sequence[TaskView]) -> str:
-    """Return a line for each task that is neither serving nor completed."""
+    """Return a descriptive line for each task that is not serving and has not completed."""
     lines = [
         _describe_task(task) for task in tasks if not serves(task) and task.state != "completed"
     ]
@@ -49,7 +49,7 @@ def why_failed(client: Client, found: DeploymentView, tasks: Sequence[TaskView])
 def last_output(client: Client, tasks: Sequence[TaskView], version: int) -> str:
     """Return the name and last output lines of the version's most recently failed task.
 
-    If no task has failed, use a task that is not serving. Return "" if there is no output.
+    If no task has failed, fall back to a task that is not serving. Return "" if there is no output.
     """
     task = _culprit([task for task in tasks if task.version == version])
     if task is None:
@@ -57,8 +57,8 @@ def last_output(client: Client, tasks: Sequence[TaskView], version: int) -> str:
     try:
         output = b"".join(client.logs(task.id, tail=LINES_MAX))
     except ClientError:
-        # The node is unresponsive or has deleted the output. The error is still useful without the
-        # output.
+        # The node is unresponsive or has deleted the task's output. The error message is still
+        # useful without that output.
         return ""
     lines = output.decode(errors="replace").removesuffix("\n").split("\n")[-LINES_MAX:]
     if lines == [""]:

@@ -110,7 +110,7 @@ class JsonReport:
         self._change = _Change(at="", changed=False)
 
     def change(self, answer: JobChanged | TaskChanged | NodeChanged) -> None:
-        """Record and print the API's response to the write request."""
+        """Record and print the API's response to the request that made the change."""
         if isinstance(answer, JobChanged):
             subject = {"job": answer.name, "deployment": answer.deployment_id or ""}
         else:
@@ -125,7 +125,10 @@ class JsonReport:
         self._end(result, OK, message, addresses=tuple(addresses))
 
     def failed(self, error: BaseException, *, has_address: bool) -> None:
-        """Print the outcome line for the error that ended the command, unless it was unexpected."""
+        """Print the outcome line for the error that ended the command.
+
+        Nothing is printed for unexpected errors.
+        """
         command_error = to_command_error(error, has_address=has_address)
         if command_error is None:
             # click raises Abort on Ctrl-C or end of input at a prompt.

@@ -20,7 +20,8 @@ from cube.model.units import format_duration
 from cube.model.views.tasks import TaskView
 
 BAR_WIDTH = 10
-TASKS_MAX = 12  # With more tasks than this, show one row per group instead of one per task.
+# If there are more tasks than this, show one row per group instead of one row per task.
+TASKS_MAX = 12
 TROUBLES_MAX = 3  # maximum number of failing tasks listed below the group rows
 # If at least this many tasks in a group have the same state and node, they are shown on one line.
 _COMBINE_MIN = 4
@@ -148,7 +149,7 @@ class ProgressBars(Display):
         self._screen.draw(lines)
 
     def _render(self, rows: Sequence[_Row], width: int) -> list[str]:
-        """Render the rows. If the terminal is too narrow, omit the nodes and then the bars."""
+        """Render the rows, dropping first the node names and then the bars on a narrow terminal."""
         names = max((len(row.name) for row in rows), default=0)
         nodes = max((len(row.node) for row in rows), default=0)
         has_bars = 2 + names + BAR_WIDTH + 5 + _STATE_CHARS <= width
@@ -169,7 +170,8 @@ class ProgressBars(Display):
     def _summary(self, tasks: Sequence[TaskView], behind: Container[str]) -> str:
         finished = [task for task in tasks if _done(task, behind) == BAR_WIDTH]
         word = max((display_state(task) for task in finished), default="running")
-        # Outdated tasks are running too, so "running" would be misleading.
+        # Say "done" instead of "running", which would be misleading because outdated tasks are also
+        # running.
         if any(task.id in behind for task in tasks):
             word = "done"
         text = self._status_text or f"{len(finished)} of {len(tasks)} {word}"

@@ -46,10 +46,11 @@ from cube.model.views.tasks import TaskView
 from cube.scheduler.advice import start_failure_advice
 
 POLL_S = 0.1
-EXPLAIN_AFTER_S = 5.0  # Placement is usually immediate, so explain the delay after this long.
+# Placement is usually immediate, so explain the delay if a task is still unplaced after this long.
+EXPLAIN_AFTER_S = 5.0
 NO_PROGRESS_S = 300.0  # give up if no task makes progress for this long
-# The leader settles a deployment's outcome by its deadline. If there is still no outcome this long
-# after the deadline, assume that the leader is unable to decide.
+# The leader normally decides a deployment's outcome by the deployment's deadline. If there is still
+# no outcome this long after the deadline, assume that the leader is unable to decide.
 DECISION_GRACE_S = 60.0
 # Delay the failure notice, so that a failure that ends the deployment is not reported twice.
 _FAILING_AFTER_S = 1.0
@@ -79,18 +80,21 @@ class Watch:
     ) -> None:
         self.awaits_promotion = False
         self.summary = ""
-        self.advice: Callable[[str], str] = str  # rewrites advice for the user's file format
+        # rewrites hints to match the format of the user's job file
+        self.advice: Callable[[str], str] = str
         self._deployment = deployment
         self._was_open = False  # whether the deployment was ever seen in progress
-        # whether, at the last poll, the deployment was running and whether it replaces tasks
+        # State at the last poll: whether the deployment was running, and whether it replaces tasks.
         self._is_open = self._replaces = False
-        # time at which the leader fails the deployment unless it makes progress
+        # time at which the leader will mark the deployment as failed if there is no further
+        # progress
         self._due_at: str | None = None
         self._is_new = is_new
         self._ended_before: set[str] = set()  # ids of tasks that ended before the wait began
-        # local time since which each serving task has been up, keyed by (task id, attempt)
+        # local time at which each serving task came up, keyed by (task id, attempt)
         self._serving_since: dict[tuple[str, int], float] = {}
-        self._rolling_back: str | None = None  # reason for the rollback, once it has started
+        # reason for the rollback, or None if no rollback has started
+        self._rolling_back: str | None = None
         self._client = client
         self._job = job
         self._version = version
@@ -100,7 +104,8 @@ class Watch:
         self._display = shown or Lines()
         self._best = -1
         self._best_at = self._started_at
-        self._unplaced_since: float | None = None  # when a task first failed to be placed
+        # time at which a task was first found to be unplaceable
+        self._unplaced_since: float | None = None
         self._why_polled_at = self._started_at  # time of the last `why` request
         self._unplaced_slots = 0  # number of unplaced slots in the last `why` response
         self._explained = False
@@ -169,11 +174,13 @@ class Watch:
                 raise CommandError(FAILED, what, hint=f"cube deployment watch {newest.id}")
             elif (is_done(job, tasks) and not self._unplaced_slots) or self._is_retrying():
                 self._report_watching(job, tasks)
-                return False  # the version may still become healthy, and the leader will notice
+                # keep waiting, because the version may still become healthy and the leader will
+                # detect that
+                return False
         raise self._deployment_error(deployment, tasks)
 
     def _is_retrying(self) -> bool:
-        """Return True if the version failed before this wait but no task has failed since.
+        """Return True if the version failed before waiting began and no task has failed since then.
 
         The cause of the earlier failure may have been fixed by now.
         """
@@ -181,7 +188,7 @@ class Watch:
         return not is_late and not self._newly_failed(("failed", "rejected"))
 
     def _newly_failed(self, states: Sequence[str]) -> list[TaskView]:
-        """Return the version's tasks that have reached one of `states` since this wait began."""
+        """Return the version's tasks that have entered any state in `states` since waiting began."""
         return [
             task
             for task in self._all_tasks
@@ -191,10 +198,11 @@ class Watch:
         ]
 
     def _is_steady(self, job: JobView, tasks: Sequence[TaskView]) -> bool:
-        """Return True if all tasks are placed and have been healthy for `min_healthy`.
+        """Return True if all tasks are placed and have been healthy for at least `min_healthy`.
 
-        A deployment that has just succeeded has already checked this. An older deployment has not
-        checked tasks that started later (after `cube start`), so this method times them.
+        A deployment that has just succeeded has already verified this condition. An older
+        deployment has not checked tasks that started later (after `cube start`), so this method
+        measures their uptime itself.
         """
         if any(task.node_id is None for task in tasks):
             return False
@@ -214,7 +222,7 @@ class Watch:
         return False
 
     def _report_watching(self, job: JobView, tasks: Sequence[TaskView]) -> None:
-        """Show that all tasks are running and are being watched for `min_healthy`."""
+        """Report that all tasks are running and are being monitored for the `min_healthy` period."""
         watched_ms = round(update_s(job, "min_healthy") * 1000)
         is_up = watched_ms > 0 and bool(tasks) and is_done(job, tasks)
         message = f"{summary(tasks)}; watching for {format_duration(watched_ms)}"
@@ -255,7 +263,7 @@ class Watch:
         return "\n".join(part for part in (describe_failures(tasks), output) if part)
 
     def _current(self, job: JobView, tasks: Sequence[TaskView]) -> list[TaskView]:
-        """Return the newest task of each desired slot, plus surplus tasks that have not stopped yet."""
+        """Return the newest task in each required slot, plus surplus tasks that are still running."""
         newest: dict[str, TaskView] = {}
         for task in tasks:
             is_done_batch = job.type == "batch" and task.state in ENDED
@@ -299,7 +307,7 @@ class Watch:
             # Stopping an old task or pulling an image can take a long time.
             if not self._is_overdue():
                 return
-        # capacity may become free at any time
+        # Keep waiting if tasks are unplaced, because capacity may become available at any time.
         if at - self._best_at > stall_limit_s and not unplaced:
             what = f"{self._job} v{job.version} has made no progress for"
             raise self._failed(f"{what} {format_duration(round(stall_limit_s * 1000))}", tasks)
@@ -413,7 +421,8 @@ def _rank(task: TaskView) -> tuple[bool, str]:
 def _uptime_s(task: TaskView) -> float:
     """Return the task's uptime in seconds.
 
-    This compares a start time from the node's clock with the cluster's current time.
+    The uptime is the difference between the cluster's current time and the start time recorded by
+    the node's clock.
     """
     if task.started_at is None:
         return 0.0
@@ -421,7 +430,7 @@ def _uptime_s(task: TaskView) -> float:
 
 
 def _has_run(tasks: Sequence[TaskView]) -> bool:
-    """Return True if any failed task was started, and may therefore have logs.
+    """Return True if any of the failed tasks actually started, and may therefore have logs.
 
     If no task has failed, consider all tasks.
     """
@@ -440,10 +449,11 @@ def wait_until(condition: Callable[[], bool], timeout_s: float | None) -> bool:
 
 
 def tasks_gone(client: Client, job: str, desired: str = "") -> bool:
-    """Return True if all of the job's tasks have ended. Tasks on down nodes count as lost.
+    """Return True if all of the job's tasks have ended.
 
-    If `desired` is given, only tasks with that desired state count. "remove" selects the tasks of a
-    removed job, and not those of a new job with the same name.
+    Tasks on nodes that are down are treated as lost. If `desired` is given, only tasks with that
+    desired state are considered. Passing "remove" selects the tasks of a removed job and excludes
+    those of a new job with the same name.
     """
     try:
         tasks = client.tasks(job)

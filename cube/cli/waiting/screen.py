@@ -29,7 +29,10 @@ class Screen:
             signal.signal(signal.SIGCONT, self._forget)
 
     def _forget(self, *_: object) -> None:
-        """Forget the drawn lines, because the shell has printed below them after Ctrl-Z and `fg`."""
+        """Discard the record of drawn lines after the process is suspended and resumed.
+
+        After Ctrl-Z and `fg`, the shell has printed its own output below those lines.
+        """
         self._lines = ()
 
     def draw(self, lines: Sequence[str]) -> None:
@@ -70,7 +73,10 @@ class Screen:
 
 @contextlib.contextmanager
 def _deferring_ctrl_c() -> Iterator[None]:
-    """Defer Ctrl-C, so that the recorded lines always match the screen when it is cleared."""
+    """Defer Ctrl-C, so that the record of drawn lines always matches what is on the screen.
+
+    That record is needed to clear the screen correctly.
+    """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         yield

@@ -18,7 +18,7 @@ OUTAGE_S = 60.0  # long enough for an agent restart or a leader election on a sl
 
 
 def display(options: Options) -> Display:
-    """Return the progress display for stderr, or a JSON display on stdout with `-o json`."""
+    """Return a progress display on stderr, or a JSON display on stdout if `-o json` was given."""
     if options.output == "json":
         return TaskLines()
     if sys.stderr.isatty() and os.environ.get("TERM", "dumb") != "dumb":
@@ -29,9 +29,10 @@ def display(options: Options) -> Display:
 def retry_during_outages(
     options: Options, client: Client, pause: Callable[[], None] = lambda: None
 ) -> None:
-    """Make the client retry reads, so that a wait survives an agent restart or a lost leader.
+    """Make the client retry reads, so that waiting continues through a short cluster outage.
 
-    `pause` is called to clear the progress display before a message is printed.
+    Examples are an agent restart or the loss of the leader. `pause` is called to clear the progress
+    display before a message is printed.
     """
     limit_s = min(OUTAGE_S, options.timeout_s or OUTAGE_S)
 

@@ -40,7 +40,8 @@ from cube.model.units import format_size
 from cube.ports.backups import Backup, Encode
 
 PREFIX, SUFFIX = "cube-", ".snapshot"
-CALL_TIMEOUT_S = 600.0  # timeout per operation; a large state on a slow disk takes about a minute
+# timeout per operation; backing up a large cluster state to a slow disk takes about a minute
+CALL_TIMEOUT_S = 600.0
 READ_BYTES = 1 << 20
 # Errors that affect a single file rather than the directory or its disk.
 _FILE_ERRORS = (errno.ENOENT, errno.EACCES, errno.EPERM, errno.ELOOP, errno.ENXIO, errno.EAGAIN)
@@ -61,7 +62,8 @@ class BackupFiles:
         a removed node may know that key.
         """
         self._cluster_key = cluster_key
-        # MAC, inode and ctime of the backups already verified as complete
+        # the message authentication code, inode and ctime of each backup that has been verified as
+        # complete
         self._verified: set[tuple[str, int, int]] = set()
         self._directory = directory
         self._data_dir = data_dir
@@ -99,7 +101,7 @@ class BackupFiles:
         timeout_message = f"{self._directory} is not responding; check its disk or file server"
         if self._working is not None and not self._working.done():
             raise Unavailable(timeout_message)
-        self._working = done  # type: ignore[assignment]  # only its done() method is used
+        self._working = done  # type: ignore[assignment]  # only the future's done() method is used
         threading.Thread(target=run, name="cube-backup", daemon=True).start()
         try:
             async with asyncio.timeout(CALL_TIMEOUT_S):
@@ -161,7 +163,8 @@ class BackupFiles:
                 with open(file.fileno(), "rb", closefd=False) as written:
                     written.seek(0)
                     _verify(written, header)
-            # The name is taken if another cluster wrote a backup in the same second.
+            # The file name may already be in use if another cluster wrote a backup in the same
+            # second.
             if name in os.listdir(directory):
                 raise FileExistsError(errno.EEXIST, f"{name} exists")
             os.rename(partial, name, src_dir_fd=directory, dst_dir_fd=directory)
@@ -207,8 +210,8 @@ def list_backups(
 ) -> list[Backup]:
     """Return the backups whose headers are signed with the key, oldest first.
 
-    Only the headers are read. `on_skipped` is called for every other file that is named like a
-    backup. May raise OSError.
+    Only the headers are read. `on_skipped` is called for each file that is named like a backup but
+    is not included in the result. May raise OSError.
     """
     backups = []
     for name in sorted(os.listdir(directory)):
@@ -246,8 +249,8 @@ def open_regular(path: str | Path, directory: int | None = None) -> BinaryIO:
     """
     follow = directory is None
     flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
-    # Check before and after opening, because opening a device can have side effects and the entry
-    # can be replaced in between.
+    # Check the file type both before and after opening. Opening a device can have side effects, and
+    # the file could be replaced between the first check and the open call.
     if stat.S_ISREG(os.stat(path, dir_fd=directory, follow_symlinks=follow).st_mode):
         fd = os.open(path, flags if follow else flags | os.O_NOFOLLOW, dir_fd=directory)
         if stat.S_ISREG(os.fstat(fd).st_mode):
@@ -259,14 +262,14 @@ def open_regular(path: str | Path, directory: int | None = None) -> BinaryIO:
 def _sort_key(backup: Backup) -> tuple[int, int, int, str]:
     """Return the sort key that orders backups from oldest to newest.
 
-    A restored cluster continues in a much higher term, so its backups sort as newer.
+    A restored cluster resumes with a much higher Raft term, so its backups sort as newer.
     """
     header = backup.header
     return header.term, header.index, header.saved_at_ms, backup.name
 
 
 def read_head(file: BinaryIO) -> SavedHeader:
-    """Read a backup's header, leaving the file at the start of the state.
+    """Read a backup's header, leaving the file positioned at the start of the saved state.
 
     May raise BadPacket or OSError.
     """

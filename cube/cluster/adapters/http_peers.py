@@ -19,23 +19,27 @@ from cube.ports.remote import ComparedState, NodeRemoved, Redirected
 from cube.statemachine.divergence import Judged
 from cube.tls import explain_date_error
 
-HEARTBEAT_TIMEOUT_S = 0.9  # shorter than the one-second interval, so that heartbeats never pile up
+# shorter than the one-second heartbeat interval, so that heartbeats never pile up
+HEARTBEAT_TIMEOUT_S = 0.9
 JOIN_TIMEOUT_S = 5.0
-# short, because a user is waiting for a listing and the progress data is optional
+# The timeout is short because a user is waiting for a listing and the progress data is optional.
 PROGRESS_TIMEOUT_S = 2.0
-VOTE_TIMEOUT_S = 20.0  # A membership change must wait for earlier changes and for its own commit.
-# extra time allowed beyond the requested long-poll wait before another voter is tried
+# A membership change must wait for earlier changes to finish and then be committed itself.
+VOTE_TIMEOUT_S = 20.0
+# extra time to allow after the requested long-poll duration before trying another voter
 LOG_LATE_S = 1.0
 # allows for a large response over a slow link, as long as data keeps arriving
 LOG_TRANSFER_S = 30.0
-# The whole state, which may have a million tasks, is encoded before the first byte is sent.
+# The whole cluster state, which may contain a million tasks, is encoded before the first byte is
+# sent.
 STATE_IDLE_TIMEOUT_S = 60.0
 STATE_TRANSFER_S = 600.0
 ANSWER_BYTES_MAX = 1 << 20
-STATE_BYTES_MAX = 1 << 30  # enough for a million tasks
+STATE_BYTES_MAX = 1 << 30  # sufficient for a cluster with a million tasks
 
 _T = TypeVar("_T")
-# msgspec raises the last two exceptions unwrapped, for invalid UTF-8 and deep nesting respectively.
+# msgspec does not wrap the last two exceptions, which it raises for invalid UTF-8 and excessive
+# nesting respectively.
 _UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 
 
@@ -61,9 +65,10 @@ class HttpPeers:
     ) -> None:
         """Initialize the client.
 
-        `tls` presents this node's certificate and accepts only nodes of its cluster; None means
-        plain HTTP. `connector` can replace the default connector with one that verifies the peer's
-        identity. Readings from `clock` and `state` are sent with each heartbeat.
+        `tls` presents this node's certificate and accepts only nodes of the same cluster. If `tls`
+        is None, plain HTTP is used. `connector` can replace the default connector with one that
+        verifies the peer's identity. Readings from `clock` and `state` are sent with each
+        heartbeat.
         """
         self._clock = clock
         self._state = state

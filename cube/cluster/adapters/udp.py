@@ -25,13 +25,18 @@ log = logging.getLogger(__name__)
 
 LENGTH_BYTES = 4
 ACCEPT_TIMEOUT_S = (
-    5.0  # time limit for serving an exchange, so that a silent peer cannot tie up a connection slot
+    # time limit for serving a request, so that an unresponsive peer cannot tie up a connection slot
+    5.0
 )
-ANSWERING_MAX = 32  # concurrent incoming exchanges; bounds memory to this × EXCHANGE_BYTES_MAX
+# maximum number of concurrent incoming exchanges; each uses at most EXCHANGE_BYTES_MAX bytes of
+# memory
+ANSWERING_MAX = 32
 # reduced limit that applies while the process is short of file descriptors
 ANSWERING_LOW_FDS_MAX = 8
 BACKLOG = 100
-UNSENT_BYTES_MAX = 256 * 1024  # send buffer limit; further datagrams are dropped, which UDP allows
+# maximum size of the send buffer; datagrams that do not fit are dropped, which is acceptable for
+# UDP
+UNSENT_BYTES_MAX = 256 * 1024
 NAMES_MAX = 1_024  # size of the DNS cache
 NAME_TTL_S = 60.0  # lifetime of a DNS cache entry
 # if port 0 is requested, the number of attempts to find a port that is free for both UDP and TCP
@@ -67,7 +72,7 @@ class UdpDatagrams:
 
     @property
     def answering(self) -> int:
-        """Return the number of incoming exchanges in progress."""
+        """Return the number of incoming request-response exchanges that are being served."""
         return len(self._answering)
 
     async def open(self, on_packet: OnPacket, on_exchange: OnExchange) -> None:
@@ -126,7 +131,8 @@ class UdpDatagrams:
                     return await _read_frame(reader)
                 finally:
                     await _close_writer(writer)
-        except (OSError, ValueError, EOFError, BadPacket) as error:  # TimeoutError is an OSError
+        # this also catches TimeoutError, a subclass of OSError
+        except (OSError, ValueError, EOFError, BadPacket) as error:
             raise Unavailable(f"exchange with {address}: {error!r}") from error
 
     async def _bind(self, on_packet: OnPacket) -> None:
@@ -155,7 +161,8 @@ class UdpDatagrams:
 
     def _served(self, task: asyncio.Task[None], connection: socket.socket) -> None:
         self._answering.discard(task)
-        connection.close()  # already closed, unless the task was cancelled before it started
+        # the connection is already closed, unless the task was cancelled before it started
+        connection.close()
         if not task.cancelled() and task.exception() is not None:
             log.error("exchange_failed cause=%r", task.exception())
 
@@ -225,7 +232,10 @@ class _Receiver(asyncio.DatagramProtocol):
         self._on_packet(join_address(*addr[:2]), data)
 
     def error_received(self, exc: Exception) -> None:
-        """Ignore errors such as a closed peer port, since gossip detects silent peers itself."""
+        """Ignore socket errors, such as those caused by a peer's closed port.
+
+        The gossip protocol detects unresponsive peers by itself.
+        """
 
 
 async def _read_frame(reader: asyncio.StreamReader) -> bytes:

@@ -19,7 +19,9 @@ from cube.model.cluster import TIME_OFF_MS
 from cube.model.ids import NodeId
 from cube.model.units import format_duration
 
-SAMPLES_MAX = 8  # samples per node, enough that at least one should have arrived with minimal delay
+# number of clock samples kept per node; with this many, at least one should have arrived with
+# minimal delay
+SAMPLES_MAX = 8
 SILENT_MS_MAX = 5_000  # a node's clock is ignored if the node has been silent for longer than this
 NAMED_MAX = 5  # maximum number of nodes named in a warning
 
@@ -29,7 +31,7 @@ class Clocks:
 
     def __init__(self, epoch_ms: int) -> None:
         self.epoch_ms = epoch_ms
-        # time of the last heartbeat and recent epochs, by node
+        # maps each node to the time of its last heartbeat and its recent clock epochs
         self._readings: dict[NodeId, tuple[int, deque[int]]] = {}
 
     def record(self, node_id: NodeId, wall_ms: int, now_ms: int) -> None:
@@ -37,7 +39,9 @@ class Clocks:
         epoch_ms = wall_ms - now_ms
         _, epochs = self._readings.get(node_id, (0, deque[int](maxlen=SAMPLES_MAX)))
         if epochs and max(epochs) - epoch_ms > TIME_OFF_MS:
-            epochs.clear()  # the clock was set back, since no heartbeat is delayed that long
+            # the node's clock must have been set back, because a heartbeat is never delayed this
+            # long
+            epochs.clear()
         epochs.append(epoch_ms)
         self._readings[node_id] = (now_ms, epochs)
 
@@ -45,9 +49,9 @@ class Clocks:
         """Update `epoch_ms` and return True if most of `nodes` have reported their clocks.
 
         `last_ms` is the time of the last event, and is given if no cluster time has been
-        established yet. In that case, if two clocks differ, the earlier clock is trusted unless it
-        is before `last_ms`. At worst this delays scheduled work. It never makes a lease expire
-        early.
+        established yet. In that case, if two clocks differ, the clock that is behind is trusted
+        unless it shows a time before `last_ms`. This choice may delay scheduled work, but never
+        makes a lease expire early.
         """
         self._readings = {
             node_id: (at_ms, epochs)
@@ -89,10 +93,10 @@ def wrong_clocks(off_by_name: Iterable[tuple[str, int]]) -> str:
 
 
 def _rounded(off_ms: int) -> int:
-    """Round an offset to whole seconds or minutes for display.
+    """Round a clock offset to whole seconds or minutes for display.
 
-    Measurements are off by the heartbeat's latency, so two hours minus 8 ms should read 2h rather
-    than 1h59m.
+    Heartbeat latency makes measurements slightly inaccurate, so an offset of two hours minus 8 ms
+    should be shown as 2h rather than 1h59m.
     """
     unit_ms = 60_000 if off_ms >= 3_600_000 - 500 else 1_000
     return (off_ms + unit_ms // 2) // unit_ms * unit_ms

@@ -19,8 +19,8 @@ PENALTY_MS_MIN = 500
 PENALTY_MS_MAX = 30_000
 # If all sources are in backoff, retry one of them this long after the last failure.
 RETRY_MS = 1_000
-# A voter that has lost its leader normally finds a new one within this time, so it is worth
-# waiting.
+# A voter that has lost contact with the leader normally finds a new leader within this time, so
+# wait this long before switching to another source.
 STALE_MS = 2_500
 # Minimum delay between requests while no local caller is waiting. Under load, entries then arrive
 # in larger batches, which is cheaper for the voter.
@@ -56,9 +56,9 @@ class _Record(msgspec.Struct):
 
 
 def rank(me: str, address: str) -> int:
-    """Return a source's priority for the learner `me`, where higher is preferred.
+    """Return the priority of a log source for the learner `me`.
 
-    The result is the same on every run and host.
+    Sources with higher values are preferred. The result is the same on every run and on every host.
     """
     digest = hashlib.blake2b(f"{me}\0{address}".encode(), digest_size=8).digest()
     return int.from_bytes(digest)
@@ -72,7 +72,10 @@ class Choice(msgspec.Struct, frozen=True):
 
 
 class Sources:
-    """The backoff state of all sources, used to choose the next one. Only the polling loop uses it."""
+    """The backoff state of all log sources, used to choose which source to contact next.
+
+    Only the polling loop uses this class.
+    """
 
     def __init__(self, me: str) -> None:
         self._me = me
@@ -89,11 +92,11 @@ class Sources:
         is_awaited: bool = False,
         keep: str | None = None,
     ) -> Choice | None:
-        """Return the next source to contact, or None if there is none.
+        """Return the next log source to contact, or None if no source is available.
 
         `is_awaited` is True if a local caller is waiting for new entries. `keep` names a source
-        from which a snapshot is partly downloaded. That source is chosen even if a better one
-        exists.
+        from which a snapshot has been partly downloaded. That source is chosen even if a better
+        source exists.
         """
         known = {source.address: source for source in sources}
         if self._hint is not None:
@@ -143,7 +146,7 @@ class Sources:
         record.free_at_ms = now_ms + record.penalty_ms
 
     def on_redirect(self, address: str, leader: str, now_ms: int) -> None:
-        """Record that `address` is not a voter, and add the leader from its redirect to the sources."""
+        """Record that `address` is not a voter, and add the leader it redirected to as a source."""
         self.on_result(address, Result.FAILED, now_ms)
         if leader != address:
             self._hint = leader

@@ -33,15 +33,16 @@ import msgspec
 
 from cube.model.units import format_duration
 
-# Voters answer every heartbeat. This is also how long a leader waits for responses before it steps
-# down.
+# Voters respond to every heartbeat, so this timeout can be short. It is also how long a leader
+# waits for responses before it steps down.
 LIVE_MS = 1_500
 # Learners send a heartbeat every second, so this tolerates one lost heartbeat.
 LEARNER_LIVE_MS = 3_000
-# A voter this many entries behind (one or two messages) still counts as caught up.
+# A voter that is at most this many log entries behind (one or two messages' worth) still counts as
+# caught up.
 LAG_ENTRIES_MAX = 100
-# the equivalent limit for learners, which is higher because they report their position only once a
-# second
+# maximum lag for learners, which is higher than for voters because learners report their log
+# position only once a second
 LEARNER_LAG_MAX = 1_000
 ONE_VOTER = "only one voter: the cluster cannot survive its loss; run at least three nodes"
 # A dead voter may be removed without a replacement if this many live voters remain.
@@ -71,8 +72,8 @@ class LeaderView(msgspec.Struct, frozen=True, kw_only=True):
     """The leader's view of the cluster.
 
     `members` is keyed by address and contains every voter, including the leader.
-    `has_tried_handover` is True if this leader is resting (see `Member.is_resting`) and has already
-    tried to transfer leadership in this term.
+    `has_tried_handover` is True if this node should give up leadership (see `Member.is_resting`)
+    and has already tried to transfer it in the current term.
     """
 
     leader: str
@@ -116,9 +117,10 @@ Step = AddVoter | RemoveVoter | TransferLeadership
 
 
 class Decision(msgspec.Struct, frozen=True):
-    """A decision about the next membership change, which is None if none is needed or possible.
+    """A decision about the next membership change.
 
-    `why` is an explanation for users, and is empty if the voters are healthy.
+    The change is None if no change is needed or possible. `why` is an explanation for users, and is
+    empty if the voters are healthy.
     """
 
     step: Step | None
@@ -140,9 +142,10 @@ def has_quorum(view: LeaderView, voters: frozenset[str]) -> bool:
 
 
 def _is_quorum_lost(view: LeaderView) -> bool:
-    """Return True if at least half of the voters have had time to respond but have not.
+    """Return True if at least half of the voters have failed to respond in time.
 
-    Voters need that time because a newly elected leader has not heard from any of them yet.
+    Voters are given time to respond because a newly elected leader has not heard from any of them
+    yet.
     """
     lagging = sum(
         address != view.leader and view.members[address].silent_ms >= LIVE_MS
@@ -206,8 +209,8 @@ def may_transfer(view: LeaderView, address: str | None) -> str | None:
 def choose_successor(view: LeaderView) -> str | None:
     """Return the voter that should succeed this leader, or None if no voter is caught up.
 
-    Prefer voters that are not resting (see `Member.is_resting`), and among those, the voter with
-    the least lag.
+    Prefer voters that are fit to lead (see `Member.is_resting`), and among those, the voter with
+    the least replication lag.
     """
     successors = _successors(view)
     return successors[0].address if successors else None
@@ -239,7 +242,7 @@ def _ready_learners(view: LeaderView) -> list[Member]:
 
 
 def _replace_departed_leader(view: LeaderView, ready: list[Member]) -> Step | None:
-    """Return the step that replaces a leader whose node has left the cluster.
+    """Return the membership change that replaces a leader whose node has left the cluster.
 
     This is a special case because a leader never removes itself.
     """
@@ -257,10 +260,10 @@ def _replace_departed_leader(view: LeaderView, ready: list[Member]) -> Step | No
 
 
 def _replace_resting_leader(view: LeaderView) -> Step | None:
-    """Return a step that transfers leadership away from a resting leader.
+    """Return a step that transfers leadership away from a node that should no longer lead.
 
-    See `Member.is_resting`. The successor must not be resting too, which prevents endless
-    transfers. A transfer is tried only once per term, because it blocks commands.
+    See `Member.is_resting` for the criteria. The successor must be fit to lead, which prevents
+    endless transfers. A transfer is tried only once per term, because it blocks commands.
     """
     if not view.members[view.leader].is_resting or view.has_tried_handover:
         return None
@@ -274,8 +277,8 @@ def _remove_gone_or_dead(view: LeaderView, wanted: int, *, is_replaceable: bool)
     gone = [address for address in others if not view.members[address].is_registered]
     dead = [address for address in others if address not in gone and view.is_dead(address)]
     is_surplus = len(view.voters) > wanted
-    # With an odd number of voters, removing a single dead one gains nothing, so keep it in case it
-    # returns.
+    # If the number of voters is odd, removing a single dead voter does not improve fault tolerance,
+    # so keep that voter in case it comes back.
     is_gain = len(view.voters) % 2 == 0 or len(dead) > 1
     for address in [*gone, *dead]:
         rest = view.voters - {address}
@@ -294,7 +297,10 @@ def _why_removed(view: LeaderView, address: str, *, is_gone: bool) -> str:
 
 
 def _remove_surplus(view: LeaderView, wanted: int) -> Step | None:
-    """Return a step that removes a surplus voter, choosing silent voters first and then the newest."""
+    """Return a step that removes a surplus voter.
+
+    Unresponsive voters are removed first, followed by the newest voters.
+    """
     if len(view.voters) <= wanted:
         return None
     others = [view.members[address] for address in view.voters - {view.leader}]

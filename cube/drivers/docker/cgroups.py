@@ -91,7 +91,7 @@ def _sum(rows: Iterable[list[str]], names: tuple[str, str]) -> int:
 def _network(inspected: Raw) -> tuple[int | None, int | None]:
     """Return the bytes received and sent on the container's own interfaces.
 
-    Both are None if it shares the network of the host or of another container.
+    Both values are None if the container shares the network of the host or of another container.
     """
     mode = inspected["HostConfig"].get("NetworkMode") or ""
     if mode == "host" or mode.startswith("container:"):

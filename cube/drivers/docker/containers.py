@@ -38,8 +38,8 @@ from cube.model.launch import Launch, Observation, RunState
 log = logging.getLogger(__name__)
 
 CONFLICT = 409
-# Attempts to create a container whose name is in use. They take 2 s in total, ten times as long as
-# creating a container.
+# Number of times to try creating a container while its name is in use. The retries take 2 s in
+# total, which is ten times as long as creating a container takes.
 NAME_TRIES = 20
 NAME_RETRY_S = 0.1
 # Exit codes of the container's init (tini) when it cannot execute the command. Shells use the same
@@ -101,10 +101,10 @@ def _observe(
 
 
 def _init_error(client: Client, container_id: str) -> str:
-    """Return init's explanation of why the command could not be executed, or "".
+    """Return the init process's error message if it could not execute the command, or else "".
 
-    Without an init, the engine reports this error at start. With an init, the container starts, and
-    init logs the error before it exits.
+    Without an init process, the engine reports this error when the container is started. With an
+    init process, the container starts normally, and init logs the error before it exits.
     """
     try:
         tail: bytes = client.logs(container_id, stdout=False, tail=INIT_LINES)
@@ -167,7 +167,10 @@ def _restore_name(client: Client, node_labels: NodeLabels, listed: Raw) -> Raw:
 
 
 def _is_copy(client: Client, listed: Raw) -> bool:
-    """Return True if the container only inherited its labels from a `docker commit` image."""
+    """Return True if the container merely inherited Cube's labels from its image.
+
+    This happens with images that were created by `docker commit`.
+    """
     try:
         image: Raw = client.inspect_image(listed["ImageID"])  # type: ignore[no-untyped-call]
     except docker.errors.ImageNotFound:
@@ -181,8 +184,8 @@ def start(
 ) -> Observation:
     """Start the attempt unless it has already been started, and return its state.
 
-    `is_first` means that the task has no containers on this node yet. The start then takes only
-    three requests.
+    `is_first` means that the task has no containers on this node yet. In that case, starting takes
+    only three requests to the engine.
     """
     older = [] if is_first else _earlier_attempts(client, node_labels, launch)
     if launch.clears_image_labels:
@@ -255,7 +258,10 @@ def _retire(client: Client, older: list[Found]) -> None:
 
 
 def _start_created(client: Client, container_id: str, launch: Launch) -> None:
-    """Start a created container. If that fails, delete the container so that it cannot block a retry."""
+    """Start a container that has already been created.
+
+    If the start fails, delete the container so that it cannot block a retry.
+    """
     try:
         networks.join(client, container_id, launch)
         client.start(container_id)
@@ -285,7 +291,10 @@ def delete(client: Client, container_id: str, *, force: bool = False) -> None:
 
 
 def signal(client: Client, container_id: str, name: str) -> None:
-    """Signal the container unless it has exited. Send SIGKILL if the signal is unknown."""
+    """Send a signal to the container unless it has exited.
+
+    If the engine does not recognize the signal, send SIGKILL instead.
+    """
     try:
         client.kill(container_id, name)
     except docker.errors.NotFound:
@@ -293,7 +302,8 @@ def signal(client: Client, container_id: str, name: str) -> None:
     except docker.errors.APIError as error:
         text = str(error.explanation).lower()
         if "invalid signal" in text:
-            signal(client, container_id, "SIGKILL")  # otherwise the task could never be stopped
+            # without this fallback, a task with an invalid stop signal could never be stopped
+            signal(client, container_id, "SIGKILL")
         elif "is not running" not in text:
             raise
 
@@ -317,7 +327,7 @@ def signal_running(
 
 
 def discard_unstarted(client: Client, inspected: Raw) -> None:
-    """Delete the container if it was never started, so that a late start cannot take effect."""
+    """Delete the container if it was never started, so a delayed start request cannot run it."""
     if inspected["State"]["Status"] == "created":
         delete(client, inspected["Id"])
 
@@ -341,7 +351,7 @@ def recover(
 
 
 def kept(client: Client, node_labels: NodeLabels) -> list[TaskId]:
-    """Return the tasks whose remaining containers are all kept only for their logs."""
+    """Return the tasks that have no containers left except those kept for their logs."""
     found = listing(client, node_labels)
     live = {container.task_id for container in found if not container.is_kept}
     return sorted({container.task_id for container in found} - live)
@@ -355,7 +365,10 @@ def remove_kept(client: Client, node_labels: NodeLabels) -> None:
 
 
 def remove(client: Client, node_labels: NodeLabels, task_id: TaskId, *, keep_logs: bool) -> None:
-    """Remove the task's containers. With `keep_logs`, rename them instead to preserve their logs."""
+    """Remove the task's containers.
+
+    If `keep_logs` is true, rename the containers instead of removing them, to preserve their logs.
+    """
     task_containers = listing(client, node_labels, task_id)
     for container in task_containers:
         if container.is_running and not container.is_kept:

@@ -61,13 +61,16 @@ __all__ = ["DockerDriver", "DockerSettings"]
 log = logging.getLogger(__name__)
 
 PENDING_MAX = 1_000  # maximum unhandled events; beyond this, all containers are rescanned instead
-CONCURRENT_INSPECTS = 4  # used in recover(); leaves half of the engine's threads for other calls
+# concurrent inspections in recover(); this leaves half of the thread pool free for other calls
+CONCURRENT_INSPECTS = 4
 INSPECT_RETRY_S = 1.0  # delay after a failed inspection
 # Delay before an unused network is removed, so that a job's next version has time to join it.
 SWEEP_DELAY_S = 60.0
-# a user is waiting, possibly through another node with a 30 s timeout
+# Keep this timeout short, because a user is waiting, possibly through another node that gives up
+# after 30 s.
 LIST_IMAGES_TIMEOUT_MS = 20_000
-IMAGE_REMOVAL_MS = 300_000  # image_store also has a timeout for each step
+# overall timeout for removing an image; image_store applies its own timeout to each step
+IMAGE_REMOVAL_MS = 300_000
 
 Identity = tuple[TaskId, int]
 
@@ -116,7 +119,7 @@ class DockerDriver:
         # The last reported state of each attempt, whether it came from start(), recover() or
         # on_change. Removed attempts are dropped.
         self._reported: dict[Identity, Standing] = {}
-        # For each task, the highest attempt that has a container. The map is complete once
+        # The highest attempt number that has a container, for each task. The map is complete once
         # `_is_listed` is set, because only this driver creates the containers.
         self._attempts: dict[TaskId, int] = {}
         self._is_listed = False
@@ -124,8 +127,8 @@ class DockerDriver:
         self._locks: weakref.WeakValueDictionary[TaskId, asyncio.Lock] = (
             weakref.WeakValueDictionary()
         )
-        # Work for the observer: the attempts named in engine events, and whether to rescan
-        # everything.
+        # Pending work for the observer task: the attempts that engine events referred to, and a
+        # flag that requests a full rescan.
         self._pending: dict[Identity, None] = {}
         self._must_rescan = False
         self._wakeup = asyncio.Event()
@@ -136,7 +139,7 @@ class DockerDriver:
         self._meshes_made = 0
 
     def permit(self, allow: tuple[str, ...]) -> None:
-        """Set the privileges that tasks may request. This applies to tasks started from now on."""
+        """Set the privileges that tasks may request. Tasks that have already started are unaffected."""
         self._settings = msgspec.structs.replace(self._settings, allow=allow)
 
     # -- lifecycle ---------------------------------------------------------------------------------
@@ -202,13 +205,14 @@ class DockerDriver:
         would look like a slow engine.
         """
         semaphore = asyncio.Semaphore(CONCURRENT_INSPECTS)
-        leftovers: list[Prepared] = []  # execs left behind by an agent that was killed
+        leftovers: list[Prepared] = []  # exec processes left behind by an agent that was killed
 
         def act(client: Client, item: Found) -> Observation:
             seen, inspected = containers.recover(client, self._labels, item)
             if inspected is not None and seen.state is RunState.RUNNING:
                 leftovers.extend(left_over(client, inspected, self._engine.commands))
-                # The previous agent may not have restricted this container to its own address.
+                # The previous agent may not have restricted this container to its assigned IP
+                # address.
                 if self._identities is not None:
                     mesh.confine(self._identities, inspected)
             return seen
@@ -216,7 +220,8 @@ class DockerDriver:
         async def inspect(item: Found) -> Observation:
             async with semaphore:
                 if (item.task_id, item.attempt) in self._starting:
-                    return gone(item.task_id, item.attempt)  # start() will report its state
+                    # the attempt is still starting, and start() will report its state
+                    return gone(item.task_id, item.attempt)
                 if not item.is_unstarted:
                     return await self._ends.judge(await self._engine.call(partial(act, item=item)))
                 async with self._lock(item.task_id):
@@ -226,7 +231,8 @@ class DockerDriver:
             async with asyncio.TaskGroup() as group:
                 inspections = [group.create_task(inspect(item)) for item in found]
         except ExceptionGroup as failures:
-            raise failures.exceptions[0] from None  # the other failures have the same cause
+            # raise only the first failure, because the others have the same cause
+            raise failures.exceptions[0] from None
         if leftovers and (self._ending is None or self._ending.done()):
             self._ending = asyncio.create_task(
                 self._kill_leftover_execs(leftovers), name="docker leftovers"
@@ -234,9 +240,9 @@ class DockerDriver:
         return [seen for task in inspections if (seen := task.result()).state is not RunState.GONE]
 
     async def _kill_leftover_execs(self, leftovers: list[Prepared]) -> None:
-        """Kill leftover execs in the background, so that task supervision is not delayed.
+        """Kill leftover exec processes in the background, so task supervision is not delayed.
 
-        Execs that are missed now will be found again later.
+        Any exec process that this pass misses will be found later.
         """
         for leftover in leftovers:
             log.warning(
@@ -259,7 +265,8 @@ class DockerDriver:
                 partial(volumes.check_owned_by_cluster, node_labels=self._labels, names=names)
             )
         digest = await self._images.ensure(launch)
-        if launch.volume_claims:  # after the pull, so that a bad image leaves no volume behind
+        # do this after the pull, so that a bad image does not leave a volume behind
+        if launch.volume_claims:
             await self._engine.call(partial(volumes.claim, node_labels=self._labels, launch=launch))
         # Do this last, because an unused network could be removed during a long pull.
         if network_names(launch):
@@ -323,7 +330,10 @@ class DockerDriver:
         return await self._ends.judge(await self._engine.call(start))
 
     async def _restore_missing(self, launch: Launch, code: str) -> bool:
-        """Restore an image or network that was removed after prepare(). Return True if restored."""
+        """Restore an image or network that was removed after prepare() ran.
+
+        Return True if anything was restored.
+        """
         if code == "image_missing" and self._images.forget(launch):
             await self._images.ensure(launch)
             return True
@@ -338,7 +348,7 @@ class DockerDriver:
     async def _make_mesh(self, make: Callable[[Client], None]) -> None:
         """Create the Docker network that attaches containers to the cluster's own network.
 
-        Concurrent callers share a single creation, because a second creation would mistake the
+        Concurrent callers share a single operation, because a second operation would mistake the
         half-created network for a broken one.
         """
         generation = self._meshes_made
@@ -405,11 +415,11 @@ class DockerDriver:
                 self._must_sweep = True
 
     async def kept(self) -> list[TaskId]:
-        """Return the removed tasks whose logs are kept. See cube.ports.kept.OutputKeeper."""
+        """Return the removed tasks whose logs are still stored. See cube.ports.kept.OutputKeeper."""
         return await self._engine.call(partial(containers.kept, node_labels=self._labels))
 
     async def remove_kept(self) -> None:
-        """Delete the logs of removed tasks and all unused networks, when retiring the node."""
+        """Delete all unused networks and the logs of removed tasks. Called when retiring the node."""
         await self._engine.call(partial(containers.remove_kept, node_labels=self._labels))
         await self._engine.call(partial(networks.sweep, cluster_id=self._cluster_id))
 
@@ -489,12 +499,12 @@ class DockerDriver:
                 timeout_ms=IMAGE_REMOVAL_MS,
             )
         finally:
-            self._images.forget_all()  # the cache may have been refilled meanwhile
+            self._images.forget_all()  # the image cache may have been refilled during the removal
 
     # -- engine events -----------------------------------------------------------------------------
 
     def _on_connect(self) -> None:
-        """Rescan after the event stream has connected, because earlier events may have been missed."""
+        """Rescan all containers after the event stream connects, in case events were missed."""
         self._is_listening.set()
         self._ends.on_connect()
         self._images.forget_all()  # this may be a different engine with different images
@@ -539,7 +549,7 @@ class DockerDriver:
                 self._wakeup.set()
 
     async def _rescan(self) -> None:
-        """Report all containers that changed or disappeared while events were being missed."""
+        """Report all containers that changed or disappeared while events were not being received."""
         before = dict(self._reported)
         found = await self._engine.call(partial(containers.listing, marks=self._labels))
         self._record_listing(found)

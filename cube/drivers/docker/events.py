@@ -23,8 +23,8 @@ from cube.model.ids import TaskId
 
 log = logging.getLogger(__name__)
 
-# After this long without events, reopen the stream and rescan all containers. This detects silently
-# dead connections and catches anything else that was missed.
+# After this long without events, reopen the stream and rescan all containers. This detects
+# connections that died silently, and finds any changes that were missed.
 IDLE_TIMEOUT_S = 60.0
 BACKOFF_FIRST_S = 0.1
 BACKOFF_MAX_S = 5.0
@@ -65,7 +65,7 @@ class EventStream:
         self._loop = asyncio.get_running_loop()
         self._is_closed = False
         self._last_event_ns = 0  # time of the last event, by the engine's clock
-        self._oom: set[Identity] = set()  # attempts to inspect soon
+        self._oom: set[Identity] = set()  # attempts that had an OOM kill and will be inspected soon
         self._listener = asyncio.create_task(self._listen(), name="docker event listener")
         self._listener.add_done_callback(report_if_crashed)
 
@@ -106,7 +106,7 @@ class EventStream:
                 reason = describe(error)
             log.debug("docker_events_broken reason=%r", reason)
             if not is_timeout(reason):
-                # A different or upgraded engine may answer next.
+                # The next connection may reach a different or upgraded engine.
                 self._engine.lose(client)
                 self._loop.call_soon(self._ends.on_lost)
                 await asyncio.sleep(backoff_s)
@@ -119,7 +119,7 @@ class EventStream:
             "label": self._node_labels.filters(),
         }
         params = {"filters": json.dumps(filters)}
-        if self._last_event_ns:  # replay the events since the previous stream
+        if self._last_event_ns:  # ask for the events that occurred since the previous stream ended
             since_ns = self._last_event_ns + 1
             params["since"] = f"{since_ns // 10**9}.{since_ns % 10**9:09d}"
         return params

@@ -34,12 +34,13 @@ from cube.model.launch import ExecResult
 
 log = logging.getLogger(__name__)
 
-OUTPUT_BYTES_MAX = 4096  # output kept in an ExecResult
+OUTPUT_BYTES_MAX = 4096  # maximum amount of output kept in an ExecResult
 ANSWER_S = 30.0  # time allowed for the engine to start the exec
-KILL_S = 5.0  # time allowed for the engine to report the pid to kill
+KILL_S = 5.0  # time allowed for the engine to report the pid of an exec that must be killed
 KILL_POLL_S = 0.1
 TREE_MAX = 1_000  # maximum processes scanned; higher than a task's default process limit
-# Polling for a process to stop. Stopping takes only microseconds of CPU time.
+# Number of polls and polling interval while waiting for a process to stop. Stopping takes only
+# microseconds of CPU time.
 STOP_POLLS, STOP_POLL_S = 100, 0.005
 
 
@@ -80,7 +81,7 @@ async def execute(
 
 async def _run_with_deadline(engine: Engine, prepared: Prepared, timeout_ms: int) -> ExecResult:
     output = bytearray()
-    # The request outlives the deadline, because kill_exec() waits for the exec to start.
+    # The request continues past the deadline, because kill_exec() waits for the exec to start.
     running = asyncio.create_task(_run(engine, prepared.exec_id, output), name="docker exec")
     try:
         async with asyncio.timeout(timeout_ms / 1000):
@@ -109,7 +110,8 @@ async def _run(engine: Engine, exec_id: str, output: bytearray) -> None:
         ) as connection:
             if not connection.is_ok:
                 raise refusal(connection.status, await connection.error_message())
-            connection.idle_timeout_s = None  # the caller's deadline applies from here
+            # from here on, only the caller's deadline limits the wait
+            connection.idle_timeout_s = None
             async for entries in connection.entries(has_tty=False):
                 for _, data in entries:
                     output += data[: OUTPUT_BYTES_MAX - len(output)]
@@ -120,8 +122,8 @@ async def _run(engine: Engine, exec_id: str, output: bytearray) -> None:
 async def kill_exec(engine: Engine, prepared: Prepared) -> None:
     """Kill an exec's processes from the host, or failing that, from inside the container.
 
-    The engine has no API for this. If it has not started the exec yet, wait until it does, because
-    the command would otherwise run forever.
+    The engine has no API for killing an exec. If the engine has not started the exec yet, wait for
+    it to start, because the command would otherwise run forever.
     """
     try:
         pid = await _pid_of(engine, prepared)
@@ -135,7 +137,7 @@ async def kill_exec(engine: Engine, prepared: Prepared) -> None:
             if pidfd is None or await _pid_of(engine, prepared) != pid:
                 return
             try:
-                # a stopped process cannot exit on its own
+                # Send SIGSTOP first, because a stopped process cannot exit on its own.
                 signal.pidfd_send_signal(pidfd, signal.SIGSTOP)
                 await asyncio.to_thread(kill_tree, pid)
             except PermissionError:
@@ -172,7 +174,7 @@ def left_over(client: Client, inspected: Raw, known: Set[str]) -> list[Prepared]
             continue
         try:
             inspected_exec: Any = client.exec_inspect(exec_id)
-        except docker.errors.NotFound:  # the exec has exited meanwhile
+        except docker.errors.NotFound:  # the exec has exited in the meantime
             continue
         if (
             inspected_exec["Running"]
@@ -186,7 +188,7 @@ def left_over(client: Client, inspected: Raw, known: Set[str]) -> list[Prepared]
 def is_over(inspected_exec: Any) -> bool:
     """Return True if an exec_inspect result shows that the exec has finished.
 
-    An exec that has not started is not running either, but it has no exit code.
+    An exec that has not started yet is also reported as not running, but it has no exit code.
     """
     return not inspected_exec["Running"] and inspected_exec["ExitCode"] is not None
 

@@ -43,7 +43,8 @@ SIGNAL_TO_EXIT_NS_MAX = 600 * 10**9
 # use one of these as their stop signal.
 CONTROL_SIGNALS = frozenset({signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2})
 CONTROL_SIGNAL_TO_EXIT_NS_MAX = 20 * 10**9
-ENGINE_EVENTS_KEPT = 256  # events that an engine keeps; the oldest are dropped first
+# number of events that the engine keeps in its history; the oldest are dropped first
+ENGINE_EVENTS_KEPT = 256
 PROBE_S = 2.0
 EXIT_EVENT_WAIT_S = 1.0  # an inspection may show an exit milliseconds before its event arrives
 
@@ -53,10 +54,11 @@ class End(msgspec.Struct):
 
     attempt: int
     sent: int = 0  # signals sent by this agent
-    asked: int = 0  # signals sent by this agent that have no engine event yet
-    signal: int = 0  # last signal sent from outside this agent
+    # signals that this agent has sent but the engine has not yet reported in an event
+    asked: int = 0
+    signal: int = 0  # the last signal that was not sent by this agent
     signalled_ns: int = 0
-    # True if the exit was caused from outside this agent; None until the attempt has exited
+    # True if something other than this agent forced the exit; None until the attempt has exited
     by_others: bool | None = None
     exit_code: int | None = None
     ended_ns: int = 0
@@ -66,7 +68,8 @@ class End(msgspec.Struct):
         at_ns = int(event.get("timeNano") or 0)
         attributes = event["Actor"]["Attributes"]
         match event["Action"]:
-            case "start" if self.by_others is not None:  # restarted
+            # the container was restarted after it had exited
+            case "start" if self.by_others is not None:
                 self.asked = self.signalled_ns = self.ooms = 0
                 self.by_others = None
             case "oom":
@@ -95,7 +98,7 @@ class EventHistory(msgspec.Struct, frozen=True):
     at_ms: int  # time of the query, by the engine's clock
     events: list[Raw]
     begins_ns: int | None  # time of the oldest event of any kind, or None
-    is_full: bool  # older events have been dropped
+    is_full: bool  # True if the engine's history is full, so older events have been dropped
     # True with live-restore, where containers outlive the engine. After restarting, the engine
     # detects the containers that exited in the meantime.
     leaves_containers: bool
@@ -109,7 +112,8 @@ class ExitTracker:
         self._known: dict[TaskId, End] = {}
         # when the event stream connected; None while it is disconnected
         self._listens_since_ms: int | None = None
-        self._exited = asyncio.Event()  # set and replaced on each exit
+        # on each container exit, this event is set and then replaced with a new one
+        self._exited = asyncio.Event()
         self._history: EventHistory | None = None
         self._history_lock = asyncio.Lock()
 
@@ -132,20 +136,21 @@ class ExitTracker:
 
     @contextlib.contextmanager
     def asked(self, task_id: TaskId, attempt: int) -> Iterator[None]:
-        """Record that this agent is signalling the attempt, so that the exit is not blamed on others."""
+        """Record that this agent is signalling the attempt, so its exit is not treated as external."""
         end = self._record_for(task_id, attempt)
         end.sent += 1
         end.asked += self._listens_since_ms is not None
         try:
             yield
-        # Undo the record, or the next external signal would be mistaken for this agent's signal.
+        # Sending failed, so stop counting the signal. Otherwise the next external signal would be
+        # mistaken for this agent's signal.
         except BaseException:
             end.sent -= 1
             end.asked = max(0, end.asked - 1)
             raise
 
     def keep(self, tasks: Set[TaskId]) -> None:
-        """Forget all tasks except the given ones."""
+        """Discard the exit records of all tasks except the given ones."""
         self._known = {task_id: end for task_id, end in self._known.items() if task_id in tasks}
 
     def _record_for(self, task_id: TaskId, attempt: int) -> End:
@@ -177,9 +182,10 @@ class ExitTracker:
             )
 
     async def judge(self, seen: Observation) -> Observation:
-        """Return the observation with the cause of any external interruption filled in.
+        """Return the observation, updated with the cause of any external interruption.
 
-        On input, `interrupted` is set only if the host has been rebooted.
+        In the observation that is passed in, `interrupted` is set only if the host has been
+        rebooted.
         """
         if seen.state is RunState.RUNNING and not seen.oom_kills:
             # For an engine on another host, events are the only source of OOM counts.
@@ -262,9 +268,9 @@ def read_history(client: Client) -> EventHistory:
 
 
 def exit_cause_from_history(history: EventHistory, observation: Observation, sent: int = 0) -> str:
-    """Return the external cause of a missed exit, or "" if the task exited by itself.
+    """Return the external cause of an exit whose event this agent missed.
 
-    `sent` is the number of signals that this agent sent.
+    Return "" if the task exited by itself. `sent` is the number of signals that this agent sent.
     """
     end = End(observation.attempt, asked=sent)
     for event in history.events:

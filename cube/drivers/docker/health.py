@@ -9,10 +9,11 @@ from typing import Any
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import Health
 
-COMMAND_CHARS_MAX = 80  # enough of the check's command to recognize it in a message
-OUTPUT_CHARS_MAX = 200  # check output included in the message
+# how much of the health check's command to show in a message; enough to recognize it
+COMMAND_CHARS_MAX = 80
+OUTPUT_CHARS_MAX = 200  # how much of the health check's output to include in the message
 
-Standing = tuple[bool, Health]  # (is running, health) of a container
+Standing = tuple[bool, Health]  # a container's (is_running, health) pair
 
 _HEALTH_BY_STATUS = {
     "starting": Health.UNKNOWN,

@@ -15,7 +15,7 @@ from cube.drivers.docker.labels import KEPT_PREFIX, LABEL_TASK_NAME, NAME_PREFIX
 from cube.model.errors import DriverFailed
 from cube.model.images.references import ImageSeen, canonical
 
-USERS_MAX = 5  # containers listed per image; a few examples are enough
+USERS_MAX = 5  # maximum number of containers listed per image; a few examples are enough
 REMOVE_TIMEOUT_S = (
     120.0  # removing gigabytes from a slow disk takes a minute, with no progress output
 )
@@ -67,7 +67,7 @@ def name_by_digest(client: Client, digest: str) -> str:
 
 
 def names_of(image: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return an image's tags, then its digests, from a listing or an inspection."""
+    """Return an image's tags followed by its digests, given the engine's list or inspect data."""
     names = [*(image.get("RepoTags") or ()), *(image.get("RepoDigests") or ())]
     return tuple(str(name) for name in names if "<none>" not in name)
 

@@ -50,16 +50,19 @@ from cube.model.security.apps import NODE_IMAGES
 
 log = logging.getLogger(__name__)
 
-PULLS_MAX = 3  # concurrent pulls; matches the engine's default for layers
-# the engine reports progress constantly, so a silence this long means that the pull hangs
+# maximum concurrent pulls; matches the engine's default limit on concurrent layer downloads
+PULLS_MAX = 3
+# the engine reports progress constantly, so a silence this long means that the pull has hung
 PULL_IDLE_TIMEOUT_S = 120.0
-KNOWN_MAX = 1_000  # cached image names; saves a request per start for pinned images
+# maximum number of cached image names; the cache saves one request each time a pinned image is
+# started
+KNOWN_MAX = 1_000
 # a user is waiting for the tag lookup; registries answer within a second
 TAG_LOOKUP_TIMEOUT_S = 10.0
 MISSING = "image_missing"  # error code for an image that is neither local nor in its registry
 POLICIES = ("missing", "always", "never")
-# If a pinned digest no longer exists, the tag is resolved instead. This maps each pull policy to
-# the policies to try, in order.
+# If a pinned digest no longer exists, the tag is resolved instead. This table maps each pull policy
+# to the policies to try in that case, in order.
 _FALLBACK_POLICIES = {"missing": ("always", "never"), "always": ("always",), "never": ("never",)}
 # a reserved domain (RFC 2606), so no pull can create an image with this name
 PROOFS = "cube.invalid"
@@ -109,7 +112,7 @@ class Images:
         self.on_pulled: Callable[[ImagePulled], None] = lambda _: None
 
     def forget(self, launch: Launch) -> bool:
-        """Drop the launch's image from the cache. Return True if it was cached."""
+        """Remove the launch spec's image from the cache. Return True if it was cached."""
         return self._present.pop(pinned(launch.image, launch.image_digest), None) is not None
 
     def forget_all(self) -> None:
@@ -122,11 +125,11 @@ class Images:
         return reference if local is None else local.name
 
     async def ensure(self, launch: Launch) -> str:
-        """Pull the launch's image if its policy requires it, and return the image's digest.
+        """Pull the launch spec's image if the pull policy requires it, and return its digest.
 
-        The result is empty if the image never came from a registry. It differs from the launch's
-        digest if that digest is no longer available. Raise DriverFailed on failure. Cancelling the
-        call aborts the pull.
+        The result is empty if the image did not come from a registry. It differs from the digest in
+        the launch spec if that digest is no longer available. Raise DriverFailed on failure.
+        Cancelling the call aborts the pull.
         """
         try:
             return await self._ensure_permitted(launch)
@@ -137,13 +140,14 @@ class Images:
             return await self._fall_back_to_tag(launch, failure)
 
     async def _fall_back_to_tag(self, launch: Launch, failure: DriverFailed) -> str:
-        """Fall back to the tag's current image, from its registry or else from this node."""
+        """Fall back to the image that the tag now refers to, in its registry or else on this node."""
         for policy in _FALLBACK_POLICIES[launch.docker.pull]:
             try:
                 digest = await self._ensure_permitted(_by_tag(launch, policy))
             except DriverFailed as other:
                 if other.code != MISSING:
-                    raise  # for example, an unresponsive registry may still have the image
+                    # the image may still exist, for example if the registry is just not responding
+                    raise
             else:
                 log.warning(
                     "docker_digest_gone image=%s digest=%s instead=%s",
@@ -155,7 +159,10 @@ class Images:
         raise failure
 
     async def _ensure_permitted(self, launch: Launch) -> str:
-        """Call _ensure(). For a job in an application, first verify that it may use the image."""
+        """Make the image available by calling _ensure().
+
+        If the job belongs to an application, first verify that the application may use the image.
+        """
         image, policy = launch.image, launch.docker.pull
         digest = launch.image_digest or digest_in(image)
         # The state machine has already authorized access to the cluster's own images.
@@ -179,7 +186,7 @@ class Images:
         return granted_digest
 
     async def _proved_digests(self, app: str, name: str) -> list[str]:
-        """Return the named image's digests for which the application has proved access."""
+        """Return those digests of the named image that the application has proved it can access."""
         inspected = await self._engine.call(partial(image_store.inspect, reference=name))
         names = image_store.names_of(inspected or {})
         digests = (f"sha256:{entry.rpartition(':')[2]}" for entry in names)
@@ -215,7 +222,7 @@ class Images:
         return digest_in(reference) or granted_digest
 
     async def _ensure(self, launch: Launch) -> str:
-        """Do the work of ensure() for the launch's own digest, without falling back to the tag."""
+        """Make the image available using the launch spec's digest, without falling back to the tag."""
         image, policy = launch.image, launch.docker.pull
         if policy not in POLICIES:
             raise DriverFailed(
@@ -249,7 +256,7 @@ class Images:
             login = self._login_for(launch, source)
             digest = await self._pull_and_report(Pull(image, digest, login, source))
             _ = self._present.pop(reference, None)
-            _ = await self._find(reference)  # validates and caches the pulled image
+            _ = await self._find(reference)  # this lookup validates and caches the pulled image
         return digest
 
     async def digest_of(self, image: str, login: str, *, is_anonymous: bool = False) -> str:
@@ -276,10 +283,11 @@ class Images:
         return await self._engine.call(ask)
 
     def _login_for(self, launch: Launch, source: str) -> str:
-        """Return the login for a pull from `source`, or from the image's registry if it is empty.
+        """Return the registry credentials to use for a pull from `source`.
 
-        A job outside any application may use every image in the cluster, so it may also name this
-        node's registry by its address.
+        If `source` is empty, the pull uses the image's own registry. A job that belongs to no
+        application may use every image in the cluster, so it may also refer to this node's registry
+        by address.
         """
         is_own_address = launch.image.startswith(f"{self._registry.address()}/")
         if source or (is_own_address and not launch.app):
@@ -392,7 +400,7 @@ class Images:
 
 
 def _by_tag(launch: Launch, policy: str) -> Launch:
-    """Return the launch without its pinned digest, and with another pull policy."""
+    """Return a copy of the launch spec with no pinned digest and with the given pull policy."""
     options = msgspec.structs.replace(launch.docker, pull=policy)
     return msgspec.structs.replace(launch, image_digest="", docker=options)
 
@@ -403,7 +411,7 @@ def _proof(app: str, digest: str) -> str:
 
 
 def _tag_record(app: str, image: str) -> str:
-    """Return the tag that points to the image to which the application last resolved this name."""
+    """Return the tag that records which image this name last resolved to for the application."""
     return f"{PROOFS}/{app}:tag-{hashlib.sha256(canonical(image).encode()).hexdigest()}"
 
 
@@ -419,11 +427,11 @@ def _digest_among(repo_digests: Iterable[str], reference: str) -> str:
 
 
 def _repository(name: str) -> tuple[str, str]:
-    """Return a name's normalized (registry, path)."""
+    """Return the normalized (registry, path) pair for an image name."""
     repository, _ = docker.utils.parse_repository_tag(name)
     host, slash, path = repository.partition("/")
-    # The engine treats a first component with a capital letter as a host. The SDK does not, and
-    # would choose the login for Docker Hub.
+    # The engine treats the first component of an image name as a host if it contains a capital
+    # letter. The SDK does not, so it would choose the credentials for Docker Hub.
     if slash and host != host.lower():
         return host, path
     registry, path = docker.auth.resolve_repository_name(repository)
@@ -456,7 +464,10 @@ async def _run_pull(engine: Engine, pull: Pull) -> str:
 
 
 async def _read_progress(connection: Connection, pull: Pull) -> str:
-    """Read the pull's progress to the end, because an error may follow a successful status."""
+    """Read the pull's progress output to the end.
+
+    An error may appear in the output even after a successful status.
+    """
     digest = ""
     async for line in connection.lines():
         if b'"error"' in line:

@@ -25,8 +25,9 @@ LABEL_ATTEMPT = "cube.attempt"
 LABEL_TASK_NAME = "cube.task_name"
 LABEL_TTY = "cube.tty"  # set if the container has a terminal, so its output is not framed
 LABEL_BOOT = "cube.boot"  # boot id of the agent's host when the container was created
-LABEL_APP = "cube.app"  # on a volume: the application that claimed its name
-LABEL_NETWORK = "cube.network"  # on a network: its name in the job's `networks`
+LABEL_APP = "cube.app"  # volume label that holds the application that claimed the volume's name
+# network label that holds the network's name in the job's `networks`
+LABEL_NETWORK = "cube.network"
 NAME_PREFIX = "cube-"
 KEPT_PREFIX = "cube-logs-"
 # NetworkMode prefix for sharing another container's network
@@ -83,7 +84,7 @@ class Found(msgspec.Struct, frozen=True):
     id: str
     task_id: TaskId
     attempt: int
-    status: str  # as reported by the engine
+    status: str  # container status as reported by the engine
     is_kept: bool
     has_tty: bool = False
     health: Health = Health.NONE
@@ -123,8 +124,8 @@ class NodeLabels:
             LABEL_TASK_NAME: launch.task_name,
             "cube.job": launch.job,
             "cube.group": launch.group,
-            # Always set, because an image committed from a task with a terminal carries this label
-            # itself.
+            # Always set this label, because an image committed from a task with a terminal would
+            # otherwise pass its own value on to the container.
             LABEL_TTY: "1" if launch.docker.tty else "",
         }
 
@@ -158,7 +159,10 @@ class NodeLabels:
         )
 
     def found(self, listed: Raw) -> Found | None:
-        """Parse an item of GET /containers/json. Return None for foreign or renamed containers."""
+        """Parse one item of the response to GET /containers/json.
+
+        Return None if the container does not belong to this node or has been renamed.
+        """
         labels = listed.get("Labels") or {}
         if not self.matches(labels):
             return None

@@ -62,7 +62,7 @@ def make(client: Client, launch: Launch, network: LaunchNetwork) -> None:
 
 
 def with_resolver(launch: Launch) -> Launch:
-    """Add a resolv.conf that points to the node's gateway, unless the launch has its own."""
+    """Add a resolv.conf that points to the node's gateway, unless the launch spec has one."""
     network = launch.network
     resolver = network.gateway if network is not None and network.address else launch.resolver
     if not resolver:

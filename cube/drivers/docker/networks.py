@@ -35,9 +35,9 @@ log = logging.getLogger(__name__)
 # not overlap the ranges of the cluster's own network (cube.model.network.addressing.RANGES).
 RANGE = ipaddress.IPv4Network("10.176.0.0/12")
 SUBNET_BITS = 22  # a Linux bridge has at most 1024 ports
-SUBNET_TRIES = 16  # other clients may claim a subnet concurrently
-# Checks for a network that another agent is creating. They take 2 s in total, ten times as long as
-# creating a network.
+SUBNET_TRIES = 16  # try several subnets, because other clients may claim a subnet at the same time
+# Number of times to check for a network that another agent is creating. The checks take 2 s in
+# total, which is ten times as long as creating a network takes.
 NAME_TRIES = 20
 NAME_RETRY_S = 0.1
 _BRIDGE_NAME = "com.docker.network.bridge.name"

@@ -20,10 +20,12 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import END_OF_PAST, LogChunk
 
-ALL_TAILS_BYTES_MAX = 128 << 20  # for all readers together; one request reads many tasks at once
-READ_TIMEOUT_S = 30.0  # when not following, the engine has all output available
+# total memory limit for all log tail readers, because one request may read many tasks at once
+ALL_TAILS_BYTES_MAX = 128 << 20
+# read timeout when not following the log, in which case the engine already has all the output
+READ_TIMEOUT_S = 30.0
 STAMP_BYTES = 30  # "2006-01-02T15:04:05.000000000Z", then a space
-STAMP_MS_BYTES = 23  # prefix of the timestamp up to the millisecond
+STAMP_MS_BYTES = 23  # length of the timestamp up to and including the milliseconds
 
 
 class LogRequest(msgspec.Struct, frozen=True):
@@ -96,7 +98,7 @@ async def read_output(
             since_ns = time_ns(until) + 1 if until else since_ns
             for chunk in last:
                 yield chunk
-            last.clear()  # a follower may stay for days
+            last.clear()  # free the memory, because a client may follow the log for days
         if wanted.follow:
             yield END_OF_PAST
     else:
@@ -107,7 +109,7 @@ async def read_output(
                         yield chunk
     if not wanted.follow:
         return
-    # Follow from the last line sent, or from now if the tail is 0.
+    # Follow the log from the last line that was sent, or from the current time if `tail` is 0.
     live = LogRequest(wanted.streams, 0 if wanted.tail == 0 else None, since_ns, follow=True)
     container: Found | None = newest
     while container is not None:
@@ -138,7 +140,8 @@ async def _last_lines(
         missing = count - sum(chunk.data.count(b"\n") for chunk in chunks)
         if missing <= 0:
             break
-        # The engine's tail counts both streams, so it is usable only when both are requested.
+        # The engine's `tail` option counts lines from both stdout and stderr, so it is usable only
+        # when both streams are requested.
         wants_both_streams = len(set(wanted.streams)) > 1
         attempt_request = msgspec.structs.replace(
             wanted, tail=missing if wants_both_streams else None
@@ -210,7 +213,8 @@ def batch_of(entries: list[tuple[str, bytes]]) -> Batch:
     """
     chunks: list[LogChunk] = []
     parts: list[bytes] = []
-    latest: tuple[str, bytes] | None = None  # stream and millisecond of `parts`
+    # the stream and the millisecond timestamp that the lines in `parts` share
+    latest: tuple[str, bytes] | None = None
     until = b""
 
     def close() -> None:

@@ -35,11 +35,12 @@ from cube.model.resources import Resources
 log = logging.getLogger(__name__)
 
 ENGINE_CONFIG = Path("/etc/docker/daemon.json")
-UPDATE_DELAY_S = 1.0  # batches the updates for containers that start or exit together
+UPDATE_DELAY_S = 1.0  # this delay batches the updates for containers that start or exit together
 RETRY_S = 30.0
 SYSTEMCTL_TIMEOUT_S = 10.0
 
-# The value of CgroupParent for each cgroup driver of the engine. Both name the same directory.
+# The CgroupParent value for each of the engine's two cgroup drivers. Both values refer to the same
+# directory.
 _PARENTS = {"systemd": CONTAINERS_GROUP, "cgroupfs": f"/{CONTAINERS_GROUP}"}
 _CONTAINER_ID = re.compile(r"[0-9a-f]{64}")
 
@@ -62,7 +63,8 @@ def start_below(parent: str, config: Raw, start: Callable[[Raw], Observation]) -
     """
     if not parent:
         return start(config)
-    # Without shares, a container that reserves nothing would get the kernel's default weight.
+    # Always set CpuShares. Otherwise, a container with no CPU reservation would get the kernel's
+    # default weight.
     host_config = {"CpuShares": CPU_SHARES_MIN, **config["HostConfig"], "CgroupParent": parent}
     try:
         return start({**config, "HostConfig": host_config})
@@ -73,10 +75,10 @@ def start_below(parent: str, config: Raw, start: Callable[[Raw], Observation]) -
 
 
 class ParentGroup:
-    """The containers' parent cgroup, whose weight and memory protection are the sum of theirs.
+    """The parent cgroup of all containers.
 
-    The list of containers is read from the kernel, so agents that share an engine compute the same
-    sum.
+    Its CPU weight and memory protection are the sums of the containers' values. The list of
+    containers is read from the kernel, so agents that share an engine compute the same sums.
     """
 
     def __init__(
@@ -105,7 +107,7 @@ class ParentGroup:
         return parent_for(facts, socket.gethostname())
 
     def update_soon(self) -> None:
-        """Schedule an update in the background."""
+        """Schedule a background update of the parent cgroup."""
         self._is_stale = True
         if self._is_writable and (self._updating is None or self._updating.done()):
             self._updating = asyncio.create_task(self._keep_updated(), name="docker parent group")

@@ -1,4 +1,4 @@
-"""Build the engine's container create request from a launch.
+"""Build the engine request that creates a container from a launch spec.
 
 The functions are pure, except that they read the size of this host's memory.
 """
@@ -16,11 +16,12 @@ from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
 from cube.model.storage.volumes import plain_path
 
-CPU_PERIOD_US = 100_000  # the kernel's own default
-CPU_QUOTA_US_MIN = 1_000  # the kernel's minimum, equal to 10 millicores
+CPU_PERIOD_US = 100_000  # the kernel's default CPU period
+CPU_QUOTA_US_MIN = 1_000  # the kernel's minimum CPU quota, equal to 10 millicores
 CPU_SHARES_PER_CORE = 1024
-CPU_SHARES_MIN, CPU_SHARES_MAX = 2, 262_144  # the range that the kernel accepts
-MEMORY_BYTES_MIN = 6 << 20  # the engine's minimum, which also applies to reservations
+CPU_SHARES_MIN, CPU_SHARES_MAX = 2, 262_144  # the range of CPU shares that the kernel accepts
+# the engine's minimum memory limit, which also applies to memory reservations
+MEMORY_BYTES_MIN = 6 << 20
 
 _NO_NEW_PRIVILEGES = "no-new-privileges"
 # Log drivers that store files locally and accept size limits. Any other driver is the operator's
@@ -30,9 +31,9 @@ _BOUNDED_LOGS = frozenset({"json-file", "local"})
 
 
 def check_allowed(launch: Launch, allow: tuple[str, ...]) -> None:
-    """Raise DriverFailed("not_allowed") if the launch requests privileges that this node denies.
+    """Raise DriverFailed("not_allowed") if the launch spec requests forbidden privileges.
 
-    The error lists all of the denied privileges.
+    The error lists all of the requested privileges that this node denies.
     """
     check_paths(launch.working_dir)
     check_paths(*(mount.target for mount in launch.mounts), *(file.target for file in launch.files))
@@ -77,8 +78,8 @@ def container_config(
 ) -> dict[str, object]:
     """Return the body of POST /containers/create.
 
-    Fields that the launch leaves empty default to the image's values. `log_driver` is the engine's
-    default log driver.
+    Fields that are empty in the launch spec default to the image's values. `log_driver` is the
+    engine's default log driver.
     """
     options = launch.docker
     fixed: dict[str, object] = {
@@ -178,7 +179,8 @@ def _host_config(
         ],
         # The Mounts field does not support the exec option before engine 27.
         "Tmpfs": {mount.target: _tmpfs(mount) for mount in launch.mounts if mount.exec},
-        # With Binds, every engine version creates a missing directory.
+        # Use the Binds field, with which every engine version creates the source directory if it is
+        # missing.
         "Binds": [_bind(mount) for mount in launch.mounts if mount.create],
         "PortBindings": _bindings(launch) if _publishes(launch) else {},
     }
@@ -200,7 +202,7 @@ def _log_config(settings: DockerSettings, log_driver: str) -> dict[str, object]:
 
 
 def _capabilities(options: DockerOptions) -> dict[str, object]:
-    """Drop all capabilities and add back the task's, so that engine defaults never matter."""
+    """Drop all capabilities and add back those the task needs, overriding the engine's defaults."""
     added = {allowed.capability(name) for name in options.cap_add}
     dropped = {allowed.capability(name) for name in options.cap_drop}
     if allowed.ALL in added:

@@ -20,7 +20,7 @@ from cube.model.ids import TaskId
 log = logging.getLogger(__name__)
 
 STOP_GRACE_S = 10  # grace period before SIGKILL
-CALL_TIMEOUT_MS = 30_000  # the grace period plus slack for a busy engine
+CALL_TIMEOUT_MS = 30_000  # the grace period plus extra time in case the engine is busy
 
 
 class RevivedContainers:
@@ -31,7 +31,7 @@ class RevivedContainers:
 
     def __init__(self, engine: Callable[[], Engine]) -> None:
         self._engine = engine
-        # task id and background stop operation, by container id
+        # maps each container id to its task id and the background operation that is stopping it
         self._stopping: dict[str, tuple[TaskId, asyncio.Task[None]]] = {}
 
     def end(self, task_id: TaskId, container_id: str) -> None:

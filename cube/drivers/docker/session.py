@@ -27,12 +27,15 @@ from cube.ports.session import CLOSE_GRACE_MS
 
 # prefix of the engine's error message in the exec's output
 COULD_NOT_START = b"OCI runtime exec failed"
-# Polls for the exit code, 50 ms apart. The engine records it shortly after the streams end.
+# Number of times to poll for the exit code, at 50 ms intervals. The engine records the code shortly
+# after the streams end.
 EXIT_CODE_POLLS = 40
-# Polls for the pid, 50 ms apart. A process may print before the engine has recorded its pid.
+# Number of times to poll for the pid, at 50 ms intervals. A process may print output before the
+# engine has recorded its pid.
 PID_POLLS = 20
 POLL_INTERVAL_MS = 50
-# Attempts to resize, 50 ms apart. The terminal appears shortly after the engine responds.
+# Number of times to try resizing the terminal, at 50 ms intervals. The terminal is created shortly
+# after the engine responds.
 RESIZE_TRIES = 20
 
 

@@ -21,8 +21,8 @@ class UsageReader:
 
     def __init__(self, node_labels: NodeLabels) -> None:
         self._node_labels = node_labels
-        # Cached details of containers with local cgroups. Inspecting them each time would take ten
-        # times as long.
+        # Cached details of containers whose cgroups are on this host. Inspecting the container for
+        # every measurement would take ten times as long.
         self._known: dict[tuple[TaskId, int], Raw] = {}
 
     def sample(self, client: Client, task_id: TaskId, attempt: int, at_ms: int) -> TaskStats:

@@ -49,7 +49,8 @@ class Accounts:
             with contextlib.suppress(FileNotFoundError):
                 if os.path.samefile(self._claims / str(number), work):
                     return number
-            # Prefer the directory's current owner, whose claim is stale if the directory was moved.
+            # Prefer the user id that already owns the directory. Its claim is stale if the
+            # directory was moved.
             candidates = [number] if number in self else []
             for number in (*candidates, *self._ids_round_robin()):
                 if self._is_free(number):

@@ -6,7 +6,8 @@ supervisor.py). The command's input is descriptor 3, which is the terminal if th
 
 from __future__ import annotations
 
-import _signal as signal  # type: ignore[import-not-found]  # see supervisor.py
+# see supervisor.py for why the private _signal module is imported
+import _signal as signal  # type: ignore[import-not-found]
 import fcntl
 import os
 import termios

@@ -101,7 +101,7 @@ class Attempts:
         return [(task_id, number) for task_id in ids for number in self.paths(task_id).numbers()]
 
     def kept(self) -> list[TaskId]:
-        """Return the sorted ids of tasks that have logs but no attempts."""
+        """Return the sorted ids of tasks that still have logs but no attempt records."""
         names = sorted(os.listdir(self._directory)) if self._directory.is_dir() else []
         ids = [TaskId(name) for name in names if SAFE_ID.fullmatch(name)]
         return [
@@ -186,7 +186,10 @@ class Attempts:
         return usage(directories, pids, limit_bytes, self._clock.now_ms())
 
     def _session(self, run: Run | None) -> int:
-        """Return the command's session id, or 0 if the command has exited and the id may be reused."""
+        """Return the command's session id.
+
+        Return 0 if the command has exited, because the id may then have been reused.
+        """
         return run.pid if run is not None and start_time(run.pid) == run.start_time else 0
 
     def kill_round(self, identity: Identity, attempt: Attempt | None) -> bool:

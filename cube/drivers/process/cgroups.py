@@ -21,8 +21,8 @@ from cube.model.errors import DriverFailed
 from cube.model.launch import Launch
 
 CONTROLLERS = ("cpu", "memory", "pids")
-PERIOD_US = 100_000  # the kernel's default for both versions
-QUOTA_MIN_US = 1000  # the kernel's minimum
+PERIOD_US = 100_000  # the kernel's default CPU period in both cgroup v1 and v2
+QUOTA_MIN_US = 1000  # the kernel's minimum CPU quota
 SHARES_MIN, SHARES_MAX = 2, 262_144
 WEIGHT_MIN, WEIGHT_MAX = 1, 10_000
 # a cgroup's default weight, which is also the combined weight of all system services
@@ -58,7 +58,7 @@ class Cgroups:
         return [str(home / name) for home in self.homes.values()]
 
     def create(self, name: str, launch: Launch) -> list[str]:
-        """Create the cgroup with the launch's limits, and return its directories.
+        """Create the cgroup with the limits from the launch spec, and return its directories.
 
         If the kernel rejects a limit, remove the cgroup and raise DriverFailed. The task must not
         start without its limits.
@@ -210,7 +210,7 @@ def _settings_v2(launch: Launch) -> list[tuple[str, str, bool]]:
 
 
 def shares(cpu_milli: int) -> int:
-    """Return the cgroup v1 CPU shares for a reservation, at 1024 per core as in Docker."""
+    """Return the cgroup v1 CPU shares for a reservation, using 1024 shares per core like Docker."""
     return min(max(cpu_milli * 1024 // 1000, SHARES_MIN), SHARES_MAX)
 
 

@@ -1,12 +1,13 @@
-"""Set the user, limits and directory for a task's command or an exec, and then execute it.
+"""Set the user, limits and working directory for a command, and then execute the command.
 
-This code runs in the process that becomes the command, and uses only the standard library (see
-supervisor.py).
+The command is either a task's main command or an exec. This code runs in the process that becomes
+the command, and uses only the standard library (see supervisor.py).
 """
 
 from __future__ import annotations
 
-import _signal as signal  # type: ignore[import-not-found]  # see supervisor.py
+# see supervisor.py for why the private _signal module is imported
+import _signal as signal  # type: ignore[import-not-found]
 import ctypes
 import errno
 import os
@@ -29,11 +30,13 @@ KEYCTL_JOIN_SESSION_KEYRING = 1
 # Landlock's system calls have the same numbers on all of these architectures.
 LANDLOCK_CREATE_RULESET, LANDLOCK_ADD_RULE, LANDLOCK_RESTRICT_SELF = 444, 445, 446
 LANDLOCK_RULE_PATH_BENEATH = 1
-LANDLOCK_ACCESS_FS_REFER = 1 << 13  # moving and linking files between directories; Linux 5.19
+# the right to move and link files between directories; added in Linux 5.19
+LANDLOCK_ACCESS_FS_REFER = 1 << 13
 LANDLOCK_GET_VERSION = 1  # LANDLOCK_CREATE_RULESET_VERSION in the kernel's headers
 LANDLOCK_VERSION_MIN = 2  # the first version with LANDLOCK_ACCESS_FS_REFER
 NEVER_STARTED = 127
-ENDING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)  # signals that a supervisor survives
+# termination signals that do not kill a supervisor process
+ENDING = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 STDIN_FD = 3  # input descriptor of an interactive command
 OOM_SCORE_ADJ_OF_TASKS = b"0"
 

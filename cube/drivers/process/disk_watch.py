@@ -25,7 +25,7 @@ from cube.ports.clock import Clock
 LOG = logging.getLogger(__name__)
 
 BLOCK_BYTES = 512  # unit of st_blocks, regardless of the file system's block size
-ENTRIES_MAX = 1_000_000  # per scan; further entries are not counted
+ENTRIES_MAX = 1_000_000  # maximum directory entries per scan; further entries are not counted
 # The pause after a scan is this multiple of its duration, which caps CPU use at 5% of a core.
 IDLE_RATIO = 20
 

@@ -66,10 +66,10 @@ KILL_WAIT_MS = 15_000  # a process that survives SIGKILL for this long is stuck 
 KILL_ROUND_MS = 20  # interval between checks for surviving processes
 POLL_MS = 20  # polling interval for a supervisor that an earlier agent started
 EXIT_READ_RETRY_MS = 1000  # interval between retries when reading an attempt's exit record
-FINISH_WAIT_MS = 2000  # time for a supervisor to exit after writing its last record
+FINISH_WAIT_MS = 2000  # time allowed for a supervisor to exit after writing its last record
 FOLLOW_POLL_MS = 100  # interval between checks for new output
 QUIET_POLL_MS = 500  # slower polling for tasks without recent output, to save CPU
-READ_BYTES = 256 * 1024  # output read per call
+READ_BYTES = 256 * 1024  # maximum amount of output to read per call
 STATUS_BYTES = 64  # enough for a supervisor's one-word status
 
 
@@ -189,7 +189,7 @@ class ProcessDriver:
     async def fingerprint(self) -> DriverInfo:
         groups = self._attempts.cgroups
         attributes = {"cgroup": groups.version}
-        if os.geteuid() == ROOT:  # a non-root agent can run tasks only as itself
+        if os.geteuid() == ROOT:  # a non-root agent can run tasks only as its own user
             attributes[ALLOW] = ",".join(self._settings.words)
         if groups.controllers:
             attributes["cgroup_controllers"] = ",".join(groups.controllers)
@@ -210,7 +210,7 @@ class ProcessDriver:
 
     @host_errors
     async def kept(self) -> list[TaskId]:
-        """Return the removed tasks whose logs are kept. See cube.ports.kept.OutputKeeper."""
+        """Return the removed tasks whose logs are still stored. See cube.ports.kept.OutputKeeper."""
         return await asyncio.to_thread(self._attempts.kept)
 
     async def _sweep(self, known: set[Identity]) -> None:
@@ -223,7 +223,7 @@ class ProcessDriver:
             if identity in known:
                 continue
             async with self._lock(identity[0]):
-                # recheck, in case a start was in progress
+                # check again, in case the attempt was being started during the first check
                 if self._attempts.read(identity) is None:
                     LOG.warning("process_leftover_killed task=%s attempt=%s", *identity)
                     await asyncio.to_thread(self._attempts.kill_round, identity, None)
@@ -254,7 +254,10 @@ class ProcessDriver:
         return observation
 
     async def _earlier_start(self, identity: Identity) -> Observation | None:
-        """Return the result of an earlier start of this attempt, or None if it should be started again."""
+        """Return the result of an earlier start of this attempt.
+
+        Return None if the attempt should be started again.
+        """
         if (await self.inspect(*identity)).state is RunState.GONE:
             return None
         try:
@@ -313,8 +316,8 @@ class ProcessDriver:
         finally:
             os.close(read_fd)
         if status != b"running":
-            # Wait on the watch for this particular supervisor. By now, the attempt's watch may
-            # belong to another supervisor that is still running.
+            # Wait for this particular supervisor to exit. By now, the watch registered for the
+            # attempt may belong to another supervisor that is still running.
             await _wait_for_exit(own)
             self._watch_claimed(identity)
         if self._attempts.read(identity) is None:
@@ -512,7 +515,7 @@ class ProcessDriver:
         numbers = self._attempts.paths(task_id).numbers()
         if not numbers:
             return False
-        # the supervisor is alive, so skip reading files
+        # A watched supervisor is still alive, so there is no need to read the attempt's files.
         if (task_id, numbers[-1]) in self._watches:
             return True
         return (await self.inspect(task_id, numbers[-1])).state is RunState.RUNNING
@@ -561,7 +564,8 @@ class ProcessDriver:
                     f"/proc/{known.claim.supervisor_pid}/fd/0", os.O_RDONLY | os.O_NONBLOCK
                 )
                 try:
-                    if self._attempts.is_supervised(known):  # recheck, in case the pid was reused
+                    # check again, in case the pid was reused before the file was opened
+                    if self._attempts.is_supervised(known):
                         return unpack(read_all(fd))
                 finally:
                     os.close(fd)

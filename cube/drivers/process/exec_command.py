@@ -35,7 +35,8 @@ async def run_exec(order: bytes, timeout_ms: int, label: str) -> ExecResult:
         is_in_time = await watch.within(timeout_ms)
     finally:
         if not watch.over.is_set():
-            os.killpg(pid, signal.SIGKILL)  # not reaped yet, so the pid cannot have been reused
+            # the process has not been reaped yet, so its pid cannot have been reused
+            os.killpg(pid, signal.SIGKILL)
             await asyncio.shield(watch.over.wait())
         reading.cancel()
         await asyncio.gather(reading, return_exceptions=True)

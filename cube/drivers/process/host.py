@@ -5,18 +5,22 @@ Supervisors import this module, so it uses only the standard library (see superv
 
 from __future__ import annotations
 
-import _signal as signal  # type: ignore[import-not-found]  # see supervisor.py
+# see supervisor.py for why the private _signal module is imported
+import _signal as signal  # type: ignore[import-not-found]
 import errno
 import os
 import time
 
 from cube.drivers.process.wire import READ_BYTES, ignoring, write_file
 
-# One empty scan is not enough, because a process's environment reads as empty during an exec.
+# One scan that finds no processes is not enough, because a process's environment appears empty
+# during exec().
 EMPTY_SCANS_REQUIRED = 3
-# On a busy host, the required empty scans must together take longer than an exec.
+# The interval must be long enough that the required empty scans together outlast an exec() call,
+# even on a busy host.
 SCAN_INTERVAL_S = 0.02
-SCANS_MAX = 200  # a process that survives 4 s of SIGKILL is stuck in the kernel
+# a process that is still alive after 4 s of repeated SIGKILLs is stuck in the kernel
+SCANS_MAX = 200
 
 
 def read_text(path: str) -> str:
@@ -113,7 +117,10 @@ def marked_pids(task_id: str) -> set[int]:
 
 
 def kill_marked(task_id: str) -> None:
-    """Kill all processes with the task's id in their environment, until repeated scans find none."""
+    """Kill all processes that have the task's id in their environment.
+
+    Repeat until several consecutive scans find no such process.
+    """
     quiet = 0
     for _ in range(SCANS_MAX):
         found = marked_pids(task_id)
@@ -127,8 +134,8 @@ def kill_marked(task_id: str) -> None:
 def kill_round(pids: set[int], directories: list[str]) -> None:
     """Send SIGKILL to the processes, then prevent further forks in the cgroups.
 
-    In the opposite order, a failed fork could make the command exit with its own exit code before
-    SIGKILL arrives.
+    If forks were prevented first, a failed fork could make the command exit with its own exit code
+    before SIGKILL arrives.
     """
     for pid in pids:
         with ignoring(ProcessLookupError, PermissionError):

@@ -14,8 +14,8 @@ import os
 from cube.drivers.process.host import boot_id, read_text
 from cube.drivers.process.wire import Order, first, write_file
 
-FILE = "lease"  # in the data directory
-_DIGITS = 20  # width of the timestamp, in milliseconds since boot
+FILE = "lease"  # name of the lease file in the data directory
+_DIGITS = 20  # number of digits in the timestamp, which counts milliseconds since boot
 # When the lease expires, a live agent stops the task itself. The supervisor waits this long (at
 # most half of stop_timeout) before assuming that the agent is dead. The delay protects commands
 # that react badly to a second signal.
@@ -29,9 +29,9 @@ def write_lease(path: str, sent_ms: int) -> None:
 
 
 def read_lease(path: str) -> int | None:
-    """Return the lease time on the monotonic clock.
+    """Return the time of the last acknowledged heartbeat, on the monotonic clock.
 
-    Return None if the file is unreadable or was written before the last reboot.
+    Return None if the lease file is unreadable or was written before the last reboot.
     """
     boot, _, sent = read_text(path).partition("\n")[0].partition(" ")
     if boot != boot_id() or len(sent) != _DIGITS or not sent.isdigit():
@@ -42,7 +42,7 @@ def read_lease(path: str) -> int | None:
 class LeaseWatch:
     """A timer that tells a supervisor when to stop its task because the lease has expired.
 
-    Once stopping has begun, a renewed lease does not cancel it.
+    Once the task has begun to stop, renewing the lease does not cancel the stop.
     """
 
     def __init__(self, order: Order) -> None:

@@ -22,9 +22,11 @@ from cube.drivers.process.output import INDEX_BYTES, segment_numbers, segment_pa
 from cube.model.launch import LogChunk
 
 CHUNK_BYTES = 64 * 1024  # maximum size of a LogChunk
-# Limit on the pieces searched for the last lines, because frequent small writes create many pieces.
+# Maximum number of log pieces to search for the last lines of output. The limit is needed because
+# frequent small writes create many pieces.
 TAIL_PIECES_MAX = 65_536
-INDEX_READ_BYTES = 256 * INDEX_BYTES  # the part of an index that a stalled reader holds
+# index bytes read at a time; a stalled reader keeps this much in memory
+INDEX_READ_BYTES = 256 * INDEX_BYTES
 STREAMS = ("stdout", "stderr")
 THREADS_MAX = 2  # scanning an index holds the GIL, so more threads would only slow the event loop
 
@@ -55,7 +57,7 @@ class Piece(msgspec.Struct, frozen=True):
 
 
 class StreamReader:
-    """A reader that yields each piece of one stream once, oldest first."""
+    """A reader for one output stream that yields each byte range (Piece) once, oldest first."""
 
     def __init__(self, directory: Path, stream: str) -> None:
         self._directory, self._stream = str(directory), stream
@@ -65,9 +67,10 @@ class StreamReader:
         self._dropped = 0
 
     def new_pieces(self) -> Iterator[Piece]:
-        """Lazily yield the pieces written since the last call. The caller may stop at any piece.
+        """Lazily yield the pieces of output written since the last call.
 
-        Output that was rotated away in the meantime is skipped and counted as dropped.
+        The caller may stop iterating at any point. Output that log rotation has deleted in the
+        meantime is skipped and counted as dropped.
         """
         try:
             numbers = segment_numbers(self._directory, self._stream)
@@ -81,14 +84,17 @@ class StreamReader:
             yield from self._segment_pieces()
 
     def rewind(self, pieces: list[Piece]) -> None:
-        """Go back to this stream's oldest piece among `pieces`, which are newest first."""
+        """Rewind the reader to the oldest entry in `pieces` that belongs to this stream.
+
+        `pieces` must be ordered newest first.
+        """
         piece = next((p for p in reversed(pieces) if p.stream == self._stream), None)
         if piece is not None:
             self._segment, self._offset = piece.segment, piece.offset
             self._entries, self._at_ms, self._dropped = 0, 0, piece.dropped_bytes
 
     def _enter(self, number: int, oldest: int) -> None:
-        """Advance to the next existing segment, and count any output that was missed."""
+        """Advance to the next existing log segment, and count any output that was missed."""
         # the current segment was deleted before it was fully read
         if self._segment and oldest > self._segment:
             self._note_size(number)
@@ -139,16 +145,21 @@ class LogReader:
         self._directory = directory
         self._readers = [StreamReader(directory, s) for s in STREAMS if s in streams]
         self._since_ms = since_ms
-        self._lost: dict[str, int] = {}  # bytes whose segment was deleted before they could be read
+        # number of bytes lost because their segment was deleted before they were read
+        self._lost: dict[str, int] = {}
         if tail is not None:
-            # Keep only the positions, because a stalled client would otherwise hold every piece.
+            # Keep only the read positions. Otherwise, a stalled client would keep every log piece
+            # in memory.
             pieces = self._last_lines(_tail_pieces(self._scan()), tail)
             for reader in self._readers:
                 reader.rewind(pieces)
         self._upcoming = self._scan()
 
     def read(self, bytes_max: int) -> list[LogChunk]:
-        """Return the next chunks, about `bytes_max` in total, or [] if there is no new output."""
+        """Return the next chunks of output, totalling about `bytes_max` bytes.
+
+        Return an empty list if there is no new output.
+        """
         chunks: list[LogChunk] = []
         total = 0
         while total < bytes_max:
@@ -168,14 +179,15 @@ class LogReader:
         return chunks
 
     def _scan(self) -> Iterator[Piece]:
-        """Return the new pieces of all streams, merged by time."""
+        """Return the new pieces of output from all streams, merged in time order."""
         merged = heapq.merge(*(_timed(r.new_pieces()) for r in self._readers), key=lambda p: p[0])
         return (piece for _, piece in merged if piece.at_ms >= self._since_ms)
 
     def _last_lines(self, pieces: list[Piece], lines: int) -> list[Piece]:
-        """Return the pieces of the last `lines` lines. Both lists are newest first.
+        """Return the pieces of output that make up the last `lines` lines.
 
-        A line is counted where it ends, at a newline or at the end of its stream.
+        Both `pieces` and the result are ordered newest first. A line is counted at the point where
+        it ends, which is either a newline or the end of its stream.
         """
         left, at_end = lines, set(STREAMS)
         for position, piece in enumerate(pieces):
@@ -196,7 +208,7 @@ class LogReader:
         return pieces
 
     def _data(self, piece: Piece) -> bytes:
-        """Return a piece's data, or b"" if its segment has been deleted."""
+        """Return the bytes of a log piece, or b"" if its segment file has been deleted."""
         path = segment_path(str(self._directory), piece.stream, piece.segment) + ".log"
         try:
             with open(path, "rb", buffering=0) as segment:
@@ -206,7 +218,10 @@ class LogReader:
 
 
 def _index_entries(path: str, first: int) -> Iterator[tuple[int, int]]:
-    """Yield an index's (offset, time in ms) entries from number `first`, without keeping it open."""
+    """Yield the (offset, time in ms) entries of a log index, starting at entry `first`.
+
+    The index file is not kept open between reads.
+    """
     while True:
         try:
             with open(path, "rb") as index:
@@ -223,7 +238,7 @@ def _index_entries(path: str, first: int) -> Iterator[tuple[int, int]]:
 
 
 def _tail_pieces(pieces: Iterator[Piece]) -> list[Piece]:
-    """Return the last pieces that fit within the tail limits, newest first."""
+    """Return the most recent log pieces that fit within the tail limits, newest first."""
     kept: deque[Piece] = deque()
     size = 0
     for piece in pieces:
@@ -236,7 +251,10 @@ def _tail_pieces(pieces: Iterator[Piece]) -> list[Piece]:
 
 
 def _timed(pieces: Iterator[Piece]) -> Iterator[tuple[int, Piece]]:
-    """Pair each piece with a non-decreasing time, so that clock changes cannot reorder a stream."""
+    """Pair each log piece with a timestamp that never decreases.
+
+    This prevents clock changes from reordering a stream.
+    """
     latest_ms = 0
     for piece in pieces:
         latest_ms = max(latest_ms, piece.at_ms)

@@ -10,10 +10,11 @@ from cube.drivers.process.host import oom_kills
 
 
 class MemoryWatch:
-    """A loop that watches the OOM kill counts of running attempts.
+    """A loop that watches the OOM kill counts of running task attempts.
 
-    `running` returns the running attempts, and `directories` returns an attempt's cgroups. `tell`
-    is called once for each attempt whose count has grown since the last check.
+    The `running` callback returns the running attempts, and the `directories` callback returns an
+    attempt's cgroups. The `tell` callback is called once for each attempt whose count has grown
+    since the last check.
     """
 
     def __init__(

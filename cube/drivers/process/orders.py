@@ -1,4 +1,4 @@
-"""Convert a Launch to a launch order, the instructions that a supervisor executes.
+"""Convert a launch spec to a launch order, the instructions that a supervisor executes.
 
 All lookups and decisions are made here, not in the supervisor.
 """
@@ -20,7 +20,8 @@ from cube.model.job import Ulimit
 from cube.model.launch import Launch
 from cube.model.parsing import signals
 
-INHERITED = ("PATH", "HOME", "LANG")  # the only variables inherited from the agent
+# the only environment variables that tasks inherit from the agent
+INHERITED = ("PATH", "HOME", "LANG")
 # The fields of a task's launch order that also apply to exec commands run in the task.
 EXEC_FIELDS = (
     "dir",
@@ -38,7 +39,7 @@ Fields = list[tuple[str, bytes]]
 
 
 def check(launch: Launch, settings: ProcessSettings) -> None:
-    """Raise DriverFailed if the launch is invalid or not supported by the process driver."""
+    """Raise DriverFailed if the launch spec is invalid or the process driver cannot run it."""
     if not SAFE_ID.fullmatch(launch.task_id) or launch.attempt < 1:
         raise permanent("bad_id", f"not a task's identity: {launch.task_id!r}.{launch.attempt}")
     argv = launch.entrypoint + launch.command
@@ -63,7 +64,7 @@ def check(launch: Launch, settings: ProcessSettings) -> None:
 
 
 def environment(launch: Launch, user: User | None) -> dict[str, str]:
-    """Return the launch's environment, plus the agent's PATH, HOME and LANG as defaults.
+    """Return the task's environment, using the agent's PATH, HOME and LANG as defaults.
 
     A task that runs as another user gets that user's HOME.
     """
@@ -82,7 +83,10 @@ def order_fields(
     lease_file: Path,
     stop_signal: int,
 ) -> Fields:
-    """Return the fields of a launch order. exec_order() reuses some of them for exec commands."""
+    """Return the fields of a launch order, which tells a supervisor how to run a task.
+
+    exec_order() reuses some of these fields for exec commands.
+    """
     fields: Fields = [
         ("mode", b"supervise"),
         ("cluster_id", launch.cluster_id.encode()),
@@ -122,9 +126,10 @@ def order_fields(
 
 
 def _ulimits(launch: Launch, settings: ProcessSettings) -> tuple[Ulimit, ...]:
-    """Return the launch's ulimits, with a default for nofile.
+    """Return the ulimits in the launch spec, adding a default for `nofile`.
 
-    The agent's own limit on open files may be higher than programs expect.
+    The default is needed because the agent's own limit on open files may be higher than programs
+    expect.
     """
     if not settings.files_max or any(limit.name == "nofile" for limit in launch.ulimits):
         return launch.ulimits
@@ -161,7 +166,7 @@ def exec_order(
 
 
 def _absolute(working_dir: str) -> str:
-    """Resolve a relative working directory against the root, as in a container."""
+    """Resolve a relative working directory against the root directory, as containers do."""
     return os.path.join("/", working_dir) if working_dir else ""
 
 

@@ -10,7 +10,8 @@ import os
 
 from cube.drivers.process.wire import ignoring
 
-INDEX_BYTES = 16  # per entry: offset and ms since the epoch, 8 bytes each, big-endian
+# size of an index entry: an offset and a Unix time in ms, each 8 bytes, big-endian
+INDEX_BYTES = 16
 # with a shorter interval, a chatty task's index could grow larger than its output
 INDEX_INTERVAL_MS = 10
 INDEX_SHARE = 8  # a segment rotates when its index reaches 1/8 of the segment size

@@ -16,10 +16,10 @@ from cube.model.ids import TaskId
 
 
 def open_pidfd(pid: int, started: int) -> int | None:
-    """Return a pidfd for this exact process, or None if it is gone or a zombie.
+    """Return a pidfd for the process with this pid and start time.
 
-    Running out of descriptors or memory raises OSError instead of returning None, because the
-    process may still be alive.
+    Return None if the process no longer exists or is a zombie. Running out of descriptors or memory
+    raises OSError instead, because the process may still be alive.
     """
     try:
         fd = os.pidfd_open(pid)
@@ -27,7 +27,8 @@ def open_pidfd(pid: int, started: int) -> int | None:
         if is_resource_exhaustion(error):
             raise
         return None
-    stat = stat_of(pid)  # read after opening the pidfd, so that pid reuse is detected
+    # Read the process status after opening the pidfd, so that a reused pid is detected.
+    stat = stat_of(pid)
     if stat is None and not _has_ended(fd):
         os.close(fd)
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE), f"/proc/{pid}/stat")
@@ -60,7 +61,10 @@ def is_process(pid: int, started: int) -> bool:
 
 
 def send_signal(pid: int, started: int, number: int) -> bool:
-    """Send a signal to this exact process. Return False if it has exited."""
+    """Send a signal to the process with this pid and start time.
+
+    Return False if the process has exited.
+    """
     fd = open_pidfd(pid, started)
     if fd is None:
         return False
@@ -76,7 +80,7 @@ def send_signal(pid: int, started: int, number: int) -> bool:
 def signal_session(pid: int, started: int, number: int, *, wake: bool = True) -> None:
     """Signal every process group in the session that this process leads.
 
-    With `wake`, also send SIGCONT so that stopped processes handle the signal.
+    If `wake` is true, SIGCONT is sent as well, so that stopped processes can handle the signal.
     """
     if not is_process(pid, started):
         return
@@ -105,14 +109,15 @@ def orphans(pid: int, started: int, task_id: TaskId) -> set[int]:
 
 
 class ProcessWatch:
-    """A watcher that sets `over` and calls `on_end` when a process exits.
+    """A watcher that sets the `over` event and calls `on_end` when a process exits.
 
     If the watched process is a child of the current process, it is also reaped.
     """
 
     def __init__(self, pidfd: int, on_end: Callable[[], None]) -> None:
         self.over = asyncio.Event()
-        self.exit_code: int | None = None  # set on exit, for child processes only
+        # set when the process exits, but only if it is a child process
+        self.exit_code: int | None = None
         self._pidfd = pidfd
         self._on_end = on_end
         self._loop = asyncio.get_running_loop()
@@ -173,7 +178,8 @@ async def read_pipe(fd: int, buffer: bytearray, bytes_max: int) -> None:
 
 def drain_pipe(fd: int, buffer: bytearray, bytes_max: int) -> bool:
     """Append the pipe's available data to `buffer`. Return False at EOF."""
-    for _ in range(64):  # bounded, so that a fast writer cannot starve the event loop
+    # Limit the number of reads, so that a fast writer cannot starve the event loop.
+    for _ in range(64):
         try:
             data = os.read(fd, 65536)
         except BlockingIOError:

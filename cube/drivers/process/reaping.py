@@ -40,14 +40,15 @@ from cube.model.ids import ClusterId, NodeId, TaskId
 LOG = logging.getLogger(__name__)
 
 ORDER_LINK = "/memfd:cube-order"  # link target of a supervisor's descriptor 0 in /proc
-ORDER_BYTES_MAX = 8 << 20  # above the kernel's limit for argv plus environment
-# Each round takes 20 ms. A process that survives 5 s of SIGKILL is stuck in the kernel.
+# larger than the kernel's limit on the combined size of argv and the environment
+ORDER_BYTES_MAX = 8 << 20
+# Each round of SIGKILL takes 20 ms. A process that is still alive after 5 s is stuck in the kernel.
 KILL_ROUNDS = 250
 KILL_INTERVAL_S = 0.02
 
 
 class LiveAttempt(msgspec.Struct, frozen=True):
-    """An attempt whose supervisor is still running."""
+    """A task attempt whose supervisor is still running."""
 
     node_id: NodeId
     task_id: TaskId
@@ -154,9 +155,9 @@ def _kill_attempt(live_attempt: LiveAttempt, groups: Cgroups) -> None:
 
 
 def _kill_cgroups(homes: list[Path]) -> int:
-    """Kill unsupervised processes in attempts' cgroups, and delete the cgroups.
+    """Kill any unsupervised processes in the cgroups of task attempts, and delete the cgroups.
 
-    Return the number of cgroups that still had processes.
+    Return the number of cgroups that still contained processes.
     """
     killed_count = 0
     for home in homes:

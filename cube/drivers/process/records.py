@@ -68,7 +68,7 @@ class Exit(msgspec.Struct, frozen=True):
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """The reason for killing an attempt, recorded before SIGKILL is sent."""
+    """The reason for killing a task attempt, recorded before SIGKILL is sent."""
 
     version: int
     reason: str
@@ -109,7 +109,7 @@ class TaskPaths:
         return self.attempts / str(number)
 
     def numbers(self) -> list[int]:
-        """Return the sorted numbers of the attempts that have a directory."""
+        """Return the numbers of the task's attempts that have a directory, in ascending order."""
         try:
             names = [entry.name for entry in self.attempts.iterdir()]
         except (FileNotFoundError, NotADirectoryError):

@@ -20,7 +20,8 @@ from cube.model.sessions import ExecOrder, ExecOutput
 from cube.ports.session import CLOSE_GRACE_MS
 
 READ_BYTES = 32 * 1024  # maximum size of one read of output
-# Writes block beyond this size. A large pipe saves context switches on a busy host.
+# Writes block once the pipe holds this many bytes. A large pipe reduces context switches on a busy
+# host.
 PIPE_BYTES = 256 * 1024
 END_OF_TRANSMISSION = b"\x04"  # ^D, which signals end of input on a terminal
 

@@ -28,15 +28,18 @@ class ProcessSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cgroup_root: str = CGROUP_ROOT
     # parent of the tasks' cgroups, relative to the root of each hierarchy
     cgroup_parent: str = CGROUP_PARENT
-    # Privileges that tasks may request (cube.model.security.privileges.PROCESS_ALLOW_WORDS).
+    # Privileges that tasks may request. The valid values are in
+    # cube.model.security.privileges.PROCESS_ALLOW_WORDS.
     allow: tuple[str, ...] = ()
-    users: tuple[str, ...] = USERS_DEFAULT  # users that tasks may request if the agent runs as root
-    user: str = ""  # default user of tasks; if empty, each task gets its own account
+    # user accounts that tasks may ask to run as, if the agent runs as root
+    users: tuple[str, ...] = USERS_DEFAULT
+    user: str = ""  # user that tasks run as by default; if empty, each task gets its own account
     # first and last uid of per-task accounts
     accounts: tuple[int, int] = account_range(ACCOUNTS_DEFAULT)
     claims: str = CLAIMS  # directory where the agents on a host reserve per-task uids
     closed: str = ""  # reason for rejecting new tasks; empty if they are accepted
-    # like `closed`, but ignored while `allow` includes root, which a reload can change
+    # Like `closed`, a reason for rejecting new tasks. This one is ignored while `allow` includes
+    # root. Reloading the configuration can change `allow`.
     closed_unless_root: str = ""
     # default soft limit on open files; 0 means that tasks inherit the agent's limit
     files_max: int = 0
@@ -51,5 +54,5 @@ class ProcessSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def words(self) -> tuple[str, ...]:
-        """Return the privileges that this node allows; see `allowed_process_privileges`."""
+        """Return the privileges that this node grants to tasks (see `allowed_process_privileges`)."""
         return allowed_process_privileges(self.allow, self.users, self.user)

@@ -38,7 +38,8 @@ def spawn(order: bytes, out: int, err: int, label: str, stdin: int | None = None
                 (os.POSIX_SPAWN_DUP2, order_fd, 0),
                 (os.POSIX_SPAWN_DUP2, out, 1),
                 (os.POSIX_SPAWN_DUP2, err, 2),
-                # must come last, because it may overwrite a descriptor that is duplicated above
+                # Set up stdin last, because doing so may overwrite a descriptor that is duplicated
+                # above.
                 *stdin_actions,
             ],
             setsid=True,

@@ -26,7 +26,8 @@ LOG_TAIL_BYTES = 2000  # how much of the supervisor's log an error message inclu
 
 LOG = logging.getLogger(__name__)
 
-TRAVERSE, TRAVERSE_BY_OTHERS = 0o011, 0o001  # execute bits: traverse a directory without listing it
+# execute bits, which allow traversing a directory but not listing it
+TRAVERSE, TRAVERSE_BY_OTHERS = 0o011, 0o001
 
 
 def allow_traversal(directory: Path) -> None:

@@ -65,11 +65,13 @@ BOOTSTRAP = (
     "import sys; sys.path.insert(0, sys.argv[1]); "
     "from cube.drivers.process.supervisor import main; main()"
 )
-# Each round takes 1–50 ms. A process that survives 10 s of SIGKILL is stuck in the kernel.
+# Each round of SIGKILL takes 1–50 ms. A process that is still alive after 10 s is stuck in the
+# kernel.
 KILL_ROUNDS = 200
-DRAIN_READS_MAX = 64  # 4 MiB in total; an unprivileged user's pipe holds at most 1 MiB
+DRAIN_READS_MAX = 64  # enough reads for 4 MiB; an unprivileged user's pipe holds at most 1 MiB
 RECORD_BYTES = 4096  # space reserved for the exit record: one disk block, padded with spaces
-MESSAGE_CHARS_MAX = 500  # fits in RECORD_BYTES even at six bytes per escaped character
+# short enough to fit in RECORD_BYTES even if every character is escaped as six bytes
+MESSAGE_CHARS_MAX = 500
 PR_SET_CHILD_SUBREAPER = 36
 # On shutdown, the host sends SIGTERM to every process, including supervisors, and SIGKILL 90 s
 # later. A command that exits in between counts as interrupted, regardless of its exit code.
@@ -83,7 +85,10 @@ OOM_SCORE_ADJ = b"-998"
 
 
 class Supervisor:
-    """The supervisor of one attempt, from claiming it to recording its exit."""
+    """The supervisor of one task attempt.
+
+    It handles everything from claiming the attempt to recording its exit.
+    """
 
     def __init__(self, order: Order) -> None:
         self._order = order
@@ -98,11 +103,13 @@ class Supervisor:
 
     def run(self) -> None:
         prctl(PR_SET_CHILD_SUBREAPER, 1)
-        # Fallback in case the next call fails, so that the agent's score is not inherited.
+        # Set a fallback OOM score first, so that the supervisor does not keep the agent's score if
+        # the next call fails.
         set_oom_score_adj(OOM_SCORE_ADJ_OF_TASKS)
         set_oom_score_adj(OOM_SCORE_ADJ)
         for number in ENDING:
-            signal.signal(number, signal.SIG_IGN)  # never exit before the command does
+            # the supervisor must never exit before the command does
+            signal.signal(number, signal.SIG_IGN)
         signal.signal(signal.SIGTERM, self._on_term)
         if not self._claim():
             self._report_status(b"claimed")
@@ -252,7 +259,10 @@ class Supervisor:
             self._streams[fd] = StreamFiles(directory, stream, segment_bytes, segments)
 
     def _watch(self) -> int:
-        """Write output and reap orphans until the command has ended. Return its exit code."""
+        """Log the command's output and reap orphans until the command exits.
+
+        Return the command's exit code.
+        """
         poll = select.poll()
         for fd in (self._wake_fd, *self._streams):
             poll.register(fd, select.POLLIN)
@@ -397,14 +407,14 @@ def close_from(lowest: int) -> None:
     """
     for name in os.listdir("/proc/self/fd"):
         if int(name) >= lowest:
-            with ignoring(OSError):  # listdir's own descriptor is already closed
+            with ignoring(OSError):  # the descriptor that listdir() used is already closed
                 os.close(int(name))
 
 
 def main() -> None:
     """Execute the launch order read from descriptor 0.
 
-    For an interactive exec (mode "attached"), this never returns.
+    For an interactive exec command (mode "attached"), this function never returns.
     """
     order = unpack(read_all(0))
     mode = first(order, "mode")

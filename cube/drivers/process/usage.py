@@ -68,7 +68,7 @@ def _field(path: str, name: str) -> int | None:
 
 def _cpu_ms_of_process(pid: int) -> int:
     fields = read_text(f"/proc/{pid}/stat").rpartition(")")[2].split()
-    # Include the CPU time of children that the process has reaped.
+    # Include the CPU time of the child processes that this process has reaped.
     return sum(map(int, fields[11:15])) * 1000 // TICKS_PER_S
 
 

@@ -31,7 +31,7 @@ class User(msgspec.Struct, frozen=True):
     uid: int
     gid: int
     groups: tuple[int, ...]  # all of the user's groups, including `gid`
-    home: str  # empty if unknown
+    home: str  # home directory, or empty if unknown
     is_own: bool = False  # True for an unnamed account dedicated to one task
 
 
@@ -74,12 +74,12 @@ def own_user(work: Path, accounts: Accounts) -> User:
 def _missing_privileges(requested: str, user: User, settings: ProcessSettings) -> tuple[str, ...]:
     """Return the privileges that are needed to run as `user` but are not allowed on this node."""
     allowed = settings.words
-    if ROOT in (user.uid, user.gid):  # also catches accounts that are root under another name
+    if ROOT in (user.uid, user.gid):  # this also detects accounts that are root under another name
         return missing_privileges(PROCESS_ALLOW_WORDS, ",".join(allowed))
     if missing := missing_privileges(required_process_privileges(requested), ",".join(allowed)):
         return missing
     first, last = settings.accounts
-    # These ids are reserved for other tasks.
+    # The uids and gids in this range are reserved for other tasks.
     if any(first <= number <= last or number == PROXY_UID for number in (user.uid, user.gid)):
         return missing_privileges(PROCESS_ALLOW_WORDS, ",".join(allowed))
     is_named = any(

@@ -1,6 +1,7 @@
-"""The formats shared by supervisor and driver: the launch order and an attempt's records.
+"""The data formats that the supervisor and the process driver share.
 
-Supervisors import this module, so it uses only the standard library (see supervisor.py).
+These are the launch order and the records of a task attempt. Supervisors import this module, so it
+uses only the standard library (see supervisor.py).
 """
 
 from __future__ import annotations

@@ -70,7 +70,7 @@ class FileBlobs:
         self._pool = ThreadPoolExecutor(THREADS, thread_name_prefix="blobs")
         self._is_open = False
         self._sizes: dict[str, int] = {}
-        # file fingerprint at the last successful hash check, by digest
+        # maps each digest to the file's fingerprint at its last successful hash check
         self._verified: dict[str, FileFingerprint] = {}
 
     async def run(
@@ -103,7 +103,10 @@ class FileBlobs:
         return f"cannot use {self._directory}: {error.strerror or error}"
 
     def close_later(self, fd: int) -> None:
-        """Close a descriptor in a thread, because closing a deleted file blocks while it is freed."""
+        """Close a descriptor in a worker thread.
+
+        Closing a deleted file blocks while its disk space is freed.
+        """
         try:
             self._pool.submit(os.close, fd)
         except RuntimeError:  # the agent is stopping
@@ -211,7 +214,7 @@ class FileBlobs:
             if opened is None:
                 return False
             os.close(opened[0])
-            if opened[1].inode != look.inode:  # a valid copy has already replaced it
+            if opened[1].inode != look.inode:  # a valid copy has already replaced the corrupt file
                 return False
             for former in os.scandir(quarantine):
                 with contextlib.suppress(FileNotFoundError):
@@ -224,9 +227,9 @@ class FileBlobs:
             _log.error("blob_damaged digest=%s kept_in=%s", digest, quarantine)
 
     def lose(self, digest: str, failure: DiskFailed) -> None:
-        """Forget a blob that cannot be read, for example because of a bad sector.
+        """Stop tracking a blob that cannot be read, for example because of a bad sector.
 
-        The file stays until another node's copy replaces it or the disk recovers.
+        The file is kept until a copy from another node replaces it or the disk recovers.
         """
         self._forget(digest)
         _log.error("blob_unreadable digest=%s cause=%s", digest, failure)
@@ -328,9 +331,10 @@ class FileReader:
         return piece
 
     def _read(self, first: int, count: int) -> tuple[bytes, bool | None]:
-        """Read a chunk, and return it with a flag that shows whether the digest matches.
+        """Read a chunk of the blob, and return the chunk and a verification flag.
 
-        The flag is None until the result is known.
+        The flag is True if the blob matches its digest, False if it does not, and None until the
+        result is known.
         """
         piece = os.pread(self._fd, count, first)
         if self._stat_fingerprint is None or first != self._hashed_bytes:
@@ -346,11 +350,16 @@ class FileReader:
         if fd >= 0:
             self._store.close_later(fd)
 
-    __del__ = close  # needed because a generator that never started does not run its finally block
+    # Also close on garbage collection, because a generator that never started does not run its
+    # finally block.
+    __del__ = close
 
 
 class FileArriving:
-    """A blob that is being written to a temporary file. See `Arriving` for the interface."""
+    """An incoming blob that is being written to a temporary file.
+
+    See `Arriving` for the interface.
+    """
 
     def __init__(self, store: FileBlobs, path: Path, fd: int) -> None:
         self._store = store
@@ -382,7 +391,8 @@ class FileArriving:
         while rest:
             rest = rest[os.pwrite(self._fd, rest, self.size_bytes + len(data) - len(rest)) :]
         self._hash.update(data)
-        # Update the size in the thread, because the caller may be cancelled and resume later.
+        # Update the size in the worker thread, because the caller may be cancelled and later resume
+        # the transfer.
         self.size_bytes += len(data)
 
     def reader(self) -> FileReader:

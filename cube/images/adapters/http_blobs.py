@@ -27,7 +27,8 @@ CONNECT_TIMEOUT_S = 3.0
 ANSWER_S = 3.0
 HOLD_TIMEOUT_S = 30.0  # the peer responds within 5 s unless its disk is busy
 STALL_TIMEOUT_S = 10.0  # after this timeout, the rest of the blob can be fetched from another node
-CONNECTIONS_MAX = 256  # total across all peers, for both transfers and short requests
+# maximum connections to all peers combined, including transfers and short requests
+CONNECTIONS_MAX = 256
 
 
 class HttpBlobs(HttpPeers):

@@ -23,18 +23,20 @@ from cube.model.images.repository import Blob, Repository
 from cube.model.lifecycle import NodeStatus
 from cube.model.units import plural
 
-COPIES = 2  # enough to survive the loss of any one machine
-# A node that is down for less than this remains a holder, because a restart does not justify moving
-# gigabytes.
+COPIES = 2  # enough copies to survive the loss of any one machine
+# A node that is down for less than this time keeps its assigned blobs, because a restart does not
+# justify moving gigabytes of data.
 DOWN_FOR_MS = 600_000
 # Unreferenced blobs are kept this long, because their push may still be running. Pushing 10 GB over
 # a slow link takes hours.
 UNNEEDED_MS = 86_400_000
-UNNEEDED_DISK_FULL_MS = 3_600_000  # retention of unreferenced blobs when the disk is full
+UNNEEDED_DISK_FULL_MS = 3_600_000  # how long unreferenced blobs are kept when the disk is full
 CACHED_MS = 3_600_000  # how long a surplus copy is kept after its last use
-# retention of a surplus copy on a full disk; a reader may still resume
+# How long a surplus copy is kept when the disk is full. A reader may still resume its download.
 CACHED_DISK_FULL_MS = 60_000
-CLEAR_PERCENT = 5  # hysteresis in percentage points, so a node at the limit does not flap
+# hysteresis in percentage points, so that a disk near the limit does not alternate between full and
+# not full
+CLEAR_PERCENT = 5
 NEVER_PERCENT = 100
 NAMED_MAX = 3  # maximum number of nodes named in a warning
 
@@ -70,7 +72,10 @@ class DiskSpaceGauge:
 
 
 def may_hold(node: Node, now_ms: int) -> bool:
-    """Return True if the node is a member, has free space and has not been down for long."""
+    """Return True if the node can store blobs.
+
+    The node must be a cluster member, have free space and not have been down for long.
+    """
     if node.status is NodeStatus.LEFT or node.facts.images_full:
         return False
     return node.status is not NodeStatus.DOWN or now_ms - node.status_at_ms < DOWN_FOR_MS
@@ -98,9 +103,10 @@ def disk_full_warning(nodes: Mapping[NodeId, Node]) -> str:
 
 
 def ranked(digest: str, nodes: Iterable[NodeId]) -> list[NodeId]:
-    """Rank nodes for a blob by rendezvous hashing. The first COPIES nodes are its holders.
+    """Rank the nodes for a blob by rendezvous hashing.
 
-    When a node joins or leaves, only its own share of blobs moves.
+    The first COPIES nodes should store the blob. When a node joins or leaves, only that node's
+    share of the blobs moves.
     """
     return sorted(nodes, key=lambda node: _weight(digest, node))
 
@@ -110,9 +116,9 @@ def _weight(digest: str, node: NodeId) -> tuple[bytes, NodeId]:
 
 
 def is_holder(me: NodeId, digest: str, nodes: Collection[NodeId]) -> bool:
-    """Return True if node `me` is one of the blob's holders.
+    """Return True if node `me` is one of the nodes that should store the blob.
 
-    The result matches ranked(), but this function can usually return early.
+    The result is consistent with ranked(), but this function can usually return early.
     """
     if me not in nodes:
         return False
@@ -135,7 +141,7 @@ def lacking_bytes(wanted: Mapping[str, int], here: Mapping[str, int], others: in
 
 
 def needed(repositories: Mapping[str, Repository]) -> dict[str, int]:
-    """Return the sizes of the blobs that the cluster's images use, by digest."""
+    """Return a mapping from digest to size for the blobs that the cluster's images use."""
     return {
         blob.digest: blob.size_bytes
         for repository in repositories.values()
@@ -201,10 +207,11 @@ class Spread:
     """
 
     def __init__(self) -> None:
-        # assigned source, by receiving node, in order of assignment
+        # maps each receiving node to its assigned source node, in order of assignment
         self._source: dict[NodeId, NodeId] = {}
         self._sent: Counter[NodeId] = Counter()
-        self._failures: Counter[NodeId] = Counter()  # number of failed downloads, by source node
+        # number of failed downloads from each source node
+        self._failures: Counter[NodeId] = Counter()
 
     def choose(self, asker: NodeId, have: Collection[NodeId], avoid: Set[NodeId]) -> NodeId | None:
         """Assign a source to `asker` and return it, or return None if there is no candidate.

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-CLEAR_PERCENT = 125  # percentage of the minimum free space; prevents flapping near the limit
+# margin, as a percentage of the minimum free space, that prevents flapping near the limit
+CLEAR_PERCENT = 125
 
 
 class LowSpaceDetector:

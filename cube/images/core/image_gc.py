@@ -19,8 +19,9 @@ from cube.model.diagnostics.node_gc import DiskRoom, ImageVerdict
 from cube.model.images.references import ImagePulled, ImageSeen, canonical, digest_in, repository
 from cube.model.units import format_duration
 
-RECORDS_MAX = 5_000  # images tracked per node; any further ones are never removed
-NAMES_MAX = 100  # names tracked per image
+# maximum number of images tracked per node; images beyond this limit are never removed
+RECORDS_MAX = 5_000
+NAMES_MAX = 100  # maximum number of names tracked per image
 NEVER_PERCENT = 100  # a threshold that disk usage can never exceed
 
 
@@ -42,7 +43,7 @@ class ImageRecord(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     names: tuple[str, ...]
     pulled_at_ms: int
-    used_at_ms: int  # when it was last pulled or seen in use
+    used_at_ms: int  # time at which the image was last pulled or seen in use
 
 
 class ImageMemory:
@@ -61,7 +62,10 @@ class ImageMemory:
         return tuple(self._records[key] for key in sorted(self._records))
 
     def pulled(self, pulled: ImagePulled, now_ms: int) -> None:
-        """Record a pull. An image that was already present and untracked stays untracked."""
+        """Record that an image was pulled.
+
+        An image that was already present but untracked remains untracked.
+        """
         known = self._records.get(pulled.id)
         if known is not None:
             names = tuple(sorted({*known.names, pulled.name}))[:NAMES_MAX]

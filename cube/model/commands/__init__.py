@@ -1,7 +1,7 @@
-"""The commands that can be appended to the log. cube.statemachine has one function for each.
+"""The commands that can be appended to the Raft log.
 
-Ids and random seeds are part of the command. Times come from the log entry, which is timestamped by
-the leader.
+cube.statemachine has one function for each command. Ids and random seeds are part of the command.
+Times come from the log entry, which is timestamped by the leader.
 """
 
 from __future__ import annotations

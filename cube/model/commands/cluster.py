@@ -34,7 +34,7 @@ class ChangeSettings(msgspec.Struct, frozen=True, tag="settings"):
     finished_per_slot: int | None = None
     finished_for_ms: int | None = None
     finished_beyond_ms: int | None = None
-    network: NetworkSettings | None = None  # the address range can be set only once
+    network: NetworkSettings | None = None  # the network's address range can be set only once
     certificates: CertificateSettings | None = None
     ingress: IngressSettings | None = None
     hold_level: bool | None = None
@@ -47,16 +47,19 @@ class RaiseLevel(msgspec.Struct, frozen=True, tag="level"):
 
 
 class StartRebalance(msgspec.Struct, frozen=True, tag="rebalance"):
-    """A command to start rebalancing, which moves a few tasks at a time for as long as that helps."""
+    """A command to start rebalancing tasks across nodes.
+
+    Rebalancing moves a few tasks at a time, for as long as the moves improve the balance.
+    """
 
 
 class CorrectTime(msgspec.Struct, frozen=True, tag="time"):
-    """A command to correct cluster time that was `ahead_ms` ahead of most nodes' clocks.
+    """A command to correct the cluster time when it is `ahead_ms` ahead of most nodes' clocks.
 
-    Cluster time is reset to the entry's timestamp, and so are all times recorded while the clock
-    was wrong. `decided` lists the cron jobs whose last due time will come around again; they must
-    not run a second time. A negative `ahead_ms` means that time jumped forward. Deadlines are then
-    extended by that amount, because no progress was possible during the jump.
+    Cluster time is reset to the entry's timestamp, as are all times that were recorded while the
+    clock was wrong. `decided` lists the cron jobs whose last scheduled time will occur again; these
+    jobs must not run a second time. A negative `ahead_ms` means that time jumped forward. Deadlines
+    are then extended by the size of the jump, because no progress was possible during it.
     """
 
     term: int
@@ -88,7 +91,10 @@ class SetEligibility(msgspec.Struct, frozen=True, tag="eligibility"):
 
 
 class SetDrain(msgspec.Struct, frozen=True, tag="drain"):
-    """A command to drain a node within `deadline_ms` of the entry's time. None cancels the drain."""
+    """A command to drain a node within `deadline_ms` of the log entry's timestamp.
+
+    A `deadline_ms` of None cancels the drain.
+    """
 
     node_id: NodeId
     deadline_ms: int | None
@@ -108,4 +114,5 @@ class RemoveNode(msgspec.Struct, frozen=True, tag="remove_node"):
     """
 
     node_id: NodeId
-    compromised: bool = False  # remove the node even if it is up, without waiting for its leases
+    # if True, remove the node even if it is up, without waiting for its leases to expire
+    compromised: bool = False

@@ -1,4 +1,4 @@
-"""Commands with which users manage jobs and tasks."""
+"""Commands that users issue to manage jobs and tasks."""
 
 from __future__ import annotations
 
@@ -36,7 +36,10 @@ class SubmitJob(msgspec.Struct, frozen=True, tag="submit"):
 
 
 class ScaleJob(msgspec.Struct, frozen=True, tag="scale"):
-    """A command to create a job version that differs only in `counts`, keyed by group name."""
+    """A command to create a job version that differs only in its task counts.
+
+    `counts` maps group names to their new task counts.
+    """
 
     job: str
     counts: dict[str, int]

@@ -1,4 +1,4 @@
-"""The leader's plans, and the nodes' reports about their tasks."""
+"""Commands that carry scheduling plans from the leader and task reports from the nodes."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from cube.model.deployment import DeploymentStep
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.lifecycle import Health, TaskState
 
-PLACEMENTS_MAX = 10_000  # per plan; the scheduler produces at most 3,000
-REPORTS_MAX = 1_000  # per ReportTasks command
+PLACEMENTS_MAX = 10_000  # maximum placements per plan; the scheduler produces at most 3,000
+REPORTS_MAX = 1_000  # maximum number of reports per ReportTasks command
 
 
 class GroupPlacement(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -40,12 +40,13 @@ class PlannedStop(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RunStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A decision about a cron job's due times, from just after `after_ms` to `scheduled_at_ms`.
+    """A decision about a cron job's scheduled times within an interval.
 
-    The last due time starts a run, or is skipped if `starts` is False. `missed` counts the earlier
-    due times, which get no run, and `missed_at_ms` is the latest of them. The decision is applied
-    only if the job is still at `version`, no due time after `after_ms` has been handled, and
-    `overlap` allows the run.
+    The interval runs from just after `after_ms` to `scheduled_at_ms`. The last scheduled time
+    starts a run, or is skipped if `starts` is False. `missed` counts the earlier scheduled times,
+    which get no run, and `missed_at_ms` is the latest of them. The decision is applied only if the
+    job is still at `version`, no scheduled time after `after_ms` has been handled, and `overlap`
+    allows the run.
     """
 
     job_id: JobId
@@ -58,9 +59,10 @@ class RunStep(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RunEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The end of a cron run, identified by the run's own `job_id`.
+    """A record that a cron run has ended.
 
-    It is applied only if all of the run's tasks have finished.
+    `job_id` is the id of the run itself. The record is applied only if all of the run's tasks have
+    finished.
     """
 
     job_id: JobId
@@ -86,8 +88,9 @@ class ApplyPlan(msgspec.Struct, frozen=True, tag="plan"):
     stops: tuple[PlannedStop, ...] = ()
     updates: tuple[
         tuple[TaskId, int], ...
-    ] = ()  # (task, new version) pairs that need no new container
-    reaps: tuple[TaskId, ...] = ()  # finished and released tasks to delete
+    ] = ()  # (task, new version) pairs for updates that do not need a new container
+    # tasks to delete, which have finished and released their resources
+    reaps: tuple[TaskId, ...] = ()
     run_ends: tuple[RunEnd, ...] = ()
     run_steps: tuple[RunStep, ...] = ()
     deployments: tuple[DeploymentStep, ...] = ()

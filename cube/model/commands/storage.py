@@ -30,7 +30,7 @@ class StoreVersion(msgspec.Struct, frozen=True, tag="store"):
 
 
 class RemoveStored(msgspec.Struct, frozen=True, tag="unstore"):
-    """A command to remove a secret or config that no job uses."""
+    """A command to remove a secret or config that is not used by any job."""
 
     kind: StoredKind
     name: str

@@ -51,7 +51,7 @@ class CreateJoinToken(msgspec.Struct, frozen=True, tag="join_token_create"):
 class UseJoinToken(msgspec.Struct, frozen=True, tag="join_token_use"):
     """A record that a node used a join token to get a certificate.
 
-    Repeated use by the same node counts only once.
+    Repeated use of the token by the same node counts only once.
     """
 
     hash: bytes
@@ -93,7 +93,10 @@ class RemoveToken(msgspec.Struct, frozen=True, tag="token_remove"):
 
 
 class InstallGossipKey(msgspec.Struct, frozen=True, tag="key_install"):
-    """The first step of a gossip key rotation. Nodes start accepting the new key but do not use it."""
+    """The first step of a gossip key rotation.
+
+    Nodes start accepting packets encrypted with the new key, but do not yet encrypt with it.
+    """
 
     key: GossipKey
 
@@ -134,7 +137,10 @@ class BeginCaRotation(msgspec.Struct, frozen=True, tag="ca_begin"):
 
 
 class ResealSecrets(msgspec.Struct, frozen=True, tag="ca_reseal"):
-    """The leader's command to re-encrypt secrets, without creating versions or affecting tasks."""
+    """The leader's command to re-encrypt secrets.
+
+    It does not create new versions or affect any tasks.
+    """
 
     cluster_key_id: str
     values: tuple[ResealedValue, ...]
@@ -144,9 +150,10 @@ class ResealSecrets(msgspec.Struct, frozen=True, tag="ca_reseal"):
 
 
 class EndRotationPhase(msgspec.Struct, frozen=True, tag="ca_phase"):
-    """The leader's command to end a CA rotation phase, valid only if no node is still pending.
+    """The leader's command to end a phase of a CA rotation.
 
-    Ending the last phase invalidates the old CA and the old cluster key.
+    The command is valid only if every node has completed the phase. Ending the last phase
+    invalidates the old CA and the old cluster key.
     """
 
     cluster_key_id: str

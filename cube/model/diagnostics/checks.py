@@ -7,12 +7,13 @@ from typing import assert_never
 from cube.model.job import CheckSpec, CheckType, DriverName
 from cube.model.task import TaskPort
 
-DESCRIPTION_CHARS_MAX = 80  # long enough for users to find the path or command in the job file
+# long enough for users to recognise the path or command from their job file
+DESCRIPTION_CHARS_MAX = 80
 _SHELLS = frozenset({"sh", "/bin/sh", "bash", "/bin/bash"})
 
 
 def target_of(port: TaskPort, driver: str) -> int:
-    """Return the port number that the task's program listens on, since users know that number."""
+    """Return the port that the task's program listens on, which is the port users recognise."""
     return port.target if port.target and driver != DriverName.PROCESS else port.host
 
 

@@ -10,7 +10,7 @@ from cube.model.ids import NodeId
 
 
 class Obstacle(enum.StrEnum):
-    """A reason code for why a node cannot run a task."""
+    """A code that identifies why a node cannot run a task."""
 
     NOT_READY = "not_ready"
     INELIGIBLE = "ineligible"
@@ -33,14 +33,15 @@ class ExplanationKind(enum.StrEnum):
     """The kind of problem that an explanation describes."""
 
     UNPLACED = "unplaced"  # no node can run the task
-    WAITING = "waiting"  # waiting for a dependency, delay or rollout; nothing has failed
+    # the task is waiting for a dependency, a delay or a rollout; nothing has failed
+    WAITING = "waiting"
     FAILING = "failing"  # the task is failing or has just failed
     FLAPPING = "flapping"  # the task is running but has failed recently
     MEMORY = "memory"  # the task is running, but some of its processes were OOM-killed
-    STOPPED = "stopped"  # stopped on request
+    STOPPED = "stopped"  # the task was stopped on request
     # the tasks are running but unreachable from other tasks; the explanation lists no slots
     NETWORK = "network"
-    CERTIFICATE = "certificate"  # a site's certificate is overdue
+    CERTIFICATE = "certificate"  # the TLS certificate for an ingress site is overdue
     # The job is in its desired state, but only because its newest version failed and was rolled
     # back. The explanation lists no slots.
     ROLLED_BACK = "rolled_back"
@@ -61,7 +62,10 @@ class Reason(msgspec.Struct, frozen=True):
 
 
 class NodeExplanation(msgspec.Struct, frozen=True):
-    """The reasons why one node cannot run a task. If there are none, the node could run it."""
+    """The reasons why one node cannot run a task.
+
+    If there are no reasons, the node is able to run the task.
+    """
 
     node_id: NodeId
     node: str

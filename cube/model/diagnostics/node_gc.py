@@ -15,15 +15,15 @@ class ImageVerdict(msgspec.Struct, frozen=True, kw_only=True):
 
     id: str
     names: tuple[str, ...]
-    size_bytes: int  # includes layers shared with other images
+    size_bytes: int  # image size, including layers shared with other images
     used_at_ms: int = 0
     keep: str = ""
 
 
 class OutputVerdict(msgspec.Struct, frozen=True, kw_only=True):
-    """The decision on whether the leftovers of a finished task can be removed.
+    """The decision on whether the files left by a finished task can be removed.
 
-    The leftovers can be removed once the task is no longer in the cluster state. Until then, `keep`
+    The files can be removed once the task is no longer in the cluster state. Until then, `keep`
     gives the reason to keep them and `name` is the task's name.
     """
 
@@ -53,7 +53,7 @@ class Waste(msgspec.Struct, frozen=True, kw_only=True):
     outputs: tuple[OutputVerdict, ...] = ()
     path: str = ""
     room: DiskRoom | None = None
-    room_wanted_bytes: int = 0  # 0 disables automatic removal
+    room_wanted_bytes: int = 0  # free space to maintain; 0 disables automatic image removal
     problems: tuple[str, ...] = ()
 
 

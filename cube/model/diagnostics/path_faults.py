@@ -1,4 +1,7 @@
-"""Diagnose network faults between tasks from the nodes' probe reports, and suggest remedies."""
+"""Diagnose faults in the network that connects tasks, and suggest remedies.
+
+The diagnosis is based on the probe results that the nodes report.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,10 @@ class PathFault(msgspec.Struct, frozen=True):
 
 
 def answers_probes(state: ClusterState, node: Node) -> bool:
-    """Return True if the node is expected to answer probes, so a missing reply indicates a fault."""
+    """Return True if the node is expected to answer network probes.
+
+    For such a node, a missing reply indicates a fault.
+    """
     is_up = node.status is NodeStatus.READY and not node.restarting_until_ms
     return is_up and node.facts.mesh.path is not None and in_mesh(state.settings, node)
 

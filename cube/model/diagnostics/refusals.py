@@ -20,7 +20,8 @@ TRANSIENT = frozenset(
         "network_not_ready",
         "no_account",
         "no_directory",
-        "no_driver",  # the node also reports the missing driver, so it gets no more tasks
+        # the node also reports that the driver is missing, so no more tasks are placed on it
+        "no_driver",
         "out_of_processes",
         "partner_gone",
         "pull_failed",
@@ -47,7 +48,7 @@ IMAGE_ERRORS = frozenset(
     }
 )
 
-# Errors that are specific to the node, so the task may work on another one.
+# Errors that are specific to the node, so the task may succeed on another node.
 NODE_ERRORS = frozenset(
     {
         PORT_TAKEN,
@@ -63,7 +64,7 @@ NODE_ERRORS = frozenset(
     }
 )
 
-# The job file key to check, by error code.
+# Maps each error code to the job file key that the user should check.
 KEYS = {
     "command_missing": "command",
     "command_not_found": "command",
@@ -78,7 +79,8 @@ KEYS = {
     "device_missing": "docker",
     "network_missing": "docker.network_mode",
 }
-BAD_OPTION = frozenset({"engine_refused", "bad_option"})  # the error message names the key
+# errors whose message names the job file key at fault
+BAD_OPTION = frozenset({"engine_refused", "bad_option"})
 
 # Errors whose message already explains how to fix them.
 SELF_EXPLANATORY = frozenset(

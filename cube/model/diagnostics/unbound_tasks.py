@@ -18,7 +18,7 @@ def unbound_warnings(state: ClusterState) -> list[str]:
     )
     job_ids = {task.job_id for task in tasks if task is not None and not task.ended}
     jobs = [state.jobs[job_id] for job_id in job_ids if job_id in state.jobs]
-    # A restart would repeat the work of a batch job, and is rejected for a cron job.
+    # Restarting a batch job would repeat its work, and a cron job cannot be restarted.
     finite = sorted(job.name for job in jobs if job.spec.type in (JobType.BATCH, JobType.CRON))
     services = sorted(job.name for job in jobs if job.name not in finite)
     found = []

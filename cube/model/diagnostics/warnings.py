@@ -77,7 +77,8 @@ def _unshared_volumes(spec: JobSpec) -> list[str]:
     messages: list[str] = []
     first: dict[str, str] = {}
     for name, group in spec.groups.items():
-        if spec.is_everywhere(group):  # each node has its own volume anyway
+        # a group that runs on every node has a separate volume on each node anyway
+        if spec.is_everywhere(group):
             continue
         for number, mount in enumerate(group.mounts):
             if not mount.is_sticky or mount.shared:

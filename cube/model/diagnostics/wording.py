@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import re
 
-_CACHE_SIZE = 4096  # cache size; a cluster mostly repeats the same few messages
+_CACHE_SIZE = 4096  # cache size; a cluster tends to produce the same few messages repeatedly
 
 # Each pattern matches a whole message, and user-supplied text is never rewritten.
 _REWORDED = (

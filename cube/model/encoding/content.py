@@ -20,7 +20,7 @@ _PLAIN = frozenset((str, int, bool, bytes, float, type(None)))
 
 
 class _Shape(NamedTuple):
-    """A struct type's encoded field names, in order, and their defaults."""
+    """The encoded field names of a struct type, in order, and their default values."""
 
     tag: object
     names: tuple[str, ...]
@@ -38,7 +38,8 @@ def default_of(field: msgspec.structs.FieldInfo) -> object:
 def _shape_of(kind: type[msgspec.Struct]) -> _Shape:
     fields = msgspec.structs.fields(kind)
     names = tuple(field.name for field in fields)
-    # Pad the names, because attrgetter does not return a tuple for a single name.
+    # Add dummy attribute names, because attrgetter does not return a tuple when given a single
+    # name.
     values = operator.attrgetter(*names, "__class__", "__class__")
     return _Shape(
         kind.__struct_config__.tag,
@@ -49,7 +50,7 @@ def _shape_of(kind: type[msgspec.Struct]) -> _Shape:
 
 
 def content(value: Any) -> object:
-    """Convert a value to maps, lists and scalars, omitting fields that have their default."""
+    """Convert a value to maps, lists and scalars, omitting fields that have their default value."""
     if type(value) in _PLAIN:
         return value
     if isinstance(value, msgspec.Struct):
@@ -66,9 +67,12 @@ def content(value: Any) -> object:
         return {key: content(item) for key, item in value.items()}
     if isinstance(value, (tuple, list)):
         return [content(item) for item in value]
-    return value  # an enum or a set of scalars
+    return value  # the value is an enum or a set of scalars
 
 
 def encode_content(value: object) -> bytes:
-    """Encode a value's canonical form for hashing or measuring. It cannot be decoded."""
+    """Encode a value in canonical form, for hashing it or measuring its size.
+
+    The result cannot be decoded.
+    """
     return codec.encode_part(content(value))

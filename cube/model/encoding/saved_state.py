@@ -50,13 +50,13 @@ class SavedHeader(msgspec.Struct, frozen=True, kw_only=True):
     nodes: int
     tasks: int
     program: str  # the Cube version that saved the file
-    mac: str = ""  # in hex; empty in files from release 0.2.0
+    mac: str = ""  # the header's MAC in hex; empty in files from release 0.2.0
 
 
 def signed(header: SavedHeader, cluster_key: bytes) -> SavedHeader:
     """Return a copy of the header with its MAC set."""
     key = hashlib.blake2b(key=cluster_key, digest_size=MAC_BYTES, person=b"cube-backup").digest()
-    # List the fields explicitly, so that adding one later does not invalidate existing files.
+    # List the fields explicitly, so that adding a field later does not invalidate existing files.
     fields = (
         header.version,
         header.cluster_id,

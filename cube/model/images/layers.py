@@ -1,8 +1,9 @@
 """Check that an image contains the layers that its configuration lists.
 
 A Docker Engine finds a cached layer by its digest or by its diff id, which is the digest of the
-unpacked layer. It then skips the download, and never compares the two. An image that lists another
-image's diff ids could therefore read that image's files.
+unpacked layer. If it finds the layer, it skips the download and never checks that the digest and
+the diff id match. An image that lists another image's diff ids could therefore read that image's
+files.
 
 Source: "Layer DiffID" and "Layer ChainID" in opencontainers/image-spec.
 """
@@ -16,19 +17,20 @@ from typing import Any
 
 _GZIP = b"\x1f\x8b"
 _GZIP_WBITS = 31
-_CHUNK_BYTES = 1 << 20  # unpacked bytes held in memory at a time
+_CHUNK_BYTES = 1 << 20  # maximum number of unpacked bytes held in memory at once
 # Engines identify a stack of layers by the digest of "DIGEST DIGEST". A layer with that text as
 # its content would have the id of the whole stack.
 _CHAIN_BYTES = 2 * len(f"sha256:{'0' * 64}") + 1
 _CHAIN_START = b"sha256:"
-# The JSON decoder blocks all other threads. An index of the maximum size has about 25,000 values.
+# Limit the number of JSON values, because decoding blocks all other threads. An image index of the
+# maximum size has about 25,000 values.
 JSON_VALUES_MAX = 100_000
 _MANIFEST_KEYS = ("schemaVersion", "mediaType", "config", "layers", "manifests")
 _DESCRIPTOR_KEYS = ("mediaType", "digest", "size", "urls")
 
 
 class LayerHasher:
-    """An incremental calculator of the diff id of a plain or gzip-compressed layer."""
+    """A hasher that incrementally computes the diff id of a plain or gzip-compressed layer."""
 
     def __init__(self, unpacked_bytes_max: int) -> None:
         self.unpacked_bytes = 0
@@ -39,7 +41,7 @@ class LayerHasher:
         self._unpacker = zlib.decompressobj(_GZIP_WBITS)
 
     def update(self, piece: bytes) -> None:
-        """Add the next piece of the layer. Raise ValueError if it is damaged or too large."""
+        """Hash the next chunk of the layer. Raise ValueError if the layer is corrupt or too large."""
         if self._is_gzip is None:
             self._is_gzip = piece.startswith(_GZIP)
         if not self._is_gzip:
@@ -70,7 +72,10 @@ class LayerHasher:
 
 
 def diff_ids_in(config: bytes) -> set[str]:
-    """Return the diff ids in an image's configuration. Raise ValueError if it is ambiguous."""
+    """Return the diff ids listed in an image's configuration.
+
+    Raise ValueError if the configuration is ambiguous.
+    """
     rootfs = _fields(_decode(config or b"{}"), ("rootfs",)).get("rootfs")
     diff_ids = _fields(rootfs, ("diff_ids",)).get("diff_ids") or []
     if not isinstance(diff_ids, list) or not all(isinstance(item, str) for item in diff_ids):
@@ -79,7 +84,10 @@ def diff_ids_in(config: bytes) -> set[str]:
 
 
 def check_unambiguous(manifest: bytes) -> None:
-    """Raise ValueError if an engine could find other blobs in a valid manifest than Cube does."""
+    """Raise ValueError if a container engine and Cube could read a manifest differently.
+
+    Even a valid manifest can be written so that the two would find different blobs in it.
+    """
     fields = _fields(_decode(manifest), _MANIFEST_KEYS)
     listed = (*(fields.get("layers") or ()), *(fields.get("manifests") or ()))
     for descriptor in (fields.get("config"), *listed):

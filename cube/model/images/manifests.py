@@ -28,12 +28,16 @@ _SCHEMA_1 = re.compile(r"application/vnd\.docker\.distribution\.manifest\.v1\+(j
 _PLATFORM = re.compile(r"[a-z0-9][a-z0-9._-]{0,31}(/[a-z0-9][a-z0-9._-]{0,31}){1,2}")
 _UNKNOWN = "unknown/unknown"  # the platform of attestations, which are listed alongside the images
 MANIFEST_BYTES_MAX = 4 << 20  # the smallest size limit that the distribution specification allows
-# Anything larger is an error or an attack. The limit also keeps sums of sizes from overflowing.
+# A larger size indicates an error or an attack. The limit also prevents overflow when sizes are
+# added up.
 SIZE_BYTES_MAX = 1 << 50
 
 
 class Platform(msgspec.Struct, frozen=True):
-    """An image platform. `text` is a string such as linux/arm64/v8, or empty if it is invalid."""
+    """The platform that an image runs on.
+
+    `text` is a string such as linux/arm64/v8, or is empty if the platform is invalid.
+    """
 
     os: str = ""
     architecture: str = ""
@@ -156,7 +160,10 @@ def _subject(raw: _RawManifest) -> str:
 
 
 def _deduplicate(descriptors: tuple[Descriptor, ...]) -> tuple[Descriptor, ...]:
-    """Validate descriptors and drop duplicates, as images can repeat layers. May raise ValueError."""
+    """Validate the descriptors and remove duplicates, since an image can repeat a layer.
+
+    Raise ValueError if a descriptor is invalid.
+    """
     by_digest: dict[str, Descriptor] = {}
     for descriptor in descriptors:
         if not BLOB_DIGEST.fullmatch(descriptor.digest):

@@ -39,9 +39,10 @@ DEFAULT_REGISTRY = "docker.io"
 
 
 def split_registry(name: str) -> tuple[str, str]:
-    """Split a name into its registry (empty if it has none) and the rest."""
+    """Split an image name into its registry, which may be empty, and the rest of the name."""
     first, slash, rest = name.partition("/")
-    # A repository's path has no capital letters, so Docker treats such a component as a host.
+    # Repository paths cannot contain capital letters, so Docker treats a first component that
+    # contains any as a host name.
     is_host = "." in first or ":" in first or first == "localhost" or first != first.lower()
     is_registry = slash and is_host
     return (first, rest) if is_registry else ("", name)
@@ -86,11 +87,11 @@ class ImageSeen(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ImagePulled(msgspec.Struct, frozen=True, kw_only=True):
-    """A notification that a pull gave an image a new name.
+    """A notification that pulling an image added a new name for it.
 
     `was_here` is True if the image was already present under other names.
     """
 
     id: str
-    name: str  # in canonical form
+    name: str  # image name in canonical form
     was_here: bool

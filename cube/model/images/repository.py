@@ -1,6 +1,7 @@
-"""The cluster's own image repositories, with names and digests as in the distribution spec.
+"""The image repositories that the cluster itself hosts.
 
-Source: "Pulling manifests" in opencontainers/distribution-spec.
+Names and digests follow the OCI distribution specification. Source: "Pulling manifests" in
+opencontainers/distribution-spec.
 """
 
 from __future__ import annotations
@@ -19,14 +20,15 @@ TAG = re.compile(r"[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}")
 # SHA-256 is the only algorithm that every engine uses
 BLOB_DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 REPOSITORIES_MAX = 1_000
-IMAGES_MAX = 1_000  # per repository, whether or not jobs use them
-TAGS_MAX = 1_000  # per repository; the oldest tags are evicted
+IMAGES_MAX = 1_000  # maximum number of images per repository, including images that no job uses
+TAGS_MAX = 1_000  # maximum number of tags per repository; the oldest are evicted
 REFERRERS_MAX = 500  # signatures and similar artifacts per repository; the oldest are evicted
 BLOBS_MAX = 2_000  # per image; enough for 20 platforms with 100 layers each
-# across all images; at this limit, blobs add 15 MB to each state snapshot
+# Maximum number of blobs across all images. At this limit, the blob records add 15 MB to each state
+# snapshot.
 BLOBS_IN_ALL_MAX = 200_000
 MEDIA_TYPE_CHARS_MAX = 255  # RFC 6838 allows 127 characters each for type and subtype
-PLATFORMS_MAX = 100  # per image
+PLATFORMS_MAX = 100  # maximum number of platforms per image
 PLATFORM_CHARS_MAX = 100
 
 
@@ -64,10 +66,10 @@ class PushedImage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Repository(msgspec.Struct, frozen=True, kw_only=True):
-    """A repository of images, ordered from oldest to newest push.
+    """A repository of images, ordered by push time, oldest first.
 
-    `tags` maps tag names to digests. `tag_order` has the tag names in push order, and may include
-    removed ones.
+    `tags` maps tag names to digests. `tag_order` lists the tag names in the order they were pushed,
+    and may include removed tags.
     """
 
     name: str
@@ -98,7 +100,7 @@ class Repository(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Repositories(Protocol):
-    """A lookup of repositories by name."""
+    """An interface for looking up repositories by name."""
 
     def get(self, name: str, /) -> Repository | None: ...
 
@@ -114,7 +116,7 @@ def resolve_tag(repositories: Repositories, image: str) -> str:
 
 
 def has(repositories: Repositories, image: str, digest: str) -> bool:
-    """Return True if the repository that `image` names exists and contains `digest`."""
+    """Return True if the image's repository exists and contains `digest`."""
     own = split_own(image)
     repository = None if own is None else repositories.get(own[0])
     return repository is not None and repository.image(digest) is not None
@@ -130,7 +132,10 @@ def is_repository(name: str) -> bool:
 
 
 def short(digest: str) -> str:
-    """Abbreviate a digest as Docker does. The short form is also accepted after an @."""
+    """Abbreviate a digest as Docker does.
+
+    The short form is also accepted after the @ in an image reference.
+    """
     return digest.removeprefix("sha256:")[:12]
 
 

@@ -17,24 +17,25 @@ import msgspec
 
 from cube.model.ids import TaskId
 
-# The cluster uses the first range in which the founding node has no interface, route, peer or name
-# server.
+# Candidate address ranges. The cluster uses the first range that does not overlap any interface,
+# route, peer or name server of the node that creates the cluster.
 RANGES = ("10.212.0.0/14", "10.164.0.0/14", "10.116.0.0/14", "10.68.0.0/14")
-NODE_NUMBER_MAX = 511  # the number of /24s in half a /14, excluding number 0
+NODE_NUMBER_MAX = 511  # the number of /24 subnets in half of a /14 range, excluding subnet 0
 TASK_NUMBER_MIN, TASK_NUMBER_MAX = 2, 254
-SERVICE_NUMBER_MAX = 65_000  # just under a quarter of a /14
+SERVICE_NUMBER_MAX = 65_000  # just under a quarter of the addresses in a /14 range
 GATEWAY_NUMBER = 1
-DOMAIN = "cube"  # DNS suffix for names between tasks, as in db.shop.cube
-ALIASES_MAX = 16  # per group
-NETWORKS_MAX = 16  # per group
+DOMAIN = "cube"  # DNS suffix of the names that tasks use to reach each other, as in db.shop.cube
+ALIASES_MAX = 16  # maximum number of aliases per group
+NETWORKS_MAX = 16  # maximum number of networks per group
 UNREACHABLE_MAX = 8  # maximum number of nodes in a PathReport
 PORTS_TAKEN_MAX = 64  # maximum number of port conflicts that a node reports
 
 
 class MeshKind(enum.StrEnum):
-    """How a node takes part in the task network.
+    """The way in which a node takes part in the task network.
 
-    With `engine`, the node's tasks use the local engine's networks and cannot reach other nodes.
+    If the kind is `engine`, the node's tasks use the local container engine's networks and cannot
+    reach other nodes.
     """
 
     KERNEL = "kernel"
@@ -145,7 +146,7 @@ def services_network(range_: str) -> str:
 
 
 def first_service_number(job: str, group: str) -> int:
-    """Return the first candidate for the number that selects a service's virtual IP address.
+    """Return the first service number to try when allocating a service's virtual IP address.
 
     The number is derived from a hash, so a job usually gets the same address each time.
     """

@@ -1,4 +1,7 @@
-"""Public TLS certificates for sites: one per host name, cluster-wide, ordered over ACME."""
+"""Public TLS certificates for sites, obtained through ACME.
+
+The whole cluster shares one certificate for each host name.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +15,13 @@ OFF = "off"
 ACCOUNT, ORDER = "acme/account", "acme/order"
 
 CHALLENGE_LIFETIME_MS = 600_000  # much longer than a CA needs to validate a challenge
-CHALLENGES_MAX = 16  # orders run one at a time and have one or two challenges each
+# ample, since ACME orders run one at a time and have one or two challenges each
+CHALLENGES_MAX = 16
 TOKEN_CHARS_MAX = 256
 ANSWER_CHARS_MAX = 512
 CERTIFICATES_MAX = 1_000  # maximum number of host names; same as the limit on secrets
 NAME_CHARS_MAX = 253
-CA_CHARS_MAX = 32_768  # enough for a few certificates
+CA_CHARS_MAX = 32_768  # long enough for a few CA certificates
 
 
 class CertificateSettings(msgspec.Struct, frozen=True):
@@ -56,7 +60,8 @@ class SiteCertificate(msgspec.Struct, frozen=True, kw_only=True):
     from_ms: int = 0
     until_ms: int = 0
     authority: str = ""
-    # times the private key was reported stolen; ACME orders begun before a theft are rejected
+    # number of times the private key was reported stolen; ACME orders that began before a theft are
+    # rejected
     thefts: int = 0
 
 

@@ -26,7 +26,8 @@ HTTP_PORT, HTTPS_PORT = 80, 443
 # Directories in the proxy's container for the agent's read-only files and for the admin socket (see
 # sites.adapters.caddy).
 DIRECTORY, ADMIN_DIRECTORY = "/run/cube", "/run/cube-admin"
-PROXY_UID = 69_999  # above the uids of human and systemd accounts, and below those of process tasks
+# higher than the uids of human and systemd accounts, and lower than those of process tasks
+PROXY_UID = 69_999
 CONFIG_FILE, SOCKET = "caddy.json", "admin.sock"
 CHALLENGES = "challenges"  # subdirectory with one answer file per pending ACME challenge
 
@@ -88,7 +89,10 @@ def site_port(group: GroupSpec) -> str:
 
 
 def ingress_job(image: str) -> JobSpec:
-    """Return the proxy's job spec as the cluster submits it. Only operators may change the job."""
+    """Return the job spec that the cluster submits for the proxy.
+
+    Only operators may change the job.
+    """
     group = GroupSpec(
         driver=DriverName.DOCKER,
         image=image,

@@ -10,7 +10,8 @@ import functools
 from typing import Protocol
 
 PATTERN_CHARS_MAX = 256
-VALUE_CHARS_MAX = 256  # attribute values are truncated to this; names and labels are shorter
+# attribute values are truncated to this length; names and labels are always shorter
+VALUE_CHARS_MAX = 256
 # Memory limit for one compiled pattern. It allows about 600 instructions; typical patterns have 5
 # to 100. Matching a node id then takes up to 0.3 ms, compared to 5 ms with RE2's default of 8 MiB.
 PATTERN_BYTES_MAX = 8 << 10
@@ -18,7 +19,8 @@ PATTERN_BYTES_MAX = 8 << 10
 # leader matches the patterns against 300 nodes on its event loop.
 STEPS_MAX = 500
 PATTERN_CACHE_SIZE = 1024  # number of compiled patterns to cache
-# each pattern is matched once per value, however often the scheduler runs
+# Cache match results, so that each pattern is matched against each value only once, no matter how
+# often the scheduler runs.
 MATCH_CACHE_SIZE = 16_384
 
 _NOT_SUPPORTED = "lookahead, lookbehind and backreferences are not supported"
@@ -44,7 +46,7 @@ def found_in(pattern: str, value: str) -> bool:
 def pattern_error(pattern: str) -> str:
     """Return the reason why the pattern is invalid, or an empty string if it is valid.
 
-    The reason is worded to follow the subject of a sentence.
+    The reason is a phrase without a subject, which the caller must supply.
     """
     compiled = _compiled(pattern)
     return compiled if isinstance(compiled, str) else ""
@@ -65,7 +67,7 @@ def _compiled(pattern: str) -> _Pattern | str:
 
     options = re2.Options()
     options.max_mem = PATTERN_BYTES_MAX
-    options.log_errors = False  # RE2 would write errors to stderr, bypassing the log
+    options.log_errors = False  # otherwise RE2 would write errors to stderr, bypassing the log
     options.never_capture = True
     try:
         compiled: _Pattern = re2.compile(pattern, options)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 
-_STANDARD = (  # numbered from 1
+_STANDARD = (  # in order of signal number, starting at 1
     "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE",
     "ALRM", "TERM", "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ",
     "VTALRM", "PROF", "WINCH", "IO", "PWR", "SYS",

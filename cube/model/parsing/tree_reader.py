@@ -20,7 +20,8 @@ from cube.model import units
 from cube.model.errors import BadConfig, ConfigError
 from cube.model.parsing.tree_text import FILE, INT_DIGITS_MAX, RepeatedKeys
 
-ERRORS_MAX = 200  # per file, so that the response to a malicious file stays small
+# maximum number of errors per file, so that the response to a malicious file stays small
+ERRORS_MAX = 200
 INTEGER_MAX = (1 << 63) - 1  # the largest integer that the codec and all engines support
 NUMBER_END = 10**INT_DIGITS_MAX - 1  # tree_text clamps larger numbers to this value
 LINE_CHARS_MAX = 4096  # default length limit for a string
@@ -36,12 +37,15 @@ E = TypeVar("E", bound=enum.StrEnum)
 
 _BARE_KEY = re.compile(r"[A-Za-z0-9_-]+")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029\ud800-\udfff]")
-# characters that no file, argv or environment can hold
+# characters that are not allowed in a file, a command-line argument or an environment variable
 _UNPRINTABLE = re.compile(r"[\x00\ud800-\udfff]")
 
 
 class Errors:
-    """A collector that keeps up to ERRORS_MAX errors of one file and counts the rest."""
+    """A collector of the errors in one file.
+
+    It keeps up to ERRORS_MAX errors and only counts the rest.
+    """
 
     def __init__(self) -> None:
         self.found: list[ConfigError] = []
@@ -106,7 +110,8 @@ def kind(value: object) -> str:
     """Return a user-friendly name for the value's type."""
     if isinstance(value, bool):
         return "true or false"
-    if isinstance(value, int | float):  # "a number" would be confusing for NaN or a huge integer
+    # describing NaN or a huge integer as "a number" would be confusing
+    if isinstance(value, int | float):
         return "a number" if as_text(value) is not None else shown(value)
     if isinstance(value, str):
         return "text"
@@ -118,7 +123,10 @@ def kind(value: object) -> str:
 
 
 def text_problem(value: str, *, chars_max: int = LINE_CHARS_MAX, lines: bool = False) -> str:
-    """Return why the text is invalid, or an empty string. `lines` allows line breaks and tabs."""
+    """Return the reason why the text is invalid, or an empty string if it is valid.
+
+    Line breaks and tabs are allowed only if `lines` is true.
+    """
     if len(value) > chars_max:
         return f"is {len(value)} characters long; at most {chars_max} are accepted"
     if (_UNPRINTABLE if lines else _CONTROL).search(value):
@@ -127,7 +135,10 @@ def text_problem(value: str, *, chars_max: int = LINE_CHARS_MAX, lines: bool = F
 
 
 def as_text(value: object) -> str | None:
-    """Convert a string, number or boolean to text as TOML spells it. Return None for other values."""
+    """Format a string, number or boolean as text, following TOML's conventions.
+
+    Return None for values of any other type.
+    """
     if isinstance(value, str):
         return value
     if isinstance(value, bool):
@@ -175,7 +186,7 @@ class Table:
         return self._tree.get(key) is not None
 
     def ok(self, *keys: str) -> bool:
-        """Return True if none of the keys has an error, in which case their values can be compared."""
+        """Return True if no error was recorded for these keys, so their values are safe to compare."""
         return self._failed.isdisjoint(keys)
 
     def error(self, key: str, problem: str, hint: str = "") -> None:
@@ -269,7 +280,7 @@ class Table:
     def choice(
         self, key: str, values: type[E], default: E, *, required: bool = False, but: str = ""
     ) -> E:
-        """Read a member of the enum `values`, rejecting the value given in `but`."""
+        """Read a member of the enum `values`. The value passed as `but` is not accepted."""
         value = self.raw(key)
         if value is None and not required:
             return default
@@ -347,7 +358,10 @@ class Table:
         pattern: re.Pattern[str] | None = None,
         accepted: str = "",
     ) -> tuple[str, ...]:
-        """Read a list of strings totalling at most `bytes_max` bytes. `lines` allows line breaks."""
+        """Read a list of strings whose total size is at most `bytes_max` bytes.
+
+        Line breaks are allowed only if `lines` is true.
+        """
         if isinstance(self._tree.get(key), str):
             self._known[key] = None
             self.error(key, "must be a list of texts, not text", 'write ["…", "…"]')
@@ -426,7 +440,7 @@ def _unknown_key_hint(key: str, known: list[str], synonyms: Mapping[str, str]) -
 
 
 def spelling_hint(word: str, words: list[str]) -> str:
-    if len(word) < 3:  # too short to guess: `=` is as close to `>=` as to `==`
+    if len(word) < 3:  # too short for a reliable suggestion: `=` is as close to `>=` as to `==`
         return ""
     near = difflib.get_close_matches(word[:KEY_CHARS_SHOWN].lower(), words, n=1, cutoff=0.6)
     return _did_you_mean("".join(near))

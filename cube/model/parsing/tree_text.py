@@ -18,8 +18,8 @@ FILE = "(file)"  # the path of an error that concerns the file as a whole
 TEXT_BYTES_MAX = 512 * 1024
 # tomllib takes quadratic time in the number of parts of a dotted key (8,000 parts take 0.6 s)
 KEY_PARTS_MAX = 32
-# These limits bound tomllib's run time: up to 25 µs per dot, 10 µs per value or line, and 1 µs per
-# digit (while blocking other threads). The largest valid job stays below them.
+# These limits bound tomllib's run time. Parsing takes up to 25 µs per dot, 10 µs per value or line,
+# and 1 µs per digit (while blocking other threads). The largest valid job stays within the limits.
 DOTS_MAX = 20_000
 PIECES_MAX = 100_000
 PIECE_CHARS_MAX = 16_384

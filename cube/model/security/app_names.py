@@ -40,11 +40,11 @@ PUBLIC_REGISTRIES = frozenset(
 )
 # The highest ulimits that allow neither real-time scheduling nor a negative nice value.
 _ORDINARY_CPU_LIMITS = {"rtprio": 0, "nice": 20}
-# Docker accepts an id prefix as short as one digit
+# Docker accepts an image id prefix as short as one hex digit
 _IMAGE_ID = re.compile(r"(sha256:)?[0-9a-f]{1,64}")
 
 
-@once_per_object  # claiming a name reads every spec in the cluster
+@once_per_object  # cached, because claiming a name requires scanning every job spec in the cluster
 def names_in(spec: JobSpec) -> tuple[str, ...]:
     """Return the sorted `KIND=VALUE` names of the resources that the spec refers to.
 
@@ -105,7 +105,10 @@ def _host_names(group: GroupSpec) -> Iterator[str]:
 
 
 def _raises_cpu_priority(limit: Ulimit) -> bool:
-    """Return True if the limit lets a task run ahead of ordinary processes, such as the agent."""
+    """Return True if the ulimit lets a task take CPU priority over ordinary processes.
+
+    The agent is one such process.
+    """
     ordinary = _ORDINARY_CPU_LIMITS.get(limit.name)
     return ordinary is not None and not 0 <= limit.hard <= ordinary
 

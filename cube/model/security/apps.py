@@ -16,16 +16,17 @@ import msgspec
 from cube.model.security.privileges import ALLOW_WORDS, AS_USER, PROCESS_ALLOW_WORDS
 
 APPS_MAX = 500
-# separate limits for owned and for granted names; all names are stored in every snapshot
+# This limit applies separately to owned names and to granted names. It is needed because every
+# snapshot stores all names.
 NAMES_PER_APP_MAX = 1_000
-VALUE_CHARS_MAX = 300  # enough for a host name with a short path
+VALUE_CHARS_MAX = 300  # long enough for a host name with a short path
 APP_ACCEPTED = "up to 40 lower-case letters, digits and hyphens, and not cube or cube-…"
-# Values of `allow=` that only applications need. Jobs outside an application can always use these
-# features.
+# Values of `allow=` for features that require a grant only within an application. Jobs outside an
+# application can always use these features.
 APP_ALLOW_WORDS = ("bridge", "labels", "priority", "process", "realtime")
 _APP = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
 _PORT = re.compile(r"[1-9][0-9]{0,4}(/udp)?")
-_SITE = re.compile(r"[^A-Z:/]+(/.*[^/])?")  # the normalized form in which a job's sites are named
+_SITE = re.compile(r"[^A-Z:/]+(/.*[^/])?")  # matches a site name in normalized form
 
 
 class NameKind(enum.StrEnum):
@@ -47,7 +48,7 @@ class NameKind(enum.StrEnum):
         return f"{self.value}={value}"
 
 
-# The grant for all images and registry logins that a node has.
+# The grant that allows an application to use all of a node's images and registry logins.
 NODE_IMAGES = NameKind.REGISTRY.of("local")
 # The kinds of names that an application can own. The other kinds can only be granted.
 OWNABLE = (
@@ -78,13 +79,15 @@ class ChangeApp(msgspec.Struct, frozen=True, tag="app"):
 
 
 class App(msgspec.Struct, frozen=True):
-    """The names that an application owns or has been granted.
+    """The resource names that an application owns or has been granted.
 
-    An application may change objects whose names it owns, but may only use objects whose names it
-    was granted. All tuples are sorted. `claimed` lists the owned volumes that were claimed on first
-    use instead of being assigned. A node may still have older data under such a name, and the
-    cluster state has no record of that data. `since` holds the log index at which each name was
-    claimed on first use, because earlier events with that name concern another owner's object.
+    An application may modify an object if it owns the object's name. If it was only granted the
+    name, it may use the object but not modify it. All tuples are sorted.
+
+    `claimed` lists the owned volumes that were claimed on first use instead of being assigned. A
+    node may still have older data under such a name, and the cluster state has no record of that
+    data. `since` holds the log index at which each name was claimed on first use, because earlier
+    events with that name concern another owner's object.
     """
 
     owned: tuple[str, ...] = ()
@@ -93,7 +96,10 @@ class App(msgspec.Struct, frozen=True):
     since: dict[str, int] = {}
 
     def may_use(self, name: str) -> bool:
-        """Return whether the application's jobs may use the name. A granted host includes its paths."""
+        """Return True if the application's jobs may use the resource name.
+
+        A grant for a host name also covers all paths on that host.
+        """
         host = name.partition("/")[0] if name.startswith(NameKind.SITE.of("")) else name
         return name in self.owned or name in self.granted or host in self.granted
 
@@ -110,12 +116,19 @@ def split_name(name: str) -> tuple[NameKind, str]:
 
 
 def is_app(app: str) -> bool:
-    """Return True if this is a valid application name. The `cube-` prefix is for Cube's own jobs."""
+    """Return True if the string is a valid application name.
+
+    The `cube-` prefix is reserved for Cube's own jobs.
+    """
     return _APP.fullmatch(app) is not None and app.partition("-")[0] != "cube"
 
 
 def has_prefix(app: str, name: str) -> bool:
-    """Return True if the value equals the application's name or starts with it plus a separator."""
+    """Return True if the value in a `KIND=VALUE` name is prefixed with the application's name.
+
+    The value must either equal the application's name or start with that name followed by a
+    separator.
+    """
     kind, value = split_name(name)
     # The names of Cube's own secrets, such as cert/HOST, contain a slash.
     separators = "_.-/" if kind is NameKind.IMAGE else "_.-"

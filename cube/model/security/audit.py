@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import msgspec
 
-# per field; limited because notes are kept in the log and in every node's memory
+# Maximum length of each field. The limit is needed because audit notes are kept in the log and in
+# every node's memory.
 TEXT_CHARS_MAX = 200
 
 

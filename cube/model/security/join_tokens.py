@@ -9,10 +9,12 @@ import msgspec
 
 from cube.model.ids import NodeId
 
-JOIN_TOKENS_MAX = 100  # per cluster; by default a token is valid for one hour and one host
+# maximum number of join tokens per cluster; by default, a token is valid for one hour and admits
+# one host
+JOIN_TOKENS_MAX = 100
 # The state stores one node id per use. To add more nodes, use a token with unlimited uses ("any").
 JOIN_USES_MAX = 250
-JOIN_LIFETIME_MS = 3_600_000  # the default; enough time to set up the next host
+JOIN_LIFETIME_MS = 3_600_000  # default token lifetime; long enough to set up the next host
 
 # description of a permanent token
 PERMANENT = "of [cluster] secret_file, or made by an older version"
@@ -29,7 +31,7 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, kw_only=True):
     created_at_ms: int = 0
     expires_at_ms: int | None = None  # None if the token never expires
     uses: int | None = None  # number of nodes that may join; None means unlimited
-    used_by: tuple[NodeId, ...] = ()  # oldest first
+    used_by: tuple[NodeId, ...] = ()  # nodes that used the token, oldest first
     made_by: str = ""  # actor that created the token
     description: str = ""
 
@@ -50,7 +52,7 @@ class JoinTokenRecord(msgspec.Struct, frozen=True, kw_only=True):
         return self.uses is not None and len(self.used_by) >= self.uses
 
     def refusal(self, node_id: NodeId, now_ms: int) -> str:
-        """Return why the token does not admit the node, or an empty string if it does."""
+        """Return the reason why this token cannot admit the node, or an empty string if it can."""
         if self.is_expired(now_ms):
             return "this join token has expired"
         if self.is_used_up and node_id not in self.used_by:

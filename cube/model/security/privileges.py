@@ -20,7 +20,7 @@ ALLOW_WORDS = (
     "gpus",
     "host_namespaces",  # the host's PID, IPC, UTS, cgroup or user namespace
     "host_network",
-    # a named network, or another container's network (the latter also needs host_network)
+    # joining a named network or another container's network (the latter also requires host_network)
     "network",
     "privileged",
     "security_opt",
@@ -32,7 +32,8 @@ ALLOW_WORDS = (
 PROCESS_ALLOW_WORDS = ("root",)
 AS_USER = "user:"  # prefix that marks an account from [drivers.process] users in a privilege list
 ANY_USER = "*"  # in `users`, matches any account except root
-# empty by default; even `nobody` is excluded, because many containers use its uid
+# No accounts are allowed by default. Even `nobody` is excluded, because many containers use its
+# uid.
 USERS_DEFAULT: tuple[str, ...] = ()
 NOBODY = 65_534  # uid of `nobody` on nearly all hosts
 # The uids that a root agent assigns to tasks without a `user`. The range avoids human accounts (up
@@ -140,12 +141,15 @@ def adds_rights(security_opt: str) -> bool:
 
 
 def is_named_network(mode: str) -> bool:
-    """Return True if the network mode names a user-created network on the node."""
+    """Return True if the network mode refers to a network that a user created on the node."""
     return mode not in _PLAIN_NETWORKS and mode != "host" and ":" not in mode
 
 
 def _is_partner_network(mode: str) -> bool:
-    """Return True if the mode shares another group's network. That case is checked separately."""
+    """Return True if the network mode shares another group's network.
+
+    Such modes are checked separately.
+    """
     return mode.startswith(f"{PARTNER_MODE}:")
 
 
@@ -171,7 +175,10 @@ def required_privileges(docker: DockerOptions, mounts: Sequence[MountSpec]) -> t
 
 
 def account_range(text: str) -> tuple[int, int]:
-    """Parse `FIRST-LAST` into two uids. Raise ValueError with a user-facing message if invalid."""
+    """Parse `FIRST-LAST` into two uids.
+
+    Raise ValueError with a user-facing message if the range is invalid.
+    """
     first, dash, last = text.partition("-")
     low, high = whole_number(first), whole_number(last)
     if not dash or low is None or high is None:

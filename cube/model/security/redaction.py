@@ -11,7 +11,7 @@ from urllib.parse import quote
 HIDDEN = "(hidden)"
 VALUE_CHARS_MIN = 4  # shorter values, such as "1", would match almost any text
 FRAGMENT_CHARS = 8  # fragments of a secret are also hidden if they are at least this long
-CUT_CHARS_MIN = 200  # drivers and checks never truncate text to less than this
+CUT_CHARS_MIN = 200  # drivers and health checks never truncate text to less than this length
 
 
 def hide_values(text: str, values: Iterable[bytes]) -> str:

@@ -1,8 +1,8 @@
 """Replicated state for the phased rotation of the cluster's CA and cluster key.
 
-This includes which keys and certificates each node has. The state holds everything that a new
-leader needs to continue, except the new cluster key. That key is never written to the Raft log,
-because a removed node may have both a copy of the log and the old key.
+The state records which keys and certificates each node has. It holds everything that a new leader
+needs to continue the rotation, except the new cluster key. That key is never written to the Raft
+log, because a removed node may have both a copy of the log and the old key.
 """
 
 from __future__ import annotations
@@ -91,9 +91,9 @@ class NodeKeyFacts(msgspec.Struct, frozen=True, kw_only=True):
 NO_KEY_FACTS = NodeKeyFacts()
 
 
-@functools.lru_cache(8)  # called for every API response
+@functools.lru_cache(8)  # cached, because this function is called for every API response
 def ca_id(certificate_pem: str) -> str:
-    """Return the short hash that identifies a CA in node facts."""
+    """Return the short hash that identifies a CA in the facts that nodes report."""
     digest = hashlib.sha256(certificate_pem.strip().encode()).hexdigest()
     return digest[:CA_ID_CHARS]
 

@@ -18,19 +18,21 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.security.join_tokens import PERMANENT, JoinTokenRecord
 from cube.model.security.rotation import CaRotation, RotationPhase
 
-KEY_BYTES = 32  # AES-256; also the size of an API token's secret
-SHARED_SECRET_CHARS_MIN = 32  # [cluster] secret_file must resist offline guessing
+KEY_BYTES = 32  # size of an AES-256 key, and also of an API token's secret
+# the secret in [cluster] secret_file must be long enough to resist offline guessing
+SHARED_SECRET_CHARS_MIN = 32
 SHARED_SECRET_CHARS_MAX = 1_024
-JOIN_SECRET_BYTES = 16  # 128 bits cannot be guessed through a rate-limited endpoint
-HASH_BYTES = 32  # SHA-256
+JOIN_SECRET_BYTES = 16  # a 128-bit secret cannot be guessed through a rate-limited endpoint
+HASH_BYTES = 32  # size of a SHA-256 digest
 TOKEN_KEY_BYTES = 32  # size of the Ed25519 key that verifies tickets signed with an API token
-TOKEN_ID_CHARS = 8  # hex digits; the id identifies a token but is not secret
-TOKENS_MAX = 1_000  # per cluster; tokens are issued to people and pipelines, not tasks
-GOSSIP_KEYS_MAX = 4  # covers the current key, the next key and the key being retired
+TOKEN_ID_CHARS = 8  # length of a token id in hex digits; the id is not secret
+# maximum number of API tokens per cluster; tokens are issued to people and pipelines, not to tasks
+TOKENS_MAX = 1_000
+GOSSIP_KEYS_MAX = 4  # enough for the current key, the next key and the key being retired
 REMOVED_NODES_MAX = 10_000  # same as the limit on nodes (cube.statemachine.handlers.nodes)
 DESCRIPTION_CHARS_MAX = 200
 PEM_CHARS_MAX = 16_384
-SEALED_BYTES_MAX = 4_096  # for a sealed key; a P-256 key needs a tenth of this
+SEALED_BYTES_MAX = 4_096  # maximum size of an encrypted key; a P-256 key needs a tenth of this
 
 NODE_CERTIFICATE_MS = 90 * 86_400_000
 CA_CERTIFICATE_DAYS = 20 * 365
@@ -56,7 +58,8 @@ class TokenRole(enum.StrEnum):
 class NodeRole(enum.StrEnum):
     """The role stated in a certificate.
 
-    Every agent has the node role. Only Raft tracks which nodes are voters.
+    Every agent has the `node` role. Certificates do not say which nodes are voters; only Raft
+    tracks that.
     """
 
     NODE = "node"
@@ -76,7 +79,7 @@ class TokenRecord(msgspec.Struct, frozen=True, kw_only=True):
     expires_at_ms: int | None = None
     description: str = ""
     key: bytes = b""
-    app: str = ""  # limits the token to this application (cube.model.security.apps)
+    app: str = ""  # the application that the token is restricted to (see cube.model.security.apps)
 
     def __repr__(self) -> str:
         return f"TokenRecord({self.id}, {self.role})"
@@ -117,8 +120,10 @@ class TrustState(msgspec.Struct, frozen=True, kw_only=True):
     tokens: dict[str, TokenRecord] = {}
     removed_nodes: dict[NodeId, int] = {}
     join_tokens: tuple[JoinTokenRecord, ...] = ()  # non-permanent tokens, oldest first
-    cluster_key_id: str = ""  # id of the current sealing key; empty for the cluster's first key
-    rotation: CaRotation | None = None  # CA and cluster key rotation in progress
+    # id of the cluster key currently used for encryption; empty for the cluster's first key
+    cluster_key_id: str = ""
+    # the rotation of the CA and cluster key that is in progress, if any
+    rotation: CaRotation | None = None
     # the previous CA; anyone who has its key may still present certificates signed by it
     former_ca_pem: str = ""
 
@@ -213,7 +218,7 @@ class NodeCertificate(msgspec.Struct, frozen=True, kw_only=True):
     def renew_at_ms(self) -> int:
         """Return the time to renew the certificate, which is halfway through its lifetime.
 
-        This leaves time to notice failed renewals.
+        Renewing this early leaves time to notice failed renewals.
         """
         return self.not_after_ms - NODE_CERTIFICATE_MS // 2
 
@@ -256,7 +261,10 @@ class CertificateIdentity(msgspec.Struct, frozen=True):
 
 
 def secret_hash(secret: bytes) -> bytes:
-    """Hash a secret for storage. One round is enough because secrets are long and random."""
+    """Hash a secret for storage.
+
+    A single round of hashing is enough, because the secrets are long and random.
+    """
     return hashlib.sha256(secret).digest()
 
 

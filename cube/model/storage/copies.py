@@ -31,7 +31,7 @@ SINGLE_FILE = "file"  # name of the only file in a single-file volume
 FILE_VOLUMES = "/run/cube-files"
 MANIFEST = ".cube-copies"
 MANIFEST_BYTES_MAX = 256 << 10
-FILE_BYTES_MAX = 4 << 20  # a file that has grown beyond this is never replaced
+FILE_BYTES_MAX = 4 << 20  # a file that has grown beyond this size is never replaced
 
 
 class CopyStep(enum.Enum):
@@ -85,7 +85,7 @@ def digest_of(data: bytes) -> str:
 
 
 def backup_name(name: str, digest: str) -> str:
-    """Return the name under which the task's version of a file is kept after a conflict."""
+    """Return the backup name for a task's copy of a file, used when there is a conflict."""
     return f"{name}.cube-saved-{digest[:8]}"
 
 

@@ -85,18 +85,21 @@ def refs_of(spec: JobSpec) -> dict[StoredRef, bool]:
 
 
 SECRET_BYTES_MAX = 64 << 10
-SEALED_BYTES_MAX = SECRET_BYTES_MAX + 64  # includes the encryption envelope
-# half the size limit of a log entry; dashboard definitions can reach 100 KiB
+# maximum size of an encrypted secret, including its envelope
+SEALED_BYTES_MAX = SECRET_BYTES_MAX + 64
+# Half the size limit of a log entry. Configs such as dashboard definitions can reach 100 KiB.
 CONFIG_BYTES_MAX = 512 << 10
-NAMES_MAX = 1_000  # per kind and cluster
-# total size of all versions; limited because every snapshot contains them
+NAMES_MAX = 1_000  # maximum number of secrets in a cluster; the same limit applies to configs
+# Maximum total size of all stored versions. The limit is needed because every snapshot contains
+# them.
 STORE_BYTES_MAX = 16 << 20
-VERSIONS_KEPT = 5  # newest versions to keep, in addition to those used by job versions
+VERSIONS_KEPT = 5  # number of recent versions to keep, in addition to those that job versions use
 # Maximum number of jobs that use one secret or config. When the value changes, a single log entry
 # creates a new version of each job.
 JOBS_MAX_EACH = 1_000
 FINGERPRINT_BYTES = 32
-MANUAL, FROM_FILES = "manual", "files"  # set by `cube secret set`, or with a job's files
+# whether a value was set by `cube secret set` or came with a job's files
+MANUAL, FROM_FILES = "manual", "files"
 
 
 class StoredVersion(msgspec.Struct, frozen=True, kw_only=True):

@@ -29,7 +29,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     `lost_with` is the node's name if that node has been removed.
     """
 
-    name: str  # the mount's source
+    name: str  # the `source` field of the volume's mount
     node_id: NodeId
     job_id: JobId
     job: str
@@ -65,7 +65,7 @@ class RelocateVolume(msgspec.Struct, frozen=True, tag="relocate_volume"):
 
 
 def retired_id(job_name: str) -> JobId:
-    """Return the key in ClusterState.volumes for the retired volumes of jobs with this name."""
+    """Return the ClusterState.volumes key that holds the retired volumes for this job name."""
     return JobId(f"retired/{job_name}")
 
 
@@ -122,9 +122,9 @@ def shared_by(group: GroupSpec) -> tuple[str, ...]:
 
 
 def shared_with(spec: JobSpec, group: GroupSpec) -> list[str]:
-    """Return the group's shared volumes and all others that must be on the same node.
+    """Return the group's shared volumes, plus any other volumes that must be on the same node.
 
-    If one group mounts A and B, and another mounts B and C, all three must be on one node.
+    If one group mounts A and B, and another mounts B and C, all three volumes must be on one node.
     """
     volumes = dict.fromkeys(shared_by(group))
     others = [
@@ -145,7 +145,7 @@ def records_of(name: str, slot: int, group: GroupSpec) -> tuple[tuple[str, int, 
 
 
 def storage_changes(old: JobSpec, new: JobSpec) -> list[str]:
-    """Return a sentence for each mount path where a group would lose access to its existing data."""
+    """Return a message for each mount path where a group would lose access to existing data."""
     changes = []
     for name, group in old.groups.items():
         mounts = new.groups[name].mounts if name in new.groups else None

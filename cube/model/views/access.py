@@ -55,10 +55,10 @@ class JoinTokenView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class JoinTokenMade(msgspec.Struct, frozen=True, kw_only=True):
-    """A newly created join token. This is the only response that includes the token's secret.
+    """A newly created join token.
 
-    `join` is this node's address, for `cube agent --join`. `needed` is false if nodes can join
-    without a token.
+    This is the only response that includes the token's secret. `join` is this node's address, to be
+    passed to `cube agent --join`. `needed` is false if nodes can join without a token.
     """
 
     id: str

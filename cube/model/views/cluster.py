@@ -23,7 +23,7 @@ class VoterView(msgspec.Struct, frozen=True):
     """A Raft voter.
 
     Until the voter registers, `id` is null and `name` is its Raft address. `responding` is true if
-    the node that answered this request hears from the voter through gossip.
+    the node that answered this request is receiving gossip from the voter.
     """
 
     id: str | None
@@ -146,7 +146,8 @@ class SettingsView(msgspec.Struct, frozen=True):
     ingress_acme: str = ""
     ingress_acme_ca: str = ""
     ingress_image: str = ""
-    level: str = "auto"  # auto or hold; whether the feature level may rise after upgrades
+    # `auto` or `hold`; controls whether the feature level may rise after an upgrade
+    level: str = "auto"
     feature_level: int = 1
 
 
@@ -161,9 +162,9 @@ class SettingsChanged(msgspec.Struct, frozen=True):
 class RebalanceMoveView(msgspec.Struct, frozen=True):
     """A task move that would improve the cluster's balance.
 
-    Imbalance is measured as a sum of squares. `crowding` is how much the move reduces that sum for
-    the number of the group's tasks per zone or node. `use` is how much it reduces that sum for the
-    shares of CPU and memory in use.
+    Imbalance is measured as a sum of squares. `crowding` is the reduction in the imbalance of the
+    group's task counts across zones or nodes. `use` is the reduction in the imbalance of CPU and
+    memory utilization.
     """
 
     task: str
@@ -174,9 +175,10 @@ class RebalanceMoveView(msgspec.Struct, frozen=True):
 
 
 class RebalanceView(msgspec.Struct, frozen=True):
-    """The moves that rebalancing would make if nothing else changed, greatest gain first.
+    """The moves that rebalancing would make if nothing else changed, most beneficial first.
 
-    `running` is true while a round is in progress. `cut` is true if the list may be incomplete.
+    `running` is true while a round of rebalancing is in progress. `cut` is true if the list may be
+    incomplete.
     """
 
     running: bool

@@ -16,9 +16,9 @@ class ChangeView(msgspec.Struct, frozen=True):
 
 
 class GroupEffectView(msgspec.Struct, frozen=True):
-    """Counts of a group's slots by how a change affects them. No slot is counted twice.
+    """The number of a group's slots that a change affects in each way.
 
-    See cube.model.diagnostics.dry_run.GroupEffect.
+    No slot is counted twice. See cube.model.diagnostics.dry_run.GroupEffect.
     """
 
     create: int
@@ -86,7 +86,8 @@ class JobPlanView(msgspec.Struct, frozen=True, kw_only=True):
     fails: str
     cut: str
     index: int
-    cluster_images: tuple[str, ...] = ()  # the spec's images that the cluster itself stores
+    # images in the job spec that are stored in the cluster's own registry
+    cluster_images: tuple[str, ...] = ()
 
 
 class NodePlanView(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,8 +8,8 @@ import msgspec
 class ImageUserView(msgspec.Struct, frozen=True, kw_only=True):
     """A job that uses an image.
 
-    `versions` lists the retained job versions that need it. `tasks` counts the tasks that run it or
-    are about to.
+    `versions` lists the retained job versions that need the image. `tasks` is the number of tasks
+    that are running the image or are about to run it.
     """
 
     job: str

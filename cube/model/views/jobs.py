@@ -70,14 +70,20 @@ class JobView(msgspec.Struct, frozen=True, kw_only=True):
     digests: dict[str, str] = {}  # resolved digest of each image in this version's spec
     format: str = ""  # `compose` for a compose file; empty for a job file
     origin: str = ""  # `command`, `api` or `files PROJECT`; empty if unknown
-    edits: tuple[str, ...] = ()  # spec paths changed by `cube update` since the job was submitted
-    next_run_at: str | None = None  # cron jobs only
-    runs: tuple[RunView, ...] = ()  # cron runs, newest first; job lists include only the newest
-    cluster_images: tuple[str, ...] = ()  # the spec's images that the cluster itself stores
+    # paths of the spec fields that `cube update` has changed since the job was submitted
+    edits: tuple[str, ...] = ()
+    next_run_at: str | None = None  # time of the next run; set only for cron jobs
+    # the cron job's runs, newest first; job listings include only the newest run
+    runs: tuple[RunView, ...] = ()
+    # images in the job spec that are stored in the cluster's own registry
+    cluster_images: tuple[str, ...] = ()
 
 
 class JobChanged(msgspec.Struct, frozen=True, kw_only=True):
-    """The response to any job write. `warnings` lists settings accepted but not yet honoured."""
+    """The response to any request that modifies a job.
+
+    `warnings` lists the settings that were accepted but are not yet honoured.
+    """
 
     name: str
     version: int

@@ -20,7 +20,10 @@ class GcImageView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class GcOutputView(msgspec.Struct, frozen=True, kw_only=True):
-    """The data left by a finished task. `task` is the task's name, or null if no longer known."""
+    """The data left behind by a finished task.
+
+    `task` is the task's name, or null if the name is no longer known.
+    """
 
     driver: str
     task_id: str

@@ -21,10 +21,10 @@ class DriverView(msgspec.Struct, frozen=True):
 
 
 class MeshView(msgspec.Struct, frozen=True):
-    """A node's status in the network between tasks.
+    """A node's status in the task network.
 
     `kind` is a model.network.addressing.MeshKind. `reason` explains why the network is unavailable
-    or slow. `network` is the address range of the node's tasks, or empty.
+    or slow. `network` is the address range of the node's tasks, or is empty.
     """
 
     kind: str
@@ -45,7 +45,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     http_address: str
     status: str
     status_reason: str
-    back_within: float | None = None  # seconds; None unless a planned restart is in progress
+    back_within: float | None = None  # in seconds; None unless a planned restart is in progress
     eligible: bool
     draining: bool
     role: str
@@ -60,7 +60,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     tasks: int
     mesh: MeshView | None = None  # None if the cluster has no task network
     images_full: str = ""  # why the node cannot store more cluster images; empty if it can
-    level: int = 1  # highest feature level that the node's version supports
+    level: int = 1  # highest feature level that the node's Cube version supports
     joined_at: str | None
     last_seen_at: str | None
 

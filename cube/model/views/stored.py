@@ -31,7 +31,10 @@ class StoredView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SecretCompared(msgspec.Struct, frozen=True):
-    """The result of a comparison. `same` is true if the newest version has the submitted value."""
+    """The result of comparing a submitted value with a stored secret.
+
+    `same` is true if the secret's newest version has the submitted value.
+    """
 
     name: str
     version: int

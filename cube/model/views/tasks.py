@@ -8,7 +8,8 @@ import msgspec
 class TaskPortView(msgspec.Struct, frozen=True):
     """A task's port.
 
-    `address` is the only address to which the port is bound. Null means the task's own address.
+    `address` is the only address to which the port is bound. If `address` is null, the port is
+    bound to the task's own address.
     """
 
     host: int
@@ -55,11 +56,14 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     ports: dict[str, TaskPortView]
     restarts: int
     fence: int = (
-        0  # value of CUBE_FENCE, higher than for any earlier task of the slot; 0 until placed
+        # value of CUBE_FENCE, which is higher than that of any earlier task in the slot; 0 until
+        # the task is placed
+        0
     )
     exit_code: int | None
     oom_killed: bool
-    oom_kills: int = 0  # processes killed for lack of memory; resets after an hour without a kill
+    # number of processes killed for lack of memory; resets after an hour with no kills
+    oom_kills: int = 0
     reason: str
     message: str
     created_at: str | None

@@ -17,11 +17,13 @@ from cube.network.core.dns_interface import Answer
 
 PORT = 53
 RESOLV_CONF = Path("/etc/resolv.conf")
-QUERIES_MAX = 512  # queries in flight, each using an asyncio task and possibly a socket
-QUERIES_PER_CLIENT_MAX = 64  # per client, so that one looping task cannot starve the others
+# maximum number of queries in flight; each uses an asyncio task and possibly a socket
+QUERIES_MAX = 512
+# limit each client, so that one task stuck in a loop cannot starve the others
+QUERIES_PER_CLIENT_MAX = 64
 CONNECTIONS_MAX = 128
-CONNECTIONS_PER_CLIENT_MAX = 8  # per client address
-UPSTREAM_TIMEOUT_S = 2.0  # upstream timeout; clients retry after two seconds
+CONNECTIONS_PER_CLIENT_MAX = 8  # maximum number of TCP connections per client address
+UPSTREAM_TIMEOUT_S = 2.0  # timeout for upstream DNS servers; clients retry after two seconds
 IDLE_S = 10.0  # timeout for an idle TCP connection
 LENGTH_BYTES = 2  # length prefix of each TCP message (RFC 1035, 4.2.2)
 
@@ -43,7 +45,7 @@ class AsyncNameServer:
         self._answer: Answer | None = None
         self._in_flight: dict[asyncio.Task[None], str] = {}
         self._count: Counter[str] = Counter()
-        # client address of each open connection, by the task that serves it
+        # maps the asyncio task that serves each open connection to the client's address
         self._connections: dict[asyncio.Task[None], str] = {}
         self._upstreams: tuple[float, tuple[str, ...]] = (-1.0, ())
         self.dropped = 0
@@ -136,10 +138,11 @@ class AsyncNameServer:
                 writer.write(len(reply).to_bytes(LENGTH_BYTES, "big") + reply)
                 async with asyncio.timeout(IDLE_S):
                     await writer.drain()
-        except (OSError, EOFError):  # TimeoutError is an OSError
+        except (OSError, EOFError):  # this also catches TimeoutError, a subclass of OSError
             return
         except asyncio.CancelledError:
-            # An evicted connection ends normally, because asyncio logs a cancelled one as an error.
+            # If the connection was evicted, return normally, because asyncio logs a cancelled
+            # connection handler as an error.
             if task in self._connections:
                 raise
         finally:
@@ -169,7 +172,10 @@ class AsyncNameServer:
             raise Unavailable(f"no answer from the name server {server}: {error!r}") from error
 
     def upstreams(self) -> tuple[str, ...]:
-        """Return the name servers currently in resolv.conf, or none if it cannot be read."""
+        """Return the name servers currently listed in resolv.conf.
+
+        The result is empty if the file cannot be read.
+        """
         try:
             changed_s = os.stat(self._resolv_conf).st_mtime
             if changed_s != self._upstreams[0]:
@@ -181,9 +187,10 @@ class AsyncNameServer:
 
 
 def _slot_to_evict(slots: Mapping[_Slot, str], counts: Counter[str], client: str) -> _Slot | None:
-    """Return the oldest slot of the busiest client, or None if `client` holds just as many.
+    """Return the oldest slot held by the client that holds the most slots.
 
-    Without eviction, a few containers that stay within their own limits could hold every slot.
+    Return None if `client` itself holds that many slots. Without eviction, a few containers could
+    hold every slot while staying within their own limits.
     """
     most = max(counts.values())
     if counts[client] >= most:

@@ -19,8 +19,10 @@ UDP_BYTES = 512  # reply size limit for clients without EDNS
 # any tunnel unfragmented (RFC 9715).
 UDP_BYTES_MAX = 1232
 TCP_BYTES_MAX = 65_535
-ADDITIONAL_MAX = 8  # additional records per query; typically an EDNS record and perhaps a signature
-TTL_S = 5  # short, because task addresses change even though service addresses do not
+# maximum number of additional records per query; a query typically has an EDNS record and perhaps a
+# signature
+ADDITIONAL_MAX = 8
+TTL_S = 5  # keep the TTL short, because task addresses change even though service addresses do not
 _IN = 1
 _QUERY_NAME_POINTER = b"\xc0\x0c"  # compression pointer to the queried name
 
@@ -37,7 +39,7 @@ class RecordType(enum.IntEnum):
 class Code(enum.IntEnum):
     NO_ERROR = 0
     BAD_FORMAT = 1
-    FAILED = 2  # clients retry
+    FAILED = 2  # SERVFAIL, which makes clients retry
     NO_SUCH_NAME = 3
     NOT_IMPLEMENTED = 4
     BAD_VERSION = 16  # unsupported EDNS version

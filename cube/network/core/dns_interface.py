@@ -5,16 +5,17 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
-# Takes the packet, the client's address and whether it came over TCP. Returns the reply, or None
-# for no reply.
+# A callback that takes the packet, the client's address and whether the packet came over TCP. It
+# returns the reply, or None to send no reply.
 Answer = Callable[[bytes, str, bool], Awaitable[bytes | None]]
 
 
 class NameServer(Protocol):
     async def listen(self, address: str, handler: Answer) -> None:
-        """Start answering UDP and TCP queries on this address, and stop on any previous address.
+        """Start answering UDP and TCP queries on this address.
 
-        Raise Unavailable if the address cannot be bound.
+        Stop listening on the previous address, if any. Raise Unavailable if the new address cannot
+        be bound.
         """
         ...
 

@@ -6,7 +6,7 @@ from cube.model.cluster import ClusterState, in_mesh
 from cube.model.network.addressing import Transport
 from cube.model.units import listed
 
-NAMED_MAX = 3  # nodes listed in the warning
+NAMED_MAX = 3  # maximum number of nodes listed in the warning
 
 
 def without_egress(state: ClusterState) -> list[str]:

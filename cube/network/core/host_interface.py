@@ -16,9 +16,10 @@ class Network(Protocol):
     """The interfaces, routes and rules of one node."""
 
     async def detect_capabilities(self) -> Mesh:
-        """Return this host's network capabilities and the node's public key, changing nothing.
+        """Return this host's network capabilities and the node's public key.
 
-        Raise Unavailable if the host is too slow to answer.
+        This method changes nothing on the host. Raise Unavailable if the host is too slow to
+        answer.
         """
         ...
 
@@ -46,7 +47,7 @@ class PathProbe(Protocol):
     interface: str  # the prefix of this node's interface names
 
     async def send(self, network: NodeNetwork, numbers: Collection[int]) -> None:
-        """Send a probe to each of the given node numbers.
+        """Send a probe to each of the nodes with the given numbers.
 
         This node's own number stands for the local resolver. Raise Unavailable if the probes cannot
         be sent.

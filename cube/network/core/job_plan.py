@@ -40,7 +40,7 @@ from cube.network.core.values import (
     slot_count,
 )
 
-# ranks tasks in one slot; the lowest gets the slot's DNS name
+# Ranks for the tasks in one slot. The task with the lowest value gets the slot's DNS name.
 _HEALTHY, _WANTED, _LEAVING = range(3)
 
 
@@ -53,9 +53,9 @@ class MeshNode(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     number: int
     gateway: str
     prefix: str
-    is_trusted: bool  # gossip does not suspect the node
-    is_near: bool  # on the same host as the planning node
-    is_mine: bool  # this is the planning node
+    is_trusted: bool  # gossip does not suspect that the node has failed
+    is_near: bool  # the node is on the same host as the node that is computing the plan
+    is_mine: bool  # this is the node that is computing the plan
 
 
 class JobPart(msgspec.Struct, frozen=True, gc=False):
@@ -84,7 +84,10 @@ class _Backend(msgspec.Struct, frozen=True, gc=False):
     place: MeshNode
 
     def at(self, port: TaskPort) -> Endpoint:
-        """Return the endpoint for a port: the target port of a container or the host port of a process."""
+        """Return the endpoint for a port.
+
+        A container's endpoint uses the target port, and a process's endpoint uses the host port.
+        """
         return Endpoint(self.address, port.target if self.task.number else port.host)
 
 
@@ -115,7 +118,7 @@ def part_of(
 
 
 def names_of(job: Job, groups: Iterable[str]) -> dict[str, tuple[str, ...]]:
-    """Return each group's DNS names, giving every name to only one group.
+    """Return the DNS names of each group, ensuring that no two groups get the same name.
 
     A group's own name takes precedence over aliases. Groups that were removed from the job come
     last.
@@ -144,7 +147,7 @@ def ingress_network(job: str, group: str) -> str:
 
 
 def replaced_spec(job: Job) -> JobSpec:
-    """Return the spec that a rollout is replacing, or the newest spec if there is no such spec.
+    """Return the job spec that a rollout is replacing, or else the newest spec.
 
     Groups that were removed in the newest version keep serving until that version is healthy.
     """
@@ -160,7 +163,10 @@ def networks_of(job: Job, group: GroupSpec) -> tuple[str, ...]:
 
 
 def preferred_backends(backends: list[_Backend]) -> list[_Backend]:
-    """Return the backends whose nodes gossip does not suspect, or all backends if none qualify."""
+    """Return the backends on nodes that gossip does not suspect of having failed.
+
+    If there are no such backends, return all backends.
+    """
     trusted = [backend for backend in backends if backend.place.is_trusted]
     return trusted or backends
 
@@ -184,7 +190,7 @@ class _JobPartBuilder:
         self._clients: dict[str, DnsClient] = {}
 
     def add(self, name: str, names: tuple[str, ...], tasks: list[Task]) -> None:
-        """Add one of the job's groups with its unreleased tasks."""
+        """Add one of the job's groups, along with its tasks that have not been released yet."""
         group = _newest_group_spec(self._job, name)
         networks = networks_of(self._job, group) + self._extra_networks
         if group.ingress:
@@ -294,8 +300,9 @@ class _JobPartBuilder:
     def _publish(self, group: GroupSpec, backends: list[_Backend], *, is_leaving: bool) -> None:
         """Add the group's published ports.
 
-        `is_leaving` means that the group was removed in the job's newest version. Until its tasks
-        stop, they serve alongside the tasks of the group that now owns the port.
+        `is_leaving` means that the group was removed in the job's newest version. The tasks of such
+        a group keep serving until they stop, alongside the tasks of the group that now owns the
+        port.
         """
         near = [
             backend for backend in backends if backend.place.is_near and backend.place.is_trusted

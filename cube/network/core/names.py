@@ -60,7 +60,10 @@ def answer(
 
 
 def failed(packet: bytes) -> bytes | None:
-    """Build a SERVFAIL reply, which makes the client retry, for a query that no upstream answered."""
+    """Build a SERVFAIL reply for a query that no upstream server answered.
+
+    This reply makes the client retry.
+    """
     question = dns.read(packet)
     if isinstance(question, Question):
         return dns.reply(packet, question, Code.FAILED)
@@ -80,7 +83,7 @@ class NameTable:
         self._range = (_address_to_int(network.range.partition("/")[0]) or 0) >> _RANGE_BITS
         self._entries: dict[tuple[JobId, str], _Entry] = {}
         self._own: dict[JobId, dict[str, _Entry]] = {}
-        # if two jobs share a name, the first is used, because the second has been deleted
+        # if two jobs have the same name, use the first, because the second is a deleted job
         self._jobs: dict[str, JobId] = {}
         self._by_address: dict[str, _Entry] = {}
         for service in network.services:
@@ -107,25 +110,27 @@ class NameTable:
         elif question.is_internet:
             records = self._lookup_name(name, client, is_task=is_new or client is not None)
         if is_new and (records is not None or "." not in name):
-            return Code.FAILED  # makes the client retry
+            return Code.FAILED  # SERVFAIL makes the client retry
         if records is None:
             return self._unknown(name) if is_cluster_name else Forward.UPSTREAM
         if client and records.networks.isdisjoint(client.networks):
-            # A job `com` with a group `github` must not hide github.com from other jobs.
+            # A job named `com` with a group named `github` must not hide github.com from other
+            # jobs.
             return Code.NO_SUCH_NAME if is_cluster_name else Forward.UPSTREAM
         if not records.is_there:
             return Code.NO_SUCH_NAME
         return records.of_kind(question.kind)
 
     def may_forward(self, address: str, server: str) -> bool:
-        """Return True if queries of the task at `address` may go to a server that its job chose.
+        """Return True if a task's DNS queries may be forwarded to the server that its job specifies.
 
-        The agent forwards from the host, which can reach its own loopback addresses and every task.
+        `address` is the task's address. The check is needed because the agent forwards queries from
+        the host, which can reach its own loopback addresses and every task.
         """
         parsed = ipaddress.ip_address(server)
         if isinstance(parsed, ipaddress.IPv6Address):
             if parsed.ipv4_mapped is None:
-                return int(parsed) > 1  # :: and ::1 both lead to the host
+                return int(parsed) > 1  # both :: and ::1 refer to the host itself
             parsed = parsed.ipv4_mapped
         if int(parsed) >> _RANGE_BITS != self._range:
             return not (parsed.is_loopback or parsed.is_unspecified)
@@ -136,7 +141,7 @@ class NameTable:
     def _lookup_name(
         self, name: str, client: DnsClient | None, *, is_task: bool
     ) -> _Records | None:
-        """Look up a name, trying the client's own job first, even for the name `cube`.
+        """Look up a name, searching the client's own job first, even if the name is `cube`.
 
         Processes on the host must use fully qualified names.
         """
@@ -149,7 +154,10 @@ class NameTable:
         return match
 
     def _unknown(self, name: str) -> Sequence[bytes] | Code:
-        """Answer an unmatched name. `cube` and `shop.cube` exist as parents but have no records."""
+        """Return the DNS result for a name that matches no service.
+
+        Names such as `cube` and `shop.cube` exist as parent domains but have no records.
+        """
         is_parent = name == _DOMAIN or name.removesuffix(_DOMAIN_SUFFIX) in self._jobs
         return () if is_parent else Code.NO_SUCH_NAME
 

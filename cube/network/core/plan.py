@@ -29,8 +29,8 @@ def plan(
 ) -> NodeNetwork | None:
     """Return the node's network plan, or None if the node is not part of the network.
 
-    `suspects` are the nodes that gossip suspects. Their tasks are omitted while other backends
-    exist.
+    `suspects` are the nodes that gossip suspects of having failed. Their tasks are omitted as long
+    as other backends exist.
     """
     return Planner(node_id).plan(state, suspects)
 
@@ -108,9 +108,10 @@ class Planner:
         )
 
     def _parts_of(self, state: ClusterState, changed_nodes: set[NodeId]) -> list[JobPart]:
-        """Return each job's part in order, reusing parts whose job and nodes are unchanged.
+        """Return each job's part of the network plan, in order.
 
-        `changed_nodes` holds the ids of the nodes that have changed.
+        A part is reused if its job and nodes are unchanged. `changed_nodes` holds the ids of the
+        nodes that have changed.
         """
         previous, self._parts = self._parts, {}
         parts = []
@@ -155,7 +156,7 @@ def _outside_nodes(nodes: Iterable[Node]) -> tuple[str, ...]:
 def mesh_nodes(
     state: ClusterState, me: Node, suspects: frozenset[NodeId]
 ) -> dict[NodeId, MeshNode]:
-    """Return the nodes in the task network as seen from `me`, by node id."""
+    """Return the nodes in the task network as seen from the node `me`, keyed by node id."""
     nodes = {}
     for node in state.nodes.values():
         if _is_member(node):

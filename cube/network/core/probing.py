@@ -6,9 +6,10 @@ from collections.abc import Collection, Mapping, Sequence
 
 from cube.model.network.addressing import UNREACHABLE_MAX
 
-# peers probed in rotation per round; fixed so that the cost does not grow with the cluster
+# number of peers probed in rotation in each round; fixed so that the cost does not grow with the
+# cluster
 PEERS_PER_ROUND = 3
-MISSES_MIN = 3  # consecutive unanswered rounds before a path is reported
+MISSES_MIN = 3  # number of consecutive unanswered probe rounds before a path is reported as broken
 
 
 def next_targets(peers: Sequence[int], misses: Mapping[int, int], turn: int) -> set[int]:

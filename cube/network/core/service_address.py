@@ -18,7 +18,8 @@ from cube.model.network.service_names import NamedPort, NoAddress, service_in, s
 from cube.model.parsing.addresses import join_address
 from cube.model.parsing.tree_reader import join
 
-NODES_CHECKED_MAX = 16  # checking a few is enough, since nodes outside the network behave alike
+# checking a few nodes is enough, since all nodes outside the task network behave alike
+NODES_CHECKED_MAX = 16
 
 
 class ServiceClient(msgspec.Struct, frozen=True):

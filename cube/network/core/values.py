@@ -13,7 +13,8 @@ from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.job import Protocol
 from cube.model.network.addressing import Transport
 
-# Sizes of the load-balancing maps. Both divide evenly among 1, 2, 3, 4, 6 or 12 endpoints.
+# Sizes of the load-balancing maps. Both sizes can be divided evenly among 1, 2, 3, 4, 6 or 12
+# endpoints.
 SLOTS_FEW, SLOTS_MANY = 12, 240
 
 
@@ -21,7 +22,8 @@ class Peer(msgspec.Struct, frozen=True):
     """Another node in the task network.
 
     If `is_up` is False, the node was declared down and connections to it are reset. `address` is
-    the IP address or name of its tunnel, or empty if it shares this host and needs no tunnel.
+    the IP address or host name of the node's tunnel endpoint. It is empty if the node runs on this
+    host and therefore needs no tunnel.
     """
 
     node_id: NodeId
@@ -33,10 +35,11 @@ class Peer(msgspec.Struct, frozen=True):
 
 
 class Endpoint(msgspec.Struct, frozen=True, order=True, gc=False):
-    """The address and port to which a task's packets are sent.
+    """The address and port to which packets for a task are sent.
 
-    A `port` of 0 keeps the destination port, as for a container that listens on it directly. A
-    process has its node's gateway address and its own host port (see NodeNetwork.process_ports).
+    A `port` of 0 leaves the destination port unchanged, which suits a container that listens on
+    that port directly. A process task is reached at its node's gateway address and its own host
+    port (see NodeNetwork.process_ports).
     """
 
     address: str
@@ -55,10 +58,10 @@ class PortEndpoints(msgspec.Struct, frozen=True):
 
 
 class ServicePort(msgspec.Struct, frozen=True):
-    """A named port for an SRV record.
+    """A named service port, as published in a DNS SRV record.
 
-    `slot` is None for a port on the service's address. Otherwise the port number is specific to
-    that slot's task.
+    `slot` is None if the port is on the service's own address. Otherwise the port number applies
+    only to the task in that slot.
     """
 
     name: str
@@ -87,16 +90,16 @@ class Service(msgspec.Struct, frozen=True):
     ports: tuple[ServicePort, ...] = ()
     healthy: tuple[
         str, ...
-    ] = ()  # addresses of healthy tasks; processes have their node's gateway address
-    # (slot, address) of each task, healthy or not, sorted by slot. The task that has the slot's DNS
-    # name comes first.
+    ] = ()  # healthy tasks' addresses (the node's gateway address for a process task)
+    # The (slot, address) pair of each task, healthy or not, sorted by slot. Within a slot, the task
+    # that owns the slot's DNS name comes first.
     tasks: tuple[tuple[int, str], ...] = ()
 
 
 class PublishedPort(msgspec.Struct, frozen=True):
-    """A port on this node that routes to tasks on any node, preferring those on this host.
+    """A port on this node that routes to tasks on any node, preferring tasks on this host.
 
-    Every endpoint has an explicit port. Without endpoints, clients are rejected.
+    Every endpoint has an explicit port. If there are no endpoints, connections are rejected.
     """
 
     protocol: Protocol
@@ -126,7 +129,7 @@ class TaskAddress(msgspec.Struct, frozen=True):
 
 
 class DnsClient(msgspec.Struct, frozen=True):
-    """The job, group and networks of a task that has an address.
+    """The job, group and networks of a task that may send DNS queries from its own address.
 
     All tasks of a group share one instance.
     """
@@ -137,28 +140,31 @@ class DnsClient(msgspec.Struct, frozen=True):
 
 
 class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's complete network plan, in a stable order so that equal states give equal plans.
+    """A node's complete network plan.
 
-    `clients` maps the address of every unreleased task in the cluster to that task's DnsClient.
+    The contents are in a stable order, so that equal cluster states produce equal plans. `clients`
+    maps the address of every task in the cluster that has not been released to that task's
+    DnsClient.
     """
 
     range: str
     number: int
     transport: Transport
     mtu: int
-    address: str = ""  # this node's advertise address
+    address: str = ""  # the address that this node advertises to other nodes
     peers: tuple[Peer, ...] = ()
     services: tuple[Service, ...] = ()
     published: tuple[PublishedPort, ...] = ()
     host_ports: tuple[HostPort, ...] = ()
-    # Advertise addresses of the nodes outside this network. Proxies on these nodes need access to
-    # the private host ports.
+    # The advertised addresses of the nodes outside this network. Proxies on those nodes need access
+    # to the private host ports.
     outside_nodes: tuple[str, ...] = ()
     loopback_ports: tuple[HostPort, ...] = ()  # reachable only by programs on this host
-    # Host ports of this node's processes, which tasks on all nodes may reach at the gateway's
-    # address.
+    # Host ports of this node's process tasks. Tasks on any node may reach these ports at this
+    # node's gateway address.
     process_ports: tuple[tuple[Protocol, int], ...] = ()
-    # Host ports of process tasks that are not running now. Another program may be using them.
+    # Host ports of process tasks that are not currently running. Another program may be using these
+    # ports.
     awaited_ports: tuple[tuple[Protocol, int], ...] = ()
     local_tasks: tuple[TaskAddress, ...] = ()
     clients: dict[str, DnsClient] = {}

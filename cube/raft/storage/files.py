@@ -13,7 +13,8 @@ from collections.abc import Callable
 
 import google_crc32c
 
-# Takes the checksum so far (0 at the start) and more bytes, and returns the updated checksum.
+# A function that takes the checksum so far (initially 0) and more bytes, and returns the updated
+# checksum.
 Checksum = Callable[[int, bytes], int]
 
 crc32c: Checksum = google_crc32c.extend

@@ -31,10 +31,11 @@ from cube.raft.storage.records import ENTRY, HARD, RESET, SEGMENT_HEAD_BYTES, TR
 
 logger = logging.getLogger(__name__)
 
-# Small enough that compaction frees space soon, and large enough that new files are rare.
+# The segment size is small enough that compaction frees space soon, and large enough that new files
+# are rarely needed.
 SEGMENT_BYTES = 8 << 20
-# Bytes of zeros preallocated after the records. With preallocation, most syncs change no metadata
-# and take half as long.
+# Number of zero bytes preallocated after the records. With preallocation, most syncs do not change
+# file metadata and take half as long.
 ALLOCATE_BYTES = 256 << 10
 # A full disk is considered usable again once this many bytes can be written.
 RESUME_BYTES = 1 << 20
@@ -69,7 +70,7 @@ class FileJournal:
         self._fsync = fsync
         self._segment_bytes = segment_bytes
         self.on_fault: Callable[[], None] = lambda: None
-        self.fault = ""  # reason why writes fail; empty when healthy
+        self.fault = ""  # why writes are failing; empty if the disk is healthy
         self._entries: list[Entry] = []
         self._term = 0
         self._vote: str | None = None
@@ -78,7 +79,8 @@ class FileJournal:
         self._buffer: list[bytes] = []
         self._buffer_max_index = 0
         self._needs_segment = False
-        self._is_reset = False  # True if the log was reset, so the next segment replaces all others
+        # True if the log was reset, so that the next segment replaces all earlier segments
+        self._is_reset = False
         # True if the last batch is followed by an empty batch, which proves that it was synced
         self._is_closed = True
         self.torn_bytes = 0
@@ -97,8 +99,8 @@ class FileJournal:
             if self.fault:
                 raise OSError(self.fault)
         self.synced_index = self.last_index
-        # With a commit index beyond the last entry, new entries would count as committed without a
-        # quorum.
+        # If the commit index were beyond the last entry, new entries would count as committed
+        # without a quorum.
         self._commit_index = min(self._commit_index, self.last_index)
 
     # -- called by the Raft library ----------------------------------------------------------------
@@ -219,7 +221,7 @@ class FileJournal:
     def trim_to(self, index: int) -> None:
         """Make `index` the first entry and delete the segments that are no longer needed.
 
-        A crash may leave extra segments behind, but never too few.
+        A crash may leave extra segments behind, but never removes a segment that is still needed.
         """
         assert self.first_index <= index <= self.last_index
         self._entries = self._entries[index - self.first_index :]

@@ -40,7 +40,7 @@ _MARK_REST = struct.Struct("<QQI")
 _RECORD = struct.Struct("<IIBQQ")
 _BODY_OFFSET = 8  # offset of the body within a record
 _FIXED = struct.Struct("<BQQ")  # fixed prefix of every record body
-# Larger than a 1 MiB entry plus its header, so any longer record must be damaged.
+# This limit exceeds a 1 MiB entry plus its header, so any longer record must be damaged.
 RECORD_BYTES_MAX = 4 << 20
 
 ENTRY = 1  # the record's data is the command
@@ -159,7 +159,7 @@ def _batch_at(
 
 
 def _expect_torn(data: bytes, salt: int, end: int, checksum: Checksum) -> None:
-    """Raise Damage if a later marker shows that the bytes at `end` were synced."""
+    """Raise Damage if a later batch marker shows that the bytes at `end` had been synced."""
     later = data.find(_MARK_MAGIC, end)
     while later >= 0:
         if _mark_at(data, later, salt, checksum) is not None:
@@ -168,7 +168,10 @@ def _expect_torn(data: bytes, salt: int, end: int, checksum: Checksum) -> None:
 
 
 def _mark_at(data: bytes, offset: int, salt: int, checksum: Checksum) -> int | None:
-    """Return the length of the records after the marker at `offset`, or None if it is invalid."""
+    """Return the length of the records after the batch marker at `offset`.
+
+    Return None if the marker is invalid.
+    """
     if len(data) - offset < _MARK.size or data[offset : offset + 4] != _MARK_MAGIC:
         return None
     _, expected, found_salt, found_offset, length = _MARK.unpack_from(data, offset)

@@ -33,11 +33,13 @@ MAGIC = b"CUBESNP2"
 _CHECKSUMS: dict[bytes, Checksum] = {MAGIC: crc32c, b"CUBESNP1": crc32}
 _HEAD = struct.Struct("<II")  # checksum of the rest of the file, header length
 WRITE_BYTES = READ_BYTES = 256 << 10
-# Sync in increments, because one large sync at the end would delay the journal's syncs.
+# Sync the snapshot in increments, because one large sync at the end would delay the journal's
+# syncs.
 SYNC_BYTES = 1 << 20
-# Pause between encoded slices, so that the Raft thread and the event loop can take the GIL.
+# Pause between encoded chunks, so that the Raft thread and the event loop can acquire the GIL.
 ENCODING_PAUSE_S = 0.0005
-# Delay before retrying a failed snapshot (a full disk, or a bug in the encoder).
+# Delay before retrying a snapshot that failed, for example because of a full disk or a bug in the
+# encoder.
 RETRY_S = 10.0
 CHUNK_BYTES = 256 << 10
 # Maximum snapshot bytes in one reply to a learner.
@@ -45,7 +47,7 @@ PIECE_BYTES = 1 << 20
 # Limit on open files: the newest snapshot plus older ones that slow learners are still reading.
 PIECES_OPEN_MAX = 4
 PIECES_IDLE_S = 60.0
-# Keeps a faulty peer from filling the disk.
+# Maximum snapshot size, which keeps a faulty peer from filling the disk.
 SNAPSHOT_BYTES_MAX = 4 << 30
 
 
@@ -95,9 +97,10 @@ class SnapshotStore:
         return self.header.index if self.header is not None else 0
 
     def load(self) -> bytes | None:
-        """Load `header` and return the serialised state, or None if there is no snapshot.
+        """Read the snapshot, store its header in `header`, and return the serialised state.
 
-        Raise BadPacket if the file is damaged, because the journal is useless without the snapshot.
+        Return None if there is no snapshot. Raise BadPacket if the file is damaged, because the
+        journal is useless without the snapshot.
         """
         if not self._path.exists():
             return None
@@ -249,7 +252,7 @@ class SnapshotStore:
     def close(self) -> None:
         """Wait for the encoding thread and close all open files."""
         if self._encoder is not None:
-            self._encoder.join()  # the file that the thread writes is ignored at the next start
+            self._encoder.join()  # the encoder's output file is ignored on the next start
         self.stop_receiving()
         for receiver in list(self._sending):
             self.cancel_sending(receiver)
@@ -265,8 +268,8 @@ class SnapshotStore:
 
         If this raises OSError, the journal must not be trimmed.
         """
-        # The final close of a large deleted file blocks until its disk space is freed, so do it on
-        # another thread.
+        # Close the file on another thread, because the final close of a large deleted file blocks
+        # until its disk space is freed.
         previous = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC) if self.header else None
         try:
             os.rename(path, self._path)
@@ -284,10 +287,11 @@ class _OpenSnapshot(msgspec.Struct):
 
 
 class SnapshotPieces:
-    """A reader that serves the snapshot to learners in pieces.
+    """A reader that serves the snapshot to learners in chunks.
 
-    Other threads call its methods, one call at a time. A file stays open while a learner keeps
-    reading it, so a slow learner gets the whole file even if the snapshot is replaced.
+    Its methods are called from other threads, one call at a time. A snapshot file stays open while
+    a learner keeps reading it, so a slow learner gets the whole file even if the snapshot is
+    replaced.
     """
 
     def __init__(self, path: Path) -> None:
@@ -368,7 +372,10 @@ def write_snapshot(path: Path, header: SnapshotHeader, slices: Iterator[bytes]) 
 
 
 def read_snapshot(path: Path) -> tuple[SnapshotHeader, bytes]:
-    """Return a snapshot's header and data. Raise BadPacket if damaged, OSError if unreadable."""
+    """Return a snapshot's header and data.
+
+    Raise BadPacket if the file is damaged, and OSError if it cannot be read.
+    """
     header = check_snapshot(path)
     with _open_data(path) as file:
         return header, file.read()

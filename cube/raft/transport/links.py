@@ -1,7 +1,7 @@
 """One-way connections between Raft members.
 
-A Link is dialled by this member and only used for sending. An Inbound is dialled by a peer and only
-used for receiving.
+A Link is opened by this member and is used only for sending. An Inbound connection is opened by a
+peer and is used only for receiving.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ from cube.raft.transport.streams import (
 
 logger = logging.getLogger(__name__)
 
-# A slow peer is disconnected once this many bytes are queued. It catches up after reconnecting.
+# A slow peer is disconnected once this many bytes are queued for it. The peer catches up after
+# reconnecting.
 PENDING_BYTES_MAX = 64 << 20
 # Outgoing data below this size is buffered and sent together by the next flush().
 FLUSH_AT_BYTES = 64 << 10
@@ -46,8 +47,8 @@ DIAL_TIMEOUT_S = 2.0
 # Polling interval while a host name is being resolved.
 NAME_RETRY_S = 0.02
 HANDSHAKE_TIMEOUT_S = 3.0
-# A connection that closes sooner than this was probably rejected by the peer, so the redial delay
-# keeps growing.
+# A connection that closes within this time was probably rejected by the peer, so the reconnection
+# delay keeps growing.
 STABLE_CONNECTION_S = 1.0
 # Time allowed for the handshake and the hello message after accept().
 HELLO_DEADLINE_S = 3.0
@@ -91,7 +92,7 @@ class Link:
         self.next_dial = monotonic()
         self._known_address = ""  # the peer's last known address
         self._dialled = ""
-        self._misses = 0  # failed dials since that address was set
+        self._misses = 0  # failed connection attempts since the peer's address was set
         self._up_at = 0.0
         self._dial_retry = DIAL_RETRY_MIN_S
         self._dial_deadline = 0.0
@@ -156,7 +157,7 @@ class Link:
         """Write as much queued data as the kernel accepts."""
         stream = self.stream
         if stream is None or not self.is_up or self._mask & POLL_WRITE:
-            return  # the poller reports when the socket is writable
+            return  # wait for the poller to report that the socket is writable
         try:
             stream.flush()
         except OSError:

@@ -1,6 +1,6 @@
 """The interface through which Raft members obtain TLS credentials and verify each other.
 
-This package encrypts traffic and compares identities. Its caller provides the certificates and
+This package encrypts traffic and compares identities. The caller provides the certificates and
 knows which node has which address.
 """
 

@@ -23,8 +23,8 @@ LOOKUP_RESULT_TTL_S = 5.0
 
 HostPort = tuple[str, int]
 ResolvedAddress = tuple[socket.AddressFamily, HostPort]
-# Maps a member to its possible current addresses, most likely first. Must not block the Raft
-# thread.
+# A function that returns a member's possible current addresses, most likely first. It must not
+# block the Raft thread.
 AddressFinder = Callable[[str], tuple[str, ...]]
 
 
@@ -63,7 +63,7 @@ def is_loopback(place: HostPort) -> bool:
 
 
 def is_wildcard_address(address: str) -> bool:
-    """Return True if the host is 0.0.0.0 or ::, which can be bound but not connected to."""
+    """Return True if the host is 0.0.0.0 or ::, which are valid for binding but not connecting."""
     try:
         return ipaddress.ip_address(split_address(address)[0]).is_unspecified
     except (OSError, ValueError):
@@ -89,7 +89,8 @@ class Resolver:
 
     def __init__(self, ask: Callable[[str], ResolvedAddress] = resolve) -> None:
         self._resolve = ask
-        # Lookups by host:port. Each list is empty until it receives a (time, result) pair.
+        # Maps each host:port being resolved to a list, which stays empty until the lookup appends a
+        # (time, result) pair.
         self._lookups: dict[str, list[tuple[float, ResolvedAddress | OSError]]] = {}
 
     def find(self, address: str) -> ResolvedAddress | None:

@@ -15,7 +15,7 @@ from collections.abc import Callable
 RECEIVE_BYTES = 256 << 10
 # Read limit for unauthenticated clients: enough for one handshake step or a hello message.
 UNAUTHENTICATED_RECEIVE_BYTES = 16 << 10
-_GATHER_MAX = 64  # buffers per sendmsg, well under IOV_MAX
+_GATHER_MAX = 64  # maximum buffers per sendmsg() call, well under IOV_MAX
 # Bytes encrypted or decrypted at a time. Short frames are merged up to this size, which reduces the
 # number of TLS records and calls. If the socket is full, at most this much encrypted data is
 # queued. OpenSSL never shrinks its buffers, so each connection uses about 90 KiB.
@@ -67,7 +67,7 @@ class PlainStream:
                 self._out.popleft()
 
     def receive(self, into: bytearray, bytes_max: int) -> bool:
-        """Append up to about `bytes_max` received bytes to `into`.
+        """Receive up to roughly `bytes_max` bytes and append them to `into`.
 
         Return False once the peer has closed the connection. May raise OSError.
         """
@@ -82,11 +82,12 @@ class PlainStream:
             into += data
             received += len(data)
             if len(data) < size:
-                return True  # probably drained; otherwise the poller fires again
+                # the socket is probably drained; if not, the poller will report it again
+                return True
         return True
 
     def _recv(self, size: int) -> bytes | None:
-        """Return the received bytes, None if nothing is available, or b"" if the peer has closed."""
+        """Return the received bytes, None if no data is available, or b"" if the peer has disconnected."""
         try:
             return self._sock.recv(size)
         except BlockingIOError:
@@ -129,7 +130,7 @@ class TlsStream:
         except ssl.SSLWantReadError:
             return False
         finally:
-            self._flush_tls_output()  # also sends the TLS alert after an error
+            self._flush_tls_output()  # after an error, this sends the TLS alert
         return True
 
     def put(self, frame: bytes) -> None:
@@ -164,9 +165,9 @@ class TlsStream:
         return head if len(frames) == 1 else b"".join(frames)
 
     def receive(self, into: bytearray, bytes_max: int) -> bool:
-        """Append decrypted bytes to `into`. Return False once the peer has closed the connection.
+        """Append decrypted bytes to `into`, including any that arrived at the end of the handshake.
 
-        This includes any bytes that arrived together with the end of the handshake.
+        Return False once the peer has closed the connection.
         """
         received = 0
         is_connected = self._decrypt(into)
@@ -196,7 +197,7 @@ class TlsStream:
                     return False
                 into += data
         except ssl.SSLWantReadError:
-            pass  # a record is incomplete
+            pass  # wait for the rest of an incomplete TLS record
         return True
 
     def _flush_tls_output(self) -> None:

@@ -45,10 +45,12 @@ from cube.raft.transport.streams import TlsStream
 
 logger = logging.getLogger(__name__)
 
-# Enough for all learners that forward proposals, plus a few members not known here as voters.
+# This limit allows for all learners that forward proposals, plus a few voters that this member does
+# not know about.
 GUESTS_MAX = LEARNERS_MAX + 8
-# Limit on accepted connections that have not sent a hello. If half of them are in a handshake, they
-# use about 10 MiB. If this limit causes a real member to be evicted, the member dials again.
+# Limit on accepted connections that have not sent a hello message. If half of them are in a
+# handshake, they use about 10 MiB. If this limit causes a real member to be evicted, that member
+# reconnects.
 UNAUTHENTICATED_MAX = 256
 # The kernel queues this many additional connections, in order of arrival.
 BACKLOG = 256
@@ -91,7 +93,7 @@ class PeerTransport:
         self.listen_at = listen_at or self.at
         self.resolver = Resolver()
         self.is_mute = False  # True while no messages are sent or received, after a disk failure
-        self.is_transfer = False  # campaigning at the leader's request
+        self.is_transfer = False  # True while this member is campaigning at the leader's request
         self.poller: Poller
         self._ignore_peers()
         self._listener: socket.socket | None = None
@@ -100,7 +102,7 @@ class PeerTransport:
         self._inbound: dict[str, Inbound] = {}
         self._unauthenticated: dict[Inbound, None] = {}  # in order of arrival
         self._unflushed: list[Link] = []
-        self._handshake_s = 0.0  # handshake time in this loop iteration
+        self._handshake_s = 0.0  # time spent on handshakes in this loop iteration
         self.refusals = 0  # number of connections rejected since startup
         # rate-limits log messages about rejected connections
         self._rejection_throttle = LogThrottle()
@@ -193,14 +195,19 @@ class PeerTransport:
         self.is_mute = False
 
     def hang_up(self) -> None:
-        """Close all outgoing connections so that the peers notice at once. They are redialled soon."""
+        """Close all outgoing connections so that the peers notice immediately.
+
+        The connections are reopened shortly afterwards.
+        """
         for link in list(self._links.values()):
             if link.is_up:
                 link.close()
 
     def part(self, peer: Peer) -> None:
-        """Stop maintaining a connection to `peer`. From now on, dial it only to reply while it is
-        connected.
+        """Stop maintaining a connection to `peer`.
+
+        From now on, connect to the peer only to send replies, and only while it is connected to
+        this member.
         """
         link = self._links.get(peer.id)
         if link is not None and peer.id in self._inbound:
@@ -253,7 +260,10 @@ class PeerTransport:
         self._unflushed.append(link)
 
     def flush(self) -> None:
-        """Write queued messages to the kernel. Call this before blocking on peers or on the disk."""
+        """Write queued messages to the sockets.
+
+        Call this before waiting for peers or for the disk.
+        """
         if self._unflushed:
             links, self._unflushed = self._unflushed, []
             for link in links:
@@ -405,7 +415,8 @@ class PeerTransport:
         except BlockingIOError:
             return False
         except OSError as error:
-            # Out of file descriptors. Pause accepting, or poll() would spin.
+            # The process has run out of file descriptors. Stop accepting connections for a while,
+            # because poll() would otherwise spin.
             count = self._failure_throttle.note(int(monotonic() * 1000))
             if count:
                 logger.warning("raft_accept_failed count=%d error=%s", count, error)
@@ -420,8 +431,8 @@ class PeerTransport:
             return True
         allowed = UNAUTHENTICATED_LOW_FDS_MAX if is_reserved(sock.fileno()) else UNAUTHENTICATED_MAX
         while len(self._unauthenticated) >= allowed:
-            # Members send their hello immediately, so the oldest unauthenticated client is probably
-            # not a member.
+            # Members send their hello message immediately, so the oldest unauthenticated client is
+            # probably not a member.
             next(iter(self._unauthenticated)).close()
         self._unauthenticated[Inbound(self, sock)] = None
         return True

@@ -26,9 +26,10 @@ from cube.raft.commands import (
 from cube.raft.library import Message, Reason
 
 LENGTH = struct.Struct(">I")
-# Several times the size of a 1 MiB batch.
+# Maximum frame size, which is several times the size of a 1 MiB batch.
 FRAME_BYTES_MAX = 8 << 20
-# Enough for three addresses, a cluster id and a node id. Unauthenticated clients may send no more.
+# Maximum size of a hello message: enough for three addresses, a cluster id and a node id.
+# Unauthenticated clients may not send more than this.
 HELLO_BYTES_MAX = 4 << 10
 HELLO = "hello"
 # Upper bound for terms and indexes. It fits in the journal's 64 bits even after an increment.
@@ -101,7 +102,7 @@ def _check_rest(kind: str, message: Message, known: int) -> None:
         if name in message:
             known += 1
             _check_value(kind, name, message[name], expected_type)
-    if len(message) != known:  # extra fields from a newer release
+    if len(message) != known:  # drop extra fields sent by a newer release
         for name in message.keys() - {"type", *_REQUIRED[kind], *optional}:
             del message[name]
     if kind == "append_entries":
@@ -151,7 +152,7 @@ def _check_append_entries(message: Message) -> None:
 
 
 def _check_command(command: bytes) -> None:
-    """Validate a command, so that the journal never stores an entry that is unreadable at startup."""
+    """Validate a command, so that the journal never stores an entry that it cannot read back."""
     kind = kind_of(command)
     if kind == KIND_DATA:
         check_data(command)

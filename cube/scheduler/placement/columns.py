@@ -13,17 +13,17 @@ from cube.scheduler.placement.mirror import NO_PLACE, Mirror
 from cube.scheduler.placement.node_scores import NodeScores, ranks_of, task_capacity, zone_loads
 from cube.scheduler.placement.vector import Ints, policy_cost, power, share
 
-ZONES_MAX = 32  # with more zones, one scan per zone is slower than the heap
-# size limit (8 MB) of the table with one score per node and task count; beyond it, the heap is just
-# as fast
+ZONES_MAX = 32  # with more zones than this, scanning each zone is slower than using a heap
+# Size limit (8 MB) for the table that holds one score per node and task count. For larger tables,
+# the heap algorithm is just as fast.
 LEVEL_CELLS_MAX = 1 << 20
 _NO_KEY = np.iinfo(np.int64).max
 
 
 def by_columns(mirror: Mirror, scores: NodeScores, wanted: int) -> list[int] | None:
-    """Choose nodes for `wanted` tasks and return their rows in placement order.
+    """Choose nodes for `wanted` tasks and return the nodes' row numbers in placement order.
 
-    Return None if the nodes must be chosen one task at a time instead (heap.py).
+    Return None if the nodes must be chosen one task at a time instead (see heap.py).
     """
     combined = scores.combined
     if wanted == 1:  # the common case; avoid listing every node that fits
@@ -44,7 +44,10 @@ def _to_list(rows: Ints) -> list[int]:
 
 
 def _first_of(mirror: Mirror, scores: NodeScores, rows: Ints) -> tuple[Ints, Ints]:
-    """Return the best of these equal-cost node rows and its sort key, as two one-element arrays."""
+    """Choose the best of these equal-cost nodes.
+
+    Return its row number and its sort key as two one-element arrays.
+    """
     keys = (scores.combined[rows] << score.RANK_BITS) + ranks_of(mirror, scores, rows)
     at = int(keys.argmin())
     return rows[at : at + 1], keys[at : at + 1]
@@ -80,10 +83,11 @@ def _best_of(
 
 
 def by_zones(mirror: Mirror, scores: NodeScores, wanted: int) -> list[int] | None:
-    """Return the rows chosen under spread_over in order, or None if the heap is needed.
+    """Choose nodes according to `spread_over`, and return their row numbers in placement order.
 
-    Each choice raises its zone's load by one. The overall order is therefore a merge of the
-    per-zone lists, sorted by (load, key). The same is true for nested zones.
+    Return None if the algorithm in heap.py is needed instead. Each choice raises its zone's load by
+    one. The overall order is therefore a merge of the per-zone lists, sorted by (load, key). The
+    same is true for nested zones.
     """
     names = scores.request.spec.placement.spread_over
     zones = mirror.zones(names)
@@ -137,9 +141,10 @@ def _by_levels(
 def _level_keys(
     mirror: Mirror, scores: NodeScores, rows: Ints, keys: Ints, room: Ints, levels: int
 ) -> Ints:
-    """Return a table whose cell (row, level) is the node's sort key for its (level + 1)-th new task.
+    """Return a table of sort keys, with one row per node and one column per new task.
 
-    Cells where no task fits hold _NO_KEY.
+    Cell (row, level) holds the node's key for its next task after it has taken `level` new tasks.
+    The cell holds _NO_KEY if that task does not fit.
     """
     if levels == 1:
         return keys[:, None]
@@ -184,8 +189,8 @@ def _one_each_is_best(keys: Ints, step: int) -> bool:
     """Return True if placing one task on each of these nodes is the best choice.
 
     `keys` holds the sorted keys for each node's first task. The choice is best if even the worst of
-    these keys beats a second task on the best node. A second task adds `step` points, and points
-    outweigh cost and rank.
+    these keys beats the key for a second task on the best node. A second task adds `step` points to
+    a key, and points take precedence over cost and rank.
     """
     bits = score.COST_BITS + score.RANK_BITS
     return step > 0 and int(keys[-1]) < ((int(keys[0]) >> bits) + step) << bits

@@ -23,7 +23,10 @@ _UNBOUNDED = 1 << 60
 def by_heap(
     mirror: Mirror, scores: NodeScores, wanted: int, assigned_ports: list[tuple[int, ...]]
 ) -> list[int]:
-    """Return the chosen node rows in order, and append their ports to `assigned_ports`."""
+    """Return the row numbers of the chosen nodes in placement order.
+
+    The ports assigned on those nodes are appended to `assigned_ports`.
+    """
     combined = scores.combined
     feasible = np.flatnonzero(combined != NO_PLACE)
     if not len(feasible):
@@ -100,10 +103,10 @@ class Rescore:
 
 
 class Zones:
-    """A priority queue of nodes, grouped into zones by their spread_over values.
+    """A priority queue of nodes, grouped into zones by their `spread_over` values.
 
-    The zone with the fewest tasks of the group comes first, and the better key breaks ties. Counts
-    are compared attribute by attribute, in order.
+    The zone with the fewest tasks of the group comes first, and ties are broken by the nodes' sort
+    keys. Task counts are compared for each `spread_over` attribute in turn.
     """
 
     def __init__(self, mirror: Mirror, scores: NodeScores) -> None:
@@ -118,7 +121,7 @@ class Zones:
         return tuple(self._counts.get(zone[:depth], 0) for depth in range(1, len(zone) + 1))
 
     def fill(self, rows: Sequence[int], keys: Sequence[int]) -> None:
-        """Add the rows of the nodes that have not been chosen yet, which must be sorted best first."""
+        """Add the nodes that have not been chosen yet. Their rows must be sorted best first."""
         for row, key in zip(rows, keys, strict=True):
             self._fresh.setdefault(self._mirror.zone_of(self._names, row), []).append((key, row))
         for zone, fresh in self._fresh.items():
@@ -151,14 +154,14 @@ class Zones:
         return None
 
     def pop(self, zone: tuple[str, ...]) -> int:
-        """Remove and return the zone's best row."""
+        """Remove and return the row number of the best node in the zone."""
         fresh, touched = self._fresh[zone], self._touched[zone]
         if fresh and (not touched or fresh[-1][0] < touched[0][0]):
             return fresh.pop()[1]
         return heapq.heappop(touched)[1]
 
     def settle(self, zone: tuple[str, ...], placed: bool, again: tuple[int, int] | None) -> None:
-        """Queue the zone again, counting one more task if `placed`.
+        """Put the zone back in the queue, and increment its task count if `placed` is True.
 
         `again` is an optional (key, row) pair to put back into the zone.
         """

@@ -27,13 +27,14 @@ from cube.scheduler.filters import NodeSelector
 from cube.scheduler.placement.vector import Bools, Demand, Floats, Ints, policy_cost, power, share
 from cube.scheduler.ports import PortAllocator
 
-# maximum cached masks of matching nodes; each uses 1 byte per node, for a total of 10 MB at 10,000
-# nodes
+# Maximum number of cached node masks. Each uses 1 byte per node, for a total of 10 MB at 10,000
+# nodes.
 MASKS_MAX = 1024
-# maximum cached Scan objects; each uses 24 bytes per node, for a total of 15 MB at 10,000 nodes
+# Maximum number of cached Scan objects. Each uses 24 bytes per node, for a total of 15 MB at 10,000
+# nodes.
 SCANS_MAX = 64
-# maximum cached groupings of nodes into zones, one per set of attributes; each uses 8 bytes per
-# node
+# Maximum number of cached zone groupings. There is one per set of attributes, and each uses 8 bytes
+# per node.
 ZONES_MAX = 64
 # score of a node on which the task does not fit; greater than any packed (points, cost) value
 NO_PLACE = (1 << (score.POINT_BITS - 1 + score.COST_BITS)) - 1
@@ -41,9 +42,10 @@ _RELOAD_SHARE = 4  # if more than 1/4 of the rows changed, costs are recomputed 
 
 
 class Scan:
-    """The cost of placing a task with a given Demand on each node, or NO_PLACE if it does not fit.
+    """The cost of placing a task with a given Demand on each node.
 
-    `Mirror.scan` keeps it up to date.
+    The cost is NO_PLACE on nodes where the task does not fit. `Mirror.scan` keeps the costs up to
+    date.
     """
 
     __slots__ = ("cost", "growth_cpu", "growth_memory", "mask", "seen", "unit")
@@ -64,16 +66,18 @@ def _set_amounts(column: Ints, at: Ints, values: list[Resources]) -> None:
 
 
 class Mirror:
-    """The nodes of the last state passed to `sync`, as numpy columns.
+    """A copy of the cluster's nodes, stored as numpy columns with one row per node.
 
-    Resources allocated with `take` since the last sync count as used.
+    The columns reflect the last state passed to `sync`. Resources allocated with `take` since then
+    count as used.
     """
 
     def __init__(self) -> None:
         self.ids: list[NodeId] = []
         self.nodes: list[Node] = []
         self.ports = PortAllocator()
-        self.compared = 0  # running total of value-to-condition comparisons
+        # number of times so far that a node's value was compared with a condition
+        self.compared = 0
         self.capacity_grew = (
             True  # True if a task that previously fit nowhere may now fit on some node
         )
@@ -88,7 +92,9 @@ class Mirror:
         self._scans: OrderedDict[Demand, Scan] = OrderedDict()
         self._zones: OrderedDict[tuple[str, ...], dict[tuple[str, ...], Ints]] = OrderedDict()
         self._points: OrderedDict[tuple[Affinity, ...], Ints] = OrderedDict()
-        self._touched: list[int] = []  # rows that differ from the state, in order, with repeats
+        # rows that differ from the cluster state, in the order in which they changed; may contain
+        # duplicates
+        self._touched: list[int] = []
         self._active: Ints | None = None
         self._taken: list[tuple[Ints, Ints]] = []  # (rows, counts) allocated since the last sync
         self._allocate(0)
@@ -207,7 +213,7 @@ class Mirror:
         get, index, known = state.reserved.get, self._index, self._reserved
         for node_id in self._reserved_noted if is_noted else self.ids:
             row = index.get(node_id)
-            if row is None:  # the node had a task but has been removed
+            if row is None:  # the node appeared in a task event but has since been removed
                 continue
             now = get(node_id, NOTHING)
             if now is not known[row]:
@@ -241,7 +247,8 @@ class Mirror:
         for demand in [
             demand for demand in self._scans if demand.policy is PlacementPolicy.ROUNDROBIN
         ]:
-            del self._scans[demand]  # task counts can change even if the nodes do not
+            # round-robin costs depend on task counts, which can change even if the nodes do not
+            del self._scans[demand]
         if len(rows) * _RELOAD_SHARE > len(self.ids):
             self._scans.clear()
         at = np.array(sorted(rows), dtype=np.int64)
@@ -253,9 +260,14 @@ class Mirror:
     # Allocating resources
 
     def take(self, rows: Ints, counts: Ints, need: Resources) -> None:
-        """Allocate `counts[i]` more tasks of size `need` on `rows[i]`. The rows must be distinct."""
+        """Allocate resources for `counts[i]` more tasks of size `need` on the node in `rows[i]`.
+
+        The rows must be distinct.
+        """
         amounts = (need.cpu_milli, need.memory_bytes, need.disk_bytes)
-        if len(rows) == 1:  # most jobs have one task, and numpy is slow for scalars
+        # Handle a single task separately, because most jobs have one task and numpy is slow for
+        # scalars.
+        if len(rows) == 1:
             row, count = int(rows[0]), int(counts[0])
             used, capacity = self.used[:, row].tolist(), self.capacity[:, row].tolist()
             for kind, amount in enumerate(amounts):
@@ -273,7 +285,10 @@ class Mirror:
         self._touched.extend(rows.tolist())
 
     def take_plan(self, state: ClusterState, plan: ApplyPlan) -> None:
-        """Allocate the plan's placements. Resources that the plan frees stay in use for now."""
+        """Allocate resources for the plan's placements.
+
+        Resources that the plan will free still count as used.
+        """
         for placement in plan.placements:
             job = state.jobs.get(placement.job_id)
             spec = None if job is None else job.spec_of(placement.version)
@@ -300,7 +315,8 @@ class Mirror:
         if mask is not None:
             self._masks.move_to_end(selector)
             return mask
-        if selector.constraints:  # many groups differ only in their constraints
+        # Reuse the mask without constraints, because many groups differ only in their constraints.
+        if selector.constraints:
             mask = self.suited(msgspec.structs.replace(selector, constraints=())).copy()
             for condition in selector.constraints:
                 mask &= self._satisfying(condition)
@@ -400,7 +416,7 @@ class Mirror:
         return tuple([attribute(self.nodes[row], name) or "" for name in names])
 
     def zones(self, names: tuple[str, ...]) -> dict[tuple[str, ...], Ints]:
-        """Group the rows by their values for these attributes, sorted by value."""
+        """Group the node rows by their values for these attributes, and sort the groups by value."""
         result = self._zones.get(names)
         if result is None:
             rows: dict[tuple[str, ...], list[int]] = {}
@@ -413,7 +429,7 @@ class Mirror:
         return result
 
     def affinity_points(self, group: GroupSpec) -> Ints | None:
-        """Return the negated sum of each node's matching affinity weights.
+        """Return, for each node, the negated sum of the weights of the affinities that it matches.
 
         Return None if there are no affinities.
         """
@@ -433,8 +449,8 @@ class Mirror:
     def blocked_by_static_ports(self, group: GroupSpec) -> Bools | None:
         """Return a mask of the nodes on which one of the group's fixed ports is unavailable.
 
-        That covers host ports in use and published ports that a stopping task has yet to release.
-        Return None if the group has no fixed ports.
+        A host port is unavailable if it is in use. A published port is unavailable if a stopping
+        task has not released it yet. Return None if the group has no fixed ports.
         """
         keys = [port_key(port.host, port.protocol) for port in group.ports.values() if port.host]
         if not keys and not any(port.publish for port in group.ports.values()):

@@ -1,4 +1,7 @@
-"""Score the nodes for one request, combining the scan's costs with the request's preferences and limits."""
+"""Score the nodes for one placement request.
+
+A score combines the node's cost from the Scan with the request's preferences and limits.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +33,8 @@ class NodeScores(msgspec.Struct, frozen=True):
     combined: Ints
     step: int  # points added to a node's score for each task placed on it
     limit: Ints | None
-    one_each: bool  # static host ports allow only one task per node address
+    # True if the group has static host ports, which allow only one task per node address
+    one_each: bool
 
 
 def scores_for(
@@ -98,9 +102,9 @@ def ranks_of(mirror: Mirror, scores: NodeScores, rows: Ints) -> Ints:
 
 
 def task_capacity(mirror: Mirror, scores: NodeScores, rows: Ints, limit: int) -> Ints:
-    """Return how many tasks each row can take, capped at `limit`.
+    """Return how many tasks the node in each row can accept, capped at `limit`.
 
-    Every row must have capacity for at least one task.
+    Every node must have capacity for at least one task.
     """
     if scores.one_each:
         return np.ones(len(rows), dtype=np.int64)

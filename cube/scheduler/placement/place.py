@@ -31,9 +31,10 @@ from cube.scheduler.work import PlacementRequest
 
 
 class Picks(msgspec.Struct, frozen=True):
-    """The nodes chosen for a request: slots[i] goes to the mirror's row rows[i].
+    """The nodes chosen for a placement request.
 
-    If the group has ports, `ports` lists them in the same format as GroupPlacement.
+    The task for slots[i] is placed on the node in row rows[i] of the Mirror. If the group has
+    ports, `ports` lists them in the same format as GroupPlacement.
     """
 
     slots: tuple[int, ...]
@@ -46,7 +47,7 @@ NEVER_MS = 1 << 62  # expiry time for a node exclusion that never expires
 
 
 class Placer:
-    """The component that places requests in sequence and records each placement in the mirror."""
+    """A helper that chooses nodes for one request at a time and records them in the Mirror."""
 
     def __init__(self, mirror: Mirror, default: PlacementPolicy, seed: str) -> None:
         self._mirror = mirror
@@ -148,10 +149,10 @@ class Placer:
     def _with_ports(
         self, request: PlacementRequest, rows: list[int], assigned_ports: list[tuple[int, ...]]
     ) -> list[int] | None:
-        """Assign ports for `rows`, append the ports to `assigned_ports` and return `rows`.
+        """Assign ports on the nodes in `rows`, append them to `assigned_ports` and return `rows`.
 
-        If ports run out, undo the assignments and return None. The choice of nodes then depends on
-        ports and needs the heap algorithm.
+        If the ports run out, undo the assignments and return None. The choice of nodes then depends
+        on port availability, so the caller must use the heap-based algorithm.
         """
         for at, row in enumerate(rows):
             hosts = self._mirror.ports.allocate(self._mirror.nodes[row], request.spec)

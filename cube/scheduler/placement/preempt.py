@@ -30,18 +30,23 @@ from cube.scheduler import filters
 from cube.scheduler.work import PlacementRequest
 
 PRIORITY_GAP_MIN = 10  # minimum priority difference for preemption (as in Nomad)
-# maximum tasks preempted to place one task; more victims are not worth the disruption
+# maximum number of tasks preempted to place one task; preempting more would be too disruptive
 VICTIMS_MAX = 8
-PER_PLAN_MAX = 64  # victims per plan, so that a faulty plan cannot empty the cluster
-EXAMINED_MAX = 20_000  # tasks examined per plan, which takes about 20 ms
-# combinations of victims tried per node before settling for an approximate answer
+# maximum number of tasks preempted per plan, so that a faulty plan cannot empty the cluster
+PER_PLAN_MAX = 64
+# maximum number of tasks examined per plan; examining this many takes about 20 ms
+EXAMINED_MAX = 20_000
+# maximum number of task combinations to try per node before settling for an approximate answer
 COMBINATIONS_MAX = 2_000
 HELD_UNTIL_MS = 1 << 62  # reservations have no time limit
 RETRY_MS = 1_000  # delay before continuing an incomplete search
 
 
 class Reservation(msgspec.Struct, frozen=True):
-    """A reservation of a node for one group. It excludes other groups of equal or lower priority."""
+    """A reservation of a node for one task group.
+
+    Other groups of equal or lower priority cannot be placed on the node.
+    """
 
     job_id: JobId
     group: str
@@ -104,7 +109,7 @@ class Preemption:
         free: Callable[[NodeId], Resources],
         order: Sequence[NodeId],
     ) -> None:
-        """Set up the search. `order` lists the nodes in the order in which to examine them."""
+        """Set up the search for tasks to preempt. Nodes are examined in the order given by `order`."""
         self.reserved = reservations(state)
         self.enabled = state.settings.preemption
         self.incomplete = False  # the search hit its work limit
@@ -115,12 +120,14 @@ class Preemption:
         self._order = order
         self._examined = 0
         self._chosen: set[TaskId] = set()
-        # resources freed by victims, minus those allocated to preemptors
+        # resources freed by preempted tasks, minus those allocated to the tasks that displace them
         self._spare: dict[NodeId, Resources] = {}
-        self._added: dict[NodeId, int] = {}  # tasks of the current request planned for each node
+        # number of the current request's tasks that are planned for each node
+        self._added: dict[NodeId, int] = {}
         self._allowed: dict[tuple[JobId, str], int | None] = {}
         preempted = (state.tasks[task_id] for task_id in state.preempted)
-        # A down node frees no capacity, so do not wait for its victims.
+        # Do not wait for preempted tasks on a node that is down, because they will not free any
+        # capacity.
         self._under_way = {
             task.preempted_by for task in preempted if task.state is not TaskState.LOST
         }
@@ -133,10 +140,11 @@ class Preemption:
         """
         name = f"{request.job.name}.{request.group}"
         victims: list[Task] = []
-        is_extra = bool(request.replaces)  # a replacement for a task that is still serving
+        is_extra = bool(request.replaces)  # True if the new task replaces one that is still serving
         if is_extra or name in self._under_way or request.job.spec.priority - PRIORITY_GAP_MIN < 1:
             return victims
-        # Even a victim of the same application would reserve its node against other jobs.
+        # An application needs permission to preempt even its own tasks, because preemption reserves
+        # the node and keeps other jobs off it.
         app = owner_of(self._state.apps, NameKind.JOB.of(request.job.name))
         if app and not self._state.apps[app].may_use(NameKind.ALLOW.of("priority")):
             return victims
@@ -199,7 +207,7 @@ class Preemption:
         return None if victims is None else Eviction(node_id, victims)
 
     def _is_open(self, request: PlacementRequest, node: Node) -> bool:
-        """Return True if only resources or static ports could keep the request off this node."""
+        """Return True if the node can accept the request, ignoring resources and static ports."""
         on_node = dict(request.on_node)
         on_node[node.id] = on_node.get(node.id, 0) + self._added.get(node.id, 0)
         context = filters.Context(
@@ -277,7 +285,7 @@ class Preemption:
     def _choose_greedily(
         self, others: Sequence[Task], required: Sequence[Task], shortfall: Resources
     ) -> tuple[Task, ...] | None:
-        """Choose victims greedily, largest first, then drop those that turn out to be unnecessary."""
+        """Choose tasks to preempt, largest first, then spare any that turn out not to be needed."""
         chosen = list(required)
         for task in sorted(others, key=lambda task: -_weight(task, shortfall)):
             if shortfall.fits_in(_sum(chosen)):
@@ -302,7 +310,10 @@ class Preemption:
         return True
 
     def _cost(self, tasks: Sequence[Task]) -> tuple[int, list[int], list[int]]:
-        """Return a sort key that prefers fewer, then lower-priority, then younger victims."""
+        """Return a sort key that ranks a set of tasks to preempt.
+
+        The key prefers fewer tasks, then tasks of lower priority, then younger tasks.
+        """
         return (
             len(tasks),
             sorted((self._priority(task) for task in tasks), reverse=True),
@@ -311,7 +322,7 @@ class Preemption:
 
 
 def _useful(tasks: Sequence[Task], count: int) -> list[Task]:
-    """Return the candidate victims, keeping at most `count` for each combination of group and size."""
+    """Return the preemption candidates, keeping at most `count` tasks per group and task size."""
     counts: dict[tuple[JobId, str, Resources], int] = {}
     useful: list[Task] = []
     for task in tasks:
@@ -352,7 +363,10 @@ def _upper_bound(tasks: Sequence[Task], count: int) -> Resources:
 
 
 def _weight(task: Task, shortfall: Resources) -> float:
-    """Return the sum, over all missing resources, of the fraction that the task would free."""
+    """Return the fraction of the shortfall that stopping the task would free.
+
+    The fractions are summed over all resources that are in short supply.
+    """
     pairs = (
         (task.resources.cpu_milli, shortfall.cpu_milli),
         (task.resources.memory_bytes, shortfall.memory_bytes),

@@ -33,13 +33,15 @@ from cube.scheduler.rollout import forbids_overlap
 from cube.scheduler.work import PlacementRequest
 
 REASON = StopReason.REBALANCE
-CONCURRENT_MOVES_MAX = 3  # concurrent moves in the cluster; each group has at most one
+# maximum number of concurrent task moves in the cluster; each group may have only one
+CONCURRENT_MOVES_MAX = 3
 COOLDOWN_MS = 600_000  # minimum time before a moved task may move again
-ROUND_MS = 3_600_000  # how long a rebalancing round waits for unsettled groups
-# the source must be fuller than the target by this fraction of capacity, even after the move
+ROUND_MS = 3_600_000  # how long a rebalancing round waits for groups to become stable
+# The source node must be fuller than the target node by this fraction of capacity, even after the
+# move.
 GAP = 0.2
-SOURCES_MAX = 4  # source nodes tried per group, fullest first
-TARGETS_MAX = 16  # target nodes tried per group, emptiest first
+SOURCES_MAX = 4  # maximum number of source nodes to try per group, starting with the fullest
+TARGETS_MAX = 16  # maximum number of target nodes to try per group, starting with the emptiest
 MOVES_MAX = 100  # maximum number of moves shown in a preview
 
 
@@ -111,11 +113,11 @@ class Balance:
                     yield _group(job, name, spec, group_tasks)
 
     def best(self) -> Move | None:
-        """Return the move with the greatest gain, or None if the cluster is balanced."""
+        """Return the task move that improves the balance most, or None if the cluster is balanced."""
         return next(iter(self.each()), None)
 
     def each(self) -> list[Move]:
-        """Return the best move of each group, greatest gain first."""
+        """Return the best task move for each group, sorted with the largest improvement first."""
         moves = [move for group in self._groups if (move := self._best_of(group)) is not None]
         return sorted(moves, key=lambda move: (-move.crowding, -move.use, move.task.id))
 
@@ -144,7 +146,7 @@ class Balance:
         group.on_node[source] -= 1
         group.on_node[move.to] = group.on_node.get(move.to, 0) + 1
         group.at[move.task.id] = move.to
-        del group.tasks[move.task.id]  # the cooldown allows only one move per task
+        del group.tasks[move.task.id]  # the task cannot move again until its cooldown has passed
 
     def _best_of(self, group: _Group) -> Move | None:
         tasks = [
@@ -339,11 +341,11 @@ def _affinity_score(spec: GroupSpec, node: Node) -> int:
 
 
 def _next_moves(balance: Balance) -> list[Move]:
-    """Return the moves to start now.
+    """Return the task moves to start now.
 
-    At most one move per group, and `CONCURRENT_MOVES_MAX` in the cluster, may be in progress. All
-    groups are evaluated once. The groups with the greatest gain are evaluated again just before
-    their move is chosen.
+    At most one move per group, and `CONCURRENT_MOVES_MAX` moves in the whole cluster, may be in
+    progress. All groups are evaluated once. The groups that would improve the balance most are
+    evaluated again just before their move is chosen.
     """
     moves: list[Move] = []
     if balance.under_way >= CONCURRENT_MOVES_MAX:
@@ -359,10 +361,10 @@ def _next_moves(balance: Balance) -> list[Move]:
 
 
 def step(state: ClusterState, now_ms: int) -> tuple[list[Move], bool]:
-    """Return the moves to start now, and whether the rebalancing round is over.
+    """Return the task moves to start now, and whether the rebalancing round is over.
 
-    The round is over when no move is left or in progress and no group still has to settle. It waits
-    at most `ROUND_MS` for groups to settle.
+    The round is over when no moves remain or are in progress, and all groups are stable. A round
+    waits at most `ROUND_MS` for groups to become stable.
     """
     balance = Balance(state, now_ms)
     found = _next_moves(balance)

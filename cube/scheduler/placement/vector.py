@@ -52,10 +52,10 @@ def policy_cost(
     powers: Callable[[], tuple[Floats, Floats]],
     growth: tuple[Floats, Floats],
 ) -> Ints:
-    """Compute score.cost for an array.
+    """Compute score.cost for an array of nodes.
 
-    `powers` returns score.power of the current utilisation. `growth` is score.power of the
-    utilisation that the task would add.
+    `powers` returns the result of score.power for the current utilisation. `growth` is the result
+    of score.power for the utilisation that the task would add.
     """
     shape = used[0].shape
 

@@ -29,7 +29,7 @@ from cube.scheduler.work import PlacementRequest, WaitCause, Waiting
 
 
 def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
-    """Explain slots that await placement: which nodes are available, or what blocks each node."""
+    """Explain why slots have not been placed, listing the available nodes or their obstacles."""
     slots, count = request.slots, task_count(request.slots)
     explained = _nodes(view, request)
     if preempted := _preempted_tasks(view):
@@ -256,7 +256,7 @@ def _in_rollout(view: GroupView, slots: Sequence[int]) -> Explanation:
 
 
 def _backing_off(view: GroupView, slots: Sequence[int], left: str) -> Iterator[Explanation]:
-    """Explain slots that are waiting for their next attempt.
+    """Explain why slots are waiting before their task is started again.
 
     With restart.policy = "always", completed tasks also restart after a delay.
     """
@@ -278,7 +278,7 @@ def _backing_off(view: GroupView, slots: Sequence[int], left: str) -> Iterator[E
 
 
 def _given_up(view: GroupView, slots: Sequence[int]) -> Iterator[Explanation]:
-    """Explain slots that stay empty because their attempts ran out or a user stopped their task."""
+    """Explain why slots stay empty after their retries ran out or a user stopped their task."""
     last = {number: view.slots[number].ended[-1] for number in slots}
     stopped = [n for n in slots if last[n].stop_reason is StopReason.TASK_STOPPED]
     failed = [n for n in slots if n not in stopped]
@@ -309,7 +309,7 @@ def _given_up(view: GroupView, slots: Sequence[int]) -> Iterator[Explanation]:
 
 
 def on_braked_nodes(view: GroupView) -> Iterator[Explanation]:
-    """Explain slots whose node is unresponsive but has not been declared down."""
+    """Explain the status of slots whose node is unresponsive but has not been declared down."""
     brake = brake_warning(view.state.nodes)
     if brake is None:
         return
@@ -327,7 +327,7 @@ def on_braked_nodes(view: GroupView) -> Iterator[Explanation]:
 
 
 def stopping(view: GroupView) -> Iterator[Explanation]:
-    """Explain slots whose old task is still stopping."""
+    """Explain that slots are waiting for their old task to stop."""
     tasks = [
         task
         for number, slot in sorted(view.slots.items())

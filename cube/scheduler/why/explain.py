@@ -1,9 +1,11 @@
-"""Build the explanations for `cube why`: every cause per slot and every obstacle per node.
+"""Build the explanations for `cube why`, with the problems of every slot and node.
 
-Any node can do this from its local state, without the scheduler's node mirror or numpy. The module
+Any node can do this from its local state, without numpy or the scheduler's node cache. The module
 calls reconcile and the placement filters, so it always agrees with the scheduler.
-cube.manager.suggestions finds remedies by simulating changes. The details are in empty_slots (slots
-without a task), running_tasks (slots with a task) and network (unreachable tasks).
+cube.manager.suggestions finds remedies by simulating changes.
+
+The details are in empty_slots (slots without a task), running_tasks (slots with a task) and network
+(unreachable tasks).
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ def explain(state: ClusterState, now_ms: int, job_name: str) -> list[Explanation
 
 def explain_job(state: ClusterState, now_ms: int, job: Job) -> list[Explanation]:
     """Return the explanations for a job that has its own tasks, such as one run of a cron job."""
-    if job.stopped:  # a run that has finished or is stopping
+    if job.stopped:  # the job is a cron run that has finished or is stopping
         return []
     work = reconcile(state, job, now_ms)
     by_group: dict[str, list[Task]] = {}
@@ -97,7 +99,7 @@ def _explain_group(view: GroupView, work: JobWork) -> Iterator[Explanation]:
 
 
 def _avoided(view: GroupView) -> list[Reason]:
-    """Return one reason for each node that the group avoids, for use in the group's explanations."""
+    """Return a Reason for each node that the group avoids because of repeated failures there."""
     if view.job.spec.is_everywhere(view.group):
         return []
     avoided = []
@@ -141,7 +143,10 @@ def _rolled_back(job: Job, now_ms: int, tasks: Sequence[Task]) -> Iterator[Expla
 
 
 def _version_hints(job: Job, version: int, tasks: Sequence[Task]) -> tuple[str, ...]:
-    """Return hints for diagnosing a failed version. Suggest reading its logs only if it ran."""
+    """Return hints for diagnosing a failed job version.
+
+    Suggest reading the logs only if the version's tasks actually ran.
+    """
     for task in tasks:
         failure = current_failure(task) if task.version == version else None
         if failure is not None and is_job_error(failure.code):

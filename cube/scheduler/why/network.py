@@ -66,7 +66,7 @@ def _ports(
 def _unresolvable_names(
     state: ClusterState, job: Job, name: str, group: GroupSpec
 ) -> Iterator[Explanation]:
-    """Explain host names that the group uses but cannot resolve.
+    """Explain why the group cannot resolve some of the host names that it uses.
 
     These names refer to groups of other jobs with which this group shares no network.
     """
@@ -96,7 +96,7 @@ def _unresolvable_names(
 def _outside_network(
     state: ClusterState, job: Job, name: str, group: GroupSpec, tasks: list[Task]
 ) -> Iterator[Explanation]:
-    """Explain tasks on nodes that are outside the task network, if other nodes are in it."""
+    """Report tasks whose nodes have not joined the task network, if other nodes have joined it."""
     if group.driver is not DriverName.DOCKER or group.docker.network_mode:
         return
     if not any(in_mesh(state.settings, node) for node in state.nodes.values()):

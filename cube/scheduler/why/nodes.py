@@ -1,4 +1,4 @@
-"""Explain nodes whose task states may be stale because of an agent restart or a failed driver."""
+"""Report nodes whose task states may be stale after an agent restart or a driver failure."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def restarts(state: ClusterState, now_ms: int) -> list[str]:
 
 
 def on_restarting_nodes(view: GroupView) -> Iterator[Explanation]:
-    """Explain slots whose tasks are unmonitored while their node's agent restarts."""
+    """Report slots whose tasks are unmonitored while their node's agent restarts."""
     for node in _restarting_nodes(view.state):
         tasks = [task for task in view.live() if task.node_id == node.id]
         if tasks:
@@ -76,7 +76,7 @@ def silent_drivers(state: ClusterState) -> list[str]:
 
 
 def explain_silent(state: ClusterState, job: Job) -> list[Explanation]:
-    """Explain the job's tasks that run on unresponsive drivers, by node and group."""
+    """Report the job's tasks whose driver is unresponsive, grouped by node and task group."""
     explanations = []
     for node, info, tasks in _unresponsive_drivers(state):
         for group in sorted({task.group for task in tasks if task.job_id == job.id}):

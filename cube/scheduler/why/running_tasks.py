@@ -26,7 +26,7 @@ TASKS_MAX = 5  # maximum number of tasks listed individually
 
 
 def not_serving(view: GroupView) -> Iterator[Explanation]:
-    """Explain live tasks that are not running or not healthy. Combine identical summaries."""
+    """Explain why live tasks are not running or not healthy, merging identical explanations."""
     grouped: dict[tuple[ExplanationKind, str], list[Task]] = {}
     for number, slot in sorted(view.slots.items()):
         if not view.has_slot(number) or slot.serves():
@@ -68,8 +68,8 @@ def _known_failures(view: GroupView, tasks: list[Task]) -> list[Reason]:
 def _summarise_task(view: GroupView, task: Task) -> tuple[ExplanationKind, str]:
     """Return the explanation kind and summary for a task that is not serving.
 
-    The kind is FAILING only after a failure, not if the task is new, moved, updated or restarted on
-    request.
+    The kind is FAILING only after a failure. It is not used for a task that is new, or that was
+    moved, updated or restarted on request.
     """
     failure = current_failure(task) or restart_cause(task, view.ended(task.slot, task.version))
     kind = ExplanationKind.WAITING if failure is None else ExplanationKind.FAILING
@@ -109,7 +109,7 @@ def _summarise_task(view: GroupView, task: Task) -> tuple[ExplanationKind, str]:
 
 
 def flapping(view: GroupView) -> Iterator[Explanation]:
-    """Explain slots whose task is serving now but has failed recently."""
+    """Report slots whose task is serving now but has failed recently."""
     for number, slot in sorted(view.slots.items()):
         if not view.has_slot(number) or not slot.live:
             continue
@@ -129,7 +129,7 @@ def flapping(view: GroupView) -> Iterator[Explanation]:
 
 
 def misplaced(view: GroupView, work: JobWork) -> Iterator[Explanation]:
-    """Explain why tasks on nodes that no longer suit the group are moving or staying."""
+    """Explain why each task on a node that is no longer suitable is or is not being moved."""
     grouped: dict[tuple[NodeId, Reason, str, bool], list[int]] = {}
     stopping_ids = {task_id for task_id, _ in work.stops}
     for entry in work.misplaced:
@@ -151,7 +151,7 @@ def misplaced(view: GroupView, work: JobWork) -> Iterator[Explanation]:
 
 
 def outdated(view: GroupView, work: JobWork) -> Iterator[Explanation]:
-    """Explain tasks of an older version that are waiting to be replaced."""
+    """Explain why tasks of an older job version have not been replaced yet."""
     if view.job.spec.type is JobType.BATCH:
         return
     stopping_ids = {task_id for task_id, _ in work.stops}

@@ -29,7 +29,8 @@ from cube.scheduler.attributes import attribute, format_condition, satisfies
 from cube.scheduler.failures import FAILED_STATES
 from cube.scheduler.work import PlacementRequest
 
-# candidates per kind, so that a hundred cordoned nodes do not yield a hundred trials
+# maximum number of candidates per kind of remedy, so that 100 cordoned nodes do not cause 100
+# simulations
 PER_KIND_MAX = 3
 OTHERS_MAX = 5  # maximum number of other groups to suggest scaling down
 NEW_NODE = NodeId("dry-run-node")  # id of a hypothetical new node
@@ -168,7 +169,7 @@ class _Search:
     # Changes to the job file
 
     def _change(self, group: GroupSpec, description: str, size: int) -> Iterator[Remedy]:
-        """Yield a remedy that replaces the group with `group`, if the resulting job file is valid."""
+        """Yield a remedy that changes the group's spec to `group`, if the job file stays valid."""
         from cube.jobfile.read import parse_tree
         from cube.jobfile.render import render
         from cube.model.errors import BadConfig
@@ -182,9 +183,9 @@ class _Search:
         yield Remedy(c.SubmitJob(spec, self.job.id), f"in the job file: {description}", (JOB, size))
 
     def smaller(self) -> Iterator[Remedy]:
-        """Yield remedies that reduce the resource reservation until it fits on the best nodes.
+        """Yield remedies that reduce the group's resource reservation until its tasks fit.
 
-        The remedy's size is the reduction in parts per thousand.
+        A remedy's `size` is the reduction in parts per thousand.
         """
         lacking = [
             obstacles
@@ -226,7 +227,7 @@ class _Search:
             yield from self._change(group, ", ".join(description), size)
 
     def _largest(self, kind: str, nodes: Sequence[Node]) -> int:
-        """Return the largest reservation with which all tasks fit on these nodes, or 0 if none."""
+        """Return the largest resource reservation that lets all tasks fit on these nodes, or 0."""
         low, high = 0, _amount(self.group.resources, kind)
         frees = [_amount(self.state.free(node), kind) for node in nodes]
         capacities = [self._fit(node, without=kind) for node in nodes]
@@ -287,7 +288,7 @@ class _Search:
             yield from self._change(without, description, 300)
 
     def _current_nodes(self) -> set[NodeId]:
-        """Return the nodes that run live tasks of these slots but are no longer suitable."""
+        """Return the nodes that run live tasks for these slots but no longer suit the task group."""
         slots, tasks = set(self.request.slots), self.state.tasks_of_job(self.job.id)
         return {
             t.node_id for t in tasks if t.group == self.request.group and t.slot in slots and t.live
@@ -298,10 +299,10 @@ class _Search:
         return msgspec.structs.replace(self.group, placement=placement)
 
     def labels(self) -> Iterator[Remedy]:
-        """Yield remedies for nodes that lack only one label.
+        """Yield remedies that add a label to a node that is missing only that label.
 
-        Nodes that already run these slots come first, because the label was probably removed from
-        them.
+        Nodes that already run tasks for these slots come first, because the label was probably
+        removed from them.
         """
         homes = self._current_nodes()
         lacking = {node.id: node for node in self.only(Obstacle.CONSTRAINT)}
@@ -432,8 +433,8 @@ class _Search:
     def another_node(self) -> Iterator[Remedy]:
         """Yield a remedy that adds a node.
 
-        To avoid suggesting unrealistic hardware, the node is sized for no more tasks than the
-        largest existing node could hold. It is also no larger than needed for all the tasks.
+        The suggested node is just large enough for all the tasks. To keep the suggestion realistic,
+        the task count is capped at the number that the largest existing node could hold.
         """
         group = self.group
         largest = max(

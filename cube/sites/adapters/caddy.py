@@ -69,7 +69,8 @@ class CaddyProxy:
                 (self._root, 0o700),
                 (self._config, 0o755),
                 (self._config / CHALLENGES, 0o755),
-                (self._socket.parent, 0o777),  # an operator may choose the proxy's user
+                # writable by everyone, because an operator may run the proxy as any user
+                (self._socket.parent, 0o777),
             ):
                 directory.mkdir(mode, exist_ok=True)
                 directory.chmod(mode)
@@ -133,12 +134,12 @@ class CaddyProxy:
             for name in (*os.listdir(self._root), *unfinished_removals(self._root)):
                 if name.startswith(_RETIRED):
                     remove_tree(self._root / name)
-        except OSError as error:  # retried when the next configuration is loaded
+        except OSError as error:  # the removal is retried when the next configuration is loaded
             _log.warning("old_proxy_directory_not_removed cause=%s", _printable(error))
 
     async def _post(self, document: bytes) -> tuple[int, bytes]:
-        # Connecting through the descriptor reaches the inode that was checked, even if the name is
-        # replaced meanwhile. It also avoids the limit of 107 bytes on the path of a socket.
+        # Connecting through the file descriptor reaches the inode that was checked, even if the
+        # socket file has since been replaced. It also avoids the 107-byte limit on socket paths.
         fd = os.open(self._socket, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
         try:
             found = os.fstat(fd)

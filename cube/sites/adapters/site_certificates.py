@@ -67,7 +67,7 @@ def _make_certificate(secret: bytes, host: str, period: int) -> Certificate:
     return Certificate(_pem(certificate) + _pem(ca), _key_pem(key))
 
 
-@functools.lru_cache(2)  # there are two cluster keys during key rotation
+@functools.lru_cache(2)  # cache two results, because there are two cluster keys during key rotation
 def _authority(secret: bytes) -> tuple[ec.EllipticCurvePrivateKey, x509.Certificate]:
     key = _derive_key(secret, "site authority")
     digest = x509.SubjectKeyIdentifier.from_public_key(key.public_key())

@@ -10,14 +10,15 @@ import msgspec
 class CertificateOrder(msgspec.Struct, frozen=True, kw_only=True, tag="order"):
     """An order for a certificate for one host name.
 
-    `account_key` is PEM, or empty if there is no account yet. `order_url` and `certificate_key`
-    identify an order that another leader started, and are empty for a new order.
+    `account_key` is in PEM format, or is empty if there is no account yet. `order_url` and
+    `certificate_key` identify an order that another leader started, and are empty for a new order.
     """
 
     name: str
     directory: str
     email: str = ""
-    ca_pem: str = ""  # CA to trust for the ACME server; empty for the host's trust store
+    # CA to trust when connecting to the ACME server; if empty, the host's trust store is used
+    ca_pem: str = ""
     account_key: str = ""
     order_url: str = ""
     certificate_key: str = ""

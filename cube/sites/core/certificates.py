@@ -19,7 +19,8 @@ from cube.model.network.certificates import (
 )
 from cube.model.storage.stored_values import CERT, Stored, StoredKind, StoredRef
 
-RETRY_MS, RETRY_MS_MAX = 3_600_000, 86_400_000  # backoff after a rejection; doubles each time
+# delay before retrying a rejected order; doubles with each rejection
+RETRY_MS, RETRY_MS_MAX = 3_600_000, 86_400_000
 RETRY_AFTER_MS_MAX = 7 * 86_400_000  # cap on the retry delay that an authority can request
 # Bounds on the interval between checks of a host name that does not point to this cluster. The
 # interval is a quarter of the time spent waiting so far.
@@ -45,7 +46,7 @@ class ForgetNames(msgspec.Struct, frozen=True):
 
 
 class SleepUntil(msgspec.Struct, frozen=True):
-    """A decision to wait until `at_ms`. If `at_ms` is None, the wait lasts until the state changes."""
+    """A decision to wait until `at_ms`, or until the cluster state changes if `at_ms` is None."""
 
     at_ms: int | None
 
@@ -112,7 +113,8 @@ def _due_ms(
     now_ms: int,
     checked_at_ms: int | None,
 ) -> int:
-    # If the name was already checked but has no record, the cluster must have rejected the record.
+    # If the host name was already checked but has no certificate record, the cluster must have
+    # rejected the command to store that record.
     if certificate is None:
         return 0 if checked_at_ms is None else checked_at_ms + CHECK_INTERVAL_MS_MAX
     if certificate.stage in (CertificateStage.WAITING, CertificateStage.ORDERING):
@@ -142,10 +144,10 @@ def secret_of(state: ClusterState, name: str) -> Stored | None:
 def may_order(
     certificate: SiteCertificate, now_ms: int, *, leads_here: bool, is_answered: bool
 ) -> bool:
-    """Return True if an order may start for a host name that is in the waiting stage.
+    """Return True if a certificate may be ordered for a host name that is in the waiting stage.
 
-    If the name stays unreachable from this host for long enough, the order starts anyway and the
-    authority decides.
+    If the name stays unreachable from this host for long enough, the order starts anyway, and the
+    certificate authority's own validation determines the result.
     """
     return leads_here or (not is_answered and now_ms - certificate.since_ms >= UNANSWERED_MS)
 
@@ -153,7 +155,10 @@ def may_order(
 def waiting(
     certificate: SiteCertificate | None, name: str, message: str, now_ms: int
 ) -> SiteCertificate:
-    """Return the record moved to the waiting stage. Keep `since_ms` if it was already waiting."""
+    """Return a copy of the certificate record with its stage set to waiting.
+
+    `since_ms` is unchanged if the record was already in that stage.
+    """
     known = certificate or _new(name)
     is_new = known.stage is not CertificateStage.WAITING or not known.since_ms
     return msgspec.structs.replace(
@@ -176,7 +181,10 @@ def ordering(certificate: SiteCertificate | None, name: str, now_ms: int) -> Sit
 def after_transient_error(
     certificate: SiteCertificate, message: str, now_ms: int
 ) -> SiteCertificate:
-    """Return the updated record after a transient error. Fail the order if it has taken too long."""
+    """Return the updated certificate record after a transient error.
+
+    The order is marked as failed if it has taken too long.
+    """
     if now_ms - certificate.since_ms >= ORDERING_MS_MAX:
         return failed(certificate, message, 0, now_ms)
     return msgspec.structs.replace(certificate, message=message)
@@ -185,7 +193,10 @@ def after_transient_error(
 def failed(
     certificate: SiteCertificate, message: str, retry_after_ms: int, now_ms: int
 ) -> SiteCertificate:
-    """Return the record after a failed order. `retry_after_ms` is the authority's requested delay."""
+    """Return the updated certificate record after a failed order.
+
+    `retry_after_ms` is the delay that the certificate authority requested.
+    """
     doublings = min(certificate.failures, 16)  # 16 doublings already far exceed the maximum delay
     wait_ms = max(min(RETRY_MS << doublings, RETRY_MS_MAX), min(retry_after_ms, RETRY_AFTER_MS_MAX))
     return msgspec.structs.replace(

@@ -24,7 +24,10 @@ def certified_names(jobs: immutables.Map[JobId, Job]) -> tuple[str, ...]:
 
 
 def names_of(group: GroupSpec) -> tuple[str, ...]:
-    """Return the host names of the group's sites. IP addresses cannot be certified and are omitted."""
+    """Return the host names of the group's sites.
+
+    IP addresses are omitted, because certificates cannot be ordered for them.
+    """
     hosts = {site.partition("/")[0].lower() for site in group.ingress}
     return tuple(sorted(host for host in hosts if not _is_address(host)))
 

@@ -35,8 +35,8 @@ from cube.network.core.job_plan import replaced_spec
 
 ADMIN_HOST = "cube"  # Host header for requests to the proxy's admin socket
 CHALLENGES_PATH = "/.well-known/acme-challenge/"
-# How long a request is retried while none of the site's tasks is reachable, such as during a
-# replacement.
+# How long the proxy retries a request while all of the site's tasks are unreachable, such as while
+# a task is being replaced.
 TRY_FOR, TRY_EVERY, DIAL_TIMEOUT = "5s", "100ms", "3s"
 
 
@@ -64,9 +64,9 @@ class Certificate(msgspec.Struct, frozen=True):
 
 
 def challenges_of(state: ClusterState) -> Mapping[str, str]:
-    """Return the open HTTP-01 challenges as token → key authorization.
+    """Return a mapping from the token of each open HTTP-01 challenge to its key authorization.
 
-    Every node serves them on port 80.
+    Every node serves these challenges on port 80.
     """
     return {challenge.token: challenge.answer for challenge in state.acme_challenges.values()}
 
@@ -209,8 +209,9 @@ _NOT_FOUND_ROUTE: dict[str, object] = {
 def _server(port: int, routes: list[dict[str, object]]) -> dict[str, object]:
     return {
         "listen": [f":{port}"],
-        "automatic_https": {"disable": True},  # the cluster manages certificates
-        "protocols": ["h1", "h2"],  # no UDP port is published
+        # disabled because the cluster manages certificates itself
+        "automatic_https": {"disable": True},
+        "protocols": ["h1", "h2"],  # HTTP/3 is left out because no UDP port is published
         "routes": routes,
     }
 

@@ -15,7 +15,7 @@ class SiteProxy(Protocol):
     Its configuration documents are the encoded output of cube.sites.core.proxy_config.document.
     """
 
-    user: str  # the proxy's `uid:gid`, unless its job names a user
+    user: str  # the `uid:gid` that the proxy runs as, unless its job specifies a user
 
     def mounts(self, document: bytes) -> tuple[MountSpec, ...]:
         """Prepare and return the directories for a new proxy. May raise Unavailable.
@@ -25,13 +25,13 @@ class SiteProxy(Protocol):
         ...
 
     def is_outdated(self) -> bool:
-        """Return True if the last proxy was started by an older release, with a writable directory."""
+        """Return True if an older release started the last proxy and gave it a writable directory."""
         ...
 
     def answer(self, challenges: Mapping[str, str]) -> None:
-        """Replace the served ACME challenge responses with these, keyed by token.
+        """Replace the ACME challenge responses that the proxy serves.
 
-        May raise Unavailable.
+        `challenges` maps each token to its response. May raise Unavailable.
         """
         ...
 

@@ -48,7 +48,7 @@ def next_step(state: ClusterState, idle_ms: int, new_id: JobId) -> SubmitJob | D
     if job.stopped or not is_unmodified(job):
         return None
     group = job.spec.groups[INGRESS_GROUP]
-    # earlier releases stored a shorter form of the image name
+    # Compare canonical image names, because earlier releases stored a shorter form.
     if canonical(group.image) == canonical(image):
         return None
     group = msgspec.structs.replace(group, image=image)
@@ -62,7 +62,8 @@ def _replacement(job: Job, image: str, new_id: JobId) -> SubmitJob | DeleteJob |
     Nodes do not give the sites' private keys to such a job.
     """
     if job.spec.type is not JobType.SYSTEM:
-        return DeleteJob(INGRESS_JOB)  # a job cannot change its type
+        # delete the job first, because a job's type cannot be changed
+        return DeleteJob(INGRESS_JOB)
     if job.stopped or job.spec == ingress_job(image):
         # If the untrusted job already has the standard spec, a deployer must have pushed its image.
         # Resubmitting would not help, so an operator must intervene.
@@ -71,7 +72,10 @@ def _replacement(job: Job, image: str, new_id: JobId) -> SubmitJob | DeleteJob |
 
 
 def is_unmodified(job: Job) -> bool:
-    """Return True if the job's current spec was submitted by a leader, ignoring manual restarts."""
+    """Return True if the proxy job still has a spec that a leader submitted automatically.
+
+    A manual restart does not count as a modification.
+    """
     return any(version.actor == ACTOR and version.spec == job.spec for version in job.versions)
 
 

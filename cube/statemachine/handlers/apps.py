@@ -55,7 +55,8 @@ _ADVANCING = (DeploymentAction.PROMOTE, DeploymentAction.RESUME)
 def admit(draft: Draft, body: c.Body) -> Rejected | None:
     """Reject a command that the actor's token is not allowed to issue."""
     kind, _, token_id = draft.actor.partition(":")
-    # Commands that only record past actions must reach the log even if the token has been removed.
+    # Commands that only record past actions must be accepted even if the caller's token has since
+    # been removed.
     if draft.level < OWNERSHIP or kind != "token" or isinstance(body, c.NoteExec | c.Noop):
         return None
     token = draft.trust.tokens.get(token_id)
@@ -78,7 +79,8 @@ def admit(draft: Draft, body: c.Body) -> Rejected | None:
             return _forbidden(why)
     rejection = _own(draft, token.app, free)
     if rejection is None and isinstance(body, c.SubmitJob):
-        # Check early too, because later errors would reveal other applications' secrets and sites.
+        # Check the spec before the command runs as well, because the command's own errors could
+        # reveal other applications' secrets and sites.
         return _check_spec(draft, body.spec)
     return rejection
 
@@ -127,7 +129,10 @@ def revoked(draft: Draft, spec: JobSpec | None) -> str:
 
 
 def not_granted(app: str, names: list[str]) -> str:
-    """Return the error for names that the application may not use, with the command that fixes it."""
+    """Return the error for names that the application is not allowed to use.
+
+    The message includes the command that grants access.
+    """
     return (
         f"application {app} may not use {listed(names, NAMED_MAX)}; an operator can allow it "
         f"with `cube app grant {app} {' '.join(names[:NAMED_MAX])}`"
@@ -207,7 +212,7 @@ def _check_spec(draft: Draft, job: JobSpec, *, is_assigned: bool = False) -> Rej
 def _images_by_other_names(draft: Draft, app: App, job: JobSpec) -> list[str]:
     """Return the cluster repositories that the job's images could resolve to on a node."""
     names = [name for name in image_aliases(job) if not _is_public_image(draft, name)]
-    # A node looks up a digest among all of its images and ignores the repository name before the
+    # A node finds an image by its digest alone, ignoring the repository name that precedes the
     # digest.
     for digest in sorted({digest_in(group.image) for group in job.groups.values()} - {""}):
         holders = [
@@ -258,7 +263,7 @@ def _check_lookalike(draft: Draft, job: str, name: str) -> Rejected | None:
 def free_names(state: ClusterState, app: str, names: Iterable[str], job: str = "") -> list[str]:
     """Return the subset of `names` that the application may claim.
 
-    A name does not count as taken if only `job` or the application's own jobs refer to it.
+    A name is still available if it is used only by `job` or by the application's own jobs.
     """
     own = {*state.apps.get(app, App()).owned, NameKind.JOB.of(job)}
     candidates = [name for name in names if _is_reserved_for(state, app, own, name)]
@@ -279,16 +284,18 @@ def free_names(state: ClusterState, app: str, names: Iterable[str], job: str = "
 
 
 def _is_reserved_for(state: ClusterState, app: str, own: set[str], name: str) -> bool:
-    """Return True if the name's longest prefix is the name of `app` or of one of its jobs.
+    """Return True if the name's longest known prefix is the name of `app` or of one of its jobs.
 
-    The prefixes are the names of all applications and jobs, and an application wins a tie. `own`
-    holds the names that `app` owns.
+    The known prefixes are the names of all applications and jobs. If an application and a job have
+    the same name, the application takes precedence. `own` holds the names that `app` owns.
     """
     kind, value = split_name(name)
     if kind not in OWNABLE or not has_prefix(app, name) or name_error(name, AppAction.ASSIGN):
         return False
     if kind is NameKind.IMAGE and "/" in value and "." in value.partition("/")[0]:
-        return False  # shop.example.com/web is an image in the registry shop.example.com
+        # for example, shop.example.com/web belongs to the registry shop.example.com, not to the
+        # application shop
+        return False
     is_own = {job.name: False for job in state.jobs.values()}
     is_own |= {job: True for owned, job in map(split_name, own) if owned is NameKind.JOB}
     is_own |= {other: other == app for other in (*state.apps, app)}
@@ -324,7 +331,10 @@ def _put(draft: Draft, app: str, record: App) -> Rejected | None:
 
 
 def register(draft: Draft, app: str, role: TokenRole) -> Rejected | None:
-    """Record a new token's application, and reserve all names that have its name as a prefix."""
+    """Register the application of a new token.
+
+    All names that start with the name of the application are reserved for it.
+    """
     if role is TokenRole.OPERATOR:
         return Rejected(
             RejectReason.INVALID,

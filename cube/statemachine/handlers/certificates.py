@@ -110,9 +110,9 @@ def _forget(draft: Draft, names: tuple[str, ...]) -> Outcome:
 
 
 def reset_failures(draft: Draft) -> None:
-    """Reset earlier failures after the certificate settings have changed.
+    """Clear earlier certificate order failures after the certificate settings have changed.
 
-    Existing certificates are marked valid again, because they may not need renewing.
+    Existing certificates are marked as valid again, because they may not need renewing.
     """
     for certificate in sorted(
         draft.certificates.values(), key=lambda certificate: certificate.name

@@ -19,7 +19,7 @@ PATH_SHOWN_MAX = 12  # maximum number of groups shown for a cycle
 # takes the Raft thread about 30 ms.
 DEPENDENCIES_MAX = 50_000
 
-_GroupRef = tuple[str, str]  # job, group
+_GroupRef = tuple[str, str]  # (job name, group name)
 
 
 def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:

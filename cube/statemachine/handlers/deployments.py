@@ -1,13 +1,12 @@
-"""Start deployments, and apply the leader's verdicts (success or failure) and users' actions.
+"""Start deployments, and apply user actions and the leader's success or failure decisions.
 
 Each new version of a service or system job starts a deployment and supersedes any deployment in
-progress. The leader's verdicts are part of its plans. A verdict is ignored if the job's version has
-changed since. A rollback creates a new version with the old version's spec and generation, so tasks
-of the old version keep running. A restart creates a version with the same spec and a new
-generation.
+progress. The leader's decisions are part of its plans. A decision is ignored if the job's version
+has since changed.
 
-The ten newest versions are kept, along with the rollback target and any version that a task still
-uses.
+A rollback creates a new version with the old version's spec and generation, so tasks of the old
+version keep running. A restart creates a version with the same spec and a new generation. The ten
+newest versions are kept, along with the rollback target and any version that a task still uses.
 """
 
 from __future__ import annotations
@@ -113,7 +112,8 @@ def _settle(draft: Draft, job: Job) -> Job:
     }
     wanted: set[tuple[str, int]] = set()
     for name, group in job.spec.groups.items():
-        # the group must serve in every slot that it runs in, and in at least one slot
+        # The group must have a serving task in each of its slots, and a group that runs on every
+        # node must have at least one.
         if group.everywhere:
             slots = {task.slot for task in live if task.group == name} or {0}
         else:

@@ -75,7 +75,7 @@ def pins_for_restart(draft: Draft, newest: JobVersion) -> dict[str, str]:
 
 
 def looked_up(draft: Draft, pinned: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the pinned images that are not in the cluster's own registry."""
+    """Return the pinned images that come from external registries."""
     return tuple(
         [image for image, digest in pinned.items() if not has(draft.repositories, image, digest)]
     )

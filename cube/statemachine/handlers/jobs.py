@@ -17,7 +17,7 @@ from cube.statemachine.handlers.volumes import follow_spec, moved_volumes, retir
 
 
 def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
-    """Create or update the job with the given spec, and start it if it was stopped."""
+    """Create or update the job with the given spec, and start the job if it was stopped."""
     draft.specs_bytes_max = body.specs_bytes_max or draft.specs_bytes_max
     job = draft.job_named(body.spec.name)
     refusal = _version_refusal(body.spec.name, job, body.expected_version)

@@ -14,7 +14,8 @@ from cube.statemachine.draft import Draft
 def raise_level(draft: Draft, body: c.RaiseLevel) -> Outcome:
     """Raise the feature level, unless upgrades are on hold or a node does not support the level.
 
-    The check follows log order, so any node that registers later must support the new level.
+    Commands are applied in log order, so any node that registers after this command must support
+    the new level.
     """
     if body.level <= draft.level:
         return Done(changed=False)

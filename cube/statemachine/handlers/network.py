@@ -142,7 +142,7 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
 
 
 def _fixed_ports(spec: JobSpec) -> Iterator[tuple[int, str, bool]]:
-    """Yield (port key, spec path, is published) for each fixed host port of the job."""
+    """Yield a (port key, spec path, is_published) tuple for each of the job's fixed host ports."""
     for group_name, group in spec.groups.items():
         for name, port in group.ports.items():
             path = f"groups.{group_name}.ports.{name}"

@@ -47,7 +47,7 @@ def _node_address(draft: Draft, task: Task) -> str:
 
 
 def _move_task(draft: Draft, task: Task, address: str) -> None:
-    """Set the task's address, and restart it in place if its ports are bound to the old one."""
+    """Set the task's address, and restart the task in place if its ports use the old address."""
     after = task.attempt if _is_bound(draft, task) else task.restart_after
     after = max(after, task.restart_after)
     draft.put_task(msgspec.structs.replace(task, address=address, restart_after=after), "desired")
@@ -68,6 +68,7 @@ def _is_bound(draft: Draft, task: Task) -> bool:
         task.driver == DriverName.DOCKER
         and task.state is TaskState.RUNNING
         and task.live
-        # Other ports are bound to an explicit address or to all addresses of the host.
+        # The task's remaining ports are unaffected, because they are bound to an explicit address
+        # or to all of the host's addresses.
         and any(not port.address and published.get(port.name) != port.host for port in task.ports)
     )

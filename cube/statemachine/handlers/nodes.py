@@ -23,7 +23,7 @@ from cube.statemachine.handlers.tasks import lose
 from cube.statemachine.handlers.trust import ban
 from cube.statemachine.handlers.volumes import mark_volumes_lost
 
-NODES_MAX = 10_000  # maximum nodes per cluster; the size at which the scheduler is benchmarked
+NODES_MAX = 10_000  # maximum number of nodes per cluster; the scheduler is benchmarked at this size
 
 
 def register(draft: Draft, body: c.RegisterNode) -> Outcome:
@@ -94,7 +94,7 @@ def _has_duplicate_member_name(draft: Draft, facts: NodeFacts) -> bool:
 
 
 def _free_name(draft: Draft, wanted: str, node_id: NodeId) -> str:
-    """Return `wanted`, with the lowest free suffix (-2, -3, ...) if another node has that name."""
+    """Return the name `wanted`, adding the lowest free suffix (-2, -3, ...) if it is taken."""
     name, number = wanted, 1
     # The loop ends because the number of nodes is finite.
     while draft.node_named(name) not in (None, node_id):
@@ -112,7 +112,7 @@ def set_status(draft: Draft, body: c.SetNodeStatus) -> Outcome:
         return _missing(body.node_id)
     is_down = body.status in (NodeStatus.DOWN, NodeStatus.LEFT)
     if draft.now_ms < node.restarting_until_ms and not is_down:
-        # The leader decided on this status before it learned of the restart.
+        # The leader chose this status before it learned that the node was restarting.
         return Rejected(RejectReason.REFUSED, f"node {node.name} is restarting")
     if node.status is body.status:
         if node.status_reason == body.reason:
@@ -143,7 +143,7 @@ def set_status(draft: Draft, body: c.SetNodeStatus) -> Outcome:
 def announce_restart(draft: Draft, body: AnnounceRestart) -> Outcome:
     """Mark the node as restarting, so that no tasks are placed on it or moved off it.
 
-    This lasts until the node registers again or the announced time runs out.
+    The mark stays until the node registers again or the announced restart period expires.
     """
     node = draft.node(body.node_id)
     if node is None:

@@ -1,4 +1,4 @@
-"""Apply the leader's plans, checking each stop, update, placement and reap separately."""
+"""Apply scheduler plans, validating each stop, update, placement and removal separately."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def _has_changed(draft: Draft, seen_index: int, task: Task, reason: str) -> bool
 
 
 def _update(draft: Draft, id_: TaskId, version: int) -> None:
-    """Move the task to `version` in place, if both versions use the same container."""
+    """Update the task to `version` in place, if both job versions use the same container."""
     task = draft.task(id_)
     job = None if task is None else draft.job(task.job_id)
     if task is None or job is None or not task.live or task.version == version:
@@ -116,7 +116,8 @@ def _update(draft: Draft, id_: TaskId, version: int) -> None:
     if not job.same_container(task.group, task.version, version):
         return
     health, health_at_ms = task.health, task.health_at_ms
-    # If the spec has no checks, the image's own health check applies, and that check keeps running.
+    # If the spec has no health checks, the image's own health check applies and keeps running after
+    # the update.
     if not new_group.checks:
         health = Health.NONE if old_group.checks else health
     elif health is Health.NONE:

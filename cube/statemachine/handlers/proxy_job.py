@@ -26,8 +26,8 @@ def refusal(draft: Draft, body: c.Body) -> Rejected | None:
 
 
 def _is_for_certificates(name: str) -> bool:
-    # These secrets are reserved for operators, because a certificate covers every job that uses its
-    # host name, and tokens are not tied to a job.
+    # Only operators may change these secrets, because a certificate covers every job that uses its
+    # host name, and API tokens are not tied to a job.
     return name.startswith(CERT) or name in (ACCOUNT, ORDER)
 
 
@@ -47,7 +47,8 @@ def _affects_proxy(draft: Draft, body: c.Body) -> bool:
                 own and own[0] == body.repository for own in map(split_own, _images(draft, job))
             )
         case _:
-            # All other job commands, including future ones, name the job in this field.
+            # All other job commands, including any added in the future, identify the job in their
+            # `job` field.
             return getattr(body, "job", None) == INGRESS_JOB
 
 

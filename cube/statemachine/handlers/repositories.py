@@ -45,7 +45,7 @@ def change(draft: Draft, body: c.PushImage | c.RemoveImage) -> Outcome:
             return _remove(draft, body)
 
 
-# Pushing
+# Pushing images
 
 
 def _push(draft: Draft, body: c.PushImage) -> Outcome:
@@ -94,7 +94,7 @@ def _validation_error(body: c.PushImage) -> str:
 
 
 def _tagged(repository: Repository, tag: str, digest: str) -> Repository:
-    """Return the repository with the tag set. Drop the oldest tags if there are too many.
+    """Return the repository with the tag added, dropping the oldest tags if there are too many.
 
     The limit matters because an unchanged image may get a new tag for every commit.
     """
@@ -126,8 +126,8 @@ def _without_old(draft: Draft, repository: Repository, keep: int) -> Repository:
     """
     versions, digests = repository.versions(), {image.digest for image in repository.images}
     referrers = [image for image in repository.images if image.subject in digests]
-    # Each platform of a version counts as an image, so keep fewer versions if they have many
-    # platforms.
+    # Each platform variant counts as a separate image, so keep fewer versions of an image that has
+    # many platforms.
     keep = min(keep, IMAGES_MAX * len(versions) // len(repository.images))
     if len(versions) <= keep and len(referrers) <= REFERRERS_MAX:
         return repository
@@ -140,7 +140,7 @@ def _without_old(draft: Draft, repository: Repository, keep: int) -> Repository:
     return _without_images(repository, removed, needed)
 
 
-# Removing
+# Removing images
 
 
 def _remove(draft: Draft, body: c.RemoveImage) -> Outcome:
@@ -199,11 +199,11 @@ def _format_users(users: dict[str, list[int]]) -> str:
     return " and ".join(part for part in (", ".join(labels[:-1]), labels[-1]) if part)
 
 
-# Helpers for pushing and removing
+# Helpers for pushing and removing images
 
 
 def _users(draft: Draft, repository: Repository) -> dict[str, dict[str, list[int]]]:
-    """Return the jobs and job versions that use each image of the repository, by digest."""
+    """Return a mapping from each image digest in the repository to the job versions using it."""
     digests = {image.digest for image in repository.images}
     users: dict[str, dict[str, list[int]]] = {}
     for job in draft.jobs_with_images():

@@ -71,7 +71,10 @@ def sealed_with_other_key(
 
 
 def is_sealed_with_valid_key(trust: TrustState, envelope: bytes) -> bool:
-    """Return True unless the envelope's cluster key is retired or about to be retired."""
+    """Return True if the envelope was sealed with a cluster key that will remain valid.
+
+    Return False if the key is retired or about to be retired.
+    """
     key, rotation = sealed_with(envelope), trust.rotation
     if rotation is not None and key == rotation.cluster_key_id:
         return True
@@ -81,7 +84,7 @@ def is_sealed_with_valid_key(trust: TrustState, envelope: bytes) -> bool:
 
 
 def _obstacle(draft: Draft, rotation: CaRotation) -> str:
-    """Return why the phase cannot end yet, or an empty string if it can."""
+    """Return why the current rotation phase cannot end yet, or an empty string if it can."""
     lagging = behind(draft.every_node(), rotation)
     if lagging:
         return f"node {lagging[0].name} is not as far"
@@ -233,9 +236,10 @@ def _reseal(draft: Draft, body: c.ResealSecrets) -> Outcome:
 
 
 def _reseal_one(draft: Draft, value: ResealedValue) -> bool:
-    """Store one resealed secret version and return True.
+    """Store one re-encrypted secret version and return True.
 
-    Return False if the value has since changed or been removed; the leader then checks again.
+    Return False if the value has since been changed or removed. The leader then checks again which
+    secrets need re-encrypting.
     """
     stored = draft.stored(StoredRef(StoredKind.SECRET, value.name).key)
     version = None if stored is None else stored.at(value.version)
@@ -304,9 +308,9 @@ def _expose_site_keys(draft: Draft) -> None:
 
 
 def _forget_fingerprints(draft: Draft) -> None:
-    """Drop the secrets' fingerprints that were made with the old cluster key.
+    """Drop the secret fingerprints that were computed with the old cluster key.
 
-    They would help anyone who has that key to guess the secrets.
+    Anyone who has that key could use the fingerprints to guess the secrets.
     """
     for stored in draft.every_stored():
         if any(version.former_fingerprint for version in stored.versions):

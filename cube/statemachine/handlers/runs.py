@@ -165,7 +165,8 @@ def _start_run(
     if job.spec.cron.overlap is Overlap.REPLACE:
         cron = _stop_active(draft, cron, "a younger run replaced it", StopReason.RUN_REPLACED)
     number = cron.next_run
-    while draft.job(run_id(job.id, number)) is not None:  # never true as long as ids are not reused
+    # this condition is never true unless a run id has been reused
+    while draft.job(run_id(job.id, number)) is not None:
         number += 1
     late_ms = draft.now_ms - scheduled_at_ms
     late = f"began {format_duration(late_ms // 1000 * 1000)} after it was due"

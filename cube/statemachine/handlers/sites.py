@@ -33,7 +33,7 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
         return None
     for site in sorted(new):
         if is_granted(draft, spec.name, NameKind.SITE.of(str(site))):
-            continue  # an operator has granted this site
+            continue  # an operator has allowed the job's application to use this site
         owner = _owner(draft, site.host)
         if owner is not None and owner.name != spec.name:
             return Rejected(
@@ -45,7 +45,11 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
 
 
 def _owner(draft: Draft, host: str) -> Job | None:
-    """Return the job that uses the host name without a path, or else the oldest job that uses it."""
+    """Return the job that owns the host name, or None if no job uses it.
+
+    The owner is the job whose site has no path. If there is no such job, the owner is the oldest
+    job that uses the host name.
+    """
     users = [
         (bool(site.path), job.created_at_ms, job.id, job)
         for job in draft.jobs_in_order()

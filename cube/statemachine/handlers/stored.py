@@ -85,7 +85,10 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
 
 
 def lost(draft: Draft, uses: dict[str, int]) -> str:
-    """Describe the first referenced secret or config that has been removed, or return "" if none."""
+    """Describe the first referenced secret or config that has been removed.
+
+    Return an empty string if all of them still exist.
+    """
     for key, version in sorted(uses.items()):
         stored = draft.stored(key)
         if stored is None or (version and stored.at(version) is None):
@@ -222,7 +225,8 @@ def _roll(draft: Draft, ref: StoredRef, version: int, using: list[Job]) -> list[
         and job.spec.type in _ROLLED
         and job.versions[-1].uses.get(ref.key, 0)
         and not is_withheld(draft, job.name, NameKind(ref.kind.value).of(ref.name))
-        # Otherwise a new config would let an application run new code with a revoked grant.
+        # Without this check, an application could run new code by changing a config, even after one
+        # of its permissions was revoked.
         and not (actor_app(draft) and revoked(draft, job.spec))
     ]
     jobs.sort(key=lambda job: job.name)
@@ -232,7 +236,7 @@ def _roll(draft: Draft, ref: StoredRef, version: int, using: list[Job]) -> list[
         uses = {**newest.uses, ref.key: version}
         wanted = msgspec.structs.replace(newest, uses=uses, actor=draft.actor, reason=reason)
         after = deployments.add_version(draft, job, wanted)
-        # Changing a secret must not also change the image.
+        # Keep the image digests, so that changing a secret does not also change the image.
         entry = msgspec.structs.replace(
             after.versions[-1], digests={**after.versions[-1].digests, **newest.digests}
         )
@@ -242,11 +246,11 @@ def _roll(draft: Draft, ref: StoredRef, version: int, using: list[Job]) -> list[
     return [job.name for job in jobs]
 
 
-# Removing
+# Removing secrets and configs
 
 
 def remove(draft: Draft, body: c.RemoveStored) -> Outcome:
-    """Remove all versions of a secret or config, unless a job or its rollback needs it."""
+    """Remove all versions of a secret or config, unless a job needs it to run or to roll back."""
     ref = StoredRef(body.kind, body.name)
     existing = draft.stored(ref.key)
     if existing is None:
@@ -318,7 +322,8 @@ def store_managed_secret(draft: Draft, body: c.OwnSecret) -> Rejected | None:
     )
     created_at_ms = draft.now_ms if existing is None else existing.created_at_ms
     after = Stored(kind=ref.kind, name=ref.name, versions=(version,), created_at_ms=created_at_ms)
-    # A user who fills the store must not stop renewals. CERTIFICATES_MAX bounds these secrets.
+    # A full secret store must not block certificate renewals. These secrets are limited by
+    # CERTIFICATES_MAX instead.
     over = _over_limits(draft, existing, after) if draft.level < OWNERSHIP else ""
     if over:
         return Rejected(RejectReason.LIMIT, over)

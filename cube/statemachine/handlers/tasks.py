@@ -98,7 +98,10 @@ def restart(draft: Draft, body: c.RestartTask) -> Outcome:
 
 
 def note_exec(draft: Draft, body: c.NoteExec) -> Outcome:
-    """Record an exec as an event, and in the task's history if the task still exists."""
+    """Record an exec request as an event.
+
+    If the task still exists, also add the request to its history.
+    """
     fields = (
         draft.actor,
         body.role,
@@ -147,7 +150,7 @@ def note_exec(draft: Draft, body: c.NoteExec) -> Outcome:
 
 
 def exec_message(body: c.NoteExec, actor: str) -> str:
-    """Return a human-readable description of the exec."""
+    """Return a human-readable description of a command executed inside a task."""
     more = f"{body.more} more command{'' if body.more == 1 else 's'}"
     if not body.program:
         return f"{more} ran beside it, which were only counted"
@@ -170,7 +173,10 @@ def lose(draft: Draft, task: Task, reason: str) -> None:
 def enter(
     draft: Draft, task: Task, state: TaskState, *, reason: str, message: str, attempt: int = 0
 ) -> Task:
-    """Return the task moved to `state` (and `attempt`, if given), with a new history entry."""
+    """Return a copy of the task with the new `state` and a new history entry.
+
+    If `attempt` is given, the task's attempt number is set too.
+    """
     attempt = attempt or task.attempt
     entry = HistoryEntry(state, draft.now_ms, attempt, reason, message)
     return msgspec.structs.replace(
@@ -192,7 +198,7 @@ def _started_at_ms(draft: Draft, task: Task, state: TaskState, attempt: int) -> 
 
 
 def report(draft: Draft, body: c.ReportTasks) -> Outcome:
-    """Apply a node's task reports, as far as the state transition table allows."""
+    """Apply a node's task reports, ignoring state transitions that are not allowed."""
     changed = False
     for item in body.reports:
         task = draft.task(item.task_id)
@@ -269,8 +275,8 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
 def _health(draft: Draft, task: Task, item: c.TaskReport) -> Health:
     """Return the task's health after the report.
 
-    The manager decides whether a task has checks, and the node reports their results. For a group
-    without checks, the image's own health check applies, if there is one.
+    The manager decides whether a task has health checks, and the node reports their results. If the
+    group defines no checks, the image's own health check applies, if there is one.
     """
     if item.image_checked:
         job = draft.job(task.job_id)

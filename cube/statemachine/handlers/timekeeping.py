@@ -89,8 +89,8 @@ def corrected(state: ClusterState, entry: c.Entry, body: c.CorrectTime) -> Clust
             jobs[job_id] = msgspec.structs.replace(job, cron=cron)
     tasks, ids = shift.map(state.tasks), state.tasks_by_job.mutate()
     moved = {task.job_id for id_, task in tasks.items() if task is not state.tasks[id_]}
-    # Readers assume that a job's tasks are unchanged if its id collection is the same object, so
-    # create a new collection.
+    # Create a new collection of task ids, because other code assumes that a job's tasks are
+    # unchanged if the collection is the same object.
     for job_id in moved:
         ids[job_id] = state.tasks_by_job[job_id].copy()
     trust = shift.of(state.trust)
@@ -125,7 +125,7 @@ def _deadlines(node: Node) -> dict[str, int]:
 
 
 def _resumed(state: ClusterState, after_ms: int) -> ClusterState:
-    """Extend deployments, drains and restarts by `after_ms`, so that they lose no time."""
+    """Extend the deadlines of deployments, node drains and node restarts by `after_ms`."""
     if after_ms <= 0:
         return state
     nodes, jobs = state.nodes.mutate(), state.jobs.mutate()
@@ -201,7 +201,8 @@ class _TimeShift:
         kind = type(value)
         if kind is tuple:
             if value and type(value[0]) is HistoryEntry and value[-1].at_ms <= self._jump_ms:
-                # Shortcut: history entries are sorted by time and make up most of the state.
+                # Use a fast path for history entries, which are sorted by time and make up most of
+                # the state.
                 return value
             moved = tuple([self.of(item) for item in value])
             return moved if any(map(is_not, moved, value)) else value

@@ -31,7 +31,8 @@ from cube.statemachine.actors import announce, change_trust
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import apps, rotation
 
-LIFETIME_MS_MAX = 10 * 365 * 86_400_000  # longest token lifetime; use "never" for anything longer
+# maximum lifetime of an expiring token; a token that must last longer should use "never"
+LIFETIME_MS_MAX = 10 * 365 * 86_400_000
 
 
 def init(draft: Draft, body: c.InitTrust) -> Outcome:
@@ -50,7 +51,7 @@ def init(draft: Draft, body: c.InitTrust) -> Outcome:
     if error:
         return _invalid(error)
     known = [key.id for key in draft.trust.gossip_keys]
-    # Compare ids, because the ciphertext differs each time the same key is sealed.
+    # Compare key ids, because encrypting the same key twice produces different ciphertexts.
     if known and body.gossip_key.id not in known:
         return Rejected(RejectReason.REFUSED, "this cluster has another gossip key already")
     tokens = dict(draft.trust.tokens)

@@ -28,10 +28,10 @@ from cube.model.storage.volumes import (
 )
 from cube.statemachine.draft import Draft
 
-# maximum records of volumes that no job uses any more
+# maximum number of records kept for volumes that no job uses any more
 RETIRED_MAX = 10_000
 
-Records = tuple[tuple[str, int, str], ...]  # group, slot and volume
+Records = tuple[tuple[str, int, str], ...]  # each record is (group name, slot number, volume name)
 
 
 def is_on_other_node(draft: Draft, job: Job, records: Records, at: NodeId) -> bool:
@@ -146,10 +146,10 @@ def retire(draft: Draft, volumes: Iterable[Volume]) -> None:
 
 
 def _surplus(apps: dict[str, App], retired: set[Volume]) -> list[Volume]:
-    """Return the records beyond RETIRED_MAX, taking the oldest from the owners that have the most.
+    """Return the retired volume records to drop so that at most RETIRED_MAX remain.
 
-    An application therefore cannot push out the records of an owner that has fewer. Jobs outside
-    any application count as one owner.
+    The oldest records are taken from the owners that have the most. An application therefore cannot
+    evict the records of an owner that has fewer. Jobs outside any application count as one owner.
     """
     if len(retired) <= RETIRED_MAX:
         return []
@@ -201,7 +201,8 @@ def relocate(draft: Draft, body: RelocateVolume) -> Outcome:
         if job is None:
             continue
         runs = () if job.cron is None else [draft.job(run.job_id) for run in job.cron.active]
-        for owner in filter(None, (job, *runs)):  # the event also wakes the scheduler
+        # storing the job emits an event, which wakes the scheduler
+        for owner in filter(None, (job, *runs)):
             draft.put_job(owner, "volume_recovered" if body.to else "volume_emptied")
     return Done(changed=bool(matches))
 

@@ -125,13 +125,19 @@ def issue(
 
 
 def fingerprint(certificate_pem: str) -> str:
-    """Return the SHA-256 of the certificate's DER form in hex. Raise BadPacket if invalid."""
+    """Return the SHA-256 hash of the DER-encoded certificate, in hex.
+
+    Raise BadPacket if the certificate is invalid.
+    """
     der = _certificate(certificate_pem).public_bytes(serialization.Encoding.DER)
     return hashlib.sha256(der).hexdigest()
 
 
 def read_node_certificate(certificate_pem: str) -> NodeCertificate:
-    """Parse a node certificate without verifying it. Raise BadPacket if it names no node."""
+    """Parse a node certificate without verifying it.
+
+    Raise BadPacket if the certificate does not identify a node.
+    """
     certificate = _certificate(certificate_pem)
     try:
         extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
@@ -155,7 +161,10 @@ def expires_at_ms(certificate_pem: str) -> int:
 
 
 def covers_hosts(certificate_pem: str, names: Sequence[str]) -> bool:
-    """Return True if the certificate covers all these hosts. Raise BadPacket if invalid."""
+    """Return True if the certificate covers all of these hosts.
+
+    Raise BadPacket if the certificate is invalid.
+    """
     certificate = _certificate(certificate_pem)
     extension = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
     return set(map(_general_name, names)) <= set(extension.value)
@@ -207,7 +216,10 @@ def _key_hash(certificate: x509.Certificate) -> str:
 
 
 def identity_of(uris: Sequence[str]) -> CertificateIdentity:
-    """Return the node named in a certificate's URIs. Raise BadPacket unless exactly one is named."""
+    """Return the identity of the node named in a certificate's URIs.
+
+    Raise BadPacket unless the URIs name exactly one node.
+    """
     if len(uris) != 1:
         raise BadPacket(f"a certificate with {len(uris)} names of nodes")
     try:
@@ -231,7 +243,7 @@ def verify_issued(certificate_pem: str, ca_pem: str, key_pem: str) -> None:
 
 
 def node_of(certificate_pem: str) -> CertificateIdentity:
-    """Return the identity of the node in a certificate. Raise BadPacket if it is invalid."""
+    """Return the node identity in a certificate. Raise BadPacket if the certificate is invalid."""
     found = read_node_certificate(certificate_pem)
     return CertificateIdentity(found.cluster_id, found.role, found.node_id)
 

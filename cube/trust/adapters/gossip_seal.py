@@ -28,11 +28,13 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.security.trust import KEY_BYTES, key_id
 from cube.ports.disk import Disk
 
-SEALED_VERSION = 2  # version 1 did not use keys
-REPLAY_STATE_FILE = "gossip-heard"  # file in the data directory
+SEALED_VERSION = 2  # packet format version; version 1 did not use keys
+# name of the file in the data directory that holds the replay protection state
+REPLAY_STATE_FILE = "gossip-heard"
 NONCE_BYTES = 12
 TAG_BYTES = 16
-SENDER_BYTES_MAX = SEAL_BYTES_MAX - 6 - NONCE_BYTES - 16 - TAG_BYTES  # must fit a 36-character UUID
+# must be large enough for a 36-character UUID
+SENDER_BYTES_MAX = SEAL_BYTES_MAX - 6 - NONCE_BYTES - 16 - TAG_BYTES
 # number of cached derived keys; enough for all senders while two gossip keys are in use
 CIPHERS_MAX = 8_192
 
@@ -78,8 +80,8 @@ class AesSeal:
         assert 0 < len(self._me) <= SENDER_BYTES_MAX, node_id
         self._disk = disk
         last = _read(disk)
-        # Use both the clock and the counter: the clock may go back, and a lost file resets the
-        # counter.
+        # Use both the clock and the saved counter, because the clock may go backwards and the
+        # counter resets if its file is lost.
         self._numbering = PacketCounter(min(max(last.epoch + 1, now_ms), NUMBER_MAX))
         self._replay = ReplayFilter(last.bounds)
         self._keys: dict[bytes, bytes] = {}
@@ -143,13 +145,13 @@ class AesSeal:
 
     def _check_replay(self, sender: str, epoch: int, number: int) -> None:
         if self._replay.take(sender, epoch, number):
-            # The sender has just restarted and may reject any of this node's sequence numbers that
-            # it could have seen before, so skip ahead.
+            # The sender has just restarted and may reject any sequence number that this node could
+            # have sent earlier, so skip ahead to a higher number.
             self._numbering.skip_ahead()
         if self._replay.must_save(sender):
             try:
                 self._write(self._replay.bounds())
-            # Keep going, because gossip matters most when something is broken.
+            # Continue despite the disk error, because gossip matters most when something is broken.
             except Unavailable as error:
                 log.warning("gossip_heard_not_kept cause=%s", error)
 
@@ -190,7 +192,8 @@ def _read(disk: Disk) -> Heard:
         return Heard(0, {})
     try:
         return codec.decode(data, _REPLAY_STATE_DECODER)
-    # At worst, old packets are accepted once more. That is not serious enough to prevent startup.
+    # Ignore a damaged file. At worst, old packets can be replayed once, which is not serious enough
+    # to prevent startup.
     except BadPacket as error:
         log.warning("gossip_heard_damaged file=%s cause=%s", REPLAY_STATE_FILE, error)
         return Heard(0, {})

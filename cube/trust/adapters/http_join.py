@@ -22,7 +22,7 @@ RESPONSE_BYTES_MAX = 64 << 10
 
 CA_PATH = "/v1/internal/ca"  # GET returns the CA certificate as PEM, without authentication
 BOOTSTRAP_PATH = "/v1/internal/bootstrap"  # GET with a nonce returns a sealed BootstrapView
-# POST an EnrolRequest; returns 200 with EnrolGrant or 403 with EnrolRefusal
+# POST with an EnrolRequest returns 200 with an EnrolGrant, or 403 with an EnrolRefusal
 ENROL_PATH = "/v1/internal/enrol"
 
 

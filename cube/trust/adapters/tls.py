@@ -53,7 +53,8 @@ RejectionCheck = Callable[[NodeId, str, bytes], str]
 class NodeTls:
     """A node's TLS contexts, which last for the life of the process.
 
-    The contexts are created at startup, but only work once the node has a certificate.
+    The contexts are created at startup, but they work only after the node has obtained a
+    certificate.
     """
 
     def __init__(
@@ -134,8 +135,8 @@ class NodeTls:
         """
         if self._cluster_id is None:
             raise BadPacket("this node belongs to no cluster yet")
-        # Without binary_form, getpeercert() returns nothing for an unverified certificate. With it,
-        # the certificate is always returned.
+        # Call getpeercert() without binary_form first, because only that form returns an empty
+        # result for an unverified certificate.
         certificate_der = connection.getpeercert() and connection.getpeercert(binary_form=True)
         if not certificate_der:
             raise BadPacket("a peer without a certificate")

@@ -36,7 +36,8 @@ from cube.ports.trust import Certificates
 from cube.trust.joining.certificates import CA, CA_KEY_PURPOSE, CERTIFICATE, KEY
 from cube.trust.joining.keyring import RandomBytes, SealEnvelope, first_gossip_key
 
-# in the data directory, mode 0600; holds the InitTrust command until it is in the log
+# File in the data directory (mode 0600) that holds the InitTrust command until the command has been
+# written to the Raft log.
 FOUNDING = "founding.json"
 
 
@@ -111,10 +112,10 @@ def bootstrap_step(
 
 
 class NewTrust(msgspec.Struct, frozen=True):
-    """The credentials of a new cluster, and the command that records them in the log.
+    """The credentials of a new cluster, and the command that records them in the Raft log.
 
-    The first node's files are already in its data directory. `operator_token` is None if the
-    cluster's API requires no tokens.
+    The first node's credential files have already been written to its data directory.
+    `operator_token` is None if the cluster's API requires no tokens.
     """
 
     command: InitTrust
@@ -187,9 +188,10 @@ def make_trust(
 
 
 def pending_trust(disk: Disk) -> InitTrust | None:
-    """Return the saved InitTrust command that may not be in the log yet, or None.
+    """Return the saved InitTrust command, or None if there is none.
 
-    Raise BadPacket if the file is damaged.
+    The command may not have been written to the Raft log yet. Raise BadPacket if the file is
+    damaged.
     """
     data = disk.read(FOUNDING)
     if data is None:

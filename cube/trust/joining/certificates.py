@@ -39,7 +39,8 @@ from cube.trust.joining.keyring import Keyring, OpenEnvelope, open_sealed
 
 # file names in the data directory; the files have mode 0600
 CA, CERTIFICATE, KEY = CA_FILE, NODE_CERTIFICATE_FILE, NODE_KEY_FILE
-CA_KEY_PURPOSE = "ca-key"  # purpose string of the envelope that holds the CA's key in the log
+# label that states the purpose of the encrypted envelope in which the Raft log stores the CA's key
+CA_KEY_PURPOSE = "ca-key"
 NAMES_MAX = 8  # maximum number of names and addresses per host
 RETRY_S = 0.5  # initial retry delay; doubles up to RETRY_MAX_S
 RETRY_MAX_S = 5.0
@@ -47,7 +48,8 @@ RETRY_MAX_S = 5.0
 # is renewed.
 RENEW_CHECK_INTERVAL_S = 10.0
 RENEW_RETRY_S = 60.0  # delay after a failed renewal; renewal starts 45 days before expiry
-_NODE_ID = re.compile(r"[A-Za-z0-9-]{1,50}")  # the id must fit into a gossip packet's header
+# the node id must fit in the header of a gossip packet
+_NODE_ID = re.compile(r"[A-Za-z0-9-]{1,50}")
 
 _log = logging.getLogger(__name__)
 
@@ -86,9 +88,10 @@ class EnrolmentService:
         return pem
 
     async def enrol(self, host: str, request: EnrolRequest) -> EnrolGrant | EnrolRefusal:
-        """Issue a certificate to a new node that knows a join secret, or return a rejection.
+        """Issue a certificate to a new node that presents a valid join secret.
 
-        `host` is the address that the request came from.
+        Return a rejection if the request is not accepted. `host` is the address that the request
+        came from.
         """
         refusal = await self._refusal(host, request)
         if (
@@ -101,7 +104,7 @@ class EnrolmentService:
                 _log.info("node_enrolled node=%s host=%s", request.node_id, host)
                 return EnrolGrant(certificate_pem=answer, keys=self._keyring.known)
             refusal = answer
-        # Throttle the log, because unauthenticated clients can send many requests.
+        # Rate-limit the log messages, because unauthenticated clients can send many requests.
         count = self._refused.note(self._clock.monotonic_ms())
         if count:
             # The node id is untrusted input, so it is quoted and truncated.
@@ -132,8 +135,8 @@ class EnrolmentService:
                 "this node was removed from the cluster; to join again, it needs an empty data directory",
             )
         if request.node_id in state.nodes:
-            # This node already has or had a certificate. A join token must not allow impersonating
-            # it.
+            # A certificate has already been issued for this node id. A join token must not let
+            # anyone impersonate that node.
             return EnrolRefusal(
                 RefusalCode.TAKEN,
                 "a node with this id is already registered",
@@ -143,7 +146,7 @@ class EnrolmentService:
     def renew(
         self, node: CertificateIdentity, request_pem: str, names: Sequence[str]
     ) -> str | EnrolRefusal:
-        """Issue a new certificate to a node that has authenticated with its current one."""
+        """Issue a new certificate to a node that has authenticated with its current certificate."""
         if self._state().trust.is_removed(node.node_id):
             return EnrolRefusal(RefusalCode.REMOVED, "this node was removed from the cluster")
         if len(names) > NAMES_MAX:
@@ -172,7 +175,7 @@ class EnrolmentService:
 
 
 class Enrolment:
-    """The client that obtains a certificate for a node that has none.
+    """The client that obtains a node's first certificate.
 
     `on_obstacle` receives status messages to show while the node waits.
     """
@@ -233,14 +236,16 @@ class Enrolment:
     async def _try_address(
         self, address: str, token: JoinToken | None, node_id: NodeId, names: tuple[str, ...]
     ) -> EnrolRefusal | None:
-        """Try to enrol through one address. Return None on success, or a rejection on failure.
+        """Try to obtain a certificate from the node at the given address.
 
-        On success, all files have been saved.
+        Return None on success, in which case all files have been saved. Return a rejection on
+        failure.
         """
         try:
             ca_pem = await self._remote.ca(address)
             if token is not None and not self._matches_token(ca_pem, token):
-                # It may be only this address that is wrong or intercepted, so try the next one.
+                # This address may be wrong or intercepted while the others are fine, so try the
+                # next address.
                 return _not_ready(
                     f"{address} does not belong to the join token's cluster; the token was not sent"
                 )
@@ -328,7 +333,8 @@ class Renewal:
             _log.warning("certificate_not_renewed cause=%s", error)
             return retry_s
         _log.info("certificate_renewed not_after_ms=%d", self._present().not_after_ms)
-        # Avoid a tight loop if a wrong clock makes the new certificate look old too.
+        # Avoid a busy loop if an incorrect clock makes the new certificate appear due for renewal
+        # as well.
         return RENEW_RETRY_S
 
     def _is_future_dated(self, certificate: NodeCertificate, now_ms: int) -> bool:

@@ -95,7 +95,7 @@ class Joiner:
         )
 
     async def bootstrap(self, expect: int, addresses: Sequence[str]) -> JoinThrough | None:
-        """Return the node to join through, or None if this node should create the cluster."""
+        """Return the node through which to join, or None if this node should create the cluster."""
         while True:
             views = await asyncio.gather(*(self._view(address) for address in addresses))
             record = self._records.now

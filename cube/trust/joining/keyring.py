@@ -16,13 +16,14 @@ from cube.model.security.trust import KEY_BYTES, GossipKey, NodeKeys, TrustState
 from cube.ports.cluster import MemberView
 from cube.ports.disk import Disk
 
-KEYS = "keys.json"  # file in the data directory, mode 0600
+KEYS = "keys.json"  # name of the key file in the data directory (mode 0600)
 # poll interval during a key rotation; member statistics are not updated more often than this
 ROTATION_POLL_INTERVAL_S = 2.0
-# maximum number of candidate keys kept when operators start rotations concurrently; only one key is
-# used
+# Maximum number of candidate keys to keep when several operators start a key rotation at the same
+# time. Only one candidate is eventually used.
 OFFERS_MAX = 4
-GOSSIP_PURPOSE = "gossip-key"  # purpose string of the envelopes that hold gossip keys in the log
+# label that states the purpose of the encrypted envelopes in which the Raft log stores gossip keys
+GOSSIP_PURPOSE = "gossip-key"
 
 _log = logging.getLogger(__name__)
 
@@ -50,7 +51,7 @@ class Keyring:
             try:
                 self.now = msgspec.json.decode(data, type=NodeKeys)
             except (msgspec.MsgspecError, ValueError, RecursionError):
-                # Drop the original exception, because it might quote a key.
+                # Drop the original exception, because its message might contain a key.
                 raise BadPacket(f"{KEYS} in the data directory is damaged") from None
 
     @property
@@ -74,11 +75,11 @@ class Keyring:
         return self.known
 
     def offer(self, cluster_key: bytes) -> None:
-        """Remember a candidate for the next cluster key."""
+        """Store a key as a candidate to become the next cluster key."""
         self.offered = (*self.offered[1 - OFFERS_MAX :], cluster_key)
 
     def take(self, keys: NodeKeys) -> None:
-        """Save the keys to disk, and only then start using them."""
+        """Save the keys to disk, and start using them once they are saved."""
         self._disk.replace(KEYS, msgspec.json.encode(keys))
         self.now = keys
 
@@ -86,7 +87,10 @@ class Keyring:
 def open_sealed(
     keys: NodeKeys, open_envelope: OpenEnvelope, purpose: str, envelope: bytes
 ) -> bytes:
-    """Decrypt an envelope with any of the node's cluster keys. Raise BadPacket if no key matches."""
+    """Decrypt an encrypted envelope by trying each of the node's cluster keys.
+
+    Raise BadPacket if no key matches.
+    """
     *others, last = reversed(keys.cluster_keys)
     for key in others:
         with contextlib.suppress(BadPacket):
@@ -190,5 +194,6 @@ async def follow_keys(
                 use(gossip_keys)
                 _log.info("gossip_keys_changed keys=%d", len(gossip_keys))
         except (BadPacket, Unavailable) as error:
-            # The old keys work as long as other nodes keep them. Try again on the next change.
+            # The old gossip keys keep working as long as the other nodes still have them. Try again
+            # when the state next changes.
             _log.error("gossip_keys_not_taken cause=%s", error)

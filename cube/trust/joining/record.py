@@ -51,7 +51,10 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_record(disk: Disk) -> NodeRecord | None:
-    """Return the node's saved record, or None if there is none. Raise BadPacket if damaged."""
+    """Return the node's saved record, or None if there is none.
+
+    Raise BadPacket if the file is damaged.
+    """
     data = disk.read(RECORD)
     if data is None:
         return None
@@ -69,7 +72,10 @@ class Records:
     """The node's record, kept in sync with its file."""
 
     def __init__(self, disk: Disk, fresh: NodeRecord) -> None:
-        """Load the saved record, or save `fresh` if there is none. Raise BadPacket if damaged."""
+        """Load the saved record, or save `fresh` if there is no saved record.
+
+        Raise BadPacket if the file is damaged.
+        """
         self._disk = disk
         self.now = read_record(disk) or self.put(fresh)
 

@@ -16,7 +16,8 @@ from cube.ports.cluster import Proposed
 
 RETRY_S = 0.5  # initial delay after a failed registration; doubles up to RETRY_MAX_S
 RETRY_MAX_S = 5.0
-POLL_INTERVAL_S = 60.0  # can be long, because the feature level rises at most once per release
+# This interval can be long, because the cluster's feature level rises at most once per release.
+POLL_INTERVAL_S = 60.0
 
 _log = logging.getLogger(__name__)
 

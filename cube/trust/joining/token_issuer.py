@@ -26,8 +26,8 @@ from cube.trust.joining.keyring import GOSSIP_PURPOSE, Keyring, RandomBytes, Sea
 class KeyringTokenIssuer:
     """A generator of secrets, backed by the node's keyring.
 
-    A request repeated with the same idempotency key must get the same secret on any node. Such
-    secrets are therefore derived from the cluster key, which all nodes have.
+    A request that is repeated with the same idempotency key must get the same secret on every node.
+    Such secrets are therefore derived from the cluster key, which all nodes share.
     """
 
     def __init__(

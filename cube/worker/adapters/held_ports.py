@@ -94,7 +94,8 @@ class HeldPorts:
         elif port[1] != self._names_port:
             addresses = [EVERYWHERE]
         elif port_users.is_used_outside(port[1], port[0], RANGES):
-            # The forwarding rule would capture every address, not only those reserved below.
+            # The forwarding rule would capture this port's traffic on every address, not only on
+            # the addresses reserved below.
             return False
         else:
             addresses = list(dict.fromkeys(self._at))

@@ -46,7 +46,7 @@ def is_used_outside(
     connections: bool = True,
     host: str = "0.0.0.0",
 ) -> bool:
-    """Return True if a socket uses this port of `host` at an IPv4 address outside these networks."""
+    """Return True if this port of `host` is in use at an IPv4 address outside `networks`."""
     parsed_networks = [ipaddress.IPv4Network(network) for network in networks]
     sockets = _sockets(host, port, protocol, connections=connections)
     used = [at for _, _, at in sockets if at.version == 4]
@@ -67,7 +67,7 @@ def _sockets(
             address, _, number = fields[1].partition(":")
             if int(number, 16) != port or fields[3] == _TIME_WAIT:
                 continue
-            # a remote port means that this is a connection
+            # a socket with a remote port is a connection rather than a listener
             if not connections and not fields[2].endswith(":0000"):
                 continue
             at = _address(address)

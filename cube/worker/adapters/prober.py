@@ -17,7 +17,7 @@ READ_BYTES = 16 * 1024
 class SocketProber:
     """The implementation of cube.ports.prober.Prober that uses real sockets.
 
-    It has one HTTP session and never reuses a connection.
+    All checks share one HTTP session, but connections are never reused.
     """
 
     def __init__(self) -> None:
@@ -81,7 +81,10 @@ class SocketProber:
 
 
 def _url(address: str, port: int, path: str) -> URL | None:
-    """Return the check's URL, or None if the path (like `@elsewhere/`) would change the host."""
+    """Return the health check's URL, or None if its path would change the host.
+
+    An example of such a path is `@elsewhere/`.
+    """
     host = f"[{address}]" if ":" in address else address
     try:
         url = URL(f"http://{host}:{port}{path}", encoded=True)

@@ -1,4 +1,7 @@
-"""Match the host's containers and processes to the node's assigned tasks, at boot and on resync."""
+"""Match the host's containers and processes to the tasks assigned to the node.
+
+This is done when the agent starts and during each periodic resync.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +49,10 @@ def local_of(wanted: AssignedTask) -> LocalTask:
 
 
 def stray_of(driver: str, found: Sequence[Observation]) -> LocalTask:
-    """Return a record for cleaning up a Cube container or process that is not in the cluster state."""
+    """Return a local record for a Cube container or process that is not in the cluster state.
+
+    The worker uses the record to clean up the container or process.
+    """
     first = found[0]
     view = TaskReport(first.task_id, first.attempt, TaskState.RUNNING)
     stray = LocalTask(
@@ -102,7 +108,8 @@ def adopt(
     if subject is not None and subject.attempt >= local.attempt:
         local.attempt = subject.attempt
         on_running(local, subject, adopted_checks(local.group, task.health, step.now_ms))
-        # If the driver counts more OOM kills than the state, the extra kills happened long ago.
+        # If the driver reports more OOM kills than the cluster state records, the extra kills
+        # happened long ago.
         if subject.attempt == task.attempt:
             local.kills.before = max(0, subject.oom_kills - task.oom_kills)
         apply_observation(local, subject, step)
@@ -123,7 +130,7 @@ def _adopt_ended(local: LocalTask, task: Task, found: Sequence[Observation]) -> 
 
 
 def _adopt_missing(local: LocalTask, task: Task, leader_now_ms: int, step: StepContext) -> None:
-    """Adopt a task whose current attempt was not found on the host."""
+    """Take over a task whose current attempt was not found on the host."""
     if task.state is TaskState.PENDING:
         policy = local.group.restart
         recent = [at for at in local.restarts_ms if at > step.now_ms - policy.window_ms]
@@ -168,6 +175,6 @@ def compare(local: LocalTask, found: Sequence[Observation]) -> None:
             )
     elif local.phase is Phase.DONE and found:
         runs = any(observation.state is RunState.RUNNING for observation in found)
-        # A listing taken before the removal may still show the exited attempt.
+        # A driver listing made before the task was removed may still include the exited attempt.
         if runs or not local.is_removed:
             clear(local, found)

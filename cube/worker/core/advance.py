@@ -28,10 +28,11 @@ from cube.worker.core.launch import LaunchRefused, build_launch
 from cube.worker.core.local_task import BEFORE_ENDING, Cause, LocalTask, Phase, first_health
 from cube.worker.core.step import StepContext
 
-# Task.reason while a task that must stop during a network partition waits for the node's lease.
+# Value of Task.reason while a task waits for the node to obtain a lease. Only tasks that must stop
+# during a network partition need a lease.
 NO_LEASE = TaskReason.NO_LEASE
 
-# Task.reason while a task waits for the container that provides its network.
+# Value of Task.reason while a task waits for the container that provides its network.
 NO_PARTNER = TaskReason.NO_PARTNER
 
 
@@ -92,7 +93,8 @@ def _should_restart(local: LocalTask) -> bool:
     if local.task is None or local.leftovers or not local.is_wanted:
         return False
     after = local.task.restart_after
-    # The task is already waiting for its next attempt, so only the delay is skipped.
+    # The task is already waiting for its next attempt, so a restart request only skips the
+    # remaining delay.
     if local.phase is Phase.WAITING:
         return local.due_ms is not None and after == local.attempt - 1 and after > 0
     return local.phase is Phase.RUNNING and local.cause is None and after >= local.attempt
@@ -101,7 +103,7 @@ def _should_restart(local: LocalTask) -> bool:
 def _has_other_partner(local: LocalTask) -> bool:
     """Return True if the container that provides the task's network has been replaced.
 
-    The task would never notice this by itself.
+    The task cannot detect the replacement by itself.
     """
     is_running = local.phase is Phase.RUNNING and local.cause is None and not local.leftovers
     return is_running and local.partner not in ("", local.had_partner)
@@ -151,8 +153,8 @@ def _run_phase(local: LocalTask, step: StepContext) -> bool:
 def _is_evidence(local: LocalTask) -> bool:
     """Return True if the task's container or process is the only record of the task's result.
 
-    It must not be removed yet. If the agent then died before reporting the result, a completed
-    batch task would run again.
+    Such a container or process must not be removed yet. If it were removed and the agent died
+    before reporting the result, a completed batch task would run again.
     """
     task = local.task
     if task is None or not local.is_wanted or local.end is None:
@@ -165,8 +167,8 @@ def on_prepared(local: LocalTask) -> bool:
 
     The pinned image is the first one that any node reported. Return True if there is more to do.
     """
-    # If a task was marked as lost before it started, the cluster accepts no reports for it until it
-    # has started.
+    # If a task was marked as lost before it started, the cluster ignores the task's reports until
+    # the task starts.
     cannot_report = (
         local.task is not None and local.task.state is TaskState.LOST and not local.digest
     )
@@ -178,8 +180,8 @@ def on_prepared(local: LocalTask) -> bool:
         _report_progress(local, TaskState.STARTING)
         return True
     if local.digest:
-        # Another node was first to report a digest for this tag, and that digest differs. Prepare
-        # that image instead.
+        # Another node has already reported a different digest for this tag, so prepare the image
+        # with that digest instead.
         local.prepared = None
         return True
     if local.view.image_digest != local.prepared:
@@ -188,7 +190,7 @@ def on_prepared(local: LocalTask) -> bool:
 
 
 def _report_progress(local: LocalTask, state: TaskState) -> None:
-    # Keep the reason why the previous attempt ended until the new one is running.
+    # Keep reporting why the previous attempt ended until the new attempt is running.
     view = local.view
     local.set_status(
         state,

@@ -82,14 +82,18 @@ def on_done(
 
 
 def on_running(local: LocalTask, observation: Observation, checks: dict[str, CheckState]) -> None:
-    """Record that the attempt has started. For an adopted task, `checks` holds the earlier results."""
+    """Record that the attempt has started.
+
+    For a task taken over from a previous agent process, `checks` holds the earlier health check
+    results.
+    """
     local.enter(Phase.RUNNING)
     local.checks = checks
     local.had_partner = observation.partner
     local.kills = OomKills()
     local.may_run = local.is_touched = local.was_started = True
-    # Reports are merged, so this may be the first report that can add the restart's reason to the
-    # task's history.
+    # Pending reports are merged, so this report may be the first chance to record the reason for
+    # the restart in the task's history.
     reason, message = "", ""
     if local.view.reason in NO_FAILURES:
         reason, message = local.view.reason, local.view.message
@@ -130,7 +134,7 @@ def _apply_image_health(local: LocalTask, observation: Observation) -> None:
         return
     check = local.checks.setdefault(IMAGE_CHECK, image_check())
     turned_bad = observation.health is Health.UNHEALTHY and check.status is not Health.UNHEALTHY
-    # A restarted engine reports UNKNOWN while it starts its checks again.
+    # A restarted Docker engine reports the health as UNKNOWN while it resumes its health checks.
     if observation.health is not Health.UNKNOWN:
         check.status = observation.health
     check.message = observation.health_message
@@ -174,8 +178,8 @@ def _on_start_failed(local: LocalTask, failure: InstructionFailed, step: StepCon
         return
     local.is_cancelling = False
     if not failure.transient and local.tries == 0:
-        # This is certain only on the first try. On a retry, an earlier try may have started the
-        # task despite its error.
+        # The attempt is known not to be running only if this was the first try. On a retry, an
+        # earlier try may have started the task even though it returned an error.
         local.may_run = False
     if not local.is_wanted:
         return
@@ -197,11 +201,11 @@ def _on_start_failed(local: LocalTask, failure: InstructionFailed, step: StepCon
 
 
 def _should_try_other_node(local: LocalTask, failure: InstructionFailed) -> bool:
-    """Return True if the start failure should reject the task so that another node can try.
+    """Return True if the task should be rejected so that another node can try to start it.
 
-    This is the case for transient and node-specific errors. The exception is a task that replaces
-    one that failed or was rejected by all nodes (see scheduler.restart). Such a replacement is
-    rejected only if the error code is in TRANSIENT. Other errors count as a failed attempt.
+    This applies to transient and node-specific start errors. However, if the task replaces a task
+    that failed or was rejected by all nodes (see scheduler.restart), it is rejected only if the
+    error code is in TRANSIENT. All other errors count as a failed attempt.
     """
     is_second_try = local.task is not None and local.task.placed_reason == StopReason.FAILED
     may_do_better = failure.transient or failure.code in NODE_ERRORS

@@ -35,7 +35,9 @@ from cube.worker.core.step import StepContext
 _SHELL_CODES = {126: "a command that cannot be executed?", 127: "command not found?"}
 STOPPED = "stopped"
 SIGNAL_EXIT_BASE = 128  # a process killed by signal N has exit code 128 + N
-SIGNAL_MAX = 64  # highest signal number; exit codes 193 to 255 therefore come from the program
+# highest signal number, so exit codes 193 to 255 are set by the program and do not indicate a
+# signal
+SIGNAL_MAX = 64
 # Delay before the next attempt after an interruption. There is no backoff, because the task did
 # nothing wrong. Repeated interruptions cost the node at most one start per second.
 INTERRUPTION_PAUSE_MS = 1_000
@@ -49,9 +51,9 @@ def shutdown_delay_ms(local: LocalTask) -> int:
 
 
 def _is_planned(reason: StopReason) -> bool:
-    """Return True if the group's shutdown delay applies to a stop for this reason.
+    """Return True if the group's shutdown delay applies when a task is stopped for this reason.
 
-    The delay serves clients that have just looked up the task's address. There is no delay for
+    The delay protects clients that have just looked up the task's address. There is no delay for
     `cube stop`, for removing a job or for stopping a lost task.
     """
     match reason:
@@ -88,7 +90,7 @@ def _is_planned(reason: StopReason) -> bool:
 
 
 def stop_on_request(local: LocalTask, step: StepContext) -> None:
-    """Begin stopping a task that is no longer wanted. Skip any unnecessary phases."""
+    """Begin stopping a task that should no longer run, skipping any unnecessary phases."""
     is_serving = local.phase is Phase.RUNNING
     local.end = TaskState.COMPLETED
     local.cause = None
@@ -123,7 +125,11 @@ def lose_lease(local: LocalTask) -> None:
 
 
 def restart(local: LocalTask, step: StepContext) -> None:
-    """Restart the task on request: stop a running attempt gracefully, or skip a pending delay."""
+    """Restart the task on request.
+
+    A running attempt is stopped gracefully. If the task is waiting to restart, the remaining delay
+    is skipped.
+    """
     if local.phase is Phase.WAITING:
         local.due_ms = None
     else:
@@ -275,9 +281,9 @@ def _is_signal(code: int) -> bool:
 
 
 def end_message(local: LocalTask, observation: Observation) -> str:
-    """Return the message for a task that exited after being asked to stop.
+    """Return the status message for a task that exited after being asked to stop.
 
-    A clean stop is not reported as `killed by signal 15`.
+    The message for a clean stop does not say `killed by signal 15`.
     """
     code = observation.exit_code
     if local.end is not TaskState.COMPLETED or observation.oom_killed or observation.message:

@@ -25,7 +25,8 @@ from cube.model.job import (
 from cube.model.lifecycle import Health
 from cube.model.reasons import IMAGE_CHECK
 
-BY_ENGINE = -1  # CheckState.token for an image's built-in health check, which the engine runs
+# value of CheckState.token for an image's built-in health check, which the Docker engine runs
+BY_ENGINE = -1
 
 
 class CheckState(msgspec.Struct):
@@ -39,13 +40,13 @@ class CheckState(msgspec.Struct):
     grace_until_ms: int
     status: Health = Health.UNKNOWN
     token: int = 0
-    successes: int = 0  # consecutive successes
-    failures: int = 0  # consecutive failures, not counting the grace period
+    successes: int = 0  # number of consecutive successes
+    failures: int = 0  # number of consecutive failures, excluding those during the grace period
     message: str = ""  # message of the last failure
 
     @property
     def is_failing(self) -> bool:
-        """Return True if the check is unhealthy, or has failed and has never been healthy."""
+        """Return True if the check is unhealthy, or if it has failed without ever being healthy."""
         if self.status is Health.UNKNOWN:
             return self.failures > 0
         return self.status is Health.UNHEALTHY
@@ -86,7 +87,7 @@ class CheckState(msgspec.Struct):
             return self.spec.interval_ms
         pause_ms = min(probe_start_ms, self.spec.interval_ms)
         if now_ms < self.grace_until_ms:
-            # Probe as soon as the grace period ends, not an interval later.
+            # Run the check as soon as the grace period ends, rather than one interval later.
             pause_ms = max(1, min(pause_ms, self.grace_until_ms - now_ms))
         return pause_ms
 
@@ -144,9 +145,9 @@ def image_check() -> CheckState:
 
 
 def overall(checks: dict[str, CheckState]) -> Health:
-    """Return the worst status of the checks, or NONE if there are no checks.
+    """Return the worst status among the checks, or NONE if there are no checks.
 
-    UNKNOWN is worse than HEALTHY.
+    UNKNOWN is considered worse than HEALTHY.
     """
     if not checks:
         return Health.NONE

@@ -38,14 +38,17 @@ class Assignments(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Recovered(msgspec.Struct, frozen=True):
-    """The result of Recover: all of this node's attempts that the driver knows about."""
+    """The result of a Recover instruction, listing this node's attempts known to the driver."""
 
     token: int
     observations: tuple[Observation, ...]
 
 
 class Observed(msgspec.Struct, frozen=True):
-    """A hint from a driver that an attempt has changed. The worker confirms it with Inspect."""
+    """A notification from a driver that an attempt may have changed.
+
+    The worker confirms the change with an Inspect instruction.
+    """
 
     driver: str
     observation: Observation
@@ -89,7 +92,7 @@ class ProbeResult(msgspec.Struct, frozen=True):
 class Reported(msgspec.Struct, frozen=True):
     """Confirmation that a batch of task reports was committed and applied on this node.
 
-    Assignments at `index` or later reflect the reports.
+    Every Assignments input with a log index of `index` or later reflects these reports.
     """
 
     token: int

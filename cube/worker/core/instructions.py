@@ -15,9 +15,9 @@ from cube.model.launch import Launch
 
 
 class Recover(msgspec.Struct, frozen=True):
-    """An instruction to open a driver if necessary and list this node's attempts.
+    """An instruction to list this node's attempts, opening the driver first if necessary.
 
-    It is answered by Recovered.
+    The result is a Recovered input.
     """
 
     token: int
@@ -95,9 +95,10 @@ class Remove(msgspec.Struct, frozen=True):
 
 
 class Cancel(msgspec.Struct, frozen=True):
-    """An instruction to cancel the Prepare with the given token.
+    """An instruction to cancel the Prepare instruction with the given token.
 
-    The Prepare is still answered, either as done or with the code CANCELLED.
+    The Prepare instruction still returns a result, which is either success or a failure with the
+    code CANCELLED.
     """
 
     of_token: int
@@ -107,10 +108,10 @@ class Cancel(msgspec.Struct, frozen=True):
 
 
 class Probe(msgspec.Struct, frozen=True):
-    """An instruction to run a health check once. It is answered by ProbeResult.
+    """An instruction to run a health check once. The result is a ProbeResult input.
 
-    `address` and `port` are where the task can be reached; `port` is 0 for an exec check. `target`
-    is the port inside the task. Users know the port by that number.
+    `address` and `port` specify where the task can be reached; `port` is 0 for an exec check.
+    `target` is the port number inside the task, which is the number that users know.
     """
 
     token: int
@@ -140,9 +141,9 @@ class Report(msgspec.Struct, frozen=True):
 
 
 class WakeAt(msgspec.Struct, frozen=True):
-    """An instruction to call step() at this monotonic time, even without inputs.
+    """An instruction to call step() at the given monotonic time, even if there are no inputs.
 
-    It replaces the previous WakeAt.
+    Each WakeAt instruction replaces the previous one.
     """
 
     at_ms: int

@@ -11,7 +11,8 @@ import msgspec
 from cube.model.backoff import doubling_ms
 
 QUIET_PERIOD_MS = 3_600_000  # the reported count is reset after this long without an OOM kill
-# initial and maximum delay between reports of a growing count; doubles each time
+# initial and maximum delay between reports while the OOM kill count keeps growing; the delay
+# doubles each time
 REPORT_DELAY_MS, REPORT_DELAY_MAX_MS = 5_000, 300_000
 
 
@@ -23,9 +24,9 @@ class OomKills(msgspec.Struct):
 
     seen: int = 0
     before: int = 0
-    last_ms: int = 0  # when the count last increased
+    last_ms: int = 0  # time at which the OOM kill count last increased
     next_ms: int = 0  # earliest time to report a new count
-    told: int = 0  # number of reports since the last quiet period
+    told: int = 0  # number of reports since the last long period without OOM kills
 
     def record(self, count: int, now_ms: int) -> None:
         """Record the driver's count of OOM kills since the attempt started."""
@@ -33,7 +34,10 @@ class OomKills(msgspec.Struct):
             self.seen, self.last_ms = count, now_ms
 
     def current(self, reported: int, now_ms: int) -> int:
-        """Return the count to report now. `reported` is the count that was last reported."""
+        """Return the number of OOM kills to report now.
+
+        `reported` is the number that was last reported.
+        """
         if self.seen > self.before and now_ms >= self.last_ms + QUIET_PERIOD_MS:
             self.before, self.told = self.seen, 0
         count = self.seen - self.before

@@ -1,4 +1,4 @@
-"""Convert a placed task and its group's spec into a Launch for the driver."""
+"""Build the driver's launch spec (Launch) from a placed task and its group's spec."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def build_launch(
     digest: str = "",
     partner: str = "",
 ) -> Launch | LaunchRefused:
-    """Return the launch for this attempt of the task, without the values of secrets.
+    """Return the launch spec for this attempt of the task, without the values of secrets.
 
     CUBE_* variables override the group's own environment. `uses` holds the versions of the secrets
     and configs that the task's job version uses (JobVersion.uses).
@@ -109,10 +109,11 @@ def build_launch(
 
 
 def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
-    """Return the launch with the volume and image restrictions of the job's application.
+    """Add the volume and image restrictions of the job's application to the launch spec.
 
-    The restrictions state which application owns each volume, and whether the job may rely on the
-    node's cached images and logins. Only the node can enforce them.
+    Return the resulting spec. The restrictions state which application owns each volume, and
+    whether the job may rely on the node's cached images and registry logins. Only the node can
+    enforce these restrictions.
     """
     app = owner_of(apps, NameKind.JOB.of(launch.job))
     volumes = [mount.source for mount in launch.mounts if mount.type is MountType.VOLUME]
@@ -122,8 +123,8 @@ def with_app_limits(launch: Launch, apps: dict[str, App]) -> Launch:
         for owner, record in apps.items()
         if NameKind.VOLUME.of(volume) in record.claimed
     }
-    # If the application gives up its claim to a volume name, a waiting task must still be unable to
-    # mount the volume's older data.
+    # If the application releases its claim to a volume name, a task that is waiting to start must
+    # still be prevented from mounting the data already in that volume.
     if app:
         claims |= {
             volume: app for volume in volumes if not apps[app].may_use(NameKind.VOLUME.of(volume))
@@ -168,7 +169,10 @@ def _files(group: GroupSpec, uses: Mapping[str, int]) -> tuple[LaunchFile, ...]:
 
 
 def _login_from(group: GroupSpec) -> LaunchValue | None:
-    """Return a reference to the newest registry secret, since an old password may no longer work."""
+    """Return a reference to the newest version of the group's registry secret, if it has one.
+
+    The newest version is used because an old password may no longer work.
+    """
     name = group.docker.registry_secret
     return LaunchValue(StoredRef(StoredKind.SECRET, name), 0) if name else None
 
@@ -203,11 +207,11 @@ def launch_network(task: Task, group: GroupSpec) -> LaunchNetwork | None:
 
 
 def launch_ports(task: Task, group: GroupSpec, advertise: str) -> tuple[LaunchPort, ...]:
-    """Return the task's ports as the driver should bind them.
+    """Return the task's ports in the form in which the driver should bind them.
 
-    A process listens on its host port. A container listens on the target port, or on the host
-    port's number if the target is 0. If a host port is also the published port, it is bound on all
-    addresses, like other published ports.
+    A process listens on its host port. A container listens on the target port, or on the same
+    number as the host port if the target is 0. If a host port is also the published port, it is
+    bound on all addresses, like other published ports.
     """
     is_process = task.driver == DriverName.PROCESS
     published = {name: port.publish for name, port in group.ports.items() if port.publish}

@@ -46,7 +46,10 @@ class Lease:
         return end_ms is not None and now_ms >= end_ms
 
     def must_stop(self, local: LocalTask, now_ms: int) -> bool:
-        """Return True if the lease has expired for a task that is still wanted and may be running."""
+        """Return True if the task must be stopped because its lease has expired.
+
+        This applies only to a task that is still supposed to run and that may be running.
+        """
         if not (local.is_wanted and local.may_run and local.phase in _MAY_BE_RUNNING):
             return False
         return self.is_over(local, now_ms)

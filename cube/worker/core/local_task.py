@@ -28,14 +28,15 @@ class Phase(enum.Enum):
                   └────── FAILING ──────┴──────────┘           (unwanted)  ┴──────────┘ (ended)
     """
 
-    HELD = "held"  # waiting for the driver's first listing; nothing is done until then
+    # waiting for the driver to list its tasks for the first time; no action is taken until then
+    HELD = "held"
     WAITING = "waiting"  # waiting for due_ms before starting an attempt
     PREPARING = "preparing"
     STARTING = "starting"
     # the attempt is running; it is inspected whenever the driver signals a change
     RUNNING = "running"
     FAILING = "failing"  # the attempt has failed (see `cause`) and is being stopped or killed
-    WITHDRAWING = "withdrawing"  # waiting for the shutdown_delay of a planned stop
+    WITHDRAWING = "withdrawing"  # waiting for the shutdown_delay to pass before a planned stop
     STOPPING = "stopping"
     REMOVING = "removing"
     DONE = "done"
@@ -67,7 +68,8 @@ class LocalTask:
 
     id: TaskId
     driver: str
-    task: Task | None  # None if the task is not in the state, in which case nothing is reported
+    # None if the task is not in the cluster state, in which case no reports are sent for it
+    task: Task | None
     group: GroupSpec
     has_template: bool
     job_type: JobType
@@ -79,27 +81,32 @@ class LocalTask:
     operation: int = 0
     is_cancelling: bool = False
     due_ms: int | None = None
-    tries: int = 0  # consecutive failures of the current phase's instruction
+    tries: int = 0  # number of consecutive failures of the current phase's instruction
     may_run: bool = False
     # whether the driver may hold resources of this task that need cleaning up
     is_touched: bool = False
-    # whether Start was issued for this attempt, which may therefore be using its ports already
+    # whether a Start instruction was issued for this attempt, in which case the attempt may already
+    # be using its ports
     was_started: bool = False
     is_hinted: bool = False
     kill: bool = False  # whether to kill the task without sending its stop signal first
     logs_removed: bool = False
     is_removed: bool = False  # whether this agent process has removed the task
     cause: Cause | None = None
-    failure: Cause | None = None  # why the previous attempt ended; cleared once this one runs
+    # why the previous attempt ended; cleared once the current attempt is running
+    failure: Cause | None = None
     end: TaskState | None = None  # the task's final state, once it is decided
     # other attempts that are running and must be stopped
     leftovers: list[int] = field(default_factory=list)
     digest: str = ""  # image digest that the state records for this job version
     partner: str = ""  # the container that should currently provide the task's network, if any
     had_partner: str = ""  # the container that provided the network when this attempt started
-    asked: str = ""  # digest requested by the last Prepare; empty for the tag's current image
-    prepared: str | None = None  # digest returned by the last Prepare; None if not prepared
-    # restart times, for the restart policy's window
+    # digest requested by the last Prepare instruction; empty if it requested the tag's current
+    # image
+    asked: str = ""
+    # digest returned by the last Prepare instruction; None if the image has not been prepared
+    prepared: str | None = None
+    # times of recent restarts, used to count restarts within the restart policy's time window
     restarts_ms: list[int] = field(default_factory=list)
     checks: dict[str, CheckState] = field(default_factory=dict)
     # Whether to ignore the image's built-in health check. This is set for attempts started by an
@@ -109,7 +116,8 @@ class LocalTask:
     armed_ms: int | None = None  # due time of the task's earliest timer
     # times of the reports sent in the last minute
     reports_ms: list[int] = field(default_factory=list)
-    told_index: int = 0  # first log index at which the cluster state reflects `told`
+    # first log index at which the cluster state reflects the last acknowledged report (`told`)
+    told_index: int = 0
     again_ms: int = 0
     again_tries: int = 0
 
@@ -154,7 +162,10 @@ class LocalTask:
         )
 
     def next_due_ms(self, lease_due_ms: int | None = None) -> int | None:
-        """Return when the task is next due for processing without new input, or None if never."""
+        """Return the time at which the task next needs processing if no new input arrives.
+
+        Return None if nothing is scheduled.
+        """
         due = [
             check.due_ms
             for check in (self.checks.values() if self.phase is Phase.RUNNING else ())
@@ -170,7 +181,7 @@ class LocalTask:
 
 
 def view_of(task: Task, group: GroupSpec) -> TaskReport:
-    """Return the report that matches the task's current record in the state."""
+    """Return a task report that describes the task as the cluster state currently records it."""
     return TaskReport(
         task_id=task.id,
         attempt=task.attempt,

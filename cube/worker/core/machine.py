@@ -38,9 +38,9 @@ from cube.worker.core.step import StepContext
 
 class _DriverRecord(msgspec.Struct):
     is_recovered: bool = False
-    is_asked: bool = False  # whether a Recover is in progress
+    is_asked: bool = False  # whether a Recover instruction is in progress
     failures: int = 0
-    due_ms: int = 0  # time of the next Recover
+    due_ms: int = 0  # time at which the next Recover instruction is due
 
 
 class Worker:
@@ -75,7 +75,8 @@ class Worker:
         self._outbox = ReportQueue(settings)
         self._timers: list[tuple[int, TaskId]] = []
         self._touched: dict[TaskId, None] = {}
-        self._index = -1  # index of the newest complete Assignments, or -1
+        # log index of the newest complete Assignments input, or -1 if there is none
+        self._index = -1
         self._leader_now_ms = 0
         self._wake_at_ms: int | None = None
 
@@ -146,7 +147,8 @@ class Worker:
 
     def _on_leased(self, sent_ms: int) -> None:
         lease = self._context.lease
-        # Until the first lease arrived, the leases of adopted tasks were measured from boot time.
+        # Before the node received its first lease, the leases of already running tasks were
+        # measured from boot time.
         is_first = lease.from_ms is None
         lease.extend(sent_ms)
         for local in self._tasks.values():
@@ -222,8 +224,8 @@ class Worker:
             if is_rechecked and local.phase is Phase.RUNNING:
                 now_ms = self._context.now_ms
                 local.checks = changed_checks(local.checks, item.group, now_ms)
-                # Inspect the task, because the image's own health check applies if no checks are
-                # left.
+                # Inspect the task, because the image's built-in health check applies if the task no
+                # longer has any checks of its own.
                 local.is_hinted, local.is_deaf = True, False
                 report_health(local)
         self._touch(local.id)
@@ -231,10 +233,10 @@ class Worker:
     # Inputs from the drivers
 
     def _recover_drivers(self) -> None:
-        """Ask each driver whose next listing is due to list its attempts (Recover).
+        """Issue a Recover instruction to each driver that is due to list its attempts.
 
-        Nothing is sent until the cluster state is known, so that a driver's listing can be acted on
-        while it is still fresh.
+        No instruction is issued until the cluster state is known, so that the worker can act on
+        each listing while it is still up to date.
         """
         if self._index < 0:
             return
@@ -295,7 +297,8 @@ class Worker:
             # before Start returns, and the notification is only sent once.
             local.is_hinted = True
         elif local.phase is Phase.WITHDRAWING and seen.state is not RunState.RUNNING:
-            local.due_ms = None  # The task has exited, so there is no need to wait for its clients.
+            # The task has already exited, so skip the rest of the shutdown delay.
+            local.due_ms = None
         self._touch(local.id)
 
     def _on_instruction_failed(self, failure: i.InstructionFailed) -> None:
@@ -308,7 +311,10 @@ class Worker:
             on_failed(local, failure, self._context)
 
     def _task_for_token(self, token: int) -> LocalTask | None:
-        """Return the task that awaits this token's result, or None if the token is stale."""
+        """Return the task that is waiting for the instruction with this token.
+
+        Return None if the token is stale.
+        """
         task_id = self._context.operations.pop(token, None)
         local = None if task_id is None else self._tasks.get(task_id)
         if local is None or local.operation != token:
@@ -325,7 +331,7 @@ class Worker:
         on_probe(local, check, result, self._context)
         self._touch(local.id)
 
-    # Advancing single tasks
+    # Advancing individual tasks
 
     def _touch(self, task_id: TaskId) -> None:
         self._touched[task_id] = None
@@ -360,8 +366,8 @@ class Worker:
         """Handle a task whose driver has not yet listed its containers or processes.
 
         A new task is rejected after a timeout. A task that is no longer in the cluster state is
-        dropped. If its container or process is found later, that is cleaned up like any other
-        unknown task.
+        dropped. If the dropped task's container or process is found later, it is cleaned up like
+        that of any other unknown task.
         """
         if local.task is None:
             local.phase = Phase.DONE

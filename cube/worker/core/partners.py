@@ -14,7 +14,7 @@ from cube.worker.core.local_task import LocalTask, Phase
 
 
 def is_partner(other: LocalTask, follower: LocalTask) -> bool:
-    """Return True if `other` is in the slot that should provide the network for `follower`."""
+    """Return True if `other` is the task that should provide the network for `follower`."""
     follower_task, other_task = follower.task, other.task
     if (
         follower_task is None

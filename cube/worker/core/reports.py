@@ -22,7 +22,9 @@ from cube.worker.core.local_task import LocalTask
 from cube.worker.core.settings import WorkerSettings
 
 MINUTE_MS = 60_000
-LOOP_RESTARTS = 2  # in-place restarts within the policy's window that count as a crash loop
+# number of in-place restarts within the restart policy's window at which a task is considered to be
+# in a crash loop
+LOOP_RESTARTS = 2
 
 
 class ReportQueue:
@@ -32,23 +34,30 @@ class ReportQueue:
     """
 
     def __init__(self, settings: WorkerSettings) -> None:
-        self.state_index = 0  # index of the newest state that the tasks were compared with
+        # log index of the newest cluster state against which the tasks were compared
+        self.state_index = 0
         self._settings = settings
         self._dirty: dict[TaskId, None] = {}  # ordered set of the tasks to check
-        self._token = 0  # token of the batch in flight, or 0
+        self._token = 0  # token of the batch of reports being sent, or 0 if there is none
         self._sent: tuple[TaskReport, ...] = ()
         self._failures = 0
         self._due_ms: int | None = None
         self._only_crash_loops = False  # whether all due reports are for tasks in crash loops
 
     def mark(self, task_id: TaskId) -> None:
-        """Mark the task for checking, because its local status or its cluster record may have changed."""
+        """Mark the task as possibly needing a report.
+
+        Either its local status or its record in the cluster state may have changed.
+        """
         self._dirty[task_id] = None
 
     def collect(
         self, locals_: dict[TaskId, LocalTask], now_ms: int, new_token: Callable[[], int]
     ) -> Report | None:
-        """Return the next batch if one is due. Pass its result to on_reported or on_failed."""
+        """Return the next batch of reports if one is due.
+
+        The caller must pass the result of sending the batch to on_reported() or on_failed().
+        """
         if self._token or not self._dirty:
             return None
         if self._due_ms is None or self._only_crash_loops:
@@ -72,14 +81,17 @@ class ReportQueue:
     ) -> None:
         loops = all(_in_crash_loop(locals_[report.task_id], now_ms) for report in due)
         if loops and self._due_ms is not None:
-            return  # the delay is already running
+            return  # the batching delay has already started
         wait_ms = self._settings.loop_delay_ms if loops else self._settings.report_delay_ms
         due_ms = now_ms + wait_ms
         self._due_ms = due_ms if self._due_ms is None else min(self._due_ms, due_ms)
         self._only_crash_loops = loops
 
     def _due_reports(self, locals_: dict[TaskId, LocalTask], now_ms: int) -> list[TaskReport]:
-        """Return up to REPORTS_MAX due reports, and unmark the tasks that have nothing to report."""
+        """Return up to REPORTS_MAX reports that are due.
+
+        Tasks that have nothing to report are removed from the set of tasks to check.
+        """
         reports: list[TaskReport] = []
         for task_id in list(self._dirty):
             local = locals_.get(task_id)
@@ -226,7 +238,8 @@ def _in_crash_loop(local: LocalTask, now_ms: int) -> bool:
 def _earliest_send_ms(local: LocalTask, settings: WorkerSettings, now_ms: int) -> int:
     """Return the earliest time at which the task's report may be sent.
 
-    A report may be sent immediately, unless it is a repeat or the task has hit its rate limit.
+    A report may be sent immediately, unless it repeats the previous report or the task has reached
+    its rate limit.
     """
     if local.view == local.told:
         return local.again_ms

@@ -68,7 +68,8 @@ def spread_ms(key: str, span_ms: int) -> int:
 def restart_times(task: Task, leader_now_ms: int, now_ms: int) -> list[int]:
     """Return the times of the restarts in the task's history, on this process's monotonic clock.
 
-    The times may be negative. They let a restarted agent continue the previous agent's count.
+    The times may be negative. They allow a restarted agent to continue counting restarts where the
+    previous agent left off.
     """
     first_seen: dict[int, int] = {}
     for entry in task.history:

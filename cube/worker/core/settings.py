@@ -4,11 +4,16 @@ import msgspec
 
 
 class WorkerSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """The worker's timeouts and retry limits. Defaults suit real nodes; tests shorten them."""
+    """The worker's timeouts and retry limits.
 
-    report_delay_ms: int = 20  # delay that lets a node's reports share one log entry
-    report_retry_ms: int = 200  # delay after a failed report; doubles each time
-    # maximum retry delay, so a new leader receives all reports within this time
+    The defaults are suitable for real nodes. Tests use shorter values.
+    """
+
+    # how long to wait before sending reports, so that several can be batched into one log entry
+    report_delay_ms: int = 20
+    report_retry_ms: int = 200  # delay before retrying a failed report; doubles after each failure
+    # maximum delay between report retries, which ensures that a new leader receives all reports
+    # within this time
     report_retry_ms_max: int = 5_000
     report_again_ms: int = (
         # delay before resending a report that was acknowledged but is missing from the state;
@@ -17,9 +22,12 @@ class WorkerSettings(msgspec.Struct, frozen=True, kw_only=True):
     )
     report_again_ms_max: int = 60_000
     reports_per_minute_max: int = (
-        30  # limit per task, so that a crash loop cannot fill the log; final states are exempt
+        # Rate limit on each task's reports, so that a crash loop cannot fill the Raft log. Reports
+        # of final states are exempt.
+        30
     )
-    # delay that lets reports of tasks in crash loops share one log entry
+    # how long to delay reports for crash-looping tasks, so that several can be batched into one log
+    # entry
     loop_delay_ms: int = 1_000
     # interval between full driver listings, which catch missed change notifications
     resync_ms: int = 60_000
@@ -28,7 +36,8 @@ class WorkerSettings(msgspec.Struct, frozen=True, kw_only=True):
     driver_patience_ms: int = (
         10_000  # how long a new task waits for a driver that has never responded
     )
-    start_retries_max: int = 3  # retries after a transient error while preparing or starting
+    # number of retries after a transient error while preparing or starting a task
+    start_retries_max: int = 3
     # Number of retries during an engine outage, for a task that has already run on this node. They
     # take about five minutes, after which the task can move to another node.
     engine_retries_max: int = 32
@@ -37,4 +46,5 @@ class WorkerSettings(msgspec.Struct, frozen=True, kw_only=True):
     # delay before retrying a stop or removal; doubles each time, and retries never end
     stop_retry_ms: int = 1_000
     stop_retry_ms_max: int = 30_000
-    probe_start_ms: int = 500  # maximum interval between probes until a check first succeeds
+    # maximum interval between runs of a health check until it first succeeds
+    probe_start_ms: int = 500

@@ -16,8 +16,8 @@ from cube.worker.core.settings import WorkerSettings
 class StepContext:
     """The context that this package's functions share during Worker.step.
 
-    Between steps, it keeps the tokens of instructions in progress. Tokens increase and are never
-    reused.
+    Between steps, the context keeps the tokens that identify the instructions in progress. Tokens
+    are increasing numbers and are never reused.
     """
 
     def __init__(

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.docker
 TERMINAL = DockerOptions(init=False, tty=True, stdin_open=True)
 
 
-async def test_terminal_output_is_logged_as_timestamped_stdout_lines(rig: DockerRig) -> None:
+async def test_terminal_output_is_logged_as_stdout_lines_with_timestamps(rig: DockerRig) -> None:
     script = "test -t 0 && test -t 1 && echo one; echo two >&2; head -c 40000 /dev/zero | tr '\\0' x; echo"
     launch = msgspec.structs.replace(shell(rig.launch(new_task_id()), script), docker=TERMINAL)
     await run(rig, launch)
@@ -35,7 +35,9 @@ async def test_shell_with_open_stdin_keeps_running(rig: DockerRig) -> None:
     assert result.output.split() == [b"1"]
 
 
-async def test_sysctl_dns_and_namespace_options_are_applied_to_container(docker_host: str) -> None:
+async def test_options_for_sysctls_dns_and_namespaces_are_applied_to_container(
+    docker_host: str,
+) -> None:
     rig = DockerRig(docker_host, DockerSettings(host=docker_host, allow=("host_namespaces",)))
     await rig.open()
     try:
@@ -70,7 +72,8 @@ async def test_sysctl_dns_and_namespace_options_are_applied_to_container(docker_
 
 async def test_memory_reservation_does_not_act_as_limit(rig: DockerRig) -> None:
     script = "dd if=/dev/zero of=/dev/null bs=200M count=1 2>/dev/null && echo enough; sleep 1000"
-    for reserved in (1 << 20, 64 << 20):  # The engine rejects reservations below 6 MiB.
+    # The Docker engine rejects memory reservations below 6 MiB.
+    for reserved in (1 << 20, 64 << 20):
         launch = msgspec.structs.replace(
             shell(rig.launch(new_task_id()), script), memory_bytes=reserved, memory_limit_bytes=0
         )

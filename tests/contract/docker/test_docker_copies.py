@@ -1,4 +1,4 @@
-"""Tests for copying files into volumes when the task or its image interferes."""
+"""Tests for copying files into volumes when the task or its image interferes with the copy."""
 
 from __future__ import annotations
 
@@ -33,13 +33,16 @@ VOLUME /v/l
 
 
 class Volume:
-    """A private volume on which tasks are run one after another."""
+    """A private volume that a series of tasks use one after another."""
 
     def __init__(self, rig: DockerRig) -> None:
         self.rig, self.name = rig, f"copies-{secrets.token_hex(4)}"
 
     def launch(self, files: dict[str, str], script: str, image: str = IMAGE) -> Launch:
-        """Return a launch that copies `files` into /data. The name "" makes /data a single file."""
+        """Return a launch spec that copies `files` into /data.
+
+        If a file's name is the empty string, /data itself is that file.
+        """
         source = f"{self.name}.cube-file" if "" in files else self.name
         copies = tuple(
             LaunchFile(
@@ -72,7 +75,7 @@ async def volume(rig: DockerRig) -> AsyncIterator[Volume]:
         rig.client.remove_volume(entry["Name"])
 
 
-async def test_malicious_image_cannot_use_files_copied_to_volume_to_read_host_files(
+async def test_malicious_image_cannot_exploit_copying_into_volume_to_read_host_files(
     volume: Volume, tmp_path: Path
 ) -> None:
     (tmp_path / "canary").write_text("stolen")

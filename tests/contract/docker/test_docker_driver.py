@@ -99,7 +99,7 @@ async def test_start_fails_permanently_and_leaves_no_container_when_port_is_in_u
 # -- images ---------------------------------------------------------------------------------------
 
 
-async def test_absent_image_is_reported_as_pull_failed_or_image_missing(
+async def test_missing_image_is_reported_with_error_code_pull_failed_or_image_missing(
     rig: DockerRig,
 ) -> None:
     # The .invalid domain never resolves, so no real registry is contacted.
@@ -117,7 +117,9 @@ async def test_absent_image_is_reported_as_pull_failed_or_image_missing(
     assert (failed.value.code, failed.value.transient) == ("image_missing", False)
 
 
-async def test_start_pulls_image_again_if_it_was_removed_after_prepare(rig: DockerRig) -> None:
+async def test_start_pulls_image_again_if_image_was_removed_after_task_was_prepared(
+    rig: DockerRig,
+) -> None:
     name = f"registry.invalid/{rig.cluster_id}"
     rig.client.tag(IMAGE, name, "1")
     launch = msgspec.structs.replace(rig.launch(new_task_id()), image=f"{name}:1")
@@ -125,7 +127,7 @@ async def test_start_pulls_image_again_if_it_was_removed_after_prepare(rig: Dock
     rig.client.remove_image(f"{name}:1")
     with pytest.raises(DriverFailed) as failed:
         await rig.driver.start(launch)
-    assert failed.value.code == "pull_failed"  # The driver tried to pull it again.
+    assert failed.value.code == "pull_failed"  # The driver tried to pull the image again.
     rig.client.tag(IMAGE, name, "1")
     try:
         assert (await rig.driver.start(launch)).state is RunState.RUNNING
@@ -168,7 +170,7 @@ async def test_task_over_memory_limit_is_reported_as_oom_killed(rig: DockerRig) 
     assert (await wait_for_report(rig, launch, RunState.EXITED)).oom_killed
 
 
-async def test_oom_kills_of_children_are_reported_while_task_keeps_running(
+async def test_oom_kills_of_child_processes_are_reported_while_task_keeps_running(
     rig: DockerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cube.drivers.docker.events.OOM_CHECK_DELAY_S", 0.1)
@@ -212,7 +214,7 @@ async def test_container_removed_by_driver_is_not_reported_as_gone(rig: DockerRi
     await run(rig, launch)
     await wait_for_report(rig, launch, RunState.EXITED)
     await rig.driver.remove(launch.task_id, keep_logs=False)
-    # This task's events arrive after those of the removal.
+    # Run a second task. Its events arrive after the events caused by removing the first task.
     other = rig.exits(rig.launch(new_task_id()), 0)
     await run(rig, other)
     await wait_for_report(rig, other, RunState.EXITED)
@@ -254,13 +256,14 @@ async def test_container_exit_is_not_reported_if_task_is_removed_during_inspecti
 
 
 async def test_engine_response_is_accepted_even_if_event_loop_stalls(docker_host: str) -> None:
-    """A stall of the agent must not look like a hung engine."""
+    """A stall in the agent must not be mistaken for a hung Docker engine."""
     engine = Engine(DockerSettings(host=docker_host, call_timeout_ms=100, ping_timeout_ms=100))
     try:
-        assert await engine.call(lambda _: 1, timeout_ms=30_000) == 1  # establishes the connection
+        # this first call establishes the connection
+        assert await engine.call(lambda _: 1, timeout_ms=30_000) == 1
         call = asyncio.create_task(engine.call(lambda _: 2))
         await asyncio.sleep(0)  # Let the call reach its worker thread.
-        time.sleep(1.5)  # longer than the call's whole deadline
+        time.sleep(1.5)  # block the event loop for longer than the call's timeout
         assert await call == 2
     finally:
         await engine.close()
@@ -301,7 +304,7 @@ async def test_paused_container_counts_as_running_and_can_be_stopped(rig: Docker
 # -- container ownership ---------------------------------------------------------------------------
 
 
-async def test_start_fails_without_touching_unmanaged_container_of_same_name(
+async def test_start_fails_if_unmanaged_container_has_same_name_and_leaves_that_container_alone(
     rig: DockerRig,
 ) -> None:
     launch = rig.launch(new_task_id())
@@ -402,7 +405,7 @@ async def half_started(rig: DockerRig) -> Launch:
 # -- attempts, output, commands -------------------------------------------------------------------
 
 
-async def test_only_the_previous_attempt_container_is_kept_for_logs(
+async def test_only_container_of_most_recent_previous_attempt_is_kept_for_its_logs(
     rig: DockerRig,
 ) -> None:
     task_id = new_task_id()
@@ -425,13 +428,14 @@ async def test_new_attempt_cannot_start_while_previous_one_is_running(rig: Docke
     assert await rig.driver.inspect(launch.task_id, 1) == observation
 
 
-async def test_following_logs_continues_into_next_attempt(rig: DockerRig) -> None:
+async def test_followed_log_stream_continues_with_output_of_next_attempt(rig: DockerRig) -> None:
     task_id = new_task_id()
     await run(rig, shell(rig.launch(task_id), f"{TRAP_SIGTERM}echo first; {WAIT_FOREVER}"))
     following = rig.driver.logs(task_id, streams=("stdout",), tail=None, since_ms=0, follow=True)
     async with asyncio.timeout(rig.patience_s):
         assert (await anext(following)).data == b"first\n"
-        # Both steps finish before the follower reads again, so it finds the next attempt.
+        # Stop the first attempt and start the second before reading the log stream again, so that
+        # the stream finds the second attempt.
         await rig.driver.stop(task_id, 1, "SIGTERM", 60_000)
         await run(rig, rig.prints(rig.launch(task_id, 2), "second\n"))
         assert [chunk.data async for chunk in following] == [b"second\n"]
@@ -444,7 +448,9 @@ async def test_tail_counts_only_lines_of_requested_stream(rig: DockerRig) -> Non
     assert text(await read(rig, launch.task_id, streams=("stdout",), tail=1)) == "out 2\n"
 
 
-async def test_following_logs_with_tail_neither_repeats_nor_drops_lines(rig: DockerRig) -> None:
+async def test_following_logs_with_tail_option_neither_repeats_nor_drops_lines(
+    rig: DockerRig,
+) -> None:
     script = f"{TRAP_SIGTERM}i=0; while :; do echo $i; i=$((i+1)); sleep 0.01; done"
     launch = shell(rig.launch(new_task_id()), script)
     await run(rig, launch)
@@ -477,7 +483,7 @@ async def test_slow_reader_receives_all_of_a_large_output(rig: DockerRig) -> Non
     assert bytes(output) == wanted
 
 
-async def test_exec_that_times_out_leaves_no_process(rig: DockerRig) -> None:
+async def test_exec_that_times_out_leaves_no_process_behind(rig: DockerRig) -> None:
     launch = rig.launch(new_task_id())
     observation = await run(rig, launch)
     before = set(await started_pids(rig, observation.handle))
@@ -537,7 +543,7 @@ async def test_large_exec_output_is_truncated(rig: DockerRig) -> None:
     assert result.output.startswith(b"1\n2\n3\n")
 
 
-async def test_exec_of_missing_command_exits_with_126_or_127(
+async def test_exec_of_missing_command_exits_with_code_126_or_127(
     rig: DockerRig,
 ) -> None:
     launch = rig.launch(new_task_id())
@@ -547,12 +553,14 @@ async def test_exec_of_missing_command_exits_with_126_or_127(
     assert b"no-such-command" in result.output
 
 
-async def test_docker_api_call_duration_is_reported_with_operation_name(docker_host: str) -> None:
+async def test_duration_of_docker_api_call_is_reported_with_name_of_operation(
+    docker_host: str,
+) -> None:
     reported: list[tuple[str, float]] = []
     engine = Engine(DockerSettings(host=docker_host), lambda *answer: reported.append(answer))
     try:
         await engine.call(lambda client: client.containers())
     finally:
         await engine.close()
-    assert reported[-1][0] == "list"  # A ping is reported first.
+    assert reported[-1][0] == "list"  # The initial ping is also reported, so check the last entry.
     assert 0 < reported[-1][1] < 60

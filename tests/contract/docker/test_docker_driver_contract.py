@@ -10,8 +10,8 @@ pytestmark = pytest.mark.docker
 
 
 class TestDockerDriverContract(DriverContract, SessionContract):
-    """The driver and session contracts, run against the Docker rig from conftest.py."""
+    """The driver and session contract tests, run against the Docker harness from conftest.py."""
 
 
 class TestDockerFiles(FileContract):
-    """The secrets and configs contract, run against the Docker rig from conftest.py."""
+    """The contract tests for secrets and configs, run against the Docker harness from conftest.py."""

@@ -1,4 +1,7 @@
-"""Tests for a Docker engine that hangs, dies, restarts or is absent, using a private engine."""
+"""Tests for a Docker engine that hangs, dies, restarts or is absent.
+
+The tests use their own private engine.
+"""
 
 from __future__ import annotations
 
@@ -115,7 +118,7 @@ class TestEngineFaults:
             calls = [rig.driver.inspect(launch.task_id, 1) for _ in range(40)]
             assert set(await asyncio.gather(*calls)) == {before}
 
-    async def test_retried_start_creates_one_container_after_lost_response(
+    async def test_start_retried_after_lost_response_creates_only_one_container(
         self, engine: PrivateEngine, rig: DockerRig
     ) -> None:
         launch = rig.launch(new_task_id())
@@ -154,8 +157,8 @@ class TestEngineFaults:
         assert await rig.driver.inspect(stays.task_id, 1) == before[0]
         assert rig.inspected(stays.task_id)["State"]["Pid"] == pids[0]
         assert {c.task_id for c in rig.changes} == {ends.task_id}
-        # Check that the event stream works again. The single scan after reconnecting would miss
-        # this exit.
+        # Check that the event stream works again. The driver scans only once after reconnecting, so
+        # that scan cannot detect this exit.
         await rig.driver.stop(waits.task_id, 1, "SIGTERM", 60_000)
         await wait_for_report(rig, waits, RunState.EXITED)
 
@@ -170,7 +173,7 @@ class TestEngineFaults:
         rig.client.remove_container(observation.handle, force=True)
         await wait_for_report(rig, launch, RunState.GONE)
 
-    async def test_log_stream_fails_if_engine_dies_and_can_be_closed_if_engine_hangs(
+    async def test_log_stream_fails_if_engine_dies_and_can_still_be_closed_if_engine_hangs(
         self, engine: PrivateEngine, rig: DockerRig
     ) -> None:
         launch = shell(rig.launch(new_task_id()), f"{TRAP_SIGTERM}echo once; {WAIT_FOREVER}")
@@ -257,7 +260,9 @@ async def test_opening_driver_does_not_wait_for_absent_engine(tmp_path: Path) ->
         await driver.close()
 
 
-async def test_engine_that_accepts_but_never_responds_counts_as_hung(tmp_path: Path) -> None:
+async def test_engine_that_accepts_connections_but_never_responds_is_treated_as_hung(
+    tmp_path: Path,
+) -> None:
     held: list[asyncio.StreamWriter] = []
 
     async def never_respond(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -281,7 +286,7 @@ async def test_engine_that_accepts_but_never_responds_counts_as_hung(tmp_path: P
             await run_loop_briefly()
 
 
-async def test_engine_that_returns_garbage_counts_as_down(tmp_path: Path) -> None:
+async def test_engine_that_returns_invalid_responses_is_treated_as_down(tmp_path: Path) -> None:
     async def respond_with_garbage(
         reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:

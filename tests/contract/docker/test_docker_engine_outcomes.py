@@ -63,7 +63,7 @@ class TestWithoutLiveRestore:
         self, engine: PrivateEngine, rig: DockerRig
     ) -> None:
         runs = shell(rig.launch(new_task_id()), "exec sleep 1000")
-        graceful = rig.launch(new_task_id())  # exits with 0 on TERM
+        graceful = rig.launch(new_task_id())  # exits with code 0 on SIGTERM
         failed_task, done = (rig.exits(rig.launch(new_task_id()), code) for code in (7, 0))
         await asyncio.gather(*(run(rig, launch) for launch in (runs, graceful, failed_task, done)))
         for launch in (failed_task, done):
@@ -94,7 +94,9 @@ class TestWithoutLiveRestore:
     async def test_tasks_stopped_by_engine_shutdown_are_reported_immediately(
         self, engine: PrivateEngine, rig: DockerRig
     ) -> None:
-        """A stopping engine still responds on open connections, but would kill any new attempt."""
+        """An engine that is shutting down still responds on open connections, but it would kill any
+        newly started attempt.
+        """
         graceful = rig.launch(new_task_id())
         slow = shell(rig.launch(new_task_id()), f"trap 'sleep 1; exit 0' TERM; {WAIT_FOREVER}")
         await asyncio.gather(run(rig, slow), run(rig, graceful))
@@ -288,7 +290,7 @@ async def test_driver_reports_new_docker_version_after_engine_is_upgraded_while_
         await driver.close()
 
 
-async def test_engine_started_after_agent_is_detected(tmp_path: Path) -> None:
+async def test_driver_detects_engine_that_starts_later_than_agent(tmp_path: Path) -> None:
     path = tmp_path / "docker.sock"
     engine = StubEngine(path)
     settings = DockerSettings(host=f"unix://{path}", ping_timeout_ms=PING_MS)

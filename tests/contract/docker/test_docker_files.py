@@ -173,7 +173,9 @@ async def test_copy_into_read_only_container_fails(rig: DockerRig) -> None:
 
 
 @pytest.mark.parametrize("directory", ["/fast", "/tmp/link/fast", "/quick"])
-async def test_copy_from_tmpfs_runs_tar_inside_container(rig: DockerRig, directory: str) -> None:
+async def test_copying_from_tmpfs_mount_runs_tar_inside_container(
+    rig: DockerRig, directory: str
+) -> None:
     """This includes paths that reach the mount through a symlink, such as /var/run.
 
     A file written underneath the mount would be invisible to the task.

@@ -29,7 +29,10 @@ FIFO = ""
 def application_launch(
     rig: DockerRig, config: dict[str, Any], links: dict[str, str], volume_at: str = ""
 ) -> Iterator[Launch]:
-    """Yield a launch of an image with this config and these links. An empty target makes a FIFO."""
+    """Yield a launch spec for an image that has the given configuration and symbolic links.
+
+    A link with an empty target is created as a FIFO instead.
+    """
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
         for name, target in links.items():
@@ -76,7 +79,7 @@ async def test_application_container_that_would_harm_the_engine_is_rejected(
         assert not rig.containers()
 
 
-async def test_application_container_with_linked_account_file_and_volumes_starts(
+async def test_application_container_starts_when_it_has_volumes_and_etc_group_is_a_symlink(
     rig: DockerRig,
 ) -> None:
     config: dict[str, Any] = {"Volumes": {"/data": {}}}
@@ -84,7 +87,9 @@ async def test_application_container_with_linked_account_file_and_volumes_starts
         assert (await run(rig, launch)).state is RunState.RUNNING
 
 
-async def test_scratch_container_does_not_inherit_label_values(rig: DockerRig) -> None:
+async def test_temporary_helper_container_does_not_inherit_label_values_from_image(
+    rig: DockerRig,
+) -> None:
     with (
         application_launch(rig, {"Labels": {"traefik.enable": "true"}}, {}) as launch,
         scratch_container(rig.client, rig.node_id, launch.image, command=["rm"]) as scratch,

@@ -23,7 +23,7 @@ from tests.e2e.registry import Registry, registry
 from tests.support.builders import World
 
 DISK_MIB = 64
-CONTENT_BYTES = 6 << 20  # content size of each image, on top of 2 MiB of busybox
+CONTENT_BYTES = 6 << 20  # size of each image's content, in addition to 2 MiB for busybox
 FULL_PERCENT = 40
 
 
@@ -99,7 +99,7 @@ async def test_unused_images_are_removed_only_until_disk_has_enough_space(tmp_pa
             await rig.driver.remove(launch.task_id, keep_logs=False)
             assert await collector.run_once() == 1
             assert {name for name in local_image_names(rig) if "/app:" in name} == {manual}
-            # A task that needs the removed image pulls it again.
+            # When a task needs the removed image, the image is pulled again.
             filler.write_bytes(b"")
             again = msgspec.structs.replace(launch, task_id=new_task_id())
             await rig.driver.prepare(again)

@@ -103,8 +103,8 @@ async def test_image_stop_signal_is_used_unless_job_overrides_it(
     mounts = [rig.inspected(launch.task_id)["Mounts"] for launch, _ in launches]
     volumes = {mount["Name"] for each in mounts for mount in each}
     assert len(volumes) == 2
-    # The stop signals must also work after a restart, when the driver does not know the image's
-    # signal.
+    # The stop signals must also work after an agent restart, when the driver no longer knows the
+    # image's stop signal.
     await rig.restart()
     for launch, received in launches:
         observation = await rig.driver.stop(launch.task_id, 1, launch.stop_signal, 30_000)
@@ -116,7 +116,7 @@ async def test_image_stop_signal_is_used_unless_job_overrides_it(
 
 
 @pytest.mark.parametrize(("granted", "value"), [((), ""), (("allow=labels",), "true")])
-async def test_application_needs_a_grant_to_set_labels_through_its_image(
+async def test_application_needs_permission_to_set_container_labels_through_its_image(
     rig: DockerRig, image: str, granted: tuple[str, ...], value: str
 ) -> None:
     launch = msgspec.structs.replace(rig.launch(new_task_id()), image=image)

@@ -97,7 +97,7 @@ async def image_rig(docker_host: str, store: Registry) -> AsyncIterator[Registry
 
 
 class TestImages(ImageContract):
-    """The image contract, run against a test registry."""
+    """The image contract tests, run against a test registry."""
 
 
 def launch_with_image(rig: DockerRig, image: str, **changes: Any) -> Launch:
@@ -107,14 +107,17 @@ def launch_with_image(rig: DockerRig, image: str, **changes: Any) -> Launch:
 
 
 async def run_and_read(rig: DockerRig, launch: Launch) -> tuple[str, str]:
-    """Run the launch and return the prepared digest and the version that the image prints."""
+    """Run a task from the launch spec.
+
+    Return the digest of the prepared image and the version that the image prints.
+    """
     digest = await rig.driver.prepare(launch)
     await rig.driver.start(msgspec.structs.replace(launch, image_digest=digest))
     await ended(rig, launch.task_id)
     return digest, text(await read(rig, launch.task_id))
 
 
-async def test_cached_image_tag_is_updated_from_registry_only_with_pull_policy_always(
+async def test_cached_image_tag_is_updated_from_registry_only_when_pull_policy_is_always(
     rig: DockerRig, store: Registry
 ) -> None:
     image = f"{store.address}/app:1"
@@ -133,7 +136,9 @@ async def test_cached_image_tag_is_updated_from_registry_only_with_pull_policy_a
     assert await run_and_read(rig, launch_with_image(rig, image)) == (second, "two")
 
 
-async def test_pinned_digest_is_run_even_after_tag_moves(rig: DockerRig, store: Registry) -> None:
+async def test_image_with_pinned_digest_is_run_even_after_tag_points_to_another_image(
+    rig: DockerRig, store: Registry
+) -> None:
     image = f"{store.address}/app:1"
     first = store.push("app", "1", "one")
     store.push("app", "1", "two")
@@ -144,12 +149,12 @@ async def test_pinned_digest_is_run_even_after_tag_moves(rig: DockerRig, store: 
     assert len(store.pulled) == pull_count, "a digest has one meaning"
     assert (await run_and_read(rig, launch_with_image(rig, image)))[1] == "two"
     remove_images(rig, store)
-    await rig.restart()  # clears the driver's memory of which images are present
+    await rig.restart()  # clears the driver's cache of which images are present
     with pytest.raises(DriverFailed, match=first):
         await rig.driver.prepare(launch_with_image(rig, image, image_digest=first, pull="never"))
 
 
-async def test_driver_notices_images_pulled_retagged_or_removed_manually(
+async def test_driver_notices_when_images_are_manually_pulled_retagged_or_removed(
     rig: DockerRig, store: Registry
 ) -> None:
     image = f"{store.address}/app:1"
@@ -164,7 +169,8 @@ async def test_driver_notices_images_pulled_retagged_or_removed_manually(
     assert await prepared() == await prepared("never") == second
     rig.client.tag(f"{store.address}/app@{first}", f"{store.address}/app", "1")
     assert await run_and_read(rig, launch_with_image(rig, image)) == (first, "one")
-    rig.client.remove_image(image, force=True)  # as a prune or disk cleanup would
+    # simulates removal by a prune command or a disk cleanup
+    rig.client.remove_image(image, force=True)
     assert await prepared() == second
 
 
@@ -182,7 +188,8 @@ async def test_driver_falls_back_to_tag_when_pinned_digest_was_deleted(
         )
 
     assert await prepared("missing") == await prepared("always") == second
-    store.forget("app", "1")  # Now only the node has the tag.
+    # Remove the tag from the registry, so that it exists only on the node.
+    store.forget("app", "1")
     assert await prepared("missing") == await prepared("never") == second
     for pull, name, digest in (("always", image, first), ("missing", f"{image}@{first}", "")):
         with pytest.raises(DriverFailed, match="app:1"):
@@ -239,7 +246,7 @@ async def test_image_with_working_directory_in_proc_is_rejected(
     assert (failed.value.code, failed.value.transient) == ("path_refused", False)
 
 
-async def test_local_only_image_has_no_digest(rig: DockerRig) -> None:
+async def test_image_that_exists_only_locally_has_no_digest(rig: DockerRig) -> None:
     assert await rig.driver.prepare(rig.launch(new_task_id())) == ""
 
 
@@ -262,7 +269,7 @@ async def test_private_image_is_pulled_with_job_credentials_without_leaking_pass
         "one",
     )
     remove_images(rig, store)
-    await rig.restart()  # clears the driver's memory of which images are present
+    await rig.restart()  # clears the driver's cache of which images are present
     encoded = base64.b64encode(store.login.encode()).decode()
     config = json.dumps({"auths": {store.address: {"auth": encoded}}})
     launch = launch_with_image(rig, image, login=config)
@@ -281,7 +288,7 @@ async def test_error_for_malformed_login_secret_describes_expected_format(
     assert (failed.value.code, failed.value.transient) == ("login_invalid", False)
 
 
-async def test_private_registry_pull_uses_host_docker_login(
+async def test_pull_from_private_registry_uses_docker_credentials_of_host(
     rig: DockerRig, store: Registry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store.login = "host:password"
@@ -298,7 +305,7 @@ async def test_private_registry_pull_uses_host_docker_login(
     assert (await run_and_read(rig, launch_with_image(rig, image)))[1] == "one"
 
 
-async def test_host_credential_helper_is_used_and_its_failure_reported(
+async def test_credential_helper_of_host_is_used_and_its_failure_is_reported(
     rig: DockerRig, store: Registry, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store.login = "helped:password"
@@ -317,7 +324,7 @@ async def test_host_credential_helper_is_used_and_its_failure_reported(
     assert (await run_and_read(rig, launch_with_image(rig, image)))[1] == "one"
 
 
-async def test_image_listing_names_the_tasks_whose_containers_use_the_image(
+async def test_image_listing_includes_tasks_whose_containers_use_each_image(
     image_rig: RegistryRig, store: Registry
 ) -> None:
     driver = image_rig.driver
@@ -346,7 +353,8 @@ async def test_application_cannot_run_cached_private_image_without_valid_login(
     image, digest = f"{store.address}/app:1", store.push("app", "1", "private")
     auths = {store.address: {"auth": base64.b64encode(store.login.encode()).decode()}}
     (tmp_path / "config.json").write_text(json.dumps({"auths": auths}))
-    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))  # the host has a login too
+    # the host also has credentials for the registry
+    monkeypatch.setenv("DOCKER_CONFIG", str(tmp_path))
     assert await run_and_read(rig, app_launch(rig, "bank", image, login=store.login)) == (
         digest,
         "private",
@@ -377,7 +385,7 @@ async def test_application_cannot_use_image_built_on_node(rig: DockerRig, store:
 
 
 @pytest.mark.parametrize("pull", ["missing", "always"])
-async def test_image_pull_for_application_does_not_replace_local_image_of_same_name(
+async def test_pulling_image_for_application_does_not_replace_local_image_of_same_name(
     rig: DockerRig, store: Registry, pull: str
 ) -> None:
     image, built = f"{store.address}/app:1", f"{store.address}/built:1"
@@ -389,7 +397,7 @@ async def test_image_pull_for_application_does_not_replace_local_image_of_same_n
     assert (await run_and_read(rig, launch_with_image(rig, image)))[1] == "operator's"
 
 
-async def test_image_pull_for_application_does_not_move_existing_tag_on_node(
+async def test_pulling_image_for_application_does_not_change_existing_tag_on_node(
     rig: DockerRig, store: Registry
 ) -> None:
     image = f"{store.address}/app:1"
@@ -404,7 +412,7 @@ async def test_image_pull_for_application_does_not_move_existing_tag_on_node(
     assert (await run_and_read(rig, launch_with_image(rig, image, pull="never")))[1] == "reviewed"
 
 
-async def test_image_pull_for_application_creates_no_tag_that_other_jobs_could_use(
+async def test_pulling_image_for_application_creates_no_tag_that_other_jobs_could_use(
     rig: DockerRig, store: Registry
 ) -> None:
     image = f"{store.address}/app:1"

@@ -98,7 +98,8 @@ async def test_renamed_container_gets_its_name_back(rig: DockerRig) -> None:
     assert await rig.driver.inspect(launch.task_id, 1) == observation
     rig.client.rename(name, f"{name}-mine")
     assert await rig.driver.recover() == [observation]
-    # A container created from a commit of the task inherits its labels, but is not managed by Cube.
+    # A container created from a `docker commit` of the task's container inherits the task's labels,
+    # but is not managed by Cube.
     image = rig.client.commit(name, f"copy-of-{launch.task_id}")["Id"]
     copy = rig.client.create_container(image, ["sleep", "1000"])["Id"]
     rig.client.start(copy)

@@ -1,4 +1,7 @@
-"""Tests for name resolution between tasks on one engine, and isolation between jobs and clusters."""
+"""Tests for DNS resolution of task names on a single Docker engine.
+
+They also cover network isolation between jobs and between clusters.
+"""
 
 from __future__ import annotations
 
@@ -86,7 +89,7 @@ async def test_container_from_older_release_joins_job_network_only_when_task_res
     assert tuple(joined) == network_names(named)
 
 
-async def test_names_resolve_only_within_shared_networks(rig: DockerRig) -> None:
+async def test_task_names_resolve_only_for_tasks_on_a_shared_network(rig: DockerRig) -> None:
     ours, theirs = serving(rig, "ours", "db"), serving(rig, "theirs", "db", on=("blog",))
     client, both = serving(rig, "", "web"), serving(rig, "", "proxy", on=("blog", "front"))
     alone = serving(rig, "front", "front", on=("front",))
@@ -123,7 +126,7 @@ async def test_host_port_is_reachable_when_task_is_on_several_networks(
 
 @pytest.fixture
 async def agents(docker_host: str) -> AsyncIterator[list[DockerRig]]:
-    """Yield four rigs that belong to one cluster and share one engine."""
+    """Yield four driver test harnesses that belong to one cluster and share one Docker engine."""
     rigs = [DockerRig(docker_host) for _ in range(4)]
     for entry in rigs:
         entry.cluster_id = rigs[0].cluster_id
@@ -141,7 +144,9 @@ async def test_agents_sharing_an_engine_create_network_only_once(agents: list[Do
     assert len(networks_of(agents[0])) == 1
 
 
-async def test_network_removed_after_prepare_is_recreated_on_start(rig: DockerRig) -> None:
+async def test_network_removed_after_task_is_prepared_is_recreated_when_task_starts(
+    rig: DockerRig,
+) -> None:
     launch = serving(rig, "", "x", on=("a", "b"))
     await rig.driver.prepare(launch)
     for entry in networks_of(rig):
@@ -156,7 +161,8 @@ async def test_network_cleanup_removes_only_unused_networks_created_by_this_clus
     used, unused = serving(rig, "", "x"), serving(rig, "", "x", on=("gone",))
     await run(rig, used)
     await rig.driver.prepare(unused)
-    other = DockerRig(rig.host)  # another cluster, between prepare() and start()
+    # simulates another cluster whose task has been prepared but not yet started
+    other = DockerRig(rig.host)
     theirs = serving(other, "", "x")
     networks.make(rig.client, theirs)
     try:

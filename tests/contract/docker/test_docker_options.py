@@ -157,7 +157,7 @@ async def test_option_allowed_by_node_is_applied(docker_host: str) -> None:
 async def test_container_is_created_below_the_parent_cgroup(
     rig: DockerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The test only records the request, because this host may not have cgroup v2."""
+    """The test only checks the request sent to the engine, because this host may not have cgroup v2."""
     parents = []
 
     def start(_client: object, _marks: object, _launch: object, config: Any, **_: object) -> None:
@@ -289,7 +289,7 @@ async def test_existing_network_is_joined_and_missing_network_is_reported(docker
 
 
 @pytest.mark.parametrize("path", ["/no/such/command", "/etc/passwd"])
-async def test_command_that_init_cannot_execute_is_named_in_exit_reason(
+async def test_exit_reason_names_command_that_init_process_could_not_execute(
     rig: DockerRig, path: str
 ) -> None:
     launch = msgspec.structs.replace(rig.launch(new_task_id()), command=(path,))
@@ -299,7 +299,9 @@ async def test_command_that_init_cannot_execute_is_named_in_exit_reason(
     assert path in observation.reason
 
 
-async def test_task_exit_code_127_is_not_mistaken_for_init_failure(rig: DockerRig) -> None:
+async def test_exit_code_127_from_task_is_not_mistaken_for_failure_of_init_process(
+    rig: DockerRig,
+) -> None:
     launch = rig.exits(rig.launch(new_task_id()), 127)
     await run(rig, launch)
     observation = await ended(rig, launch.task_id)
@@ -307,10 +309,12 @@ async def test_task_exit_code_127_is_not_mistaken_for_init_failure(rig: DockerRi
 
 
 @pytest.mark.parametrize("init", [True, False])
-async def test_program_without_signal_handler_obeys_sigterm_only_with_init(
+async def test_program_without_signal_handler_exits_on_sigterm_only_when_run_under_init_process(
     rig: DockerRig, init: bool
 ) -> None:
-    """The kernel delivers no unhandled signals to PID 1, which is why init is on by default."""
+    """The kernel does not deliver a signal to PID 1 unless it has a handler for that signal. This
+    is why an init process is used by default.
+    """
     launch = msgspec.structs.replace(
         rig.launch(new_task_id()), command=("sleep", "1000"), docker=DockerOptions(init=init)
     )

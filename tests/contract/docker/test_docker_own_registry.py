@@ -45,7 +45,10 @@ JOB_IMAGE = "shop/web:1"  # the image name used in job specs
 
 
 class OwnRig(DockerRig):
-    """A Docker rig with a node registry. `digests` lists the cluster's images of shop/web."""
+    """A Docker test harness that includes the node's built-in registry.
+
+    `digests` lists the digests of the shop/web images that the cluster stores.
+    """
 
     def __init__(self, host: str, port: int) -> None:
         self.port = port
@@ -74,7 +77,7 @@ class OwnRig(DockerRig):
         )
 
     async def said(self, launch: Launch) -> str:
-        """Run the launch and return the version that the image prints."""
+        """Run a task from the launch spec, and return the version that its image prints."""
         assert await self.driver.prepare(launch) == launch.image_digest
         await self.driver.start(launch)
         await ended(self, launch.task_id)
@@ -121,10 +124,11 @@ def push(rig: OwnRig, store: Distribution, content: str, user: str = "") -> str:
 async def test_image_is_pulled_from_built_in_registry_without_changing_local_tag_of_same_name(
     rig: OwnRig, store: Distribution
 ) -> None:
-    rig.client.tag(IMAGE, "shop/web", "1")  # a developer's own build
+    rig.client.tag(IMAGE, "shop/web", "1")  # simulates an image that a developer built locally
     local_image_id = rig.client.inspect_image(JOB_IMAGE)["Id"]
     digest = push(rig, store, "the cluster's")
-    launch = rig.asking(digest, login="user:password")  # The login is meant for another registry.
+    # These credentials are meant for a different registry.
+    launch = rig.asking(digest, login="user:password")
     assert await rig.said(launch) == "the cluster's"
     assert rig.client.inspect_image(JOB_IMAGE)["Id"] == local_image_id
     source = f"127.0.0.1:{store.port}/shop/web@{digest}"
@@ -220,7 +224,9 @@ async def test_failed_pull_from_built_in_registry_reports_the_cause(
     assert "[images] port is 0" in off.message
 
 
-async def test_engine_pulls_from_the_agents_port_only_with_the_agents_password(rig: OwnRig) -> None:
+async def test_engine_can_pull_from_registry_port_of_agent_only_with_password_supplied_by_agent(
+    rig: OwnRig,
+) -> None:
     [rig.port] = free_ports(1)
     content = layer("file", new_task_id().encode())
     pushed = pushing.image(content, diff_ids=[digest_of(content)])

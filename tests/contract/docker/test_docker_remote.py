@@ -53,7 +53,10 @@ def remote(
 
 @pytest.fixture
 async def rig(remote: Remote, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[DockerRig]:
-    """Yield a rig whose driver connects over TCP. The rig's inspection client uses the Unix socket."""
+    """Yield a test harness whose driver connects over TCP.
+
+    The client that the harness uses to inspect the engine connects over the Unix socket.
+    """
     for name, value in remote.environment.items():
         monkeypatch.setenv(name, value)
     rig = DockerRig(remote.engine.host, DockerSettings(host=None))
@@ -165,7 +168,7 @@ async def test_tls_engine_rejects_client_certificate_from_unknown_ca(
     remote: Remote, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     if remote.certs is None:
-        return  # Plain TCP has no authentication.
+        return  # Nothing to test, because plain TCP connections are not authenticated.
     for name, source in (("ca", "ca"), ("cert", "other"), ("key", "other-key")):
         (tmp_path / f"{name}.pem").write_bytes((remote.certs / f"{source}.pem").read_bytes())
     for name, value in {**remote.environment, "DOCKER_CERT_PATH": str(tmp_path)}.items():

@@ -16,7 +16,7 @@ from tests.support.ports import free_port
 pytestmark = pytest.mark.docker
 
 
-async def test_engine_rejection_is_permanent_failure_if_retrying_cannot_help(
+async def test_request_rejected_by_engine_is_a_permanent_failure_if_retrying_cannot_help(
     rig: DockerRig,
 ) -> None:
     limits = DockerOptions(ulimits=(Ulimit("nofile", 1 << 40, 1 << 40),))
@@ -30,7 +30,7 @@ async def test_engine_rejection_is_permanent_failure_if_retrying_cannot_help(
         assert (failed.value.code, failed.value.transient) == ("engine_refused", False)
 
 
-async def test_start_fails_and_names_unmanaged_container_that_uses_the_port(
+async def test_start_fails_with_error_that_names_unmanaged_container_using_the_port(
     rig: DockerRig,
 ) -> None:
     driver, port, name = rig.driver, free_port(), f"other-{rig.node_id}"

@@ -93,7 +93,8 @@ async def test_application_cannot_mount_existing_volume_that_was_not_created_for
             with pytest.raises(DriverFailed, match=f"cube app assign shop volume={name}"):
                 await rig.driver.prepare(mounting(name, "shop"))
             await rig.driver.prepare(mounting(name, ""))
-        for app in ("", "shop"):  # an operator's backup job may reach the node first
+        # an operator's backup job may use the volume on this node before the application does
+        for app in ("", "shop"):
             await rig.driver.prepare(mounting(new, app))
         assert new in await rig.driver.volume_names()
     finally:

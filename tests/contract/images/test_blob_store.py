@@ -66,7 +66,7 @@ async def test_opening_store_removes_partial_uploads_and_keeps_complete_blobs(
 
 
 async def test_upload_is_rejected_until_store_is_open(tmp_path: Path) -> None:
-    """Otherwise open() would mistake the upload for a leftover of a crashed agent."""
+    """Otherwise, open() would mistake the upload for one left behind by a crashed agent."""
     (await opened(tmp_path / "blobs")).close()
     reopened = FileBlobs(tmp_path / "blobs", 0, disk_free_bytes)
     with pytest.raises(DiskFailed, match="not ready"):
@@ -109,7 +109,9 @@ async def test_corrupted_blob_file_is_quarantined(store: FileBlobs, how: str) ->
     assert await add(store, data) == path
 
 
-async def test_open_reader_can_finish_reading_removed_blob(store: FileBlobs) -> None:
+async def test_reader_that_is_already_open_can_finish_reading_blob_after_it_is_removed(
+    store: FileBlobs,
+) -> None:
     data = noise(PIECE_BYTES + 5)
     await add(store, data)
     reader = await store.reader(digest_of(data))
@@ -124,7 +126,9 @@ async def test_open_reader_can_finish_reading_removed_blob(store: FileBlobs) -> 
 async def test_removed_blob_is_closed_outside_event_loop_thread(
     store: FileBlobs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The last close of a removed file blocks while its space is freed, about 0.5 s per 10 GB."""
+    """Closing the last descriptor of a deleted file blocks while the file's space is freed. This
+    takes about 0.5 s per 10 GB.
+    """
     await add(store, b"x")
     reader = await store.reader(digest_of(b"x"))
     assert reader is not None
@@ -142,7 +146,7 @@ async def test_removed_blob_is_closed_outside_event_loop_thread(
     assert closer is not threading.current_thread()
 
 
-async def test_cancelled_blob_checks_leak_no_file_descriptors(store: FileBlobs) -> None:
+async def test_cancelling_blob_checks_leaks_no_file_descriptors(store: FileBlobs) -> None:
     await add(store, b"x")
     count = len(os.listdir("/proc/self/fd"))
     for _ in range(20):
@@ -196,7 +200,8 @@ async def test_throttled_hashing_of_large_blob_can_be_cancelled(
     store: FileBlobs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await add(store, noise(3 * PIECE_BYTES))
-    monkeypatch.setattr(blob_store, "RECHECK_BYTES_PER_S", 1)  # Hashing would take 36 days.
+    # At this rate, hashing the blob would take 36 days.
+    monkeypatch.setattr(blob_store, "RECHECK_BYTES_PER_S", 1)
     started, hash_of = threading.Event(), blob_store._hash_of
 
     def hashing(fd: int, stop: threading.Event, *, slowly: bool) -> str:

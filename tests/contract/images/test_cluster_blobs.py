@@ -69,7 +69,7 @@ async def test_blob_survives_when_receiving_node_dies_right_after_push(three: Bl
         assert await other.read(digest) == data
 
 
-async def test_node_makes_second_copy_of_blob_itself_when_no_other_node_can(
+async def test_node_stores_second_copy_of_blob_itself_when_no_other_node_can_store_it(
     three: BlobWorld,
 ) -> None:
     """The layer already exists on two nodes, one of which then dies."""
@@ -116,7 +116,7 @@ async def test_full_node_rejects_uploads_and_moves_its_blobs_to_other_nodes(
     assert all(node.has(digest) for node in others for digest in digests)
 
 
-async def test_node_reports_full_disk_until_blobs_assigned_to_it_would_fit(
+async def test_node_reports_full_disk_until_it_has_room_for_all_blobs_assigned_to_it(
     three: BlobWorld,
 ) -> None:
     first = three.nodes[0]
@@ -125,7 +125,7 @@ async def test_node_reports_full_disk_until_blobs_assigned_to_it_would_fit(
     three.world.do(c.PushImage("shop", "1", image, 10))
     reports: list[str] = []
     first.upkeep.on_full = lambda: reports.append(first.blobs.full)
-    # The node's share is 20 GiB.
+    # The node is expected to store 20 GiB of blobs.
     for free_gib, is_full in ((19, True), (44, True), (46, False), (44, False)):
         first.room = DiskRoom(total_bytes=100 * GIB, free_bytes=free_gib * GIB)
         first.upkeep.measure()
@@ -240,11 +240,12 @@ async def test_blob_transfer_resumes_from_another_node_when_source_dies(
     assert dead != other and (start, offset) == (0, 2 * PIECE_BYTES)
 
 
-async def test_peer_answers_blob_size_request_while_its_blob_downloads_are_stalled(
+async def test_peer_answers_request_for_blob_size_while_downloads_from_it_are_stalled(
     three: BlobWorld,
 ) -> None:
     first, second, _ = three.nodes
-    digest = await first.upload(noise(16 * PIECE_BYTES))  # larger than the buffers
+    # the blob is too large to fit in the buffers
+    digest = await first.upload(noise(16 * PIECE_BYTES))
     address = first.blobs._members.address(first.id)
     async with AsyncExitStack() as stack:
         for _ in range(9):
@@ -324,7 +325,7 @@ async def test_blob_lookup_after_restart_does_not_wait_for_digest_verification(
     assert await first.blobs.find(digest) == FoundBlob(len(data), str(first.path(digest)))
     await first.store.open()  # simulates a restart
     assert await first.blobs.find(digest) == FoundBlob(len(data))
-    assert await first.read(digest) == data  # Reading verifies the file.
+    assert await first.read(digest) == data  # Reading the blob also verifies its file.
     assert await first.blobs.find(digest) == FoundBlob(len(data), str(first.path(digest)))
 
 
@@ -394,12 +395,13 @@ async def test_every_missing_blob_is_requested_once_before_any_failed_fetch_is_r
     )
     for _ in range(len(missing)):
         await first.upkeep.run_once()
-    assert requests[: len(missing)] == missing  # Every blob is tried once before any is retried.
+    # Every blob is requested once before any request is retried.
+    assert requests[: len(missing)] == missing
     assert requests[len(missing) :] == missing[: len(requests) - len(missing)]
     assert len(requests) <= 2 * len(missing)
 
 
-async def test_blob_stored_on_one_node_is_copied_to_second_node_that_receives_image_push(
+async def test_node_that_receives_image_push_copies_blob_that_exists_on_only_one_other_node(
     tmp_path: Path,
 ) -> None:
     async with blob_world(tmp_path, 2) as two:

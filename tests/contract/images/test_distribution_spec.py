@@ -100,7 +100,7 @@ async def test_manifest_is_pulled_by_tag_or_digest(registry: Client) -> None:
     assert codes(body) == ["NAME_UNKNOWN"]  # OCI error code-9
 
 
-async def test_400_response_body_has_oci_error_code(registry: Client) -> None:
+async def test_body_of_http_400_response_contains_oci_error_code(registry: Client) -> None:
     wrong = f"manifests/sha256:{'b' * 64}"
     sent = {"data": b"blablabla", "headers": {"Content-Type": IMAGE.type}}
     response, body = await send_request(registry, "PUT", wrong, **sent)
@@ -132,7 +132,7 @@ async def test_streamed_blob_upload_succeeds(registry: Client) -> None:
     assert (await send_request(registry, "GET", created.headers["Location"]))[1] == BLOB
 
 
-async def test_blob_upload_with_post_and_single_put_succeeds(registry: Client) -> None:
+async def test_blob_can_be_uploaded_with_post_followed_by_single_put(registry: Client) -> None:
     assert await status(registry, "GET", f"blobs/{digest_of(BLOB)}") == 404
     location = f"{await start_upload(registry)}?digest={digest_of(BLOB)}"
     created, _ = await send_request(registry, "PUT", location, data=BLOB, headers=BYTES)
@@ -162,11 +162,13 @@ async def test_chunked_upload_accepts_chunks_only_in_order(
     registry: Client,
 ) -> None:
     location = await start_upload(registry)
-    assert (await send_chunk(registry, location, 1)).status == 416  # out of order
+    # this chunk is sent out of order
+    assert (await send_chunk(registry, location, 1)).status == 416
     first = await send_chunk(registry, location, 0)
     after_first = f"0-{len(CHUNKS[0]) - 1}"
     assert (first.status, first.headers["Range"]) == (202, after_first)
-    assert (await send_chunk(registry, location, 0)).status == 416  # duplicate chunk
+    # this chunk has already been sent
+    assert (await send_chunk(registry, location, 0)).status == 416
     where, _ = await send_request(registry, "GET", location)
     assert (where.status, where.headers["Range"]) == (204, after_first)
     second = await send_chunk(registry, where.headers["Location"], 1)
@@ -176,7 +178,7 @@ async def test_chunked_upload_accepts_chunks_only_in_order(
     assert (await send_request(registry, "GET", f"blobs/{digest_of(BLOB)}"))[1] == BLOB
 
 
-async def test_request_that_closes_upload_may_carry_last_chunk(registry: Client) -> None:
+async def test_final_request_of_upload_may_include_last_chunk(registry: Client) -> None:
     location = await start_upload(registry)
     await send_chunk(registry, location, 0)
     end = f"{location}?digest={digest_of(BLOB)}"
@@ -193,7 +195,7 @@ async def test_blob_upload_can_be_cancelled(registry: Client) -> None:
     assert (response.status, codes(body)) == (404, ["BLOB_UPLOAD_UNKNOWN"])  # OCI error code-3
 
 
-async def test_blob_is_mounted_from_another_repository(registry: Client) -> None:
+async def test_blob_can_be_mounted_from_another_repository(registry: Client) -> None:
     uploads = f"/v2/{OTHER}/blobs/uploads/"
     assert await status(registry, "POST", f"{uploads}?mount={MISSING}") == 202
     assert await status(registry, "POST", f"{uploads}?mount={MISSING}&from={NAME}") == 202

@@ -1,4 +1,7 @@
-"""Tests that the local engine's registry port is loopback-only and serves only the registry."""
+"""Tests for the registry port that the local Docker engine uses.
+
+The port must listen only on loopback and serve only the registry.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,7 @@ async def test_registry_port_listens_only_on_loopback(bind: str, host: str) -> N
         assert await status(registry.address(), "/v1/status") == 404
 
 
-async def test_registry_falls_back_to_another_port_and_logs_it(
+async def test_registry_falls_back_to_another_port_and_logs_the_change(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
@@ -68,12 +71,12 @@ async def test_registry_falls_back_to_another_port_and_logs_it(
             assert f"port={port} instead={registry.address()}" in caplog.text
 
 
-async def test_port_zero_disables_registry_port() -> None:
+async def test_setting_registry_port_to_zero_disables_it() -> None:
     async with opened(config(0)) as registry:
         assert registry.address() == ""
 
 
-async def test_tls_attempt_on_plain_registry_port_is_not_logged(
+async def test_attempt_to_use_tls_on_plaintext_registry_port_is_not_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO)

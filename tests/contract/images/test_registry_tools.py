@@ -179,7 +179,8 @@ async def test_docker_cli_can_log_in_push_and_pull(
     digest = shop.api.world.state.repositories["shop/web"].tags["1"]
     assert f"digest: {digest}" in pushed
     assert "Layer already exists" in await docker("push", name)
-    # An application's push also has its layers compared with the image's configuration.
+    # When an application pushes an image, the registry also checks the layers against the image's
+    # configuration.
     limited = ApiToken("000000aa", b"s" * 32)
     secret = secret_hash(limited.secret)
     shop.api.world.do(c.CreateToken(limited.id, secret, TokenRole.DEPLOYER, app="bank"))

@@ -27,19 +27,20 @@ async def rig(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[P
 
 
 class TestProcessDriver(DriverContract, SessionContract):
-    """The driver and session contracts, run against the process driver."""
+    """The driver and session contract tests, run against the process driver."""
 
 
 class TestProcessFiles(FileContract):
-    """The secrets and configs contract, run against the process driver."""
+    """The contract tests for secrets and configs, run against the process driver."""
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root runs tasks as others")
 @pytest.mark.root
-async def test_task_can_read_only_secret_files_owned_by_its_user(rig: ProcessRig) -> None:
+async def test_task_can_read_secret_file_only_if_its_user_owns_the_file(rig: ProcessRig) -> None:
     script = 'cat "$S/words" || echo refused; stat -c "%u %g %a" "$S/words"'
     outputs = []
-    for uid in (None, 12345):  # the task's own user, then another user
+    # the secret file is owned first by the task's own user, then by another user
+    for uid in (None, 12345):
         task_id = new_task_id()
         secret = msgspec.structs.replace(file_of(rig, "words", SECRET_TEXT.encode()), uid=uid)
         launch = with_files(rig, task_id, script, secret)
@@ -50,7 +51,7 @@ async def test_task_can_read_only_secret_files_owned_by_its_user(rig: ProcessRig
     assert outputs == [f"{SECRET_TEXT}65534 65534 400\n", "refused\n12345 65534 400\n"]
 
 
-async def test_exec_session_is_killed_with_task_even_without_cgroup_or_environment_variables(
+async def test_exec_session_is_killed_with_task_even_if_it_has_no_cgroup_or_environment_variables(
     tmp_path: Path,
 ) -> None:
     """The session is in no cgroup and has removed the task id from its environment."""
@@ -70,6 +71,6 @@ async def test_exec_session_is_killed_with_task_even_without_cgroup_or_environme
             await session.close()
 
 
-def test_process_driver_harness_implements_driver_test_harness_interface(tmp_path: Path) -> None:
+def test_process_driver_harness_implements_common_harness_interface(tmp_path: Path) -> None:
     rig: Rig = ProcessRig(tmp_path)
     assert rig.driver.name == "process"

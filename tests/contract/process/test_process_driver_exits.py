@@ -30,7 +30,7 @@ from tests.contract.process.test_process_driver_lifecycle import (
 )
 from tests.contract.process_rig import ProcessRig, pids_of
 
-__all__ = ["plain_rig", "rig"]  # fixtures
+__all__ = ["plain_rig", "rig"]  # re-export the pytest fixtures
 
 # -- cause of the exit -----------------------------------------------------------------------------
 
@@ -41,7 +41,9 @@ __all__ = ["plain_rig", "rig"]  # fixtures
 async def test_exit_during_host_shutdown_is_reported_as_interrupted(
     plain_rig: ProcessRig, is_shut_down: bool, interrupted: str
 ) -> None:
-    """A host shutdown signals the supervisor too, so it knows why the command exited with 0."""
+    """A host shutdown also sends a signal to the supervisor, so the supervisor knows why the
+    command exited with code 0.
+    """
     rig = plain_rig
     launch = rig.shell(
         rig.launch(new_task_id()), "trap 'exit 0' TERM; echo ready; while :; do sleep 0.05; done"
@@ -72,7 +74,8 @@ async def test_daemonized_child_is_killed_when_task_is_stopped(rig: ProcessRig) 
     await rig.driver.start(launch)
     await wait_for_text(rig, launch.task_id, "ready\n")
 
-    async def daemon_is_running() -> bool:  # A scan may miss the daemon between its two forks.
+    # A process scan may miss the daemon if it runs between the daemon's two forks.
+    async def daemon_is_running() -> bool:
         return len(pids_of(launch.task_id)) >= 3
 
     await until(daemon_is_running, rig.patience_s)
@@ -110,7 +113,9 @@ async def test_stop_signal_can_be_given_by_name_or_number(plain_rig: ProcessRig)
     assert (failed.value.code, failed.value.transient) == ("bad_signal", False)
 
 
-async def test_kill_does_not_wait_for_graceful_stop_in_progress(plain_rig: ProcessRig) -> None:
+async def test_killing_task_does_not_wait_for_graceful_stop_that_is_in_progress(
+    plain_rig: ProcessRig,
+) -> None:
     rig = plain_rig
     launch = rig.ignores_sigterm(rig.launch(new_task_id()))
     await rig.driver.start(launch)
@@ -122,7 +127,9 @@ async def test_kill_does_not_wait_for_graceful_stop_in_progress(plain_rig: Proce
     assert await graceful == observed
 
 
-async def test_fifty_tasks_start_recover_and_stop_concurrently(rig: ProcessRig) -> None:
+async def test_fifty_tasks_can_be_started_recovered_and_stopped_concurrently(
+    rig: ProcessRig,
+) -> None:
     launches = [rig.launch(new_task_id()) for _ in range(50)]
     observed = await asyncio.gather(*(rig.driver.start(launch) for launch in launches))
     assert {o.state for o in observed} == {RunState.RUNNING}
@@ -155,7 +162,7 @@ async def test_agent_reaps_exited_supervisors(plain_rig: ProcessRig) -> None:
     await until(is_reaped, rig.patience_s)
 
 
-def test_supervisor_arguments_survive_pack_and_unpack() -> None:
+def test_supervisor_arguments_are_unchanged_after_packing_and_unpacking() -> None:
     fields = [("argv", b"a=b"), ("argv", b""), ("env", b"X=\n\xff=")]
     assert unpack(pack(fields)) == {"argv": [b"a=b", b""], "env": [b"X=\n\xff="]}
     assert unpack(b"") == {}

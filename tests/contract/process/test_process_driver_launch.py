@@ -71,7 +71,7 @@ async def output_of(rig: ProcessRig, launch: Launch) -> str:
 # -- environment, working directory and exec -------------------------------------------------------
 
 
-async def test_task_inherits_only_path_home_and_lang_from_agent(
+async def test_task_inherits_only_path_home_and_lang_variables_from_agent(
     rig: ProcessRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SECRET_OF_THE_AGENT", "x")
@@ -84,7 +84,9 @@ async def test_task_inherits_only_path_home_and_lang_from_agent(
     assert pairs == env | {"HOME": home} | {name: os.environ[name] for name in ("PATH", "LANG")}
 
 
-async def test_launch_environment_overrides_inherited_variables(rig: ProcessRig) -> None:
+async def test_environment_variables_in_launch_spec_override_inherited_ones(
+    rig: ProcessRig,
+) -> None:
     launch = rig.launch(new_task_id())
     launch = changed(
         launch, command=("/usr/bin/env",), env={"PATH": "/x", "HOME": "/y", "LANG": "z"}
@@ -161,7 +163,9 @@ async def test_task_files_are_removed_regardless_of_permissions(rig: ProcessRig)
     assert Path("/etc/passwd").exists()
 
 
-async def test_exec_shares_task_environment_directory_and_cgroup(rig: ProcessRig) -> None:
+async def test_exec_command_shares_environment_and_directory_and_cgroup_with_task(
+    rig: ProcessRig,
+) -> None:
     launch = rig.launch(new_task_id())
     launch = changed(launch, env=launch.env | {"PASSWORD": "geheim"}, pids_limit=50)
     await rig.driver.start(launch)
@@ -209,7 +213,7 @@ async def test_exec_does_not_wait_for_background_children(rig: ProcessRig) -> No
     assert (result.exit_code, result.output) == (0, b"done\n")
 
 
-async def test_exec_of_missing_command_exits_with_127(rig: ProcessRig) -> None:
+async def test_exec_of_missing_command_exits_with_code_127(rig: ProcessRig) -> None:
     launch = rig.launch(new_task_id())
     await rig.driver.start(launch)
     result = await rig.driver.execute(launch.task_id, 1, ("no-such-command-here",), NEVER_MS)
@@ -220,7 +224,7 @@ async def test_exec_of_missing_command_exits_with_127(rig: ProcessRig) -> None:
 # -- rejected launches and protected data ----------------------------------------------------------
 
 
-async def test_each_invalid_launch_fails_with_specific_error_code(
+async def test_each_invalid_launch_spec_fails_with_its_own_error_code(
     rig: ProcessRig, everybodys: Path
 ) -> None:
     plain = everybodys / "plain"
@@ -271,7 +275,9 @@ async def test_each_invalid_launch_fails_with_specific_error_code(
 
 @needs_root
 @pytest.mark.root
-async def test_inaccessible_directory_in_path_is_skipped(rig: ProcessRig, tmp_path: Path) -> None:
+async def test_inaccessible_directory_in_search_path_is_skipped(
+    rig: ProcessRig, tmp_path: Path
+) -> None:
     (tmp_path / "closed").mkdir(mode=0o700)
     path = f"{tmp_path / 'closed'}:{os.environ['PATH']}"
     launch = changed(rig.launch(new_task_id()), env={"PATH": path}, user="nobody")
@@ -281,7 +287,7 @@ async def test_inaccessible_directory_in_path_is_skipped(rig: ProcessRig, tmp_pa
     assert failed.value.code == "command_not_found"
 
 
-async def test_task_environment_secrets_are_not_written_to_disk(rig: ProcessRig) -> None:
+async def test_secrets_in_environment_of_task_are_not_written_to_disk(rig: ProcessRig) -> None:
     launch = rig.launch(new_task_id())
     launch = changed(launch, env=launch.env | {"PASSWORD": "canary-7f3a"})
     await rig.driver.start(launch)
@@ -322,7 +328,7 @@ async def _as_another_user(rig: ProcessRig, user: str) -> None:
 
 @needs_root
 @pytest.mark.root
-async def test_exec_and_stop_work_for_task_of_another_user(rig: ProcessRig) -> None:
+async def test_exec_and_stop_work_for_task_that_runs_as_another_user(rig: ProcessRig) -> None:
     launch = changed(rig.forks(rig.launch(new_task_id())), user="nobody")
     await rig.driver.start(launch)
     result = await rig.driver.execute(launch.task_id, 1, ("id", "-u"), NEVER_MS)
@@ -388,7 +394,7 @@ async def test_task_runs_as_root_only_if_node_allows_it(tmp_path: Path, user: st
 
 @needs_root
 @pytest.mark.root
-async def test_task_without_user_runs_as_node_default_user(tmp_path: Path) -> None:
+async def test_task_that_specifies_no_user_runs_as_default_user_of_node(tmp_path: Path) -> None:
     async with process_rig(tmp_path / "tasks", ProcessSettings(user="nobody")) as rig:
         launch = rig.shell(rig.launch(new_task_id()), "id -u; echo x > mine")
         assert await output_of(rig, launch) == "65534\n"
@@ -405,15 +411,15 @@ async def test_task_without_user_runs_as_node_default_user(tmp_path: Path) -> No
         ("1", ProcessSettings(users=("daemon",))),
         ("54321", ProcessSettings()),
         ("nobody", ProcessSettings()),
-        ("69999", ProcessSettings(users=("*",))),  # the uid of the proxy
-        # `nobody` is not a member of `daemon`
+        ("69999", ProcessSettings(users=("*",))),  # the uid reserved for the proxy
+        # the user `nobody` is not a member of the group `daemon`
         ("nobody:daemon", ProcessSettings(users=("nobody",))),
         ("daemon:nogroup", ProcessSettings(users=("daemon",))),
         ("daemon", ProcessSettings(users=("daemon:nogroup",))),
         ("daemon", ProcessSettings(user="nobody", users=())),
     ],
 )
-async def test_task_cannot_run_as_user_missing_from_node_allowlist(
+async def test_task_cannot_run_as_user_who_is_not_in_allowlist_of_node(
     tmp_path: Path, user: str, settings: ProcessSettings
 ) -> None:
     """Otherwise anyone who can submit jobs could act as any user or group on the host."""

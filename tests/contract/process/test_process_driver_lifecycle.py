@@ -69,7 +69,10 @@ def rewrite(path: Path, **changes: object) -> None:
 
 
 def daemon_launch(rig: ProcessRig, launch: Launch, then: str) -> Launch:
-    """Return a launch that starts a double-forked daemon in a new session, then runs `then`."""
+    """Return a launch spec for a task that starts a daemon and then runs the script `then`.
+
+    The daemon is double-forked and runs in a new session.
+    """
     env = launch.env | {"DAEMON": DAEMON, "PYTHON": sys.executable}
     script = f'"$PYTHON" -c "$DAEMON"; echo ready; {then}'
     return msgspec.structs.replace(rig.shell(launch, script), env=env)
@@ -186,7 +189,7 @@ async def test_task_is_reported_as_exited_after_reboot_without_killing_process_t
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-async def test_two_agents_starting_same_attempt_run_only_one_process(
+async def test_only_one_process_runs_when_two_agents_start_the_same_attempt(
     rig: ProcessRig, is_late: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This race happens when an agent dies right after forking and its successor starts quickly.
@@ -312,7 +315,9 @@ async def test_exit_code_is_recorded_while_no_agent_is_running(rig: ProcessRig) 
 async def test_task_keeps_running_when_upgrade_deletes_source_files_of_its_supervisor(
     rig: ProcessRig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A package upgrade deletes the files, so a supervisor must load everything up front."""
+    """A package upgrade deletes the supervisor's source files, so the supervisor must import
+    everything at startup.
+    """
     old = tmp_path / "old-release"
     shutil.copytree(Path(PACKAGE_ROOT) / "cube/drivers/process", old / "cube/drivers/process")
     for package in ("cube", "cube/drivers"):

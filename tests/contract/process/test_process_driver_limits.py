@@ -41,7 +41,7 @@ from tests.contract.process.test_process_driver_launch import (
 )
 from tests.contract.process_rig import ProcessRig, pids_of, process_rig
 
-__all__ = ["limited", "rig"]  # fixtures
+__all__ = ["limited", "rig"]  # re-export the pytest fixtures
 
 # -- limits -----------------------------------------------------------------------------------------
 
@@ -65,7 +65,9 @@ async def test_task_over_memory_limit_is_reported_as_oom_killed(limited: Process
 
 @needs_root
 @pytest.mark.root
-async def test_oom_kills_of_children_are_reported_while_task_keeps_running(tmp_path: Path) -> None:
+async def test_oom_kills_of_child_processes_are_reported_while_task_keeps_running(
+    tmp_path: Path,
+) -> None:
     async with process_rig(tmp_path / "tasks", ProcessSettings(memory_look_ms=50)) as rig:
         if "memory" not in (await rig.driver.fingerprint()).attributes.get(
             "cgroup_controllers", ""
@@ -238,7 +240,7 @@ def is_permitted(script: str) -> bool:
     return subprocess.run(["bash", "-c", script], check=False, capture_output=True).returncode == 0
 
 
-async def test_ulimit_above_kernel_maximum_fails_the_start(rig: ProcessRig) -> None:
+async def test_task_fails_to_start_if_ulimit_exceeds_kernel_maximum(rig: ProcessRig) -> None:
     kernel_max = int(Path("/proc/sys/fs/nr_open").read_text())
     launch = rig.launch(new_task_id())
     launch = changed(launch, ulimits=(Ulimit("nofile", 10, kernel_max + 1),))
@@ -247,10 +249,10 @@ async def test_ulimit_above_kernel_maximum_fails_the_start(rig: ProcessRig) -> N
     assert (failed.value.code, failed.value.transient) == ("limits_not_set", False)
 
 
-async def test_task_does_not_inherit_supervisor_oom_score(
+async def test_task_does_not_inherit_oom_score_of_its_supervisor(
     rig: ProcessRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    # Raise the supervisor's score, because lowering it would require privileges.
+    # Raise the supervisor's OOM score, because lowering it would require privileges.
     setting = "cube.drivers.process.supervisor.OOM_SCORE_ADJ = b'500'; main()"
     bootstrap = BOOTSTRAP.replace("main()", f"import cube.drivers.process.supervisor; {setting}")
     monkeypatch.setattr("cube.drivers.process.spawning.BOOTSTRAP", bootstrap)
@@ -282,7 +284,8 @@ async def test_task_has_higher_oom_score_than_its_supervisor(rig: ProcessRig) ->
     )
     assert exec_result.output == b"999\n"
     parent = Path(f"/proc/{observation.handle}/stat").read_text().rpartition(")")[2].split()[1]
-    # Even if a supervisor cannot lower its score, it is no more likely to be killed than its task.
+    # Even if a supervisor cannot lower its OOM score, it must not be more likely to be killed than
+    # its task.
     wanted = "-998" if is_permitted("echo -998 > /proc/self/oom_score_adj") else "0"
     assert Path(f"/proc/{parent}/oom_score_adj").read_text().strip() == wanted
 
@@ -354,7 +357,7 @@ async def test_recovered_task_is_killed_for_disk_usage_only_if_it_has_a_limit(
 # -- output and per-task overhead ------------------------------------------------------------------
 
 
-async def test_logs_of_noisy_task_stay_within_size_limit(tmp_path: Path) -> None:
+async def test_logs_of_task_with_heavy_output_stay_within_size_limit(tmp_path: Path) -> None:
     settings = ProcessSettings(log_segment_bytes=MIB, log_segments=2)
     async with process_rig(tmp_path / "tasks", settings) as rig:
         script = (
@@ -456,7 +459,8 @@ async def test_supervisor_uses_little_memory_and_few_file_descriptors(rig: Proce
     pages = int(Path(f"/proc/{parent}/statm").read_text().split()[1])
     assert pages * resource.getpagesize() < 14 * MIB
     assert sorted(os.listdir(f"/proc/{parent}/fd"), key=int)[:3] == ["0", "1", "2"]
-    # 3 standard streams, 2 wake-up descriptors, 2 pipes, 2 × 2 files
+    # expected file descriptors: 3 standard streams, 2 wake-up descriptors, 2 pipes and 2 pairs of
+    # files
     assert len(os.listdir(f"/proc/{parent}/fd")) <= 11
 
 

@@ -36,7 +36,8 @@ pytestmark = [
     pytest.mark.root,
 ]
 FIRST_UID, LAST_UID = ProcessSettings().accounts
-HAS_LANDLOCK = ctypes.CDLL(None).syscall(LANDLOCK_CREATE_RULESET, None, 0, 1) >= 2  # its version
+# the system call returns the Landlock ABI version
+HAS_LANDLOCK = ctypes.CDLL(None).syscall(LANDLOCK_CREATE_RULESET, None, 0, 1) >= 2
 
 
 @pytest.fixture
@@ -102,7 +103,7 @@ async def test_task_keeps_uid_and_files_across_attempts_and_agent_restarts(rig: 
     assert again == [*first, first[0], "2"]
 
 
-async def test_files_of_task_from_older_agent_are_chowned_on_next_attempt(
+async def test_files_of_task_created_by_older_agent_get_new_owner_on_next_attempt(
     rig: ProcessRig, everybodys: Path
 ) -> None:
     """Older releases ran tasks under the agent's own user.
@@ -142,7 +143,8 @@ async def test_uid_is_reused_only_after_its_task_is_removed(tmp_path: Path) -> N
             await start_sleeper(other)
         assert (failed.value.code, failed.value.transient) == ("no_account", True)
         await other.driver.stop(gone.task_id, 1, "SIGKILL", 0)
-        with pytest.raises(DriverFailed):  # The stopped task's files still exist.
+        # The uid is not free yet, because the stopped task's files still exist.
+        with pytest.raises(DriverFailed):
             await start_sleeper(other)
         await other.driver.remove(gone.task_id, keep_logs=True)
         after = await start_sleeper(other)
@@ -210,7 +212,7 @@ async def test_task_cannot_access_files_or_processes_of_another_task(rig: Proces
     assert (await rig.driver.inspect(victim.task_id, 1)).state is RunState.RUNNING
 
 
-async def test_task_run_as_existing_host_user_can_kill_that_users_processes(
+async def test_task_that_runs_as_existing_host_user_can_kill_processes_of_that_user(
     rig: ProcessRig,
 ) -> None:
     """A task that runs as a host user can read that user's secrets from /proc.
@@ -236,9 +238,8 @@ async def test_task_run_as_existing_host_user_can_kill_that_users_processes(
 async def test_process_task_cannot_read_secret_files_of_container(
     rig: ProcessRig, docker_host: str
 ) -> None:
-    """A container's configs, and secrets for a user defined only in its image, are world-readable.
-
-    Only their parent directory protects them.
+    """A container's config files are world-readable, and so are its secret files if their owner is
+    defined only in the image. Only their parent directory protects them.
     """
     docker = DockerRig(docker_host)
     await docker.open()
@@ -259,11 +260,12 @@ async def test_process_task_cannot_read_secret_files_of_container(
 @pytest.mark.docker
 @pytest.mark.skipif(not HAS_LANDLOCK, reason="needs Landlock from Linux 5.19")
 @pytest.mark.parametrize("user", ["", "nobody"])
-async def test_process_task_cannot_open_device_file_of_container_with_its_uid(
+async def test_process_task_cannot_open_device_file_in_container_that_runs_under_same_uid(
     rig: ProcessRig, docker_host: str, user: str
 ) -> None:
-    """A container can create a device file for the host's disk, and only its cgroup stops it from
-    opening the file. A process task is outside that cgroup. This test uses /dev/zero instead.
+    """A container can create a device file for the host's disk, and only the container's cgroup
+    prevents it from opening that file. A process task is outside that cgroup. This test uses
+    /dev/zero in place of the disk.
     """
     docker = DockerRig(docker_host)
     await docker.open()
@@ -289,7 +291,7 @@ async def test_process_task_cannot_open_device_file_of_container_with_its_uid(
 
 
 async def test_task_can_link_its_files_into_another_directory(rig: ProcessRig) -> None:
-    """Landlock forbids this unless a rule allows it."""
+    """Landlock forbids linking files across directories unless a rule allows it."""
     launch = rig.shell(rig.launch(new_task_id()), "mkdir a; echo x > b; ln b a/b; cat a/b")
     assert await output_of(rig, launch) == "x\n"
 
@@ -300,7 +302,8 @@ async def test_task_can_link_its_files_into_another_directory(rig: ProcessRig) -
 async def test_task_fails_to_start_if_its_user_cannot_access_working_directory(
     rig: ProcessRig, everybodys: Path
 ) -> None:
-    """Entering as root would expose world-readable files below a private directory.
+    """Entering the working directory as root would expose world-readable files inside a private
+    directory.
 
     The error must not reveal whether a path inside a private directory exists.
     """
@@ -356,7 +359,9 @@ print("swapped", flush=True)
 async def test_task_removal_does_not_follow_symlink_planted_by_process_with_same_uid(
     rig: ProcessRig, everybodys: Path
 ) -> None:
-    """The attacker runs in the directory that root is removing and swaps in a symlink midway."""
+    """While root is removing a directory, an attacker running inside it replaces part of the tree
+    with a symlink.
+    """
     (everybodys / "victim/x").mkdir(parents=True)
     (everybodys / "victim/x/precious").write_text("root's own")
     (everybodys / "victim/x").chmod(0o755)
@@ -386,10 +391,12 @@ async def test_task_removal_does_not_follow_symlink_planted_by_process_with_same
     assert (everybodys / "victim").stat().st_mode & 0o777 == 0o755
 
 
-def test_recursive_delete_does_not_follow_symlinks_swapped_in_for_directories(
+def test_recursive_delete_does_not_follow_symlinks_that_replace_directories_during_deletion(
     everybodys: Path,
 ) -> None:
-    """Directories are swapped for symlinks out of the tree, and for FIFOs that block when opened."""
+    """The test replaces directories with symlinks that point outside the tree, and with FIFOs that
+    block when opened.
+    """
     victim = everybodys / "victim"
     (victim / "below").mkdir(parents=True)
     (victim / "below/precious").write_text("root's own")
@@ -415,7 +422,7 @@ def test_recursive_delete_does_not_follow_symlinks_swapped_in_for_directories(
         swapper.start()
         try:
             while tree.exists():
-                # Removing the directory can fail while the task swaps its files, so retry.
+                # Removing the directory can fail while the task is replacing files in it, so retry.
                 with contextlib.suppress(OSError):
                     remove_tree(tree)
         finally:

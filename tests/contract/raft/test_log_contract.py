@@ -63,7 +63,7 @@ async def test_concurrent_proposals_commit_in_same_order_on_all_members(cluster:
         assert [c.result for c in committed] == [(f"replica-{number}", c.index) for c in committed]
 
 
-async def test_burst_of_proposals_is_fully_committed(cluster: Cluster) -> None:
+async def test_every_proposal_in_a_burst_is_committed(cluster: Cluster) -> None:
     await cluster.found(3)
     log = cluster.logs[1]
     wanted = [b"%d" % i for i in range(500)]
@@ -246,7 +246,8 @@ async def test_leadership_is_transferred_to_named_voter(cluster: Cluster) -> Non
         await cluster.leader().transfer_leadership(PROPOSE_MS, addresses[number])
         await until(lambda: bool(cluster.leaders()))
         assert cluster.leader_number() == number
-    await cluster.leader().transfer_leadership(PROPOSE_MS, addresses[2])  # already the leader
+    # Transferring leadership to the current leader has no effect.
+    await cluster.leader().transfer_leadership(PROPOSE_MS, addresses[2])
     assert cluster.leader_number() == 2
     with pytest.raises(Unavailable):
         await cluster.leader().transfer_leadership(300, "127.0.0.1:9")
@@ -306,7 +307,7 @@ async def test_learner_applies_entries_and_forwards_proposals_without_voting(
     await leader.propose(b"before", PROPOSE_MS)
     learner = await cluster.start(1, (cluster.addresses[0],), joining=True)
     await wait_for_leader(cluster, 1)
-    await learner.barrier(PROPOSE_MS)  # waits until the learner is connected
+    await learner.barrier(PROPOSE_MS)  # This call waits until the learner is connected.
     committed = await learner.propose(b"through it", PROPOSE_MS)
     assert committed.result == ("replica-1", committed.index)
     assert await learner.barrier(PROPOSE_MS) >= committed.index
@@ -346,12 +347,14 @@ async def test_learner_and_voter_swap_roles_without_restart(cluster: Cluster) ->
     await until(lambda: learner.status().role is RaftRole.VOTER)
     await until(lambda: cluster.logs[2].status().role is RaftRole.LEARNER)
     await propose_until_committed(cluster.logs[2], b"2")
-    await cluster.stop(1)  # the new voter's vote counts
+    await cluster.stop(1)  # The new voter now counts towards the quorum.
     await propose_until_committed(cluster.logs[2], b"3")
     assert await cluster.agree() == [b"1", b"2", b"3"]
 
 
-async def test_leader_reports_replication_progress_of_other_voters(cluster: Cluster) -> None:
+async def test_leader_reports_the_replication_progress_of_the_other_voters(
+    cluster: Cluster,
+) -> None:
     leader = await cluster.found(3)
     committed = await leader.propose(b"x", PROPOSE_MS)
 

@@ -62,7 +62,7 @@ def watch_sent(node: RaftNode, address: str, on_send: Callable[[], None]) -> Non
 async def test_leader_sends_no_raft_frames_to_learner(cluster: RealCluster) -> None:
     """A learner uses its Raft connections only for proposals, and follows the log without them."""
     leader = await cluster.found(3)
-    cluster.cut.add(0)  # The learner does not poll the leader either.
+    cluster.cut.add(0)  # The learner also does not poll the leader.
     learner = await start_learner(cluster, 3)
     sent: list[int] = []
     for number in range(3):  # Watch every voter, because an election may change the leader.
@@ -116,7 +116,7 @@ async def test_learner_stays_connected_to_leader_that_was_once_demoted(
     await leader.remove_voter(demoted, PROPOSE_MS)
     await leader.propose(b"in between", PROPOSE_MS)
     await leader.add_voter(demoted, PROPOSE_MS)
-    await cluster.stop(2)  # so that only member 1 can take over
+    await cluster.stop(2)  # Stop member 2 so that only member 1 can become the leader.
     await leader.transfer_leadership(PROPOSE_MS)
     await until(lambda: cluster.leaders() == [1])
     await cluster.start(2)
@@ -187,7 +187,7 @@ async def test_snapshot_replaced_during_fetch_is_still_served_completely(
             await leader.propose(b"%d" % number, PROPOSE_MS)
         before = node_of(cluster, 0).snapshots.index
         await leader.compact()
-        # Wait until followers are served from the compacted journal.
+        # Wait until the leader serves its followers from the compacted journal.
         await until(lambda: leader._feed.view is not None and first_index() > max(before, 1))
         return node_of(cluster, 0).snapshots.index
 
@@ -294,7 +294,7 @@ async def test_large_entries_are_sent_to_followers_in_size_limited_responses(
     await cluster.agree()
 
 
-async def test_learners_at_same_log_position_share_one_response_from_leader(
+async def test_leader_reuses_one_response_for_all_learners_at_the_same_log_position(
     cluster: RealCluster,
 ) -> None:
     leader = await cluster.found(1)
@@ -317,7 +317,7 @@ async def test_learners_at_same_log_position_share_one_response_from_leader(
     assert [entry[1] for entry in decoded.entries] == [position.index + 1]
 
 
-async def test_fetching_log_fails_on_bad_position_too_many_followers_or_stopped_log(
+async def test_fetching_entries_fails_if_position_is_invalid_or_followers_are_too_many_or_log_is_stopped(
     cluster: RealCluster,
 ) -> None:
     leader = await cluster.found(1)
@@ -377,7 +377,8 @@ async def test_learner_rejects_entries_from_conflicting_history(cluster: RealClu
             ),
         )
     assert list(node_of(cluster, 1).journal.entries()) == before
-    # A leader ignores entries from a log feed, and a learner ignores stale responses.
+    # A leader ignores entries that are streamed to it as if it were a learner, and a learner
+    # ignores stale responses.
     await leader.take("x", encode(last.index, last.term, (no_op, last.index + 1, last.term)))
     await learner.take("x", encode(last.index + 9, last.term))
     assert list(node_of(cluster, 1).journal.entries()) == before

@@ -74,7 +74,7 @@ async def test_logs_do_not_diverge_when_members_are_killed_in_turn(processes: An
     await assert_no_entries_lost(processes)
 
 
-async def test_restarted_removed_member_does_not_disrupt_leader(processes: Any) -> None:
+async def test_removed_member_does_not_disrupt_the_leader_when_restarted(processes: Any) -> None:
     await processes.found(3)
     leader = await processes.leader()
     removed = next(process for process in processes.all if process is not leader)
@@ -84,7 +84,7 @@ async def test_restarted_removed_member_does_not_disrupt_leader(processes: Any) 
     await removed.start()
     for number in range(20):
         await leader.request("propose", data=f"{number}".encode().hex(), timeout_ms=5_000)
-        # the sleeps add up to more than the removed member's election timeout
+        # In total, these sleeps last longer than the removed member's election timeout.
         await asyncio.sleep(0.1)
     after = await leader.request("status")
     assert (after["role"], after["term"]) == ("leader", before["term"])
@@ -99,10 +99,11 @@ async def test_new_member_killed_before_becoming_voter_can_still_join(processes:
     joiner = processes.make((leader.options["address"],), joining=True)
     await joiner.start()
     await joiner.kill()
-    joiner.options["joining"] = False  # The setting from the first start still applies.
+    # The member still uses the `joining` value from its first start.
+    joiner.options["joining"] = False
     await joiner.start()
     await leader.kill()
-    await asyncio.sleep(1.5)  # longer than the election timeout
+    await asyncio.sleep(1.5)  # Wait longer than the election timeout.
     assert (await joiner.request("status"))["role"] == "learner"
     await leader.start()
     await processes.leader()

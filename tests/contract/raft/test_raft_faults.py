@@ -62,7 +62,7 @@ async def test_partitioned_follower_does_not_depose_leader_when_it_returns(
     partition = Partition(node_of(cluster, 2))
     await until(lambda: not cluster.logs[2].status().quorum)
     await leader.propose(b"meanwhile", PROPOSE_MS)
-    await asyncio.sleep(1.5)  # long enough for several election attempts
+    await asyncio.sleep(1.5)  # Wait long enough for several election attempts.
     assert cluster.logs[2].status().term == term
     partition.heal()
     assert await cluster.agree() == [b"meanwhile"]
@@ -287,7 +287,7 @@ async def test_member_with_damaged_snapshot_or_journal_fails_to_start(
     assert len(await cluster.agree()) == 40
 
 
-async def test_exception_in_state_machine_stops_raft_member_without_retrying_the_entry(
+async def test_state_machine_exception_stops_the_raft_member_and_the_entry_is_not_retried(
     cluster: RealCluster,
 ) -> None:
     """Unmodified PySyncObj would retry the entry forever."""
@@ -332,7 +332,7 @@ async def test_proposal_that_times_out_in_queue_is_never_applied(cluster: RealCl
     assert await cluster.agree() == [b"first", b"third"]
 
 
-async def test_member_fails_to_start_with_conflicting_directory_or_address(
+async def test_member_fails_to_start_if_its_directory_or_address_conflicts_with_another_member(
     cluster: RealCluster, tmp_path: Path
 ) -> None:
     await cluster.found(1)
@@ -432,7 +432,9 @@ async def test_broken_connection_does_not_trigger_election(cluster: RealCluster)
     assert (cluster.leader_number(), leader.status().term) == (0, term)
 
 
-async def test_proposals_beyond_queue_capacity_are_rejected_not_lost(cluster: RealCluster) -> None:
+async def test_proposals_that_exceed_queue_capacity_are_rejected_rather_than_lost(
+    cluster: RealCluster,
+) -> None:
     leader = await cluster.found(1)
     tasks = [leader.propose(b"%d" % i, 20_000) for i in range(12_000)]
     results = await asyncio.gather(*tasks, return_exceptions=True)

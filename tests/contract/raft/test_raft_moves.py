@@ -52,7 +52,7 @@ async def test_single_voter_can_change_address_and_change_back(cluster: RealClus
 
 
 async def test_voter_at_new_address_counts_toward_quorum_immediately(cluster: RealCluster) -> None:
-    """The quorum needs the moved voter, because another voter stays down."""
+    """The voter that changed its address is needed for a quorum, because another voter stays down."""
     await cluster.found(3)
     down = cluster.leader_number()
     moved, stays = sorted({0, 1, 2} - {down})
@@ -75,12 +75,12 @@ async def test_two_voters_can_swap_addresses(cluster: RealCluster) -> None:
     assert await agreed(cluster) == [b"x"]
     for number in (1, 2):
         cluster.known_places[cluster.addresses[number]] = (cluster.places[number],)
-    await cluster.stop(0)  # The two moved voters must now find each other.
+    await cluster.stop(0)  # The two voters that changed their addresses must now find each other.
     await propose_until_committed(cluster.logs[2], b"y")
     assert await agreed(cluster) == [b"x", b"y"]
 
 
-async def test_new_member_can_take_old_address_of_moved_voter(cluster: RealCluster) -> None:
+async def test_new_member_can_use_the_previous_address_of_a_voter(cluster: RealCluster) -> None:
     await cluster.found(3)
     await move(cluster, 2, free_address())
     old_address = cluster.addresses[2]
@@ -92,7 +92,7 @@ async def test_new_member_can_take_old_address_of_moved_voter(cluster: RealClust
     assert await agreed(cluster) == [b"x", b"y"]
 
 
-async def test_cluster_recovers_when_all_voters_move_and_one_address_is_known(
+async def test_cluster_recovers_when_all_voters_change_address_and_one_new_address_is_known(
     cluster: RealCluster,
 ) -> None:
     await cluster.found(3)

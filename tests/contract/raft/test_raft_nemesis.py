@@ -39,7 +39,8 @@ class Nemesis:
         self.random = random.Random(seed)
         self.acknowledged: list[bytes] = []
         self.refused: list[bytes] = []
-        self.leaders: dict[int, set[int]] = {}  # members observed as leader, by term
+        # Maps each term to the members that were seen acting as leader in that term.
+        self.leaders: dict[int, set[int]] = {}
         self.end = time.monotonic() + SECONDS
 
     async def propose(self, client: int) -> None:

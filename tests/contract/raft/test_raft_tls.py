@@ -78,7 +78,7 @@ def identity(cluster: RealCluster, name: str, authority: Authority | None = None
 async def is_refused(
     cluster: RealCluster, context: ssl.SSLContext | None, hello: dict[str, object]
 ) -> bool:
-    """Return True if member 0 disconnects a client that sends this hello and requests a vote."""
+    """Return True if member 0 disconnects a client that sends `hello` and requests a vote."""
     host, port = cluster.addresses[0].rsplit(":", 1)
     vote = {"type": "request_vote", "term": 99, "last_log_index": 99, "last_log_term": 99}
     full = {
@@ -130,7 +130,7 @@ async def test_unauthorised_peers_are_rejected_without_disrupting_cluster(
     old.minimum_version = old.maximum_version = ssl.TLSVersion.TLSv1_2
     cluster.roster.removed.add(NodeId("removed"))
     foreign_ca_client = identity(cluster, "node-1", Authority()).raft_client
-    foreign_ca_client.verify_mode = ssl.CERT_NONE  # accepts any server
+    foreign_ca_client.verify_mode = ssl.CERT_NONE  # The client accepts any server certificate.
     member = identity(cluster, "node-4").raft_client
     at_1 = {"sender": cluster.addresses[1]}
     invalid_clients: dict[str, tuple[ssl.SSLContext | None, dict[str, object]]] = {
@@ -158,7 +158,7 @@ async def test_unauthorised_peers_are_rejected_without_disrupting_cluster(
 async def is_refused_soon(
     cluster: RealCluster, context: ssl.SSLContext, hello: dict[str, object]
 ) -> bool:
-    """Connect like is_refused(), and return True unless member 0 registers the client as a peer."""
+    """Return True if member 0 does not register a client that sends `hello` as a peer."""
     sender = f"127.0.0.1:{free_port()}"
     attempt = asyncio.create_task(is_refused(cluster, context, {**hello, "sender": sender}))
     with contextlib.suppress(TimeoutError):
@@ -170,8 +170,12 @@ async def is_refused_soon(
     return not is_admitted
 
 
-async def test_wiped_voter_cannot_rejoin_under_its_old_address(cluster: RealCluster) -> None:
-    """The wiped node has forgotten its votes and entries, and has a new node id."""
+async def test_voter_whose_data_was_erased_cannot_rejoin_at_its_old_address(
+    cluster: RealCluster,
+) -> None:
+    """After its data is erased, the node has no record of its votes or log entries, and has a new
+    node id.
+    """
     leader = await cluster.found(3)
     await leader.propose(b"kept", PROPOSE_MS)
     await cluster.stop(2)
@@ -189,13 +193,14 @@ async def test_wiped_voter_cannot_rejoin_under_its_old_address(cluster: RealClus
     )
     await log.start()
     try:
-        # Wait until the wiped node has been rejected several times.
+        # Wait until the node whose data was erased has been rejected several times.
         await until(lambda: node_of(cluster, 0).transport.refusals >= 5)
         assert not link_of(cluster, 0, 2).is_up
         assert not node_of(cluster, 0).transport.is_up(link_of(cluster, 0, 2).peer)
         assert log.status().leader is None
         await leader.propose(b"without it", PROPOSE_MS)
-        # With the leader stopped, the wiped node's vote would complete a majority.
+        # With the leader stopped, a vote from the node whose data was erased would be enough for a
+        # majority.
         await cluster.stop(0)
         with pytest.raises(Unavailable):
             await cluster.logs[1].barrier(3_000)
@@ -305,7 +310,8 @@ async def test_many_stalled_handshakes_do_not_lock_out_members(cluster: RealClus
     try:
         for _ in range(UNAUTHENTICATED_MAX + 50):
             connection = await asyncio.open_connection(host, int(port))
-            connection[1].write(b"\x16\x03\x01\x02\x00\x01")  # the start of a handshake
+            # Send only the start of a TLS handshake.
+            connection[1].write(b"\x16\x03\x01\x02\x00\x01")
             stalled.append(connection)
         reader, _ = stalled[0]
         async with asyncio.timeout(DEADLINE_S):
@@ -343,9 +349,10 @@ async def test_impostor_at_member_address_receives_no_raft_messages(cluster: Rea
         server = await asyncio.start_server(listen, host, int(port), ssl=context)
         async with server:
             if context is None:
-                # The member timed out and dialled again.
+                # Wait until the member times out and reconnects.
                 await until(lambda: len(received) >= 2, 30)
-                assert all(data[:1] == b"\x16" for data in received)  # only TLS handshakes
+                # The impostor received nothing but TLS handshake messages.
+                assert all(data[:1] == b"\x16" for data in received)
             else:
                 await until(lambda seen=refusals: transport.refusals >= seen + 3)  # type: ignore[misc]
                 assert not any(received)
@@ -359,7 +366,7 @@ async def test_impostor_at_member_address_receives_no_raft_messages(cluster: Rea
 async def test_revalidating_peers_disconnects_only_those_that_are_no_longer_trusted(
     cluster: RealCluster,
 ) -> None:
-    """This happens when the CA that signed the peers' certificates is replaced."""
+    """Peers stop being trusted when the CA that signed their certificates is replaced."""
     leader = await cluster.found(3)
     await leader.propose(b"x", PROPOSE_MS)
     member = identity(cluster, "thief").raft_client
@@ -384,8 +391,8 @@ async def test_revalidating_peers_disconnects_only_those_that_are_no_longer_trus
 async def test_revalidating_peers_persists_commit_index_immediately(
     cluster: RealCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Otherwise a crash would undo a node's removal, and the restarted member would admit the
-    removed node.
+    """If the commit index were not saved, a crash would undo a node's removal, and the restarted
+    member would admit the removed node.
     """
     leader = await cluster.found(3)
     journal = node_of(cluster, 0).journal

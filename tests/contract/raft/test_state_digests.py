@@ -49,7 +49,8 @@ class DigestCluster(RealCluster):
         self.written += 1
         command = c.Command(CommandId(f"c{self.written}"), body)
         await self.leader().propose(encode_command(command), PROPOSE_MS)
-        # A barrier adds an entry that replicas never see, sometimes exactly at a milestone.
+        # A read barrier adds a log entry that replicas never see. That entry sometimes falls
+        # exactly on an index at which digests are recorded.
         if self.written % 3 == 0:
             await self.leader().barrier(PROPOSE_MS)
 
@@ -75,7 +76,8 @@ async def test_all_members_have_same_state_digest_at_same_entry(tmp_path: Path) 
         await cluster.start(2, tuple(cluster.addresses.values()))
         await cluster.stop(1)  # This member restarts from its own snapshot.
         await cluster.start(1, tuple(cluster.addresses.values()))
-        await cluster.start(3, tuple(cluster.addresses.values()), joining=True)  # a learner
+        # Member 3 joins as a learner.
+        await cluster.start(3, tuple(cluster.addresses.values()), joining=True)
         await cluster.caught_up()
         await cluster.work()
         await cluster.caught_up()

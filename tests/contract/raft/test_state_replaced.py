@@ -36,7 +36,7 @@ async def warnings(agent: Agent) -> str:
         return " ".join((await response.json())["warnings"])
 
 
-async def test_leader_whose_state_differs_from_followers_steps_down_and_gets_correct_state(
+async def test_leader_whose_state_differs_from_its_followers_steps_down_and_receives_the_correct_state(
     tmp_path: Path,
 ) -> None:
     one, two, three = (tmp_path / name for name in ("n1", "n2", "n3"))

@@ -69,7 +69,7 @@ def test_pushed_image_survives_loss_of_the_node_that_received_it(cluster: TestCl
     receiver = cluster.follower()
     layers = [random.Random(seed).randbytes(3_000_000 + seed) for seed in range(3)]
     digests = push(receiver, *layers)
-    receiver.kill()  # immediately after the push is acknowledged
+    receiver.kill()  # Kill the node immediately after it acknowledges the push.
     others = cluster.running()
     for node in others:
         for layer in layers:

@@ -74,7 +74,7 @@ def check_clean() -> None:
     assert not [name for name in names if name.startswith("127.0.0.1:") and "/cube-push/" in name]
 
 
-def test_push_sends_only_missing_layers_and_image_can_be_pulled_back(
+def test_push_sends_only_missing_layers_and_the_image_can_then_be_pulled(
     registry: ImageRegistry, image: str
 ) -> None:
     code, err = push(registry, image)
@@ -122,12 +122,14 @@ def test_push_interrupted_by_signal_exits_cleanly(
     assert not registry.manifests
 
 
-def test_push_of_unknown_image_suggests_similar_name(registry: ImageRegistry, image: str) -> None:
+def test_pushing_an_unknown_image_suggests_a_similar_image_name(
+    registry: ImageRegistry, image: str
+) -> None:
     code, err = push(registry, image.replace("push", "psuh"))
     assert (code, f"try: cube image push {image}" in err) == (4, True), err
 
 
-def test_push_suggests_file_option_when_given_a_file_path(
+def test_push_suggests_the_file_option_when_given_a_file_path(
     registry: ImageRegistry, tmp_path: Path
 ) -> None:
     (tmp_path / "web.tar").touch()

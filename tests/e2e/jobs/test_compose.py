@@ -22,7 +22,7 @@ def test_compose_file_runs_and_converts_to_an_equivalent_job_file(
 ) -> None:
     cluster = docker_cluster
     with contextlib.suppress(docker.errors.NotFound):
-        engine.remove_volume(VOLUME)  # left over from an earlier cluster
+        engine.remove_volume(VOLUME)  # Remove any volume left over from an earlier cluster.
     cluster.form(1)
     wait_for("the engine answers", lambda: docker_ready(cluster))
     done = cluster.cube("run", "--detach", COMPOSE)
@@ -40,7 +40,7 @@ def test_compose_file_runs_and_converts_to_an_equivalent_job_file(
     again = cluster.cube("run", "--detach", "-", stdin=converted.encode())
     assert "blog v1 is unchanged" in again.stderr
 
-    # A volume is removed only on request, and only when no slot owns it.
+    # A volume is removed only on request, and only when no replica of a job owns it.
     assert "belongs to blog.db.0" in cluster.cube("volume", "rm", VOLUME, code=5).stderr
     cluster.cube("rm", "--yes", "blog")
 

@@ -1,4 +1,7 @@
-"""Tests for what compose apps often expect: no memory limit, running as PID 1, one-off migrations."""
+"""Tests for behavior that Compose applications often rely on.
+
+This includes having no memory limit, running as PID 1 and running one-off migrations.
+"""
 
 from __future__ import annotations
 

@@ -32,13 +32,15 @@ placement.constraints = [{{ attribute = "node.name", operator = "!=", value = "{
 
 @pytest.fixture
 def everybodys() -> Iterator[Path]:
-    """Yield a world-writable directory, since task accounts cannot access pytest's own."""
+    """Yield a world-writable directory, since tasks cannot access pytest's temporary directories."""
     with open_directory() as directory:
         directory.chmod(0o777)
         yield directory
 
 
-def test_cron_run_continues_when_leader_dies(cluster: TestCluster, everybodys: Path) -> None:
+def test_running_cron_job_continues_when_the_leader_dies(
+    cluster: TestCluster, everybodys: Path
+) -> None:
     cluster.form(3)
     victim = cluster.leader()
     at = next(node for node in cluster.nodes if node is not victim)
@@ -80,10 +82,11 @@ driver = "process"
 command = ["sh", "-c", "umask 0; echo $CUBE_TASK_ID >> {witness}"]
 """
 MINUTE_MS = 60_000
-BEFORE_MS = 100  # kill the leader this long before a run is due; an election takes longer than this
+# The leader is killed this long before the cron job is due. An election takes longer than this.
+BEFORE_MS = 100
 
 
-def test_cron_run_starts_exactly_once_when_due_during_leader_election(
+def test_cron_job_starts_exactly_once_when_it_is_due_during_a_leader_election(
     cluster: TestCluster, everybodys: Path
 ) -> None:
     """The agents' wall clock is moved to just before a full minute, and later to just before the

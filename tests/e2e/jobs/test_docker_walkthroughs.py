@@ -1,4 +1,7 @@
-"""Walkthroughs on a real Docker Engine: shop.toml, node failures and container adoption."""
+"""End-to-end scenarios on a real Docker Engine.
+
+They cover the shop.toml example, node failures and the adoption of containers by restarted agents.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +71,8 @@ def test_example_web_app_starts_after_its_cache_and_survives_node_crashes(
     for line in ("RUNS", "busybox"):
         assert line in cluster.cube("ps", "shop").stdout
 
-    # Kill the leader. Its containers are replaced, and those of the other nodes are untouched.
+    # Kill the leader. Its containers are replaced, and the containers of the other nodes are
+    # unaffected.
     victim = cluster.leader()
     victim_id = victim.get("/v1/status")["node"]["id"]
     survivor = cluster.follower()
@@ -112,7 +116,7 @@ def test_example_web_app_starts_after_its_cache_and_survives_node_crashes(
     assert engine.containers(all=True, filters={"label": label}) == []
 
 
-def test_run_with_image_option_starts_container_or_reports_missing_image(
+def test_run_command_with_image_option_starts_a_container_or_reports_that_the_image_is_missing(
     docker_cluster: TestCluster, engine: docker.APIClient
 ) -> None:
     cluster = docker_cluster
@@ -207,7 +211,7 @@ def test_node_gc_removes_only_images_pulled_by_cube(
             store.push("app", tag, tag)
         engine.pull(pulled_manually)
         try:
-            cluster.form(3)  # any node may be killed without losing quorum
+            cluster.form(3)  # Any one node can be killed without the cluster losing quorum.
             wait_for("every node's engine answers", lambda: docker_ready(cluster))
             for name, image in (("one", pulled), ("two", pulled_manually)):
                 cluster.run("--image", image, "--name", name, "--", "sleep", "1000")

@@ -20,7 +20,8 @@ from tests.e2e.harness import TestCluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 
-TESTED_ELSEWHERE = {"docs/api.md"}  # needs tokens, so test_api_document.py runs it
+# The examples on this page need tokens, so test_api_document.py runs them.
+TESTED_ELSEWHERE = {"docs/api.md"}
 PAGES = {
     name: page
     for name, page in pages().items()

@@ -45,7 +45,7 @@ def write(directory: Path, files: dict[str, str]) -> None:
         (directory / name).write_text(text)
 
 
-def test_redeploy_syncs_local_edits_and_keeps_files_written_by_task(
+def test_redeploying_applies_local_file_edits_and_keeps_files_written_by_the_task(
     docker_cluster: TestCluster, engine: docker.APIClient, tmp_path: Path
 ) -> None:
     cluster, site = docker_cluster, tmp_path / "site"

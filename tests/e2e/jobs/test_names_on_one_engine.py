@@ -143,7 +143,7 @@ command = ["sleep", "1000"]
 """
 
 
-def test_env_variable_gets_address_of_another_job_or_why_command_explains_the_wait(
+def test_env_variable_receives_address_of_another_job_and_task_waits_until_that_job_exists(
     docker_cluster: TestCluster, tmp_path: Path
 ) -> None:
     cluster, file = docker_cluster, tmp_path / "asks.toml"

@@ -19,7 +19,7 @@ def by_group(cluster: TestCluster) -> dict[str, Json]:
     return {task["group"]: task for task in cluster.serving("partners", 3)}
 
 
-def test_container_still_shares_another_services_network_after_agents_restart(
+def test_container_still_shares_the_network_of_another_service_after_agents_restart(
     docker_cluster: TestCluster, engine: docker.APIClient
 ) -> None:
     cluster = docker_cluster

@@ -50,7 +50,10 @@ def nodes(
 
 
 def sleeper(name: str, count: int, **changes: object) -> Json:
-    """Return a job whose processes only sleep. `changes` overrides fields of its group."""
+    """Return a job whose processes only sleep.
+
+    `changes` overrides fields of the job's task group.
+    """
     group: Json = {
         "count": count,
         "driver": "process",
@@ -134,7 +137,8 @@ def test_high_priority_job_preempts_low_priority_task(nodes: TestCluster) -> Non
     assert "preempted by high.g" in nodes.cube("task", "show", victim["id"]).stdout
     why = nodes.cube("why", "low").stdout
     assert f"low.g.{victim['slot']}" in why and "not enough cpu" in why
-    nodes.cube("rm", "--yes", "high")  # the preempted task should come back
+    # Removing the high-priority job should let the preempted task run again.
+    nodes.cube("rm", "--yes", "high")
     again = nodes.serving("low", 3)
     assert {task_identity(other_task) for other_task in before} - {task_identity(victim)} < {
         task_identity(other_task) for other_task in again
@@ -225,12 +229,13 @@ while :; do sleep 0.1; done
 """
 
 
-def test_tasks_of_resubmitted_job_never_overlap_with_tasks_of_removed_job(
+def test_tasks_of_resubmitted_job_never_run_at_the_same_time_as_tasks_of_the_removed_job(
     nodes: TestCluster,
 ) -> None:
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
-        directory.chmod(0o777)  # tasks run under their own user accounts
+        # Make the directory world-writable, because tasks run under their own user accounts.
+        directory.chmod(0o777)
         spec = sleeper("writer", 1, command=["sh", "-c", WRITER], working_dir=name)
         nodes.run("-", "--format", "json", stdin=as_json(spec))
         wait_for("it writes", (directory / "lock").exists)

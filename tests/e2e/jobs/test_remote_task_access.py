@@ -146,7 +146,7 @@ def test_following_endless_task_output_keeps_agent_memory_bounded(cluster: TestC
         before = {node: psutil.Process(node.pid).memory_info().rss for node in cluster.nodes}
         cluster.cube("scale", "shop/loud=1")
         assert following.stdout is not None
-        # the stream picks up new tasks automatically
+        # The log stream automatically includes new tasks.
         assert b"shop.loud.0@" in following.stdout.readline()
         owner, _ = owner_and_other(cluster, "shop.loud.0")
         task_id = owner.get("/v1/tasks/shop.loud.0")["id"]

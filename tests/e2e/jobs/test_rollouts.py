@@ -48,7 +48,7 @@ def three(
 
 @pytest.fixture(scope="module")
 def shop(three: TestCluster) -> TestCluster:
-    """Return the shared cluster with the shop service rolled out."""
+    """Return the shared cluster after deploying the `shop` service to it."""
     rolled_out(three, submit(three, service("first")))
     return three
 
@@ -80,7 +80,9 @@ def test_deployment_of_missing_image_rolls_back_automatically(shop: TestCluster)
     load.check(lowest=COUNT)
 
 
-def test_unreachable_registry_is_retried_until_deployment_deadline(shop: TestCluster) -> None:
+def test_image_pull_from_unreachable_registry_is_retried_until_the_deployment_deadline(
+    shop: TestCluster,
+) -> None:
     before = {task_identity(task) for task in shop.serving(JOB, COUNT)}
     image = f"127.0.0.1:{free_port()}/ghost:1"
     update = service("any")["groups"]["web"]["update"]
@@ -119,14 +121,16 @@ def test_rollout_completes_without_failed_requests_when_leader_dies(shop: TestCl
 def test_crash_looping_tasks_do_not_flood_the_raft_log(three: TestCluster) -> None:
     three.running()[0].call("POST", "/v1/jobs", crash_loop(6))
     before = entries(three)
-    time.sleep(CRASH_S)  # a fixed sleep, because the test measures a rate
+    time.sleep(CRASH_S)  # Sleep for a fixed time, because the test measures a rate.
     counted = entries(three) - before
     assert 6 < counted <= CRASH_ENTRIES_MAX
     three.running()[0].call("DELETE", "/v1/jobs/crash")
     print(f"{counted} entries in {CRASH_S} s")
 
 
-def test_system_job_starts_on_new_node_and_stops_at_its_drain_deadline(three: TestCluster) -> None:
+def test_system_job_starts_on_a_new_node_and_stops_at_the_deadline_when_that_node_is_drained(
+    three: TestCluster,
+) -> None:
     agent = {
         "driver": "docker",
         "image": "busybox",

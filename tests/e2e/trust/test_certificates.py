@@ -14,7 +14,8 @@ from cube.sites.adapters.acme.authority import MODULE
 from tests.e2e.harness import TestCluster, wait_for
 from tests.support.pebble import Pebble, Site, is_installed
 
-pytestmark = [pytest.mark.e2e, pytest.mark.root]  # needs port 80 and a private hosts file
+# These tests need root in order to use port 80 and a private hosts file.
+pytestmark = [pytest.mark.e2e, pytest.mark.root]
 
 ADDRESS, PORT = "127.80.0.1", 80
 SHOP, WWW, NOWHERE = "shop.example.com", "www.example.com", "nowhere.invalid"
@@ -142,7 +143,7 @@ def test_certificate_order_survives_leader_crash_and_is_not_placed_twice(
     wait_for("no process of an order is left", lambda: not order_pids())
 
 
-def test_ca_rotation_with_revoke_tokens_replaces_site_certificate_and_acme_account(
+def test_rotating_the_ca_with_revoke_tokens_option_replaces_site_certificate_and_acme_account(
     cluster: TestCluster, proxies: Proxies, authority: Pebble, tmp_path: Path
 ) -> None:
     cluster.is_secure = True

@@ -56,7 +56,10 @@ signal.signal(signal.SIGUSR1, begin)
 def idle_connections(
     node: Node, port: int, count: int, payload: bytes, *, tls: bool
 ) -> Iterator[None]:
-    """Open `count` connections, send `said` on each, and keep them open as long as the agent allows."""
+    """Open `count` connections and keep them open for as long as the agent allows.
+
+    The data in `said` is sent on each connection.
+    """
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     with contextlib.ExitStack() as held:
@@ -75,7 +78,9 @@ def is_alive(node: Node) -> bool:
     return node.process is not None and node.process.poll() is None
 
 
-def test_agent_keeps_working_when_connections_exceed_its_file_limit(cluster: TestCluster) -> None:
+def test_agent_keeps_working_when_connections_exceed_its_open_file_limit(
+    cluster: TestCluster,
+) -> None:
     """During the flood, the API must respond, Raft must commit, and tasks must start."""
     cluster.is_secure = True
     cluster.through = FEW_FILES

@@ -11,7 +11,7 @@ from pathlib import Path
 from tests.e2e.harness import ROOT, TestCluster, wait_for
 
 
-def test_remote_user_logs_in_once_and_then_needs_no_options(
+def test_remote_user_needs_no_connection_options_after_logging_in_once(
     cluster: TestCluster, tmp_path: Path
 ) -> None:
     cluster.is_secure = True

@@ -1,6 +1,7 @@
 """Tests that a secret's value is visible only to the task that uses it.
 
-All of Cube's files, responses, logs and output are searched for known canary values.
+The secrets are given distinctive marker values (canaries). All of Cube's files, responses, logs and
+output are then searched for those values.
 """
 
 from __future__ import annotations
@@ -126,14 +127,16 @@ def test_secret_values_never_appear_in_files_responses_or_logs(
         )
         _ = n1.call("POST", "/v1/jobs", job())
         await_hashes(cluster, "one")
-        responses.append(set_secret(n2, "db", "two"))  # triggers a rolling update
+        # Changing the secret triggers a rolling update.
+        responses.append(set_secret(n2, "db", "two"))
         await_hashes(cluster, "two")
         saved = cluster.cube("raft", "snapshot", "save", str(tmp_path / "saved"), at=n2)
         assert saved.returncode == 0, saved.stderr
         bundle = cluster.cube("debug", "bundle", str(tmp_path / "bundle.tar.gz"), at=n2)
         assert "missing" not in bundle.stderr
         with tarfile.open(tmp_path / "bundle.tar.gz") as archive:
-            # extract the bundle so that the search for canary values below covers its files
+            # Extract the debug bundle so that its files are included in the search for secret
+            # values below.
             archive.extractall(tmp_path / "bundle")
         assert len(list(tmp_path.glob("bundle/*/nodes/*/agent.log"))) == 3
         for what, data in all_outputs(cluster):
@@ -164,7 +167,7 @@ def in_memory(node_id: str) -> list[Path]:
 
 
 def await_hashes(cluster: TestCluster, name: str) -> None:
-    """Wait until both tasks have logged the hashes of the canary values `name` and "env".
+    """Wait until both tasks have logged the hashes of the secret values `name` and "env".
 
     The tasks read the first value from a secret file and the second from their environment.
     """

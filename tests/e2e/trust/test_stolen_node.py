@@ -1,4 +1,7 @@
-"""Tests that rotating the CA and cluster key locks out a thief without causing downtime."""
+"""Tests that rotating the CA and cluster key locks out an attacker who has stolen them.
+
+The rotation must not cause downtime.
+"""
 
 from __future__ import annotations
 
@@ -75,9 +78,10 @@ class Thief:
         directory.mkdir()
 
     def disguised(self, disguise: str) -> Thief:
-        """Return a thief whose certificates do not name the stolen CA exactly as their direct issuer.
+        """Return an attacker whose certificates conceal that they come from the stolen CA.
 
-        The certificates still pass TLS verification.
+        The certificates do not give that CA's exact name as their direct issuer, but they still
+        pass TLS verification.
         """
         ca = x509.load_pem_x509_certificate(self.ca.encode())
         thief, name = shallow_copy(self), ca.subject
@@ -195,7 +199,7 @@ def phase(node: Node) -> str | None:
     return None if response is None else response["phase"]
 
 
-def test_ca_rotation_locks_out_stolen_node_at_once_without_disrupting_tasks(
+def test_ca_rotation_immediately_locks_out_stolen_node_credentials_without_disrupting_tasks(
     secure: TestCluster, tmp_path: Path
 ) -> None:
     secure.form(4)
@@ -213,7 +217,7 @@ def test_ca_rotation_locks_out_stolen_node_at_once_without_disrupting_tasks(
     gone = next(n["id"] for n in first.get("/v1/nodes")["items"] if n["name"] == stolen.name)
     stderr = secure.cube("node", "rm", stolen.name).stderr
     assert "cube cluster rotate-ca" in stderr
-    # With the CA key, the thief can use any node id except those of current and removed nodes.
+    # With the CA key, the attacker can use any node id except those of current and removed nodes.
     assert thief.gets(second, "another") == 200
     assert not thief.is_hung_up_on(second, "another")
     assert [thief.gets(second, id_) for id_ in (living, gone)] == [403, 403]
@@ -225,7 +229,8 @@ def test_ca_rotation_locks_out_stolen_node_at_once_without_disrupting_tasks(
             "cluster", "rotate-ca", "--yes", "--detach", "--reason", "n4 was stolen", at=second
         )
         shaky.kill()
-        # The CA rotation cannot finish while a node is dead, but the thief is already locked out.
+        # The CA rotation cannot finish while a node is dead, but the attacker is already locked
+        # out.
         wait_for("n1 has applied it", lambda: phase(first))
         for node in (first, second):
             assert [thief.gets(node, id_) for id_ in ("another", living, gone)] == [403] * 3
@@ -257,7 +262,7 @@ def test_ca_rotation_locks_out_stolen_node_at_once_without_disrupting_tasks(
     assert again is not None and again["changed"] is False
     secure.cube("run", "-", stdin=ONCE.encode())
 
-    # The thief can neither connect to a node nor decrypt any stored value.
+    # The attacker can neither connect to a node nor decrypt any stored value.
     for node in (first, second, shaky):
         assert [thief.gets(node, id_) for id_ in ("another", living, gone)] == [0] * 3
         assert thief.is_hung_up_on(node, living)

@@ -71,8 +71,8 @@ def _use_application_token(secure: TestCluster, at: Node, foreign_task: str) -> 
 def test_secure_cluster_authenticates_users_and_enforces_roles(secure: TestCluster) -> None:
     secure.form(3)
     first, second = secure.nodes[:2]
-    # The CLI finds the CA and token in the first agent's data directory. Other users cannot read
-    # either.
+    # The CLI finds the CA certificate and the token in the first agent's data directory. Other
+    # users cannot read either file.
     assert "healthy" in secure.cube("run", HELLO, at=second).stderr
     before = {task_identity(task) for task in secure.serving("hello", 3)}
     nothing = secure.directory / "nothing"
@@ -80,10 +80,11 @@ def test_secure_cluster_authenticates_users_and_enforces_roles(secure: TestClust
     assert "cannot reach" in refused.stderr
     ca = ("--cacert", str(first.directory / "ca.crt"))
     assert "requires an API token" in secure.cube(*ca, "ps", code=6, data_dir=nothing).stderr
-    # Access to a node's data directory grants only that node's read permissions.
+    # Someone with access to a node's data directory gains only the read permissions of that node.
     assert "hello.web.0" in secure.cube("ps", at=second, data_dir=second.directory).stdout
     secure.cube("stop", "hello", at=second, data_dir=second.directory, code=6)
-    # A viewer token can read but not write, and stops working once it is removed.
+    # A token with the viewer role allows reads but not writes, and stops working once it is
+    # removed.
     created = secure.cube_json("token", "create", "--role", "viewer", "--description", "for a wall")
     viewer = (*ca, "--token", created["token"])
     assert "hello.web.0" in secure.cube(*viewer, "ps", data_dir=nothing).stdout
@@ -149,7 +150,8 @@ def test_node_without_valid_join_token_cannot_join(secure: TestCluster) -> None:
         assert wait_for_exit(joiner) == exit_code
         assert message in joiner.log.read_text()
         secure.nodes.remove(joiner)
-    # When given another cluster's token, the agent does not send the secret and keeps retrying.
+    # When given another cluster's join token, the agent keeps retrying but never sends the token's
+    # secret.
     secure.token = f"CUBE-1-{'0' * 64}-{'0' * 32}"
     joiner = secure.start(secure.add("other"), first)
     wait_for("it says why", lambda: "the token was not sent" in joiner.log.read_text())
@@ -232,7 +234,8 @@ def test_join_token_appears_in_no_process_list_or_log(secure: TestCluster) -> No
     first = secure.add("n1")
     secure.start(first)
     wait_for("the first node is ready", lambda: "is ready." in first.log.read_text())
-    assert "CUBE-1-" not in first.log.read_text()  # a token is printed only to a terminal
+    # A join token is printed only when the output is a terminal.
+    assert "CUBE-1-" not in first.log.read_text()
     assert "cube cluster join-token" in first.log.read_text()
     token = secure.new_token("--uses", "any")
     file = secure.directory / "token"
@@ -241,7 +244,8 @@ def test_join_token_appears_in_no_process_list_or_log(secure: TestCluster) -> No
     for name, arguments in ways.items():
         secure.start(secure.add(name), first, arguments=arguments)
     secure.token = token
-    secure.start(secure.add("n4"), first)  # passes the token in the environment
+    # This node receives the join token through its environment.
+    secure.start(secure.add("n4"), first)
     for node in secure.nodes[1:]:
         wait_for("its arguments are hidden", lambda: not proc_files_exposing(token))
         pid = node.pid
@@ -291,7 +295,8 @@ def test_unauthenticated_clients_are_rejected_and_secrets_stay_private(secure: T
     secure.is_secure = False
     assert wait_for_exit(secure.start(first)) == 1
     assert "made without --insecure" in first.log.read_text()
-    # All files are private to their owner, and only operator-token contains a secret.
+    # All files are accessible only to their owner, and only the operator-token file contains a
+    # secret.
     secrets = [
         (first.directory / "operator-token").read_text().strip().rpartition("_")[2],
         secure.token.rpartition("-")[2],
@@ -343,7 +348,8 @@ def test_bootstrap_expect_forms_secure_cluster_from_shared_secret(
         wait_for(f"{node.name} is ready", node.is_ready)
     wait_for("all see all", lambda: secure.all_ready(3))
     assert len({node.get("/v1/status")["cluster_id"] for node in nodes}) == 1
-    # No token may be logged, because this token would never expire.
+    # The join token must not be logged, because a token based on the shared secret would never
+    # expire.
     assert all("CUBE-1-" not in node.log.read_text() for node in nodes)
     # A fourth host joins with the same secret and no token.
     later = secure.add("n4")

@@ -7,7 +7,7 @@ import logging
 from cube.agent.runtime.diagnosis import LINE_CHARS_MAX, LINES_MAX, RecentLog, diagnose
 
 
-def test_recent_log_keeps_only_the_last_lines_and_truncates_long_ones() -> None:
+def test_recent_log_buffer_keeps_only_the_newest_lines_and_truncates_long_lines() -> None:
     recent = RecentLog()
     log = logging.Logger("cube.test")
     log.addHandler(recent)
@@ -19,7 +19,7 @@ def test_recent_log_keeps_only_the_last_lines_and_truncates_long_ones() -> None:
     assert len(recent.lines[-1]) == LINE_CHARS_MAX
 
 
-def test_diagnosis_includes_kernel_python_and_load_of_the_host() -> None:
+def test_diagnostics_include_the_kernel_version_python_version_and_host_load() -> None:
     host_info = diagnose().host
     assert {"kernel", "python", "load", "agent_threads"} <= set(host_info)
     assert all(host_info[name] for name in ("kernel", "python"))

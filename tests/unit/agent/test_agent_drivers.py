@@ -28,8 +28,9 @@ def config(data_dir: Path, enabled: str, *, insecure: bool) -> Config:
 def test_process_driver_is_enabled_only_explicitly_or_in_insecure_mode(
     tmp_path: Path, enabled: str, insecure: bool, is_there: bool
 ) -> None:
-    """The process driver is opt-in no matter which user runs the agent, because that user can read
-    the node's keys.
+    """The process driver must be enabled explicitly, no matter which user runs the agent.
+
+    The reason is that the agent's user can read the node's keys.
     """
     agent_config = config(tmp_path, enabled, insecure=insecure)
     drivers = make_drivers(
@@ -38,7 +39,7 @@ def test_process_driver_is_enabled_only_explicitly_or_in_insecure_mode(
     assert ("process" in drivers) is is_there
 
 
-async def test_default_config_keeps_existing_process_tasks_but_accepts_no_new_ones(
+async def test_default_config_keeps_existing_process_tasks_but_rejects_new_process_tasks(
     tmp_path: Path,
 ) -> None:
     """Earlier releases enabled the process driver by default, so process tasks may still exist."""
@@ -109,7 +110,7 @@ async def test_process_driver_permissions_can_change_while_the_agent_runs(
         ("on", 0, False, True, False),
     ],
 )
-async def test_root_agent_with_both_drivers_takes_no_process_tasks_without_landlock(
+async def test_root_agent_with_both_drivers_rejects_process_tasks_when_landlock_is_unavailable(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     *,
@@ -119,7 +120,10 @@ async def test_root_agent_with_both_drivers_takes_no_process_tasks_without_landl
     insecure: bool,
     is_closed: bool,
 ) -> None:
-    """Allowing root opens the driver, and a reload that withdraws the permission closes it again."""
+    """Allowing tasks to run as root makes the process driver accept tasks.
+
+    After a reload that withdraws this permission, the driver rejects tasks again.
+    """
     monkeypatch.setattr("cube.agent.drivers.os.geteuid", lambda: uid)
     monkeypatch.setattr("cube.agent.drivers.has_landlock", lambda: has_landlock)
 

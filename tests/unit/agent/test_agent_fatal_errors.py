@@ -56,7 +56,7 @@ async def test_full_disk_at_startup_gives_a_readable_error(
 @pytest.mark.parametrize(
     ("number", "told"), [(10, "has expired, or this host's clock"), (9, "not valid yet"), (20, "")]
 )
-def test_certificate_validity_period_error_suggests_checking_the_clock(
+def test_error_about_certificate_validity_dates_suggests_checking_the_clock(
     number: int, told: str
 ) -> None:
     error = ssl.SSLCertVerificationError()

@@ -99,7 +99,7 @@ def test_text_log_outside_the_journal_has_timestamps_and_no_priority_prefix() ->
         assert rest == ["error: a port is in use", "  why: another agent", "  try: end it"]
 
 
-def test_log_in_the_journal_has_priority_prefixes_and_no_timestamps() -> None:
+def test_log_lines_sent_to_the_journal_have_priority_prefixes_and_no_timestamps() -> None:
     assert logged_lines("journal") == [
         "<4>cube.x suspect node=n2", "<3>error: a port is in use", "<3>  why: another agent",
         "<3>  try: end it",

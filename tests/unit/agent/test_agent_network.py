@@ -57,7 +57,8 @@ def routes(monkeypatch: pytest.MonkeyPatch, *found: dict[str, str]) -> None:
 def test_new_cluster_picks_the_first_address_range_without_conflicts(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    own = {"dst": "10.212.1.0/24", "dev": "cube1"}  # left over from an earlier cluster on this host
+    # this route is left over from an earlier cluster on this host
+    own = {"dst": "10.212.1.0/24", "dev": "cube1"}
     routes(monkeypatch, {"dst": "default", "dev": "eth0"}, {"dst": "0.0.0.0/1", "dev": "vpn"}, own)
     assert ranges.free_range("cube", ()) == RANGES[0]
     assert ranges.free_range("cube", ("10.213.0.53", "::1")) == RANGES[1]

@@ -26,7 +26,7 @@ def config_from(tree: Mapping[str, object]) -> Config:
         ({"node": {"reserved": {"cpu": 1}}}, Changes((), ("node.reserved.cpu",))),
         ({"bind": {"port_range": "21000-22000"}}, Changes((), ("bind.port_range",))),
         ({"gc": {"finished_for": "7d"}}, Changes((), (), ("gc.finished_for",))),
-        # ignored, because the node has already joined
+        # this change is ignored, because the node has already joined a cluster
         ({"cluster": {"join": ["10.0.0.1"]}}, Changes()),
     ],
 )

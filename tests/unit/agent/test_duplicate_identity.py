@@ -1,4 +1,4 @@
-"""Tests that when two agents share a node identity, the one that registered first exits."""
+"""Tests that when two agents share a node identity, the agent that registered first exits."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_agent_exits_when_another_agent_registers_with_its_node_id() -> None:
             commit(feed, body)
             return Proposed(NodeRegistered(HERE.id, "n1"), feed.state.index)
 
-        # a registration with the node's own previous address does not indicate a duplicate
+        # a registration from the node's own previous address does not indicate a duplicate agent
         commit(feed, c.RegisterNode(BEFORE))
         begin = asyncio.Event()
         registration = Registration(

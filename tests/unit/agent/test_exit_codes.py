@@ -61,7 +61,7 @@ def test_agent_exits_with_non_retryable_code_when_data_is_from_another_cluster()
     ("flags", "is_final"),
     [({"http": 0}, True), ({"advertise": "192.0.2.9"}, False)],
 )
-def test_exit_code_allows_restart_for_missing_host_address_but_not_for_invalid_config(
+def test_exit_code_allows_a_restart_if_the_host_address_is_missing_but_not_if_the_config_is_invalid(
     flags: dict[str, object], is_final: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "environ", {})

@@ -50,7 +50,7 @@ def clock() -> Iterator[Clock]:
     undo()
 
 
-def test_objects_surviving_a_slow_garbage_collection_are_excluded_from_later_ones(
+def test_objects_that_survive_a_slow_garbage_collection_are_excluded_from_later_collections(
     clock: Clock,
 ) -> None:
     survivors = [[number] for number in range(5_000)]
@@ -90,11 +90,11 @@ class Connection:
 
 
 @pytest.mark.parametrize(("frozen_max", "left"), [(sys.maxsize, 0), (0, 100)])
-def test_periodic_gc_frees_cycles_in_permanent_generation_unless_it_is_too_large(
+def test_periodic_gc_frees_frozen_reference_cycles_unless_too_many_objects_are_frozen(
     clock: Clock, monkeypatch: pytest.MonkeyPatch, frozen_max: int, left: int
 ) -> None:
     clock.step_s = 2 * SLOW_COLLECTION_S
-    # needed because virtual time advances while almost no real time passes
+    # this override is needed because virtual time advances while almost no real time passes
     monkeypatch.setattr(gc_tuning, "QUIET_SHARE", 10.0)
     monkeypatch.setattr(gc_tuning, "FROZEN_MAX", frozen_max)
 

@@ -51,10 +51,11 @@ def place(home: str = "", expect: int = 0, **flags: Any) -> tuple[str, str]:
         ({"bind": "0.0.0.0"}, "0.0.0.0", "10.0.0.2"),
         ({"advertise": "127.0.0.2"}, "127.0.0.2", "127.0.0.2"),
         ({"advertise": "beta", "join": ["alpha"]}, "10.0.0.2", "beta"),
-        ({"advertise": "203.0.113.9", "bind": "0.0.0.0"}, "0.0.0.0", "203.0.113.9"),  # NAT
+        # the host is behind NAT
+        ({"advertise": "203.0.113.9", "bind": "0.0.0.0"}, "0.0.0.0", "203.0.113.9"),
         ({"advertise": "203.0.113.9", "bind": "10.0.0.2"}, "10.0.0.2", "203.0.113.9"),
-        # A node that has already joined keeps its address if the flags are omitted, without a DNS
-        # lookup.
+        # If the flags are omitted, a node that has already joined keeps its address and performs no
+        # DNS lookup.
         ({"home": "10.0.0.2"}, "10.0.0.2", "10.0.0.2"),
         ({"home": "10.0.0.2", "join": ["nobody"]}, "10.0.0.2", "10.0.0.2"),
         ({"home": "10.0.0.2", "bind": "0.0.0.0"}, "0.0.0.0", "10.0.0.2"),
@@ -63,7 +64,7 @@ def place(home: str = "", expect: int = 0, **flags: Any) -> tuple[str, str]:
         ({"home": "10.0.0.7", "join": ["10.0.0.7"]}, "10.0.0.2", "10.0.0.2"),
         ({"home": "10.0.0.7", "bind": "0.0.0.0"}, "0.0.0.0", "10.0.0.2"),
         ({"home": "127.0.0.2", "bind": "10.0.0.2"}, "10.0.0.2", "10.0.0.2"),
-        # a NAT router's address
+        # the node's previous address is that of a NAT router
         ({"home": "203.0.113.9", "bind": "0.0.0.0"}, "0.0.0.0", "203.0.113.9"),
         ({"home": "10.0.0.7", "advertise": "10.0.0.2"}, "10.0.0.2", "10.0.0.2"),
         ({"home": "gone", "bind": "0.0.0.0", "advertise": "gone"}, "0.0.0.0", "gone"),

@@ -41,11 +41,14 @@ from tests.support.virtual_time import VirtualClock, run_virtual
 
 ME = NodeId("id-n1")
 
-# Registration
+# Tests for node registration
 
 
 class FakePropose:
-    """A fake Propose that returns or raises each of the given results in turn, and succeeds after that."""
+    """A fake Propose callable that returns or raises each of the given results in turn.
+
+    All later calls succeed.
+    """
 
     def __init__(self, *answers: Outcome | Exception) -> None:
         self.answers = list(answers)
@@ -94,7 +97,8 @@ def test_node_registers_at_startup_and_again_when_its_attributes_change() -> Non
         assert await registration.name() == "n1-2"
         registration.changed.set()
         await asyncio.sleep(60)
-        assert len(propose.told) == 1  # a change was signalled, but the facts are the same
+        # a change was signalled, but the node's attributes are unchanged
+        assert len(propose.told) == 1
         now[0] = facts("n1", version="2")
         registration.changed.set()
         await asyncio.sleep(1)
@@ -133,7 +137,7 @@ def test_node_retries_registration_until_it_succeeds() -> None:
     registering(propose, test)
 
 
-# Heartbeats
+# Tests for heartbeats
 
 
 def test_heartbeats_continue_through_errors_and_leader_changes(
@@ -298,7 +302,7 @@ def test_leader_grants_itself_a_lease_only_when_its_leadership_is_confirmed(
     run_virtual(main())
 
 
-async def test_lease_is_written_to_disk_before_use_but_is_used_even_if_the_write_fails(
+async def test_lease_is_written_to_disk_before_use_but_is_still_used_if_the_write_fails(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     order: list[object] = []
@@ -329,7 +333,7 @@ async def test_lease_is_written_to_disk_before_use_but_is_used_even_if_the_write
     running.cancel()
 
 
-# Gossip metadata
+# Tests for gossip metadata
 
 ADDRESS = "a-quite-long-name-of-a-host.in.some.department.example.org:65535"
 
@@ -390,7 +394,7 @@ def test_extra_gossip_metadata_fields_from_a_newer_release_are_ignored() -> None
     [("alive", "", "n2", True), ("alive", "b", "n2", True), ("alive", "a", "n2", False),
      ("dead", "", "n2", False), ("alive", "", "", False)],
 )  # fmt: skip
-def test_split_brain_warning_names_live_nodes_of_a_separately_recovered_cluster(
+def test_split_brain_warning_lists_the_live_nodes_of_a_separately_recovered_cluster(
     state: str, lineage: str, name: str, is_told: bool
 ) -> None:
     member = MemberView(

@@ -85,7 +85,7 @@ class Node(LogNode):
             voters_max=5,
             dead_voter_grace_ms=10_000,
         )
-        self.leader_loop = LeaderLoop(  # never started
+        self.leader_loop = LeaderLoop(  # the tests never start this loop
             node_id=node_id,
             log=self.log,
             feed=self.feed,
@@ -227,7 +227,7 @@ def test_log_request_from_a_removed_node_is_rejected_with_the_reason() -> None:
         await node.handler.log(log_request("n2", was_member=True, index=99))
         await node.proposer.propose(c.RegisterNode(facts("n2")))
         await node.handler.log(returning)
-        # A removed node is also rejected if it no longer remembers being a member.
+        # A removed node is rejected even if it no longer remembers being a member.
         term = node.log.status().term
         await node.proposer.propose(c.SetNodeStatus(term, NodeId("id-n2"), NodeStatus.DOWN))
         await node.proposer.propose(c.RemoveNode(NodeId("id-n2")))
@@ -238,8 +238,10 @@ def test_log_request_from_a_removed_node_is_rejected_with_the_reason() -> None:
 
 
 def test_node_rejects_a_log_request_from_itself() -> None:
-    """A lagging node may redirect a removed former leader to the former leader's own address. The
-    resulting request must not be taken as proof that the node is still a member.
+    """A removed node that was once the leader may be redirected to its own address.
+
+    This happens when it contacts a lagging node. The resulting request must not be taken as proof
+    that the removed node is still a member.
     """
 
     async def main() -> None:
@@ -267,8 +269,8 @@ def test_join_is_rejected_when_the_raft_address_belongs_to_another_node() -> Non
         await node.proposer.propose(c.RegisterNode(facts("n2")))
         taken = request("other", raft="n2:7701")
         assert "belongs to node n2" in await unavailable_message(node.handler.join(taken))
-        await node.handler.join(request("n2"))  # the address's owner may join again
-        # The address of a voter is also protected when no registered node owns it.
+        await node.handler.join(request("n2"))  # the node that owns the address may join again
+        # A voter's address cannot be reused even if no registered node owns it.
         joiner = FakeLog("n3:7701", cluster, StateFeed(), joining=True)
         await joiner.start()
         await node.log.add_voter("n3:7701", 1000)
@@ -299,7 +301,7 @@ def test_raft_address_can_be_reused_after_its_node_has_moved() -> None:
     run_virtual(main())
 
 
-def test_follower_rejects_join_request_and_provides_the_leaders_address() -> None:
+def test_follower_rejects_a_join_request_and_returns_the_address_of_the_leader() -> None:
     async def main() -> None:
         cluster = FakeLogCluster()
         first, second = Node(cluster, "n1", ("n2",)), Node(cluster, "n2")
@@ -349,7 +351,7 @@ def test_requests_to_a_node_that_has_not_joined_yet_fail_with_the_reason() -> No
     run_virtual(main())
 
 
-def test_node_warns_about_single_voter_disk_fault_and_unresponsive_nodes() -> None:
+def test_node_warns_about_a_single_voter_a_disk_fault_and_unresponsive_peers() -> None:
     async def main() -> None:
         node = Node(FakeLogCluster(), "n1")
         await node.start()

@@ -31,7 +31,7 @@ from tests.unit.api.passing import create_token
 from tests.unit.api.security.test_api_auth import IDS, bearer
 from tests.unit.api.security.test_api_ca import init_ca
 
-VERSION = "0.3.0"  # fixed, so that the examples do not change with each release
+VERSION = "0.3.0"  # a fixed version, so that the examples do not change with each release
 WEB = {
     "count": 2,
     "image": "nginx:1.27-alpine",
@@ -212,7 +212,7 @@ async def tell(*, is_behind: bool = False) -> dict[str, Any]:
     """Run all steps and return each operation's request body, status and response.
 
     The result has the same format as examples.json. If `is_behind` is True, the node handles every
-    write with a stale copy of the initial state.
+    write using a stale copy of the initial state.
     """
     facts = [
         node_facts(
@@ -249,7 +249,8 @@ async def tell(*, is_behind: bool = False) -> dict[str, Any]:
             if path.endswith(("tokens", "codes")):
                 created_id = example["answer"].get("id") or example["answer"].get("code", "")
             examples.setdefault(operation(method, path), example)
-        for name in ("make_code", "sign_in"):  # these contain random secrets
+        # the examples for these operations contain random secrets
+        for name in ("make_code", "sign_in"):
             text = json.dumps(examples[name])
             examples[name] = json.loads(re.sub(r'("code"|"token"): "[^"]+"', r'\1: "…"', text))
         text = json.dumps(examples).replace(api.address, "10.0.0.1:7700")

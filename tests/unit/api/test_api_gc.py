@@ -108,7 +108,9 @@ async def test_gc_request_for_another_node_is_forwarded_to_it() -> None:
         assert (one.node_gc.asked, len(two.node_gc.asked)) == ([], 1)
 
 
-async def test_node_gc_command_with_plan_flag_lists_items_to_remove_and_keep() -> None:
+async def test_node_gc_command_with_plan_flag_lists_the_items_to_remove_and_the_items_to_keep() -> (
+    None
+):
     async with served() as api:
         down = api.world.state.node_names["n2"]
         api.world.do(c.SetNodeStatus(TERM, down, NodeStatus.DOWN, "gone"))
@@ -155,7 +157,7 @@ async def test_node_gc_command_repeats_until_done_and_lists_removed_items() -> N
         assert "nothing was removed" in (await cube(api, "node", "gc", "n1"))[2]
 
 
-async def test_node_gc_command_reports_problems_and_exits_with_1() -> None:
+async def test_node_gc_command_reports_problems_and_exits_with_code_1() -> None:
     async with served() as api:
         problem = "docker: the Docker Engine does not answer"
         api.node_gc.answers = [Cleaned(problems=(problem,))]
@@ -180,7 +182,7 @@ async def test_node_gc_command_explains_mistyped_arguments() -> None:
         assert api.node_gc.asked == []
 
 
-async def test_node_show_command_suggests_gc_when_disk_space_is_low() -> None:
+async def test_showing_a_node_suggests_garbage_collection_when_disk_space_is_low() -> None:
     async with served() as api:
         assert "node gc" not in (await cube(api, "node show n1"))[2]
         known = api.world.state.nodes[api.cluster.node_id()].facts

@@ -32,7 +32,7 @@ def push(world: Machine, digest: str, tag: str = "1", name: str = "shop/web", *p
 
 
 def with_shop(*, running: bool = True) -> World:
-    """Return a cluster in which two images were pushed as shop/web:1 and a job runs the first."""
+    """Return a cluster with two images pushed as shop/web:1 and a job that runs the first image."""
     world = World()
     push(world, ONE)
     spec = job_spec("shop", web=WEB)
@@ -117,7 +117,7 @@ async def test_an_image_is_found_by_name_tag_or_digest(name: str, digests: objec
             assert found["hint"] == digests
 
 
-async def test_an_image_is_removed_unless_a_job_needs_it() -> None:
+async def test_image_can_be_removed_unless_a_job_needs_it() -> None:
     async with served(with_shop()) as api:
         assert (await remove(api, "shop/web", 422))["hint"] == "DELETE /v1/images/shop/web:TAG"
         await remove(api, "shop/web:2", 404)
@@ -154,7 +154,7 @@ async def test_job_plan_replaces_only_the_task_group_whose_image_tag_was_pushed_
         assert (await plan("?edit=1&image=shop/web:1"))["changes"] == found["changes"]
 
 
-async def test_editing_a_job_keeps_its_image_digest_unless_image_parameter_is_given() -> None:
+async def test_editing_a_job_keeps_its_image_digest_unless_the_image_parameter_is_given() -> None:
     async with served(with_shop()) as api:
         tree: Json = render(job_spec("shop", web={**WEB, "count": 3}))
 
@@ -259,7 +259,9 @@ async def test_unchanged_job_is_redeployed_when_its_tag_points_to_a_new_image() 
         assert (await submit(one, spec))["changed"] is False
 
 
-async def test_tag_lookup_for_application_uses_host_login_only_with_a_grant() -> None:
+async def test_tag_lookup_uses_registry_credentials_of_the_host_only_if_the_application_has_permission() -> (
+    None
+):
     world = World()
     world.submit(job_spec("shop", web=FOLLOWED | {"image": "web:1", "docker": {"pull": "always"}}))
     [task] = world.assign("shop", "web", (0,), "n1")

@@ -369,7 +369,7 @@ async def test_leader_that_is_the_only_voter_is_shown_as_caught_up() -> None:
         assert voter.leader and voter.caught_up
 
 
-async def test_leadership_can_be_transferred_to_any_voter_or_to_a_named_one() -> None:
+async def test_leadership_can_be_transferred_to_any_voter_or_to_a_specific_voter() -> None:
     async with served() as api:
         n2 = api.world.state.node_names["n2"]
         async with api.client.post("/v1/raft/transfer") as response:

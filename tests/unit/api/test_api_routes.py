@@ -13,7 +13,7 @@ from tests.support.builders import TERM, World, job_spec
 
 
 def test_every_api_route_requires_the_expected_role() -> None:
-    """Add each new route to tests/security/route_roles.py after deciding which role may use it."""
+    """List each new route and the role that may use it in tests/security/route_roles.py."""
     table = [f"{route.method} {route.path}" for route in ROUTES]
     assert len(table) == len(set(table))
     assert {f"{route.method} {route.path}": str(route.role) for route in ROUTES} == RIGHTS
@@ -23,9 +23,10 @@ def test_only_expected_routes_are_public_and_viewer_routes_are_read_only() -> No
     open_paths = {route.path for route in ROUTES if route.role is Role.OPEN}
     enrolment_paths = {f"/v1/internal/{verb}" for verb in ("bootstrap", "ca", "enrol")}
     public_paths = {"/", "/ui", "/ui/", "/ui/{path:.+}", "/v1/openapi.json"}
-    # needs no token, because the request carries a secret sign-in code
+    # this route needs no API token, because the request carries a secret sign-in code
     public_paths.add("/v1/sign-in")
-    challenge = "/.well-known/acme-challenge/{token}"  # only the ACME server knows the token
+    # this route can be public, because only the ACME server knows the challenge token
+    challenge = "/.well-known/acme-challenge/{token}"
     assert open_paths == {*public_paths, challenge, "/v1/livez", "/v1/readyz"} | enrolment_paths
     for route in ROUTES:
         internal = route.path.startswith("/v1/internal/")

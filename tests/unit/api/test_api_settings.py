@@ -146,7 +146,9 @@ async def test_acme_settings_can_be_changed_disabled_and_reset() -> None:
         assert (await change(api, back))["settings"] == DEFAULTS
 
 
-async def test_cli_reads_the_private_acme_ca_from_a_file(tmp_path: Path) -> None:
+async def test_cli_reads_the_ca_certificate_of_a_private_acme_server_from_a_file(
+    tmp_path: Path,
+) -> None:
     file = tmp_path / "root.pem"
     file.write_text(CA)
     async with served() as api:

@@ -41,7 +41,7 @@ async def test_snapshot_download_contains_the_full_state_and_its_digest() -> Non
         assert (header.cluster_id, header.index, header.term) == ("cluster-1", state.index, 1)
         assert (header.jobs, header.nodes, header.tasks) == (1, 2, 40)
         assert header.saved_at_ms >= START_MS
-        # the barrier ensures that all earlier commits are included
+        # the Raft read barrier ensures that the snapshot includes all earlier commits
         assert api.cluster.barriers == 1
         assert api.shared.saves == 0
 

@@ -11,7 +11,8 @@ from tests.fakes.served import read, served
 from tests.support.builders import job_spec
 from tests.unit.api import story
 
-# This response also lists the Raft members as this node sees them, so it may differ.
+# The response to this request lists the Raft members as the responding node sees them, so it may
+# differ on a lagging node.
 MAY_DIFFER = {"transfer_leadership"}
 
 

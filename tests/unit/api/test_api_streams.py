@@ -28,7 +28,7 @@ Json = Any
 
 
 class Events:
-    """The client's side of an event stream."""
+    """The client side of an event stream."""
 
     def __init__(self, response: ClientResponse) -> None:
         self._response = response
@@ -140,7 +140,9 @@ async def test_event_stream_with_tail_option_starts_with_recent_events() -> None
             assert (await stream.next())[2]["job"] == "new"
 
 
-async def test_event_stream_waits_for_an_event_id_that_the_node_has_not_reached() -> None:
+async def test_event_stream_requested_from_a_future_event_id_waits_for_the_node_to_catch_up() -> (
+    None
+):
     settings = msgspec.structs.replace(SETTINGS, min_index_timeout_ms=10_000)
     async with served(settings=settings) as api:
         ahead = api.world.state.index + 1
@@ -164,7 +166,7 @@ async def test_idle_event_stream_sends_heartbeats() -> None:
         assert (await next_event)[1] == "job"
 
 
-async def test_all_events_of_a_large_log_entry_are_streamed() -> None:
+async def test_all_events_of_a_large_raft_log_entry_are_streamed() -> None:
     async with served() as api, events(api) as stream:
         api.world.do(c.RegisterNode(node_facts("big", 3, capacity=_large_capacity())))
         await stream.next()
@@ -195,7 +197,7 @@ async def output(api: Served, task: Task, query: str = "") -> str:
         return await response.text()
 
 
-async def test_task_logs_are_plain_text_and_query_options_reach_the_driver() -> None:
+async def test_task_logs_are_plain_text_and_query_options_are_passed_to_the_driver() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
         set_log_output(api, "one\n", "!two\n", "three")
@@ -281,7 +283,7 @@ async def test_following_logs_continues_after_a_task_restart_without_duplicate_l
         assert set(asked[2:]) <= {(task.id, both, None, START_MS + 5_001, True)}
 
 
-async def test_dropped_log_output_is_marked_at_the_point_where_it_was_lost() -> None:
+async def test_gap_in_task_logs_is_marked_where_the_output_was_dropped() -> None:
     async with served() as api:
         [task] = api.world.running(job_spec())
         lost = 12 << 20
@@ -417,7 +419,7 @@ async def test_streams_are_limited_in_number_and_closed_on_shutdown() -> None:
         await asyncio.wait_for(api.server.close(), 5)
 
 
-async def test_concurrent_requests_are_limited_but_heartbeats_and_livez_are_exempt() -> None:
+async def test_concurrent_requests_are_limited_except_for_heartbeats_and_liveness_checks() -> None:
     settings = msgspec.structs.replace(SETTINGS, requests_max=1, min_index_timeout_ms=10_000)
     async with served(settings=settings) as api:
         ahead = api.world.state.index + 1
@@ -433,7 +435,7 @@ async def test_concurrent_requests_are_limited_but_heartbeats_and_livez_are_exem
         await held
 
 
-def test_every_event_has_a_topic_to_filter_by() -> None:
+def test_every_event_has_a_topic_that_can_be_used_for_filtering() -> None:
     from typing import get_args
 
     from cube.api.handlers.events import TOPICS

@@ -94,7 +94,9 @@ async def test_removing_a_volume_in_use_by_a_container_is_rejected_with_a_hint()
         await remove(api, 502)
 
 
-async def test_volume_request_is_sent_to_down_node_only_if_gossip_reports_it_alive() -> None:
+async def test_volume_request_is_sent_to_a_node_marked_down_only_if_gossip_reports_it_alive() -> (
+    None
+):
     async with served() as api:
         down = api.world.state.node_names["n2"]
         async with api.client.get("/v1/nodes/n2/volumes") as response:
@@ -103,7 +105,7 @@ async def test_volume_request_is_sent_to_down_node_only_if_gossip_reports_it_ali
         async with api.client.get("/v1/nodes/n2/volumes") as response:
             found = await read(response, 503)
         assert "n2 is down" in str(found)
-        # the node may be down due to a full disk, which removing volumes would fix
+        # the node may be down because its disk is full, and removing volumes would free up space
         api.cluster.heard.add(down)
         async with api.client.get("/v1/nodes/n2/volumes") as response:
             assert "127.0.0.1:7702" in str(await read(response, 503))

@@ -39,7 +39,7 @@ async def test_voter_is_demoted_before_its_node_is_removed() -> None:
         assert node_id not in api.world.state.nodes
 
 
-async def test_removing_running_node_is_rejected_and_node_stays_a_voter() -> None:
+async def test_removing_a_running_node_is_rejected_and_the_node_remains_a_voter() -> None:
     async with served() as api:
         await api.problem("DELETE", "/v1/nodes/n2", 409)
         assert api.cluster.votes_removed == []
@@ -54,7 +54,7 @@ async def test_peer_can_ask_leader_to_remove_a_voter() -> None:
     await peers.close()
 
 
-async def test_peer_can_request_leader_transfer_and_replication_progress() -> None:
+async def test_peer_can_request_a_leadership_transfer_and_query_replication_progress() -> None:
     peers = HttpPeers()
     async with served() as api:
         await peers.transfer(api.address, NodeId("n9"))
@@ -83,7 +83,7 @@ async def test_cluster_status_includes_warnings() -> None:
 
 
 async def test_node_cannot_be_removed_while_it_may_still_be_running_a_singleton_task() -> None:
-    """Removing the node would delete the task's record, so a second instance would start."""
+    """Removing the node would delete the task's record, so the task would be started twice."""
     async with served() as api:
         [task] = api.world.running(
             job_spec(web={"at_most_one": True, "on_partition": "stop"}), "n2"
@@ -109,7 +109,7 @@ async def test_compromised_leader_is_removed_even_though_it_is_up() -> None:
 
 
 @pytest.mark.parametrize(("name", "reason"), [("n1", "itself"), ("n2", "no quorum")])
-async def test_removal_of_compromised_node_is_rejected_if_sent_to_that_node_or_it_breaks_quorum(
+async def test_compromised_node_cannot_be_removed_through_its_own_api_or_if_quorum_would_be_lost(
     name: str, reason: str
 ) -> None:
     async with served() as api:

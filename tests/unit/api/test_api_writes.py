@@ -82,7 +82,7 @@ async def test_validating_a_job_does_not_change_state() -> None:
         await api.problem("POST", "/v1/jobs/validate", 422, json={"name": "x"})
 
 
-async def test_write_with_failing_etag_precondition_is_rejected() -> None:
+async def test_write_is_rejected_when_its_etag_precondition_fails() -> None:
     async with served() as api:
         await submit(api, 412, If_Match='"1"')
         await submit(api, 201, If_None_Match="*")
@@ -109,7 +109,8 @@ async def test_idempotency_key_deduplicates_retries_and_rejects_a_different_body
         problem = await submit(api, 409, HELLO.replace(b"2", b"3"), Idempotency_Key="k1")
         assert problem["code"] == "key_reused"
         body = {"group": "web", "count": 7}
-        headers = {"Idempotency-Key": "k1"}  # the same key on another path is a separate request
+        # reusing the idempotency key on another path counts as a separate request
+        headers = {"Idempotency-Key": "k1"}
         async with api.client.post("/v1/jobs/hello/scale", json=body, headers=headers) as response:
             assert response.status == 200
         async with api.client.delete("/v1/jobs/hello", headers=headers) as response:

@@ -54,7 +54,8 @@ async def test_event_loop_keeps_running_while_request_body_is_parsed(
     ticker = Ticker()
     decoded = tree_text.decoded
 
-    def slow(data: bytes) -> str:  # every parser calls this first
+    # every parser starts by calling the function that this one replaces
+    def slow(data: bytes) -> str:
         ticker.wait()
         return decoded(data)
 
@@ -68,7 +69,9 @@ async def test_event_loop_keeps_running_while_request_body_is_parsed(
         assert answer.status in (200, 201), await answer.text()
 
 
-async def test_fair_queue_alternates_between_callers_and_limits_each_callers_backlog() -> None:
+async def test_fair_queue_alternates_between_callers_and_limits_the_backlog_of_each_caller() -> (
+    None
+):
     queue, order = FairQueue(own_max=3), list[str]()
     begun = asyncio.Event()
 
@@ -88,7 +91,8 @@ async def test_fair_queue_alternates_between_callers_and_limits_each_callers_bac
         assert order == []
     await asyncio.gather(*greedy, modest)
     assert order == ["greedy", "modest", "greedy", "greedy"]
-    await ask("greedy", size=100)  # an oversized request is accepted if it is the caller's only one
+    # an oversized request is accepted if the caller has no other request in the queue
+    await ask("greedy", size=100)
     assert order[-1] == "greedy"
 
 
@@ -123,7 +127,10 @@ async def test_excess_plan_requests_from_one_caller_are_rejected() -> None:
 async def test_malicious_request_bodies_are_handled_without_hanging_or_server_error(
     name: str,
 ) -> None:
-    """Each body must be handled within the test timeout. Some of them used to take hours."""
+    """Each request body must be handled within the test timeout.
+
+    Some of these bodies used to take hours to process.
+    """
     sent = TEXTS[name]
     async with served() as api:
         request = api.client.post(

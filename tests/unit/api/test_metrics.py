@@ -58,7 +58,8 @@ async def test_leader_exports_cluster_metrics_and_every_node_exports_node_metric
     )
     assert samples[sample_key("cube_task_memory_bytes", job="shop", task="shop.web.1")] == 3 << 20
     names = {figure.name for figure in METRICS if figure.of_cluster}
-    names -= {"cube_site_certificate_expiry_timestamp_seconds"}  # this cluster has no sites
+    # this cluster serves no websites, so it has no site certificates
+    names -= {"cube_site_certificate_expiry_timestamp_seconds"}
     assert names <= {name for name, _ in samples}
     assert not names & {name for name, _ in follower_samples}
     for answer, leads in ((samples, 1), (follower_samples, 0)):
@@ -67,7 +68,7 @@ async def test_leader_exports_cluster_metrics_and_every_node_exports_node_metric
         assert answer[sample_key("cube_node_memory_bytes", kind="used")] == 2 << 30
 
 
-async def test_http_request_metrics_record_count_per_route_and_latency_per_request_type() -> None:
+async def test_http_metrics_count_requests_by_route_and_record_latency_by_request_type() -> None:
     async with served() as api:
         await api.problem("GET", "/v1/jobs/none", 404)
         await api.problem("GET", "/nowhere/at/all", 404)
@@ -93,7 +94,7 @@ async def test_http_request_metrics_record_count_per_route_and_latency_per_reque
         (ExplanationKind.FAILING, ("memory",), "failing"),
     ],
 )
-async def test_pending_tasks_are_labelled_with_the_most_common_reason(
+async def test_pending_task_metric_is_labelled_with_the_most_common_reason_for_waiting(
     kind: ExplanationKind, codes: tuple[str, ...], reason: str
 ) -> None:
     async with served() as api:
@@ -113,7 +114,7 @@ async def test_pending_tasks_are_labelled_with_the_most_common_reason(
     )
 
 
-async def test_pending_reasons_are_computed_for_a_limited_number_of_jobs() -> None:
+async def test_reasons_why_tasks_are_pending_are_computed_for_a_limited_number_of_jobs() -> None:
     async with served() as api:
         for number in range(EXPLAINED_MAX + 5):
             name = f"j{number:02}"
@@ -141,7 +142,7 @@ async def test_task_metrics_tolerate_duplicate_task_names_and_engine_failure() -
     new = next(task for task in world.state.tasks.values() if task.id != old.id)
     world.report(new, TaskState.RUNNING, health=Health.HEALTHY)
     async with served(world) as api:
-        samples = await scrape(api)  # asserts that no sample is duplicated
+        samples = await scrape(api)  # scrape() asserts that no sample is duplicated
         assert sample_key("cube_task_memory_bytes", job="shop", task="shop.web.0") in samples
         api.local_tasks.failure = DriverFailed("engine_down", "no engine", transient=True)
         assert "cube_task_memory_bytes" not in {name for name, _ in await scrape(api)}
@@ -202,7 +203,7 @@ def test_restart_and_oom_kill_counters_are_updated_from_task_status_reports() ->
     assert measured(measures, "cube_task_oom_kills_total", job="shop") == 3
 
 
-def test_oom_kill_is_counted_when_driver_reports_no_kill_count() -> None:
+def test_oom_kill_is_counted_even_if_the_driver_does_not_report_the_number_of_kills() -> None:
     world, measures = World(), RecordedMetrics()
     [task] = world.running(job_spec())
     killed = msgspec.structs.replace(task, attempt=2, restarts=1, oom_killed=True)
@@ -223,7 +224,7 @@ def test_leader_change_counter_ignores_the_first_election() -> None:
 
 
 def test_documented_metrics_match_exported_metrics() -> None:
-    """The labels, type, exporting node and help text of each metric must match."""
+    """Each metric's documented labels, type, exporting node and help text must be correct."""
     exported = {}
     for metric_spec in METRICS:
         type_ = "counter" if metric_spec.counts else "gauge"

@@ -107,8 +107,8 @@ def test_openapi_parameter_descriptions_match_the_parameters_that_routes_accept(
     assert all(shared[f"path.{name}"]["schema"]["examples"] for name in PATHS)
 
 
-def test_forwarded_get_routes_document_a_502_response() -> None:
-    """Every GET route under a node or task may be forwarded to another node."""
+def test_openapi_document_lists_a_502_response_for_get_routes_that_may_be_forwarded() -> None:
+    """Any GET request for a resource under a node or task may be forwarded to another node."""
     for route in described(ROUTES):
         if route.method == "GET" and re.search(r"/{(node|task)}/", route.path):
             responses = api_document()["paths"][route.path]["get"]["responses"]
@@ -143,7 +143,7 @@ def test_every_openapi_example_matches_its_schema(
         (f"{place}/responses/{status}", answer.get("content", {}))
         for status, answer in operation["responses"].items()
     ]
-    count = 0  # number of examples
+    count = 0  # the number of examples found so far
     for pointer, content in contents:
         for media, media_type in content.items():
             if "example" in media_type:

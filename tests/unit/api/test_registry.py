@@ -162,11 +162,13 @@ async def test_multi_platform_image_can_be_pushed(api: Served) -> None:
     stored = api.world.state.repositories["web"].image("1")
     assert stored is not None
     assert stored.platforms == ("linux/amd64", "linux/arm64")
-    # the index, its manifests, their configs and the layers
+    # the blobs are one index, two manifests, two image configs and two layers
     assert len(stored.blobs) == 1 + 2 + 2 + 2
 
 
-async def test_manifest_referenced_only_by_an_index_is_served(api: Served) -> None:
+async def test_manifest_that_is_referenced_only_by_an_image_index_can_be_pulled(
+    api: Served,
+) -> None:
     part = image(LAYER_1)
     await push(api.client, "web", "1", index(part))
     repository = api.world.state.repositories["web"]
@@ -317,7 +319,7 @@ async def test_image_used_by_a_job_cannot_be_deleted(api: Served) -> None:
 async def test_local_blob_is_served_with_sendfile(
     api: Served, blobs: FakeBlobs, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    data = bytes(range(256)) * 40_000  # large enough to be sent in three slices
+    data = bytes(range(256)) * 40_000  # this blob is large enough to be sent in three parts
     digest = await blobs.put(data)
     file = tmp_path / "blob"
     file.write_bytes(data)
@@ -349,7 +351,7 @@ async def test_blob_is_still_served_when_sendfile_fails(
     assert (await fetch(api.client, "GET", f"/v2/web/blobs/{digest}"))[1] == data
 
 
-async def test_push_fails_when_token_is_removed_during_replication(
+async def test_push_fails_when_its_token_is_removed_while_the_image_is_being_replicated(
     guarded: Served, blobs: FakeBlobs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def slow(_: object) -> Secured:
@@ -393,7 +395,7 @@ def test_unsatisfiable_byte_range_returns_416(header: str) -> None:
     assert (found.value.status, found.value.headers["Content-Range"]) == (416, "bytes */10")
 
 
-async def test_upload_is_written_in_fixed_size_pieces(api: Served, blobs: FakeBlobs) -> None:
+async def test_uploaded_blob_is_written_in_fixed_size_chunks(api: Served, blobs: FakeBlobs) -> None:
     data = b"0123456789" * 300_000
 
     async def drops() -> AsyncIterator[bytes]:
@@ -523,7 +525,7 @@ async def test_loopback_registry_rejects_reads_without_valid_login(
         assert (await fetch(local, "GET", path))[0].status == 404
 
 
-async def test_engine_password_allows_only_reads_on_the_loopback_port(
+async def test_container_engine_password_grants_only_read_access_on_the_loopback_registry_port(
     guarded: Served, local: Client
 ) -> None:
     await push(guarded.client, "web", "1", image(LAYER_1), **bearer(IDS["operator"]))
@@ -540,7 +542,9 @@ async def test_engine_password_allows_only_reads_on_the_loopback_port(
         await expect_error(local, method, f"/v2/web/{path}", 403, "DENIED", headers=login)
 
 
-async def test_loopback_registry_rejects_foreign_host_and_origin_headers(local: Client) -> None:
+async def test_loopback_registry_rejects_host_and_origin_headers_that_name_another_site(
+    local: Client,
+) -> None:
     for headers, status in (
         ({"Host": "evil.example"}, 421),
         ({"Origin": "http://evil.example"}, 403),
@@ -578,7 +582,7 @@ async def test_image_transfers_have_a_separate_concurrency_limit(blobs: FakeBlob
         assert (await fetch(api.client, "GET", "/v2/"))[0].status == 200
 
 
-async def test_node_without_blob_store_returns_explanatory_503() -> None:
+async def test_node_without_a_blob_store_returns_503_with_an_explanation() -> None:
     async with served() as api:
         message = await expect_error(api.client, "GET", "/v2/web/manifests/1", 503, "UNAVAILABLE")
         assert message == "this node does not store images"

@@ -49,7 +49,10 @@ def with_extra_key(key: str, value: object) -> Image:
 
 
 def index_of_blob(entry: Image, media_type: str) -> Image:
-    """Return an index whose only entry is uploaded as a blob, and so is not checked on its own."""
+    """Return an image index whose only entry is uploaded as a blob.
+
+    Unlike a manifest, a blob is not validated when it is uploaded.
+    """
     data = index(manifests=[descriptor(entry.data, media_type)]).data
     return Image(data, OCI_INDEX, blobs=[entry.data, *entry.blobs])
 
@@ -75,7 +78,7 @@ ATTACKS = {
 
 
 @pytest.mark.parametrize("attack", ATTACKS)
-async def test_application_cannot_push_image_that_names_layers_it_does_not_have(
+async def test_application_cannot_push_an_image_that_references_layers_it_does_not_have(
     api: Served, attack: str
 ) -> None:
     response = await push(api.client, "shop/web", "1", ATTACKS[attack], **LOGIN)
@@ -83,13 +86,13 @@ async def test_application_cannot_push_image_that_names_layers_it_does_not_have(
     assert not api.world.state.repositories
 
 
-async def test_application_can_push_plain_and_gzip_layers(api: Served) -> None:
+async def test_application_can_push_both_uncompressed_and_gzipped_layers(api: Served) -> None:
     plain = image(b"plain", PACKED, PACKED, diff_ids=[*map(digest_of, (b"plain", OWN, OWN))])
     both = index(plain, image(PACKED, arch="arm64", diff_ids=[digest_of(OWN)]))
     assert (await push(api.client, "shop/web", "1", both, **LOGIN)).status == 201
 
 
-async def test_push_is_rejected_when_layers_together_exceed_the_unpacked_limit(
+async def test_push_is_rejected_when_the_total_unpacked_size_of_the_layers_exceeds_the_limit(
     api: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(app_images, "UNPACKED_BYTES_MAX", len(OWN))
@@ -99,7 +102,9 @@ async def test_push_is_rejected_when_layers_together_exceed_the_unpacked_limit(
 
 
 @pytest.mark.parametrize("piece_bytes", [2, 1000, 1 << 20])
-def test_diff_id_covers_all_gzip_members_for_any_piece_size(piece_bytes: int) -> None:
+def test_layer_digest_covers_all_concatenated_gzip_streams_regardless_of_chunk_size(
+    piece_bytes: int,
+) -> None:
     members = (bytes(3 << 20), OWN)
     packed = b"".join(map(gzip.compress, members))
     hasher = LayerHasher(4 << 20)
@@ -118,7 +123,7 @@ async def test_layer_that_contains_a_manifest_is_not_served_as_a_manifest(api: S
 
 
 @pytest.mark.parametrize("role", ["config", "manifest"])
-async def test_large_layer_is_not_read_into_memory_when_listed_again_with_a_small_size(
+async def test_large_layer_is_not_read_into_memory_when_another_reference_understates_its_size(
     api: Served, role: str
 ) -> None:
     large = image().data + b" " * MANIFEST_BYTES_MAX
@@ -130,13 +135,13 @@ async def test_large_layer_is_not_read_into_memory_when_listed_again_with_a_smal
     assert f"has {len(large)} bytes, not 1" in await response.text()
 
 
-async def test_configuration_that_is_slow_to_decode_is_rejected(api: Served) -> None:
+async def test_image_configuration_that_would_be_slow_to_decode_is_rejected(api: Served) -> None:
     slow = with_config(json.dumps({"history": [[[]]] * 100_000}))
     response = await push(api.client, "shop/web", "1", slow, **LOGIN)
     assert "too many JSON values" in await response.text()
 
 
-async def test_concurrent_pushes_use_one_thread_at_a_time(
+async def test_concurrent_image_pushes_use_at_most_one_worker_thread_at_a_time(
     api: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     running, counts = 0, list[int]()

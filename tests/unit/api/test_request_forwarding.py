@@ -55,7 +55,7 @@ async def two_guarded() -> AsyncIterator[tuple[Served, Served, list[Headers]]]:
         yield first, second, received
 
 
-async def test_forwarded_requests_never_contain_the_users_token() -> None:
+async def test_forwarded_requests_never_contain_the_token_of_the_user() -> None:
     async with two_guarded() as (first, second, received):
         [task] = first.world.running(job_spec(), "n2")
         set_log_output(second, "x\n")
@@ -81,7 +81,7 @@ async def test_forwarded_requests_never_contain_the_users_token() -> None:
         for headers in received:
             text = str(headers)
             assert "Authorization" not in headers and SECRET.hex() not in text
-        # No ticket is sent for routes that a node may call with its own identity.
+        # No forwarding credential is sent for routes that a node may call under its own identity.
         assert [TICKET in headers for headers in received] == [False] * 4 + [True] * 3
         [caller] = second.local_tasks.callers
         assert caller == ExecCaller(f"token:{IDS['operator']}", "operator", "", "127.0.0.1", "n1")
@@ -127,7 +127,7 @@ def ticket(first: Served, second: Served, request_path: str, **changes: object) 
         ({"made_at_ms": TICKET_LIFETIME_MS + 1_000}, 403, "clocks"),
     ],
 )
-async def test_forwarded_request_credential_is_bound_to_one_request_sender_and_recipient(
+async def test_credential_for_a_forwarded_request_is_valid_for_only_one_request_sender_and_recipient(
     changes: dict[str, object], status: int, said: str
 ) -> None:
     async with two_guarded() as (first, second, _):
@@ -196,7 +196,7 @@ async def test_node_that_lacks_the_key_to_verify_a_forwarded_request_returns_ret
         assert found["code"] == "behind"
 
 
-async def test_forwarded_exec_ends_when_forwarding_node_is_removed() -> None:
+async def test_forwarded_exec_session_ends_when_the_forwarding_node_is_removed() -> None:
     async with two_guarded() as (first, second, _):
         [task] = first.world.running(job_spec(), "n2")
         async with command(first, task.id, "hang", headers=bearer(IDS["operator"])) as socket:
@@ -210,7 +210,9 @@ async def test_forwarded_exec_ends_when_forwarding_node_is_removed() -> None:
             await until(lambda: session.is_closed)
 
 
-async def test_forwarding_node_ends_exec_on_token_expiry_if_target_node_lags() -> None:
+async def test_forwarding_node_ends_exec_session_when_the_token_expires_even_if_the_target_node_lags() -> (
+    None
+):
     async with two_guarded() as (first, second, _):
         [task] = first.world.running(job_spec(), "n2")
         create = create_token(TokenRole.OPERATOR, SECRET, "0000001c")

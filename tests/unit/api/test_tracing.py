@@ -20,7 +20,8 @@ GOOD = f"00-{TRACE}-{PARENT}-01"
     [
         (GOOD, GOOD),
         (f"00-{TRACE}-{PARENT}-00", f"00-{TRACE}-{PARENT}-00"),
-        (f"cc-{TRACE}-{PARENT}-03", GOOD),  # future version: keep the known fields
+        # the header has a future version, so only the known fields are kept
+        (f"cc-{TRACE}-{PARENT}-03", GOOD),
         (f"cc-{TRACE}-{PARENT}-01-what-the-future-will-be-like", GOOD),
         (f"cc-{TRACE}-{PARENT}-01.what", None),
         (f"00-{TRACE}-{PARENT}-01-more", None),
@@ -40,7 +41,7 @@ def test_traceparent_is_accepted_or_ignored_as_the_standard_requires(
     assert (None if trace is None else trace.parent) == goes_on
 
 
-def test_duplicate_traceparent_is_ignored_and_tracestates_are_joined() -> None:
+def test_duplicate_traceparent_headers_are_ignored_and_tracestate_headers_are_joined() -> None:
     assert trace_of(CIMultiDict([("traceparent", GOOD), ("traceparent", GOOD)])) is None
     headers = [("Traceparent", GOOD), ("tracestate", "a=1"), ("tracestate", "b=2")]
     trace = trace_of(CIMultiDict(headers))
@@ -49,7 +50,7 @@ def test_duplicate_traceparent_is_ignored_and_tracestates_are_joined() -> None:
     assert long is not None and long.state == ""
 
 
-def test_request_id_is_the_header_value_or_else_the_trace_id_or_else_a_generated_id() -> None:
+def test_request_id_is_taken_from_the_header_or_the_trace_id_before_one_is_generated() -> None:
     assert context_of(CIMultiDict(), "ours").request_id == "ours"
     assert context_of(CIMultiDict(traceparent=GOOD), "ours").request_id == TRACE
     both = CIMultiDict({"traceparent": GOOD, "X-Request-Id": "theirs"})

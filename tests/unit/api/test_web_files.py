@@ -17,7 +17,9 @@ VENDOR = WEB / "vendor"
 PAGE_BYTES_MAX = 250 * 1024
 
 
-async def test_every_dashboard_path_serves_index_page_with_strict_csp() -> None:
+async def test_every_dashboard_path_serves_the_index_page_with_a_strict_content_security_policy() -> (
+    None
+):
     async with served() as api:
         async with api.client.get("/", allow_redirects=False) as response:
             assert response.status == 302 and response.headers["Location"] == "/ui/"

@@ -29,7 +29,7 @@ def test_crashed_loop_is_logged_and_restarted_with_exponential_backoff(
     assert "a bug" in caplog.text
 
 
-def test_restart_backoff_resets_after_loop_runs_for_a_long_time() -> None:
+def test_restart_backoff_is_reset_after_a_loop_has_run_for_a_long_time() -> None:
     at_s: list[float] = []
 
     async def run() -> None:
@@ -55,7 +55,7 @@ def test_cancelled_loop_is_not_restarted() -> None:
     run_virtual(main())
 
 
-def test_crashing_loop_is_reported_as_failing_until_it_stays_up() -> None:
+def test_crashing_loop_is_reported_as_failing_until_it_keeps_running_without_a_crash() -> None:
     supervisor = LoopSupervisor()
     failures: list[str] = []
 

@@ -81,7 +81,7 @@ async def test_job_task_and_node_names_are_completed_from_the_cluster(
             assert sorted(name for name, _ in found.found) == names, line
 
 
-def test_completion_is_empty_when_cluster_is_unreachable() -> None:
+def test_shell_completion_offers_no_candidates_when_the_cluster_is_unreachable() -> None:
     for words in (
         "--addr 127.0.0.1:1 ps",
         "--addr ftp://x ps",

@@ -75,7 +75,7 @@ def test_copying_a_file_overwrites_the_destination_file(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["copy", ""])
 def test_archive_of_directory_contents_is_unpacked_completely(tmp_path: Path, name: str) -> None:
-    """This is the archive that tar produces for `cube cp TASK:. copy`."""
+    """The test uses the kind of archive that tar produces for `cube cp TASK:. copy`."""
     source = make_source(tmp_path)
     source.chmod(0o777)
     tar_run = subprocess.run(
@@ -118,7 +118,7 @@ def test_sparse_file_in_archive_is_rejected(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-Member = tuple[str, bytes, str]  # name, type, link
+Member = tuple[str, bytes, str]  # the name, type and link target of an archive member
 
 
 def header_then_zeros(kind: bytes, size: int, limit: int) -> IO[bytes]:
@@ -158,8 +158,10 @@ def test_huge_tar_header_is_rejected_before_it_is_read(tmp_path: Path, kind: byt
 
 
 def test_sparse_tar_entries_are_rejected_before_their_metadata_is_read(tmp_path: Path) -> None:
-    """Both formats are tested. Old GNU sparse maps span several header blocks, and PAX sparse maps
-    are stored at the start of the file data.
+    """Both sparse file formats are tested.
+
+    In the old GNU format, the map of data regions spans several header blocks. In the PAX format,
+    the map is stored at the start of the file data.
     """
     old = tarfile.TarInfo("x")
     old.type = tarfile.GNUTYPE_SPARSE
@@ -254,7 +256,7 @@ def test_symlink_pointing_outside_destination_is_skipped_and_other_files_are_cop
     assert counts.left_out == [f"top/a -> {link}", "top/b -> top/a"]
     copy = inside / "copy"
     assert not (copy / "a").is_symlink()
-    # the file is written to a regular directory that has the link's name
+    # the link was skipped, so the file is written to a regular directory of the same name
     assert (copy / "a" / "evil").read_bytes() == b"evil"
     assert sorted(path.name for path in copy.iterdir()) == ["a", "here", "z"]
     assert {path.name for path in tmp_path.iterdir()} == {"inside"}
@@ -276,7 +278,8 @@ def test_unpack_does_not_write_through_an_existing_symlink(tmp_path: Path) -> No
     with pytest.raises(ArchiveRefused):
         unpack(archive(("top/d/secret", FILE, "")), inside, "copy")
     (inside / "copy" / "f").symlink_to(tmp_path / "secret")
-    unpack(archive(("top/f", FILE, "")), inside, "copy")  # replaces the link
+    # this replaces the symlink instead of writing through it
+    unpack(archive(("top/f", FILE, "")), inside, "copy")
     assert (tmp_path / "secret").read_text() == "mine"
     assert (inside / "copy" / "f").read_bytes() == b"evil"
 

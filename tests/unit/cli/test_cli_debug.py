@@ -119,12 +119,13 @@ async def test_existing_bundle_file_is_reported_before_contacting_the_cluster(
     tmp_path: Path,
 ) -> None:
     (tmp_path / "x").touch()
-    async with served() as api:  # the later --addr overrides this server's address
+    # the command never contacts this server, because the --addr option below overrides its address
+    async with served() as api:
         code, _, err = await cube(api, f"debug bundle {tmp_path}/x --addr 127.0.0.1:1 -o json")
     assert code == 5, err
 
 
-def test_redacting_a_job_spec_keeps_image_names_secret_names_and_counts_visible() -> None:
+def test_redacting_a_job_spec_preserves_counts_and_the_names_of_images_and_secrets() -> None:
     spec = render(parse_toml(WHOLE_PAGE.read_bytes()))
     shown = json.dumps(Redactor().spec(spec))
     for text in (

@@ -37,7 +37,8 @@ from tests.unit.api.passing import create_token
 from tests.unit.api.security.test_api_auth import IDS
 from tests.unit.cli.images.test_cli_images import ONE, push
 
-# Commands that ask for confirmation, with arguments that would destroy something in `scene`.
+# Commands that ask for confirmation, each with arguments that would destroy something in the
+# `scene` fixture.
 ASKS = {
     "agent uninstall": "--stop-tasks",
     "cluster recover": "--data-dir survivor",
@@ -58,7 +59,7 @@ ASKS = {
     "volume recover": "lost --empty",
     "volume rm": "unclaimed",
 }
-# Commands that need no confirmation, grouped by the reason.
+# Commands that need no confirmation, grouped by the reason why they are safe.
 DOES_NOT_ASK = {
     "it only reads": """
         app ls, completion, config ls, config show, config versions, context ls, context show,
@@ -85,7 +86,7 @@ DOES_NOT_ASK = {
     "the user names the program that it runs": "exec",
 }
 # The API never asks for confirmation, so each destructive route is mapped to the CLI command that
-# asks.
+# prompts the user before calling it.
 DESTRUCTIVE_ROUTES = {
     "DELETE /v1/configs/{name}": "config rm",
     "DELETE /v1/images/{image:.+}": "image rm",
@@ -167,7 +168,7 @@ class Scene:
         )
 
     def contents(self) -> object:
-        """Return everything that a command could change."""
+        """Return a snapshot of all state, volumes and files that a command could change."""
         files = {
             path: path.read_bytes()
             for path in self.directory.rglob("*")
@@ -214,7 +215,7 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
 
 
 @pytest.mark.parametrize("command", ASKS)
-async def test_destructive_command_without_terminal_exits_with_2_and_changes_nothing(
+async def test_destructive_command_without_a_terminal_exits_with_code_2_and_changes_nothing(
     scene: Scene, command: str
 ) -> None:
     before = scene.contents()

@@ -49,7 +49,7 @@ async def test_events_command_prints_filtered_past_events_and_exits() -> None:
         assert (await cube(api, "events", "--topic", "jobs"))[0] == 2
 
 
-async def test_events_caused_by_a_user_show_the_actor() -> None:
+async def test_events_caused_by_a_user_show_who_caused_them() -> None:
     async with served() as api:
         api.world.do(c.CreateToken("0000abcd", b"a" * 32, TokenRole.OPERATOR))
         for body in (
@@ -68,7 +68,7 @@ async def test_events_caused_by_a_user_show_the_actor() -> None:
         assert "leader" not in (await cube(api, "events", "--tail", "1"))[1]
 
 
-async def test_events_follow_flag_streams_new_events() -> None:
+async def test_events_command_with_follow_flag_streams_new_events() -> None:
     async with served() as api:
         api.world.submit(job_spec("one"))
         command = [

@@ -68,7 +68,7 @@ async def test_commands_in_json_mode_print_only_valid_json_to_stdout(
             lines = out.splitlines()
             if err.startswith("error: "):
                 assert code, command
-            # these print zero or more JSON lines
+            # `logs` and `events` print one JSON line per item, so their output may be empty
             if code == 0 and command.split()[0] not in ("logs", "events"):
                 assert out, f"{command}: {err}"
             if len(lines) > 1 and lines[0].strip() in "{[":
@@ -76,7 +76,7 @@ async def test_commands_in_json_mode_print_only_valid_json_to_stdout(
             assert all(isinstance(json.loads(line), dict) for line in lines), command
 
 
-def test_json_output_test_covers_every_command() -> None:
+def test_every_command_is_covered_by_the_test_of_json_output() -> None:
     every = {
         f"{name} {subcommand}".strip()
         for name, subcommands in tree(make_root()).items()

@@ -1,4 +1,4 @@
-"""Tests that `cube login` sends tokens safely, and tests for selecting the `cube dev` cluster."""
+"""Tests for how `cube login` protects tokens and how the CLI selects the `cube dev` cluster."""
 
 from __future__ import annotations
 

@@ -62,7 +62,7 @@ async def test_logs_of_a_job_or_group_are_prefixed_with_task_names() -> None:
         assert "no job nope" in await logs(api, "nope/web", code=4)
 
 
-async def test_logs_of_a_version_include_finished_tasks() -> None:
+async def test_logs_of_a_specific_job_version_include_its_finished_tasks() -> None:
     async with served() as api:
         [first] = api.world.running(job_spec())
         api.world.report(first, TaskState.FAILED, released=True)
@@ -88,7 +88,7 @@ async def test_logs_command_skips_replaced_tasks_by_default_and_applies_tail_per
         assert json.loads(await logs(api, old.id, "-o", "json"))["id"] == old.id
 
 
-async def test_logs_command_fails_when_a_nodes_logs_cannot_be_read() -> None:
+async def test_logs_command_fails_when_the_logs_on_one_node_cannot_be_read() -> None:
     async with served() as api:
         api.world.running(job_spec(), "n2")
         assert "cube: n2: " in await logs(api, "shop", code=1)
@@ -200,7 +200,7 @@ async def test_control_characters_are_sanitized_on_terminals_but_not_in_pipes() 
         assert b"\x1b]0;evil" in await on_terminal(api, "shop", "--raw")
 
 
-async def test_bytes_that_are_not_utf8_reach_a_pipe_unchanged() -> None:
+async def test_log_bytes_that_are_not_valid_utf8_are_written_to_a_pipe_unchanged() -> None:
     async with served() as api:
         api.world.running(job_spec())
         api.local_tasks.chunks = [LogChunk("stdout", b"caf\xe9\n", START_MS)]

@@ -23,8 +23,8 @@ def test_malformed_token_is_never_printed(
     code = root.run(words)
     err = capsys.readouterr().err
     assert "heim" not in err
-    # A trailing carriage return from a Windows file is not part of the token. Also, `cube login`
-    # needs no token over plain HTTP.
+    # Two cases are accepted. A trailing carriage return from a Windows file is stripped from the
+    # token, and `cube login` needs no token over plain HTTP.
     is_accepted = token.strip() == "cube_geheim" or command == "login"
     assert (code == USAGE) is not is_accepted
     assert is_accepted or "API token" in err
@@ -71,7 +71,7 @@ def test_run_command_does_not_silently_ignore_a_misplaced_command_argument(
 
 @pytest.mark.parametrize("words", ["logs web --tail", "events --tail", "logs web -n"])
 @pytest.mark.parametrize("number", ["x", "-1", "1.5", "²", "9" * 40])
-def test_invalid_tail_count_error_states_the_allowed_range(
+def test_error_for_an_invalid_tail_count_states_the_allowed_range(
     words: str, number: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert root.run([*words.split(), number]) == USAGE

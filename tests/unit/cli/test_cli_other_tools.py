@@ -81,7 +81,7 @@ def test_cube_up_suggests_running_the_local_compose_file(
 
 
 @pytest.mark.parametrize("word", sorted(EQUIVALENT_COMMANDS))
-def test_every_suggestion_names_an_existing_command(word: str) -> None:
+def test_every_suggested_command_exists(word: str) -> None:
     assert word not in TREE, "a command of this name exists: this line is never read"
     _, name, *rest = (suggest([word], TREE) or "cube status").split()
     assert name in TREE
@@ -111,7 +111,7 @@ def test_help_command_shows_usage_of_the_given_command(capsys: pytest.CaptureFix
     assert "cube status" in capsys.readouterr().err
 
 
-def test_help_command_with_extra_argument_suggests_using_the_help_flag(
+def test_help_command_with_an_extra_argument_suggests_the_help_flag(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     assert root.run(["help", "ps", "web"]) == 2

@@ -1,4 +1,7 @@
-"""Tests for the accepted formats of names, numbers and times, and for the lost quorum warning."""
+"""Tests for the accepted formats of names, numbers and times.
+
+The module also tests the warning that is shown when the quorum is lost.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +64,8 @@ async def test_group_and_task_names_are_accepted_in_every_supported_format() -> 
         for words, code, expected in (
             ("logs shop.web", 0, "shop.web.0@n1"),
             ("logs shop/web", 0, "shop.web.1@n1"),
-            ("logs web.shop", 0, "shop.web.1@n1"),  # the form shown by `cube service ls`
+            # `cube service ls` shows names in this group.job form
+            ("logs web.shop", 0, "shop.web.1@n1"),
             ("logs shop.wab", 4, "did you mean web?"),
             ("logs nope.web", 4, "no job nope"),
             ("logs shop --since 5min", 2, "is not a duration"),
@@ -131,7 +135,7 @@ async def test_commands_warn_once_on_stderr_when_quorum_is_lost(
         ("config show nix", "cube config ls"),
     ],
 )
-async def test_not_found_hints_from_the_api_are_shown_as_cli_commands(
+async def test_api_hints_about_missing_resources_are_shown_as_cli_commands(
     words: str, hint: str
 ) -> None:
     async with served() as api:

@@ -1,4 +1,4 @@
-"""Tests for the CLI's import cost and for errors raised before it contacts an agent."""
+"""Tests for the CLI's import overhead and for errors raised before it contacts an agent."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def test_version_command_does_not_import_the_http_client() -> None:
 
 
 def test_agent_imports_docker_sdk_lazily() -> None:
-    """Importing the SDK accounts for a fifth of the time an agent needs to resume its tasks."""
+    """Importing the Docker SDK takes a fifth of the time an agent needs to resume its tasks."""
     script = "import cube.agent.run, sys; print({'docker', 'requests'} & set(sys.modules))"
     done = subprocess.run(
         [sys.executable, "-c", script],
@@ -149,7 +149,7 @@ def test_every_registered_command_exists_and_has_help_text() -> None:
         (["version"], 0, ""),
     ],
 )
-def test_invalid_command_line_prints_error_and_returns_matching_exit_code(
+def test_invalid_command_line_prints_an_error_and_exits_with_the_appropriate_code(
     arguments: list[str], code: int, told: str
 ) -> None:
     done = run(*arguments)

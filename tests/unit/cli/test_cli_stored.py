@@ -24,7 +24,7 @@ async def api() -> AsyncIterator[Served]:
         yield found
 
 
-async def test_secret_is_set_from_stdin_or_file_and_versioned_on_change(
+async def test_secret_is_set_from_stdin_or_a_file_and_gets_a_new_version_when_it_changes(
     api: Served, tmp_path: Path
 ) -> None:
     code, out, err = await cube(api, "secret", "set", "db", stdin=b"canary")

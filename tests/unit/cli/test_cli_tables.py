@@ -50,7 +50,7 @@ def test_no_table_line_is_wider_than_the_terminal(width: int) -> None:
     assert LONG in " ".join(" ".join(found).split())
 
 
-def test_narrow_table_drops_column_with_identical_values_first() -> None:
+def test_narrow_table_first_drops_a_column_whose_values_are_all_identical() -> None:
     assert lines(HEALTHY_ROWS, 12)[0].split() == ["TASK", "AGE"]
 
 

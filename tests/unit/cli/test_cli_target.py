@@ -46,8 +46,8 @@ def contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Contexts:
         (None, None, {"CUBE_ADDR": "10.0.0.2"}, "10.0.0.2", "shop"),
         (None, "lab", {"CUBE_ADDR": "10.0.0.2"}, "https://10.1.0.1:7700", "lab"),
         (None, None, {"CUBE_ADDR": "10.0.0.2", "CUBE_CONTEXT": "gone"}, "10.0.0.2", None),
-        # An unknown remote address is verified with the current context's CA. `cube dev` uses no
-        # context.
+        # A server at an unknown remote address is verified with the CA of the current context. No
+        # context is used for the address of `cube dev`.
         ("10.0.0.9", None, {}, "10.0.0.9", "shop"),
         ("127.0.0.1:7710", None, {}, "127.0.0.1:7710", None),
         ("127.0.0.1:7710", "shop", {}, "127.0.0.1:7710", "shop"),
@@ -106,7 +106,9 @@ async def test_commands_fall_back_to_other_nodes_when_local_agent_is_down(tmp_pa
     assert choose(contexts, addr=None, context_name=None).addresses == ("127.0.0.1:7700",)
 
 
-async def test_token_is_not_sent_to_a_remembered_plain_http_address(tmp_path: Path) -> None:
+async def test_token_is_not_sent_to_a_plain_http_address_saved_from_an_earlier_connection(
+    tmp_path: Path,
+) -> None:
     home = str(tmp_path)
     async with served() as api:
         plain = Context(name="", addresses=(f"127.0.0.1:{free_port()}", f"http://{api.address}"))
@@ -142,7 +144,7 @@ def test_token_saved_in_cli_context_is_not_used_when_a_different_ca_file_is_give
         (NO_HTTPS, True, "cube --addr http://10.0.0.1:7701"),
     ],
 )
-def test_connection_error_suggests_cube_dev_only_without_an_explicit_address(
+def test_connection_error_suggests_the_dev_command_only_if_no_address_was_given(
     capsys: pytest.CaptureFixture[str], cause: str, has_address: bool, hint: str
 ) -> None:
     assert report(NoAgent([("https://10.0.0.1:7701", cause)]), has_address=has_address) == 7

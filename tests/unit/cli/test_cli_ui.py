@@ -31,7 +31,7 @@ open({out!r}, "w").write(" ".join([*sys.argv[1:], answer.headers["Location"]]))
 """
 
 
-# the browser outlives the command
+# the browser keeps running after the command exits
 @pytest.mark.filterwarnings("ignore:subprocess .* is still running")
 def test_sign_in_code_is_not_passed_on_the_browser_command_line(tmp_path: Path) -> None:
     program, out = tmp_path / "browser", tmp_path / "out"

@@ -26,7 +26,7 @@ class InterruptedFinalizer:
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_ctrl_c_during_a_finalizer_still_stops_cube_dev(tmp_path: Path) -> None:
+def test_ctrl_c_during_a_python_finalizer_still_stops_the_dev_cluster(tmp_path: Path) -> None:
     cluster = DevCluster(tmp_path, [cast("DevAgent", Running())])
     closing = InterruptedFinalizer(cluster)
     del closing

@@ -70,7 +70,7 @@ def test_concurrent_dev_clusters_get_different_ports() -> None:
         assert third == first
 
 
-def test_cleanup_ignores_a_directory_swapped_for_a_symlink(
+def test_cleanup_ignores_a_directory_that_was_replaced_with_a_symlink(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     kept = tmp_path / "kept"
@@ -81,7 +81,7 @@ def test_cleanup_ignores_a_directory_swapped_for_a_symlink(
     # Simulate a race: the path is another user's directory when it is checked, and then becomes a
     # link to this user's directory.
     fields = list(kept.stat())
-    fields[4] += 1  # st_uid
+    fields[4] += 1  # field 4 is st_uid, the id of the owner
     monkeypatch.setattr(Path, "lstat", lambda _: os.stat_result(fields))
     monkeypatch.setattr("tempfile.gettempdir", lambda: str(tmp_path))
     dev_leftovers.clean_up_abandoned_clusters()

@@ -47,7 +47,7 @@ class Impostor:
                     connection.settimeout(TIMEOUT_S)
                     data = connection.recv(65_536)
                     if not data:
-                        return  # woken up by close()
+                        return  # the server was woken up by a call to close()
                     self.told.append(data)
                     connection.sendall(self._answer)
                     connection.shutdown(socket.SHUT_WR)
@@ -83,7 +83,7 @@ CLIENT_CALLS: dict[str, ClientCall] = {
 
 @pytest.fixture
 def protected(tmp_path: Path) -> dict[str, Credentials]:
-    """Return all kinds of credentials that make the client require TLS, keyed by description."""
+    """Return a mapping from descriptions to credentials that make the client require TLS."""
     authority = Authority()
     operator = data_dir(authority, tmp_path / "operator", has_token=True)
     node = data_dir(authority, tmp_path / "node", has_token=False)

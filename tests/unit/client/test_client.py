@@ -91,7 +91,7 @@ async def test_every_client_method_returns_a_typed_response() -> None:
         assert client._transport.index == api.world.state.index
 
 
-async def test_api_problem_exposes_all_error_details() -> None:
+async def test_api_error_raised_by_the_client_exposes_all_details_of_the_response() -> None:
     async with served() as api, clients(api) as client:
         with pytest.raises(ApiProblem) as caught:
             await in_thread(lambda: client.submit(HELLO.replace(b"count", b"cuont")))
@@ -128,7 +128,7 @@ async def test_client_tries_next_address_when_connection_is_refused() -> None:
     assert [cause for _, cause in caught.value.causes] == ["connection refused"] * 2
 
 
-async def test_client_skips_unavailable_node_and_raises_503_if_all_fail() -> None:
+async def test_client_skips_an_unavailable_node_and_raises_a_503_error_if_all_nodes_fail() -> None:
     world = World()
     async with two(world) as (first, second, client):
         first.cluster.weather = Unavailable("no leader")
@@ -150,7 +150,7 @@ async def test_write_with_unknown_outcome_is_retried_with_same_idempotency_key()
 
         first.cluster.propose = lose_the_answer  # type: ignore[assignment]
         submitted = await in_thread(lambda: client.submit(HELLO))
-        # the result of the first attempt
+        # the retry returns the result of the first attempt
         assert (submitted.version, submitted.changed) == (1, True)
         assert len(world.state.jobs) == 1 and len(second.cluster.proposed) == 1
 
@@ -211,7 +211,7 @@ async def test_client_never_reads_state_older_than_its_last_write() -> None:
 async def test_command_keeps_waiting_during_a_leader_election(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The remaining agent does not yet have the entries that the failed leader acknowledged."""
+    """The surviving agent does not yet have the log entries that the failed leader acknowledged."""
     monkeypatch.setattr(retries, "RETRY_DELAY_S", 0.01)
     monkeypatch.setattr(retries, "REPORT_AFTER_S", 0)
     async with served() as api, clients(api) as client:
@@ -256,7 +256,7 @@ async def test_task_logs_are_returned_as_an_iterator_of_chunks() -> None:
         assert caught.value.status == 502
 
 
-async def test_interrupted_log_stream_raises_instead_of_ending() -> None:
+async def test_interrupted_log_stream_raises_an_error_instead_of_ending_silently() -> None:
     async with served() as api, clients(api) as client:
         [task] = api.world.running(job_spec())
         api.local_tasks.chunks = [LogChunk("stdout", b"half", START_MS)]
@@ -268,7 +268,7 @@ async def test_interrupted_log_stream_raises_instead_of_ending() -> None:
             await in_thread(lambda: next(pieces))
 
 
-async def test_event_stream_resumes_on_the_next_agent() -> None:
+async def test_event_stream_resumes_after_failing_over_to_the_next_agent() -> None:
     world = World()
     async with two(world) as (first, _, client):
         stream = client.events(topics=("job",), since=str(world.state.index))
@@ -349,7 +349,7 @@ async def test_client_moves_to_next_agent_when_first_is_slow() -> None:
 
 
 def test_importing_the_client_loads_no_heavy_modules() -> None:
-    """The test checks imported modules, because import time depends on the machine."""
+    """Check which modules are imported, because import time depends on the machine."""
     heavy = ("asyncio", "aiohttp", "docker", "psutil", "pysyncobj", "numpy", "immutables", "yaml")
     code = f"import sys, cube.client; print([m for m in {heavy!r} if m in sys.modules])"
     found = subprocess.run([sys.executable, "-c", code], capture_output=True, check=True, text=True)

@@ -1,4 +1,4 @@
-"""Tests that ages are computed from the cluster's time when the local clock is wrong."""
+"""Tests that ages of resources are based on the cluster's time if the local clock is wrong."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ NOW = datetime.datetime(2026, 12, 23, 12, tzinfo=datetime.UTC)
 
 
 @pytest.mark.parametrize(("off_s", "heard_s"), [(7_200, 7_200), (-7_200, -7_200), (1, 0), (-1, 0)])
-def test_client_adopts_cluster_time_from_responses_unless_offset_is_tiny(
+def test_client_uses_the_cluster_time_from_responses_unless_it_is_very_close_to_local_time(
     off_s: int, heard_s: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(clustertime, "_local_now", lambda: NOW)

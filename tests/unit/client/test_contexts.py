@@ -63,7 +63,7 @@ def test_corrupt_context_files_are_ignored(contexts: Contexts) -> None:
     assert contexts.order(["a", "b"]) == ["a", "b"]
 
 
-def test_last_responding_address_is_tried_first(contexts: Contexts) -> None:
+def test_address_that_responded_most_recently_is_tried_first(contexts: Contexts) -> None:
     contexts.note_answer(["a", "b", "c"], "a")
     assert not contexts.directory.exists()  # the order is unchanged, so nothing is written
     contexts.note_answer(["a", "b", "c"], "b")

@@ -206,7 +206,7 @@ class _Head:
 
 
 def heard(wire: bytes, piece_bytes: int, tmp_path: Path) -> tuple[bytes, bytes, ExecResult]:
-    """Feed `wire` to a client in pieces and return its stdout, stderr and exit status."""
+    """Feed the `wire` bytes to a client in chunks and return its stdout, stderr and exit status."""
     client_socket, server_socket = socket.socketpair()
     head: Any = _Head(client_socket)
     conversation = ExecSession(head, head)
@@ -272,13 +272,15 @@ def test_invalid_websocket_frames_are_rejected(wire: bytes, tmp_path: Path) -> N
         heard(wire + plain(TEXT, END), len(wire), tmp_path)
 
 
-def test_websocket_closed_before_exit_status_raises_stream_broken(tmp_path: Path) -> None:
+def test_websocket_that_closes_before_sending_the_exit_status_raises_a_broken_stream_error(
+    tmp_path: Path,
+) -> None:
     for wire in (b"", plain(CLOSE, b""), plain(CLOSE, b"\x03\xe8bye"), plain(TEXT, END)[:-1]):
         with pytest.raises(StreamBroken):
             heard(wire, 99, tmp_path)
 
 
-def test_ping_flood_does_not_grow_the_clients_send_buffer() -> None:
+def test_flood_of_pings_does_not_grow_the_send_buffer_of_the_client() -> None:
     """Each PING normally requires a PONG. If the agent is not reading, it is enough to answer only
     the most recent PING.
     """

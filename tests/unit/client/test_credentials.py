@@ -31,7 +31,7 @@ def data_dir(authority: Authority, directory: Path, *, has_token: bool) -> Path:
     return directory
 
 
-def test_credentials_from_flag_override_environment_which_overrides_data_directory(
+def test_credentials_are_taken_from_flags_then_the_environment_then_the_data_directory(
     authority: Authority, tmp_path: Path
 ) -> None:
     directory = data_dir(authority, tmp_path / "d", has_token=True)

@@ -43,17 +43,17 @@ def closed() -> Iterator[tuple[str, int]]:
         yield probe.getsockname()
 
 
-def test_unresponsive_host_does_not_delay_dialling_the_next() -> None:
+def test_unresponsive_host_does_not_delay_connecting_to_the_next_host() -> None:
     with dead() as first, listening() as second:
         found = dial([first, second], TIMEOUT_S)
         assert found.winner == 1 and found.connection is not None
         assert found.connection.getpeername() == second
         assert found.connection.gettimeout() == TIMEOUT_S
-        assert found.failures == {}  # the first host has not failed yet
+        assert found.failures == {}  # the attempt to connect to the first host has not failed yet
         found.connection.close()
 
 
-def test_dial_picks_the_first_reachable_address_in_order() -> None:
+def test_dialling_several_addresses_picks_the_first_one_that_is_reachable() -> None:
     with closed() as first, listening() as second, listening() as third:
         found = dial([first, second, third], TIMEOUT_S)
         assert found.winner == 1 and found.connection is not None
@@ -61,7 +61,7 @@ def test_dial_picks_the_first_reachable_address_in_order() -> None:
         found.connection.close()
 
 
-def test_dial_reports_each_failure_when_no_address_is_reachable() -> None:
+def test_dialling_reports_each_failure_when_no_address_is_reachable() -> None:
     with closed() as first, dead() as second:
         found = dial([first, second, ("no such host", 1), ("x" * 70, 1)], 0.3)
         assert found.winner is None and found.connection is None
@@ -70,7 +70,7 @@ def test_dial_reports_each_failure_when_no_address_is_reachable() -> None:
         assert set(found.failures) == {0, 1, 2, 3}
 
 
-def test_dial_with_no_addresses_returns_no_connection() -> None:
+def test_dialling_an_empty_list_of_addresses_returns_no_connection() -> None:
     assert dial([], 1.0).winner is None
 
 

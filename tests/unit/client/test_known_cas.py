@@ -30,7 +30,7 @@ def test_ca_file_holds_both_cas_during_rotation_and_only_the_new_one_afterwards(
     tmp_path: Path,
 ) -> None:
     file = tmp_path / "ca.crt"
-    file.write_text(OLD + OTHER)  # OTHER belongs to another cluster
+    file.write_text(OLD + OTHER)  # the CA certificate in OTHER belongs to another cluster
     file.chmod(0o640)
     assert sync_ca_file(file, (ca_id(OLD),), never) == ""
     assert "added" in sync_ca_file(file, BOTH, both)

@@ -59,7 +59,7 @@ async def test_flood_of_writes_produces_a_few_audit_records_and_a_count_of_the_r
     async with running_notes(monkeypatch, clock) as (notes, cluster):
         accepted = [notes.note(AuditNote(target=f"{at}", actor="anonymous")) for at in range(1_000)]
         assert sum(accepted) == NOTES_PER_ACTOR_MAX
-        # other actors are unaffected
+        # the rate limit does not affect other callers
         assert notes.note(AuditNote(action="stop job", actor="token:a"))
         await until(lambda: len(audit_events(cluster)) == NOTES_PER_ACTOR_MAX + 1)
         assert len(cluster.proposed) == 1
@@ -86,7 +86,9 @@ def test_flood_of_rejected_writes_cannot_hide_a_successful_write() -> None:
     assert notes._waiting[-1].more == 100 - REFUSED_PER_ACTOR_MAX
 
 
-async def test_next_audit_record_of_an_actor_includes_the_number_of_suppressed_records() -> None:
+async def test_next_audit_record_for_a_caller_says_how_many_of_its_records_were_suppressed() -> (
+    None
+):
     clock = FakeClock()
     notes = AuditNotes(NodeId("n"), clock, lambda: "x")
     for number in range(NOTES_PER_ACTOR_MAX + 5):
@@ -96,13 +98,13 @@ async def test_next_audit_record_of_an_actor_includes_the_number_of_suppressed_r
     assert notes._waiting[-1].more == 5
 
 
-async def test_repeated_identical_requests_are_merged_into_one_audit_note() -> None:
+async def test_repeated_identical_requests_are_merged_into_one_audit_record() -> None:
     notes = AuditNotes(NodeId("n"), FakeClock(), lambda: "x")
     accepted = [notes.note(AuditNote(actor="a", request_id=f"{at}")) for at in range(40)]
     assert sum(accepted) == 1 and notes._waiting == [AuditNote(actor="a", request_id="0", more=39)]
 
 
-async def test_pending_audit_notes_are_bounded_while_there_is_no_leader() -> None:
+async def test_number_of_pending_audit_records_is_bounded_while_there_is_no_leader() -> None:
     clock = FakeClock()
     notes = AuditNotes(NodeId("n"), clock, lambda: "x")
     for _ in range(5):
@@ -112,7 +114,7 @@ async def test_pending_audit_notes_are_bounded_while_there_is_no_leader() -> Non
     assert len(notes._waiting) == NOTES_MAX and len(notes._suppressed) <= ACTORS_MAX
 
 
-async def test_audit_note_is_retried_after_failure_and_recorded_once(
+async def test_audit_record_is_retried_after_a_failure_and_stored_only_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with running_notes(monkeypatch, FakeClock()) as (notes, cluster):

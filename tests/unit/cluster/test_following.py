@@ -64,11 +64,14 @@ def test_only_learners_that_replicate_from_a_dead_voter_switch_to_another_voter(
     assert all(after[me] == was for me, was in before.items() if was != "v0")
 
 
-def test_learner_switches_log_source_on_failure_and_switches_back_later() -> None:
+def test_learner_fetches_the_log_from_another_voter_after_a_failure_and_later_switches_back() -> (
+    None
+):
     first, second, third, *_ = ranking("me", VOTERS)
     sources = Sources("me")
     sources.on_result(first, FAILED, 100)
-    assert sources.choose(VOTERS, 100) == Choice(second, 100)  # no delay
+    # the learner tries the second voter without any delay
+    assert sources.choose(VOTERS, 100) == Choice(second, 100)
     sources.on_result(second, FAILED, 100)
     assert address(sources, VOTERS, 100) == third
     assert address(sources, VOTERS, 100 + PENALTY_MS_MIN) == first
@@ -103,12 +106,13 @@ def test_learner_keeps_retrying_every_voter_when_all_log_fetches_fail() -> None:
     assert set(tried[-15:]) == {source.address for source in VOTERS}
 
 
-def test_learner_stops_fetching_the_log_from_a_node_that_stays_without_a_leader() -> None:
+def test_learner_stops_fetching_the_log_from_a_node_that_has_had_no_leader_for_too_long() -> None:
     first, second, *_ = ranking("me", VOTERS)
     sources = Sources("me")
     sources.on_result(first, STALE, 0)
     sources.on_result(first, STALE, STALE_MS - 1)
-    # The source's leader may have just died.
+    # The learner keeps using this source for now, because the leader may have died only moments
+    # ago.
     assert address(sources, VOTERS, STALE_MS - 1) == first
     sources.on_result(first, FINE, STALE_MS - 1)
     sources.on_result(first, STALE, STALE_MS)
@@ -126,7 +130,7 @@ def test_log_fetches_are_rate_limited_unless_a_local_write_is_waiting() -> None:
     assert sources.choose(candidates, 500) == Choice("v", 500)
 
 
-def test_learner_follows_a_non_voters_redirect_to_the_leader() -> None:
+def test_learner_follows_a_redirect_from_a_non_voter_to_the_leader() -> None:
     sources = Sources("me")
     seeds = [Source("told", is_voter=False)]
     assert address(sources, seeds) == "told"
@@ -148,7 +152,7 @@ def test_learner_does_not_switch_to_another_node_during_a_snapshot_transfer() ->
     assert left is not None and left.address == first
 
 
-def test_number_of_tracked_log_sources_is_bounded() -> None:
+def test_learner_tracks_a_bounded_number_of_nodes_to_fetch_the_log_from() -> None:
     sources = Sources("me")
     for number in range(10 * REMEMBERED_MAX):
         sources.on_result(f"v{number}", FAILED, number)

@@ -95,7 +95,7 @@ async def test_member_that_stops_without_leaving_is_marked_dead(three: ThreeMemb
     unsubscribe()
 
 
-async def test_member_that_leaves_gracefully_is_marked_as_left(three: ThreeMembers) -> None:
+async def test_member_that_leaves_gracefully_is_marked_as_having_left(three: ThreeMembers) -> None:
     await three.loops["c"].leave(5_000)
     await three.loops["c"].stop()
     await until(lambda: three.all_are({"a": ALIVE, "b": ALIVE, "c": LEFT}, by="ab"))
@@ -111,7 +111,8 @@ async def test_partitioned_member_is_alive_again_after_reconnecting(three: Three
 async def test_joining_member_learns_all_members_from_the_join_exchange(
     three: ThreeMembers,
 ) -> None:
-    three.net.is_deaf = True  # rule out learning through datagrams
+    # drop all datagrams, so that the joining member can learn about the others only by joining
+    three.net.is_deaf = True
     sock = three.net.datagrams()
     joiner = member_loop("d", sock.address, sock)
     await joiner.start([three.sockets["b"].address])
@@ -162,7 +163,7 @@ async def test_gossip_exchange_addressed_to_another_member_is_rejected(three: Th
     await outsider.close()
 
 
-async def test_packet_flood_overflows_queue_without_dropping_local_updates() -> None:
+async def test_packet_flood_overflows_the_queue_but_no_local_update_is_dropped() -> None:
     net = MemoryNet()
     sock = net.datagrams()
     loop = member_loop("a", sock.address, sock)
@@ -176,7 +177,9 @@ async def test_packet_flood_overflows_queue_without_dropping_local_updates() -> 
     await loop.stop()
 
 
-async def test_exception_in_subscriber_stops_gossip_loop_and_is_raised_by_wait_method() -> None:
+async def test_exception_in_a_subscriber_stops_the_gossip_loop_and_is_raised_to_callers_waiting_on_it() -> (
+    None
+):
     net = MemoryNet()
     a, b = net.datagrams(), net.datagrams()
     first, second = member_loop("a", a.address, a), member_loop("b", b.address, b)

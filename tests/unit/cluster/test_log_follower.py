@@ -30,7 +30,7 @@ NAMES = ("n1", "n2", "n3")
 
 
 class World:
-    """A cluster of three registered voters and one joining node."""
+    """A cluster of three registered voters and one node that is joining them."""
 
     def __init__(self) -> None:
         self.cluster = FakeLogCluster()
@@ -156,7 +156,7 @@ def test_learner_abandons_a_voter_that_has_no_leader() -> None:
     run_with_follower(test)
 
 
-def test_learner_backs_off_from_a_source_that_returns_garbage() -> None:
+def test_learner_backs_off_from_a_node_that_returns_malformed_log_data() -> None:
     async def test(world: World) -> None:
         first, second = world.ranked()
 
@@ -214,7 +214,7 @@ def test_removed_node_reports_its_removal_and_retries_slowly() -> None:
         request_count = len(world.asked)
         await asyncio.sleep(60)
         assert 10 < len(world.asked) - request_count < 100
-        assert len(world.obstacles) == 1  # reported only once
+        assert len(world.obstacles) == 1  # the removal is reported only once
 
     run_with_follower(test)
 

@@ -14,7 +14,7 @@ HOUR_MS = 3_600_000
     ("offs_ms", "right_ms"),
     [
         ((2 * HOUR_MS,), 2 * HOUR_MS),  # a lone node trusts its own clock
-        ((0, 2 * HOUR_MS), 0),  # if two clocks differ, the one already in use wins
+        ((0, 2 * HOUR_MS), 0),  # if two clocks disagree, the clock that is already in use is kept
         ((2 * HOUR_MS, 0, 0), 0),
         ((2 * HOUR_MS, -HOUR_MS, 0), 0),  # two clocks are wrong in different directions
         ((2 * HOUR_MS, 2 * HOUR_MS, 0), 2 * HOUR_MS),
@@ -46,7 +46,7 @@ def test_cluster_time_follows_the_majority_of_clocks(
         ((2 * HOUR_MS, 90_000, 90_000), 90_000),
     ],
 )
-def test_time_after_outage_comes_from_the_earliest_node_clock_not_behind_the_last_event(
+def test_time_after_an_outage_comes_from_the_earliest_clock_that_is_at_or_past_the_last_event(
     offs_ms: tuple[int, ...], right_ms: int
 ) -> None:
     clocks = Clocks(offs_ms[0])

@@ -1,4 +1,7 @@
-"""Tests for resolving Raft names to addresses, with gossip taking precedence over the state."""
+"""Tests for resolving Raft member names to addresses.
+
+Addresses learned through gossip take precedence over those stored in the cluster state.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ def test_gossiped_address_is_tried_before_the_registered_address() -> None:
     assert addresses("n1:7701") == ("second:1",)
     addresses.on_change(MemberChanged(None, member_at("third:1")))
     assert addresses("n1:7701") == ("third:1", "second:1")
-    # lookups go by Raft name, so a member's current address finds nothing
+    # members are looked up by Raft name, so looking up a current address finds nothing
     assert addresses("second:1") == ()
     addresses.on_change(MemberChanged(member_at("third:1"), None))
     assert addresses("n1:7701") == ("second:1",)

@@ -44,11 +44,12 @@ async def silence(_data: bytes) -> Committed:
 
 
 class ScriptedLog:
-    """A fake log whose propose() returns the given answers in order and then repeats the last."""
+    """A fake log whose propose() returns the given answers in order, repeating the last answer."""
 
     def __init__(self, *answers: Answer) -> None:
         self._answers = list(answers)
-        self.asked: list[tuple[int, CommandId, int]] = []  # (time in ms, command id, timeout in ms)
+        # each item is a tuple of (time in ms, command id, timeout in ms)
+        self.asked: list[tuple[int, CommandId, int]] = []
 
     async def propose(self, data: bytes, timeout_ms: int) -> Committed:
         at_ms = VirtualClock().monotonic_ms()
@@ -198,7 +199,7 @@ def test_oversized_command_is_rejected_without_reaching_the_log() -> None:
 
 
 def test_number_of_pending_proposals_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert PROPOSALS_MAX >= 256  # the API's limit on concurrent requests
+    assert PROPOSALS_MAX >= 256  # 256 is the API's limit on concurrent requests
     monkeypatch.setattr(proposer_module, "PROPOSALS_MAX", 3)
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""Tests that applied entries are published in order across threads and retained for a while."""
+"""Tests that applied log entries are published in order across threads and kept for a while."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ from cube.model.ids import CommandId, JobId, NodeId
 from cube.model.outcome import JobAccepted, Rejected, RejectReason
 from tests.support.builders import commit, facts, job
 
-# This is higher than any event number, so it means that the whole entry has been seen.
+# This value is higher than any event number, so it indicates that all events of a log entry have
+# been seen.
 NEWEST = 1 << 40
 
 
 class Writer:
-    """A helper that applies entries to a feed as the Raft log would, from any thread."""
+    """A helper that applies log entries to a `StateFeed` from any thread, as the Raft log would."""
 
     def __init__(self, feed: StateFeed) -> None:
         self.feed = feed
@@ -75,7 +76,9 @@ async def test_applying_a_duplicate_command_returns_the_log_index_of_the_origina
     assert feed.state.index == 3
 
 
-async def test_event_loop_waiters_see_entries_applied_by_another_thread() -> None:
+async def test_coroutines_waiting_on_the_event_loop_see_log_entries_applied_by_another_thread() -> (
+    None
+):
     feed, writer = opened()
     seen_indexes: list[int] = []
 
@@ -119,7 +122,7 @@ async def test_applying_a_log_entry_waits_for_the_scheduler_only_if_the_entry_is
     assert len(feed.state.tasks) == 3
 
 
-async def test_wait_index_returns_when_index_is_reached_or_deadline_passes() -> None:
+async def test_waiting_for_a_log_index_ends_when_it_is_reached_or_the_deadline_passes() -> None:
     feed, writer = opened()
     assert await feed.wait_index(0, 1000)
     assert not await feed.wait_index(1, 5)
@@ -181,7 +184,8 @@ async def test_event_feed_cannot_resume_from_an_evicted_entry(
     assert indexes(feed, 5) == []
     assert indexes(feed, 2) == [3, 4, 5]
     assert indexes(feed, 1) is None
-    # Resuming at the newest evicted entry works only if its single event was already seen.
+    # A reader can resume from the most recently evicted log entry only if it has already seen that
+    # entry's only event.
     assert indexes(feed, 2, 0) == [3, 4, 5]
     assert feed.events_since(2, -1) is None
     assert [entry.index for entry in feed.events_kept()] == [3, 4, 5]
@@ -200,10 +204,10 @@ async def test_event_timestamps_shift_when_cluster_time_is_corrected() -> None:
     assert [entry.at_ms for entry in feed.events_kept()] == [10_000, 20_000, 50_000, 50_000]
 
 
-async def test_event_history_is_bounded_by_event_count_not_entry_count(
+async def test_event_history_is_bounded_by_the_number_of_events_rather_than_log_entries(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A single entry can have ten thousand events."""
+    """A single log entry can produce ten thousand events."""
     monkeypatch.setattr(state_feed, "EVENTS_KEPT", 10)
     feed, writer = opened()
     writer.apply(c.RegisterNode(facts("n1")))
@@ -223,7 +227,7 @@ async def test_event_history_is_bounded_by_event_count_not_entry_count(
     assert sum(len(entry.events) for entry in kept) <= 10
 
 
-async def test_entry_larger_than_the_event_history_is_evicted_immediately(
+async def test_log_entry_with_more_events_than_the_history_can_hold_is_evicted_immediately(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(state_feed, "EVENTS_KEPT", 0)
@@ -262,7 +266,9 @@ async def test_state_dump_excludes_entries_applied_after_it_was_taken() -> None:
     assert other.state.job_named("b") is None
 
 
-async def test_state_dump_that_is_corrupt_or_ahead_of_its_index_is_rejected() -> None:
+async def test_state_dump_is_rejected_if_it_is_corrupt_or_newer_than_its_declared_log_index() -> (
+    None
+):
     feed, writer = opened()
     writer.job("a")
     writer.job("b")
@@ -274,7 +280,7 @@ async def test_state_dump_that_is_corrupt_or_ahead_of_its_index_is_rejected() ->
     assert other.state == ClusterState()
 
 
-async def test_exception_in_apply_keeps_the_old_state_and_is_logged(
+async def test_exception_while_applying_a_log_entry_is_logged_and_leaves_the_state_unchanged(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     feed, writer = opened()
@@ -311,7 +317,7 @@ async def test_memory_and_recursion_errors_while_applying_an_entry_are_not_swall
 
 
 @pytest.mark.parametrize("mangle", [lambda _: b"", lambda d: b"\x02" + d[1:], lambda d: d[:-1]])
-async def test_undecodable_command_raises_instead_of_being_skipped(
+async def test_undecodable_command_raises_an_error_instead_of_being_skipped(
     mangle: Callable[[bytes], bytes],
 ) -> None:
     feed, _ = opened()

@@ -1,4 +1,4 @@
-"""Tests that a node whose state digest differs from the majority loads the leader's state.
+"""Tests that a node loads the leader's state if its digest differs from that of most nodes.
 
 The tests deliver heartbeats manually.
 """
@@ -96,7 +96,10 @@ class Node:
 
 
 class World:
-    """A cluster of nodes n1, n2, … in which the first `voters` are voters and n1 is the leader."""
+    """A cluster of nodes named n1, n2 and so on, with n1 as the leader.
+
+    The `voters` argument says how many of the nodes, starting from n1, are voters.
+    """
 
     def __init__(self, nodes: int, voters: int) -> None:
         names = [f"n{number}" for number in range(1, nodes + 1)]
@@ -203,7 +206,9 @@ async def test_diverged_state_is_not_repaired_unless_a_majority_agrees_on_a_stat
     assert world.told == ["", ""]
 
 
-async def test_new_leader_waits_for_all_digests_before_reporting_a_mismatch() -> None:
+async def test_new_leader_waits_for_the_state_digests_of_all_nodes_before_reporting_a_mismatch() -> (
+    None
+):
     world = World(3, 3)
     world.nodes[1].plant()
     world.work()

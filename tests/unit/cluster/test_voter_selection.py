@@ -96,7 +96,7 @@ def test_dead_voter_is_replaced_by_a_ready_learner() -> None:
     assert added(make_view("AB", "cD")) == "D"
 
 
-def test_unresponsive_voter_is_kept_until_its_grace_period_ends() -> None:
+def test_unresponsive_voter_is_not_replaced_until_its_grace_period_ends() -> None:
     view = with_member(make_view("ABc", "D"), "C", silent_ms=GRACE_MS - 1)
     assert decide(view).step is None
     assert decide(view).why.endswith("C")
@@ -122,7 +122,8 @@ def test_node_removed_from_the_cluster_stops_being_a_voter() -> None:
 
 def test_voter_needed_for_quorum_is_not_removed() -> None:
     view = with_member(make_view("ABc"), "B", is_registered=False)
-    # One of the two registered voters is dead, so the quorum needs B until C is removed.
+    # Of the two registered voters, A and C, only A is alive. The quorum therefore needs the
+    # unregistered voter B until C is removed.
     assert removed(view) == "C"
     assert may_remove(view, "B") is not None
     assert may_remove(view, "C") is None
@@ -130,13 +131,13 @@ def test_voter_needed_for_quorum_is_not_removed() -> None:
     assert may_remove(view, "Z") is None
 
 
-def test_voter_count_shrinks_only_after_node_removal_or_a_lower_limit() -> None:
+def test_number_of_voters_shrinks_only_when_a_node_is_removed_or_the_limit_is_lowered() -> None:
     assert removed(make_view("ABCDE", voters_max=3)) == "E"
     assert removed(make_view("AB")) == "B"
     assert removed(make_view("ABCde", voters_max=3)) == "D"
 
 
-def test_removed_leader_transfers_leadership_before_other_changes() -> None:
+def test_removed_leader_transfers_leadership_before_making_other_changes_to_the_voters() -> None:
     view = with_member(make_view("ABC", "D"), "A", is_registered=False)
     assert isinstance(decide(view).step, TransferLeadership)
     assert added(with_member(make_view("A", "B"), "A", is_registered=False)) == "B"
@@ -157,11 +158,12 @@ def handed_to(view: LeaderView) -> str | None:
 @pytest.mark.parametrize(
     ("changes", "tried", "to"),
     [
-        # no node is unfit to lead (draining, cordoned, failing or with a wrong clock)
+        # every node is fit to lead (none is draining, cordoned, failing or using a wrong clock)
         ({}, False, None),
         ({"A": {"is_resting": True}}, False, "B"),
-        ({"A": {"is_resting": True}}, True, None),  # only one attempt per term
-        # a follower that is unfit to lead changes nothing
+        # the leader tries to transfer leadership only once per term
+        ({"A": {"is_resting": True}}, True, None),
+        # leadership is not transferred if only a follower is unfit to lead
         ({"B": {"is_resting": True}}, False, None),
         ({"A": {"is_resting": True}, "B": {"is_resting": True}}, False, "C"),
         ({"A": {"is_resting": True}, "B": {"is_resting": True}, "C": {"is_resting": True}},
@@ -200,14 +202,14 @@ def test_leader_that_should_step_down_removes_a_dead_voter_before_transferring_l
         ("E", "E has not caught up: it lacks 101 entries of the log"),
     ],
 )
-def test_requested_leader_transfer_needs_a_live_up_to_date_voter(
+def test_requested_leadership_transfer_requires_a_voter_that_is_alive_and_up_to_date(
     address: str | None, refusal: str
 ) -> None:
     view = with_member(make_view("ABcE", "D"), "E", lag=LAG_ENTRIES_MAX + 1)
     assert (may_transfer(view, address) or "") == refusal
 
 
-def test_requested_leader_transfer_prefers_a_voter_that_would_not_have_to_step_down() -> None:
+def test_requested_leadership_transfer_prefers_a_voter_that_is_fit_to_remain_the_leader() -> None:
     view = with_member(make_view("ABC"), "B", is_resting=True)
     assert choose_successor(view) == "C"
     assert choose_successor(with_member(view, "C", lag=None)) == "B"
@@ -232,8 +234,9 @@ def test_new_leader_waits_for_responses_before_reporting_lost_quorum() -> None:
 
 
 def test_voter_counts_as_live_only_after_answering_the_current_leader() -> None:
-    """A new leader counts a voter's silence from the time of the election, so 0 ms of silence does
-    not prove that the voter is alive.
+    """A new leader measures how long a voter has been silent from the time of the election.
+
+    A silence of 0 ms therefore does not prove that the voter is alive.
     """
     view = with_member(
         with_member(make_view("ABC", "DE"), "B", lag=None, silent_ms=0), "C", lag=None, silent_ms=0

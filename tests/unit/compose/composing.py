@@ -50,7 +50,7 @@ def service(tree: dict[str, Any], where: ProjectInputs | None = None, **top: Any
 
 
 def errors(file: str | dict[str, Any], where: ProjectInputs | None = None) -> dict[str, str]:
-    """Return the message and hint of each error in a compose file, by path."""
+    """Return a mapping from the key path of each compose error to its message and hint."""
     with pytest.raises(BadConfig) as caught:
         composed(file, where)
     return {one.path: f"{one.problem} ({one.hint})" for one in caught.value.errors}
@@ -70,7 +70,7 @@ def extended(services: dict[str, Any]) -> dict[str, Any]:
 def read(
     named: Mapping[str, str], beside: Mapping[str, str | None] | None = None, **more: Any
 ) -> Composed:
-    """Convert the compose files in `named` into a job.
+    """Convert the compose files in the `named` argument into a job.
 
     Any other files that the parser needs are read from the `beside` argument.
     """

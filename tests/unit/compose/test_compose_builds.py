@@ -89,7 +89,9 @@ def test_services_with_identical_build_sections_share_one_image_build() -> None:
         ({"additional_contexts": {"a": "service:web"}}, "additional_contexts", "cycle"),
     ],
 )
-def test_invalid_build_section_is_reported_by_path(tree: object, path: str, problem: str) -> None:
+def test_error_for_an_invalid_build_section_gives_the_path_of_the_key(
+    tree: object, path: str, problem: str
+) -> None:
     file = {"services": {"web": {"build": tree}}, "secrets": {"far": {"external": True}}}
     assert problem in errors(file)[f"services.web.build.{path}"]
 

@@ -21,9 +21,9 @@ HERE = around()
 
 
 def mounted(**paths: LocalFiles | None) -> Any:
-    """Return the surroundings of a compose file in which the given bind mount sources exist.
+    """Return a parsing environment in which the given bind mount sources exist.
 
-    Each keyword is a source path, with "_" in place of ".". Its value is the files at that path.
+    Each keyword is a source path, with "_" in place of ".". Its value holds the files at that path.
     """
     return msgspec.structs.replace(
         HERE, mounted={name.replace("_", "."): one for name, one in paths.items()}
@@ -94,7 +94,7 @@ def test_bind_mounted_file_overrides_the_same_path_in_a_bind_mounted_directory()
     ]
 
 
-def test_writable_paths_become_volumes_initialised_with_the_local_files() -> None:
+def test_writable_bind_mounts_become_volumes_initialised_with_the_local_files() -> None:
     found = composed(
         web("./conf.d:/etc/conf.d", "./own.conf:/etc/conf.d/a.conf"),
         mounted(conf_d=directory(a_conf=b"a"), own_conf=file()),

@@ -14,8 +14,8 @@ SPECIFICATION: dict[str, list[str]] = json.loads((HERE / "specification.json").r
     "sections"
 ]
 
-# For each section, a `services` table that contains it and the section's path. HOLE is a
-# placeholder for the section.
+# SECTION_LOCATIONS maps each compose section to a sample `services` table and to the section's path
+# in that table. HOLE marks the place where the section is inserted.
 HOLE = "HOLE"
 SECTION_LOCATIONS: dict[str, tuple[dict[str, Any], str]] = {
     "service": ({"web": HOLE}, "services.web"),
@@ -141,7 +141,7 @@ OTHERS: dict[tuple[str, str], Any] = {
     ("volumes", "target"): "/e",
     ("volumes", "read_only"): True,
     ("volumes.bind", "create_host_path"): True,
-    ("volumes", "tmpfs"): None,  # tested as a separate section
+    ("volumes", "tmpfs"): None,  # this key is tested separately, as a section of its own
     ("volumes", "volume"): None,
     ("volumes", "bind"): None,
     ("volumes", "type"): "tmpfs",
@@ -233,7 +233,7 @@ SURROUNDINGS = around(
 ALL = [(section, key) for section, keys in SPECIFICATION.items() for key in keys]
 
 
-def test_support_table_lists_exactly_the_keys_of_the_compose_specification() -> None:
+def test_table_of_supported_keys_lists_exactly_the_keys_in_the_compose_specification() -> None:
     supported = {
         name: sorted(key for key in keys if key != "x-cube") for name, keys in SECTIONS.items()
     }
@@ -243,7 +243,9 @@ def test_support_table_lists_exactly_the_keys_of_the_compose_specification() -> 
 @pytest.mark.parametrize(
     ("section", "key"), ALL, ids=[f"{s}.{k}".replace(" ", "-") for s, k in ALL]
 )
-def test_each_compose_key_is_handled_as_the_support_table_declares(section: str, key: str) -> None:
+def test_each_compose_key_is_handled_as_declared_in_the_table_of_supported_keys(
+    section: str, key: str
+) -> None:
     entry = SECTIONS[section][key]
     file, path = file_with(section, key, value_for(section, key))
     if entry.support is Support.REFUSED:
@@ -265,7 +267,7 @@ def test_each_compose_key_is_handled_as_the_support_table_declares(section: str,
 
 
 @pytest.mark.parametrize("section", [*SECTION_LOCATIONS, *TOP_SECTIONS, "top level"])
-def test_unknown_compose_key_is_rejected_but_x_keys_are_ignored(section: str) -> None:
+def test_unknown_compose_key_is_rejected_but_extension_keys_are_ignored(section: str) -> None:
     file, path = file_with(section, "nonsense", 1)
     assert errors(file, SURROUNDINGS)[path].startswith("unknown key")
     spec = composed(file_with(section, "x-mine", {"a": [1]})[0], SURROUNDINGS).spec
@@ -280,7 +282,7 @@ def test_misspelled_compose_key_gets_a_suggestion() -> None:
     }
 
 
-def test_unsupported_key_with_a_no_op_value_is_accepted_silently() -> None:
+def test_unsupported_key_is_accepted_silently_if_its_value_has_no_effect() -> None:
     tried = 0
     for section, keys in SECTIONS.items():
         if section == "extends":

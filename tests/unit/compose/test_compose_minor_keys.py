@@ -117,7 +117,7 @@ def test_swarm_manager_and_worker_role_constraints_are_dropped() -> None:
     )
 
 
-def test_dependency_with_service_completed_successfully_condition_becomes_one_shot() -> None:
+def test_service_that_others_require_to_complete_successfully_becomes_a_one_shot_group() -> None:
     done = {"migrate": {"condition": "service_completed_successfully"}}
     services = {
         "web": {"image": "a", "depends_on": done, "restart": "always"},

@@ -307,7 +307,7 @@ def test_invalid_compose_include_is_reported_with_the_yaml_key_at_fault(
     assert problem in read_errors({MAIN: main}, INCLUDED)[path]
 
 
-def test_unreadable_compose_file_causes_no_follow_on_errors() -> None:
+def test_unreadable_compose_file_causes_no_secondary_errors() -> None:
     main = text(
         {
             "web": {"image": "a", "depends_on": ["db"]},
@@ -379,7 +379,7 @@ def test_api_rejects_references_to_other_compose_files_and_suggests_the_cli() ->
         ("    user: a\n", "    user: !reset b\n", {"user": ""}),
     ],
 )  # fmt: skip
-def test_override_file_merges_replaces_or_resets_service_keys(
+def test_override_file_can_merge_replace_or_reset_the_keys_of_a_service(
     base: str, other: str, expected: dict[str, object]
 ) -> None:
     found = over(base, other)
@@ -390,7 +390,7 @@ def test_override_file_merges_replaces_or_resets_service_keys(
     ("base", "other", "ports"),
     [
         ('["80:8080"]', '["81:8081"]', {80: 8080, 81: 8081}),
-        # both are kept, because the published port is part of the merge key
+        # both port mappings are kept, because their published ports differ
         ('["80:8080"]', '["81:8080"]', None),
         ('["80:8080"]', '["80:8080/tcp"]', {80: 8080}),
         ('["80:8080"]', "[{target: 8080, published: 80}]", {80: 8080}),
@@ -440,7 +440,7 @@ def test_third_file_can_set_a_key_that_the_second_file_reset() -> None:
     assert found.command == ("c",)
 
 
-def test_reset_in_a_service_also_clears_values_inherited_through_extends() -> None:
+def test_reset_tag_in_a_service_also_clears_values_inherited_from_its_base_service() -> None:
     found = read(
         {
             MAIN: "services:\n  base: {image: a, command: [x], ports: ['80']}\n"
@@ -451,7 +451,7 @@ def test_reset_in_a_service_also_clears_values_inherited_through_extends() -> No
     assert (found["base"].command, list(found["base"].ports)) == (("x",), ["80"])
 
 
-def test_reset_in_a_base_service_does_not_clear_the_extending_service() -> None:
+def test_reset_tag_in_a_base_service_does_not_clear_values_of_a_service_that_extends_it() -> None:
     found = read(
         {
             MAIN: "services:\n  base: {image: a, ports: ['80']}\n  web: {image: a, ports: ['81']}\n",
@@ -499,7 +499,7 @@ def test_services_named_like_compose_keys_are_merged_as_services() -> None:
     assert list(gone.spec.groups) == ["b"]
 
 
-def test_paths_in_override_files_resolve_against_first_files_directory() -> None:
+def test_paths_in_override_files_are_relative_to_the_directory_of_the_first_file() -> None:
     found = read(
         {
             MAIN: text({"web": {"image": "a"}}, include=["a.yaml"]),
@@ -549,7 +549,9 @@ def test_errors_in_merged_files_name_the_file_that_set_the_value() -> None:
         ("services: {web: {volumes: {a: b}}}", "o.yaml: services.web.volumes", "must be a list"),
     ],
 )
-def test_invalid_override_file_is_reported_by_path(other: str, path: str, problem: str) -> None:
+def test_error_for_an_invalid_override_file_gives_the_path_of_the_key(
+    other: str, path: str, problem: str
+) -> None:
     found = read_errors({MAIN: "services: {web: {image: a, volumes: ['/a:/b']}}", "o.yaml": other})
     assert problem in found[path]
 

@@ -78,7 +78,9 @@ def test_service_on_a_named_docker_network_publishes_ports_on_its_node_only() ->
     )
 
 
-def test_compose_container_name_hostname_and_link_names_become_network_aliases() -> None:
+def test_container_names_hostnames_and_link_names_in_a_compose_file_become_network_aliases() -> (
+    None
+):
     found, notes = groups(
         {
             "my_db": {
@@ -95,7 +97,7 @@ def test_compose_container_name_hostname_and_link_names_become_network_aliases()
     assert notes == ("services.my_db: is called my-db in Cube",)
 
 
-def test_conflicting_and_dotted_aliases_are_dropped_with_a_warning() -> None:
+def test_aliases_that_conflict_or_contain_dots_are_dropped_with_a_warning() -> None:
     found, notes = groups(
         {
             "a": {"networks": {"default": {"aliases": ["b", "auth.example.com", "both"]}}},
@@ -111,7 +113,7 @@ def test_conflicting_and_dotted_aliases_are_dropped_with_a_warning() -> None:
     assert '"auth.example.com" is not a name' in notes[1]
 
 
-def test_x_cube_aliases_and_networks_override_compose_keys() -> None:
+def test_aliases_and_networks_in_the_cube_extension_override_the_standard_compose_keys() -> None:
     group = service(
         {"container_name": "a", "x-cube": {"aliases": ["b"], "networks": ["c"], "ingress": "d.org",
                                            "ports": {"http": {"target": 80}}}}

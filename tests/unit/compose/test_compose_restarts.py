@@ -16,7 +16,7 @@ def test_failing_healthcheck_does_not_restart_the_task_by_default(restart: str) 
     assert check.on_failure == "ignore"
 
 
-def test_healthcheck_restarts_the_task_when_x_cube_requests_it() -> None:
+def test_failing_healthcheck_restarts_the_task_when_the_cube_extension_requests_it() -> None:
     [check] = service({"healthcheck": {"test": "true", "x-cube": {"on_failure": "restart"}}}).checks
     assert check.on_failure == "restart"
     assert service_errors({"healthcheck": {"test": "true", "x-cube": {"on_failure": "reboot"}}})

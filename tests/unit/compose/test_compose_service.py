@@ -1,4 +1,4 @@
-"""Tests for converting compose services into groups and for reporting mistakes by path."""
+"""Tests for converting compose services into groups and reporting where errors occur."""
 
 from typing import Any
 
@@ -137,7 +137,7 @@ WEB: dict[str, Any] = {"image": "nginx", "mem_limit": "64m"}
         ({"x-cube": {"checks": [{"type": "tcp", "port": "x"}]}}, "x-cube.checks[0].port", "no port called"),
     ],
 )  # fmt: skip
-def test_invalid_service_value_is_reported_by_path(
+def test_error_for_an_invalid_service_value_gives_the_path_of_the_key(
     tree: dict[str, Any], path: str, problem: str
 ) -> None:
     found = service_errors(tree)
@@ -187,7 +187,7 @@ def test_invalid_service_value_is_reported_by_path(
          "services.a.ports[0].x", "unknown key"),
     ],
 )  # fmt: skip
-def test_invalid_top_level_value_is_reported_by_path(
+def test_error_for_an_invalid_top_level_value_gives_the_path_of_the_key(
     top: dict[str, Any], path: str, problem: str
 ) -> None:
     assert problem in errors(top)[path]
@@ -242,7 +242,7 @@ def test_commands_and_healthchecks_accept_string_and_list_forms() -> None:
         (None, RestartCondition.ON_FAILURE, 3),
     ],
 )  # fmt: skip
-def test_restart_key_maps_to_restart_policy_and_attempts(
+def test_restart_key_determines_the_restart_policy_and_the_number_of_attempts(
     restart: object, policy: RestartCondition, attempts: int
 ) -> None:
     found = service({"restart": restart}).restart
@@ -312,7 +312,7 @@ def test_deploy_mode_determines_the_job_type() -> None:
     assert type_of(None, type="cron", cron={"schedule": "0 3 * * *"}) is JobType.CRON
 
 
-def test_x_cube_settings_are_merged_over_compose_keys() -> None:
+def test_settings_in_the_cube_extension_take_precedence_over_standard_compose_keys() -> None:
     group = service(
         {
             "mem_limit": "64m",
@@ -346,7 +346,7 @@ def test_job_name_is_derived_from_the_project_name() -> None:
     assert composed({**web, "name": "My App"}, around()).spec.name == "my-app"
 
 
-def test_compose_profiles_variable_selects_services() -> None:
+def test_compose_profiles_environment_variable_selects_the_active_services() -> None:
     from tests.unit.compose.composing import around
 
     file = {

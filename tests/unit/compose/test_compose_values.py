@@ -220,7 +220,7 @@ def test_env_file_with_very_long_quoted_value_is_parsed() -> None:
     assert not found.found
 
 
-def test_extends_merges_settings_along_a_chain_of_services() -> None:
+def test_settings_are_merged_along_a_chain_of_services_that_extend_each_other() -> None:
     spec = composed(
         {
             "services": {
@@ -256,7 +256,7 @@ def test_extends_merges_settings_along_a_chain_of_services() -> None:
     assert group.docker.labels == {"x": "1", "y": "2"}
 
 
-def test_cyclic_or_unresolvable_extends_is_reported() -> None:
+def test_extends_key_that_is_cyclic_or_unresolvable_is_reported() -> None:
     found = errors(
         {
             "services": {
@@ -323,7 +323,7 @@ def test_merging_lists_takes_a_linear_number_of_comparisons(key: str) -> None:
     assert len(merged[key]) == 1_000
 
 
-def test_extends_removes_duplicate_mappings_from_merged_lists() -> None:
+def test_extending_a_service_removes_duplicate_mappings_from_merged_lists() -> None:
     services: dict[str, object] = {
         "a": {"ports": [{"target": 80, "x": ["1"]}]},
         "b": {"extends": "a", "ports": [{"x": ["1"], "target": 80}, {"target": 81}]},
@@ -332,7 +332,7 @@ def test_extends_removes_duplicate_mappings_from_merged_lists() -> None:
     assert [port["target"] for port in merged["ports"]] == [80, 81]
 
 
-def test_long_chain_of_extends_is_rejected() -> None:
+def test_overly_long_chain_of_extended_services_is_rejected() -> None:
     services = {f"s{n}": {"image": "x", "extends": f"s{n + 1}"} for n in range(40)}
     services["s40"] = {"image": "x"}
     assert any(

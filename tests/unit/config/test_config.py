@@ -260,7 +260,7 @@ def test_backup_directory_inside_data_directory_is_rejected(tmp_path: Path) -> N
         load(file, {}, {"data_dir": "/var/lib/cube"})
 
 
-def test_config_errors_name_the_flag_variable_or_key_at_fault() -> None:
+def test_config_errors_name_the_offending_flag_or_environment_variable_or_key() -> None:
     env = {"CUBE_RAFT_VOTERS": "four", "CUBE_RAFT_VOTER": "3", "CUBE_DATA_DIR": "a\x00b"}
     flags = {"http": 0, "label": ("nonsense",), "advertise": "10.0.0.1", "insecure": True}
     found = errors_of({"raft": {"voters": 4}, "bind": {"raft": 0}}, env, flags)
@@ -360,7 +360,7 @@ PATHS = st.sampled_from([f"{path}.{key}" for path in SECTIONS for key in keys_of
 
 @given(st.dictionaries(PATHS, VALUES, max_size=6), st.dictionaries(PATHS, st.text(max_size=8)))
 @settings(max_examples=examples(300), deadline=None)
-def test_arbitrary_input_gives_valid_config_or_raises_bad_config(
+def test_arbitrary_input_produces_either_a_valid_config_or_a_config_error(
     values: dict[str, object], env: dict[str, str]
 ) -> None:
     tree: dict[str, Any] = {}
@@ -383,7 +383,7 @@ def test_arbitrary_input_gives_valid_config_or_raises_bad_config(
         assert config.bind.advertise or config.bind.address
 
 
-def test_gc_config_defaults_match_cluster_settings_defaults() -> None:
+def test_garbage_collection_defaults_in_agent_config_match_those_in_cluster_settings() -> None:
     gc_section, cluster_settings = DEFAULT.gc, ClusterSettings()
     for name in ("finished_per_slot", "finished_for_ms", "finished_beyond_ms"):
         assert getattr(gc_section, name) == getattr(cluster_settings, name)

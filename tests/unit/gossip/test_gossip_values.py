@@ -50,7 +50,7 @@ S = GossipSettings()
         ((1, DEAD), (2, SUSPECT)),
     ],
 )
-def test_merge_prefers_higher_incarnation_then_more_severe_state(
+def test_merging_member_records_prefers_the_higher_incarnation_and_then_the_more_severe_state(
     low: tuple[int, MemberState], high: tuple[int, MemberState]
 ) -> None:
     a = Member(A, "old:1", *low)
@@ -58,7 +58,7 @@ def test_merge_prefers_higher_incarnation_then_more_severe_state(
     assert merge(a, b) == merge(b, a) == b
 
 
-def test_member_state_metadata_and_stats_each_merge_by_a_separate_version() -> None:
+def test_state_metadata_and_stats_of_a_member_are_each_merged_by_their_own_version_number() -> None:
     a = Member(A, "a:1", 5, SUSPECT, 1, b"old", 9, b"new")
     b = Member(A, "a:2", 4, DEAD, 2, b"new", 8, b"old")
     assert merge(a, b) == Member(A, "a:1", 5, SUSPECT, 2, b"new", 9, b"new")
@@ -80,7 +80,7 @@ def test_largest_possible_member_record_fits_in_one_datagram() -> None:
     assert len(queue.take(available_bytes, 3, NOBODY)) == 1
 
 
-def test_gossip_queue_sends_membership_changes_before_the_least_sent_stats() -> None:
+def test_gossip_queue_sends_membership_changes_first_and_then_the_stats_sent_least_often() -> None:
     queue = RumourQueue(S)
     for name in "abc":
         queue.add_stats(Member(NodeId(name), stats_version=1, stats=b"s" * 100))
@@ -99,7 +99,7 @@ def test_gossip_queue_drops_a_rumour_instead_of_sending_it_to_the_node_it_is_abo
     assert len(queue) == 0
 
 
-def test_alive_rumour_replaces_queued_suspect_rumours_about_the_same_member() -> None:
+def test_rumour_that_a_member_is_alive_replaces_queued_rumours_that_it_is_suspected() -> None:
     queue = RumourQueue(S)
     suspect = Member(A, "a:1", 1, SUSPECT)
     queue.add_life(suspect, NodeId("x"), with_meta=False)
@@ -123,7 +123,7 @@ def test_alive_rumour_replaces_queued_suspect_rumours_about_the_same_member() ->
         (100, 3, 3_000),
     ],
 )
-def test_suspicion_timeout_grows_with_cluster_size_and_shrinks_with_accusers(
+def test_suspicion_timeout_grows_with_cluster_size_and_shrinks_as_more_nodes_confirm_the_suspicion(
     live_count: int, accusers: int, timeout_ms: int
 ) -> None:
     suspicion = Suspicion(S, 0, live_count, NodeId("x0"))
@@ -132,7 +132,7 @@ def test_suspicion_timeout_grows_with_cluster_size_and_shrinks_with_accusers(
     assert suspicion.deadline_ms == pytest.approx(timeout_ms, abs=1)
 
 
-def test_repeated_or_surplus_confirmations_of_a_suspected_member_are_not_counted() -> None:
+def test_duplicate_or_excess_confirmations_of_a_suspicion_are_not_counted() -> None:
     suspicion = Suspicion(S, 0, 10, NodeId("a"))
     counted = [suspicion.confirm(NodeId(name)) for name in ("a", "b", "b", "c", "d")]
     assert counted == [False, True, False, True, False]
@@ -181,7 +181,7 @@ def test_stdlib_random_can_serve_as_gossip_randomness_source() -> None:
         b"\x02" + encode(Gossip(A))[1:],
         encode(Gossip(A)) + b"x",
         encode(Gossip(A))[:-1],
-        b"\x01" + b"\x91" * 1_300,  # excessively nested
+        b"\x01" + b"\x91" * 1_300,  # the data is nested too deeply
         b"\x01" + b"\xdd\xff\xff\xff\xff",  # an array that claims 4 billion elements
         b"\x01" + msgspec.msgpack.encode([5, "a" * 65, []]),
         b"\x01" + msgspec.msgpack.encode([5, "", []]),
@@ -189,12 +189,12 @@ def test_stdlib_random_can_serve_as_gossip_randomness_source() -> None:
         b"\x01" + msgspec.msgpack.encode([1, "a", "b", 2**64 - 1, []]),
         b"\x01" + msgspec.msgpack.encode([5, "a", [[["x", "", 1, 4, 0, b"", 0, b""], ""]]]),
         b"\x01" + msgspec.msgpack.encode([5, "a", [[["x", "", 1, 0, 0, b"m" * 513, 0, b""], ""]]]),
-        b"\x01" + b"\x93\x05\xa1\xff\x90",  # not UTF-8
+        b"\x01" + b"\x93\x05\xa1\xff\x90",  # a string that is not valid UTF-8
         b"\x01" + msgspec.msgpack.encode([5, "é", []]),
         b"\x01" + msgspec.msgpack.encode([5, "a\n", []]),
     ],
 )
-def test_decoding_malformed_gossip_packet_raises_bad_packet(data: bytes) -> None:
+def test_decoding_a_malformed_gossip_packet_raises_a_bad_packet_error(data: bytes) -> None:
     with pytest.raises(BadPacket):
         decode(data)
 

@@ -97,7 +97,7 @@ class SwimHarness:
         ]
 
     def told(self) -> list[Rumour]:
-        # a Sync has no rumours, but it never appears in a Send
+        # a Sync packet has no `rumours` field, but a Send effect never contains a Sync packet
         return [r for e in self.did if isinstance(e, Send) for r in e.packet.rumours]  # type: ignore[union-attr]
 
     def state(self, name: str) -> MemberState | None:
@@ -177,7 +177,7 @@ def test_unanswered_probe_triggers_indirect_probes_and_a_tcp_ping() -> None:
     assert by_tcp[0].timeout_ms <= S.probe_ms - S.probe_timeout_ms
 
 
-def test_failed_probe_marks_member_suspect_and_gossips_the_accuser() -> None:
+def test_failed_probe_marks_the_member_as_suspect_and_gossips_which_node_suspects_it() -> None:
     node = SwimHarness("a", "b")
     _, ping = node.until_ping()
     node.did.clear()
@@ -187,7 +187,9 @@ def test_failed_probe_marks_member_suspect_and_gossips_the_accuser() -> None:
 
 
 @pytest.mark.parametrize("way", ["direct", "helper", "tcp"])
-def test_direct_indirect_or_tcp_ack_within_probe_period_keeps_member_alive(way: str) -> None:
+def test_member_stays_alive_if_a_direct_or_indirect_or_tcp_ack_arrives_within_the_probe_period(
+    way: str,
+) -> None:
     node = SwimHarness("a", "b")
     address, ping = node.until_ping()
     node.go(S.probe_timeout_ms + 100)
@@ -208,7 +210,7 @@ def test_ack_with_wrong_sequence_number_is_ignored() -> None:
     assert node.state(ping.target) is SUSPECT
 
 
-def test_indirect_probe_helper_pings_the_target_and_relays_the_ack() -> None:
+def test_node_asked_to_probe_indirectly_pings_the_target_and_relays_the_ack() -> None:
     node = SwimHarness("a", "b")
     request = PingRequest(nid("a"), nid("b"), "b:1", 9)
     node.did = node.swim.on_packet(node.now_ms, "a:1", request)
@@ -223,7 +225,7 @@ def test_indirect_probe_helper_pings_the_target_and_relays_the_ack() -> None:
     assert (address, ack.sequence) == ("a:1", 9)
 
 
-def test_indirect_probe_helper_sends_nack_when_target_does_not_answer() -> None:
+def test_node_asked_to_probe_indirectly_sends_a_nack_when_the_target_does_not_answer() -> None:
     node = SwimHarness("a", "b")
     node.swim.on_packet(node.now_ms, "a:1", PingRequest(nid("a"), nid("b"), "b:1", 9))
     node.go(S.probe_timeout_ms)
@@ -232,7 +234,7 @@ def test_indirect_probe_helper_sends_nack_when_target_does_not_answer() -> None:
     assert nacks[0][0] == "a:1"
 
 
-def test_indirect_probe_helper_limits_the_number_of_pending_relays() -> None:
+def test_node_asked_to_probe_indirectly_limits_the_number_of_pending_relays() -> None:
     node = SwimHarness("a", "b")
     for sequence in range(1_000):
         request = PingRequest(nid("a"), nid("b"), "b:1", sequence)
@@ -253,7 +255,7 @@ def test_each_missing_nack_worsens_the_local_health_score(nacks: int, score: int
     assert node.swim.health_score == score
 
 
-def test_poor_local_health_slows_probing_and_an_ack_improves_it() -> None:
+def test_poor_local_health_score_slows_probing_and_an_ack_improves_the_score() -> None:
     node = SwimHarness("a")
     node.until_ping()
     node.until_ping()  # No other member can confirm the failed probe, so the fault may be local.
@@ -267,7 +269,7 @@ def test_poor_local_health_slows_probing_and_an_ack_improves_it() -> None:
     assert node.swim.health_score == 1
 
 
-def test_suspect_that_does_not_refute_is_declared_dead_after_the_timeout() -> None:
+def test_member_that_does_not_refute_a_suspicion_is_declared_dead_after_the_timeout() -> None:
     node = SwimHarness("a", "b")
     node.hear(claim("b", SUSPECT, accuser="a"))
     node.go(round(S.suspicion_mult * S.probe_ms) - 1)
@@ -287,7 +289,7 @@ def test_suspicion_is_refuted_only_by_a_higher_incarnation() -> None:
     assert (nid("b"), DEAD) not in node.changed()[:2]
 
 
-def test_only_distinct_accusers_shorten_the_suspicion_timeout() -> None:
+def test_only_confirmations_from_distinct_nodes_shorten_the_suspicion_timeout() -> None:
     shortest_ms = round(S.suspicion_mult * S.probe_ms)
     for accusers, is_dead in ((("a", "a", "a"), False), (("a", "b", "c"), True)):
         node = SwimHarness("a", "b", "c", "d", "e")
@@ -297,7 +299,7 @@ def test_only_distinct_accusers_shorten_the_suspicion_timeout() -> None:
         assert (node.state("e") is DEAD) is is_dead
 
 
-def test_second_nodes_suspicion_of_an_already_suspect_member_is_also_gossiped() -> None:
+def test_suspicion_raised_by_a_second_node_about_the_same_member_is_also_gossiped() -> None:
     node = SwimHarness("a", "b", "c", "d", "e")
     node.hear(claim("e", SUSPECT, accuser="a"))
     node.hear(claim("e", SUSPECT, accuser="b"))
@@ -332,7 +334,7 @@ def test_restarted_node_raises_its_version_numbers_above_those_of_its_previous_r
     assert node.swim.health_score == 0  # stale rumours do not indicate a local fault
 
 
-def test_rumour_about_old_incarnation_is_answered_with_the_current_one() -> None:
+def test_rumour_about_an_old_incarnation_is_answered_with_the_current_incarnation() -> None:
     node = SwimHarness("a")
     node.go(5_000)
     node.did.clear()
@@ -342,7 +344,7 @@ def test_rumour_about_old_incarnation_is_answered_with_the_current_one() -> None
     assert [(m.state, m.incarnation) for m in own_records] == [(ALIVE, BOOT)]
 
 
-def test_ping_to_a_suspect_includes_the_suspicion() -> None:
+def test_ping_tells_a_suspected_member_that_it_is_suspected() -> None:
     node = SwimHarness("a")
     node.hear(claim("a", SUSPECT, accuser="x"))
     address, ping = node.until_ping()
@@ -415,7 +417,7 @@ def test_stale_rumours_do_not_change_the_state_of_a_departed_member() -> None:
     assert node.state("b") is LEFT
 
 
-def test_reconnecting_to_a_dead_member_is_retried_until_it_is_reaped() -> None:
+def test_node_keeps_trying_to_reconnect_to_a_dead_member_until_that_member_is_forgotten() -> None:
     settings = GossipSettings(sync_ms=1_000, reap_ms=60_000)
     node = SwimHarness("a", settings=settings)
     node.hear(claim("a", DEAD))
@@ -460,7 +462,7 @@ def test_only_a_few_nodes_probe_a_suspect_right_after_hearing_the_rumour() -> No
     assert 3 <= probed <= 30
 
 
-def test_join_addresses_are_retried_until_they_answer_and_own_address_is_skipped() -> None:
+def test_node_retries_join_addresses_until_they_answer_and_skips_its_own_address() -> None:
     node = SwimHarness()
     node.did = node.swim.on_join(node.now_ms, ["s:1", "me:1", "s:1"])
     assert [e.address for e in node.did if isinstance(e, Exchange)] == ["s:1"]
@@ -501,7 +503,8 @@ def test_rumour_is_retransmitted_a_bounded_number_of_times() -> None:
     node.did += node.swim.set_meta(node.now_ms, b"news")
     node.go(900)
     rumours = [r for r in node.told() if r.member.meta == b"news"]
-    # The limit is ceil(3 ln 10). A gossip round may exceed the limit by up to its fan-out.
+    # A rumour is retransmitted up to ceil(3 ln 10) times. The last gossip round may exceed that
+    # limit by up to the number of nodes that it contacts.
     assert len(rumours) == 7
 
 
@@ -515,7 +518,7 @@ def test_member_stats_are_replaced_only_by_a_newer_version() -> None:
     assert node.changed() == []
 
 
-def test_new_metadata_of_a_suspect_is_stored_and_gossiped() -> None:
+def test_new_metadata_of_a_suspected_member_is_stored_and_gossiped() -> None:
     node = SwimHarness("a", "b", "c")
     node.hear(claim("c", SUSPECT, accuser="a"))
     news = Member(nid("c"), "c:1", BOOT, ALIVE, 9, b"news")

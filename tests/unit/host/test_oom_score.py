@@ -17,7 +17,7 @@ def test_task_with_smaller_memory_reservation_gets_higher_oom_score() -> None:
     assert scores[-1] > 0 > AGENT_SCORE
 
 
-def test_agent_lowers_its_oom_score_and_tolerates_being_denied() -> None:
+def test_agent_lowers_its_oom_score_and_continues_if_permission_is_denied() -> None:
     program = (
         "from cube.host.oom_score import protect_agent; protect_agent(); "
         "print(open('/proc/self/oom_score_adj').read())"

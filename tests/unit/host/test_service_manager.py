@@ -93,11 +93,12 @@ async def test_watchdog_pings_stop_while_the_raft_thread_is_stalled(heard: socke
     assert await next_message() == "STATUS=this node is starting"
     await beats(3)  # the Raft thread has not started yet
     agent.raft_turns, agent.status_line = 7, "node n1 is ready"
-    messages = [await next_message() for _ in range(2)]  # the last ping and the new status
+    # these messages are the last watchdog ping and the new status
+    messages = [await next_message() for _ in range(2)]
     while "STATUS=node n1 is ready" not in messages:
         messages.append(await next_message())
-    # The Raft thread's loop counter now stays at 7, as if the thread had stalled. The counter's
-    # rise to 7 allows at most one more ping.
+    # The Raft thread's loop counter now stays at 7, as if the thread had stalled. At most one more
+    # watchdog ping may follow, because the counter has just increased.
     agent.status_line = "the first sentence after it"
     while await next_message() != "STATUS=the first sentence after it":
         pass

@@ -55,13 +55,14 @@ def test_interrupted_tree_removal_is_detected_and_resumed(
             remove_tree(tmp_path / "tree")
     assert not (tmp_path / "tree").exists()
     assert unfinished_removals(tmp_path) == ["tree"]
-    (tmp_path / "tree").mkdir()  # a new directory reuses the name
+    # create a new directory with the same name as the partly removed one
+    (tmp_path / "tree").mkdir()
     remove_tree(tmp_path / "tree")
     assert list(tmp_path.iterdir()) == []
     assert unfinished_removals(tmp_path / "absent") == []
 
 
-def test_undeletable_file_makes_remove_tree_raise_instead_of_looping(
+def test_undeletable_file_makes_tree_removal_raise_an_error_instead_of_looping(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object, **__: object) -> None:

@@ -40,7 +40,8 @@ DIGESTS = [f"sha256:{number:064x}" for number in range(600)]
 def test_blobs_spread_evenly_over_nodes_and_move_only_when_their_node_is_removed() -> None:
     before = {digest: ranked(digest, NODES)[:COPIES] for digest in DIGESTS}
     counts = Counter(node for holders in before.values() for node in holders)
-    assert min(counts.values()) > 60 < max(counts.values()) < 180  # 120 per node on average
+    # each node gets 120 blobs on average
+    assert min(counts.values()) > 60 < max(counts.values()) < 180
     remaining = NODES[1:]
     for digest, holders in before.items():
         surviving = [node for node in holders if node != NODES[0]]
@@ -51,7 +52,9 @@ def test_blobs_spread_evenly_over_nodes_and_move_only_when_their_node_is_removed
     assert share_of(NODES[0], DIGESTS, remaining) == frozenset()
 
 
-def test_blobs_are_not_assigned_to_nodes_that_are_full_departed_or_long_down() -> None:
+def test_blobs_are_not_assigned_to_nodes_that_are_full_or_have_left_or_have_been_down_for_long() -> (
+    None
+):
     world = World(*(node_facts(f"n{i}", i) for i in range(1, 5)))
     n1, n2, n3, n4 = (world.state.node_names[f"n{i}"] for i in range(1, 5))
     world.do(c.RegisterNode(node_facts("n2", 2, images_full="its disk is full")))
@@ -79,13 +82,14 @@ A, B, C = DIGESTS[:3]
         (set(), {A: CACHED_MS}, False, Upkeep(leave=(A,))),
         (set(), {A: CACHED_DISK_FULL_MS - 1}, True, Upkeep()),
         (set(), {A: CACHED_DISK_FULL_MS}, True, Upkeep(leave=(A,))),
-        (set(), {C: UNNEEDED_MS - 1}, False, Upkeep()),  # a push may be in progress
+        # the unneeded blob is kept for now, because it may belong to a push that is in progress
+        (set(), {C: UNNEEDED_MS - 1}, False, Upkeep()),
         (set(), {C: UNNEEDED_DISK_FULL_MS - 1}, True, Upkeep()),
         (set(), {C: UNNEEDED_DISK_FULL_MS}, True, Upkeep(drop=(C,))),
         (set(), {C: UNNEEDED_MS}, False, Upkeep(drop=(C,))),
     ],
 )
-def test_node_fetches_its_assigned_blobs_and_evicts_idle_ones(
+def test_node_fetches_the_blobs_assigned_to_it_and_evicts_unused_blobs(
     share: set[str], idle_ms: dict[str, int], is_short: bool, found: Upkeep
 ) -> None:
     assert upkeep({A: 7, B: 8}, share, idle_ms, is_short=is_short) == found

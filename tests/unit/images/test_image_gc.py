@@ -48,7 +48,9 @@ async def test_least_recently_used_images_are_removed_until_enough_space_is_free
     assert await rig.images.run_once() == 0
 
 
-async def test_images_are_removed_before_low_disk_space_blocks_new_tasks() -> None:
+async def test_unused_images_are_removed_before_disk_space_gets_low_enough_to_block_new_tasks() -> (
+    None
+):
     rig = GcNode(free_min_bytes=40 * SIZE_BYTES)
     await rig.pull("r.test/a:1")
     rig.clock.advance(2 * DAY_MS)
@@ -78,7 +80,8 @@ async def test_image_records_survive_an_agent_restart() -> None:
     assert local_images(rig) == ["r.test/theirs:1"]
     await rig.images.save()
     rig.start()
-    rig.host.images.pull("r.test/a:1", "")  # pulled manually this time
+    # this time the image is pulled manually rather than by Cube
+    rig.host.images.pull("r.test/a:1", "")
     rig.clock.advance(2 * DAY_MS)
     assert await rig.images.run_once() == 0
 
@@ -180,7 +183,9 @@ def start_with_rejecting_engine(
     return engine, rig.images
 
 
-async def test_gc_pass_limits_removal_attempts_and_backs_off_after_a_failed_removal() -> None:
+async def test_image_gc_limits_removal_attempts_per_pass_and_backs_off_after_a_failed_removal() -> (
+    None
+):
     rig = GcNode()
     ids = [f"i{number:03}" for number in range(REMOVALS_PER_PASS_MAX + 5)]
     engine, images = start_with_rejecting_engine(rig, *ids)

@@ -92,7 +92,7 @@ def test_equivalent_image_references_have_one_canonical_form(text: str, full: st
         (image("i1", f"registry.test/app@{DIGEST}"), NONE_WANTED, ""),
     ],
 )
-def test_gc_verdict_gives_the_reason_for_keeping_an_image(
+def test_image_gc_gives_a_reason_for_each_image_that_it_keeps(
     seen: ImageSeen, wanted: set[str], why: str
 ) -> None:
     [verdict] = judge(memory(pulled()), seen, wanted=frozenset(wanted))
@@ -156,7 +156,7 @@ def test_image_gc_does_not_forget_an_image_pulled_while_images_are_being_listed(
     assert [record.id for record in image_memory.records] == ["i1"]
 
 
-def test_last_use_time_in_the_future_does_not_keep_an_image_forever() -> None:
+def test_image_whose_last_use_is_dated_in_the_future_is_not_kept_forever() -> None:
     image_memory = memory(pulled(), at_ms=NOW_MS + 1000 * DAY_MS)
     [verdict] = judge(image_memory, image())
     assert verdict.keep.startswith("last used 0ms ago")
@@ -191,7 +191,7 @@ def test_number_of_image_records_and_names_is_bounded() -> None:
         (1000, 80, 0, 200),
         (1000, 100, 900, 0),
         (1000, 0, 0, 1000),
-        # 25% more than the free space that the node needs to accept tasks again
+        # the target is 25% above the free space that the node needs to accept tasks again
         (1000, 80, 400, 500),
         (1000, 80, 4000, 1000),
     ],
@@ -222,10 +222,11 @@ class Model(RuleBasedStateMachine):
         self.unused_ms = unused_ms
         self.memory = ImageMemory((), unused_ms)
         self.now_ms = 1_000_000
-        self.names: dict[str, set[str]] = {}  # names of all images in the engine, by image id
-        # names that Cube added to the images it pulled, by image id
+        # maps each image id in the engine to the image's names
+        self.names: dict[str, set[str]] = {}
+        # maps the id of each image that Cube pulled to the names that Cube gave it
         self.cubes: dict[str, set[str]] = {}
-        self.users: dict[str, str] = {}  # image id, by container
+        self.users: dict[str, str] = {}  # maps each container to the id of its image
         self.wanted: set[str] = set()
         self.used_ms: dict[str, int] = {}
 
@@ -233,7 +234,7 @@ class Model(RuleBasedStateMachine):
         return next((id_ for id_, names in self.names.items() if name in names), None)
 
     def _name(self, id_: str, name: str) -> bool:
-        """Move `name` to the image, and return True if the name is new to that image."""
+        """Assign `name` to the image, and return True if the image did not already have that name."""
         holder = self._holder(name)
         if holder == id_:
             return False
@@ -265,7 +266,8 @@ class Model(RuleBasedStateMachine):
         if id_ in self.names and id_ not in self.users.values():
             del self.names[id_]
             self.cubes.pop(id_, None)
-            self.assess()  # changes that are undone between two scans go unnoticed
+            # scan now, because a change that is undone between two scans would go unnoticed
+            self.assess()
 
     @rule(container=st.sampled_from("xyz"), id_=st.sampled_from(IDS))
     def container_begins(self, container: str, id_: str) -> None:

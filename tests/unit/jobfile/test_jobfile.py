@@ -126,7 +126,9 @@ def test_comprehensive_job_file_is_parsed_into_the_expected_spec() -> None:
     assert group.placement.affinities[0].weight == 50
 
 
-def test_process_secret_and_config_targets_default_to_their_names() -> None:
+def test_secrets_and_configs_of_a_process_task_are_mounted_under_their_own_names_by_default() -> (
+    None
+):
     mounts = """command = ["c"]
 mounts = [
   { type = "secret", source = "a" }, { type = "config", source = "a" },
@@ -171,7 +173,9 @@ def test_health_check_without_a_port_uses_the_only_tcp_port() -> None:
     assert [check.port for check in job.groups["g"].checks] == ["web", ""]
 
 
-def test_default_update_deadline_grows_with_check_start_period_and_minimum_healthy_time() -> None:
+def test_default_update_deadline_grows_with_the_health_check_start_period_and_minimum_healthy_time() -> (
+    None
+):
     start = 'ports.p.target = 80\nchecks = [{ type = "tcp", start_period = "10m" }]'
     for key, minutes in (
         ("", 5),
@@ -197,7 +201,7 @@ def test_single_job_file_mistake_produces_one_error_with_its_path(
     matching = [error for error in found if error[0] == path]
     assert matching, found
     assert words in f"{matching[0][1]} {matching[0][2]}"
-    # Only a misspelt required key produces a second error.
+    # A mistake produces a second error only if it is a misspelling of a required key.
     assert len(found) == 1 or "secrt" in text, found
 
 
@@ -231,7 +235,7 @@ def test_static_host_port_must_be_unique_per_job_and_protocol() -> None:
     assert [error[0] for error in found] == ["groups.h.ports.c.host"]
 
 
-def test_aliases_networks_ingress_and_published_ports_are_parsed() -> None:
+def test_aliases_networks_ingress_rules_and_published_ports_are_all_parsed() -> None:
     text = (
         GROUP
         + """
@@ -252,7 +256,8 @@ ports.admin = { target = 81, host = 8081, address = "127.0.0.1" }
         "admin": PortSpec(81, 8081, address="127.0.0.1"),
     }
     on_host = 'docker.network_mode = "host"\naliases = ["a"]\nports.x = { target = 1, publish = 1 }'
-    parse_toml((GROUP + on_host).encode())  # host networking is accepted, as for a process
+    # a container on the host network may have aliases and published ports, just like a process task
+    parse_toml((GROUP + on_host).encode())
 
 
 def test_port_of_a_container_on_the_host_network_needs_no_target() -> None:

@@ -86,7 +86,8 @@ def test_every_field_of_the_model_has_a_job_file_key() -> None:
         for key in section.keys.values()
     }
     fields = {(model, field) for model, _ in declared for field in model.__struct_fields__}
-    assert fields - declared == {(GroupSpec, "env_services")}  # written as part of `env`
+    # this field has no key of its own, because it is written as part of `env`
+    assert fields - declared == {(GroupSpec, "env_services")}
 
 
 def test_every_driver_allow_option_is_documented() -> None:
@@ -108,9 +109,9 @@ CONFLICTING_KEYS = (
 
 
 def with_keys(lines: list[str], chosen: Iterable[int]) -> JobSpec:
-    """Parse the job with the chosen lines uncommented.
+    """Parse the job template with the chosen lines uncommented.
 
-    If that enables the [cron] table, the job's type is changed to cron.
+    If this enables the [cron] table, the job's type is changed to cron.
     """
     chosen = set(chosen)
     text = "\n".join(line[1:] if number in chosen else line for number, line in enumerate(lines))

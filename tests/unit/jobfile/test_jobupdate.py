@@ -60,7 +60,7 @@ def test_group_update_changes_only_the_requested_fields(
     assert bool(GroupUpdate(**wanted)) == bool(wanted)
 
 
-def test_job_file_that_reverts_earlier_updates_produces_warnings() -> None:
+def test_job_file_that_would_undo_edits_made_with_the_update_command_produces_warnings() -> None:
     update = GroupUpdate(
         image="nginx:1.28",
         env={"NEW": "x", "LOG": "debug"},

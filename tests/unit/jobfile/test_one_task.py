@@ -68,7 +68,7 @@ def test_single_task_json_request_is_converted_to_a_job() -> None:
     assert group.restart.policy is RestartCondition.ALWAYS
     check = group.checks[0]
     assert (check.type, check.path, check.port) == (CheckType.HTTP, "/health", "7777")
-    assert book_task(TASK) == spec  # a task without the event wrapper
+    assert book_task(TASK) == spec  # a task is also accepted when it is not wrapped in a task event
     assert parse_tree(render(spec)) == spec
 
 
@@ -214,5 +214,5 @@ def test_invalid_run_command_argument_produces_an_error_naming_the_field(
         ("a" * 62 + "-b", "a" * 62),
     ],
 )
-def test_arbitrary_text_is_sanitised_into_a_valid_job_name(text: str, name: str) -> None:
+def test_any_text_is_converted_into_a_valid_job_name(text: str, name: str) -> None:
     assert safe_name(text) == name

@@ -154,7 +154,9 @@ async def cluster_after_previous_leader() -> tuple[FakeLogCluster, StateFeed]:
 
 
 @pytest.mark.parametrize("off_ms", [2 * HOUR_MS, 73 * 365 * 24 * HOUR_MS, 5_000])
-def test_cluster_time_recovers_when_a_single_nodes_fast_clock_is_corrected(off_ms: int) -> None:
+def test_cluster_time_recovers_when_the_fast_clock_of_the_only_node_is_corrected(
+    off_ms: int,
+) -> None:
     async def test(leader: Leader) -> None:
         await asyncio.sleep(10)
         assert leader.error_ms() > off_ms - 60_000
@@ -217,8 +219,9 @@ def test_new_leader_does_not_extend_a_drain_deadline() -> None:
 
 @pytest.mark.parametrize("off_ms", [0, 2 * HOUR_MS])
 def test_cluster_time_recovers_when_new_leader_has_a_stale_clock_offset(off_ms: int) -> None:
-    """The last clock offset that the new leader received as a follower is two hours off. The test
-    runs with several errors in the new leader's own clock.
+    """The last clock offset that the new leader received as a follower is wrong by two hours.
+
+    The test is repeated with the new leader's own clock off by various amounts.
     """
 
     async def test(first: Leader) -> None:

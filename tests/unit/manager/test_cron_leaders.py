@@ -75,10 +75,10 @@ async def sleep_until(clock: VirtualClock, at_ms: int) -> None:
         (40, Overlap.ALLOW),
     ],
 )
-def test_cron_run_starts_exactly_once_when_leader_changes_at_its_due_time(
+def test_cron_run_starts_exactly_once_when_the_leader_changes_just_as_the_run_is_due(
     off_ms: int, overlap: Overlap
 ) -> None:
-    """The leader changes `off_ms` after each due time.
+    """The leader changes `off_ms` milliseconds after each run is due.
 
     Every other minute, a proposal is committed but the proposer never learns the outcome.
     Afterwards the cluster has no leader for three minutes.

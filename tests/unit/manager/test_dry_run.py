@@ -1,4 +1,7 @@
-"""Tests for specific dry-run scenarios. General accuracy is covered in tests/property."""
+"""Tests for specific dry-run scenarios.
+
+The tests in tests/property check the accuracy of dry runs in general.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +98,9 @@ def test_dry_run_reports_that_a_rollout_would_fail_and_roll_back() -> None:
     assert only_effect(plan(cluster, web(3, command=("two",)))).fails == ""
 
 
-def test_dry_run_of_start_first_update_keeps_old_task_when_new_one_does_not_fit() -> None:
+def test_dry_run_of_an_update_that_starts_new_tasks_first_keeps_the_old_task_if_the_new_one_does_not_fit() -> (
+    None
+):
     cluster = Cluster("a")
     first = UpdatePolicy(order=UpdateOrder.START_FIRST)
     cluster.submit(web(1, update=first))
@@ -160,7 +165,7 @@ def test_dry_run_replaces_a_singleton_task_after_its_node_is_lost() -> None:
     assert (effect.groups, effect.displaced) == ({"g": GroupEffect(replace=1)}, 0)
 
 
-def test_dry_run_of_drain_moves_batch_tasks_and_stops_system_tasks() -> None:
+def test_dry_run_of_a_node_drain_moves_batch_tasks_and_stops_system_tasks() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(job("work", one(count=2), type=JobType.BATCH))
     cluster.submit(job("each", type=JobType.SYSTEM))
@@ -299,7 +304,7 @@ async def test_dry_runs_execute_one_at_a_time_outside_the_event_loop(
     assert result.suggestions[0] == "in the job file: groups.g.resources.cpu = 4 (now 5)"
 
 
-def test_dry_run_reports_which_tasks_new_constraints_would_move() -> None:
+def test_dry_run_reports_which_tasks_would_move_because_of_new_constraints() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(6, update=UpdatePolicy()))
     cluster.roll()

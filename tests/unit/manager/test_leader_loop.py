@@ -66,15 +66,16 @@ def test_idle_leader_proposes_nothing() -> None:
         await until(lambda: bool(leader.feed.state.tasks))
         await asyncio.sleep(5)
         count = len(leader.proposed)
-        await asyncio.sleep(200)  # shorter than the deployment's deadline
+        await asyncio.sleep(200)  # this wait ends before the deployment's deadline
         assert len(leader.proposed) == count
 
     run_with_leader(test)
 
 
 class NotReadyYet(FakeLog):
-    """A fake log that is the leader at once and becomes ready a second later, without notifying the
-    loop.
+    """A fake Raft log that becomes the leader immediately but is not ready until a second later.
+
+    It does not notify the leader loop when it becomes ready.
     """
 
     def status(self) -> LogStatus:
@@ -147,7 +148,7 @@ def test_leader_plans_from_the_latest_state() -> None:
     run_with_leader(test)
 
 
-def test_lost_state_notification_only_delays_planning() -> None:
+def test_lost_notification_of_a_state_change_delays_planning_but_does_not_prevent_it() -> None:
     async def test(leader: Leader) -> None:
         await leader.do(c.RegisterNode(facts("n1")))
         await asyncio.sleep(2)
@@ -171,7 +172,7 @@ def test_leader_makes_a_new_plan_after_a_failed_proposal(failure: Exception) -> 
     run_with_leader(test)
 
 
-def test_rejected_placement_is_planned_again() -> None:
+def test_leader_plans_again_when_a_task_placement_is_rejected() -> None:
     async def test(leader: Leader) -> None:
         await leader.do(c.RegisterNode(facts("n1")))
         await asyncio.sleep(1)
@@ -274,8 +275,8 @@ def test_deposed_leader_grants_no_lease() -> None:
         await leader.with_job()
         await until(lambda: bool(leader.feed.state.tasks))
         assert await leader.loop.lease(ME) is not None
-        # The node loses leadership and is re-elected while the barrier is in flight. It cannot know
-        # what the other leader decided in the meantime.
+        # The node loses leadership and is re-elected while its Raft barrier is pending. It cannot
+        # know what the other leader decided in the meantime.
         barrier = leader.log.barrier
 
         async def late(timeout_ms: int) -> int:
@@ -348,7 +349,7 @@ def test_concurrent_lease_requests_share_raft_barriers() -> None:
     run_with_leader(test)
 
 
-def test_lost_singleton_is_replaced_only_after_its_lease_has_expired() -> None:
+def test_lost_singleton_task_is_replaced_only_after_its_lease_has_expired() -> None:
     async def test(leader: Leader) -> None:
         n2 = NodeId("id-n2")
         await leader.with_job(count=0, nodes=("n1", "n2", "n3"))
@@ -372,7 +373,8 @@ def test_lost_singleton_is_replaced_only_after_its_lease_has_expired() -> None:
         assert leader.loop.heartbeat(n2)
         await beat(20, "n3")
         assert leader.feed.state.tasks[first.id].state is TaskState.LOST
-        # The node renews its lease once more, which is not enough to make it ready again.
+        # The node renews its lease once more, but a renewal is not enough for the node to be marked
+        # as ready again.
         last_ms = leader.clock.monotonic_ms()
         assert await leader.loop.lease(n2) is not None
         while len(leader.feed.state.tasks) == 1:
@@ -388,7 +390,7 @@ def test_lost_singleton_is_replaced_only_after_its_lease_has_expired() -> None:
 def test_leader_tracks_task_changes_without_comparing_whole_states(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """With a million tasks, each comparison would take half a second."""
+    """With a million tasks, comparing two whole states would take half a second each time."""
     compared: list[ClusterState] = []
     monkeypatch.setattr(Agenda, "_compare_tasks", lambda _, last, state: compared.append(state))
 

@@ -95,7 +95,7 @@ async def start_all_on_a(cluster: Cluster) -> None:
 
 async def cut_off(cluster: Cluster) -> None:
     cluster.world.leader = False
-    # node "a" does not see this copy of the state
+    # give the leader its own copy of the state, so that node "a" does not see further changes
     cluster.leader = VirtualCluster(state=cluster.state)
     cluster.status(NodeStatus.DOWN)
     assert {task.state for task in cluster.on_a().values()} == {TaskState.LOST}

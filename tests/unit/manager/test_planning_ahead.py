@@ -35,8 +35,9 @@ class SlowLog(FakeLog):
 
 
 class PlanRecorder:
-    """A fixture that limits plans to three placements and enables planning ahead at that size.
+    """A fixture that records scheduling plans and limits each plan to three placements.
 
+    After a plan of that size, the leader computes the next plan without waiting for the commit.
     `made` records two numbers for each plan: how many uncommitted placements it had to allow for,
     and how many tasks it placed.
     """

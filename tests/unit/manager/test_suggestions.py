@@ -107,7 +107,9 @@ def test_why_command_suggests_smaller_resources_or_a_new_node_when_nothing_fits(
     assert suggestions_for(cluster) == hints
 
 
-def test_why_command_suggests_widening_dropping_or_satisfying_a_constraint() -> None:
+def test_why_command_suggests_relaxing_or_removing_a_constraint_or_making_a_node_satisfy_it() -> (
+    None
+):
     cluster = Cluster()
     cluster.do(c.RegisterNode(facts("n", labels={"disk": "hdd"})))
     cluster.submit(web(1, placement=Placement(constraints=(DISK,))))
@@ -142,7 +144,7 @@ def test_why_command_omits_a_suggestion_that_would_not_place_the_task() -> None:
     assert suggestions_for(cluster, "first")[0] == "cube node uncordon a"
 
 
-def test_why_command_suggests_raising_max_per_node() -> None:
+def test_why_command_suggests_raising_the_limit_on_tasks_per_node() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(5, placement=Placement(max_per_node=1)))
     cluster.settle()
@@ -248,7 +250,9 @@ def test_why_command_suggests_allowing_a_user_that_no_node_allows() -> None:
     )
 
 
-def test_why_command_does_not_suggest_a_new_node_for_a_node_name_constraint() -> None:
+def test_why_command_does_not_suggest_adding_a_node_when_a_constraint_requires_a_node_name() -> (
+    None
+):
     cluster = Cluster("n")
     only = Constraint("node.name", Operator.EQ, "m")
     cluster.submit(web(1, placement=Placement(constraints=(only,))))
@@ -269,7 +273,7 @@ def test_why_command_suggests_restoring_a_node_label_required_by_a_running_task(
     assert "cube node label b zone=a" in hints
 
 
-def test_why_command_suggests_adding_a_renamed_nodes_new_name_to_the_constraint() -> None:
+def test_why_command_suggests_adding_the_new_name_of_a_renamed_node_to_the_constraint() -> None:
     cluster = Cluster("a", "b")
     named = Constraint("node.labels.name", Operator.EQ, "old")
     cluster.do(c.SetLabels(cluster.node("b"), {"name": "old"}))

@@ -47,7 +47,7 @@ class Member(LogNode):
         )
         self.log.watch(self.loop.on_log_status)
         self.world = world
-        self.lag = 0  # extra log lag that the node reports, in entries
+        self.lag = 0  # the number of log entries that the node adds to the lag it reports
         self.beats = True
         self.follower = LogFollower(
             node_id=self.id,
@@ -280,7 +280,9 @@ def test_follower_forwards_leadership_transfer_and_replication_status_requests()
 
 
 @pytest.mark.parametrize("why", ["drained", "cordoned", "unfit"])
-def test_drained_cordoned_or_unfit_leader_transfers_leadership_once(why: str) -> None:
+def test_leader_that_is_drained_cordoned_or_otherwise_unfit_to_lead_transfers_leadership_once(
+    why: str,
+) -> None:
     async def test(world: World) -> None:
         async def make_unsuitable(name: str) -> None:
             id_ = NodeId(f"id-{name}")
@@ -348,7 +350,7 @@ def test_lagging_or_silent_learner_is_not_promoted() -> None:
     run_in_world(test)
 
 
-def test_redirect_of_a_forwarded_voter_removal_raises_unavailable() -> None:
+def test_forwarded_request_to_remove_a_voter_raises_unavailable_error_if_it_is_redirected() -> None:
     class RedirectingRemote(FakeRemote):
         async def remove_vote(self, address: str, node_id: NodeId) -> None:
             raise Redirected("n9:7700")

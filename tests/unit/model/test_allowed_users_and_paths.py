@@ -20,7 +20,8 @@ from cube.model.security.privileges import (
         ("nobody", [], ["nobody"], "", True),
         ("nobody:daemon", [], ["nobody"], "", True),  # the driver checks group membership later
         ("alice", [], ["nobody"], "", False),
-        ("1000", [], ["alice"], "", False),  # names and uids are compared as text
+        # user names and uids are compared as strings, so a uid never matches a name
+        ("1000", [], ["alice"], "", False),
         ("ali", [], ["alice"], "", False),
         ("alice", [], [], "", False),
         ("alice", [], ["alice:docker"], "", False),
@@ -63,7 +64,7 @@ def test_disallowed_user_error_names_the_account_and_the_config_key() -> None:
         ("/./proc/", True),
         ("/srv/../proc/1", True),
         ("/../../proc", True),
-        ("proc/self", True),  # relative paths start at the root
+        ("proc/self", True),  # relative paths are resolved against the root directory
         ("/dev/fd/8", True),
         ("/dev/stdin", True),
         ("/dev/shm", False),

@@ -21,8 +21,10 @@ COMMAND = c.Command(CommandId("k"), c.SubmitJob(job("web"), JobId("j"), 3), "me"
 
 
 def test_unknown_command_fields_are_ignored() -> None:
-    """Ignoring them is safe, because a field that affects behaviour is written only once the
-    feature level allows it (see model.levels).
+    """Unknown fields can safely be ignored.
+
+    A field that affects behaviour is written only once the cluster's feature level allows it (see
+    model.levels).
     """
     tree: Any = msgspec.msgpack.decode(codec.encode_command(COMMAND)[1:])
     tree[1]["only_if_monday"] = False
@@ -37,7 +39,7 @@ def test_unsupported_wire_version_is_named_in_the_error(version: int) -> None:
         codec.decode_command(data)
 
 
-def test_decoding_empty_bytes_raises_bad_packet() -> None:
+def test_decoding_empty_bytes_raises_a_bad_packet_error() -> None:
     with pytest.raises(BadPacket, match="missing"):
         codec.decode_command(b"")
 
@@ -47,7 +49,7 @@ def test_mapping_encoding_does_not_depend_on_key_order() -> None:
 
 
 @given(st.binary(max_size=64), st.booleans())
-def test_arbitrary_bytes_decode_to_a_command_or_raise_bad_packet(
+def test_decoding_arbitrary_bytes_returns_a_command_or_raises_a_bad_packet_error(
     data: bytes, has_version: bool
 ) -> None:
     with contextlib.suppress(BadPacket):
@@ -55,14 +57,16 @@ def test_arbitrary_bytes_decode_to_a_command_or_raise_bad_packet(
 
 
 @given(st.integers(0, 10_000), st.integers(0, 255))
-def test_corrupted_command_either_decodes_or_raises_bad_packet(position: int, byte: int) -> None:
+def test_corrupted_command_either_decodes_or_raises_a_bad_packet_error(
+    position: int, byte: int
+) -> None:
     data = bytearray(codec.encode_command(COMMAND))
     data[position % len(data)] = byte
     with contextlib.suppress(BadPacket):
         codec.decode_command(bytes(data))
 
 
-def test_truncated_snapshot_raises_bad_packet() -> None:
+def test_truncated_snapshot_raises_a_bad_packet_error() -> None:
     machine = Machine("n1")
     machine.submit(job("web"))
     machine.place("web", "g", (0, "n1", ()))

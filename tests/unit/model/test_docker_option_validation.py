@@ -19,7 +19,7 @@ def group(lines: str) -> GroupSpec:
 @pytest.mark.parametrize(
     ("lines", "path", "words"), [row[:3] for row in (*REFUSED, *REFUSED_AT_START)]
 )
-def test_option_that_docker_would_reject_fails_parsing_with_its_path(
+def test_option_that_docker_would_reject_causes_a_parse_error_that_gives_its_key_path(
     lines: str, path: str, words: str
 ) -> None:
     with pytest.raises(BadConfig) as caught:
@@ -35,8 +35,9 @@ def test_option_that_docker_accepts_passes_parsing(lines: str) -> None:
 
 
 def test_extra_hosts_are_normalised_to_the_docker_api_format() -> None:
-    """Users are used to the `host=address` form and to bracketed IPv6 addresses from Docker's
-    command line.
+    """Users expect the `host=address` form and bracketed IPv6 addresses to work.
+
+    Docker's command line accepts both.
     """
     found = group('docker.extra_hosts = ["a=10.0.0.1", "b=::1", "c:[::1]"]').docker.extra_hosts
     assert found == ("a:10.0.0.1", "b:::1", "c:::1")

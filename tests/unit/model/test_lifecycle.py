@@ -34,7 +34,7 @@ def test_task_state_cannot_transition_to_itself(state: TaskState) -> None:
     assert not may_move(state, 1, state, 1)
 
 
-def test_terminal_task_states_are_final_except_lost() -> None:
+def test_task_cannot_leave_a_terminal_state_unless_that_state_is_lost() -> None:
     for end, state in itertools.product(ENDED - {S.LOST}, TaskState):
         for attempt in (1, 2):
             assert not may_move(end, 1, state, attempt)

@@ -128,7 +128,7 @@ _TREES = st.recursive(
 
 
 @given(st.binary(max_size=64) | _TREES.map(lambda tree: json.dumps(tree).encode()), st.data())
-def test_arbitrary_bytes_parse_as_a_manifest_or_raise_value_error(
+def test_parsing_arbitrary_bytes_returns_a_manifest_or_raises_value_error(
     data: bytes, more: st.DataObject
 ) -> None:
     kind = more.draw(st.sampled_from(["", *sorted(MANIFESTS)]))
@@ -140,7 +140,7 @@ def test_arbitrary_bytes_parse_as_a_manifest_or_raise_value_error(
     assert len({descriptor.digest for descriptor in found.blobs}) == len(found.blobs)
 
 
-def test_deeply_nested_manifest_raises_value_error_instead_of_overflowing() -> None:
+def test_deeply_nested_manifest_raises_value_error_instead_of_overflowing_the_stack() -> None:
     with pytest.raises(ValueError):
         parse_manifest(b'{"config":' + b"[" * 100_000, OCI_IMAGE)
     with pytest.raises(ValueError):

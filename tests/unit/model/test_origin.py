@@ -30,7 +30,8 @@ def test_project_name_omits_path_parts_that_differ_between_checkouts(
 @pytest.mark.parametrize(
     ("old", "new", "expected"),
     [
-        ("", "command", False),  # submitted before origins were recorded
+        # The old job was submitted before Cube recorded where jobs came from.
+        ("", "command", False),
         ("files shop", "command", True),
         ("files", "api", True),
         ("command", "files shop", True),
@@ -38,7 +39,8 @@ def test_project_name_omits_path_parts_that_differ_between_checkouts(
         ("api", "api", False),
         ("files shop/deploy", "files blog/deploy", True),
         ("files shop", "files shop", False),
-        ("files shop", "files", False),  # submitted from /tmp or a home directory
+        # The new job has no project name because it was submitted from /tmp or a home directory.
+        ("files shop", "files", False),
     ],
 )
 def test_job_submission_sources_differ_when_their_method_or_project_differs(

@@ -14,7 +14,8 @@ from cube.scheduler.why.explain import explain
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import facts, group, job
 
-CATASTROPHIC = "^([0-9a-f-]+)+!$"  # Python's re would take years to match this against a node id.
+# Python's re module would take years to match this pattern against a node id.
+CATASTROPHIC = "^([0-9a-f-]+)+!$"
 UNSUPPORTED = ["(?=a)", "(?<=a)b", r"(a)\1", "(?P<x>a)(?P=x)"]
 
 
@@ -53,7 +54,7 @@ def test_combined_size_of_all_regexes_in_a_job_is_limited() -> None:
         parse_tree(tree(*[f"{large}{number}" for number in range(9)]))
 
 
-def test_stored_job_whose_regex_is_no_longer_supported_stays_unplaced_with_a_reason() -> None:
+def test_stored_job_with_an_unsupported_regex_is_not_placed_and_the_reason_is_reported() -> None:
     cluster = Cluster()
     cluster.do(c.RegisterNode(facts("n1", id=NodeId("7f3a0c12-0000-4000-8000-00000000000f"))))
     for name, pattern in (("old", r"(a)\1"), ("endless", CATASTROPHIC)):

@@ -16,7 +16,7 @@ ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")
     [
         ("shop/web:1", ONE, "shop/web"),
         ("shop/web", ONE, "shop/web"),
-        # the digest takes precedence, even if the tag has moved
+        # The image is matched by its digest, even if the tag has moved.
         ("shop/web:gone", ONE, "shop/web"),
         (f"shop/web@{ONE}", ONE, "shop/web"),
         ("shop/web:1", TWO, ""),

@@ -28,7 +28,7 @@ from cube.model.parsing.signals import signal_name, signal_number
         ],
     ],
 )  # fmt: skip
-def test_signal_spellings_map_to_a_number_and_canonical_name(
+def test_each_way_of_writing_a_signal_maps_to_its_number_and_canonical_name(
     text: str, number: int | None, name: str
 ) -> None:
     assert (signal_number(text), signal_name(text)) == (number, name)

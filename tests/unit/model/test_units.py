@@ -85,7 +85,7 @@ def test_invalid_quantity_raises_value_error(parse: Callable[[object], int], val
         st.integers(min_value=2**1000), st.from_regex(r"\d{1,70}(ms|s|m|h|d|KiB|TiB|)", fullmatch=True),
     )
 )  # fmt: skip
-def test_arbitrary_value_parses_to_non_negative_int_or_raises_value_error(
+def test_parsing_an_arbitrary_value_returns_a_non_negative_int_or_raises_value_error(
     parse: Callable[[Any], int], value: object
 ) -> None:
     try:
@@ -119,7 +119,7 @@ def test_millicores_are_formatted_as_cores(milli: int, text: str) -> None:
 
 
 @given(st.integers(0, DURATION_MS_MAX), st.integers(0, 1 << 50))
-def test_exactly_formatted_durations_and_sizes_round_trip(ms: int, size: int) -> None:
+def test_durations_and_sizes_round_trip_when_formatted_without_rounding(ms: int, size: int) -> None:
     assert parse_duration_ms(exact_duration(ms)) == ms
     assert parse_size_bytes(exact_size(size)) == size
 

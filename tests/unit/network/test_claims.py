@@ -71,7 +71,7 @@ FAILURE = Mesh(MeshKind.ENGINE, reason="nft failed")
         ([FAILURE] * INSPECTIONS_MAX, True, MeshKind.ENGINE),
     ],
 )
-async def test_network_support_check_is_retried_after_timeout_or_if_network_worked_before(
+async def test_network_support_check_is_retried_after_a_timeout_or_if_the_network_worked_before(
     answers: list[Mesh | Unavailable],
     had_network: bool,
     kind: MeshKind,
@@ -90,7 +90,7 @@ async def test_network_support_check_is_retried_after_timeout_or_if_network_work
     assert (await inspect_host(SlowNetwork(), had_network=had_network)).kind is kind
 
 
-async def test_hanging_nft_is_reported_as_timeout_rather_than_missing_network(
+async def test_hanging_nft_command_is_reported_as_a_timeout_and_not_as_missing_network_support(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "nft").write_text("#!/bin/sh\nexec /bin/sleep 1000\n")

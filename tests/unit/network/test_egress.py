@@ -6,8 +6,8 @@ from cube.model.network.addressing import Mesh, MeshKind
 from cube.network.core.egress import without_egress
 from tests.fakes.mesh_cluster import MeshCluster, mesh_facts
 
-# network/adapters/linux reports this for a host without wireguard-tools. Tasks on such a host still
-# get addresses.
+# The Linux network adapter reports this status for a host without wireguard-tools. Tasks on such a
+# host still get addresses.
 NO_WIREGUARD = Mesh(
     MeshKind.KERNEL, mtu=1420, reason="no way to other hosts: install wireguard-tools"
 )

@@ -58,7 +58,7 @@ def test_port_bound_to_loopback_is_marked_as_local() -> None:
     assert found == ExternalAddress("web", "http", "http://127.0.0.1:81/", "n2", is_local=True)
 
 
-def test_without_mesh_published_port_is_shown_only_where_a_task_binds_it() -> None:
+def test_published_port_is_shown_only_where_a_task_binds_it_if_there_is_no_mesh() -> None:
     hosts = [mesh_facts(name, mesh=ENGINE) for name in ("n1", "n2")]
     cluster = shop(MeshCluster(*hosts), WEB)
     cluster.place("shop", "web", (0, "n1", (8080,)), (1, "n1", (20001,)))

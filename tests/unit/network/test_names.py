@@ -106,8 +106,12 @@ def test_qualified_dns_name_resolves_to_a_service_of_another_job(names: Names) -
         assert names.ask(names.blog, name) == [names.vip("shop", "db")], name
 
 
-def test_service_name_does_not_resolve_for_tasks_without_a_common_network(names: Names) -> None:
-    """Names without `.cube` are forwarded, because `shop` is also a public top-level domain."""
+def test_service_name_does_not_resolve_for_tasks_that_share_no_network_with_the_service(
+    names: Names,
+) -> None:
+    """Names that do not end in `.cube` are forwarded upstream, because `shop` is also a public
+    top-level domain.
+    """
     for kind in ("A", "AAAA"):
         for name in ("db.shop", "tasks.db.shop", "9.db.shop", "_sql._tcp.db.shop"):
             assert names.ask(names.spy, name, kind) == "upstream", name
@@ -126,7 +130,7 @@ def test_host_process_resolves_only_fully_qualified_cluster_names(names: Names) 
             assert names.ask(client, name) == "upstream", (client, name)
 
 
-def test_dns_name_prefixed_with_tasks_or_a_replica_number_resolves_to_task_addresses(
+def test_prefixing_a_service_name_with_the_word_tasks_or_a_replica_number_returns_task_addresses(
     names: Names,
 ) -> None:
     for suffix in ("db", "store", "db.shop", "db.shop.cube"):
@@ -134,7 +138,8 @@ def test_dns_name_prefixed_with_tasks_or_a_replica_number_resolves_to_task_addre
         assert names.ask(names.web, f"0.{suffix}") == [names.db[0]], suffix
         assert names.ask(names.web, f"1.{suffix}") == [names.db[1]], suffix
         assert names.ask(names.web, f"2.{suffix}") == "NXDOMAIN", suffix
-    assert names.ask(names.web, "0.api") == ["10.212.2.1"]  # a process task resolves to its host
+    # The name of a process task resolves to the address of its host.
+    assert names.ask(names.web, "0.api") == ["10.212.2.1"]
 
 
 def test_srv_query_returns_the_named_port_of_a_service(names: Names) -> None:
@@ -145,7 +150,8 @@ def test_srv_query_returns_the_named_port_of_a_service(names: Names) -> None:
     assert names.ask(names.web, "_sql._udp.db", "SRV") == "NXDOMAIN"
     assert names.ask(names.web, "_no._tcp.db.shop", "SRV") == "NXDOMAIN"
     assert names.ask(names.web, "_sql._tcp.db", "A") == []
-    assert names.ask(names.web, "_tcp.db", "SRV") == []  # not NXDOMAIN, because it has subdomains
+    # The answer is not NXDOMAIN, because the name has subdomains.
+    assert names.ask(names.web, "_tcp.db", "SRV") == []
 
 
 def test_reverse_lookup_returns_the_task_or_service_name(names: Names) -> None:
@@ -155,8 +161,9 @@ def test_reverse_lookup_returns_the_task_or_service_name(names: Names) -> None:
     assert ask(names.web, names.db[1]) == ["1.db.shop.cube."]
     assert ask(HOST, names.spy) == ["0.g.spy.cube."]
     assert ask(names.web, names.vip("shop", "web")) == ["web.shop.cube."]
-    assert ask(names.web, "10.212.1.1") == "NXDOMAIN"  # a gateway
-    assert ask(names.web, "10.215.255.255") == "NXDOMAIN"  # in the cluster's range, but unassigned
+    assert ask(names.web, "10.212.1.1") == "NXDOMAIN"  # a gateway address
+    # an unassigned address in the cluster's range
+    assert ask(names.web, "10.215.255.255") == "NXDOMAIN"
     assert ask(names.web, "10.216.0.0") == "upstream"
     assert ask(names.web, "1.212.10") == "upstream"
     assert ask(names.web, "1.2.3.400") == "upstream"
@@ -211,7 +218,7 @@ def test_dns_query_for_a_service_from_an_unknown_task_address_gets_servfail(name
     assert names.ask(new, "example.com") == "upstream"
 
 
-def test_incrementally_updated_name_table_matches_a_fresh_one() -> None:
+def test_incrementally_updated_name_table_matches_a_table_built_from_scratch() -> None:
     names = Names()
     before = names.table
     assert names.ask(names.web, "tasks.db") == sorted(names.db)
@@ -261,7 +268,8 @@ def test_large_dns_answer_is_truncated_over_udp_and_complete_over_tcp() -> None:
         reply = names.reply(larger, names.web)
         assert reply.flags & dns.flags.TC
         assert 1100 < len(reply.to_wire()) <= 1232
-    assert len(addresses) > 190  # UDP-only clients get a different subset each time
+    # Clients that use only UDP get a different subset of the addresses each time.
+    assert len(addresses) > 190
     reply = names.reply(dns.message.make_query("tasks.g.big", "A"), names.web, is_tcp=True)
     assert not reply.flags & dns.flags.TC
     assert len(reply.answer[0]) == 200
@@ -286,7 +294,7 @@ def test_edns_options_are_honoured_and_invalid_ones_are_rejected(names: Names) -
     assert len(names.reply(query, names.web).answer) == 1
 
 
-def test_dns_reply_is_authoritative_and_echoes_recursion_desired(names: Names) -> None:
+def test_dns_reply_is_authoritative_and_echoes_the_recursion_desired_flag(names: Names) -> None:
     query = dns.message.make_query("db", "A")
     reply = names.reply(query, names.web)
     wanted = dns.flags.QR | dns.flags.AA | dns.flags.RD | dns.flags.RA
@@ -305,16 +313,19 @@ def test_packet_that_is_not_a_dns_query_gets_no_reply(names: Names) -> None:
 @pytest.mark.parametrize(
     ("packet", "code"),
     [
-        ("0007 0100 0000 0000 0000 0000", Rcode.FORMERR),  # no question
+        ("0007 0100 0000 0000 0000 0000", Rcode.FORMERR),  # a query with no question section
         ("0007 0100 0002 0000 0000 0000 026462 00 0001 0001 026462 00 0001 0001", Rcode.FORMERR),
-        ("0007 0100 0001 0000 0000 0000", Rcode.FORMERR),  # truncated
+        ("0007 0100 0001 0000 0000 0000", Rcode.FORMERR),  # a truncated query
         ("0007 0100 0001 0000 0000 0000 026462 00 0001 00", Rcode.FORMERR),
-        ("0007 0100 0001 0000 0000 0000 c00c 0001 0001", Rcode.FORMERR),  # name points to itself
-        # name too long
+        # a name that points to itself
+        ("0007 0100 0001 0000 0000 0000 c00c 0001 0001", Rcode.FORMERR),
+        # a name that is too long
         ("0007 0100 0001 0000 0000 0000" + "3f" * 256 + "00 0001 0001", Rcode.FORMERR),
-        ("0007 0100 0001 0001 0000 0000 026462 00 0001 0001", Rcode.FORMERR),  # contains an answer
+        # a query that contains an answer
+        ("0007 0100 0001 0001 0000 0000 026462 00 0001 0001", Rcode.FORMERR),
         ("0007 0100 0001 0000 0000 0001 026462 00 0001 0001 00 0029", Rcode.FORMERR),
-        ("0007 2800 0001 0000 0000 0000 026462 00 0001 0001", Rcode.NOTIMP),  # UPDATE opcode
+        # a message with the UPDATE opcode
+        ("0007 2800 0001 0000 0000 0000 026462 00 0001 0001", Rcode.NOTIMP),
     ],
 )
 def test_malformed_or_unsupported_dns_query_gets_an_error_reply(

@@ -35,7 +35,7 @@ def test_host_network_is_untouched_until_the_node_has_the_current_cluster_state(
     run_virtual(main())
 
 
-def test_first_network_change_is_applied_at_once_and_later_ones_are_batched() -> None:
+def test_first_network_change_is_applied_immediately_and_later_changes_are_batched() -> None:
     async def main() -> None:
         world = World(networked("a", "b", "c"))
         await bring_network_up(world)
@@ -240,7 +240,9 @@ def test_loopback_port_is_forwarded_only_if_no_other_program_uses_it() -> None:
 def test_loopback_port_is_reserved_on_the_address_used_in_its_nft_rule(
     asked: str, held: str
 ) -> None:
-    """Release 0.2.0 accepted a stray bracket in the address. Such a bracket makes nft reject every rule."""
+    """Release 0.2.0 accepted a stray bracket in a port's loopback address. Such a bracket makes nft
+    reject every rule.
+    """
 
     async def main() -> None:
         machine = networked("a")

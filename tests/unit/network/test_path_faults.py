@@ -33,7 +33,7 @@ def why(state: ClusterState) -> list[str]:
     return [f"{one.summary} {one.suggestions}" for one in network.explain(state, shop)]
 
 
-def test_network_probes_cover_all_peers_with_a_limited_number_per_round() -> None:
+def test_network_probes_eventually_reach_all_peers_although_each_round_is_limited() -> None:
     peers = list(range(1, 101))
     rounds = [next_targets(peers, {}, turn) for turn in range(34)]
     assert set().union(*rounds) == set(peers)
@@ -42,7 +42,9 @@ def test_network_probes_cover_all_peers_with_a_limited_number_per_round() -> Non
     assert next_targets([], {}, 1) == set()
 
 
-def test_network_path_is_broken_after_three_misses_and_restored_by_one_reply() -> None:
+def test_network_path_is_marked_broken_after_three_missed_probes_and_restored_after_one_reply() -> (
+    None
+):
     misses: dict[int, int] = {}
     results = []
     for answered in ({1}, {1}, {1}, {1, 2}):

@@ -1,4 +1,4 @@
-"""Tests for computing a node's plan for the network between tasks."""
+"""Tests for computing a node's network plan, which describes how tasks reach each other."""
 
 from __future__ import annotations
 
@@ -67,7 +67,8 @@ def test_peers_are_all_other_nodes_ordered_by_node_number() -> None:
     assert cluster.plan("n1").peers == (
         Peer(NodeId("id-n2"), 2, "host-n2", 7703, "key-n2", is_up=False),
         Peer(NodeId("id-n3"), 3, "host-n3", 7703, "key-n3", is_up=True),
-        Peer(NodeId("id-m1"), 4, "", 7703, "key-m1", is_up=True),  # on the same host
+        # This peer is on the same host as n1.
+        Peer(NodeId("id-m1"), 4, "", 7703, "key-m1", is_up=True),
     )
 
 
@@ -87,20 +88,21 @@ def test_service_routes_to_its_healthy_tasks_on_all_nodes() -> None:
     assert service.tasks == (
         (0, address(one, 1)),
         (1, address(two, 2)),
-        (2, address(starting, 2)),  # listed while starting, so that peers can find it
+        # A task is listed while it is still starting, so that its peers can find it.
+        (2, address(starting, 2)),
     )
     assert service.ports == (ServicePort("sql", TCP, 5432),)
     assert cluster.service("n1", "shop", "web").endpoints == ()
 
 
-def test_task_is_removed_from_endpoints_as_soon_as_its_stop_is_requested() -> None:
+def test_task_is_removed_from_endpoints_as_soon_as_it_is_asked_to_stop() -> None:
     cluster = shop("n1")
     one, two = cluster.run("shop", "db", "n1", "n1")
     cluster.do(c.StopTask(one.id))
     assert cluster.service("n1", "shop", "db").endpoints == (Endpoint(address(two, 1)),)
 
 
-def test_suspect_nodes_are_excluded_from_endpoints_unless_no_others_remain() -> None:
+def test_suspect_nodes_are_excluded_from_endpoints_unless_no_other_nodes_remain() -> None:
     cluster = shop("n1", "n2", "n3")
     one, two = cluster.run("shop", "db", "n1", "n2")
     here, there = Endpoint(address(one, 1)), Endpoint(address(two, 2))
@@ -152,7 +154,7 @@ def test_removed_group_keeps_its_service_while_it_has_tasks() -> None:
     cluster.submit(job("shop", {"sql": container(aliases=("DB", "store")), "web": container()}))
     assert cluster.service("n1", "shop", "sql").names == ("sql", "db", "store")
     old = cluster.service("n1", "shop", "db")
-    assert old.names == ()  # another group now uses the name as an alias
+    assert old.names == ()  # Another group now uses the name "db" as an alias.
     assert old.tasks == ((0, address(task, 1)),)
     cluster.report(task.id, "completed", released=True)
     assert {one.group for one in cluster.plan("n1").services} == {"sql", "web"}
@@ -187,7 +189,7 @@ def test_service_lists_the_healthy_task_first_while_a_replica_is_being_replaced(
     ]
 
 
-def test_tasks_of_cron_runs_are_endpoints_of_the_cron_jobs_service() -> None:
+def test_tasks_started_by_a_cron_job_are_endpoints_of_its_service() -> None:
     cluster = MeshCluster("n1")
     cron = CronSpec("0 * * * *")
     cluster.submit(job("night", {"g": container()}, type=JobType.CRON, cron=cron))
@@ -232,7 +234,7 @@ def test_process_tasks_are_reached_through_their_host_ports() -> None:
     assert cluster.plan("n1").clients == {}
 
 
-def test_service_lists_each_replicas_host_port_when_no_container_port_is_specified() -> None:
+def test_service_lists_the_host_port_of_each_replica_when_no_container_port_is_specified() -> None:
     cluster = MeshCluster("n1")
     cluster.submit(job("api", {"g": container(ports={"http": PortSpec()})}))
     one, two = cluster.run("api", "g", "n1", "n1")
@@ -296,7 +298,7 @@ def test_loopback_port_is_not_exposed_to_other_hosts() -> None:
     cluster = MeshCluster("n1", mesh_facts("n2", mesh=Mesh()))
     cluster.submit(job("shop", {"db": container(ports={"sql": PortSpec(5432, 15432)})}))
     one, old = cluster.run("shop", "db", "n1", "n2")
-    # this task has no address number, because n2 had not joined the network yet
+    # This task has no IP address assigned, because it was placed before n2 joined the network.
     assert old.number == 0
     cluster.do(c.RegisterNode(mesh_facts("n2")))
     tasks = cluster.state.tasks
@@ -343,7 +345,7 @@ def test_endpoints_get_equal_load_balancer_weight_when_summed_over_all_nodes(cou
     assert max(shares.values()) - min(shares.values()) <= 1
 
 
-def test_service_without_endpoints_fills_no_load_balancer_slots() -> None:
+def test_load_balancer_table_is_empty_for_a_service_without_endpoints() -> None:
     assert slots(()) == ()
 
 

@@ -96,7 +96,7 @@ def test_external_name_is_forwarded_to_each_upstream_server_in_turn() -> None:
         world.server.silent.add("10.0.0.54")
         reply = await world.resolver.answer(question("example.org"), world.asker(), False)
         assert reply is not None
-        assert reply[3] & 15 == 2  # SERVFAIL, so the client retries
+        assert reply[3] & 15 == 2  # The reply is SERVFAIL, so the client retries.
 
     run_virtual(main())
 
@@ -119,12 +119,12 @@ def test_resolver_retries_listening_while_its_port_is_in_use() -> None:
     [
         ("192.0.2.53", True),
         ("2001:db8::53", True),
-        ("10.212.1.11", True),  # shop.db's task
+        ("10.212.1.11", True),  # the address of a shop.db task
         ("{shop}", True),
-        ("10.212.1.13", False),  # blog.db's task
+        ("10.212.1.13", False),  # the address of a blog.db task
         ("::ffff:10.212.1.13", False),
         ("{blog}", False),
-        ("10.212.2.1", False),  # a gateway
+        ("10.212.2.1", False),  # a gateway address
         ("127.0.0.1", False),
         ("127.0.0.53", False),
         ("0.0.0.0", False),
@@ -134,7 +134,9 @@ def test_resolver_retries_listening_while_its_port_is_in_use() -> None:
         ("::ffff:127.0.0.1", False),
     ],
 )
-def test_group_dns_server_is_used_only_if_the_task_may_reach_it(server: str, is_used: bool) -> None:
+def test_custom_dns_server_of_a_group_is_used_only_if_the_task_is_allowed_to_reach_it(
+    server: str, is_used: bool
+) -> None:
     async def main() -> None:
         cluster = networked("a", "b")
         cluster.submit(job("blog", {"db": container()}))

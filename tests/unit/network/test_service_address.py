@@ -1,4 +1,7 @@
-"""Tests for choosing the service address that a task receives, or explaining why there is none."""
+"""Tests for choosing the address that a task uses to reach a service.
+
+If no address is available, the reason must be explained.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +70,7 @@ def test_container_on_a_docker_network_gets_the_service_dns_name() -> None:
     assert "not on a network of its engine" in resolve_service(machine, "p.http", container())
 
 
-def test_without_mesh_service_resolves_to_its_host_port_only_in_a_single_host_cluster() -> None:
+def test_service_resolves_to_its_host_port_without_a_mesh_only_in_a_single_host_cluster() -> None:
     fixed = container(ports={"sql": PortSpec(target=5432, host=6000)})
     machine = cluster_without_mesh("10.0.0.1", "10.0.0.1")
     machine.submit(job("shop", shop(fixed=fixed)))
@@ -92,7 +95,9 @@ def test_without_mesh_service_resolves_to_its_host_port_only_in_a_single_host_cl
         ("p.80", "group p of job shop has no port 80"),
     ],
 )
-def test_reference_to_a_missing_job_group_or_port_is_explained(text: str, problem: str) -> None:
+def test_reference_to_a_missing_job_or_group_or_port_produces_an_explanation(
+    text: str, problem: str
+) -> None:
     machine = MeshCluster("a")
     machine.submit(job("shop", shop(p=group(ports={"http": PortSpec()}))))
     assert machine.state.service_named(text, "shop") == NoAddress(problem)
@@ -106,7 +111,7 @@ def test_service_reference_accepts_a_group_alias() -> None:
     )
 
 
-def test_process_gets_service_variables_for_every_group_of_its_job() -> None:
+def test_process_task_gets_service_environment_variables_for_every_group_of_its_job() -> None:
     machine = MeshCluster("a")
     machine.submit(job("shop", shop(p=group(ports={"http": PortSpec()}))))
     found = machine.state.job_named("shop")
@@ -116,7 +121,7 @@ def test_process_gets_service_variables_for_every_group_of_its_job() -> None:
         "CUBE_SERVICE_DB_HOST": host["db"],
         "CUBE_SERVICE_DB_SQL": f"{host['db']}:5432",
         "CUBE_SERVICE_CRON_JOBS_HOST": host["cron-jobs"],
-        "CUBE_SERVICE_P_HOST": host["p"],  # its port has no fixed number
+        "CUBE_SERVICE_P_HOST": host["p"],  # The port of group p has no fixed number.
     }
 
 

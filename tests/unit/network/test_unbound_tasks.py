@@ -23,7 +23,9 @@ def report_unbound(cluster: MeshCluster, *task_ids: TaskId) -> None:
     cluster.do(c.RegisterNode(mesh_facts("n1", mesh=mesh)))
 
 
-def test_warning_names_jobs_with_unbound_tasks_until_those_tasks_end() -> None:
+def test_warning_names_jobs_whose_containers_can_be_impersonated_until_those_containers_stop() -> (
+    None
+):
     cluster = MeshCluster("n1")
     shop, bank, _ = (start(cluster, name) for name in ("shop", "bank", "new"))
     report_unbound(cluster, shop.id, bank.id, TaskId("collected"))
@@ -34,7 +36,7 @@ def test_warning_names_jobs_with_unbound_tasks_until_those_tasks_end() -> None:
     assert unbound_warnings(cluster.state) == []
 
 
-def test_warning_does_not_suggest_restarting_a_batch_job() -> None:
+def test_warning_about_container_impersonation_does_not_suggest_restarting_a_batch_job() -> None:
     cluster = MeshCluster("n1")
     report_unbound(cluster, start(cluster, "export", JobType.BATCH).id)
     [warning] = unbound_warnings(cluster.state)

@@ -31,7 +31,7 @@ def test_sender_role_determines_accepted_raft_messages_when_there_is_no_leader(
 
 
 @pytest.mark.parametrize("kind", ["append_entries", "request_vote", "pre_vote"])
-def test_raft_election_and_leader_messages_from_non_voters_are_refused_if_a_leader_exists(
+def test_election_and_leader_messages_from_non_voters_are_refused_while_a_leader_exists(
     kind: str,
 ) -> None:
     for roles in (NO_ROLE, Roles.LEARNER):

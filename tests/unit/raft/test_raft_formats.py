@@ -88,7 +88,7 @@ def test_corruption_at_any_byte_of_an_old_format_journal_is_rejected(old: Path) 
             FileJournal(old.parent, fsync=False)
 
 
-def test_full_disk_during_journal_format_upgrade_is_recoverable(
+def test_journal_recovers_if_the_disk_fills_up_during_a_format_upgrade(
     old: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object) -> None:

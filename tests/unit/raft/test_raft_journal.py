@@ -183,7 +183,7 @@ def test_commit_index_is_clamped_to_the_last_entry_on_load(tmp_path: Path) -> No
     assert journal_at(tmp_path).getRaftCommitIndex() == 4
 
 
-def test_journal_tail_torn_at_any_byte_is_truncated(tmp_path: Path) -> None:
+def test_journal_is_truncated_after_a_torn_write_at_any_byte(tmp_path: Path) -> None:
     """The Raft library's own journal loads a truncated tail as a corrupt command."""
     journal = write(tmp_path, 2)
     start = len(content(journal))
@@ -256,7 +256,9 @@ def test_corruption_in_the_last_batch_is_detected_once_the_journal_has_been_idle
         journal_at(tmp_path)
 
 
-def test_journal_corruption_error_names_the_file_offset_and_remedy(tmp_path: Path) -> None:
+def test_journal_corruption_error_includes_the_file_and_the_offset_and_a_remedy(
+    tmp_path: Path,
+) -> None:
     write(tmp_path, 40, segment_bytes=400)
     path = segment(tmp_path, 2)
     damaged = bytearray(path.read_bytes())
@@ -282,7 +284,9 @@ def test_damaged_or_truncated_older_segment_is_rejected(tmp_path: Path, lost: st
 
 
 def test_command_that_imitates_a_batch_marker_is_not_mistaken_for_one(tmp_path: Path) -> None:
-    """Otherwise a client could make a torn tail look like corruption."""
+    """If a command could pass for a batch marker, a client could make an interrupted write look
+    like corruption.
+    """
     journal = write(tmp_path, 2)
     start = len(content(journal))
     for salt in (0, 1, journal._salt ^ 1):
@@ -370,7 +374,9 @@ def test_partial_data_from_a_failed_journal_write_is_discarded(
 
 @settings(max_examples=examples(100))
 @given(st.binary(max_size=300))
-def test_arbitrary_segment_file_loads_or_raises_bad_packet(data: bytes) -> None:
+def test_loading_an_arbitrary_segment_file_succeeds_or_raises_a_bad_packet_error(
+    data: bytes,
+) -> None:
     with tempfile.TemporaryDirectory() as name:
         path = Path(name)
         journal = journal_at(path)

@@ -96,11 +96,11 @@ def test_offline_read_omits_entries_covered_by_the_snapshot(tmp_path: Path) -> N
 
 @pytest.mark.parametrize(
     ("name", "at"),
-    # The corrupted journal offset is in a batch that is known to be synced, because a later marker
-    # follows it.
+    # The corrupted byte of the journal is in a batch that is known to be synced, because another
+    # batch marker follows that batch.
     [("journal/0000000001.log", 90), ("snapshot", 30), ("member", 0)],
 )
-def test_offline_read_names_the_corrupt_file_and_changes_nothing(
+def test_offline_read_reports_which_file_is_corrupt_and_changes_nothing(
     tmp_path: Path, name: str, at: int
 ) -> None:
     directory = make_raft_directory(tmp_path, snapshot=4)
@@ -125,7 +125,7 @@ def test_directory_without_member_file_or_journal_is_rejected(tmp_path: Path, mi
         read_contents(directory)
 
 
-def test_recovery_creates_a_single_voter_cluster_from_all_log_entries(tmp_path: Path) -> None:
+def test_recovery_creates_a_single_voter_cluster_that_keeps_all_log_entries(tmp_path: Path) -> None:
     directory = make_raft_directory(tmp_path)
     before = files(directory)
     start_recovery(directory, THE_ORDER, tmp_path / "copy")
@@ -169,7 +169,7 @@ def test_recovery_does_not_touch_a_locked_raft_directory(tmp_path: Path) -> None
     os.close(held)
 
 
-# Kills and full disks
+# Recovery interrupted by a kill or a full disk
 
 
 class Killed(BaseException):
@@ -231,14 +231,15 @@ def test_interrupted_recovery_leaves_the_old_state_or_completes_on_restart(
                 pass
             else:
                 if injector.left > 0:
-                    break  # recovery finished before reaching the fault
+                    break  # Recovery finished before it reached the injected fault.
         if not (directory / ORDER).exists() and read_contents(directory).lineage == "":
             assert read_contents(directory) == before
             unchanged_count += 1
             copy = place / "another"
             start_recovery(directory, THE_ORDER, copy)  # retry from the beginning
         else:
-            apply_recovery_order(directory, RaftSettings())  # as the agent does on its next start
+            # The agent makes the same call the next time it starts.
+            apply_recovery_order(directory, RaftSettings())
             copy = place / "copy"
             recovered_count += 1
         contents = read_contents(directory)

@@ -78,7 +78,7 @@ async def test_unread_dns_results_expire_and_stop_counting_towards_the_lookup_li
     await until(lambda: "node:7701" in server.asked)
 
 
-async def test_failed_host_lookup_raises_once_and_is_then_retried() -> None:
+async def test_failed_host_lookup_raises_an_error_once_and_is_then_retried() -> None:
     server = Server()
     server.answers.set()
     resolver = Resolver(server)

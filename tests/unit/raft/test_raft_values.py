@@ -74,7 +74,7 @@ def test_raft_message_with_a_missing_or_null_field_is_rejected(message: dict[str
 def test_unknown_raft_message_fields_from_newer_releases_are_ignored(
     message: dict[str, object],
 ) -> None:
-    """Otherwise, upgrading one node would make the cluster lose its quorum."""
+    """If unknown fields were rejected, upgrading one node would make the cluster lose its quorum."""
     assert wire.decode(wire.encode({**message, "extra": 1})[4:]) == message
 
 
@@ -87,12 +87,14 @@ def entries(*parts: list[object], **fields: object) -> dict[str, object]:
     [
         entries([commands.NO_OP, 4, 1], [commands.NO_OP, 6, 1]),  # a gap in the indexes
         entries([commands.NO_OP, 4, 2]),  # an entry from a future term
-        entries([commands.NO_OP, 4, 2], [commands.NO_OP, 5, 1], term=2),  # terms go backwards
+        # entries whose terms decrease
+        entries([commands.NO_OP, 4, 2], [commands.NO_OP, 5, 1], term=2),
         entries([b"", 4, 1]),
         entries([b"\x03", 4, 1]),  # an unknown command kind
         entries([b"\x00short", 4, 1]),
         entries([b"\x02no members", 4, 1]),
-        entries([b"\x01" + bytes(2 << 20), 4, 1]),  # too large to load after a restart
+        # an entry that is too large to load after a restart
+        entries([b"\x01" + bytes(2 << 20), 4, 1]),
         entries(term=-1),
         entries(term=1 << 63, prevLogTerm=1 << 63),
         {**MESSAGES[-1], "error": 0},
@@ -107,7 +109,9 @@ def test_raft_message_with_out_of_range_values_is_rejected(message: dict[str, ob
 
 
 @given(st.binary(max_size=400))
-def test_arbitrary_bytes_decode_to_a_raft_message_or_raise_bad_packet(body: bytes) -> None:
+def test_decoding_arbitrary_bytes_returns_a_raft_message_or_raises_a_bad_packet_error(
+    body: bytes,
+) -> None:
     with contextlib.suppress(BadPacket):
         assert isinstance(wire.decode(body), dict)
 
@@ -127,7 +131,9 @@ def test_log_entry_carries_the_leaders_timestamp() -> None:
 
 
 @given(st.binary(max_size=60))
-def test_arbitrary_bytes_decode_to_a_member_set_or_raise_bad_packet(data: bytes) -> None:
+def test_decoding_arbitrary_bytes_returns_a_member_set_or_raises_a_bad_packet_error(
+    data: bytes,
+) -> None:
     try:
         members = commands.decode_members(b"\x02" + data)
     except BadPacket:
@@ -135,7 +141,7 @@ def test_arbitrary_bytes_decode_to_a_member_set_or_raise_bad_packet(data: bytes)
     assert commands.decode_members(commands.encode_members(members)) == members
 
 
-def test_membership_change_applies_from_its_index_and_is_undone_by_truncation() -> None:
+def test_membership_change_takes_effect_at_its_log_index_and_is_undone_by_log_truncation() -> None:
     founded = Configuration(frozenset({A}))
     grown = founded.appended(5, frozenset({A, B})).appended(9, frozenset({A, B, C}))
     assert [grown.at(index) for index in (4, 5, 8, 9, 10)] == [

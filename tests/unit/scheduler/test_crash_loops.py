@@ -30,7 +30,7 @@ MINUTE_MS = 60_000
 # group's tasks share entries, so twenty crashing tasks need no more entries than a single task. We
 # measured 25 entries in the first minute (21 if the task exits immediately) and 55 in ten minutes.
 ENTRIES_MAX = 30
-AGGRESSIVE_ENTRIES_MAX = 50  # measured: 43 with the most aggressive job file
+AGGRESSIVE_ENTRIES_MAX = 50  # We measured 43 log entries with the most aggressive job file.
 S = TaskState
 
 
@@ -63,7 +63,7 @@ class LedWorld(World):
 
 
 def worst_minute(entries_ms: list[int]) -> int:
-    """Return the largest number of entries in any one-minute window."""
+    """Return the largest number of log entries written in any one-minute window."""
     most = first = 0
     for last, at_ms in enumerate(entries_ms):
         while entries_ms[first] <= at_ms - MINUTE_MS:
@@ -142,7 +142,7 @@ def test_task_rejected_by_every_node_is_rescheduled_at_a_bounded_rate() -> None:
         ({"FAKE_OOM": "1"}, 137, True, "out of memory"),
     ],
 )
-def test_crash_cause_appears_in_task_status_task_history_and_job_diagnosis(
+def test_crash_cause_appears_in_the_task_status_and_the_task_history_and_the_job_diagnosis(
     env: dict[str, str], exit_code: int, oom_killed: bool, said: str
 ) -> None:
     async def scenario(world: LedWorld) -> None:

@@ -1,4 +1,4 @@
-"""Tests that an in-flight plan does not stop tasks for a change that has been reverted."""
+"""Tests that an uncommitted plan does not stop tasks for a change that has been reverted."""
 
 from __future__ import annotations
 

@@ -39,7 +39,9 @@ def machine_with_rollouts(jobs: int, count: int) -> Machine:
     return machine
 
 
-def test_rollout_with_starting_tasks_skips_full_reconciliation_until_its_deadline() -> None:
+def test_full_reconciliation_is_skipped_until_the_rollout_deadline_while_tasks_are_starting() -> (
+    None
+):
     machine = machine_with_rollouts(1, 3)
     (only_job,) = machine.state.jobs.values()
     look = quick_check(machine.state, only_job, machine.now_ms, frozenset())
@@ -53,9 +55,8 @@ def test_rollout_with_starting_tasks_skips_full_reconciliation_until_its_deadlin
 def test_scheduler_pass_that_hits_its_work_limit_leaves_remaining_jobs_to_the_next_pass(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """There are ten jobs with five tasks each, and each plan scans twenty tasks.
-
-    The third plan completes the scan. Its wake-up time is the earliest deadline of any job.
+    """There are ten jobs with five tasks each, and each plan scans twenty tasks. The third plan
+    completes the scan. That plan's wake-up time is the earliest deadline of any job.
     """
     limit_scanned_tasks(monkeypatch, 20)
     machine = machine_with_rollouts(10, 5)
@@ -87,7 +88,9 @@ def test_many_small_jobs_are_placed_across_several_plans(monkeypatch: pytest.Mon
 def test_evaluating_a_new_constraint_counts_against_the_work_limit_of_a_scheduler_pass(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """If two jobs have the same constraint, only the first evaluation counts against the budget."""
+    """If two jobs have the same constraint, only the first evaluation counts against the
+    scheduler's work limit.
+    """
     monkeypatch.setattr(agenda, "COMPARE_COST", agenda.PLAN_COST_MAX)
     machine = Machine("a")
     for number, name in enumerate(["a", "a", "b", "b"]):
@@ -127,10 +130,8 @@ def test_task_failure_between_two_partial_plans_is_not_missed(
 def test_pending_plan_reserves_its_capacity_and_ports(
     monkeypatch: pytest.MonkeyPatch, what: str
 ) -> None:
-    """Two jobs compete for either port 80 or capacity. In the second case, only three of their four
-    tasks fit.
-
-    The second plan is computed before the first is applied.
+    """Two jobs compete for either port 80 or node capacity. When they compete for capacity, only
+    three of their four tasks fit. The second plan is computed before the first is applied.
     """
     monkeypatch.setattr(agenda, "REQUESTS_MAX", 1)
     machine = Machine()
@@ -186,7 +187,7 @@ def test_scheduler_skips_a_job_whose_previous_placements_are_not_yet_committed(
     assert large[0].job_id != small[0].job_id
 
 
-def test_low_priority_job_does_not_take_capacity_from_partly_placed_job(
+def test_low_priority_job_does_not_take_capacity_needed_by_a_partially_placed_job(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The first plan reaches its size limit midway through a job that needs all the capacity."""
@@ -211,7 +212,9 @@ def test_low_priority_job_does_not_take_capacity_from_partly_placed_job(
 def test_large_failing_job_does_not_starve_other_jobs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """A task of the large job fails before every plan, and scanning that job uses the whole budget."""
+    """A task of the large job fails before every plan, and scanning that job uses up the
+    scheduler's whole work limit.
+    """
     limit_scanned_tasks(monkeypatch, 100)
     machine = Machine()
     machine.do(c.RegisterNode(facts("a", capacity=Resources(64_000, 64 * GIB, GIB))))

@@ -36,10 +36,11 @@ DAY_MS = 24 * 3_600_000
 
 
 def simulate(cluster: Cluster, name: str, reasons: dict[str, str], until_ms: int) -> list[str]:
-    """Run the scheduler until `until_ms` at most, and return the names of the nodes that it tried.
+    """Run the scheduler and return the names of the nodes on which it tried to start the task.
 
-    `reasons` maps a node's name to its reason for rejecting the task. All other nodes run the task.
-    The nodes report the same states as cube.worker.core.answers.
+    The simulation stops no later than `until_ms`. `reasons` maps a node's name to its reason for
+    rejecting the task. All other nodes run the task. The nodes report the same states as
+    cube.worker.core.answers.
     """
     tried_nodes: list[str] = []
     end_ms = cluster.now_ms + until_ms
@@ -121,13 +122,14 @@ def test_rejected_task_waits_for_an_untried_node_that_is_briefly_down() -> None:
     fork = cluster.state
     cluster.down("b", NodeStatus.READY)
     assert simulate(cluster, "work", {"a": "device_missing"}, MINUTE_MS) == ["b"]
-    cluster.state, cluster.scheduler = fork, Scheduler()  # rewind; this time the node stays down
+    # Restore the earlier state. This time the node stays down.
+    cluster.state, cluster.scheduler = fork, Scheduler()
     _ = simulate(cluster, "work", {"a": "device_missing"}, DAY_MS)
     assert status(cluster, "work") == "failed"
 
 
 @pytest.mark.parametrize("is_drained", [True, False])
-def test_rejected_start_first_replacement_is_retried_with_backoff(
+def test_rejected_replacement_task_in_a_start_first_update_is_retried_with_backoff(
     is_drained: bool,
 ) -> None:
     cluster = Cluster("a", "b")
@@ -170,7 +172,7 @@ def test_task_starts_soon_after_its_port_becomes_free() -> None:
     assert cluster.now_ms - freed_ms <= 10_000
 
 
-def test_transient_error_after_a_failure_does_not_use_a_reschedule_attempt() -> None:
+def test_transient_error_after_a_failure_does_not_count_as_a_reschedule_attempt() -> None:
     cluster = Cluster("a")
     cluster.submit(job("work", one(reschedule=ONCE_MORE), type=JobType.BATCH))
     cluster.plan()

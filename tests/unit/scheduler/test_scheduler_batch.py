@@ -55,7 +55,7 @@ def test_completed_batch_job_keeps_its_tasks_and_is_not_rerun_on_resubmit() -> N
     assert cluster.plan() == Plan(None)
 
 
-def test_batch_job_fails_once_a_slot_runs_out_of_attempts_and_the_others_finish() -> None:
+def test_batch_job_fails_once_one_slot_runs_out_of_attempts_and_the_other_slots_finish() -> None:
     cluster = running()
     for _ in range(2):
         cluster.fail(cluster.live("work")[1], exit_code=3)
@@ -96,7 +96,7 @@ def test_batch_job_fails_when_remaining_groups_depend_on_a_failed_group() -> Non
     assert sorted(cluster.live("work", "after")) == [0, 1]
 
 
-def test_batch_job_command_change_stops_running_tasks_and_reruns_every_slot() -> None:
+def test_changing_the_command_of_a_batch_job_stops_running_tasks_and_reruns_every_slot() -> None:
     cluster = running()
     complete(cluster, 0)
     cluster.submit(work(command=("other",)))

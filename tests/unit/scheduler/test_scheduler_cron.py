@@ -30,7 +30,7 @@ def utc_ms(text: str) -> int:
     return int(datetime.datetime.fromisoformat(text).replace(tzinfo=UTC).timestamp()) * 1000
 
 
-# Schedules
+# Cron schedules
 
 
 def times(spec: CronSpec, start: str, count: int) -> list[str]:
@@ -88,7 +88,7 @@ def test_cron_due_times_exclude_the_previous_check_time_and_include_the_current_
 @pytest.mark.parametrize(
     ("schedule", "days"), [("* * * * *", 5), ("*/7 0-5 * * *", 50), ("* * 1 * *", 100)]
 )
-def test_count_of_overdue_cron_runs_is_capped_but_the_latest_due_times_are_exact(
+def test_count_of_overdue_cron_runs_is_capped_but_the_most_recent_scheduled_times_are_exact(
     schedule: str, days: int
 ) -> None:
     spec, at = CronSpec(schedule, "Europe/Berlin"), utc_ms("2025-01-15T12:34")
@@ -110,14 +110,14 @@ def _until(times: Any, end_ms: int) -> list[int]:
     return found
 
 
-def test_unknown_cron_time_zone_is_explained_instead_of_raising() -> None:
+def test_unknown_cron_time_zone_produces_an_explanation_instead_of_an_exception() -> None:
     cluster = Crontab()
     cluster.submit(nightly(zone="Mars/Olympus"))
     assert cluster.plan().command is None
     assert "Mars/Olympus" in explain(cluster.state, cluster.now_ms, "nightly")[0].summary
 
 
-# Runs
+# Cron runs
 
 
 def test_cron_run_starts_when_due_and_its_completion_is_recorded() -> None:
@@ -194,7 +194,7 @@ def test_cron_run_honours_group_dependencies_qualified_with_the_job_name() -> No
     assert cluster.told() == [(1, "completed", 1)]
 
 
-# Overlap
+# Overlapping runs
 
 
 def test_cron_runs_skipped_to_avoid_overlap_share_one_history_entry() -> None:
@@ -214,7 +214,7 @@ def test_cron_runs_skipped_to_avoid_overlap_share_one_history_entry() -> None:
     assert cluster.told() == [(1, "completed", 1), (0, "skipped", 3), (2, "running", 1)]
 
 
-def test_allow_overlap_policy_permits_concurrent_cron_runs_up_to_a_limit() -> None:
+def test_overlap_policy_allow_permits_concurrent_cron_runs_up_to_a_limit() -> None:
     cluster = Crontab()
     cluster.submit(nightly(overlap=Overlap.ALLOW))
     for _ in range(RUNS_ACTIVE_MAX + 2):
@@ -227,7 +227,7 @@ def test_allow_overlap_policy_permits_concurrent_cron_runs_up_to_a_limit() -> No
     assert cluster.told()[-1] == (RUNS_ACTIVE_MAX + 1, "running", 1)
 
 
-def test_replace_overlap_policy_starts_new_tasks_only_after_the_old_run_stops() -> None:
+def test_overlap_policy_replace_starts_new_tasks_only_after_the_old_run_stops() -> None:
     cluster = Crontab()
     cluster.submit(nightly(overlap=Overlap.REPLACE))
     cluster.after(MINUTE_MS)
@@ -249,7 +249,9 @@ def test_replace_overlap_policy_starts_new_tasks_only_after_the_old_run_stops() 
 # Missed runs
 
 
-def test_after_an_outage_only_the_latest_due_run_starts_and_others_are_missed() -> None:
+def test_only_the_latest_overdue_cron_run_starts_after_an_outage_and_the_rest_are_marked_missed() -> (
+    None
+):
     cluster = Crontab()
     cluster.submit(nightly("*/10 * * * *"))
     cluster.now_ms += 3 * HOUR_MS + 5 * MINUTE_MS
@@ -266,7 +268,7 @@ def test_after_an_outage_only_the_latest_due_run_starts_and_others_are_missed() 
     assert cluster.plan().command is None
 
 
-def test_runs_due_while_a_cron_job_was_stopped_are_not_started_later() -> None:
+def test_runs_that_became_due_while_a_cron_job_was_stopped_are_not_started_later() -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     cluster.after(MINUTE_MS)
@@ -314,7 +316,7 @@ def test_cron_run_is_not_repeated_when_the_clock_goes_backwards() -> None:
     assert len(cluster.runs) == len(due) + 1
 
 
-# History, stopping, deleting
+# Run history, and stopping or deleting a cron job
 
 
 def test_only_the_most_recent_cron_runs_and_their_tasks_are_kept() -> None:
@@ -330,7 +332,9 @@ def test_only_the_most_recent_cron_runs_and_their_tasks_are_kept() -> None:
     assert cluster.plan().command is None
 
 
-def test_old_cron_run_stays_in_history_until_its_down_node_confirms_the_task_is_gone() -> None:
+def test_old_cron_run_is_kept_until_the_node_that_went_down_confirms_that_its_task_is_gone() -> (
+    None
+):
     cluster = Crontab("a", "b")
     cluster.submit(nightly())
     cluster.after(MINUTE_MS)
@@ -344,7 +348,8 @@ def test_old_cron_run_stays_in_history_until_its_down_node_confirms_the_task_is_
         cluster.after(MINUTE_MS)
         cluster.settle()
         cluster.finish(run)
-    assert task.job_id in cluster.state.jobs  # its node has not released the task yet
+    # The node has not yet confirmed that the task is gone.
+    assert task.job_id in cluster.state.jobs
     assert cluster.state.tasks[task.id].desired == "remove"
     cluster.report(task.id, "completed", released=True)
     assert task.job_id not in cluster.state.jobs
@@ -410,7 +415,7 @@ def test_overlap_policy_also_applies_to_manual_runs() -> None:
     assert len([run for run in cluster.runs if run.active]) == 1
 
 
-def test_triggering_a_missing_stopped_or_non_cron_job_is_rejected() -> None:
+def test_triggering_a_job_is_rejected_if_it_is_missing_or_stopped_or_not_a_cron_job() -> None:
     cluster = Crontab()
     cluster.submit(job("web", one()))
     cluster.submit(nightly())

@@ -69,7 +69,7 @@ def test_stale_plan_to_start_a_cron_run_changes_nothing(changes: dict[str, Any])
     assert cluster.job is before
 
 
-def test_plan_to_start_a_run_of_a_stopped_or_deleted_cron_job_changes_nothing() -> None:
+def test_plan_to_start_a_cron_run_has_no_effect_if_the_job_is_stopped_or_deleted() -> None:
     cluster = Crontab()
     cluster.submit(nightly())
     cluster.now_ms += MINUTE_MS
@@ -78,7 +78,7 @@ def test_plan_to_start_a_run_of_a_stopped_or_deleted_cron_job_changes_nothing() 
     cluster.do(step)
     assert cluster.runs == ()
     cluster.do(c.StartJob("nightly"))
-    cluster.do(step)  # the schedule now counts from the job's restart
+    cluster.do(step)  # The schedule now begins at the time when the job was started again.
     assert cluster.runs == ()
     cluster.do(c.DeleteJob("nightly"))
     cluster.do(step)
@@ -91,7 +91,7 @@ def test_state_machine_skips_a_planned_cron_run_that_would_overlap_an_active_run
     cluster.now_ms += MINUTE_MS
     cluster.do(step_of(cluster))
     cluster.now_ms += MINUTE_MS
-    cluster.do(step_of(cluster))  # planned as if the first run had finished
+    cluster.do(step_of(cluster))  # This plan assumes that the first run has finished.
     assert cluster.told() == [(1, "running", 1), (0, "skipped", 1)]
 
 
@@ -179,14 +179,14 @@ def test_singleton_cron_run_waits_for_the_previous_runs_task_on_an_unreachable_n
     assert len(cluster.state.tasks) == 1
     why = [one.summary for one in explain(cluster.state, cluster.now_ms, "nightly")]
     assert "has not said that nightly.g.0" in " ".join(why)
-    cluster.now_ms += MINUTE_MS  # longer than its lease
+    cluster.now_ms += MINUTE_MS  # longer than the lease of the previous run's task
     cluster.change_leader()
     cluster.settle()
     assert len({task.node_id for task in cluster.state.tasks.values()}) == 2
 
 
 def test_cron_run_fails_when_remaining_groups_depend_on_a_failed_group() -> None:
-    """Otherwise a job with overlap = forbid would never run again."""
+    """If the run never ended, a job with overlap = forbid would never run again."""
     cluster = Crontab()
     groups = {
         "a": group(reschedule=ReschedulePolicy(attempts=1)),

@@ -117,10 +117,10 @@ def test_rollout_waits_for_a_slow_image_pull_but_not_a_failing_one() -> None:
         assert cluster.deployment().version == version
 
 
-def test_rollout_does_not_time_out_while_waiting_for_a_one_shot_group() -> None:
+def test_rollout_does_not_time_out_while_waiting_for_a_one_shot_group_to_finish() -> None:
     until_done = RestartPolicy(policy=RestartCondition.ON_FAILURE)
     once = group(one_shot=True, update=UPDATE, restart=until_done)
-    for command in ("one", "two"):  # the first version, then an update
+    for command in ("one", "two"):  # Test the first version of the job, and then an update.
         cluster = Cluster("a")
         both = {"migrate": once, "g": group(depends_on=("migrate",), update=UPDATE)}
         if command == "two":
@@ -162,7 +162,7 @@ DATA = (MountSpec(MountType.VOLUME, "/data", "data"),)
 
 @pytest.mark.parametrize("is_update", [False, True])
 @pytest.mark.parametrize("shared", [{"mounts": DATA}, {"at_most_one": True}])
-def test_rollout_allows_for_the_stop_timeout_of_a_deleted_jobs_task(
+def test_rollout_deadline_allows_time_for_the_task_of_a_deleted_job_to_stop(
     shared: dict[str, Any], is_update: bool
 ) -> None:
     """Once the old task has stopped, the new task gets its full deadline, even though the old

@@ -110,7 +110,7 @@ def test_per_node_group_runs_only_on_nodes_that_meet_its_constraints() -> None:
     assert node_names(cluster) == ["b"]
 
 
-def test_per_node_group_matching_no_node_is_explained_with_a_suggestion() -> None:
+def test_per_node_group_that_matches_no_node_gets_an_explanation_and_a_suggestion() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(stack(placement=SSD))
     cluster.settle()
@@ -148,7 +148,7 @@ def test_per_node_and_fixed_count_groups_can_depend_on_each_other(is_waiting: st
     assert len(cluster.live("stack", is_waiting)) == 2
 
 
-def test_one_shot_per_node_group_must_finish_everywhere_before_dependents_start() -> None:
+def test_one_shot_group_must_finish_on_every_node_before_dependent_groups_start() -> None:
     cluster = Cluster("a", "b")
     once = RestartPolicy(RestartCondition.ON_FAILURE)
     prepare = group(everywhere=True, one_shot=True, restart=once)
@@ -168,7 +168,7 @@ def test_one_shot_per_node_group_must_finish_everywhere_before_dependents_start(
     assert node_names(cluster, "prepare") == ["c"]
 
 
-def test_group_can_switch_between_per_node_and_a_fixed_count() -> None:
+def test_group_can_switch_between_one_task_per_node_and_a_fixed_count() -> None:
     cluster = Cluster("a", "b", "c")
 
     def submit(agent: GroupSpec) -> None:

@@ -109,7 +109,9 @@ def test_recreated_job_waits_for_old_task_only_if_both_write_the_same_data(
 
 
 @pytest.mark.parametrize("command", [c.StopJob("shop"), c.DeleteJob("shop")])
-def test_new_job_waits_for_another_jobs_stopping_task_to_release_a_volume(command: c.Body) -> None:
+def test_new_job_waits_for_a_stopping_task_of_another_job_to_release_a_volume(
+    command: c.Body,
+) -> None:
     cluster = Cluster("a")
     cluster.submit(shop(**VOLUME))
     cluster.settle()
@@ -167,7 +169,7 @@ def test_all_loopback_addresses_count_as_one_host_for_volume_handover() -> None:
 
 
 @pytest.mark.parametrize("is_leased", [False, True])
-def test_volume_of_a_dead_agents_task_is_blocked_only_until_its_lease_expires(
+def test_volume_of_a_task_whose_agent_died_is_blocked_only_until_the_lease_expires(
     is_leased: bool,
 ) -> None:
     cluster = Cluster("a")
@@ -202,7 +204,7 @@ def test_returning_node_stops_its_old_task_before_the_volume_is_reused() -> None
     assert len(cluster.live("shop", "db")) == 1
 
 
-def test_cron_run_waits_for_a_deleted_jobs_run_to_release_its_directory() -> None:
+def test_cron_run_waits_until_a_run_of_a_deleted_job_releases_the_directory() -> None:
     cluster = Cluster("a")
     cron = CronSpec("0 0 1 1 *", overlap=Overlap.ALLOW)
     nightly = job("nightly", {"db": docker_group(**FOLDER)}, type=JobType.CRON, cron=cron)
@@ -235,7 +237,7 @@ def test_overlap_policy_also_covers_runs_of_a_deleted_cron_job(overlap: Overlap)
     assert [task.serving for task in cluster.state.tasks.values()] == [True]
 
 
-def test_task_waiting_for_a_volume_does_not_preempt_others() -> None:
+def test_task_waiting_for_a_volume_does_not_preempt_other_tasks() -> None:
     cluster = Cluster("a")
     cluster.do(c.ChangeSettings(preemption=True))
     cluster.submit(shop(**VOLUME))
@@ -274,7 +276,7 @@ def test_snapshot_preserves_the_indexes_of_stopping_tasks_and_removed_jobs() -> 
         (SOCKET, UpdateOrder.STOP_FIRST, False),
     ],
 )
-def test_renamed_stop_first_group_never_shares_a_writable_directory(
+def test_old_and_new_tasks_of_a_renamed_stop_first_group_never_share_a_writable_directory(
     shared: dict[str, Any], order: UpdateOrder, is_alone: bool
 ) -> None:
     update = UpdatePolicy(min_healthy_ms=10_000, order=order)

@@ -170,7 +170,7 @@ def test_update_is_rolled_back_if_a_new_task_stays_unhealthy() -> None:
 
 
 @pytest.mark.parametrize("depends_on", [(), ("first",)])
-def test_groups_start_on_the_same_node_if_a_later_group_mounts_volumes_from_each(
+def test_groups_start_on_the_same_node_if_a_later_group_needs_the_volumes_of_both(
     depends_on: tuple[str, ...],
 ) -> None:
     def mounting(*names: str, **changes: Any) -> GroupSpec:

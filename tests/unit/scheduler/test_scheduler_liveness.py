@@ -95,7 +95,9 @@ def test_dead_node_becomes_suspect_and_then_down_after_the_grace_period() -> Non
     assert world.status(0) is READY
 
 
-def test_node_alive_in_gossip_is_marked_down_only_after_minutes_without_heartbeats() -> None:
+def test_node_that_gossip_reports_alive_is_marked_down_only_after_minutes_without_heartbeats() -> (
+    None
+):
     world = World(3)
     world.run(5_000)
     world.kill(1, gossip=GossipStatus.ALIVE)
@@ -110,7 +112,7 @@ def test_node_alive_in_gossip_is_marked_down_only_after_minutes_without_heartbea
     assert world.status(1) is READY
 
 
-def test_node_revived_by_a_task_report_is_not_marked_down_while_alive_in_gossip() -> None:
+def test_node_revived_by_a_task_report_is_not_marked_down_while_gossip_reports_it_alive() -> None:
     """The node's heartbeats are blocked, but it reported its tasks once while it was marked down."""
     world = World(3)
     world.run(5_000)
@@ -135,7 +137,7 @@ def test_node_suspected_only_by_gossip_stays_suspect_until_the_suspicion_clears(
     assert world.status(1) is READY
 
 
-def test_node_dead_in_gossip_becomes_ready_after_steady_heartbeats() -> None:
+def test_node_that_gossip_reports_dead_becomes_ready_after_steady_heartbeats() -> None:
     world = World(3)
     world.gossip[NodeId("id-n1")] = GossipStatus.DEAD
     world.run(5_000)
@@ -158,7 +160,9 @@ def test_down_node_becomes_ready_once_gossip_and_heartbeats_both_return() -> Non
     assert world.status(1) is READY
 
 
-def test_new_leader_measures_node_silence_from_its_own_election() -> None:
+def test_new_leader_measures_how_long_nodes_have_been_silent_from_the_time_of_its_election() -> (
+    None
+):
     world = World(3)
     world.run(60_000)
     world.kill(1)
@@ -197,7 +201,7 @@ def test_node_not_yet_known_to_gossip_keeps_its_status() -> None:
     assert world.status(1) is READY
 
 
-def test_node_that_left_gossip_is_treated_like_a_dead_node() -> None:
+def test_node_that_left_the_gossip_pool_is_treated_as_dead() -> None:
     world = World(3)
     world.run(5_000)
     world.kill(1, gossip=GossipStatus.LEFT)
@@ -252,7 +256,7 @@ def test_nodes_recently_marked_down_count_towards_detecting_a_mass_failure() -> 
     assert world.liveness.decide(world.nodes, world.gossip, world.now_ms).brake is None
 
 
-def test_leader_resumes_marking_nodes_down_when_enough_nodes_return_from_mass_failure() -> None:
+def test_leader_resumes_marking_nodes_down_when_enough_nodes_recover_from_a_mass_failure() -> None:
     world = World(5)
     world.run(10_000)
     world.kill(1, 2, 3)

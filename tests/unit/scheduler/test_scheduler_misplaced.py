@@ -69,7 +69,7 @@ def serving(cluster: Cluster) -> list[Task]:
     return [task for task in cluster.state.tasks.values() if task.live and task.serving]
 
 
-def test_new_constraints_move_only_the_tasks_they_exclude() -> None:
+def test_new_constraints_move_only_the_tasks_that_violate_them() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(3))
     cluster.roll()
@@ -102,7 +102,9 @@ def test_lowering_max_per_node_moves_the_excess_tasks() -> None:
 
 
 @pytest.mark.parametrize("change", ["label", "name", "allow", "attribute"])
-def test_tasks_move_when_their_nodes_label_name_or_driver_no_longer_matches(change: str) -> None:
+def test_tasks_move_when_a_label_or_the_name_or_a_driver_of_their_node_no_longer_matches(
+    change: str,
+) -> None:
     info = DriverInfo("docker", True, "", {"allow": "bind", "version": "27.0"})
     cluster = Cluster()
     for name in "ab":
@@ -158,7 +160,9 @@ def test_temporarily_unhealthy_docker_engine_causes_no_task_moves() -> None:
 
 
 @pytest.mark.parametrize("order", list(UpdateOrder))
-def test_misplaced_tasks_move_according_to_the_groups_update_policy(order: UpdateOrder) -> None:
+def test_tasks_on_unsuitable_nodes_move_according_to_the_update_policy_of_their_group(
+    order: UpdateOrder,
+) -> None:
     update = UpdatePolicy(parallelism=2, order=order, min_healthy_ms=MIN_MS)
     cluster = zoned_cluster(4, "ab", update=update)
     cluster.do(c.RegisterNode(facts("c", labels={"zone": "east"})))
@@ -178,7 +182,7 @@ def test_misplaced_tasks_move_according_to_the_groups_update_policy(order: Updat
     assert len(cluster.where("web")) == 4
 
 
-def test_misplaced_task_stays_with_an_explanation_if_no_other_node_fits() -> None:
+def test_task_stays_on_an_unsuitable_node_with_an_explanation_if_no_other_node_fits() -> None:
     cluster = zoned_cluster(1, "ab")
     [name] = cluster.where("web").values()
     [other] = {"a", "b"} - {name}
@@ -199,7 +203,9 @@ def test_misplaced_task_stays_with_an_explanation_if_no_other_node_fits() -> Non
     assert list(cluster.where("web").values()) == [other]
 
 
-def test_only_as_many_misplaced_tasks_stop_as_fit_elsewhere() -> None:
+def test_number_of_tasks_stopped_on_unsuitable_nodes_is_limited_by_the_room_on_other_nodes() -> (
+    None
+):
     """The policy is stop-first with a parallelism of three, but only two tasks fit elsewhere."""
     need = Resources(2000, 1 << 30, 0)
     cluster = zoned_cluster(
@@ -248,7 +254,7 @@ def test_node_label_change_does_not_fail_an_unrelated_rollout() -> None:
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
 
 
-def test_batch_one_shot_and_volume_tasks_stay_on_a_node_that_violates_their_constraints() -> None:
+def test_batch_tasks_and_one_shot_tasks_and_tasks_with_volumes_stay_on_an_unsuitable_node() -> None:
     data = MountSpec(MountType.VOLUME, "/data", "data")
     cases: list[tuple[dict[str, Any], JobType, str]] = [
         ({"mounts": (data,)}, JobType.SERVICE, "volume data cannot move"),
@@ -339,8 +345,10 @@ def test_new_constraints_apply_immediately_even_right_after_a_move() -> None:
     assert not set(cluster.where("web").values()) & set(previous_nodes)
 
 
-def test_new_leader_detects_and_moves_misplaced_tasks() -> None:
-    """This includes tasks that an in-flight plan placed on a node after the node became unsuitable."""
+def test_new_leader_detects_and_moves_tasks_on_unsuitable_nodes() -> None:
+    """The new leader also moves tasks that an in-flight plan placed on a node after the node became
+    unsuitable.
+    """
     cluster = zoned_cluster(40, "ab", resources=Resources(10, 1 << 20, 0))
     label(cluster, "a")
     cluster.change_leader()
@@ -384,7 +392,7 @@ def test_task_moved_during_a_paused_rollout_keeps_the_old_version() -> None:
     assert {task.version for task in serving(cluster)} == {1}
 
 
-def test_free_capacity_is_not_promised_to_misplaced_tasks_of_two_jobs() -> None:
+def test_same_free_capacity_is_not_used_to_plan_task_moves_for_two_different_jobs() -> None:
     """Four tasks need to leave their node at once, but only one fits elsewhere."""
     cluster = Cluster("a", "b")
     label(cluster, "a", zone="east")

@@ -36,7 +36,7 @@ def node_pairs(cluster: Cluster) -> list[tuple[str, str]]:
     ]
 
 
-def test_task_joining_another_tasks_network_waits_for_it_and_runs_on_the_same_node() -> None:
+def test_task_waits_for_the_task_whose_network_it_shares_and_runs_on_the_same_node() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(job("j", groups(3)))
     cluster.plan()
@@ -64,7 +64,9 @@ def test_task_follows_the_task_whose_network_it_shares_to_another_node() -> None
     assert client == vpn != node
 
 
-def test_tasks_sharing_a_network_are_reunited_even_if_the_leader_missed_the_move() -> None:
+def test_tasks_sharing_a_network_return_to_one_node_even_if_the_leader_was_elected_after_the_move() -> (
+    None
+):
     """A leader that is elected after the move finds the two tasks running on different nodes."""
     cluster = Cluster("a", "b")
     cluster.submit(job("j", groups()))
@@ -75,7 +77,8 @@ def test_tasks_sharing_a_network_are_reunited_even_if_the_leader_missed_the_move
     cluster.report(old, "completed", exit_code=0, released=True)
     cluster.place("j", "vpn", (0, "b" if node == "a" else "a", ()))
     cluster.report(cluster.live("j", "vpn")[0].id, "running")
-    cluster.do(c.ApplyPlan(cluster.term, "", reaps=(old,)))  # remove the last trace of the move
+    # Delete the old task, which is the only remaining evidence of the move.
+    cluster.do(c.ApplyPlan(cluster.term, "", reaps=(old,)))
     cluster.roll()
     [(client, vpn)] = node_pairs(cluster)
     assert client == vpn != node

@@ -38,7 +38,7 @@ def test_replicas_of_a_new_job_are_placed_on_different_nodes() -> None:
     assert cluster.plan() == Plan(None)
 
 
-def test_scaling_adds_slots_and_removes_the_highest_ones() -> None:
+def test_scaling_up_adds_slots_and_scaling_down_removes_the_highest_numbered_slots() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(2))
     cluster.settle()
@@ -55,7 +55,7 @@ def test_scaling_adds_slots_and_removes_the_highest_ones() -> None:
     assert sorted(cluster.live("web")) == [0]
 
 
-def test_stopped_slot_is_refilled_only_after_its_task_exits() -> None:
+def test_slot_gets_a_new_task_only_after_its_stopped_task_exits() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(1))
     cluster.settle()
@@ -99,7 +99,7 @@ def test_lost_task_keeps_running_when_its_node_returns() -> None:
     task = cluster.live("web")[0]
     cluster.now_ms += 1000
     cluster.down("a")
-    assert cluster.plan().command is None  # no other node
+    assert cluster.plan().command is None  # There is no other node to move the task to.
     cluster.now_ms += 1000
     cluster.down("a", NodeStatus.READY)
     plan = cluster.plan()
@@ -173,7 +173,9 @@ def test_reschedule_attempts_are_limited_and_reset_by_a_new_version() -> None:
     assert sorted(cluster.live("web")) == [0]
 
 
-def test_rejected_task_is_retried_at_once_on_another_node_but_later_on_the_same_node() -> None:
+def test_rejected_task_is_retried_immediately_on_another_node_but_after_a_delay_on_the_same_node() -> (
+    None
+):
     cluster = Cluster("a", "b")
     cluster.submit(web(1))
     cluster.plan()
@@ -191,7 +193,7 @@ def test_rejected_task_is_retried_at_once_on_another_node_but_later_on_the_same_
     assert sorted(cluster.live("web")) == [0]
 
 
-def test_completed_service_task_is_not_replaced_with_on_failure_policy() -> None:
+def test_completed_service_task_is_not_replaced_if_it_restarts_only_on_failure() -> None:
     cluster = Cluster("a")
     cluster.submit(web(1, restart=RestartPolicy(policy=RestartCondition.ON_FAILURE)))
     cluster.settle()
@@ -232,7 +234,7 @@ def test_rollout_replaces_one_task_at_a_time_while_the_others_keep_serving() -> 
     assert {task.version for task in cluster.live("web").values()} == {2}
 
 
-def test_rollout_with_parallelism_two_stops_two_tasks_at_once() -> None:
+def test_rollout_with_a_parallelism_of_two_stops_two_tasks_at_a_time() -> None:
     cluster = Cluster("a", "b", "c")
     two = UpdatePolicy(parallelism=2, min_healthy_ms=0)
     cluster.submit(web(5, update=two))
@@ -266,7 +268,7 @@ def test_rollout_halts_when_new_version_keeps_failing() -> None:
     assert sum(task.version == 1 for task in cluster.live("web").values()) == 2
 
 
-def test_rollout_stops_only_one_task_when_new_version_fits_on_no_node() -> None:
+def test_rollout_stops_only_one_task_when_no_node_has_room_for_the_new_version() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(web(3))
     cluster.settle()
@@ -280,7 +282,7 @@ def test_update_replaces_tasks_that_never_passed_their_checks() -> None:
     checks = (CheckSpec("up", CheckType.EXEC, command=("true",)),)
     cluster.submit(web(3, checks=checks))
     cluster.plan()
-    cluster.obey()  # running, but no check ever passes
+    cluster.obey()  # The tasks are running, but no health check ever passes.
     cluster.submit(web(3, command=("mended",)))
     cluster.settle()
     assert {task.version for task in cluster.live("web").values()} == {2}
@@ -436,7 +438,7 @@ def test_task_that_references_a_service_waits_until_the_service_has_an_address()
     [waiting] = explain(cluster.state, cluster.now_ms, "web")
     assert waiting.summary.endswith("waiting for shop.db.sql: there is no job shop")
     cluster.submit(job("shop", {"db": group(ports=sql, count=0)}))
-    cluster.plan()  # The address is valid even if no task serves it.
+    cluster.plan()  # The service address is valid even if no task is serving requests.
     assert sorted(cluster.live("web")) == [0]
 
 
@@ -453,7 +455,7 @@ def test_task_that_depends_on_a_batch_job_waits_for_the_job_to_complete() -> Non
     assert sorted(cluster.live("web")) == [0]
 
 
-def test_task_waits_for_its_one_shot_dependency_to_complete_and_rollout_succeeds() -> None:
+def test_rollout_succeeds_after_a_task_waits_for_its_one_shot_dependency_to_complete() -> None:
     once = RestartPolicy(policy=RestartCondition.ON_FAILURE)
     groups = {"migrate": group(one_shot=True, restart=once), "web": group(depends_on=("migrate",))}
     cluster = Cluster("a")

@@ -62,7 +62,7 @@ def assert_replaced_one_by_one(cluster: Cluster) -> None:
     assert (serving(cluster, "web"), serving(cluster, "front")) == (0, 3)
 
 
-def test_renamed_group_serves_until_its_replacement_is_healthy() -> None:
+def test_renamed_group_keeps_serving_under_its_old_name_until_the_new_tasks_are_healthy() -> None:
     cluster = running("a", "b", web=checked_group(count=3))
     cluster.submit(shop(front=checked_group(count=3)))
     cluster.settle()
@@ -101,7 +101,7 @@ def test_paused_rollout_keeps_the_removed_group_serving() -> None:
 def test_removed_group_that_never_served_is_stopped_immediately() -> None:
     cluster = Cluster("a")
     cluster.submit(shop(web=checked_group()))
-    cluster.plan()  # placed, and not running yet
+    cluster.plan()  # The task is placed but is not running yet.
     cluster.submit(shop(front=checked_group()))
     plan = cluster.plan()
     assert plan.command is not None
@@ -152,7 +152,7 @@ def test_renamed_group_that_is_a_singleton_or_has_a_volume_waits_for_old_tasks_t
     assert serving(cluster, "front") == 1
 
 
-def test_renamed_group_with_shared_volume_runs_alongside_the_old_one() -> None:
+def test_renamed_group_with_a_shared_volume_runs_alongside_the_old_group() -> None:
     shared = (MountSpec(MountType.VOLUME, "/data", "data", shared=True),)
     cluster = running("a", web=checked_group(mounts=shared))
     cluster.submit(shop(front=checked_group(mounts=shared)))
@@ -160,7 +160,9 @@ def test_renamed_group_with_shared_volume_runs_alongside_the_old_one() -> None:
     assert (serving(cluster, "web"), serving(cluster, "front")) == (1, 1)
 
 
-def test_removed_group_keeps_serving_if_remaining_group_already_used_its_volume() -> None:
+def test_removed_group_keeps_serving_if_it_already_shared_its_volume_with_a_remaining_group() -> (
+    None
+):
     cluster = running("a", web=checked_group(mounts=DATA), beside=checked_group(mounts=DATA))
     cluster.submit(shop(front=checked_group(), beside=checked_group(mounts=DATA)))
     cluster.settle()
@@ -228,7 +230,7 @@ def test_removed_group_hands_over_its_port_in_a_single_node_cluster(
     assert [task_port.host for task_port in cluster.live("shop", name)[0].ports] == [80]
 
 
-# A node has 4000 millicores, so two of these tasks do not fit on it.
+# A node has 4000 millicores, so it cannot hold two of these tasks.
 HALF = Resources(cpu_milli=2400)
 
 
@@ -239,7 +241,7 @@ def test_removed_group_frees_capacity_when_all_nodes_are_full() -> None:
     assert cluster.deployment("shop").status is DeploymentStatus.SUCCESSFUL
 
 
-def test_old_task_stopped_to_make_room_for_a_renamed_group_is_chosen_deterministically() -> None:
+def test_choice_of_which_old_task_to_stop_for_a_renamed_group_is_deterministic() -> None:
     """The iteration order of the state's maps differs between processes."""
     size = Resources(3000, 64 << 20)
     names = [f"n{number:02}" for number in range(20)]
@@ -251,7 +253,7 @@ def test_old_task_stopped_to_make_room_for_a_renamed_group_is_chosen_determinist
     assert cluster.state.tasks[stop.task_id].node_id == cluster.node("n00")
 
 
-def test_group_scales_up_into_capacity_freed_by_a_removed_group() -> None:
+def test_group_uses_the_capacity_freed_by_a_removed_group_to_scale_up() -> None:
     small = Resources(cpu_milli=1600)
     cluster = running("a", web=checked_group(resources=small), old=checked_group(resources=small))
     cluster.submit(shop(web=checked_group(count=2, resources=small)))

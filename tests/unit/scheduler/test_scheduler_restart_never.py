@@ -1,4 +1,4 @@
-"""Tests that with restart.policy = "never", a task that exits is not started on any node again."""
+"""Tests that a task with restart.policy = "never" is not started again after it exits."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_failed_task_is_not_restarted_when_restart_policy_is_never(type_: JobTyp
     assert len(cluster.live("shop", "once")) == 1, "somebody asked for it"
 
 
-def test_task_failure_fails_first_rollout_immediately_when_restart_policy_is_never() -> None:
+def test_first_rollout_fails_as_soon_as_a_task_fails_if_the_restart_policy_is_never() -> None:
     cluster = running_cluster(update=UpdatePolicy(min_healthy_ms=10_000))
     cluster.fail(cluster.live("shop", "once")[0], exit_code=3)
     cluster.plan()
@@ -53,8 +53,8 @@ def test_task_failure_fails_first_rollout_immediately_when_restart_policy_is_nev
     assert deployment.message == "shop.once.0 failed: exited (exit code 3)"
 
 
-def test_never_restart_policy_allows_replacing_a_task_that_did_not_exit_by_itself() -> None:
-    """The cases are a lost node, failed health checks and a task that never started."""
+def test_task_that_did_not_exit_by_itself_is_replaced_even_if_the_restart_policy_is_never() -> None:
+    """Such a task was lost with its node, failed its health checks or never started."""
     cluster = running_cluster()
     task = cluster.live("shop", "once")[0]
     cluster.down(cluster.state.nodes[task.node_id].name, NodeStatus.DOWN)

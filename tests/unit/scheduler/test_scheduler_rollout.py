@@ -94,7 +94,7 @@ def test_batch_jobs_have_no_deployments() -> None:
     assert cluster.state.jobs[cluster.state.job_names["web"]].deployments == ()
 
 
-# Stop-first and start-first
+# Stop-first and start-first rollouts
 
 
 def test_stop_first_rollout_waits_for_min_healthy_time_between_replacements() -> None:
@@ -113,7 +113,7 @@ def test_stop_first_rollout_waits_for_min_healthy_time_between_replacements() ->
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
 
 
-def test_start_first_rollout_keeps_full_count_with_at_most_one_extra_task() -> None:
+def test_start_first_rollout_keeps_all_replicas_running_and_adds_at_most_one_extra_task() -> None:
     cluster = three(update=START_FIRST)
     cluster.submit(web(update=START_FIRST, command=("two",)))
     for _ in range(40):
@@ -167,7 +167,9 @@ def test_rollout_replaces_all_old_tasks_at_once_if_they_were_never_healthy() -> 
     assert versions(cluster) == [2, 2, 2]
 
 
-def test_newer_version_supersedes_rollout_and_keeps_healthy_rollback_target() -> None:
+def test_newer_version_supersedes_a_rollout_and_the_last_healthy_version_stays_the_rollback_target() -> (
+    None
+):
     cluster = three(update=START_FIRST)
     cluster.submit(web(update=START_FIRST, command=("two",)))
     cluster.settle()
@@ -180,7 +182,7 @@ def test_newer_version_supersedes_rollout_and_keeps_healthy_rollback_target() ->
     assert versions(cluster) == [3, 3, 3]
 
 
-# Failure
+# Failed rollouts
 
 
 def test_failing_version_is_rolled_back() -> None:
@@ -238,7 +240,7 @@ def test_deployment_deadline_message_says_why_tasks_are_pending() -> None:
     assert "3 of g (web.g.0: cannot pull x; trying again)" in found.deployments[-2].message
 
 
-def test_failed_rollout_waits_for_operator_with_pause_policy() -> None:
+def test_failed_rollout_waits_for_an_operator_if_the_failure_policy_is_pause() -> None:
     update = UpdatePolicy(on_failure=OnUpdateFailure.PAUSE)
     cluster = three(update=update)
     cluster.submit(web(update=update, command=("broken",)))
@@ -304,7 +306,7 @@ def test_canaries_run_alongside_old_tasks_until_promoted() -> None:
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
 
 
-def test_failing_canary_rolls_the_version_back() -> None:
+def test_version_is_rolled_back_when_its_canary_fails() -> None:
     update = UpdatePolicy(canaries=1, order=UpdateOrder.START_FIRST)
     cluster = three(update=update)
     cluster.submit(web(update=update, command=("broken",)))
@@ -363,7 +365,7 @@ def test_changed_health_check_is_rolled_out_one_task_at_a_time() -> None:
     assert {task.id for task in serving(cluster, 2)} == ids
 
 
-def test_first_deployment_fails_on_task_failure_but_can_still_recover() -> None:
+def test_first_deployment_fails_when_a_task_fails_but_can_still_recover() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(count=1))
     cluster.plan()
@@ -411,7 +413,7 @@ def test_scale_up_beyond_capacity_fails_without_rollback() -> None:
     assert len(serving(cluster)) == 4
 
 
-# Restart, rollback, stop
+# Restarting, rolling back and stopping a job
 
 
 def test_job_restart_replaces_containers_one_at_a_time() -> None:
@@ -499,7 +501,7 @@ def test_group_is_rolled_out_after_its_dependencies() -> None:
     assert {task.version for task in cluster.state.tasks.values() if task.live} == {2}
 
 
-# Drains
+# Draining nodes
 
 
 def test_drain_moves_start_first_tasks_without_downtime() -> None:
@@ -531,7 +533,9 @@ def test_drain_during_paused_rollout_keeps_the_old_version() -> None:
 
 
 @pytest.mark.parametrize("version", [1, 2])
-def test_drain_deadline_stops_both_canary_and_old_task_of_its_slot(version: int) -> None:
+def test_drain_deadline_stops_both_the_canary_and_the_old_task_in_the_same_slot(
+    version: int,
+) -> None:
     update = UpdatePolicy(canaries=1)
     cluster = three(update=update)
     cluster.submit(web(update=update, command=("two",)))

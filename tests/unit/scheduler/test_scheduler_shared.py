@@ -46,7 +46,7 @@ def test_groups_sharing_a_volume_stay_on_the_same_node() -> None:
     assert violations(cluster.state) == []
 
 
-def test_each_slot_has_its_own_volume_unless_marked_shared() -> None:
+def test_each_slot_has_its_own_volume_unless_the_volume_is_marked_shared() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(reader_writer_job(UNSHARED))
     cluster.settle()
@@ -67,7 +67,9 @@ def test_sharing_volumes_that_are_on_different_nodes_is_reported_as_a_conflict()
     assert violations(cluster.state) == []
 
 
-def test_why_command_reports_waiting_for_first_task_with_a_shared_volume_to_be_placed() -> None:
+def test_why_command_reports_that_the_first_task_to_mount_a_shared_volume_is_not_placed_yet() -> (
+    None
+):
     cluster = Cluster("a")
     cluster.submit(reader_writer_job(memory_mib=1 << 20))
     cluster.settle()

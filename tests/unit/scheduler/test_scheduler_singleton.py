@@ -85,7 +85,7 @@ def test_wall_clock_jump_does_not_expire_the_lease_of_a_lost_task() -> None:
     assert cluster.plan().command is None
 
 
-def test_lost_leased_task_is_replaced_as_soon_as_its_node_reports_the_exit() -> None:
+def test_lost_task_with_a_lease_is_replaced_as_soon_as_its_node_reports_the_exit() -> None:
     cluster = ClusterWithLiveness("a", "b")
     lost = cluster.lose(at_most_one=True)
     cluster.silent_ms = {lost.node_id: 0}
@@ -96,7 +96,9 @@ def test_lost_leased_task_is_replaced_as_soon_as_its_node_reports_the_exit() -> 
     assert new.reschedules == 0
 
 
-def test_lost_singleton_is_not_replaced_while_its_returned_node_has_yet_to_report_on_it() -> None:
+def test_lost_singleton_is_not_replaced_after_its_node_returns_until_the_node_reports_on_it() -> (
+    None
+):
     cluster = ClusterWithLiveness("a", "b")
     lost = cluster.lose(at_most_one=True)
     cluster.do(c.SetNodeStatus(cluster.term, lost.node_id, NodeStatus.READY))
@@ -126,8 +128,10 @@ def test_singleton_slot_waits_indefinitely_for_an_old_task_that_has_no_lease() -
     assert "without a lease" in why.summary
 
 
-def test_wait_before_replacing_a_lost_singleton_uses_longest_stop_timeout_of_any_version() -> None:
-    """The node may not have received the version with the shorter timeout."""
+def test_delay_before_replacing_a_lost_singleton_uses_the_longest_stop_timeout_of_any_version() -> (
+    None
+):
+    """The node may not have received the job version that has the shorter stop timeout."""
     cluster = ClusterWithLiveness("a", "b")
     cluster.submit(web(1, at_most_one=True, stop_timeout_ms=60_000))
     cluster.settle()
@@ -140,7 +144,7 @@ def test_wait_before_replacing_a_lost_singleton_uses_longest_stop_timeout_of_any
     assert (wait_ms(found, task) or 0) > 90_000
 
 
-def test_lost_leased_task_does_not_block_other_slots() -> None:
+def test_lost_task_with_a_lease_does_not_block_other_slots() -> None:
     cluster = ClusterWithLiveness("a", "b", "c")
     cluster.submit(web(4, on_partition=STOP))
     cluster.settle()
@@ -156,7 +160,7 @@ def test_lost_leased_task_does_not_block_other_slots() -> None:
     assert set(cluster.live("web")) == set(range(6))
 
 
-def test_explanation_names_the_lost_task_and_the_remaining_wait() -> None:
+def test_explanation_names_the_lost_task_and_the_remaining_waiting_time() -> None:
     cluster = ClusterWithLiveness("a", "b")
     lost = cluster.lose(at_most_one=True, stop_timeout_ms=5_000)
     cluster.now_ms += 7_000
@@ -181,7 +185,7 @@ def test_explanation_warns_that_docker_tasks_can_outlive_their_agent() -> None:
     assert "CUBE_FENCE" in cluster.why()[0].summary
 
 
-def test_node_silence_counts_from_last_heartbeat_or_start_of_leadership() -> None:
+def test_node_silence_is_measured_from_the_last_heartbeat_or_the_start_of_leadership() -> None:
     cluster = ClusterWithLiveness("a", "b", "c")
     liveness = Liveness()
     liveness.leader_since(50_000, NodeId("id-a"))
@@ -190,12 +194,14 @@ def test_node_silence_counts_from_last_heartbeat_or_start_of_leadership() -> Non
     cluster.down("b")
     cluster.down("c")
     assert liveness.silent_ms(cluster.state.nodes, 70_000) == {"id-b": 10_000, "id-c": 20_000}
-    # A new leadership term forgets all earlier heartbeats.
+    # The leader forgets all earlier heartbeats when a new term begins.
     liveness.leader_since(80_000, NodeId("id-a"))
     assert liveness.silent_ms(cluster.state.nodes, 81_000) == {"id-b": 1_000, "id-c": 1_000}
 
 
-def test_new_cron_run_waits_for_a_lost_task_using_the_earlier_runs_lease_duration() -> None:
+def test_lease_duration_of_the_earlier_cron_run_decides_how_long_a_new_run_waits_for_a_lost_task() -> (
+    None
+):
     """The runs of a cron job are separate jobs, but at_most_one applies across all of them."""
     cluster = ClusterWithLiveness("a", "b")
     cluster.submit(job("early", {"g": group(at_most_one=True, lost_after_ms=60_000)}))

@@ -1,4 +1,4 @@
-"""Tests for placing a slot's tasks on the node that has its volumes, and for explaining any wait."""
+"""Tests for placing tasks on the node that has their volumes, and for explaining any delay."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ def test_first_task_with_volume_pins_its_slot_to_the_node() -> None:
     assert all(task.version == 2 for task in cluster.live("web").values())
 
 
-def test_tasks_return_to_their_volumes_after_rescale_and_job_restart() -> None:
+def test_tasks_return_to_the_nodes_with_their_volumes_after_scaling_and_a_job_restart() -> None:
     cluster = Cluster("a", "b", "c")
     cluster.submit(shop(3))
     cluster.settle()
@@ -96,7 +96,7 @@ def test_task_waits_while_the_node_with_its_volume_is_down() -> None:
     assert cluster.where("web") == {0: volume_node}
 
 
-def test_slots_that_fit_on_their_volumes_node_are_placed_and_the_rest_wait() -> None:
+def test_tasks_that_fit_on_the_node_with_their_volume_are_placed_and_the_rest_wait() -> None:
     cluster = Cluster("a")
     cluster.submit(shop(3, resources=Resources(1000, 1, 0)))
     cluster.settle()
@@ -122,7 +122,7 @@ def test_explanation_reports_that_the_node_with_the_volume_is_cordoned() -> None
     assert f"its volume data is on {volume_node}, which is cordoned" in explanation_text(cluster)
 
 
-def test_drain_keeps_task_with_volume_until_deadline_then_leaves_it_pending() -> None:
+def test_drain_keeps_a_task_with_a_volume_until_the_deadline_and_then_leaves_it_pending() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(shop())
     cluster.settle()
@@ -185,7 +185,7 @@ def test_plan_placing_a_task_away_from_its_volume_is_rejected() -> None:
     assert [one.code for one in outcome.refused] == ["volume"]
 
 
-def test_task_rejected_by_its_volume_node_retries_there_after_a_delay() -> None:
+def test_task_rejected_by_the_node_with_its_volume_is_retried_there_after_a_delay() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(shop())
     cluster.plan()

@@ -156,7 +156,7 @@ async def test_certificate_order_is_reused_when_domain_temporarily_points_elsewh
     assert len(cluster.authority.orders) == 1
 
 
-async def test_ca_rejection_delays_retry_but_unreachable_ca_does_not() -> None:
+async def test_rejection_by_the_ca_delays_the_next_attempt_but_an_unreachable_ca_does_not() -> None:
     cluster = Cluster()
     cluster.authority.is_away = True
     leader = cluster.leader()
@@ -210,7 +210,7 @@ def end_rotation(cluster: Cluster, *, compromised: bool = True) -> None:
         phase=RotationPhase.CERTIFY,
         ca_certificate_pem="new ca",
         ca_key_sealed=b"key",
-        cluster_key_id="",  # matches the envelopes from Cluster.seal
+        cluster_key_id="",  # This id matches the encrypted values that Cluster.seal produces.
         compromised=compromised,
     )
     trust = msgspec.structs.replace(cluster.state.trust, rotation=rotation)
@@ -255,7 +255,8 @@ async def test_order_started_before_key_compromise_yields_no_certificate(
     async def propose(body: c.Body, *, actor: str = "") -> Proposed:
         return Proposed(cluster.do(body, actor=actor), cluster.state.index)
 
-    monkeypatch.setattr(cluster, "propose", propose)  # rejections are expected
+    # This replacement tolerates rejected commands, which the test expects.
+    monkeypatch.setattr(cluster, "propose", propose)
     leader = cluster.leader()
     with monkeypatch.context() as patch:
         patch.setattr(certificate_loop._ClusterOrderStore, "keep_order", keep_order_then_compromise)

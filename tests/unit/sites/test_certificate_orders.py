@@ -142,7 +142,9 @@ def test_failed_order_backoff_doubles_from_one_hour_up_to_one_day() -> None:
     assert rate_limited.retry_at_ms == NOW + 3 * DAY
 
 
-def test_certificate_is_ordered_only_if_domain_points_to_cluster_or_stays_unreachable() -> None:
+def test_certificate_is_ordered_only_if_the_domain_points_to_the_cluster_or_stays_unreachable() -> (
+    None
+):
     certificate = machine.waiting(None, SHOP, "", NOW)
     silent = partial(machine.may_order, certificate, leads_here=False, is_answered=False)
     assert machine.may_order(certificate, NOW, leads_here=True, is_answered=True)
@@ -163,7 +165,9 @@ def test_order_with_transient_errors_fails_only_after_an_hour() -> None:
     )
 
 
-def test_names_that_need_certificates_are_unique_and_exclude_paths_and_ip_addresses() -> None:
+def test_list_of_hostnames_needing_certificates_has_no_duplicates_or_paths_or_ip_addresses() -> (
+    None
+):
     world = Machine()
     sites = ("shop.example.com/a", "shop.example.com", "10.0.0.1", "a.example.com")
     world.submit(job("one", {"g": group(ingress=sites), "h": group()}))

@@ -99,7 +99,7 @@ def test_groups_serving_sites_share_a_network_with_the_proxy_but_not_with_other_
 # Site ownership
 
 
-def test_ingress_route_cannot_be_taken_by_another_job_until_the_owning_job_is_deleted() -> None:
+def test_another_job_cannot_take_an_ingress_route_until_the_owning_job_is_deleted() -> None:
     cluster = MeshCluster("a")
     cluster.submit(job("shop", {"web": web("shop.org", "a.org/x")}))
     outcome = cluster.submit(job("blog", {"web": web("blog.org", "a.org/x/")}))
@@ -149,7 +149,7 @@ def test_longer_paths_match_first_and_unknown_hosts_get_404() -> None:
     assert routes[-1]["handle"][0]["status_code"] == 404
 
 
-def test_acme_challenge_route_comes_first_and_exists_without_sites() -> None:
+def test_acme_challenge_route_comes_first_and_exists_even_if_there_are_no_sites() -> None:
     cluster = MeshCluster("a")
     [first, _] = servers(proxy_document(cluster))["http"]["routes"]
     assert first["match"][0]["path"] == ["/.well-known/acme-challenge/*"]
@@ -174,7 +174,7 @@ def test_proxy_admin_api_uses_a_unix_socket_and_http3_is_disabled() -> None:
     assert all(server["protocols"] == ["h1", "h2"] for server in servers(config).values())
 
 
-def test_proxy_job_declares_every_port_its_config_listens_on() -> None:
+def test_proxy_job_declares_every_port_that_the_proxy_is_configured_to_listen_on() -> None:
     ports = ingress_job("x").groups["proxy"].ports
     listened = {
         server["listen"][0] for server in servers(proxy_document(MeshCluster("a"))).values()

@@ -48,7 +48,9 @@ class ProxyManagingCluster(MeshCluster):
         self.submit(msgspec.structs.replace(found.spec, **changes))
 
 
-def test_proxy_job_is_created_for_the_first_site_and_deleted_a_while_after_the_last_site() -> None:
+def test_proxy_job_is_created_for_the_first_site_and_deleted_a_while_after_the_last_site_is_removed() -> (
+    None
+):
     cluster = ProxyManagingCluster("a")
     assert cluster.step(IDLE_MS) == ""
     cluster.submit(job("shop", {"web": SITE}))
@@ -89,7 +91,7 @@ def test_proxy_job_created_by_earlier_release_is_not_replaced() -> None:
     assert cluster.step() == "SubmitJob"
 
 
-def test_stopped_proxy_job_stays_stopped_but_deleted_one_is_recreated() -> None:
+def test_stopped_proxy_job_stays_stopped_but_a_deleted_proxy_job_is_recreated() -> None:
     cluster = ProxyManagingCluster("a")
     cluster.submit(job("shop", {"web": SITE}))
     cluster.step()
@@ -110,7 +112,9 @@ def test_why_command_names_the_job_that_holds_the_proxy_port() -> None:
     assert cluster.step() == "SubmitJob"
 
 
-def test_why_command_reports_non_running_proxies_and_hosts_where_the_port_is_in_use() -> None:
+def test_why_command_reports_proxies_that_are_not_running_and_hosts_where_the_port_is_in_use() -> (
+    None
+):
     cluster = ProxyManagingCluster(
         "a",
         mesh_facts(
@@ -132,7 +136,7 @@ def test_why_command_reports_non_running_proxies_and_hosts_where_the_port_is_in_
     assert cluster.why(INGRESS_JOB) == []
 
 
-def test_sites_are_not_served_on_loopback_without_mesh_and_user_is_warned() -> None:
+def test_user_is_warned_that_sites_are_not_served_by_loopback_nodes_without_a_mesh() -> None:
     spec = job("shop", {"web": SITE})
     loopback_node = mesh_facts("a", mesh=Mesh(MeshKind.ENGINE), advertise="127.0.0.1")
     assert warnings(MeshCluster("a").state, spec) == []

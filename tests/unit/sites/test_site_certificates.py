@@ -29,7 +29,7 @@ def test_generated_certificate_is_deterministic_and_renewed_well_before_expiry()
     assert until_ms >= NOW_MS + (PERIODS - 2) * PERIOD_MS
 
 
-def test_generated_certificate_verifies_against_its_ca_for_its_host_only() -> None:
+def test_generated_certificate_is_signed_by_its_ca_and_is_valid_only_for_its_host() -> None:
     certificate = MAKER.make(KEY, "shop.org", NOW_MS)
     leaf, ca = x509.load_pem_x509_certificates(certificate.chain.encode())
     store = x509.verification.Store([ca])

@@ -25,7 +25,7 @@ def with_web(spec: GroupSpec | None = None, *nodes: str) -> Machine:
 
 
 def plan(machine: Machine, **changes: object) -> PlanApplied | Rejected:
-    """Apply a plan that places slot 0 on n1, modified by `changes`."""
+    """Apply a plan that places slot 0 on node n1. `changes` overrides the placement's fields."""
     found = machine.state.job_named("web")
     assert found is not None
     values: dict[str, object] = {
@@ -97,7 +97,7 @@ def stopped(machine: Machine) -> None:
         (stopped, "job_changed"),
     ],
 )
-def test_placement_is_rejected_if_node_or_job_changed_since_planning(
+def test_placement_is_rejected_if_the_node_or_job_changed_after_the_plan_was_made(
     happens: Callable[[Machine], None], refused_for: str
 ) -> None:
     machine = with_web()
@@ -186,7 +186,7 @@ def test_capacity_check_ignores_resources_the_task_does_not_request() -> None:
         (PortSpec(host=80), 20000, False),
     ],
 )
-def test_placement_is_rejected_unless_host_port_is_the_declared_one_or_in_dynamic_range(
+def test_placement_is_rejected_unless_its_host_port_is_declared_or_in_the_dynamic_range(
     port: PortSpec, host: int, is_given: bool
 ) -> None:
     machine = with_web(group(ports={"http": port}))
@@ -216,7 +216,7 @@ def test_host_port_is_unique_per_advertised_address_and_protocol() -> None:
     assert plan(machine, group="udp", ports=((53,),)) == PlanApplied(1)
 
 
-def test_same_host_port_twice_in_one_task_is_rejected() -> None:
+def test_task_that_uses_the_same_host_port_twice_is_rejected() -> None:
     machine = with_web(group(ports={"a": PortSpec(), "b": PortSpec()}))
     assert rejection_code(plan(machine, ports=((20000, 20000),))) == "port"
     assert plan(machine, ports=((20001, 20000),)) == PlanApplied(1)
@@ -245,7 +245,7 @@ def test_start_first_replacement_shares_the_slot_with_the_old_task() -> None:
     assert plan(machine, replaces=(old,)) == PlanApplied(1)
     live = [t for t in machine.state.tasks.values() if t.live]
     assert len(live) == 2
-    assert {t.desired for t in live} == {Desired.RUN}  # the rollout stops the old one later
+    assert {t.desired for t in live} == {Desired.RUN}  # The rollout stops the old task later.
     # a slot never has three live tasks
     assert rejection_code(plan(machine, replaces=(old,))) == "slot_taken"
 
@@ -320,7 +320,7 @@ def test_placed_task_takes_resources_driver_and_health_from_its_group() -> None:
     assert machine.state.reserved[N1] == Resources(7, 8, 9)
 
 
-# Reschedule counts, stops, reaps and in-place updates
+# Reschedule counts, stopping and deleting tasks, and in-place updates
 
 
 @pytest.mark.parametrize(

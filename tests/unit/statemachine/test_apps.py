@@ -1,4 +1,7 @@
-"""Tests for application isolation and for the classification of commands and job file keys."""
+"""Tests for application isolation.
+
+Every command and job file key must be classified according to its effect on isolation.
+"""
 
 from __future__ import annotations
 
@@ -188,7 +191,7 @@ def test_job_needs_a_grant_to_use_resources_outside_its_application(
         ("ann:docker", "allow=user:ann:docker"),
     ],
 )
-def test_process_needs_a_grant_for_the_host_account_that_it_requests(
+def test_process_task_needs_permission_to_run_as_the_host_user_that_it_requests(
     machine: Machine, user: str, name: str
 ) -> None:
     assert not isinstance(machine.do(submit("shop-web", user=user), actor=SHOP), Rejected)
@@ -200,12 +203,14 @@ def test_process_needs_a_grant_for_the_host_account_that_it_requests(
     assert not isinstance(machine.do(body, actor=SHOP), Rejected)
 
 
-def test_command_from_removed_token_is_rejected(machine: Machine) -> None:
+def test_command_sent_with_a_removed_token_is_rejected(machine: Machine) -> None:
     machine.do(c.RemoveToken("0000000a"))
     assert is_forbidden(machine.do(c.DeleteJob("bank"), actor=SHOP))
 
 
-def test_job_outside_any_application_cannot_run_an_applications_image(machine: Machine) -> None:
+def test_job_outside_any_application_cannot_run_an_image_owned_by_an_application(
+    machine: Machine,
+) -> None:
     machine.do(push("shop"), actor=SHOP)
     assert is_forbidden(machine.do(submit("bank", image="shop:1")))
 
@@ -239,14 +244,14 @@ def test_rejections_do_not_name_jobs_of_other_applications(machine: Machine) -> 
 
 
 @pytest.mark.parametrize("name", ["bank.conf", "missing.conf"])
-def test_config_of_another_application_is_forbidden_whether_or_not_it_exists(
+def test_using_a_config_of_another_application_is_forbidden_whether_or_not_it_exists(
     machine: Machine, name: str
 ) -> None:
     mounts = (s.MountSpec(s.MountType.CONFIG, "/c", name),)
     assert is_forbidden(machine.do(submit("shop", mounts=mounts), actor=SHOP))
 
 
-def test_jobs_of_one_application_can_share_a_granted_site(machine: Machine) -> None:
+def test_jobs_can_share_a_site_that_was_granted_to_their_application(machine: Machine) -> None:
     machine.do(ChangeApp("shop", AppAction.GRANT, ("site=a.org",)))
     for body in (submit("shop", ingress=("a.org",)), submit("shop-api", ingress=("a.org/api",))):
         assert not isinstance(machine.do(body, actor=SHOP), Rejected)
@@ -293,7 +298,7 @@ def verdict(machine: Machine, version: int, status: DeploymentStatus) -> c.Apply
 
 
 def deploy_without_revoked_grant(machine: Machine, *, is_revoked_first: bool) -> None:
-    """Make a privileged version 1 stable, then revoke the grant and start deploying version 2."""
+    """Deploy a privileged version 1, revoke its permission and start deploying version 2."""
     machine.do(ChangeApp("shop", AppAction.GRANT, ("allow=privileged",)))
     machine.do(submit("shop", docker=s.DockerOptions(privileged=True)), actor=SHOP)
     machine.do(verdict(machine, 1, DeploymentStatus.SUCCESSFUL))
@@ -304,7 +309,7 @@ def deploy_without_revoked_grant(machine: Machine, *, is_revoked_first: bool) ->
 
 @pytest.mark.parametrize("is_revoked_first", [True, False])
 @pytest.mark.parametrize("is_by_hand", [True, False])
-def test_failed_deployment_does_not_bring_back_a_revoked_grant(
+def test_failed_deployment_does_not_roll_back_to_a_version_that_needs_a_revoked_permission(
     machine: Machine, is_revoked_first: bool, is_by_hand: bool
 ) -> None:
     deploy_without_revoked_grant(machine, is_revoked_first=is_revoked_first)
@@ -317,7 +322,7 @@ def test_failed_deployment_does_not_bring_back_a_revoked_grant(
 
 
 @pytest.mark.parametrize("is_revoked_first", [True, False])
-def test_restarted_job_does_not_fall_back_to_version_with_revoked_grant(
+def test_restarted_job_does_not_fall_back_to_a_version_that_needs_a_revoked_permission(
     machine: Machine, is_revoked_first: bool
 ) -> None:
     deploy_without_revoked_grant(machine, is_revoked_first=is_revoked_first)
@@ -354,7 +359,7 @@ def test_resources_claimed_by_an_application_are_denied_to_a_similarly_named_pro
     ],
     ids=["application", "job"],
 )
-def test_new_name_belongs_to_the_application_or_job_with_the_longest_prefix(
+def test_new_name_belongs_to_the_application_or_job_whose_name_is_its_longest_prefix(
     machine: Machine, neighbour: c.Body
 ) -> None:
     machine.do(neighbour)
@@ -381,7 +386,7 @@ def test_grant_that_no_job_could_match_is_rejected(machine: Machine, name: str) 
     assert not isinstance(machine.do(ChangeApp("shop", AppAction.GRANT, valid)), Rejected)
 
 
-def test_rejection_for_another_applications_task_does_not_name_the_job() -> None:
+def test_rejected_command_on_a_task_of_another_application_does_not_reveal_the_job_name() -> None:
     machine = Machine("n1")
     machine.do(c.CreateToken("0000000a", secret_hash(b"s"), TokenRole.DEPLOYER, app="shop"))
     task = machine.running(job("bank"))[0]
@@ -390,13 +395,15 @@ def test_rejection_for_another_applications_task_does_not_name_the_job() -> None
     assert "bank" not in outcome.message
 
 
-def test_image_needs_no_grant_if_the_application_owns_the_same_digest(machine: Machine) -> None:
+def test_application_can_use_an_image_without_a_grant_if_it_owns_an_image_with_the_same_digest(
+    machine: Machine,
+) -> None:
     same = msgspec.structs.replace(push("vault"), repository="shop/vault")
     for body in (same, submit("shop", image=f"shop/vault@{same.image.digest}")):
         assert not isinstance(machine.do(body, actor=SHOP), Rejected)
 
 
-def test_public_registry_needs_no_grant(machine: Machine) -> None:
+def test_application_can_use_a_public_registry_without_a_grant(machine: Machine) -> None:
     assert not isinstance(machine.do(submit("shop", image="ghcr.io/a/b"), actor=SHOP), Rejected)
 
 
@@ -408,7 +415,8 @@ def test_application_keeps_its_claim_on_a_volume_until_an_operator_assigns_or_re
     assert load(dump(machine.state)).apps["shop"].claimed == ("volume=shop_db",)
     machine.do(ChangeApp("shop", action, ("volume=shop_db",)))
     assert machine.state.apps["shop"].claimed == ()
-    machine.do(c.RestartJob("shop"))  # claims a released volume again
+    # Restarting the job claims the volume again if it was released.
+    machine.do(c.RestartJob("shop"))
     assert bool(machine.state.apps["shop"].claimed) is (action is AppAction.RELEASE)
 
 
@@ -436,7 +444,7 @@ def test_app_token_cannot_redeploy_a_job_with_a_revoked_grant(machine: Machine) 
     assert shop_job(machine).version == 2
 
 
-def test_outcomes_do_not_name_other_jobs_that_use_a_config_or_form_a_cycle(
+def test_command_results_do_not_reveal_other_jobs_that_use_a_config_or_form_a_dependency_cycle(
     machine: Machine,
 ) -> None:
     machine.do(config("shop.conf"), actor=SHOP)
@@ -455,7 +463,7 @@ def test_outcomes_do_not_name_other_jobs_that_use_a_config_or_form_a_cycle(
 
 @pytest.mark.parametrize("actor", [SHOP, "test"])
 @pytest.mark.parametrize("letter", ["x", "😀"])
-def test_rejection_that_quotes_a_long_name_is_shortened_in_the_state(
+def test_rejection_message_containing_a_long_name_is_shortened_before_it_is_stored(
     machine: Machine, actor: str, letter: str
 ) -> None:
     before = len(dump(machine.state))
@@ -463,7 +471,7 @@ def test_rejection_that_quotes_a_long_name_is_shortened_in_the_state(
     assert len(dump(machine.state)) - before < 1_200
 
 
-def test_application_cannot_push_out_the_retired_volume_records_of_other_jobs(
+def test_application_cannot_evict_the_volume_records_of_other_deleted_jobs(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(volumes, "RETIRED_MAX", 3)
@@ -477,7 +485,7 @@ def test_application_cannot_push_out_the_retired_volume_records_of_other_jobs(
     assert kept == {"retired/bank": 1, "retired/shop": 2}
 
 
-def test_new_groups_get_the_last_free_service_numbers_and_then_none(machine: Machine) -> None:
+def test_new_groups_get_service_addresses_until_no_free_addresses_remain(machine: Machine) -> None:
     machine.do(c.ChangeSettings(network=NetworkSettings(enabled=True, range=RANGES[0])))
     machine.do(submit("shop"), actor=SHOP)
     free = {1, SERVICE_NUMBER_MAX}
@@ -492,7 +500,7 @@ def test_new_groups_get_the_last_free_service_numbers_and_then_none(machine: Mac
     assert blog.addresses == {"a": SERVICE_NUMBER_MAX, "b": 1}
 
 
-def test_new_value_and_name_claim_do_not_read_unchanged_specs_again(
+def test_storing_a_config_or_claiming_a_name_does_not_rescan_unchanged_job_specs(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     machine.do(config("shop.conf"), actor=SHOP)
@@ -503,7 +511,9 @@ def test_new_value_and_name_claim_do_not_read_unchanged_specs_again(
         assert not isinstance(machine.do(body, actor=SHOP), Rejected)
 
 
-def test_claiming_a_name_does_not_reveal_its_earlier_events(machine: Machine) -> None:
+def test_application_that_claims_a_name_cannot_see_earlier_events_for_that_name(
+    machine: Machine,
+) -> None:
     machine.do(config("shop.old"))
     event, index = ConfigEvent("shop.old", "set", 1), machine.state.index
     machine.do(c.RemoveStored(StoredKind.CONFIG, "shop.old"))

@@ -23,7 +23,7 @@ from cube.statemachine.snapshot import dump, load
 from tests.support.builders import Machine, facts
 from tests.support.invariants import violations
 
-OLD, NEW = "0a0a0a0a", "0b0b0b0b"  # key ids
+OLD, NEW = "0a0a0a0a", "0b0b0b0b"  # the ids of the old and new cluster keys
 HASH = b"h" * 32
 BEGIN = c.BeginCaRotation("new ca", bytes.fromhex(f"02{NEW}") + b"key", NEW, "theft")
 
@@ -128,7 +128,8 @@ def test_reencrypting_secrets_does_not_overwrite_one_changed_in_the_meantime(
 ) -> None:
     advance_to_reseal(machine)
     _ = machine.do(c.RemoveStored(StoredKind.SECRET, "db"))
-    _ = machine.do(secret(OLD, b"2"))  # a different value, again at version 1
+    # Recreate the secret with a different value. Its version is 1 again.
+    _ = machine.do(secret(OLD, b"2"))
     before = machine.state.stored
     value = ResealedValue(name, 1, b"f" * 32, sealed(NEW), b"n" * 32)
     assert machine.do(c.ResealSecrets(NEW, (value,))) == Done(changed=False)

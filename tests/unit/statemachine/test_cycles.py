@@ -74,7 +74,7 @@ def test_dependency_cycle_across_jobs_is_rejected_with_its_path(
 @pytest.mark.parametrize(
     "specs",
     [
-        [dependent_job("a", g="b/g")],  # b may be submitted later
+        [dependent_job("a", g="b/g")],  # Job b does not exist yet, but may be submitted later.
         [dependent_job("a", g="b/nope"), dependent_job("b", g="a/g")],
         # Neither case is a cycle. In the first, two jobs depend on each other through different
         # groups. In the second, two paths lead to the same group.

@@ -39,11 +39,12 @@ def verdicts(reported: str, voters: str, waited_ms: int = 0, own: str = "1") -> 
     [
         ("1a 2a 3a", "123", 0, "1:same 2:same 3:same"),
         ("1a 2a 3b", "123", 0, "1:same 2:same 3:differs"),
-        ("1a 2a 4b", "123", 0, "1:same 2:same 4:differs"),  # 3 is down, 4 is a learner
+        # Node 3 is down, and node 4 is a non-voting member.
+        ("1a 2a 4b", "123", 0, "1:same 2:same 4:differs"),
         # The leader's own digest differs, so the other nodes are left for the next leader to check.
         ("1b 2a 3a", "123", 0, "1:differs"),
         ("1b 2a 3a 4b", "123", 0, "1:differs"),
-        # It is too early, or there are no digests to compare.
+        # No verdict is given, because it is too early or there are no digests to compare.
         ("", "123", 0, ""),
         ("2a 3b", "123", SPLIT_AFTER_MS, ""),
         ("1a", "123", SPLIT_AFTER_MS, ""),

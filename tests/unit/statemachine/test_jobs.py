@@ -182,7 +182,7 @@ def test_invalid_scale_command_is_rejected_and_changes_nothing(
     assert machine.state.jobs == before.jobs
 
 
-def test_scaling_creates_a_new_version_that_differs_only_in_counts() -> None:
+def test_scaling_creates_a_new_version_that_differs_only_in_task_counts() -> None:
     machine = Machine()
     machine.submit(job("web", {"g": group(count=1), "h": group(count=2)}))
     outcome = machine.do(c.ScaleJob("web", {"g": 0, "h": COUNT_MAX}, 1))
@@ -244,7 +244,7 @@ def _assert_one_refusal(machine: Machine, code: str) -> PlanApplied:
 # Deleting jobs
 
 
-def test_deleted_job_is_hidden_at_once_and_removed_with_its_last_task() -> None:
+def test_deleted_job_is_hidden_immediately_and_removed_when_its_last_task_is_gone() -> None:
     machine = Machine("n1")
     machine.submit(job("web", {"g": group(count=2)}))
     machine.place("web", "g", (0, "n1", ()), (1, "n1", ()))
@@ -254,7 +254,8 @@ def test_deleted_job_is_hidden_at_once_and_removed_with_its_last_task() -> None:
     machine.report(first, "failed", released=True)
     assert machine.do(c.DeleteJob("web")) == Done()
     assert machine.state.job_named("web") is None
-    assert first not in machine.state.tasks  # already released, so removed immediately
+    # This task's resources were already released, so the task is removed immediately.
+    assert first not in machine.state.tasks
     assert machine.state.tasks[second].desired is Desired.REMOVE
     assert machine.state.jobs[old].deleted
     assert rejection_reason(machine.do(c.DeleteJob("web"))) is RejectReason.NOT_FOUND
@@ -291,7 +292,7 @@ def test_name_of_a_deleted_job_can_be_reused_immediately() -> None:
     assert violations(machine.state) == []
 
 
-def test_deleted_job_is_kept_until_down_node_releases_its_task() -> None:
+def test_deleted_job_is_kept_until_the_node_that_went_down_confirms_its_task_is_gone() -> None:
     machine = Machine("n1")
     machine.submit(job("web"))
     machine.place("web", "g", (0, "n1", ()))

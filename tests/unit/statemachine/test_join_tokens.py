@@ -80,7 +80,8 @@ def test_permanent_join_token_admits_any_number_of_nodes_until_removed() -> None
     machine.now_ms += 10 * LIFETIME_MS_MAX
     for number in range(2 * JOIN_USES_MAX):
         assert machine.do(use(NodeId(f"n{number}"), OLD)) == Done()
-    assert machine.do(create()) == Done()  # does not replace the permanent token
+    # Creating a new token does not replace the permanent token.
+    assert machine.do(create()) == Done()
     assert machine.do(use(A, OLD)) == Done()
     assert machine.do(c.RemoveJoinToken(join_token_id(OLD))) == Done()
     assert "removed" in rejection_message(machine.do(use(A, OLD)))
@@ -97,7 +98,7 @@ def test_new_cluster_starts_with_an_expiring_join_token() -> None:
 
 
 @pytest.mark.parametrize("rotation", [create(OTHER, ends_others=True), c.RotateJoinToken(OTHER)])
-def test_rotation_invalidates_all_older_join_tokens(rotation: c.Body) -> None:
+def test_rotating_the_join_token_invalidates_all_older_join_tokens(rotation: c.Body) -> None:
     machine = Machine()
     machine.do(c.InitTrust("pem", b"sealed", OLD, KEY))
     machine.do(create())
@@ -107,7 +108,7 @@ def test_rotation_invalidates_all_older_join_tokens(rotation: c.Body) -> None:
     assert machine.do(use(A, OTHER)) == Done()
 
 
-def test_used_up_join_token_is_evicted_when_the_token_limit_is_reached() -> None:
+def test_exhausted_join_token_is_evicted_when_the_token_limit_is_reached() -> None:
     machine = Machine()
 
     def create_numbered(number: int) -> Outcome:

@@ -44,7 +44,7 @@ def test_feature_level_rises_once_all_nodes_support_it_and_never_falls() -> None
         assert "is too old for this cluster" in outcome.message
 
 
-def test_leader_waits_for_settling_period_before_raising_feature_level() -> None:
+def test_leader_waits_for_a_settling_period_before_raising_the_feature_level() -> None:
     machine, watch = Machine("a"), LevelWatch()
     assert watch.next_level(machine.state, 0) is None
     register(machine, "a", NEXT)
@@ -57,7 +57,7 @@ def test_leader_waits_for_settling_period_before_raising_feature_level() -> None
     assert watch.next_level(machine.state, 3 * SETTLED_MS) == NEXT
     machine.do(c.ChangeSettings(hold_level=True))
     assert watch.next_level(machine.state, 9 * SETTLED_MS) is None
-    # proposed before the leader saw that hold_level was set
+    # This command was proposed before the leader saw that hold_level was set.
     outcome = machine.do(c.RaiseLevel(NEXT))
     assert isinstance(outcome, Rejected)
     machine.do(c.ChangeSettings(hold_level=False))
@@ -66,7 +66,7 @@ def test_leader_waits_for_settling_period_before_raising_feature_level() -> None
     assert watch.next_level(machine.state, 10 * SETTLED_MS) is None
 
 
-def test_use_of_new_commands_fields_and_enum_values_is_detected() -> None:
+def test_use_of_new_commands_and_fields_and_enum_values_is_detected() -> None:
     since = dict.fromkeys(
         ("StopJob", "GroupSpec.tmpfs_all", "GroupSpec.command", "GroupSpec.env", "JobType.CRON"), 2
     )
@@ -79,7 +79,7 @@ def test_use_of_new_commands_fields_and_enum_values_is_detected() -> None:
     assert used == {"GroupSpec.command", "GroupSpec.env", "JobType.CRON"}
 
 
-def test_command_above_feature_level_is_rejected_with_advice() -> None:
+def test_command_that_needs_a_higher_feature_level_is_rejected_with_advice() -> None:
     since = {"StopJob": NEXT, "StartJob": 1}
     machine = Machine("old")
     register(machine, "new", NEXT)
@@ -101,9 +101,9 @@ def test_command_above_feature_level_is_rejected_with_advice() -> None:
     assert usable(machine.state, stop, since) is stop
 
 
-def test_node_reports_are_stripped_of_fields_above_the_feature_level() -> None:
-    """Rejecting these commands instead would lose task reports. It would also prevent nodes from
-    registering, which would keep the feature level from rising.
+def test_fields_that_need_a_higher_feature_level_are_removed_from_node_reports() -> None:
+    """Rejecting commands that contain newer fields would lose task reports. It would also prevent
+    nodes from registering, which would keep the feature level from rising.
     """
     since = {"NodeFacts.images_full": NEXT, "TaskReport.reason": NEXT, "TaskState.LOST": NEXT}
     machine = Machine("a")
@@ -134,7 +134,9 @@ def test_new_cluster_starts_at_the_feature_level_of_its_first_node() -> None:
     assert machine.state.level == NEXT
 
 
-def test_release_older_than_the_feature_level_raises_an_error_and_applies_nothing() -> None:
+def test_release_that_does_not_support_the_feature_level_raises_an_error_and_applies_nothing() -> (
+    None
+):
     machine = Machine("a")
     for level in (LEVEL, NEXT):
         register(machine, "a", level)

@@ -80,7 +80,7 @@ def test_task_addresses_are_updated_when_two_nodes_swap_addresses() -> None:
 
 
 def test_new_node_cannot_reuse_the_raft_name_of_a_node_that_moved() -> None:
-    """Raft would treat both nodes as the same voter."""
+    """If two nodes had the same Raft name, Raft would treat them as the same voter."""
     machine = Machine("n1", "n2")
     old_address = facts("n1").raft_address
     machine.do(c.RegisterNode(facts("n1", raft_address="there:1", raft_name=old_address)))

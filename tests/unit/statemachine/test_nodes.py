@@ -73,7 +73,7 @@ def test_the_number_of_nodes_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None
     assert isinstance(machine.do(c.RegisterNode(facts("n1", version="2"))), NodeRegistered)
 
 
-def test_reregistering_a_node_keeps_its_labels_cordon_and_status() -> None:
+def test_registering_a_node_again_keeps_its_labels_and_cordon_and_status() -> None:
     machine = Machine("n1")
     machine.do(c.SetLabels(N1, {"zone": "a"}))
     machine.do(c.SetEligibility(N1, False))
@@ -132,7 +132,7 @@ def test_raft_noop_emits_a_new_leader_event_only_if_proposed_by_a_registered_nod
     assert machine.state.nodes is before.nodes
 
 
-def test_cordon_drain_and_labels_survive_restart_election_and_snapshot() -> None:
+def test_cordon_and_drain_and_labels_survive_a_restart_and_an_election_and_a_snapshot() -> None:
     machine = Machine("n1")
     machine.do(c.SetEligibility(N1, False))
     machine.do(c.SetDrain(N1, 60_000))
@@ -166,7 +166,7 @@ def test_commands_on_a_missing_node_are_rejected_as_not_found(body: c.Body) -> N
     assert outcome.reason is RejectReason.NOT_FOUND
 
 
-def test_node_status_from_another_term_is_rejected() -> None:
+def test_node_status_change_from_another_raft_term_is_rejected() -> None:
     machine = Machine("n1")
     outcome = machine.do(c.SetNodeStatus(0, N1, NodeStatus.DOWN))
     assert isinstance(outcome, Rejected)
@@ -189,7 +189,7 @@ def test_repeating_a_node_command_changes_nothing(body: c.Body, again: c.Body) -
     assert machine.steps[-1].events == ()
 
 
-def test_drain_deadline_uses_leaders_clock_and_drain_can_be_cancelled() -> None:
+def test_drain_deadline_uses_the_clock_of_the_leader_and_a_drain_can_be_cancelled() -> None:
     machine = Machine("n1")
     assert machine.do(c.SetDrain(N1, None)) == Done(changed=False)
     assert machine.do(c.SetDrain(N1, 1000)) == Done(changed=True)
@@ -261,7 +261,7 @@ def test_node_can_be_removed_only_if_it_is_down_or_has_left(
         assert outcome == Done()
         assert {t.node_id for t in machine.state.tasks.values()} == {NodeId("id-n2")}
         assert set(machine.state.reserved) == {NodeId("id-n2")}
-        # "old" was removed with its last task
+        # The job "old" was removed together with its last task.
         assert [j.name for j in machine.state.jobs.values()] == ["web"]
         assert register(machine, "new", "n1") == "n1"
     else:

@@ -1,4 +1,4 @@
-"""Tests that a job version's origin and later edits are carried along with its spec."""
+"""Tests that each job version records where its spec came from and how it was later edited."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ def test_oldest_command_result_is_evicted_when_the_deduplication_cache_is_full(
         assert violations(machine.state) == []
     assert sorted(machine.state.outcomes) == ["c2", "c3", "c4"]
     before = machine.state.outcomes
-    machine.do(c.Noop(), command_id="c2")  # a retry does not refresh the entry
+    machine.do(c.Noop(), command_id="c2")  # A retry does not refresh the command's cache entry.
     assert machine.state.outcomes == before
     machine.do(c.Noop(), command_id="c5")
     assert sorted(machine.state.outcomes) == ["c3", "c4", "c5"]

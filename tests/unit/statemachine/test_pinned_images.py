@@ -109,7 +109,9 @@ KEEP = {
 
 
 @pytest.mark.parametrize("body", KEEP.values(), ids=KEEP.keys())
-def test_scaling_restarting_and_other_job_changes_keep_the_pinned_digest(body: c.Body) -> None:
+def test_pinned_digest_is_kept_when_a_job_is_scaled_or_restarted_or_otherwise_changed(
+    body: c.Body,
+) -> None:
     machine = Machine("a")
     push(machine, ONE)
     machine.do(password(b"one"))
@@ -175,7 +177,7 @@ def test_image_pushed_after_submission_is_used_once_the_job_is_resubmitted() -> 
 
 
 def test_restarting_a_job_pins_an_image_that_was_pushed_after_submission() -> None:
-    """Otherwise the image would again be requested from Docker Hub, which never had it."""
+    """If the image were not pinned, it would again be requested from Docker Hub, which never had it."""
     machine = Machine("a")
     machine.submit(spec())
     machine.place("shop", "db", (0, "a", ()))
@@ -284,7 +286,7 @@ def test_resubmitting_a_job_creates_a_new_version_if_its_image_tag_has_a_new_dig
     assert snapshot.load(snapshot.dump(machine.state)) == machine.state
 
 
-def test_restart_or_spec_change_makes_nodes_resolve_the_tag_again() -> None:
+def test_job_restart_or_spec_change_makes_nodes_resolve_the_image_tag_again() -> None:
     machine = Machine("a")
     machine.submit(external_job())
     running(machine, ONE)

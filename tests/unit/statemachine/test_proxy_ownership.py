@@ -89,7 +89,9 @@ def test_deployer_cannot_change_secret_or_config_used_by_the_proxy(kind: StoredK
     assert not isinstance(cluster.do(store(kind, "other"), actor=DEPLOYER), Rejected)
 
 
-def test_only_operators_can_change_certificates_or_acme_account_from_feature_level_4() -> None:
+def test_only_operators_can_change_certificates_or_the_acme_account_at_feature_level_4_or_above() -> (
+    None
+):
     certificate = store(StoredKind.SECRET, "cert/a.org")
     assert not isinstance(cluster_at(OWNERSHIP - 1).do(certificate, actor=DEPLOYER), Rejected)
     cluster = cluster_at(OWNERSHIP)
@@ -163,7 +165,7 @@ def test_proxy_job_submitted_by_a_deployer_before_feature_level_4_is_replaced() 
         ("a.org/x", "a.org//x"),
     ],
 )
-def test_only_an_operator_can_add_a_site_under_a_stopped_jobs_hostname(
+def test_only_an_operator_can_add_a_site_under_the_hostname_of_a_stopped_job(
     first: str, second: str
 ) -> None:
     cluster = cluster_at(OWNERSHIP)
@@ -173,7 +175,7 @@ def test_only_an_operator_can_add_a_site_under_a_stopped_jobs_hostname(
     assert not isinstance(cluster.do(with_sites("blog", second)), Rejected)
 
 
-def test_deployer_can_keep_but_not_add_ingress_paths_on_another_jobs_hostname() -> None:
+def test_deployer_can_keep_but_not_add_ingress_paths_under_the_hostname_of_another_job() -> None:
     cluster = cluster_at(OWNERSHIP - 1)
     cluster.do(with_sites("shop", "a.org"), actor=DEPLOYER)
     cluster.do(with_sites("blog", "a.org/blog"), actor=DEPLOYER)

@@ -21,7 +21,7 @@ def publishing(name: str, port: int, *, udp: bool = False) -> JobSpec:
 
 def rejection_message(outcome: Outcome) -> str:
     assert isinstance(outcome, Rejected), outcome
-    assert outcome.reason is RejectReason.REFUSED  # HTTP 409
+    assert outcome.reason is RejectReason.REFUSED  # The API reports this reason as HTTP status 409.
     return outcome.message
 
 
@@ -79,7 +79,7 @@ def test_publishing_a_port_used_by_an_agent_is_rejected() -> None:
     )
 
 
-def test_port_cannot_be_both_published_and_another_jobs_host_port() -> None:
+def test_published_port_cannot_also_be_the_host_port_of_another_job() -> None:
     machine = Machine("n1")
     machine.submit(job("a", {"g": group(ports={"http": PortSpec(80, 80)})}))
     assert rejection_message(machine.submit(publishing("b", 80))) == (
@@ -90,7 +90,8 @@ def test_port_cannot_be_both_published_and_another_jobs_host_port() -> None:
     assert (
         rejection_message(machine.submit(spec)) == f"{WEB}.host: port 81/tcp is published by job b"
     )
-    assert not isinstance(machine.submit(publishing("a", 80)), Rejected)  # its own host port
+    # A job may publish a port that it already uses as a host port.
+    assert not isinstance(machine.submit(publishing("a", 80)), Rejected)
 
 
 def test_published_port_is_never_assigned_as_a_dynamic_port() -> None:

@@ -78,7 +78,7 @@ def test_in_place_restart_is_a_new_attempt_of_the_same_task() -> None:
     assert oldest_task(machine).started_at_ms == machine.now_ms
 
 
-def test_reports_for_unknown_tasks_or_other_nodes_tasks_are_ignored() -> None:
+def test_reports_about_unknown_tasks_or_tasks_on_other_nodes_are_ignored() -> None:
     machine = running()
     task = oldest_task(machine)
     before = machine.state.tasks
@@ -122,7 +122,7 @@ def test_report_cannot_release_the_resources_of_an_unfinished_task() -> None:
     assert not oldest_task(machine).released
 
 
-def test_task_message_reason_and_history_are_truncated() -> None:
+def test_task_message_and_reason_and_history_are_truncated() -> None:
     machine = running()
     task_id = oldest_task(machine).id
     for attempt in range(2, HISTORY_MAX + 10):
@@ -157,7 +157,7 @@ def test_task_report_sent_before_health_checks_were_added_leaves_health_unknown(
 # Lost tasks
 
 
-def test_tasks_of_down_node_are_lost_but_keep_their_resources_reserved() -> None:
+def test_tasks_on_a_down_node_are_marked_lost_but_keep_their_resources_reserved() -> None:
     machine = running()
     reserved = machine.state.reserved[N1]
     set_node_status(machine, NodeStatus.DOWN)
@@ -187,10 +187,8 @@ def test_lost_task_that_was_not_replaced_resumes_when_reported_running() -> None
 
 
 def test_down_node_becomes_suspect_when_it_reports_a_running_task() -> None:
-    """A node that is already down is never marked down again.
-
-    Suppose the node kept its down status and then died before the leader marked it ready. Its task
-    would appear to run forever.
+    """A node that is already down is never marked down again. If the reporting node kept its down
+    status and then died before the leader marked it ready, its task would appear to run forever.
     """
     machine = running()
     set_node_status(machine, NodeStatus.DOWN)
@@ -222,7 +220,9 @@ def test_down_node_stays_down_when_it_reports_a_finished_task() -> None:
         ("stopping", 2),
     ],
 )
-def test_replaced_lost_task_cannot_return_to_a_live_state(state: str, attempt: int) -> None:
+def test_lost_task_cannot_become_active_again_after_it_is_replaced(
+    state: str, attempt: int
+) -> None:
     machine = replaced()
     old = oldest_task(machine)
     assert (old.state, old.desired, old.desired_reason) == (
@@ -236,7 +236,9 @@ def test_replaced_lost_task_cannot_return_to_a_live_state(state: str, attempt: i
 
 
 @pytest.mark.parametrize("state", ["completed", "failed"])
-def test_replaced_lost_task_finishes_with_reason_replaced(state: str) -> None:
+def test_lost_task_that_was_replaced_records_the_replacement_as_its_finish_reason(
+    state: str,
+) -> None:
     machine = replaced()
     old = oldest_task(machine)
     # The node echoes the reason and message that it read from the state.
@@ -254,7 +256,7 @@ def test_replaced_task_keeps_its_own_failure_reason() -> None:
     assert oldest_task(machine).reason == "oom_killed"
 
 
-def test_lost_task_of_stopped_job_finishes_with_reason_job_stopped() -> None:
+def test_lost_task_of_a_stopped_job_records_the_job_stop_as_its_finish_reason() -> None:
     machine = running()
     set_node_status(machine, NodeStatus.DOWN)
     machine.do(c.StopJob("web"))

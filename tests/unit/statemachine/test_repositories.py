@@ -94,7 +94,7 @@ def test_only_the_newest_images_are_kept_whether_tagged_or_not() -> None:
     push(machine, 2, "b")
     push(machine, 3, "b")
     assert stored_images(machine) == {2: "", 3: "b"}
-    push(machine, 2, "c")  # pushing again makes it the newest
+    push(machine, 2, "c")  # Pushing image 2 again makes it the newest image.
     push(machine, 4, "d")
     assert stored_images(machine) == {2: "c", 4: "d"}
     events = [event.name for event in machine.steps[-1].events if hasattr(event, "name")]
@@ -149,7 +149,7 @@ def test_old_multi_platform_images_are_pruned_to_fit_the_image_limit(
     assert stored_images(machine) == {31: "", 32: "", 30: "30", 41: "", 42: "", 40: "40"}
 
 
-def test_signatures_are_capped_per_image_and_removed_with_it(
+def test_signatures_are_limited_per_image_and_removed_with_the_image(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(repositories, "REFERRERS_MAX", 3)
@@ -198,7 +198,7 @@ def test_removing_a_tag_keeps_the_image_unless_it_was_the_last_tag() -> None:
     assert not machine.state.repositories
 
 
-def test_removing_an_image_in_use_is_rejected_and_lists_the_jobs() -> None:
+def test_removing_an_image_in_use_is_rejected_with_a_list_of_the_jobs_that_use_it() -> None:
     machine = Machine()
     push(machine, 1, "a")
     for name in "gfedcba":

@@ -21,7 +21,7 @@ def test_snapshot_omits_fields_that_have_their_default_value() -> None:
     """A release that adds a field must produce the same digest as long as the field is unused."""
     machine = Machine("n1")
     optional = {field.name for field in msgspec.structs.fields(Snapshot) if not field.required}
-    optional.remove("level")  # a new cluster starts at the newest level
+    optional.remove("level")  # A new cluster starts at the highest feature level.
     assert fields(machine) == set(Snapshot.__struct_fields__) - optional
     machine.submit(job())
     machine.state = msgspec.structs.replace(machine.state, rebalance_since_ms=7)

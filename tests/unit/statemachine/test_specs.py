@@ -97,9 +97,11 @@ def test_versions_created_by_restarts_and_scaling_count_towards_the_spec_size_li
     check(machine)
 
 
-def test_cluster_above_spec_size_limit_rejects_only_growth() -> None:
+def test_cluster_above_the_spec_size_limit_rejects_only_changes_that_increase_the_total_size() -> (
+    None
+):
     machine = Machine("n1")
-    for name in "abcdef":  # as if from a log that predates the limit
+    for name in "abcdef":  # Simulate log entries that were written before the limit existed.
         assert isinstance(submit(machine, large(name), limit=0), JobAccepted)
     assert machine.state.specs_bytes > LIMIT
     assert isinstance(submit(machine, large("g")), Rejected)
@@ -122,7 +124,7 @@ def test_spec_size_limit_is_not_applied_to_logs_of_older_releases() -> None:
     assert machine.state.specs_bytes == sum(size_of(entry.spec) for entry in found.versions)
 
 
-def test_cron_run_prunes_old_runs_to_fit_spec_size_limit_or_is_skipped() -> None:
+def test_cron_run_is_skipped_if_pruning_old_runs_cannot_make_it_fit_the_spec_size_limit() -> None:
     cluster = Crontab()
     spec = nightly("0 * * * *", env={"A": KB10})
     submit(cluster, spec)

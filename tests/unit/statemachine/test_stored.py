@@ -92,7 +92,7 @@ def fail(machine: Machine, name: str = "web") -> None:
     machine.do(c.ApplyPlan(machine.term, f"bad-{machine.state.index}", deployments=(step,)))
 
 
-# Setting values
+# Storing secrets and configs
 
 
 def test_secret_version_increases_only_when_the_value_changes() -> None:
@@ -177,7 +177,7 @@ def test_number_and_total_size_of_stored_values_are_limited(
     machine = Machine()
     _ = put(machine, "1234", "a"), put(machine, "1", "b")
     assert_rejected(put(machine, "1", "c"), RejectReason.LIMIT, "2 secrets")
-    # The limit on the number of names applies to each kind separately.
+    # The limit on the number of names applies to secrets and configs separately.
     assert isinstance(put_config(machine, b"12345"), StoredAccepted)
     assert_rejected(put(machine, "2", "a"), RejectReason.LIMIT, "11 bytes", "10 are")
     assert machine.do(c.RemoveStored(SECRET, "b")) == Done()
@@ -194,7 +194,7 @@ def test_old_secret_versions_are_pruned_unless_a_job_uses_them() -> None:
     assert violations(machine.state) == []
 
 
-# Use by jobs
+# Jobs that use secrets and configs
 
 
 def test_job_with_missing_secrets_or_configs_is_rejected_with_a_list_of_them() -> None:
@@ -222,7 +222,7 @@ def test_job_with_missing_secrets_or_configs_is_rejected_with_a_list_of_them() -
     }  # fmt: skip
 
 
-def test_new_secret_version_rolls_out_every_running_service_that_uses_it() -> None:
+def test_new_secret_version_triggers_a_rollout_of_every_running_service_that_uses_it() -> None:
     machine = Machine("n1")
     _ = put(machine, "1"), put(machine, "1", "other")
     _ = (
@@ -246,7 +246,9 @@ def test_new_secret_version_rolls_out_every_running_service_that_uses_it() -> No
     assert violations(machine.state) == []
 
 
-def test_job_excluded_from_a_secret_rollout_gets_the_new_version_only_when_resubmitted() -> None:
+def test_job_excluded_from_the_rollout_of_a_secret_gets_the_new_value_only_when_resubmitted() -> (
+    None
+):
     machine = Machine("n1")
     _ = (
         put(machine, "1"),
@@ -358,7 +360,7 @@ def test_each_cron_run_uses_the_secret_version_current_at_its_start() -> None:
     assert run.versions[-1].uses == {"secret/db": 1}
 
 
-# Removing values
+# Removing secrets and configs
 
 
 def test_secret_used_by_a_job_cannot_be_removed() -> None:
@@ -427,7 +429,9 @@ def test_repr_does_not_reveal_secret_values() -> None:
     assert "canary" not in repr(body) + repr(machine.state.stored["secret/db"])
 
 
-def test_job_from_before_secret_support_resolves_secrets_when_resubmitted() -> None:
+def test_job_submitted_before_secrets_were_supported_resolves_its_secrets_when_resubmitted() -> (
+    None
+):
     machine = Machine()
     _ = put(machine, "1"), machine.submit(job_using_secret())
     old = job_of(machine)

@@ -126,7 +126,7 @@ def test_time_correction_shifts_all_timestamps_if_clock_was_always_ahead(
 @pytest.mark.parametrize(
     ("schedule", "ahead_ms", "ran_again_after_ms"),
     [
-        ("* * * * *", 2 * HOUR_MS, MINUTE_MS),  # resumes immediately
+        ("* * * * *", 2 * HOUR_MS, MINUTE_MS),  # The schedule resumes immediately.
         ("0 * * * *", 2 * HOUR_MS, HOUR_MS),
         ("0 * * * *", YEARS_MS, HOUR_MS),
         ("* * * * *", 10_000, MINUTE_MS + 10_000),  # the next minute's run has already happened
@@ -136,7 +136,7 @@ def test_time_correction_shifts_all_timestamps_if_clock_was_always_ahead(
 def test_cron_job_neither_stalls_nor_runs_twice_after_time_correction(
     schedule: str, ahead_ms: int, ran_again_after_ms: int
 ) -> None:
-    """The test times the forward jump so that the wrong clock lands exactly on the hour."""
+    """The forward jump is timed so that the incorrect clock reads exactly the start of an hour."""
     cluster = SkewedCluster()
     cluster.submit(nightly(schedule, Overlap.ALLOW))
     cluster.now_ms += HOUR_MS - ahead_ms % HOUR_MS
@@ -190,7 +190,7 @@ def test_forward_clock_jump_extends_the_deadline_of_a_node_restart() -> None:
     assert cluster.state.nodes[NodeId("id-a")].restarting_until_ms == until_ms + HOUR_MS
 
 
-def test_time_correction_is_ignored_if_small_or_from_another_term() -> None:
+def test_time_correction_is_ignored_if_it_is_small_or_from_another_raft_term() -> None:
     cluster = SkewedCluster("a")
     cluster.do(c.Noop())
     before = cluster.state.now_ms

@@ -76,7 +76,7 @@ def test_cluster_ca_can_be_initialized_only_once() -> None:
         c.InstallGossipKey(GossipKey("11111111", b"x" * 5000)),
     ],
 )
-def test_invalid_trust_command_is_rejected(body: c.Body) -> None:
+def test_invalid_command_to_change_the_ca_or_tokens_or_keys_is_rejected(body: c.Body) -> None:
     machine = Machine()
     before = machine.state.trust
     assert rejection_reason(machine.do(body)) is RejectReason.INVALID
@@ -130,7 +130,7 @@ def test_join_token_can_be_rotated_and_disabled() -> None:
     assert machine.state.trust.join_token_hash == b""
 
 
-def test_gossip_keys_are_installed_used_and_removed_in_that_order() -> None:
+def test_gossip_key_is_installed_before_use_and_cannot_be_removed_while_in_use() -> None:
     machine = Machine()
     assert machine.do(c.InstallGossipKey(key(1))) == Done()
     assert machine.state.trust.gossip_in_use == key(1).id
@@ -184,7 +184,7 @@ def test_removed_nodes_are_forgotten_once_their_certificates_have_expired() -> N
     assert set(machine.state.trust.removed_nodes) == {"id-n2", "id-n3"}
 
 
-def test_oldest_removed_node_is_evicted_at_the_limit_even_across_snapshots(
+def test_oldest_record_of_a_removed_node_is_evicted_at_the_limit_even_after_loading_a_snapshot(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(trust, "REMOVED_NODES_MAX", 2)

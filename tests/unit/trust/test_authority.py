@@ -126,7 +126,9 @@ def test_invalid_signing_request_is_rejected(pem: str) -> None:
 
 
 @pytest.mark.parametrize("names", [["näme"], ["x"] * (NAMES_MAX + 1)])
-def test_non_ascii_or_too_many_host_names_are_rejected(names: list[str]) -> None:
+def test_host_names_are_rejected_if_they_are_not_ascii_or_there_are_too_many(
+    names: list[str],
+) -> None:
     with pytest.raises(BadPacket):
         issued(names=names)
 

@@ -180,7 +180,7 @@ def test_node_accepts_only_the_cluster_key_announced_in_the_log() -> None:
     assert len(node.trusted_cas()) == 2
 
 
-def test_repeated_token_request_gives_the_same_token_after_key_rotation() -> None:
+def test_repeated_token_request_returns_the_same_token_after_key_rotation() -> None:
     world = World()
     node = world.nodes["a"]
     first = node.tokens.api_token("request")

@@ -157,7 +157,7 @@ def test_malformed_enrolment_request_is_rejected_as_invalid(changes: dict[str, A
     assert Desk().refusal(**changes) is RefusalCode.INVALID
 
 
-def test_enrolment_is_not_ready_without_a_ca_or_the_cluster_key() -> None:
+def test_enrolment_is_unavailable_without_a_ca_or_the_cluster_key() -> None:
     desk = Desk()
     desk.cluster.world = Machine()
     assert desk.refusal() is RefusalCode.NOT_READY
@@ -168,11 +168,12 @@ def test_enrolment_is_not_ready_without_a_ca_or_the_cluster_key() -> None:
     assert desk.refusal() is RefusalCode.NOT_READY
 
 
-def test_host_that_guesses_secrets_is_rate_limited_but_others_are_not() -> None:
+def test_host_that_guesses_secrets_is_rate_limited_but_other_hosts_are_not() -> None:
     desk = Desk()
     for _ in range(WRONG_MAX):
         assert desk.refusal(secret=b"x" * 16) is RefusalCode.WRONG_SECRET
-    assert desk.refusal() is RefusalCode.LIMITED  # even with the correct secret
+    # The host is rate limited even though it now sends the correct secret.
+    assert desk.refusal() is RefusalCode.LIMITED
     assert isinstance(desk.ask("10.0.0.3"), EnrolGrant)
     desk.clock.advance(WRONG_FORGET_MS)
     assert isinstance(desk.ask(), EnrolGrant)
@@ -270,7 +271,8 @@ def test_lagging_node_checks_with_the_leader_before_rejecting_a_token() -> None:
         secret = bytes([number]) * 16
         desk.make_token(secret, uses=1)
         answer = desk.ask(secret=secret, node_id=NodeId(f"n-{number}"))
-        assert isinstance(answer, EnrolGrant)  # The request does not count as a wrong guess either.
+        # The request does not count as a wrong guess at the secret.
+        assert isinstance(answer, EnrolGrant)
     # A token that was removed in the meantime is rejected too.
     desk.make_token(NEW_SECRET)
     desk.cluster.behind = desk.machine.state
@@ -315,7 +317,7 @@ def test_insecure_mode_enrols_nodes_without_a_token() -> None:
     assert desk.cluster.proposed == []
 
 
-# The joining node
+# Behaviour of the joining node
 
 
 Answer = Callable[[EnrolRequest], Awaitable[EnrolGrant | EnrolRefusal]]
@@ -441,14 +443,14 @@ def test_interrupted_join_reuses_the_existing_private_key() -> None:
     assert joiner.disk.files[KEY] == NODE_KEY.encode()
 
 
-def test_enrolment_message_reprs_reveal_no_secrets() -> None:
+def test_repr_of_enrolment_messages_does_not_reveal_secrets() -> None:
     request = EnrolRequest(node_id=NODE, secret=b"sssss", request_pem="")
     assert "sssss" not in repr(request)
     assert "sssss" not in repr(msgspec.structs.replace(request))
     assert "cccc" not in repr(EnrolGrant(certificate_pem="", keys=KEYS))
 
 
-def test_parsing_an_invalid_certificate_raises_bad_packet() -> None:
+def test_parsing_an_invalid_certificate_raises_a_bad_packet_error() -> None:
     with pytest.raises(BadPacket):
         CERTIFICATES.node_of("x")
     with pytest.raises(BadPacket):

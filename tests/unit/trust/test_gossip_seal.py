@@ -88,7 +88,9 @@ def test_gossip_decryption_rejects_arbitrary_bytes(data: bytes) -> None:
     assert_rejects(make_seal("b"), data, b"\x02" + data)
 
 
-def test_gossip_packet_is_rejected_if_unencrypted_from_another_cluster_or_sent_by_self() -> None:
+def test_gossip_packet_is_rejected_if_it_is_unencrypted_or_from_another_cluster_or_from_the_receiver() -> (
+    None
+):
     b = make_seal("b")
     assert_rejects(
         b,
@@ -129,7 +131,8 @@ def test_replays_are_rejected_after_the_sender_restarts() -> None:
     old = [a.seal(b"old") for _ in range(10)]
     for packet in old[:5]:
         b.open(packet)
-    restarted = make_seal("a", disk, now_ms=NOW_MS - 3_600_000)  # its clock also went back
+    # The sender restarts, and its clock is set back by an hour.
+    restarted = make_seal("a", disk, now_ms=NOW_MS - 3_600_000)
     assert b.open(restarted.seal(b"new")) == b"new"
     assert_rejects(b, *old)
 
@@ -153,7 +156,7 @@ def test_replays_are_rejected_after_the_receiver_restarts(heard: int) -> None:
     assert_rejects(restarted, *packets)
 
 
-def test_replay_state_is_written_to_disk_rarely() -> None:
+def test_replay_protection_state_is_rarely_written_to_disk() -> None:
     class CountingDisk(FakeDisk):
         writes = 0
 
@@ -189,7 +192,7 @@ def test_gossip_key_rotation_drops_no_packets() -> None:
     a.set_keys([KEY, OTHER_KEY])
     b.set_keys([KEY, OTHER_KEY])  # the new key is installed on both nodes
     b.open(a.seal(b"1"))
-    a.set_keys([OTHER_KEY, KEY])  # only a uses the new key
+    a.set_keys([OTHER_KEY, KEY])  # Only node "a" uses the new key.
     b.open(a.seal(b"2"))
     a.open(b.seal(b"3"))
     late = a.seal(b"of the new key")

@@ -171,7 +171,7 @@ def failing(error: Exception, times: int = 1_000_000) -> Callable[[JoinRequest],
     [(B, "old:2", True), (B, "b:2", False), (C, "old:2", False)],
     ids=["a copy of its directory", "this very agent", "another node"],
 )
-def test_duplicate_node_is_detected_only_if_same_id_answers_at_the_former_address(
+def test_duplicate_node_is_detected_only_if_a_node_with_the_same_id_answers_at_the_old_address(
     node_id: NodeId, gossips_at: str, is_twin: bool
 ) -> None:
     joiner = Newcomer()
@@ -238,7 +238,7 @@ def test_joining_node_retries_when_the_join_response_has_no_cluster_id() -> None
     assert len(joiner.remote.asked) == 2
 
 
-def test_join_without_any_address_reports_the_problem() -> None:
+def test_joining_without_any_peer_address_reports_the_problem() -> None:
     joiner = Newcomer()
 
     async def main() -> None:

@@ -61,7 +61,7 @@ def test_damaged_key_file_is_reported_without_its_content(data: bytes) -> None:
         Keyring(disk)
 
 
-def test_missing_key_file_raises_unavailable() -> None:
+def test_missing_key_file_raises_an_unavailable_error() -> None:
     with pytest.raises(Unavailable, match=KEYS):
         _ = Keyring(FakeDisk()).known
 

@@ -168,7 +168,8 @@ async def test_api_accepts_users_without_a_certificate_and_identifies_nodes(tmp_
         assert (await ask(port, b.client))[0] == "b"
         with pytest.raises(OSError):
             await ask(port, foreign_node.client)
-        users = ssl.create_default_context(cadata=ca.pem)  # checks the host, like curl --cacert
+        # This context verifies the host name, as curl --cacert does.
+        users = ssl.create_default_context(cadata=ca.pem)
         assert (await ask(port, users))[0].startswith("no:")
 
 

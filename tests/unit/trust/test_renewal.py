@@ -98,7 +98,7 @@ def test_certificate_dated_in_the_future_is_renewed_immediately() -> None:
 
 
 def test_good_certificate_is_not_replaced_when_local_clock_is_behind() -> None:
-    """The other nodes would consider the replacement expired."""
+    """The other nodes would consider a newly issued certificate to be expired."""
 
     async def main() -> None:
         node, is_sure = Node(VirtualClock()), False
@@ -134,7 +134,7 @@ def test_failed_certificate_renewal_is_retried() -> None:
 
 
 @pytest.mark.usefixtures("_looks_seldom")
-def test_renewal_that_yields_no_fresh_certificate_does_not_busy_loop() -> None:
+def test_renewal_does_not_busy_loop_when_it_fails_to_obtain_a_fresh_certificate() -> None:
     async def main() -> None:
         node = Node(VirtualClock())
 

@@ -125,7 +125,7 @@ def test_unusable_secret_or_config_is_reported_without_its_value(
     assert not is_shown, "a traceback would show the value"
 
 
-def test_secret_cannot_be_decrypted_with_another_clusters_key() -> None:
+def test_secret_cannot_be_decrypted_with_the_key_of_another_cluster() -> None:
     world, other = World(), World(b"x" * 32)
     world.put(b"value")
     other.machine = world.machine
@@ -143,7 +143,7 @@ def test_secret_cannot_be_decrypted_under_a_different_name() -> None:
         _ = world.values.complete(launch(files=(file(StoredRef(StoredKind.SECRET, "other")),)))
 
 
-def test_secret_fingerprints_match_only_for_the_same_name_value_and_key() -> None:
+def test_secret_fingerprints_match_only_if_the_name_and_value_and_key_are_the_same() -> None:
     world = World()
     (first, one), (second, two) = (world.values.seal("db", b"value") for _ in range(2))
     assert one == two and len(one) == FINGERPRINT_BYTES

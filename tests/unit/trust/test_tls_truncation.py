@@ -110,7 +110,9 @@ def files(tmp_path: Path) -> Path:
     return Authority().node(tmp_path / "n", "n")
 
 
-async def test_truncated_response_to_a_node_raises_unavailable(files: Path) -> None:
+async def test_node_raises_an_unavailable_error_when_it_receives_a_truncated_response(
+    files: Path,
+) -> None:
     tls = NodeTls(files, CLUSTER)
     peers = HttpPeers(tls.client)
     async with (
@@ -124,7 +126,7 @@ async def test_truncated_response_to_a_node_raises_unavailable(files: Path) -> N
         await peers.close()
 
 
-async def test_truncated_ca_download_raises_unavailable(
+async def test_truncated_ca_download_raises_an_unavailable_error(
     files: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cube.trust.adapters.http_join.RESPONSE_BYTES_MAX", len(BODY))
@@ -168,7 +170,9 @@ async def test_truncated_response_to_the_cli_raises_an_error(
 async def test_truncation_without_content_length_is_detected_by_missing_close_notify(
     files: Path, says_goodbye: bool
 ) -> None:
-    """Streams such as Docker exec output have no length, so the socket itself must detect the cut."""
+    """Streams such as Docker exec output have no content length, so the socket itself must detect
+    the truncation.
+    """
     client_socket, server_socket = socket.socketpair()
 
     def serve() -> None:

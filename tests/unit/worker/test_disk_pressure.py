@@ -53,7 +53,7 @@ def test_driver_is_unhealthy_while_a_disk_it_needs_is_low_on_space(
     assert watch.judge(info) is info
 
 
-def test_disk_pressure_leaves_down_drivers_and_unaffected_drivers_unchanged() -> None:
+def test_disk_pressure_does_not_change_the_status_of_drivers_that_are_down_or_unaffected() -> None:
     watch = DiskPressure("/data", GIB, {"/engine": 0, "/data": 9 * GIB}.get)
     down = DriverInfo("docker", False, "no engine", {ROOT_FACT: "/engine"})
     assert watch.judge(down) is down

@@ -67,7 +67,7 @@ def take_notes(tally: ExecTally, task: str, count: int, now_ms: int) -> list[Exe
     return [note for note in taken if note is not None]
 
 
-def test_repeated_execs_are_recorded_a_few_times_and_then_only_counted() -> None:
+def test_repeated_exec_sessions_are_recorded_a_few_times_and_then_only_counted() -> None:
     tally = ExecTally()
     assert len(take_notes(tally, "a", 1_000, 0)) == NOTES_PER_TASK_MAX
     assert len(take_notes(tally, "b", 1, 0)) == 1
@@ -89,13 +89,13 @@ def test_next_exec_audit_record_includes_the_number_of_suppressed_records() -> N
     assert tally.due(2 * WINDOW_MS) == []
 
 
-def test_execs_across_many_tasks_are_rate_limited_too() -> None:
+def test_exec_audit_records_are_rate_limited_across_many_tasks() -> None:
     tally = ExecTally()
     notes = [take_notes(tally, f"t{n}", 1, 0) for n in range(exec_audit.TASKS_MAX + 5)]
     assert sum(map(len, notes)) == NOTES_MAX
     counted = exec_audit.TASKS_MAX - max(0, NOTES_MAX - 5)
-    # Each count is sent as an audit record too, so the rate limit spreads the counts over several
-    # windows.
+    # Each count of suppressed records is itself sent as an audit record, so the rate limit spreads
+    # the counts over several time windows.
     for minute in range(1, 3):
         numbers = tally.due(minute * WINDOW_MS)
         assert {note.body.more for note in numbers} == {1} and len(numbers) == NOTES_MAX
@@ -119,7 +119,7 @@ async def audited(
     await asyncio.wait({running})
 
 
-async def test_exec_is_recorded_without_its_arguments_in_events_and_on_the_task(
+async def test_exec_session_is_recorded_in_events_and_on_the_task_without_its_arguments(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with audited(monkeypatch) as (cluster, audit, _):
@@ -140,7 +140,7 @@ async def test_exec_is_recorded_without_its_arguments_in_events_and_on_the_task(
         assert b"SECRET" not in msgspec.json.encode(events)
 
 
-async def test_exec_without_a_quorum_is_recorded_later_exactly_once(
+async def test_exec_session_started_without_a_quorum_is_recorded_exactly_once_later(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with audited(monkeypatch) as (cluster, audit, clock):
@@ -158,7 +158,7 @@ async def test_exec_without_a_quorum_is_recorded_later_exactly_once(
         assert len(world.state.tasks[task.id].execs) == 3
 
 
-async def test_exec_that_may_have_run_is_recorded_but_a_rejected_one_is_not() -> None:
+async def test_exec_session_that_may_have_run_is_recorded_but_a_rejected_session_is_not() -> None:
     recorded: list[ExecCaller] = []
     world = World()
     [task] = world.running(job_spec())

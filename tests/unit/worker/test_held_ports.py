@@ -19,7 +19,8 @@ def test_reserved_port_cannot_be_bound_by_other_programs_until_released(protocol
     kind = socket.SOCK_STREAM if protocol is Protocol.TCP else socket.SOCK_DGRAM
     held = HeldPorts()
     assert held.hold(frozenset({(protocol, port)})) == frozenset()
-    assert held.port_free(HERE, port, protocol)  # still free for the task that owns it
+    # The reserved port is still reported as free for the task that owns it.
+    assert held.port_free(HERE, port, protocol)
     with socket.socket(socket.AF_INET, kind) as other:
         if kind == socket.SOCK_STREAM:
             other.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -75,7 +76,8 @@ def test_port_with_an_existing_listener_is_reported_as_taken() -> None:
 def test_dns_port_can_be_published_alongside_the_agents_resolver(
     is_first: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cube.worker.adapters.held_ports.RANGES", ("127.0.0.2/32",))  # the gateway
+    # Treat 127.0.0.2 as the gateway address.
+    monkeypatch.setattr("cube.worker.adapters.held_ports.RANGES", ("127.0.0.2/32",))
     [port] = free_ports(1)
     wanted = frozenset({(Protocol.TCP, port), (Protocol.UDP, port)})
     held = HeldPorts(HERE, names_port=port)

@@ -33,7 +33,8 @@ def test_bound_port_stays_free_for_other_protocols_and_addresses() -> None:
 
 def test_connection_in_time_wait_does_not_block_the_port() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as owner:
-        owner.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # as servers do
+        # Servers normally set this option.
+        owner.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         owner.bind(("127.0.0.1", 0))
         owner.listen()
         port = owner.getsockname()[1]

@@ -61,7 +61,8 @@ def test_task_placed_before_the_network_was_enabled_gets_no_network() -> None:
     machine = networked("a", settings=NetworkSettings())
     assert launch_network(machine) is None
     machine.do(switched(ON, on=True))
-    assert launch_network(machine) is None  # only its replacement will get an address
+    # The existing task gets no address. Only a task that replaces it will get one.
+    assert launch_network(machine) is None
 
 
 def test_node_without_mesh_uses_docker_networks_only_if_it_supports_them() -> None:

@@ -27,8 +27,8 @@ CALLER = ExecCaller("somebody")
 async def test_exec_session_counts_against_the_limit_until_it_has_closed(
     cancels: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This is true even if the caller disconnects or is cancelled while waiting for the session to
-    close.
+    """The session counts against the limit even if the caller disconnects or is cancelled while
+    waiting for the session to close.
     """
     monkeypatch.setattr(local_tasks, "SESSIONS_MAX", 1)
     may_end, ended = asyncio.Event(), list[FakeSession]()
@@ -76,8 +76,10 @@ async def test_exec_session_counts_against_the_limit_until_it_has_closed(
     assert await is_admitted()
 
 
-async def test_concurrent_stats_requests_use_at_most_half_the_drivers_capacity() -> None:
-    """The requests may come from two Prometheus servers, open web pages or a malicious viewer."""
+async def test_concurrent_stats_requests_use_at_most_half_of_the_capacity_of_the_driver() -> None:
+    """The requests may come from two Prometheus servers, open web pages or a malicious user with
+    the viewer role.
+    """
     at_once = highest = 0
 
     class Driver(FakeDriver):

@@ -157,7 +157,7 @@ async def test_http_check_times_out_on_an_unfinished_response(
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(stage)
-        await reader.read()  # until the prober disconnects
+        await reader.read()  # Wait until the prober disconnects.
 
     async with server(answer) as port:
         probed = await prober.http(HOST, port, "/", 200)

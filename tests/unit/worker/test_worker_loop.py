@@ -185,7 +185,7 @@ def test_cancelling_the_worker_closes_drivers_but_leaves_tasks_running() -> None
     in_world(scenario)
 
 
-# Driver facts, logs, secrets and applications
+# Driver status, logs, secrets and applications
 
 
 class Facts(FakeDriver):
@@ -221,7 +221,9 @@ def test_driver_status_is_reported_initially_and_then_only_on_change() -> None:
     run_virtual(main())
 
 
-async def test_logs_come_from_the_tasks_driver_and_fail_if_it_is_missing() -> None:
+async def test_logs_are_read_from_the_driver_of_the_task_and_fail_if_that_driver_is_missing() -> (
+    None
+):
     class Talker(FakeDriver):
         async def logs(self, task_id: str, **_: Any) -> AsyncIterator[LogChunk]:
             yield LogChunk("stdout", f"{task_id} says".encode())
@@ -251,7 +253,8 @@ def test_secret_values_reach_only_the_driver(
         launch = world.host.attempts[NODE, task_id].launch
         assert (launch.env["P"], launch.files[0].data) == ("canary", b"canary")
         assert "P" not in world.host.prepared[-1].env, "who pulls the image needs none"
-        secret(world, b"newer")  # only a rollout applies the new version
+        # The task gets the new version of the secret only through a rollout.
+        secret(world, b"newer")
         world.host.end(NODE, task_id, 1, VirtualClock().now_ms())
         await world.until_state(task_id, S.RUNNING, attempt=2)
         assert world.host.attempts[NODE, task_id].launch.env["P"] == "canary"
@@ -299,7 +302,7 @@ def test_secrets_are_redacted_from_check_output_in_the_state(value: str, printed
     in_world(scenario)
 
 
-def test_hanging_checks_of_an_application_leave_exec_slots_for_other_jobs(
+def test_hanging_checks_of_one_application_do_not_use_up_the_exec_capacity_of_other_jobs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def scenario(world: World) -> None:

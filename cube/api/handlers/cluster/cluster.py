@@ -41,14 +41,15 @@ async def show_status(call: Call) -> Reply[StatusView]:
     nodes = call.api.nodes_by_member.of(call.state.nodes)
     status = cluster.log_status()
     silent = silent_voters(status, members, node.facts.member if node is not None else "")
-    # warnings would reveal other applications' jobs and sites
+    # hide warnings from application tokens, because they could reveal other applications' jobs and
+    # sites
     warnings = () if call.identity.app else cluster.warnings()
     view = render.status_view(call.state, identity, nodes, status, members, warnings, silent)
     return call.json(msgspec.structs.replace(view, caller=_caller(call)))
 
 
-# Nodes and callers of an insecure cluster have no token, so report the token role that matches
-# their permissions.
+# Nodes do not use tokens, and neither do clients of an insecure cluster. For these callers, report
+# the token role with equivalent permissions.
 _ROLES = {CallerKind.TRUSTED: CallerKind.OPERATOR, CallerKind.NODE: CallerKind.VIEWER}
 
 

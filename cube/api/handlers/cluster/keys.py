@@ -16,7 +16,8 @@ from cube.statemachine.handlers.rotation import behind, sealed_with_other_key
 
 class RotateBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     reason: str = ""
-    compromised: bool = False  # also replace the ACME account and the certificates ordered with it
+    # if True, the rotation also replaces the ACME account and the certificates issued through it
+    compromised: bool = False
 
 
 async def show_ca(call: Call) -> Reply[CaView]:

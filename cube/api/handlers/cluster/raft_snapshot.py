@@ -19,7 +19,9 @@ from cube.model.cluster import ClusterState
 from cube.model.encoding.saved_state import SavedHeader, StreamDigest, encode_head
 from cube.statemachine import snapshot
 
-SAVES_MAX = 2  # concurrent downloads per node; each keeps the whole encoded state in memory
+# maximum number of concurrent downloads per node; each download holds the whole encoded state in
+# memory
+SAVES_MAX = 2
 PIECE_BYTES = 64 << 10
 # Pause between encoded slices, so that the Raft thread and the event loop can take the GIL.
 PAUSE_S = 0.0005

@@ -47,7 +47,8 @@ from cube.ports.cluster import Proposed
 from cube.scheduler import dependencies, ports
 from cube.sites.core import proxy_job
 
-TASKS_PER_YIELD = 10_000  # tasks to process before yielding to the event loop (a few milliseconds)
+# number of tasks to process before yielding to the event loop (takes a few milliseconds)
+TASKS_PER_YIELD = 10_000
 TOML = "application/toml"
 COMPOSE = "compose"
 BODY: dict[str, object] = {JSON: JobTree, TOML: str, "application/yaml": str}
@@ -117,7 +118,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     spec, data, notes, edited = await read_job(call)
     edits: tuple[str, ...] = ()
     same: tuple[str, ...] = ()
-    # this edits the newest version, so keep that version's format and origin
+    # An edit is based on the job's newest version, so keep that version's format and origin.
     if edited is not None:
         newest, edits, same = edited
         format_, origin = newest.format, newest.origin
@@ -140,7 +141,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
 
 
 def _origin(call: Call) -> str:
-    """Return how the client says the job was submitted: `command`, `api` or `files PROJECT`."""
+    """Return the submission method that the client reports: `command`, `api` or `files PROJECT`."""
     text = call.query.get("origin", API)
     if not is_origin(text):
         raise Problem("bad_parameter", "origin: must be command, api or files PROJECT")
@@ -178,8 +179,7 @@ class _Edited(NamedTuple):
     """The details of a `cube update` edit.
 
     `version` is the version being edited, and `edits` becomes the next version's JobVersion.edits.
-    `same_images` lists the images that stay unchanged, that is, every image that the edit does not
-    name.
+    `same_images` lists the images that the edit does not mention, which stay unchanged.
     """
 
     version: JobVersion
@@ -245,7 +245,7 @@ async def delete_job(call: Call) -> Reply[JobChanged]:
     name = call.path("job")
     data = await read_empty_body(call)
     if call.state.job_named(name) is None:
-        await call.catch_up()  # the response needs the job's version
+        await call.catch_up()  # the response must include the job's version
     version = find_job_version(call, name)
     proposed = await call.propose(commands.DeleteJob(name), data)
     return _done(call, name, version, proposed, status=202)
@@ -324,7 +324,7 @@ async def start_job(call: Call) -> Reply[JobChanged]:
 
 
 async def list_versions(call: Call) -> Reply[Page[JobVersionView]]:
-    """List the versions of a job that are kept for a rollback."""
+    """List the job versions that are available for rollback."""
     job = find_job(call.state, call.path("job"))
     views = tuple(render.version_view(call.state, version) for version in job.versions)
     return call.json(Page(views, None, call.state.index))

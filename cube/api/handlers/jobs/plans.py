@@ -43,9 +43,9 @@ from cube.model.views.dry_runs import (
 from cube.statemachine.handlers.apps import free_names, not_granted, not_owned
 
 ACTIONS = ("drain", "lose")
-# exceeds the number of secrets and configs that a job can mount
+# more than the number of secrets and configs that a job can mount
 STORED_MAX = GROUPS_MAX * MOUNTS_MAX
-DRAIN_DEADLINE = "5m"  # the default of `cube node drain`
+DRAIN_DEADLINE = "5m"  # matches the default deadline of `cube node drain`
 
 
 class NodePlanBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -76,10 +76,11 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
 
 
 def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterState:
-    """Return a state in which the caller's application owns the names that `cube run` would claim.
+    """Return a state in which the caller's application owns the resource names that it needs.
 
-    A dry run has no actor, so it cannot claim the names itself. Raise Problem if the application
-    cannot own the job's name, or may not use one of its secrets or configs.
+    These are the job, secret and config names that `cube run` would claim. A dry run has no actor,
+    so it cannot claim the names itself. Raise Problem if the application cannot own the job's name,
+    or is not allowed to use one of the job's secrets or configs.
     """
     app, job = call.identity.app, NameKind.JOB.of(spec.name)
     known = state.apps[app]
@@ -88,7 +89,8 @@ def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterSt
     owned = {*known.owned, *free_names(call.api.cluster.state(), app, (job, *stored, *used))}
     if job not in owned:
         raise Problem("forbidden", not_owned(app, job))
-    # The dry run cannot see these values, so it would suggest creating them, which is not allowed.
+    # Reject secrets and configs that the application may not use. They are hidden from the dry run,
+    # which would otherwise suggest creating them even though that is not allowed.
     if missing := [name for name in used if name not in owned and not known.may_use(name)]:
         raise Problem("forbidden", not_granted(app, missing))
     return msgspec.structs.replace(state, apps={app: App(tuple(sorted(owned)), known.granted)})

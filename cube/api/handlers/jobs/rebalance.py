@@ -32,7 +32,7 @@ async def show_rebalance(call: Call) -> Reply[RebalanceView]:
 
 
 async def start_rebalance(call: Call) -> Reply[RebalanceStarted]:
-    """Start moving tasks to nodes that suit them better."""
+    """Start moving tasks to more suitable nodes."""
     data = await read_empty_body(call)
     proposed = await call.propose(commands.StartRebalance(), data)
     outcome = proposed.outcome

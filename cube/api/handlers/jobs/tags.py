@@ -28,7 +28,7 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.security.apps import NODE_IMAGES, NameKind, owner_of
 from cube.model.views.images import TagsView
 
-LOOKUP_TIMEOUT_S = 12.0  # total for all images; a driver's own timeout is 10 s
+LOOKUP_TIMEOUT_S = 12.0  # total time for looking up all images; a driver's own timeout is 10 s
 ALWAYS = "always"
 
 

@@ -46,7 +46,8 @@ async def check_views(call: Call, row: Task | Unplaced) -> tuple[CheckView, ...]
         return _image_check_views(row)
     if row.node_id == call.api.cluster.node_id():
         return tuple(_with_last_result(call, row, view) for view in views)
-    # the task has moved, and a request is never forwarded twice
+    # The request was forwarded here, but the task has since moved. Do not forward the request a
+    # second time.
     if FORWARDED in call.request.headers:
         return views
     node = call.state.nodes.get(row.node_id)

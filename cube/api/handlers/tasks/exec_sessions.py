@@ -36,7 +36,7 @@ from cube.model.task import Task
 from cube.ports.session import Session
 from cube.sockets import enlarge_receive_buffer, keep_alive
 
-CLOSE_TIMEOUT_S = 2.0  # time for the peer to complete the closing handshake
+CLOSE_TIMEOUT_S = 2.0  # how long to wait for the peer to complete the closing handshake
 Socket = web.WebSocketResponse | aiohttp.ClientWebSocketResponse
 
 _ORDER = msgspec.json.Decoder(ExecOrder)
@@ -59,7 +59,7 @@ async def open_exec(call: Call) -> web.StreamResponse:
     offered = protocols_of(call.request.headers)
     if (
         offered and EXEC_PROTOCOL not in offered
-    ):  # otherwise aiohttp would log the offered protocols, which include the token
+    ):  # otherwise aiohttp would log the offered WebSocket protocols, which contain the token
         raise Problem("bad_request", f"this WebSocket speaks the protocol {EXEC_PROTOCOL}")
     try:
         task = forwarding.find_live_task(call, call.path("task"))
@@ -92,8 +92,8 @@ async def open_exec(call: Call) -> web.StreamResponse:
 async def _close(call: Call, socket: web.WebSocketResponse, *, has_ended: bool = False) -> None:
     """Close the socket.
 
-    If the client has lost access and the final message has not been sent yet, notify the client
-    first.
+    If the client is no longer authorised and the final message has not been sent yet, notify the
+    client before closing.
     """
     problem = None if has_ended else access_problem(call)
     if problem is not None and not client_is_gone(call):

@@ -44,7 +44,7 @@ async def show_node_stats(call: Call) -> Reply[NodeStatsView]:
         try:
             return _view(task, await call.api.cluster.local_tasks.stats(task))
         except DriverFailed as failure:
-            # not_running only means that the task has just exited
+            # ignore not_running, which only means that the task has just exited
             if failure.code != "not_running":
                 failed[task.id] = failure.message
             return None

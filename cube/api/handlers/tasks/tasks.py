@@ -36,8 +36,8 @@ from cube.ports.cluster import Proposed
 
 Row = Task | Unplaced
 
-# In clusters with more nodes than this, lists do not explain why a slot is empty, because finding
-# the reason requires examining every node.
+# In clusters with more nodes than this, task lists do not explain why a slot is empty, because
+# finding the reason requires examining every node.
 EXPLAINED_NODES_MAX = 1_000
 _CURSOR: msgspec.msgpack.Decoder[Place] = msgspec.msgpack.Decoder(Place)
 _STATES = [state.value for state in TaskState]
@@ -117,7 +117,8 @@ async def _rows(
     if wanted.job is None and states is not None and not states & _COMMON:
         ids = [id_ for text in states for id_ in state.tasks_by_state.get(TaskState(text), ())]
         found = [state.tasks[id_] for id_ in ids]
-        # this state has no index, and few tasks are in it at any time
+        # The SCHEDULED state is not indexed, so scan all tasks. Few tasks are in this state at any
+        # time.
         if TaskState.SCHEDULED.value in states:
             found.extend(t for t in state.tasks.values() if t.state is TaskState.SCHEDULED)
         yield _sorted_rows(found, after)
@@ -176,8 +177,8 @@ async def stop_task(call: Call) -> Reply[TaskChanged]:
     except Problem as problem:
         if problem.code != "not_found" or not call.is_repeatable:
             raise
-        # An earlier attempt may have stopped the task, which is now gone. Its outcome is stored
-        # under the idempotency key.
+        # An earlier attempt of this request may have stopped the task, which is now gone. The
+        # outcome of that attempt is stored under the idempotency key.
         return _stopped(
             call, await call.propose(commands.StopTask(TaskId(task_ref)), data), task_ref
         )

@@ -11,7 +11,7 @@ from cube.cli.output import Style, note, out, print_json_result, raw, table
 from cube.model.units import format_duration
 from cube.model.views.cluster import RaftMemberView
 
-ID_CHARS = 8  # a node id prefix of this length is enough to identify the node
+ID_CHARS = 8  # length of a node id prefix that is sufficient to identify a node
 
 
 @group("raft")

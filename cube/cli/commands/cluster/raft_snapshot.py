@@ -90,7 +90,7 @@ def _new_file(path: Path) -> BinaryIO:
 
 
 def _receive(pieces: Iterator[bytes], write: Callable[[bytes], object]) -> SavedHeader:
-    """Pass all chunks to `write` and return the snapshot's header.
+    """Pass each chunk of a snapshot to `write`, and return the snapshot's header.
 
     Raise BadPacket if the chunks do not match the header.
     """

@@ -72,9 +72,9 @@ def rotate(
 ) -> bool:
     """Start a CA rotation and, unless `detach` is set, wait for it to finish.
 
-    Return False if a rotation was already in progress. If `keep` is given, all tokens not in it are
-    removed as soon as the old CA is rejected, and again when the rotation ends. With `compromised`,
-    the site certificates that Cube ordered are replaced afterwards.
+    Return False if a rotation was already in progress. If `keep` is given, all other tokens are
+    removed as soon as the cluster stops accepting the old CA, and again when the rotation ends. If
+    `compromised` is True, the site certificates that Cube obtained are replaced afterwards.
     """
     status = settings.client.rotate_ca(reason, compromised=compromised)
     settings.follow_ca()  # nodes will soon stop presenting certificates from the old CA

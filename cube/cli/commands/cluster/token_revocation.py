@@ -19,10 +19,11 @@ from cube.model.paths import NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
 from cube.model.security.trust import FIRST_OPERATOR, RESTORED_OPERATOR, parse_api_token
 
 RECENT = datetime.timedelta(days=30)
-# maximum rounds of removing tokens one by one, since an attacker may keep creating more
+# Tokens are removed one by one for at most this many rounds, since an attacker may keep creating
+# new tokens.
 ROUNDS_MAX = 5
-# These tokens are saved in a node's data directory. The state does not record which node, so they
-# are all treated as stolen.
+# These tokens are saved in a node's data directory. The cluster state does not record which node
+# holds each token, so all of them are treated as stolen.
 _ON_A_NODE = (FIRST_OPERATOR, RESTORED_OPERATOR)
 
 
@@ -36,8 +37,8 @@ def revoke_tokens(settings: Settings, *, keep_tokens: bool, stolen_node_id: str 
     keep = [
         id_ for id_, token in tokens.items() if keep_tokens and token.description not in _ON_A_NODE
     ]
-    # Revoke the other tokens first, because an attacker may have filled the table so that no new
-    # token fits.
+    # Revoke the other tokens first, because an attacker may have filled the token table, leaving no
+    # room for a new token.
     revoke_others(settings.client, [*keep, own])
     if own not in keep:
         description = tokens[own].description if own in tokens else ""
@@ -70,7 +71,7 @@ def revoke_others(client: Client, keep: Sequence[str]) -> None:
 
 
 def _replace_own(settings: Settings, description: str, stolen_node_id: str) -> str:
-    """Create an operator token, save or print it for the user, and return its id."""
+    """Create a replacement operator token, save or print it for the user, and return its id."""
     source = settings.token_source()
     if source is not None and Path(source).name == OPERATOR_TOKEN_FILE:
         description = FIRST_OPERATOR
@@ -87,7 +88,10 @@ def _replace_own(settings: Settings, description: str, stolen_node_id: str) -> s
 
 
 def _save(path: Path, token: str, stolen_node_id: str) -> bool:
-    """Replace a token file atomically. Return False on failure, or if the file is on the stolen node."""
+    """Replace a token file atomically.
+
+    Return False if the file cannot be written or is on the compromised node.
+    """
     from cube.host.file_disk import sync_path
 
     with contextlib.suppress(OSError):

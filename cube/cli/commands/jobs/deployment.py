@@ -67,7 +67,8 @@ def rollback(
 def _undone_rotations(client: Client, job: str, number: int | None) -> list[str]:
     """Return a warning for each manually set secret that a rollback would revert."""
     *older, newest = sorted(client.versions(job), key=lambda entry: entry.version)
-    if number is None:  # Pick the same version as cube.statemachine.handlers.jobs.roll_back.
+    # Select the same version that cube.statemachine.handlers.jobs.roll_back would select.
+    if number is None:
         candidates = [entry for entry in older if entry.stable] or older
     else:
         candidates = [entry for entry in older if entry.version == number]
@@ -98,7 +99,7 @@ def deployment_ls(settings: Settings, job: str | None) -> None:
 
     def read() -> list[DeploymentView]:
         if job:
-            client.job(job)  # raises if the job does not exist
+            client.job(job)  # raises an exception if the job does not exist
         return client.deployments(job or "")
 
     found = listing(settings, client, "/v1/deployments", read, "id", job=job or "")

@@ -40,7 +40,8 @@ from cube.model.views.volumes import VolumeView
 
 QUIET_S = 2.0  # print a message if a wait takes longer than this
 VOLUMES_SHOWN_MAX = 3
-STOP_WAIT_S = 60.0  # added to stop_timeout, to allow for the Docker Engine and unresponsive nodes
+# extra time added to stop_timeout, to allow for Docker Engine delays and unresponsive nodes
+STOP_WAIT_S = 60.0
 
 
 @command("scale", waits=True)
@@ -68,7 +69,7 @@ def read_targets(arguments: Sequence[str]) -> list[tuple[str, int]]:
         name, equals, number = rest.pop(0).partition("=")
         if not equals and rest and rest[0].isdecimal():
             number = rest.pop(0)
-        count = whole_number(number)  # the agent checks the upper limit
+        count = whole_number(number)  # the agent checks that the count does not exceed the maximum
         if not name or count is None:
             given = f"{name}{equals}{number}"
             raise CommandError(
@@ -169,7 +170,10 @@ def rm(settings: Settings, job_name: str, yes: bool, detach: bool) -> None:
 
 
 def volumes_left(volumes: Sequence[VolumeView], job: str) -> str:
-    """Return a note that lists where a removed job's volumes are stored, or "" if it has no volumes."""
+    """Return a note that lists where a removed job's volumes are stored.
+
+    Return an empty string if the job has no volumes.
+    """
     places = sorted(
         {
             f"{volume.name} on {volume.node_name}"
@@ -268,7 +272,7 @@ def job_versions(settings: Settings, job_name: str) -> None:
 
 
 def _author(version: JobVersionView) -> str:
-    """Return the user who submitted the version or whose change created it."""
+    """Return the author of a job version, followed by the reason for the change, if any."""
     actor = actor_name(version.by, version.actor)
     return f"{actor}: {version.reason}" if version.reason else actor
 

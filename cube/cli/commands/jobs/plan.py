@@ -216,7 +216,10 @@ def _print_changes(
 
 
 def _split_by_mount(change: ChangeView) -> list[ChangeView]:
-    """Split a change to a group's mounts into one change per mount, to keep lines short."""
+    """Split a change that affects a group's mounts into one change per mount.
+
+    This keeps the output lines short.
+    """
     if not change.path.endswith(".mounts"):
         return [change]
     old, new = (value if isinstance(value, list) else [] for value in (change.old, change.new))
@@ -233,7 +236,8 @@ def _split_by_mount(change: ChangeView) -> list[ChangeView]:
 
 def _format_value(path: str, value: object) -> str:
     """Format a value on one line, in the notation of a job file."""
-    from cube.jobfile.keys import DURATION_KEYS, SIZE_KEYS  # slow to import
+    # imported lazily because the import is slow
+    from cube.jobfile.keys import DURATION_KEYS, SIZE_KEYS
 
     key = path.rpartition(".")[2]
     if isinstance(value, str):
@@ -273,10 +277,10 @@ def _print_moves(style: Style, moves: Sequence[MoveView], prefix: str) -> None:
 
 
 def _print_rows(style: Style, rows: Sequence[tuple[str, MoveView]]) -> None:
-    """Print a table of the slots that would move.
+    """Print a table of the slots whose tasks would move.
 
-    A slot is omitted if it has no task now and would not get one. Such slots are listed later as
-    unplaced, with the reasons.
+    A slot is omitted if it currently has no task and would not be given a task. Such slots are
+    listed later as unplaced, along with the reasons.
     """
     rows = [(name, move) for name, move in rows if move.came_from or move.node]
     if not rows:

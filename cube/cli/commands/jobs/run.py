@@ -99,7 +99,8 @@ def run_command(
         )
         files = resolve_job_files(before, filenames, format_, profiles, "run", project)
         read = read_job(files, client)
-        if client.scheme == "http":  # an --insecure agent, which listens only on loopback
+        # plain HTTP implies an --insecure agent, which listens only on the loopback interface
+        if client.scheme == "http":
             check_local_processes(read)
         if read.content_type == FORMATS["json"] and _is_book_task(read.data) and not is_built:
             _run_book_task(settings, client, read.data)
@@ -140,7 +141,7 @@ def files_and_command(words: tuple[str, ...]) -> tuple[tuple[str, ...], tuple[st
 
 
 def _check_no_file(profiles: Sequence[str], project: str | None, *, is_built: bool) -> None:
-    """Raise CommandError if the user passed an option that is only valid with a compose file."""
+    """Raise CommandError if an option that requires a compose file was passed without one."""
     if profiles:
         raise CommandError(USAGE, "--profile requires a compose file")
     if project is not None:

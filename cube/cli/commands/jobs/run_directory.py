@@ -15,7 +15,8 @@ from cube.client.client import Client
 from cube.model.parsing.addresses import is_loopback, split_address
 
 _TCP_LISTEN = "0A"  # the LISTEN state in /proc/net/tcp
-_KERNEL_DIRECTORIES = ("/proc", "/sys", "/dev")  # not allowed as a job's working directory
+# these directories cannot be used as a job's working directory
+_KERNEL_DIRECTORIES = ("/proc", "/sys", "/dev")
 
 
 def run_here(client: Client, job: bytes) -> tuple[bytes, str]:

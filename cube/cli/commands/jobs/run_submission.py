@@ -125,7 +125,7 @@ def review(client: Client, new: Submission) -> Review:
 def _signs_of_unrelated_job(
     job: JobView, new: Submission, tree: Mapping[str, Any], *, is_same: bool
 ) -> list[str]:
-    """Return any evidence that the submission is an unrelated job with the same name."""
+    """Return any evidence that the submitted job is unrelated to the existing job of that name."""
     if is_same or (job.type == "batch" and job.status in ("completed", "failed")):
         return []
     removed_groups = [
@@ -153,7 +153,7 @@ def _signs_of_unrelated_job(
 
 
 def _undone_changes(job: JobView, old: JobSpec, new: JobSpec) -> list[str]:
-    """Describe the `cube update` edits that the new spec would undo, and the mounted data it would lose."""
+    """Describe the `cube update` edits and mounted data that the new spec would discard."""
     from cube.jobfile.update import reverted_edits
     from cube.model.storage.volumes import storage_changes
 
@@ -166,7 +166,8 @@ def _undone_changes(job: JobView, old: JobSpec, new: JobSpec) -> list[str]:
 def _other_program(old: Mapping[str, object], new: Mapping[str, object]) -> str:
     """Return the old job's script if the new job runs a different script, or "" otherwise.
 
-    For example, two jobs that are both named python3 may run app.py and other.py.
+    For example, two jobs may both be named python3 although one runs app.py and the other runs
+    other.py.
     """
     before, after = _programs(old), _programs(new)
     return ", ".join(sorted(before - after)) if before and after and before != after else ""

@@ -121,7 +121,7 @@ def _warn_about_surprises(found: JobView, group: str, change: GroupUpdate) -> No
 def _target(client: Client, text: str, change: GroupUpdate) -> tuple[JobView, str]:
     """Resolve `JOB[/GROUP]` to a job and a group name, or raise CommandError."""
     name, slash, group = text.partition("/")
-    if "." in name and not slash:  # `shop.web` or a task name
+    if "." in name and not slash:  # the argument is a group name such as `shop.web`, or a task name
         job, rest = name.split(".", 1)
         what = f"{text} is not a job"
         corrected = shlex.join([f"{job}/{rest.partition('.')[0]}", *_options(change)])
@@ -145,7 +145,7 @@ def _target(client: Client, text: str, change: GroupUpdate) -> tuple[JobView, st
 def _options(change: GroupUpdate) -> list[str]:
     """Return the command-line options that describe `change`.
 
-    They are not copied from `sys.argv`, which may contain a token.
+    The options are rebuilt rather than copied from `sys.argv`, which may contain a token.
     """
     options = [] if change.image is None else ["--image", change.image]
     for name, value in change.env.items():

@@ -1,4 +1,7 @@
-"""Commands that drain a node, show the progress, and warn about tasks that fit on no other node."""
+"""Commands for draining a node.
+
+They show the progress of the drain and warn about tasks that cannot be placed on any other node.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +28,11 @@ POLL_S = 0.2
 # A slot usually gets a new task within a second after its old task has stopped.
 PLACEMENT_WAIT_S = 5.0
 NAMED_MAX = 5
-# Extra time to wait after the drain deadline, since tasks still have their stop_timeout in which to
+# Extra time to wait after the drain deadline, because tasks may then take up to stop_timeout to
 # exit.
 DEADLINE_GRACE_S = 300.0
-# A task that has not started moving by this time may not fit on any other node.
+# If a task has not started moving after this long, it is possible that no other node has room for
+# it.
 EXPLAIN_AFTER_S = 10.0
 
 
@@ -60,10 +64,10 @@ def unplaced_message(names: Sequence[str]) -> str:
 
 
 class DrainOutcome(msgspec.Struct, frozen=True):
-    """The names of the tasks that have left a drained node, by outcome.
+    """The names of the tasks that have left a drained node, grouped by outcome.
 
-    Tasks in `moved` have a replacement on another node, tasks in `placeless` are waiting for a
-    node, and tasks in `over` need no replacement.
+    Tasks in `moved` have a replacement on another node, tasks in `placeless` are waiting to be
+    placed, and tasks in `over` need no replacement.
     """
 
     moved: tuple[str, ...]
@@ -94,10 +98,11 @@ class DrainWatch:
         self._node = node
         self._timeout_s = timeout_s
         self._leaving: dict[str, TaskView] = {}  # tasks that must leave this node, by name
-        # whether a group's tasks stay until the deadline, keyed by job/group
+        # maps each job/group to whether its tasks stay on the node until the drain deadline
         self._stays: dict[str, bool] = {}
         self._explained: set[str] = set()
-        self._versions: dict[str, set[int]] = {}  # versions that are serving, by task name
+        # maps each task name to the job versions that are currently serving under that name
+        self._versions: dict[str, set[int]] = {}
 
     def until_empty(self, known_unplaced: Sequence[str] = ()) -> DrainOutcome:
         """Wait until all tasks have left the node, except those that stay until the deadline.
@@ -125,7 +130,8 @@ class DrainWatch:
             self.staying = tuple(sorted({task.name for task in here if task.name not in moving}))
             self._show(moving, successors)
             if not moving:
-                # A stopped task counts as moved only once another node has its replacement.
+                # A stopped task counts as moved only after its replacement has been placed on
+                # another node.
                 emptied_at = emptied_at or at
                 left = self._outcome(successors)
                 waits = set(left.placeless) - known_unplaced
@@ -143,8 +149,9 @@ class DrainWatch:
             time.sleep(max(POLL_S, time.monotonic() - at))  # spend at most half of the time polling
 
     def _successors(self) -> dict[str, TaskView]:
-        """Return the replacement for each departing task, keyed by name. It may be placed or still
-        pending.
+        """Return a mapping from the name of each departing task to its replacement.
+
+        A replacement may already be placed or may still be pending.
         """
         successors: dict[str, TaskView] = {}
         self._versions = {}
@@ -165,10 +172,10 @@ class DrainWatch:
         return {name: task for name, task in successors.items() if name in self._leaving}
 
     def _held(self, moving: Mapping[str, TaskView]) -> list[str]:
-        """Return the names of the tasks that cannot move because a rollout is waiting for a user.
+        """Return the names of the tasks that cannot move because a rollout awaits user action.
 
-        Two versions of each such task are running, and one of them stops only when a user promotes
-        or resumes the rollout.
+        Two versions of each such task are running, and both keep running until a user promotes or
+        resumes the rollout.
         """
         in_two_versions = {
             name: task for name, task in moving.items() if len(self._versions.get(name, ())) > 1
@@ -282,7 +289,7 @@ def node_drain(settings: Settings, name: str, deadline: str, yes: bool, detach: 
 def _watch_drain(
     settings: Settings, node: NodeChanged, deadline: str, known_unplaced: tuple[str, ...]
 ) -> tuple[str, ...]:
-    """Wait for the drain to finish and return the tasks that fit on no other node."""
+    """Wait for the drain to finish, and return the tasks that cannot be placed elsewhere."""
     from cube.cli.waiting.watching import display, retry_during_outages
     from cube.model.units import parse_duration_ms
 

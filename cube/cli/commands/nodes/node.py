@@ -26,7 +26,8 @@ STILL_RUNNING = (
 @click.pass_context
 def node(ctx: click.Context) -> None:
     """Manage the nodes of the cluster."""
-    # A bare `cube node` lists the nodes, as in the book "Build an Orchestrator in Go".
+    # `cube node` without a subcommand lists the nodes, as in the book "Build an Orchestrator in
+    # Go".
     if ctx.invoked_subcommand is None:
         settings = ctx.find_object(Settings)
         assert settings is not None

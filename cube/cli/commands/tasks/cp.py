@@ -33,9 +33,9 @@ from cube.model.sessions import NOT_A_DIRECTORY, NOT_EXECUTABLE, ExecOrder, File
 from cube.model.sessions import NOT_FOUND as NO_COMMAND
 from cube.model.units import format_size, plural
 
-# size limit for the reply that specifies which user will own the files copied into a task
+# size limit for the reply that names the owner of files copied into a task
 OWNER_REPLY_BYTES_MAX = 1024
-LINE_BYTES_MAX = 64 * 1024  # longer error lines are printed in pieces
+LINE_BYTES_MAX = 64 * 1024  # error lines longer than this are split before printing
 
 
 class RemotePath(msgspec.Struct, frozen=True):
@@ -140,7 +140,7 @@ def _to_task(client: Client, source: Path, remote: RemotePath, *, yes: bool) -> 
 
 
 def _inspect_remote_path(client: Client, remote: RemotePath) -> tuple[int | None, FileOwner]:
-    """Return the file type of a path in the task, and the owner that new files there should have.
+    """Return the file type of a path in the task, and the owner to use for new files there.
 
     The type is 0 for a directory, IS_NO_DIRECTORY for any other file, and some other value if the
     path does not exist.
@@ -150,7 +150,8 @@ def _inspect_remote_path(client: Client, remote: RemotePath) -> tuple[int | None
     order = ExecOrder(argv=("sh", "-c", script, "sh", remote.path), files=probe)
     code, output = capture(client, remote.task, order, OWNER_REPLY_BYTES_MAX)
     owner = FileOwner()
-    with contextlib.suppress(msgspec.MsgspecError):  # only the Docker Engine reports an owner
+    # the file owner is reported only when the Docker Engine performs the copy
+    with contextlib.suppress(msgspec.MsgspecError):
         owner = msgspec.json.decode(output, type=FileOwner)
     return code, owner
 
@@ -164,7 +165,7 @@ def _transfer(
     work: Callable[[], Counts],
     close: Callable[[], None],
 ) -> Counts:
-    """Run the task's tar and the local packing or unpacking concurrently.
+    """Run `tar` in the task while packing or unpacking the archive locally.
 
     The two sides are connected by a pipe, so the slower side throttles the other.
     """
@@ -216,7 +217,7 @@ def _tar_failed(remote: RemotePath, code: int | None) -> CommandError:
 
 @contextlib.contextmanager
 def _remote_stderr() -> Iterator[int]:
-    """Yield a file descriptor that forwards the error output of the task's tar to stderr.
+    """Yield a file descriptor that forwards errors from the remote `tar` process to stderr.
 
     If stderr is a terminal, control characters are removed.
     """

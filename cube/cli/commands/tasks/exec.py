@@ -22,7 +22,7 @@ from cube.client.client import Client
 from cube.model.sessions import COLUMNS_DEFAULT, ROWS_DEFAULT, ExecOrder
 
 SHELL = ("sh",)  # default command for a terminal session
-REASON_CHARS_MAX = 500  # length limit for the agent's explanation of why the command ended
+REASON_CHARS_MAX = 500  # maximum length of the agent's message explaining why the command ended
 _EXIT_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
 

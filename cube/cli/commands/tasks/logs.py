@@ -25,8 +25,9 @@ PREFIXES_MAX = 10_000  # maximum number of tasks whose colour is remembered
 class Wanted(msgspec.Struct, frozen=True):
     """A filter that selects the tasks whose output is shown.
 
-    `task_id` selects exactly one task. Otherwise `group`, `slot` and `version` must match, and None
-    matches anything. If a version is given, its finished tasks are included.
+    If `task_id` is set, it selects exactly one task. Otherwise a task must match `group`, `slot`
+    and `version`, where None matches anything. If a version is given, finished tasks of that
+    version are included.
     """
 
     job: str
@@ -100,7 +101,7 @@ def logs(
     is_single_task = selector.task_id is not None or (selector.slot is not None and version is None)
     printer = _Printer(settings, timestamps, not (no_prefix or is_single_task), raw)
     if is_single_task and not follow and not printer.changes_lines:
-        # No merging or formatting is needed, so copy at full speed.
+        # The output needs no merging or formatting, so copy it directly, which is faster.
         newest = max(reversed(tasks), key=lambda task: task.created_at or "")
         streams = (stream,) if stream else ()
         for piece in client.logs(
@@ -128,7 +129,8 @@ def _parse_selector(client: Client, name: str) -> Wanted:
     if task_id is None:
         return Wanted(job)
     task = client.task(task_id)
-    if task.name == name:  # A task name refers to the slot, including future tasks in it.
+    # A task name identifies a slot, so it also selects future tasks in that slot.
+    if task.name == name:
         return Wanted(job, task.group, task.slot)
     return Wanted(job, task_id=task.id)
 
@@ -146,8 +148,8 @@ def _task_filters(selector: Wanted, tasks: list[TaskView]) -> dict[str, str]:
         filters["slot"] = str(selector.slot)
     if selector.version is not None:
         return filters | {"version": str(selector.version)}
-    # Identify the current tasks by the time of their latest change, because the local clock may
-    # differ from the cluster's.
+    # Select the current tasks by the timestamp of their latest change rather than by the local
+    # time, which may differ from the cluster's time.
     times = (at or "" for task in tasks for at in (task.created_at, task.finished_at))
     return filters | {"current_at": max(times, default="")}
 
@@ -155,8 +157,8 @@ def _task_filters(selector: Wanted, tasks: list[TaskView]) -> dict[str, str]:
 def _print(batches: Iterator[list[LogLine]], printer: _Printer, follow: bool) -> None:
     """Print task output to stdout and notices about nodes to stderr.
 
-    Exit with FAILED if any output is missing. When following, the agent takes care of retrying a
-    failing node.
+    Exit with code FAILED if any output is missing. In follow mode, the agent is responsible for
+    retrying requests to a failing node.
     """
     is_incomplete = False
     try:
@@ -182,9 +184,10 @@ def _print(batches: Iterator[list[LogLine]], printer: _Printer, follow: bool) ->
 
 
 class _Printer:
-    """A printer that prefixes each line with its task's name, using a different colour for each task.
+    """A printer that prefixes each line with its task's name, in a different colour per task.
 
-    On a terminal, control characters are made harmless. Otherwise the bytes are written unchanged.
+    Control characters are sanitized if the output is a terminal. Otherwise the bytes are written
+    unchanged.
     """
 
     def __init__(self, settings: Settings, timestamps: bool, prefixed: bool, raw: bool) -> None:

@@ -35,7 +35,7 @@ LOOPBACK = "127.0.0.1"
 def ps(settings: Settings, job: str | None, all_: bool, node: str, state: str) -> None:
     """List running and pending tasks, and the last failure of each slot that has no newer task."""
     client = settings.client
-    # An unknown job must be an error rather than an empty list.
+    # Report an error for an unknown job instead of printing an empty list.
     job_view = client.job(job) if job else None
 
     def read() -> list[TaskView]:
@@ -61,7 +61,7 @@ def _tally(job: JobView) -> str:
 
 
 def present(tasks: Sequence[TaskView]) -> list[TaskView]:
-    """Return the active tasks, plus each failed task that is still the newest in its slot."""
+    """Return the active tasks, plus any failed tasks that have not yet been replaced."""
     newest: dict[str, str] = {}
     for task in tasks:
         newest[task.name] = max(newest.get(task.name, ""), task.created_at or "~")

@@ -29,7 +29,7 @@ from cube.model.views.nodes import NodeView
 from cube.model.views.tasks import TaskStatsView
 
 REFRESH_S = 2.0
-SAMPLE_S = 1.0  # interval between the two samples needed for one table
+SAMPLE_S = 1.0  # interval between the two usage samples from which a table is computed
 # Maps each key press to a sort order. Names sort in ascending order, and all other columns in
 # descending order.
 _SORTS = {"c": "cpu", "m": "memory", "i": "io", "w": "network", "p": "pids", "n": "name"}
@@ -41,7 +41,7 @@ class Row(msgspec.Struct, frozen=True):
     task: str
     id: str
     node: str
-    cpu: float | None  # in cores
+    cpu: float | None  # measured in CPU cores
     memory_bytes: int | None
     memory_limit_bytes: int | None
     pids: int | None
@@ -71,7 +71,7 @@ def top(settings: Settings, job: str | None, sort: str, once: bool) -> None:
     it; c, m, i, w, p, n sort by cpu, memory, io, network, pids, name."""
     client = settings.client
     if job is not None:
-        client.job(job)  # An unknown job must be an error rather than an empty list.
+        client.job(job)  # Report an error for an unknown job instead of printing an empty list.
     first = take_sample(client, job)
     is_live = sys.stdout.isatty() and sys.stdin.isatty() and not once and settings.output != "json"
     if not is_live:
@@ -116,7 +116,8 @@ def rates(before: Sample, now: Sample) -> list[Row]:
     for item in now.tasks.values():
         old = before.tasks.get(item.id)
         if old is not None and old.attempt != item.attempt:
-            old = None  # a new process or container, whose counters start at zero
+            # the task has a new process or container, so its counters have restarted from zero
+            old = None
 
         rate = _rate_of(old, item)
         rows.append(
@@ -169,7 +170,7 @@ def sorted_rows(rows: Sequence[Row], by: str) -> list[Row]:
 
 
 def show(settings: Settings, sample: Sample, rows: Sequence[Row]) -> None:
-    """Print host usage and capacity for each node, then usage and limits for each task."""
+    """Print each node's usage and capacity, followed by each task's usage and limits."""
     style = Style(settings)
     table(
         ["NODE", "STATUS", "CPU", "OF", "MEMORY", "OF", "TASKS"],
@@ -260,7 +261,7 @@ def _read_key() -> str:
     fd = sys.stdin.fileno()
     if not select.select([fd], [], [], REFRESH_S)[0]:
         return ""
-    return os.read(fd, 1).decode(errors="replace") or "q"  # treat end of input as quit
+    return os.read(fd, 1).decode(errors="replace") or "q"  # quit at end of input
 
 
 @contextlib.contextmanager

@@ -1,8 +1,8 @@
-"""Async connections to the engine, for all streams: events, logs, pulls, execs and archives.
+"""Async connections for streaming events, logs, pulls, execs and archives from the engine.
 
-The SDK blocks a thread and loses data that arrives together with the response headers. These
-connections run on the event loop, and a slow reader applies backpressure to the engine. Short
-requests use the SDK (engine.py).
+The Docker SDK is unsuitable for streams, because it blocks a thread and loses data that arrives
+together with the response headers. These connections run on the event loop, and a slow reader
+applies backpressure to the engine. Short requests use the SDK (see engine.py).
 """
 
 from __future__ import annotations
@@ -34,8 +34,9 @@ from cube.model.errors import DriverFailed
 from cube.tls import client_context
 
 HEAD_BYTES_MAX = 64 * 1024  # limit on response headers and on a chunk's header line
-ERROR_BODY_BYTES_MAX = 64 * 1024  # limit on an error body; may be exceeded by one read
-LINE_BYTES_MAX = 1 << 20  # limit on an event, or on a line of a pull's progress
+# size limit for the body of an error response; the last read may go past it
+ERROR_BODY_BYTES_MAX = 64 * 1024
+LINE_BYTES_MAX = 1 << 20  # size limit for one event or one line of image pull progress
 READ_BYTES = 32 * 1024
 # after a read of this size, more data is probably waiting, so read again without pausing
 BACKLOG_BYTES = 1024
@@ -43,7 +44,7 @@ BACKLOG_BYTES = 1024
 BATCH_INTERVAL_S = 0.005
 SWITCHING_PROTOCOLS = 101  # HTTP Switching Protocols: the connection is now a raw stream
 CONNECTION_ERRORS = (OSError, ValueError, h11.RemoteProtocolError)
-# includes the SDK's errors, because open_stream() also connects the SDK client
+# includes the Docker SDK's exceptions, because open_stream() may have to connect the SDK client
 STREAM_ERRORS = (*CONNECTION_ERRORS, *ENGINE_ERRORS)
 
 
@@ -61,13 +62,15 @@ class Connection:
         host: str = "docker",
         path_prefix: str = "",
     ) -> None:
-        self._host, self._path_prefix = host, path_prefix  # for a proxy in front of the engine
+        # the host and path prefix are needed if the engine is behind a proxy
+        self._host, self._path_prefix = host, path_prefix
         self._reader, self._writer = reader, writer
         self._http = h11.Connection(h11.CLIENT, max_incomplete_event_size=HEAD_BYTES_MAX)
-        self._early = b""  # data that arrived with the headers of a protocol switch
+        # stream data that arrived together with the headers of a protocol upgrade response
+        self._early = b""
         self._is_chunked = False
         self.status = 0  # HTTP status of the response
-        self.idle_timeout_s: float | None = None  # limit on each wait for data
+        self.idle_timeout_s: float | None = None  # timeout for each read
 
     @property
     def is_ok(self) -> bool:
@@ -160,12 +163,12 @@ class Connection:
             self._http.receive_data(await self._read())
 
     async def read(self) -> bytes:
-        """Read raw data after a protocol switch. Return b"" at EOF."""
+        """Read raw data after an HTTP protocol upgrade. Return b"" at EOF."""
         data, self._early = self._early, b""
         return data or await self._read()
 
     async def write(self, data: bytes) -> None:
-        """Write raw data after a protocol switch."""
+        """Write raw data after an HTTP protocol upgrade."""
         self._writer.write(data)
         await self._writer.drain()
 
@@ -244,7 +247,7 @@ async def connect(engine: Engine) -> Connection:
 
 
 async def _open(where: dict[str, Any]) -> Connection:
-    """Connect to the address in `where`, which is interpreted as in the SDK."""
+    """Connect to the address in `where`, interpreting it the same way as the Docker SDK does."""
     url = docker.utils.parse_host(where.get("base_url"), tls=bool(where.get("tls")))
     scheme, _, rest = url.partition("://")
     async with asyncio.timeout(CONNECT_S):

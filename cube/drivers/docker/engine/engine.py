@@ -31,11 +31,11 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-STREAMS_MAX = 64  # concurrent execs and pulls, each on its own connection
+STREAMS_MAX = 64  # maximum number of concurrent execs and pulls; each uses its own connection
 STREAM_WAIT_S = 10.0  # how long to wait for a free stream slot
 CONNECT_S = 5.0  # a listening engine accepts connections immediately
-# How often to refresh the engine's facts. Polling is needed because the engine can reload its
-# settings (SIGHUP) without dropping connections.
+# How often to refresh the engine's attributes. Polling is needed because the engine can reload its
+# settings (on SIGHUP) without dropping connections.
 FACTS_S = 60.0
 PING_REUSE_S = 1.0  # how long the result of a failed ping is reused
 
@@ -63,13 +63,14 @@ class Engine:
         self._prober = ThreadPoolExecutor(1, "docker-ping")
         self._slots = asyncio.Semaphore(settings.pool_size)
         self._stream_slots = asyncio.Semaphore(STREAMS_MAX)
-        self.tail_bytes = 0  # memory that all readers of last lines hold; see output.py
+        # total memory currently used by all readers of log tails; see output.py
+        self.tail_bytes = 0
         self._client: Client | None = None
         self._client_lock = threading.Lock()
-        self._facts: dict[str, str] = {}  # facts about the engine that _client is connected to
+        self._facts: dict[str, str] = {}  # attributes of the engine that _client is connected to
         self._facts_at = 0.0
-        # Why the engine may be unhealthy, or empty. Any thread may write it, and a stale read only
-        # costs one ping.
+        # The reason the engine may be unhealthy, or an empty string. Any thread may set this value,
+        # and reading a stale value costs only one extra ping.
         self._down = "not checked yet"
         self._probe: asyncio.Task[str] | None = None
         self._probed_at = 0.0
@@ -88,17 +89,19 @@ class Engine:
         await self.check()
         await self._slots.acquire()
         try:
-            await self.check()  # the engine may have hung during the wait
+            # check again, because the engine may have hung while this call waited for a slot
+            await self.check()
             future = self._pool.submit(self._run, function)
         except BaseException:
             self._slots.release()
             raise
-        # Hold the slot until the thread is free, even if the caller gives up, so that a stuck
-        # thread is never handed out.
+        # Hold the slot until the thread is free, even if the caller gives up, so that a new call is
+        # never assigned to a stuck thread.
         future.add_done_callback(lambda _: _soon(self._loop, self._slots.release))
         timeout_s = (timeout_ms or self._settings.call_timeout_ms) / 1000
         try:
-            # Slightly longer than the socket's timeout, which gives a more specific error.
+            # Wait slightly longer than the socket timeout, because the socket timeout produces a
+            # more specific error.
             async with asyncio.timeout(timeout_s + 1):
                 return await asyncio.wrap_future(future)
         except TimeoutError:
@@ -107,7 +110,10 @@ class Engine:
             raise self._failed(None, f"no response within {timeout_s:g}s") from None
 
     async def check(self) -> None:
-        """Raise DriverFailed if the engine is down. Ping it only if the last call failed."""
+        """Raise DriverFailed if the engine is down.
+
+        The engine is pinged only if the last call failed.
+        """
         if self._is_closed:
             raise engine_down("the driver is closed")
         if not self._down:
@@ -118,7 +124,10 @@ class Engine:
             raise engine_down(reason)
 
     async def ping(self) -> str:
-        """Ping the engine. Return "" if it responds in time, or else the reason. Never raise."""
+        """Ping the engine and return "" if it responds in time, or the reason for the failure.
+
+        This method never raises an exception.
+        """
         if self._is_closed:
             return "the driver is closed"
         if self._probe is None or self._probe.done():
@@ -158,7 +167,10 @@ class Engine:
             self._stream_slots.release()
 
     async def connected_client(self) -> Client:
-        """Return client() without blocking the event loop. Connection errors are not translated."""
+        """Return the SDK client, like client(), but without blocking the event loop.
+
+        Connection errors are not converted to DriverFailed.
+        """
         if self._is_closed:
             raise engine_down("the driver is closed")
         if (client := self._client) is not None:
@@ -166,9 +178,10 @@ class Engine:
         return await self._loop.run_in_executor(self._prober, self.client)
 
     def client(self) -> Client:
-        """Return the SDK client, connecting if necessary. May be called from any thread.
+        """Return the SDK client, connecting if necessary.
 
-        This blocks for at most a few ping timeouts. Connection errors are not translated.
+        This method may be called from any thread, and blocks for at most a few times the ping
+        timeout. Connection errors are not converted to DriverFailed.
         """
         with self._client_lock:
             if self._client is None:
@@ -182,7 +195,7 @@ class Engine:
     def lose(self, client: Client | None) -> None:
         """Discard the client, so that the next call negotiates the API version again.
 
-        A different engine may answer next time.
+        The next connection may reach a different engine.
         """
         if client is None or self._client is not client:
             return  # Do not take the lock, because a connecting thread may hold it for seconds.
@@ -245,7 +258,8 @@ class Engine:
         future = self._prober.submit(self._ping_blocking)
         timeout_s = self._settings.ping_timeout_ms / 1000
         try:
-            async with asyncio.timeout(2 * timeout_s + 1):  # connecting takes a separate request
+            # allow time for two requests, because connecting needs a request of its own
+            async with asyncio.timeout(2 * timeout_s + 1):
                 reason = await asyncio.wrap_future(future)
         except TimeoutError:
             # the event loop was slow, not the engine
@@ -292,7 +306,7 @@ def _soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], object]) -> No
 
 
 def _userns(security: Iterable[str]) -> str:
-    """Return "userns" or "rootless" if root in containers is not the host's root, or else ""."""
+    """Return "userns" or "rootless" if the engine remaps the root user, or "" if it does not."""
     names = (option.removeprefix("name=").partition(",")[0] for option in security)
     return next((name for name in names if name in ("userns", "rootless")), "")
 

@@ -14,8 +14,8 @@ import urllib3
 
 from cube.model.errors import DriverFailed
 
-# Enough for the engine's longest useful message. The length is limited because messages are stored
-# in the cluster's state.
+# This length fits the engine's longest useful message. A limit is needed because messages are
+# stored in the cluster's state.
 MESSAGE_CHARS_MAX = 500
 
 # Exceptions that a call can raise when the engine is absent, hangs or dies mid-request.
@@ -101,7 +101,10 @@ def explain(text: str) -> tuple[str, bool, str] | None:
 
 
 def refused(error: docker.errors.APIError) -> DriverFailed:
-    """Convert an engine error to DriverFailed. It is permanent unless known to be transient."""
+    """Convert an engine error to DriverFailed.
+
+    The failure is treated as permanent unless the error is known to be transient.
+    """
     status = error.response.status_code if error.response is not None else SERVER_ERROR
     return refusal(status, str(error.explanation or error))
 
@@ -120,7 +123,10 @@ def refusal(status: int, text: str) -> DriverFailed:
 
 
 def pull_failed(image: str, text: str) -> DriverFailed:
-    """Convert a pull error to DriverFailed. It is permanent unless known to be transient."""
+    """Convert an image pull error to DriverFailed.
+
+    The failure is treated as permanent unless the error is known to be transient.
+    """
     known = explain(text)
     if known is None:
         lowered = text.lower()

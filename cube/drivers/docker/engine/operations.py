@@ -1,4 +1,4 @@
-"""Name the engine's requests for latency metrics."""
+"""Map Docker Engine requests to operation names for use in latency metrics."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _VERSION = re.compile(r"/(v[\d.]+/)?")
 
 
 def operation_of(method: str, path: str) -> str:
-    """Return the operation name for a request, from a small fixed set."""
+    """Return the operation name for a request. The names come from a small, fixed set."""
     path = _VERSION.sub("", path.partition("?")[0], count=1)
     for expected_method, pattern, operation in _OPERATIONS:
         if method == expected_method and (found := pattern.fullmatch(path)):

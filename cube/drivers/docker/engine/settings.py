@@ -11,20 +11,23 @@ CONTAINERS_GROUP = "cube.slice"  # parent cgroup of containers on cgroup v2
 
 
 class DockerSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """Docker driver settings.
+    """Settings for the Docker driver.
 
-    If `host` is None, DOCKER_HOST and related variables apply, or else the default socket.
+    If `host` is None, the driver uses DOCKER_HOST and the related environment variables, or the
+    default socket if they are unset.
     """
 
     host: str | None = None
     # privileges that tasks may request (cube.model.security.privileges.ALLOW_WORDS)
     allow: tuple[str, ...] = ()
-    # create and start take seconds under load; a longer call means that the engine hangs
+    # creating or starting a container takes seconds under load; a call that exceeds this means that
+    # the engine has hung
     call_timeout_ms: int = 30_000
     ping_timeout_ms: int = 2_000  # a healthy engine answers a ping in about a millisecond
     pull_timeout_ms: int = 600_000
-    pool_size: int = 8  # concurrent calls; throughput plateaus at 4 (scripts/bench docker_start)
-    log_file_bytes: int = 10 << 20  # size of each log file of a container
+    # maximum concurrent calls; throughput stops improving beyond 4 (see scripts/bench docker_start)
+    pool_size: int = 8
+    log_file_bytes: int = 10 << 20  # maximum size of each container log file
     log_files: int = 2
 
 

@@ -42,7 +42,7 @@ class TlsStream:
                 self._flush()
                 await self._feed()
         finally:
-            self._flush()  # also sends the alert if the handshake failed
+            self._flush()  # if the handshake failed, this sends the TLS alert to the peer
 
     # -- reading
 

@@ -20,7 +20,7 @@ from urllib3.connection import HTTPSConnection
 
 from cube.tls import new_context
 
-# enough for all of the pool's threads, so that no connection is discarded
+# enough connections for every thread in the pool, so that no connection is discarded
 CONNECTIONS_KEPT_MAX = 80
 # the oldest API version that the SDK supports; used only to query the engine's version
 ANY_VERSION = "1.24"

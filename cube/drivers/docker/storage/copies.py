@@ -49,7 +49,10 @@ DELETE_TIMEOUT_S = 10
 def copy_files(
     client: Client, node_labels: NodeLabels, launch: Launch, image: str, owner: Owner
 ) -> Launch:
-    """Update the volumes, and return the launch to pass to the engine. May raise DriverFailed."""
+    """Copy the task's files into its volumes, and return the launch spec to pass to the engine.
+
+    May raise DriverFailed.
+    """
     by_volume: dict[MountSpec | None, list[LaunchFile]] = {}
     for file in launch.files:
         if file.copy_to:
@@ -145,7 +148,8 @@ class _Volume:
             for name, file in files.items():
                 if base.get(name) != wanted[name] and not self._copy(session, name, file, base):
                     log.warning("copy_skipped volume=%s file=%r", self.mount.source, name)
-                    # Record the old digest, so that the next start retries the copy.
+                    # Record the old digest, so that the copy is retried the next time the task
+                    # starts.
                     copied[name] = base.get(name, "")
             session.add(MANIFEST, msgspec.json.encode(copied), 0o600, (0, 0))
             session.flush()

@@ -30,15 +30,16 @@ class FileMounts:
     def __init__(self, node_labels: NodeLabels, files: TaskFiles) -> None:
         self._node_labels = node_labels
         self._files = files
-        self._scratch = asyncio.Lock()  # one scratch container at a time
+        self._scratch = asyncio.Lock()  # this lock allows only one scratch container at a time
         self._owners: dict[tuple[str, str], Owner] = {}  # cached uid and gid, by image id and user
-        self._checked: set[tuple[str, ...]] = set()  # an image id, followed by volume paths
+        # checks that have already passed, each stored as an image id followed by the volume paths
+        self._checked: set[tuple[str, ...]] = set()
 
     async def provide(self, engine: Engine, launch: Launch, image: str, userns: str) -> Launch:
-        """Write the launch's files, and return the launch with their mounts added.
+        """Write the launch spec's files, and return the spec with mounts added for those files.
 
         Pass the result only to the engine, because the added bind mounts bypass the node's rules.
-        `userns` is the value of the engine's `userns` fact. Raise DriverFailed on failure.
+        `userns` is the value of the engine's `userns` attribute. Raise DriverFailed on failure.
         """
         if launch.app:
             await self._check_image(engine, launch, image)
@@ -62,7 +63,7 @@ class FileMounts:
         return msgspec.structs.replace(launch, mounts=launch.mounts + mounts)
 
     async def _check_image(self, engine: Engine, launch: Launch, image: str) -> None:
-        """Run check_image, unless the image has already passed with the same volume paths."""
+        """Run check_image(), unless the image has already passed it with the same volume paths."""
         inspected = await engine.call(partial(_inspect, image=image))
         volumes = [mount.target for mount in launch.mounts if mount.type is MountType.VOLUME]
         key = (inspected["Id"], *volumes)

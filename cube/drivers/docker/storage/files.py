@@ -31,7 +31,7 @@ from cube.model.job import ID_MAX
 from cube.model.sessions import NOT_A_DIRECTORY, ExecOutput, FileOrder, FileOwner
 from cube.ports.session import Session
 
-# transferring a chunk is much faster, so a silence this long means that the engine hangs
+# transferring a chunk takes far less time, so a silence this long means that the engine has hung
 IDLE_TIMEOUT_S = 120.0
 ACCOUNTS_BYTES_MAX = 1 << 20  # size limit for a container's /etc/passwd
 OK, NOT_FOUND, SERVER_ERROR = 200, 404, 500
@@ -141,7 +141,7 @@ def resolved(path: str, stat: Callable[[str], tuple[int, str]], *, behind: bool)
         if at == len(parts) - 1 and not behind:
             break
         mode, target = stat(current)
-        if not mode:  # the path is missing, so the rest contains no links
+        if not mode:  # this component does not exist, so the rest of the path cannot contain links
             return posixpath.join(current, *parts[at + 1 :])
         if mode & LINK:
             current = posixpath.normpath(posixpath.join("/", target))

@@ -18,10 +18,11 @@ from cube.drivers.docker.storage.files import KERNEL_MOUNTS, resolved, stat_path
 from cube.drivers.docker.storage.scratch import scratch_container
 from cube.model.errors import DriverFailed
 
-# Every event and listing repeats a container's labels, and the agent cannot read past an event that
-# is longer than connection.LINE_BYTES_MAX.
+# Limit the size of labels, because every event and listing repeats a container's labels, and the
+# agent cannot read past an event that is longer than connection.LINE_BYTES_MAX.
 LABELS_BYTES_MAX = 64 << 10
-VOLUMES_MAX = 64  # volumes per image; the engine creates each one within a single call's timeout
+# maximum volumes per image; the engine must create them all before a single call times out
+VOLUMES_MAX = 64
 _FILE_TYPE = 0x8F280000  # Go's ModeType; none of these bits is set for a regular file
 _ACCOUNT_FILES = ("/etc/passwd", "/etc/group")
 
@@ -42,7 +43,7 @@ def check_image(client: Client, node_id: str, image: Raw, volumes: Sequence[str]
 
 
 def _check_account_file(client: Client, scratch: str, name: str, volumes: Sequence[str]) -> None:
-    """Reject an account file whose read might never finish, such as a FIFO.
+    """Reject an /etc/passwd or /etc/group that could block a reader forever, such as a FIFO.
 
     The engine reads the file while it holds the container's lock, so every later request about the
     container would hang too. A task could put a FIFO into a volume at any time.

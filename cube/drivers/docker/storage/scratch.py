@@ -71,7 +71,9 @@ def scratch_container(
             "LogConfig": {"Type": "none"},
         },
     }
-    if command:  # programs such as Traefik act on the labels of running containers
+    # clear the image's labels, because programs such as Traefik act on the labels of running
+    # containers
+    if command:
         config = with_image_labels_cleared(client, config)
     created: Raw = client.create_container_from_config(config)  # type: ignore[no-untyped-call]
     try:

@@ -12,7 +12,7 @@ from cube.model.errors import DriverFailed
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
 
-VOLUMES_MAX = 10_000  # volumes reported per engine
+VOLUMES_MAX = 10_000  # maximum number of volumes reported per engine
 
 
 def volume_names(client: Client, node_labels: NodeLabels) -> list[str]:
@@ -41,9 +41,9 @@ def check_owned_by_cluster(client: Client, node_labels: NodeLabels, names: Colle
 
 
 def claim(client: Client, node_labels: NodeLabels, launch: Launch) -> None:
-    """Create the launch's claimed volumes, and label each with its application.
+    """Create the volumes that the launch spec claims, and label each with its application.
 
-    Raise DriverFailed if a claimed volume exists but was not created for the launch's application.
+    Raise DriverFailed if a claimed volume exists but was not created for that application.
     """
     for name, app in launch.volume_claims.items():
         wanted = {**node_labels.volume_labels(), LABEL_APP: app}

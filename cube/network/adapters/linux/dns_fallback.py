@@ -12,7 +12,7 @@ from cube.network.adapters.linux.names import Names
 from cube.network.core.values import NodeNetwork
 
 NAMES_PORT = 53  # the resolver's port on the gateway address
-QUERY_COPIES_MAX = 3  # nodes that receive a copy of each query
+QUERY_COPIES_MAX = 3  # maximum number of nodes that receive a copy of each DNS query
 
 
 def fallback_table(wanted: NodeNetwork, names: Names) -> str:
@@ -27,7 +27,8 @@ def fallback_table(wanted: NodeNetwork, names: Names) -> str:
     gate = gateway(wanted.range, wanted.number)
     lines = []
     for index in range(min(QUERY_COPIES_MAX, len(live))):
-        subset = live[index::QUERY_COPIES_MAX]  # disjoint subsets, so no node is queried twice
+        # the subsets are disjoint, so no node is queried twice
+        subset = live[index::QUERY_COPIES_MAX]
         choice = ", ".join(f"{slot} : {address}" for slot, address in enumerate(subset))
         lines.append(f"ip daddr set numgen random mod {len(subset)} map {{ {choice} }}")
     copied = "\n    ".join([*(f"{line} dup to ip daddr" for line in lines[:-1]), lines[-1]])

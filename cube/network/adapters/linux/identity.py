@@ -29,7 +29,10 @@ INTERFACE = "eth0"  # the engine's name for a container's first interface
 
 
 class TaskIdentities:
-    """The MAC addresses and interface filters of this node's containers. Methods may block."""
+    """The MAC addresses and interface filters of this node's containers.
+
+    The methods of this class may block.
+    """
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
@@ -73,7 +76,10 @@ class TaskIdentities:
 
 
 def install_filter(namespace: str, address: str) -> None:
-    """Restrict a network namespace to sending from `address`. Raise Unavailable on failure."""
+    """Allow a network namespace to send packets only from `address`.
+
+    Raise Unavailable on failure.
+    """
     rules = f"""table netdev cube
 delete table netdev cube
 table netdev cube {{

@@ -36,7 +36,10 @@ def remote(wanted: NodeNetwork) -> tuple[Peer, ...]:
 
 
 def kinds(wanted: NodeNetwork, port: int) -> dict[str, tuple[str, ...]]:
-    """Return the acceptable link kinds for each tunnel, or none if there are no remote peers."""
+    """Return a mapping from each tunnel to its acceptable link kinds.
+
+    If there are no remote peers, no link kind is acceptable.
+    """
     if not remote(wanted):
         return {"tunnel": (), "inbound": ()}
     plain = wanted.transport is Transport.PLAIN

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-# Cube's packet and connection marks have the top two bits set. The node's number starts at bit 20
-# and the peer's at bit 0. The bits that Kubernetes and Tailscale use stay 0.
+# Cube's packet and connection marks have the top two bits set. The node's number starts at bit 20,
+# and the peer's number starts at bit 0. The bits that Kubernetes and Tailscale use are left as 0.
 MARKS = 0xC0000000
 NODE_MASK = 0xFFF00000
 # Marks packets that Cube's rules accept, so that the host's iptables accept them regardless of
@@ -48,7 +48,10 @@ class Names:
 
     @property
     def marks(self) -> int:
-        """Return the mark of this node's connections, which is also its routing table's number."""
+        """Return the mark for this node's connections.
+
+        The mark is also the number of the node's routing table.
+        """
         return MARKS | self.number << 20
 
     def mark(self, peer: int) -> int:

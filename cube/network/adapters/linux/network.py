@@ -36,13 +36,16 @@ REQUIRED_PROGRAMS = ("ip", "bridge", "nft")
 
 
 class Made(msgspec.Struct, frozen=True):
-    """A record of the network that this node created, so a later agent can adopt or remove it."""
+    """A record of the network that this node created.
+
+    The record lets a later run of the agent adopt or remove the network.
+    """
 
     interface: str = ""
     number: int = 0
     endpoints: dict[str, str] = {}  # endpoints configured in WireGuard, by public key
-    # Tasks that an older release started, and that therefore use a MAC address chosen by the
-    # engine. None if the older release wrote this record.
+    # Tasks that were started by an older release and therefore use a MAC address chosen by the
+    # container engine. None if this record was written by the older release.
     unbound: tuple[TaskId, ...] | None = None
 
 
@@ -60,7 +63,8 @@ class LinuxNetwork:
     ) -> None:
         self._disk = disk
         self.identities = TaskIdentities(disk)
-        self._macs: dict[str, str] = {}  # MAC addresses as last applied, by IP address
+        # the most recently applied MAC addresses, keyed by IP address
+        self._macs: dict[str, str] = {}
         self.unbound: tuple[TaskId, ...] = ()  # current tasks that have no secret MAC address
         self._owner = owner[:OWNER_LENGTH_MAX]
         self._interface = interface
@@ -136,8 +140,8 @@ class LinuxNetwork:
             raise
         except Unavailable as error:
             return Mesh(kind=MeshKind.ENGINE, reason=str(error))
-        # Tasks get addresses even without WireGuard, since a single host or the plain transport
-        # does not need it.
+        # Tasks get addresses even without WireGuard, since neither a single-host cluster nor the
+        # plain transport needs WireGuard.
         shown = MeshKind.KERNEL if kind is MeshKind.NONE else kind
         return Mesh(kind=shown, public_key=public, port=self._port, mtu=mtu, reason=reason)
 
@@ -284,8 +288,8 @@ class LinuxNetwork:
     def _remove(self, names: Names) -> None:
         """Remove a node's network from the host.
 
-        The gateway is removed last, because its owner label lets the next agent finish after a
-        crash.
+        The gateway is removed last, because its owner label lets the next agent finish the removal
+        after a crash.
         """
         host.remove_accept_rules(names)
         current = _read_host_state(names)
@@ -313,14 +317,14 @@ def _unsupported_reason() -> str:
 def _was_downgraded(names: Names) -> bool:
     """Return True if the previous agent ran an older release.
 
-    The nftables rules are used to detect this, because that release may have left network.json
+    This is detected from the nftables rules, because the older release may have left network.json
     unchanged.
     """
     return rules.lacks_bindings(attempt("nft", "list", "table", "inet", names.gateway).stdout)
 
 
 def _read_host_state(names: Names) -> links.HostState:
-    routes = attempt(*ip_output.ROUTES).stdout  # fails if no routing table exists yet
+    routes = attempt(*ip_output.ROUTES).stdout  # this command fails if no routing table exists yet
     return ip_output.parse_state(names, run(*ip_output.LINKS), routes, run(*ip_output.RULES))
 
 

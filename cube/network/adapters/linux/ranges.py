@@ -1,4 +1,4 @@
-"""Find the addresses that this host already uses, so that the cluster's range can avoid them."""
+"""Find the addresses that this host already uses, so that the cluster can avoid them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ def free_range(interface: str, name_servers: Iterable[str]) -> str:
 
 
 def is_taken(range_: str, interface: str, name_servers: Iterable[str]) -> str:
-    """Describe a route or name server that overlaps the range, or return an empty string."""
+    """Describe a route or name server that overlaps the address range.
+
+    Return an empty string if there is no overlap.
+    """
     return _find_overlap(range_, list(_used_networks(interface, name_servers)))
 
 

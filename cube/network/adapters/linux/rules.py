@@ -45,10 +45,10 @@ class Table:
         )
 
     def since(self, before: Table) -> str:
-        """Return a transaction that updates the tables from `before`.
+        """Return a transaction that updates the tables from the previous state, `before`.
 
-        Usually only set elements change. Replacing a whole table can make a packet in flight miss a
-        lookup and arrive a second late.
+        Usually, only the elements of nftables sets need to change. Replacing a whole table can
+        cause a packet in flight to miss a lookup and arrive a second late.
         """
         known = (before.name, before.chains, before.questions)
         if known != (self.name, self.chains, self.questions):
@@ -104,7 +104,7 @@ def drop(name: str) -> str:
 
 
 def lacks_bindings(listed: str) -> bool:
-    """Return whether this output of `nft list table` shows a table written by release 0.2.0."""
+    """Return True if the output of `nft list table` shows a table written by release 0.2.0."""
     return bool(listed) and "set bound {" not in listed
 
 
@@ -170,10 +170,10 @@ def _forged_tunnels(wanted: NodeNetwork, names: Names, port: int) -> str:
 
 
 def _reply_routing(names: Names) -> str:
-    """Return the rules that send replies to external clients back through the node they connected to.
+    """Return the rules that route replies to external clients.
 
-    This includes replies from processes, but not replies from the kernel itself, such as a TCP
-    reset.
+    Each reply is sent back through the node that the client connected to. The rules cover replies
+    from processes, but not replies from the kernel itself, such as a TCP reset.
     """
     is_own_mark = f"ct mark & {NODE_MASK:#x} == {names.marks:#x}"
     return f"""

@@ -82,8 +82,8 @@ def filled(
     by_mac = [f"{mac(peer.number)} : {names.mark(peer.number):#x}" for peer in peers]
     yield NftSet("map", "node_by_mac", "typeof ether saddr : ct mark", by_mac)
     nets = {peer.number: node_network(wanted.range, peer.number) for peer in wanted.peers}
-    # Matches a host that connects to another host's port and is routed back to one of its own
-    # tasks.
+    # Matches connections that a host makes to another host's port and that are routed back to a
+    # task on the first host.
     back = [f"{peer.address} . {names.mark(peer.number):#x}" for peer in ipv4(peers)]
     yield NftSet("set", "back", "typeof ip saddr . ct mark", back)
     by_net = [f"{nets[peer.number]} : {names.mark(peer.number):#x}" for peer in peers]
@@ -149,7 +149,7 @@ def _published(
 def _redirect_local_processes(
     wanted: NodeNetwork, endpoints: tuple[Endpoint, ...], processes_at: str
 ) -> tuple[Endpoint, ...]:
-    """Return the endpoints, giving each local process the address that it listens on."""
+    """Return the endpoints, using the actual listening address for each local process."""
     gate = gateway(wanted.range, wanted.number)
     return tuple(
         Endpoint(processes_at, entry.port) if entry.address == gate else entry
@@ -168,9 +168,9 @@ def _format_endpoint(endpoint: Endpoint) -> str:
 def _balanced(
     name: str, key: str, value: str, entries: Iterable[tuple[str, tuple[Endpoint, ...]]]
 ) -> Iterator[NftSet]:
-    """Yield two nftables maps from (key, random load-balancing slot) to an endpoint.
+    """Yield two nftables maps that map a key and a random load-balancing slot to an endpoint.
 
-    The first map is for entries with up to 12 endpoints, and the second is for entries with more.
+    The first map is for entries with up to 12 endpoints, and the second is for larger entries.
     """
     elements_by_count: dict[int, list[str]] = {SLOTS_FEW: [], SLOTS_MANY: []}
     for entry_key, endpoints in entries:

@@ -9,7 +9,7 @@ from collections import deque
 
 from cube.model.errors import Unavailable
 
-# The package that provides each program, for the error message when it is missing.
+# The package that provides each program. The error message for a missing program names its package.
 PACKAGES = {
     "ip": "iproute2",
     "bridge": "iproute2",
@@ -23,9 +23,9 @@ PACKAGES = {
 }
 # loading a table with 10,000 endpoints takes 1 s; the rest is a margin for a busy host
 TIMEOUT_S = 20
-ERROR_LENGTH_MAX = 300  # the start of a program's error output is enough
+ERROR_LENGTH_MAX = 300  # only the beginning of a program's error output is needed
 
-# Process ids of recently started tools, whose changes watch.py ignores.
+# Process ids of recently started tools. watch.py ignores the changes that these processes make.
 OWN_PIDS: deque[int] = deque(maxlen=256)
 
 # The tools are in sbin, which is often missing from the PATH of services and users.
@@ -35,7 +35,10 @@ PATH = os.pathsep.join(
 
 
 class TimedOut(Unavailable):
-    """A program timed out. This does not imply that the host lacks the feature being used."""
+    """The error raised when a program times out.
+
+    A timeout does not imply that the host lacks the feature being used.
+    """
 
 
 def find(program: str) -> str | None:
@@ -43,7 +46,10 @@ def find(program: str) -> str | None:
 
 
 def run(*argv: str, text: str = "") -> str:
-    """Run a program and return its output. Raise Unavailable if it is missing, fails or times out."""
+    """Run a program and return its output.
+
+    Raise Unavailable if the program is missing, fails or times out.
+    """
     result = attempt(*argv, text=text)
     if result.returncode:
         error_text = " ".join((result.stderr or result.stdout).split())[:ERROR_LENGTH_MAX]

@@ -26,11 +26,12 @@ SO_SNDBUFFORCE, SO_RCVBUFFORCE = (
 
 
 def kind() -> tuple[MeshKind, str]:
-    """Return the kind of WireGuard that this host has, and a warning if it is slow or missing.
+    """Return the kind of WireGuard on this host, with a warning if WireGuard is slow or missing.
 
     The only reliable test is to create and delete an interface.
     """
-    probe = f"wg{os.getpid()}"  # unique, since other agents on this host may also probe
+    # use a unique name, since other agents on this host may run the same test
+    probe = f"wg{os.getpid()}"
     if find("wg") is None:
         return MeshKind.NONE, "no way to other hosts: install wireguard-tools"
     result = attempt("ip", "link", "add", probe, "type", "wireguard")
@@ -49,7 +50,7 @@ def make(name: str) -> None:
         return
     if find("wireguard-go") is None:
         raise Unavailable("the kernel has no WireGuard: install wireguard-go")
-    run("wireguard-go", name)  # daemonises once the interface exists
+    run("wireguard-go", name)  # wireguard-go daemonises once the interface exists
 
 
 def configure(name: str, configuration: str) -> None:
@@ -79,7 +80,7 @@ def _wireguard_go_pids(name: str) -> list[int]:
 
 def _enlarge_buffers(pid: int) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
-    # Ignore errors: the process may have exited, and small buffers only make it slower.
+    # Ignore errors, because the process may have exited and small buffers only reduce its speed.
     with contextlib.suppress(OSError):
         pidfd = os.pidfd_open(pid)
         try:

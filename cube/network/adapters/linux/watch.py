@@ -15,10 +15,11 @@ from collections.abc import Callable, Collection, Iterator
 from cube.network.adapters.linux.links import ROUTE_PROTOCOL
 from cube.network.adapters.linux.names import Names
 
-# minimum time between callbacks, to avoid a tight loop with a program that undoes every repair
+# Minimum time between callbacks. It prevents a tight loop if another program undoes every repair.
 CALLBACK_INTERVAL_S = 1.0
 READ_BYTES = 1 << 16
-# other programs' tables can be large; lost messages count as an external change
+# The buffer is large because other programs' nftables tables can be large. Lost messages are
+# treated as an external change.
 BUFFER_BYTES = 1 << 20
 # maximum messages per event loop iteration; the rest wait for the next iteration
 MESSAGES_MAX = 10_000
@@ -28,7 +29,8 @@ NFTABLES_GROUP, LINK_GROUP, ADDRESS_GROUP, ROUTE_GROUP, RULE_GROUP = 7, 1, 5, 7,
 HEADER = struct.Struct("=IHHII")  # length, type, flags, sequence, sender's pid
 ATTRIBUTE = struct.Struct("=HH")
 TABLES = 10 << 8  # base of the nftables message types
-NFT_DELETE_TYPES = {TABLES | kind for kind in (2, 5, 8, 11, 14)}  # table, chain, rule, set, element
+# message types for deleting a table, chain, rule, set or element
+NFT_DELETE_TYPES = {TABLES | kind for kind in (2, 5, 8, 11, 14)}
 DEL_RULE_OF_TABLE = TABLES | 8
 NEW_LINK, DEL_LINK, DEL_ADDRESS, DEL_ROUTE, DEL_RULE = 16, 17, 21, 25, 33
 IFF_UP = 1
@@ -47,7 +49,7 @@ class Watch:
         self._call, self._names, self._own = call, names, own
         self._loop = asyncio.get_running_loop()
         self._next_at = 0.0
-        self.is_disturbed = False  # reset by the code that repairs the network
+        self.is_disturbed = False  # the code that repairs the network resets this flag
         self._timer: asyncio.TimerHandle | None = None
         self._sockets = [
             _listen(NFTABLES, 1 << (NFTABLES_GROUP - 1)),

@@ -12,7 +12,7 @@ KEEPALIVE_S = 25  # keeps nodes behind NAT reachable, since routers drop idle ma
 
 
 def endpoints(wanted: NodeNetwork) -> dict[str, str]:
-    """Return each peer's advertised `host:port`, by public key."""
+    """Return a mapping from each peer's public key to its advertised `host:port`."""
     by_key = {}
     for peer in remote(wanted):
         if peer.public_key and peer.address != UNRESOLVED:

@@ -63,7 +63,7 @@ class AcmeAuthority:
 
     @contextlib.asynccontextmanager
     async def _process(self, request: Request) -> AsyncIterator[Process]:
-        """Start a subprocess for the request, and kill it when the block exits or times out."""
+        """Start a subprocess for the request, and kill it on timeout or when the `with` block exits."""
         try:
             process = await asyncio.create_subprocess_exec(
                 sys.executable,
@@ -73,7 +73,8 @@ class AcmeAuthority:
                 stdin=PIPE,
                 stdout=PIPE,
                 limit=LINE_BYTES_MAX,
-                # Pass on this process's module search path, regardless of the working directory.
+                # Pass this process's module search path to the subprocess, so that imports do not
+                # depend on the working directory.
                 env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
                 start_new_session=True,
             )

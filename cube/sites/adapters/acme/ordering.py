@@ -40,8 +40,9 @@ from cube.sites.adapters.acme.protocol import (
 from cube.sites.core.acme_interface import ORDER_TIMEOUT_S, CertificateOrder, Issued, Revocation
 
 REQUEST_TIMEOUT_S = 30
-NONCES_MAX = 4  # attempts per request; the library itself tries twice in each attempt
-ISSUANCE_TIMEOUT_S = 180  # time for the authority to validate the name and sign the certificate
+NONCES_MAX = 4  # maximum attempts per request; the ACME library itself tries twice in each attempt
+# time allowed for the certificate authority to validate the host name and sign the certificate
+ISSUANCE_TIMEOUT_S = 180
 MESSAGE_CHARS_MAX = 400
 KEY_COMPROMISE = 1  # revocation reason code (RFC 5280 §5.3.1)
 # Transient error codes, after which an immediate retry may succeed.
@@ -54,7 +55,10 @@ class _OrderRejectedError(Exception):
 
 
 def main() -> None:
-    """Process one request and exit. An alarm ends the process even if the agent was killed."""
+    """Process one request and exit.
+
+    An alarm signal limits the run time, even if the agent that started this process is killed.
+    """
     signal.alarm(int(ORDER_TIMEOUT_S))
     order = msgspec.json.Decoder(Request).decode(sys.stdin.buffer.readline())
     _send(_handle_request(order))
@@ -104,7 +108,7 @@ def _connect(directory: str, key_pem: str, ca_file: str) -> client.ClientV2:
     key = JWKEC.load(key_pem.encode())
     net = _Network(key, alg=ES256, user_agent=f"cube/{cube.__version__}", timeout=REQUEST_TIMEOUT_S)
     if ca_file:
-        # the requests library also accepts a file path here
+        # the requests library accepts a CA file path here as well as a boolean
         net.verify_ssl = ca_file  # type: ignore[assignment]
     return client.ClientV2(client.ClientV2.get_directory(directory, net), net)
 
@@ -136,7 +140,10 @@ def _send(message: ProcessMessage) -> None:
 
 
 def _send_and_wait(message: ProcessMessage) -> None:
-    """Send a message and wait until the cluster has stored it. Exit if the agent has exited."""
+    """Send a message to the agent and wait until the cluster has stored its data.
+
+    Exit if the agent is no longer running.
+    """
     _send(message)
     if not sys.stdin.buffer.readline():
         sys.exit(1)

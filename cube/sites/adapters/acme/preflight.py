@@ -1,4 +1,4 @@
-"""Check that a host name reaches this cluster, with the same HTTP request that an authority makes.
+"""Check that a host name reaches this cluster, with the HTTP request an ACME server sends.
 
 This implements `NameChecker` from cube.sites.core.acme_interface.
 """
@@ -13,9 +13,9 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 
 from cube.sites.core.acme_interface import NAME_CHECK_TIMEOUT_S, NameCheckResult
 
-PORT = 80  # the only port that authorities use for validation
+PORT = 80  # the only port that certificate authorities use for HTTP validation
 PATH = "/.well-known/acme-challenge/"
-ADDRESSES_MAX = 8  # addresses checked per name
+ADDRESSES_MAX = 8  # maximum number of addresses checked per host name
 REDIRECTS_MAX = 10  # same limit as Let's Encrypt
 ANSWER_BYTES_MAX = 4096
 _TIMEOUT_S = NAME_CHECK_TIMEOUT_S - 5
@@ -38,7 +38,7 @@ class HttpNameChecker:
         checks = [self._check_address(name, address, token, answer) for address in addresses]
         found = await asyncio.gather(*checks)
         failures = [result for result in found if not result.leads_here]
-        # A wrong response is more informative than no response, so prefer it.
+        # Report a wrong response in preference to a missing one, because it is more informative.
         return next((result for result in failures if result.is_answered), (*failures, found[0])[0])
 
     async def _check_address(

@@ -142,7 +142,9 @@ async def test_leader_handles_join_heartbeat_and_bootstrap_requests() -> None:
         await api.problem("POST", "/v1/internal/heartbeat", 422, json={"node": "n9"})
 
 
-async def test_follower_rejects_joins_and_heartbeats_with_the_leaders_address_if_known() -> None:
+async def test_follower_rejects_joins_and_heartbeats_and_returns_the_leader_address_if_known() -> (
+    None
+):
     async with served() as api:
         api.cluster.leader, api.peers.leads = "n2", False
         for path, body in (

@@ -13,7 +13,7 @@ Json = Any
 
 
 def settle(world: Machine, version: int, status: DeploymentStatus, message: str = "") -> None:
-    """Set the deployment's status as the leader would."""
+    """Set the deployment's status in the same way as the leader would."""
     job = world.state.job_named("shop")
     assert job is not None
     verdict = DeploymentStep(job.id, version, status, message)
@@ -49,7 +49,7 @@ async def test_deployments_can_be_fetched_and_listed_with_their_task_counts() ->
         assert [item["id"] for item in rest["items"]] == ["shop.v2"]
 
 
-async def test_latest_filter_lists_only_the_newest_deployment_of_each_job() -> None:
+async def test_filtering_by_latest_returns_only_the_newest_deployment_of_each_job() -> None:
     async with served() as api:
         for name in ("a", "b"):
             api.world.submit(job_spec(name, web={"count": 2}))

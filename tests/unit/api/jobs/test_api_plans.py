@@ -67,7 +67,8 @@ async def test_job_plan_counts_created_stopped_updated_and_replaced_tasks_separa
     async with served(world) as api:
         found = await planned(api, render(job_spec("shop", "service", **after)))
         zero = {"create": 0, "stop": 0, "update_in_place": 0, "replace": 0, "unplaced": 0}
-        # `old` keeps running, because the new job version is not healthy until `new` is running
+        # the `old` group keeps running, because the new job version is not healthy until the `new`
+        # group is running
         assert found["groups"] == {
             "web": zero | {"create": 1, "replace": 2},
             "db": zero | {"stop": 1, "update_in_place": 1},
@@ -89,7 +90,7 @@ async def test_job_plan_counts_created_stopped_updated_and_replaced_tasks_separa
         ]  # fmt: skip
 
 
-async def test_plan_for_an_identical_job_changes_nothing_unless_the_job_is_stopped() -> None:
+async def test_plan_for_an_identical_job_shows_no_changes_unless_the_job_is_stopped() -> None:
     world = World()
     spec = job_spec("shop")
     world.running(spec)
@@ -136,7 +137,7 @@ async def test_job_plan_returns_503_when_the_node_has_not_reached_the_requested_
 
 
 @pytest.mark.parametrize("action", ["drain", "lose"])
-async def test_node_plan_shows_whether_tasks_fit_elsewhere_after_a_drain_or_loss(
+async def test_node_plan_shows_whether_tasks_fit_elsewhere_after_the_node_is_drained_or_lost(
     action: str,
 ) -> None:
     world = World()

@@ -14,7 +14,7 @@ from tests.unit.sites.test_certificate_orders import DAY, SHOP, WWW, cert, state
 Json = Any
 
 
-def test_ingress_host_status_shows_certificate_expiry_or_why_the_certificate_is_pending() -> None:
+def test_ingress_site_status_shows_when_the_certificate_expires_or_why_it_is_pending() -> None:
     known = state(
         cert(SHOP, "valid", until_ms=NOW + DAY),
         cert(WWW, "waiting", message="it has no address"),
@@ -28,7 +28,7 @@ def test_ingress_host_status_shows_certificate_expiry_or_why_the_certificate_is_
     )
 
 
-async def test_service_shows_its_target_and_published_ports() -> None:
+async def test_service_shows_its_target_ports_and_published_ports() -> None:
     ports = {"http": {"target": 80, "publish": 8080}}
     async with served() as api:
         api.world.submit(job_spec(web={"ports": ports}))

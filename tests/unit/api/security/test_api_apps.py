@@ -57,7 +57,9 @@ async def test_app_token_cannot_read_jobs_of_another_application() -> None:
 @pytest.mark.parametrize(
     "path", ["jobs/shop/logs?follow=1", "tasks/shop.web.0/logs?follow=1", "tasks/shop.web.0/exec"]
 )
-async def test_stream_of_app_token_ends_when_the_job_is_released(path: str, where: str) -> None:
+async def test_stream_opened_with_an_app_token_ends_when_the_job_is_removed_from_the_application(
+    path: str, where: str
+) -> None:
     async with guarded() as api, guarded("n2", api.world) as other:
         key = token_issuer(api.world).token_key(SECRET)
         role = TokenRole.DEPLOYER

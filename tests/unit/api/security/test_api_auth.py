@@ -51,7 +51,7 @@ ALLOWED_ROLES = {
     "garbage": {Role.OPEN},
     "removed node": {Role.OPEN},
     "another cluster's node": {Role.OPEN},
-    # To act for a user, a node needs a signed ticket for that request (see
+    # To act on behalf of a user, a node needs a signed ticket for that request (see
     # test_request_forwarding.py). Sending the user's token gives the node no extra rights.
     "node for an operator": READS | {Role.NODE},
     "node for a viewer": READS | {Role.NODE},
@@ -142,7 +142,9 @@ def test_authorization_test_cases_cover_every_kind_of_caller_and_every_role() ->
     assert set(ALLOWED_ROLES) == set(HEADERS_BY_IDENTITY)
 
 
-async def test_node_that_is_catching_up_answers_unknown_tokens_with_503(guarded: Served) -> None:
+async def test_node_that_is_catching_up_responds_to_unknown_tokens_with_status_503(
+    guarded: Served,
+) -> None:
     """The node may not have seen the token yet, and a 401 would make the client give up permanently."""
     guarded.cluster.not_joined = "this node is catching up"
     for sent in (bearer("0000000e"), bearer(IDS["operator"], b"x" * 32)):
@@ -195,12 +197,14 @@ async def test_token_in_a_query_string_or_cookie_is_ignored(guarded: Served) -> 
         assert response.status == 401
 
 
-async def test_slow_node_clock_does_not_extend_a_tokens_lifetime(guarded: Served) -> None:
+async def test_slow_node_clock_does_not_extend_the_lifetime_of_a_token(guarded: Served) -> None:
     guarded.clock.wall_ms = 0
     await guarded.get("/v1/nodes", 401, **bearer(IDS["expired"]))
 
 
-async def test_api_without_tokens_is_open_except_to_cross_site_browser_requests() -> None:
+async def test_api_with_tokens_disabled_accepts_all_requests_except_cross_site_browser_requests() -> (
+    None
+):
     async with served() as found:
         await found.get("/v1/raft")
         async with found.client.post("/v1/jobs/validate", data=b"") as response:
@@ -291,7 +295,7 @@ def test_origin_header_is_accepted_only_when_it_matches_the_host(
         assert found.value.status == 403
 
 
-def test_missing_host_header_is_allowed_but_duplicate_is_rejected() -> None:
+def test_missing_host_header_is_allowed_but_duplicate_host_header_is_rejected() -> None:
     check_browser(CIMultiDict(), OWN_HOSTS)
     with pytest.raises(Problem):
         check_browser(CIMultiDict([("Host", "localhost"), ("Host", "evil.example")]), OWN_HOSTS)

@@ -97,7 +97,7 @@ async def test_ca_rotation_rejects_a_multiline_reason(api: Served) -> None:
     assert api.world.state.trust.rotation is None
 
 
-async def test_revoking_all_tokens_spares_only_the_token_of_the_caller(
+async def test_revoking_all_tokens_keeps_only_the_token_of_the_caller(
     api: Served,
 ) -> None:
     await call(api, "POST", "/v1/cluster/revoke-tokens", 200, {})

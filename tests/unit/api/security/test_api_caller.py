@@ -22,7 +22,7 @@ Json = Any
 
 
 @pytest.mark.parametrize("role", TokenRole)
-async def test_status_reports_the_role_and_description_of_the_callers_token(
+async def test_status_reports_the_role_and_description_of_the_token_used_by_the_caller(
     role: TokenRole,
 ) -> None:
     async with served(access=Access(tokens=True, node_of=node_of)) as api:
@@ -33,7 +33,9 @@ async def test_status_reports_the_role_and_description_of_the_callers_token(
         assert found["caller"] == {"name": "ana", "role": role.value, "actor": actor}
 
 
-async def test_status_shows_viewer_role_for_nodes_and_operator_role_when_auth_is_disabled() -> None:
+async def test_status_reports_the_viewer_role_for_nodes_and_the_operator_role_if_auth_is_disabled() -> (
+    None
+):
     async with served(access=Access(tokens=True, node_of=node_of)) as api:
         found: Json = await api.get("/v1/status", 200, **{NODE_HEADER: "some-node"})
         assert found["caller"] == {"name": "", "role": "viewer", "actor": "node:some-node"}

@@ -55,7 +55,7 @@ async def request_from(
         return response.status, response.headers.get("Access-Control-Allow-Origin")
 
 
-async def test_dashboard_of_another_node_may_make_cross_origin_requests() -> None:
+async def test_dashboard_served_by_another_node_may_make_cross_origin_requests() -> None:
     async with served() as api:
         other = "http://127.0.0.1:7702"
         assert await request_from(api, other) == (200, other)
@@ -73,7 +73,7 @@ async def test_dashboard_of_another_node_may_make_cross_origin_requests() -> Non
             assert {one for one in response.headers if one.startswith("X-Cube-")} <= set(exposed)
 
 
-async def test_cross_origin_dashboard_needs_a_token_and_can_read_the_401() -> None:
+async def test_cross_origin_dashboard_needs_a_token_and_can_read_the_401_response() -> None:
     async with served(access=GUARDED) as api:
         other = "http://127.0.0.1:7702"
         assert await request_from(api, other) == (401, other)
@@ -101,9 +101,9 @@ def test_cors_origin_is_trusted_only_while_it_is_the_address_of_a_cluster_node()
     origin, other = "http://127.0.0.1:7702", world.state.node_names["n2"]
     guarded = pages(world, later_ms=DEAD_NODE_ORIGIN_GRACE_MS)
     world.do(c.SetNodeStatus(TERM, other, NodeStatus.DOWN))
-    # The dashboard of a dead node must be able to fail over to other nodes, so its origin stays
-    # trusted. Another program may later listen at that address, so the trust must expire if tokens
-    # are disabled.
+    # A dashboard served by a dead node must be able to fail over to other nodes, so its origin
+    # stays trusted. If tokens are disabled, this trust must expire, because another program may
+    # later listen at that address.
     assert guarded.has(origin) and pages(world, tokens=False).has(origin)
     assert not pages(world, tokens=False, later_ms=DEAD_NODE_ORIGIN_GRACE_MS).has(origin)
     world.do(c.RemoveNode(other))

@@ -54,7 +54,7 @@ async def test_sign_in_code_is_empty_when_authentication_is_disabled() -> None:
         assert await post(api, "/v1/sign-in/codes") == (200, {"code": "", "expires_in": 0})
 
 
-def test_oldest_unused_sign_in_code_is_dropped_at_the_limit() -> None:
+def test_oldest_unused_sign_in_code_is_dropped_when_the_limit_is_reached() -> None:
     codes = SignInCodes()
     created = [codes.make(f"t{number}", 0) for number in range(CODES_MAX + 1)]
     assert codes.take(created[0], 0) is None

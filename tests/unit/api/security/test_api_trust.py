@@ -88,7 +88,10 @@ async def test_token_created_with_a_lifetime_has_an_expiry_time(api: Served) -> 
 async def test_creating_a_token_twice_with_the_same_idempotency_key_returns_the_same_secret(
     api: Served,
 ) -> None:
-    """Otherwise, a client that retries after an unknown outcome would receive an invalid token."""
+    """A client may retry a request whose outcome is unknown.
+
+    If the retry returned a different secret, the client would receive an invalid token.
+    """
     body = {"role": "deployer"}
     first = await post(api, "/v1/tokens", body, "key-1")
     again = await post(api, "/v1/tokens", body, "key-1")
@@ -156,7 +159,7 @@ async def test_join_tokens_can_be_created_listed_and_removed(api: Served) -> Non
         assert response.status == 404
 
 
-async def test_join_token_rotation_replaces_all_join_tokens_with_the_new_one(
+async def test_join_token_rotation_replaces_all_join_tokens_with_one_new_token(
     api: Served,
 ) -> None:
     await post(api, "/v1/cluster/join-tokens", {})
@@ -188,7 +191,7 @@ async def test_invalid_join_token_request_is_rejected_and_changes_nothing(
     assert api.world.state.trust.join_tokens == ()
 
 
-async def test_key_rotation_stores_the_new_gossip_key_encrypted(api: Served) -> None:
+async def test_key_rotation_stores_the_new_gossip_key_in_encrypted_form(api: Served) -> None:
     _, changed = await post(api, "/v1/cluster/rotate-keys")
     new = api.world.state.trust.gossip_keys[-1]
     assert new.id == changed["key"]

@@ -69,7 +69,7 @@ def test_every_write_route_has_an_audit_action() -> None:
 async def test_retried_write_produces_one_audit_event() -> None:
     async with guarded() as (api, notes):
         api.world.running(job_spec())
-        for _ in range(2):  # a client that lost the response retries
+        for _ in range(2):  # the client retries because it never received the response
             async with api.client.post(
                 "/v1/jobs/shop/scale",
                 json={"group": "web", "count": 2},
@@ -131,7 +131,10 @@ async def test_command_rejected_by_state_machine_is_audited_through_raft_log() -
 async def test_command_that_never_reaches_raft_log_is_audited_by_the_node(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The command is rejected before it is logged, as when a node is too old to support it."""
+    """The command is rejected before it is written to the Raft log.
+
+    This happens, for example, when a node is too old to support the command.
+    """
 
     async def reject(*_: object, **__: object) -> Proposed:
         return Proposed(Rejected(RejectReason.REFUSED, "n3 runs an older version"), 0)
@@ -161,7 +164,7 @@ async def test_successful_write_is_logged_locally_when_its_audit_record_is_rate_
     assert len(write_lines) == 1 and "outcome=done" in write_lines[0]
 
 
-async def test_requests_rejected_before_raft_log_are_audited_by_the_node() -> None:
+async def test_requests_rejected_before_reaching_the_raft_log_are_audited_by_the_node() -> None:
     async with guarded() as (api, notes):
         requests: list[tuple[str, dict[str, str], bytes | None, int]] = [
             ("/v1/jobs/shop/stop", VIEWER, None, 403),
@@ -206,7 +209,7 @@ async def test_task_signal_is_audited_only_by_the_node_that_received_it() -> Non
         assert [(note.action, note.outcome) for note in notes] == [("signal task", "done")]
 
 
-async def test_forged_forwarded_header_does_not_bypass_auditing() -> None:
+async def test_forged_forwarding_header_does_not_bypass_auditing() -> None:
     async with served() as api:  # With --insecure, any client that claims to be a node is trusted.
         notes: list[AuditNote] = []
         api.shared.note = lambda note: bool(notes.append(note))  # type: ignore[func-returns-value]

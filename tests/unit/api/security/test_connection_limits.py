@@ -18,11 +18,11 @@ BOUNDS = Bounds(total=8, strangers=4, per_address=2, tight=2)
 
 
 def limits(strangers: str = "", known: str = "", resting: str = "") -> ConnectionLimits:
-    """Return a ConnectionLimits with one open connection for each letter in the arguments.
+    """Return a ConnectionLimits with one open connection per letter in `known` and `strangers`.
 
-    Each letter in `known` is an authenticated caller, and each letter in `strangers` is the address
-    of an unauthenticated client. Connections are numbered from 0, and `resting` lists the numbers
-    of the idle connections.
+    Each letter in `known` stands for an authenticated caller, and each letter in `strangers` stands
+    for the address of an unauthenticated client. Connections are numbered from 0, and `resting`
+    lists the numbers of the idle connections.
     """
     tracker = ConnectionLimits(BOUNDS)
     for number, caller in enumerate(known):
@@ -43,7 +43,8 @@ def limits(strangers: str = "", known: str = "", resting: str = "") -> Connectio
         ("aa", "", "", "a", 0),  # an address is at its limit: evict its oldest connection
         ("baa", "", "", "a", 1),
         ("aa", "", "", "b", None),  # other addresses are unaffected
-        # too many unauthenticated connections: evict one from the busiest address
+        # too many unauthenticated connections: evict a connection from the address that has the
+        # most
         ("aabb", "", "", "c", 0),
         ("abbc", "", "", "d", 1),
         # the total limit is reached: evict the busiest caller's oldest connection
@@ -54,7 +55,7 @@ def limits(strangers: str = "", known: str = "", resting: str = "") -> Connectio
         ("", "stuvwxyz", "0", "a", 99),
     ],
 )
-def test_opening_connection_at_a_limit_evicts_the_expected_connection(
+def test_opening_a_connection_when_a_limit_is_reached_evicts_the_expected_connection(
     strangers: str, known: str, resting: str, comes_from: str, leaves: int | None
 ) -> None:
     assert limits(strangers, known, resting).opened(99, comes_from) == leaves
@@ -81,7 +82,10 @@ def test_connection_count_does_not_grow_when_file_descriptors_run_low() -> None:
 
 
 def test_a_few_connections_are_still_accepted_when_file_descriptors_run_low() -> None:
-    """Raft connections or starting tasks can use up file descriptors, so a few are reserved for the API."""
+    """A few file descriptors are reserved for the API.
+
+    Otherwise, Raft connections and tasks that are starting could use up all of them.
+    """
     tracker = limits()
     for number in range(BOUNDS.tight):
         assert tracker.opened(number, f"known-{number}", is_tight=True) is None
@@ -120,7 +124,8 @@ def test_connections_use_at_most_half_of_the_file_descriptor_limit(
 @pytest.mark.parametrize(
     ("one", "other", "are_same"),
     [
-        ("127.0.0.1", "127.9.9.9", True),  # a local client can use 16 million addresses
+        # a local client can use any of 16 million loopback addresses
+        ("127.0.0.1", "127.9.9.9", True),
         ("127.0.0.1", "::1", True),
         ("10.0.0.1", "::ffff:10.0.0.1", True),
         ("10.0.0.1", "10.0.0.2", False),
@@ -130,7 +135,7 @@ def test_connections_use_at_most_half_of_the_file_descriptor_limit(
         ("", "10.0.0.1", False),
     ],
 )
-def test_ip_addresses_that_one_client_can_control_share_a_connection_limit(
+def test_ip_addresses_that_a_single_client_could_control_share_one_connection_limit(
     one: str, other: str, are_same: bool
 ) -> None:
     assert (address_key(one) == address_key(other)) is are_same

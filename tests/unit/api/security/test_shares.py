@@ -15,7 +15,8 @@ from tests.support.builders import World, job_spec
 from tests.unit.api.passing import create_token, forwarding_access
 from tests.unit.api.security.test_api_auth import IDS, bearer
 
-# concurrent streams; one token may use 8, and the last free stream is reserved for operators
+# Maximum number of concurrent streams. One token may use 8 of them, and the last free stream is
+# reserved for operators.
 CAPACITY = 16
 OTHER_VIEWER_ID = "0000001a"  # a second viewer token
 

@@ -151,7 +151,7 @@ def given_up(world: World) -> None:
 Case = tuple[JobSpec, Callable[[World], None], str, tuple[int, ...], list[str]]
 BOTH = ["shop.web.0", "shop.web.1"]
 CASES: list[Case] = [
-    # count, running, healthy, pending, failed, completed
+    # The numbers are the slot counts: total, running, healthy, pending, failed and completed.
     (service(), nothing, "pending", (2, 0, 0, 2, 0, 0), BOTH),
     (service(), one_placed, "pending", (2, 0, 0, 2, 0, 0), BOTH[1:]),
     (service(), all_running, "running", (2, 2, 2, 0, 0, 0), []),

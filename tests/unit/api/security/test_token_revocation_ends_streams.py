@@ -39,7 +39,7 @@ def expire(api: Served) -> None:
 def demote(api: Served) -> None:
     """Replace the operator token with a viewer token that has the same id.
 
-    A real token's role never changes, but this exercises the role check.
+    A real token's role never changes, but changing the role here exercises the role check.
     """
     remove(api)
     api.world.do(create_token(TokenRole.VIEWER, SECRET, IDS["operator"]))
@@ -117,7 +117,7 @@ async def test_snapshot_download_is_aborted_when_token_is_removed_or_demoted(
 
     def encoded(*given: Any, **named: Any) -> Any:
         header, pieces = whole(*given, **named)
-        # more than the socket buffers hold
+        # more data than the socket buffers can hold
         return header, pieces + [bytes(raft_snapshot.PIECE_BYTES)] * 1_000
 
     monkeypatch.setattr(raft_snapshot, "encoded", encoded)

@@ -55,7 +55,7 @@ async def test_task_on_an_unreachable_node_is_returned_without_check_results() -
         assert found["checks"][0] == silent
 
 
-async def test_task_on_node_with_older_release_is_returned_without_check_results() -> None:
+async def test_task_on_a_node_running_an_older_release_is_returned_without_check_results() -> None:
     async def reply(_: web.Request) -> web.Response:
         return web.json_response({"state": "running"})
 
@@ -82,7 +82,9 @@ async def test_task_that_is_not_running_lists_its_checks_without_results() -> No
         assert found["checks"][0] == UP | {"target": "GET :80/healthz"}
 
 
-async def test_task_details_include_the_result_of_the_images_docker_healthcheck() -> None:
+async def test_task_details_include_the_result_of_the_docker_healthcheck_defined_by_the_image() -> (
+    None
+):
     async with served() as api:
         [task] = api.world.running(job_spec())
         found: Json = await api.get(f"/v1/tasks/{task.id}")

@@ -1,4 +1,4 @@
-"""Tests for exec sessions over a WebSocket: local, forwarded to another node, and rejected."""
+"""Tests for local, forwarded and rejected exec sessions over a WebSocket."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ async def test_exec_returns_output_and_exit_code_through_any_node() -> None:
         assert {actor for _, actor, _ in second.local_tasks.sessions} == {"anonymous"}
 
 
-async def test_exec_forwards_input_eof_and_terminal_size_to_the_command() -> None:
+async def test_exec_forwards_input_and_eof_and_terminal_size_to_the_command() -> None:
     async with two_nodes() as (first, _):
         [task] = first.world.running(job_spec(), "n2")
         async with command(first, task.id, "copy") as socket:
@@ -189,7 +189,7 @@ async def test_exec_on_a_missing_or_stopped_task_fails_before_the_websocket_upgr
             await api.problem("GET", f"/v1/tasks/{name}/exec", status, headers=headers)
 
 
-async def test_exec_rejected_by_the_driver_reports_the_drivers_reason() -> None:
+async def test_exec_rejected_by_the_driver_reports_the_reason_given_by_the_driver() -> None:
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec(), "n2")
         for code, shown in (
@@ -202,7 +202,9 @@ async def test_exec_rejected_by_the_driver_reports_the_drivers_reason() -> None:
             assert (received["problem"]["code"], received["problem"]["detail"]) == (shown, "no")
 
 
-async def test_exec_on_unreachable_node_fails_before_websocket_upgrade_and_names_node() -> None:
+async def test_exec_on_an_unreachable_node_fails_before_the_websocket_upgrade_and_names_the_node() -> (
+    None
+):
     async with served() as api:
         [task] = api.world.running(job_spec(), "n2")
         headers = {"Upgrade": "websocket"}
@@ -210,8 +212,8 @@ async def test_exec_on_unreachable_node_fails_before_websocket_upgrade_and_names
         assert problem["code"] == "node_unreachable" and "node n2" in str(problem["detail"])
 
 
-async def test_forwarded_exec_returns_the_remote_nodes_rejection() -> None:
-    """Reporting the node as unreachable would send the user looking for a network fault."""
+async def test_forwarded_exec_returns_the_rejection_from_the_remote_node() -> None:
+    """Reporting the node as unreachable would mislead the user into looking for a network fault."""
     world = World()
     crowded = msgspec.structs.replace(SETTINGS, streams_max=0)
     async with served(world, "n1") as first, served(world, "n2", settings=crowded) as second:
@@ -228,7 +230,7 @@ async def test_forwarded_exec_returns_the_remote_nodes_rejection() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "%", "%FF", "{}", '{"code":"none","detail":""}', "[" * 9_000])
-def test_malformed_error_details_header_decodes_to_none(text: str) -> None:
+def test_malformed_header_with_error_details_is_decoded_as_none(text: str) -> None:
     assert decode_problem_header(text) is None
 
 

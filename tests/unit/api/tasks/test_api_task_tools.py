@@ -99,7 +99,7 @@ async def test_repeated_task_restart_requests_are_recorded_only_once() -> None:
         assert api.world.state.tasks[task.id].restart_after == 2
 
 
-async def test_signal_request_is_forwarded_with_the_deployers_identity() -> None:
+async def test_signal_request_is_forwarded_with_the_identity_of_the_deployer() -> None:
     world, access = World(), forwarding_access()
     async with (
         served(world, "n1", access=access) as first,
@@ -148,7 +148,7 @@ async def test_task_and_node_stats_can_be_read_through_any_node() -> None:
         assert first.local_tasks.stats_asked == 0
 
 
-async def test_top_command_computes_cpu_usage_from_two_samples(
+async def test_cube_top_computes_cpu_usage_from_two_samples(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("cube.cli.commands.tasks.top.SAMPLE_S", 0.01)
@@ -171,14 +171,14 @@ def row(name: str, cpu: float | None = 0.0, memory_bytes: int = 0) -> Row:
     return Row(name, name, "n", cpu, memory_bytes, None, 1)
 
 
-def test_top_command_sorts_by_descending_usage_and_treats_unknown_as_zero() -> None:
+def test_cube_top_sorts_by_descending_usage_and_treats_unknown_usage_as_zero() -> None:
     rows = [row("a", cpu=None), row("b", cpu=2.0, memory_bytes=1), row("c", memory_bytes=9)]
     assert [r.task for r in sorted_rows(rows, "cpu")] == ["b", "a", "c"]
     assert [r.task for r in sorted_rows(rows, "memory")] == ["c", "b", "a"]
     assert [r.task for r in sorted_rows(rows, "name")] == ["a", "b", "c"]
 
 
-async def test_top_command_exits_on_q_or_sigint_and_restores_the_terminal() -> None:
+async def test_cube_top_exits_on_the_q_key_or_sigint_and_restores_the_terminal() -> None:
     async with two_nodes() as (first, _):
         first.world.running(job_spec(), "n2")
         arguments = [sys.executable, "-m", "cube", "--addr", first.address, "top"]
@@ -203,8 +203,9 @@ async def test_top_command_exits_on_q_or_sigint_and_restores_the_terminal() -> N
 
 
 async def test_request_for_a_task_that_just_exited_returns_409_not_502() -> None:
-    """The cluster state still shows the task as running. The response must be the same as it will
-    be once the exit is recorded.
+    """The cluster state still shows the task as running.
+
+    The response must be the same before and after the task's exit is recorded.
     """
     async with served() as api:
         [task] = api.world.running(job_spec())

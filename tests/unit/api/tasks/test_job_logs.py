@@ -223,7 +223,7 @@ async def test_following_logs_until_job_ends_does_not_wait_for_a_node_that_is_do
         assert "is down" in line.text
 
 
-async def test_following_logs_yields_history_heartbeats_and_new_lines() -> None:
+async def test_following_logs_yields_past_lines_then_heartbeats_and_new_lines() -> None:
     async with served() as api:
         api.world.running(job_spec())
         api.local_tasks.chunks = [chunk(1, "old\n"), chunk(2, "not who")]
@@ -292,17 +292,18 @@ async def test_log_stream_does_not_rescan_tasks_on_status_updates(
             for number in range(1, 6):
                 await until(lambda: passes > number)  # noqa: B023 - awaited here
                 api.world.report(task, TaskState.RUNNING, message=f"{number}")
-            assert scans == 2  # one scan for the history and one for tasks added since
+            # one scan for the past log lines, and one scan for tasks that were added afterwards
+            assert scans == 2
 
 
-async def test_engine_failure_is_reported_once_and_log_stream_continues() -> None:
+async def test_engine_failure_is_reported_once_and_the_log_stream_continues() -> None:
     async with two_nodes() as (first, second):
         await spread_tasks(first, second)
         first.local_tasks.failure = DriverFailed("engine_down", "docker hangs", transient=True)
         for api in (first, second):
             lines = await fetch_logs(api)
             notices = [(line.node, line.task, line.text) for line in lines if line.stream == "cube"]
-            assert notices == [("n1", "", "docker hangs")]  # one line for both tasks
+            assert notices == [("n1", "", "docker hangs")]  # a single notice covers both tasks
             assert [line.text for line in lines if line.task] == ["0.2", "1.2", "2.2"]
         async with following(first, "?follow=1&tail=0") as stream:
             assert await stream.texts(1) == ["docker hangs"]
@@ -350,7 +351,7 @@ async def test_job_logs_report_when_tasks_are_omitted_because_of_the_task_limit(
 
 
 async def test_slow_reader_applies_backpressure_to_log_sources() -> None:
-    """Separate tests cover the limit on how much is read ahead of the client."""
+    """Separate tests cover the limit on how far the server reads ahead of the client."""
     read = 0
 
     async def source(_: LogQuery) -> AsyncGenerator[Batch, None]:
@@ -364,7 +365,7 @@ async def test_slow_reader_applies_backpressure_to_log_sources() -> None:
     for name in "abc":
         sources.add(name, "n1", source, LogQuery(("stdout",), 10, 0, follow=True))
     assert [lines async for lines in sources.past(10)] == []
-    assert read == 0  # sources resume only after the history has been sent
+    assert read == 0  # log sources resume reading only after the past lines have been sent
     sources.go_on()
     taken = 0
     for _ in range(5):
@@ -457,7 +458,8 @@ async def test_unresponsive_node_is_reported_without_delaying_other_logs(
             assert await stream.texts(1) == ["here"]
             line = await stream.next()
             assert line is not None and line.node == "n2" and "no response within" in line.text
-            await until(lambda: request_count >= 3)  # the node is retried, but not reported again
+            # the request to the node is retried, but the failure is not reported again
+            await until(lambda: request_count >= 3)
             api.local_tasks.say(chunk(2, "more\n"))
             assert await stream.texts(1) == ["more"]
         is_over.set()
@@ -474,7 +476,10 @@ async def test_log_connections_to_other_nodes_are_limited() -> None:
 async def test_flood_of_short_lines_is_merged_in_small_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Each source holds one batch, and an empty line takes a hundred times its size in memory."""
+    """Each log source holds one batch of lines in memory.
+
+    An empty line takes up a hundred times as many bytes in memory as it does in the log.
+    """
     sizes, fresh = [], merge.Place.fresh
 
     def measure(place: merge.Place, lines: list[LogLine]) -> list[LogLine]:

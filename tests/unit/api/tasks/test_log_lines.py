@@ -90,7 +90,7 @@ def test_newest_log_lines_are_kept_in_time_order(said: list[tuple[str, int]], co
     assert newest.take() == merged[max(0, len(merged) - count) :]
 
 
-def test_full_log_buffer_drops_the_oldest_lines_but_keeps_node_down_messages(
+def test_full_log_buffer_drops_the_oldest_lines_but_keeps_notices_about_down_nodes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(log_lines, "HELD_BYTES_MAX", 3 * log_lines.memory_bytes(line(0, "x" * 100)))
@@ -119,7 +119,7 @@ def test_log_deduplication_remembers_a_limited_number_of_lines_with_the_same_tim
     assert 0 < len(lines) - len(place.fresh(lines)) <= 10_000
 
 
-def test_position_does_not_keep_the_text_of_lines() -> None:
+def test_log_position_does_not_keep_a_reference_to_the_line_text() -> None:
     place, text = Place(), "x".ljust(64 * 1024)
     references = sys.getrefcount(text)
     place.fresh([LogLine("t", "task", "id", "n1", "stdout", text)])

@@ -1,4 +1,4 @@
-"""Tests for the memory that a client can make the API hold when a task prints hostile output."""
+"""Tests that limit the API's memory usage when a client reads a task's hostile log output."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ from tests.support.waiting import until
 from tests.unit.api.tasks.test_job_logs import fetch_logs, following
 
 JOB, TASK = "/v1/jobs/shop/logs", "/v1/tasks/shop.web.0/logs"
-LONG_LINE = b"\x01" * (LINE_BYTES_MAX - 1) + b"\n"  # six times as large in JSON
+# this line is six times as large when encoded as JSON
+LONG_LINE = b"\x01" * (LINE_BYTES_MAX - 1) + b"\n"
 
 
 def run_tasks(api: Served, count: int, output: list[bytes]) -> None:
@@ -45,7 +46,7 @@ def run_tasks(api: Served, count: int, output: list[bytes]) -> None:
     ],
     ids=["last lines", "merged lines", "line across chunks", "timestamps"],
 )
-async def test_output_that_expands_in_the_response_is_produced_in_small_pieces(
+async def test_log_output_that_grows_when_encoded_is_sent_in_small_chunks(
     path: str, output: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sizes: list[int] = []
@@ -67,7 +68,7 @@ async def test_output_that_expands_in_the_response_is_produced_in_small_pieces(
     assert 0 < max(sizes) <= streams.AHEAD_BYTES_MAX
 
 
-def test_last_lines_with_wide_characters_stay_within_the_memory_limit() -> None:
+def test_log_tail_with_wide_characters_stays_within_the_memory_limit() -> None:
     newest = Newest(100)
     tracemalloc.start()
     try:
@@ -79,7 +80,7 @@ def test_last_lines_with_wide_characters_stay_within_the_memory_limit() -> None:
     assert held_bytes <= HELD_BYTES_MAX
 
 
-async def test_source_of_long_live_lines_pauses_until_each_batch_is_taken() -> None:
+async def test_followed_log_source_with_long_lines_pauses_until_each_batch_is_consumed() -> None:
     read = 0
 
     async def source(_: LogQuery) -> AsyncGenerator[Batch, None]:
@@ -99,7 +100,7 @@ async def test_source_of_long_live_lines_pauses_until_each_batch_is_taken() -> N
     await sources.close()
 
 
-async def test_readers_of_all_requests_share_one_limit_and_release_their_slots() -> None:
+async def test_log_readers_share_one_limit_across_requests_and_release_their_slots() -> None:
     async with served(settings=msgspec.structs.replace(SETTINGS, streams_max=6)) as api:
         run_tasks(api, 3, [b"x\n"])
         async with following(api) as first, following(api) as second:
@@ -112,7 +113,7 @@ async def test_readers_of_all_requests_share_one_limit_and_release_their_slots()
         assert len(await fetch_logs(api)) == 3
 
 
-async def test_reader_keeps_its_slot_until_a_last_line_without_a_newline_is_sent(
+async def test_log_reader_keeps_its_slot_until_an_unterminated_final_line_is_sent(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     taken: list[int] = []
@@ -127,7 +128,7 @@ async def test_reader_keeps_its_slot_until_a_last_line_without_a_newline_is_sent
     assert taken == [3, 3, 3]
 
 
-async def test_request_for_many_last_lines_gets_fewer_and_a_notice_if_no_slot_is_free() -> None:
+async def test_large_log_tail_is_shortened_with_a_notice_when_too_many_tails_are_open() -> None:
     async with served() as api:
         run_tasks(api, 1, [LONG_LINE] * 10)
         assert len(await fetch_logs(api)) == 10

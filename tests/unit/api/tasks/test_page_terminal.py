@@ -38,8 +38,10 @@ async def say(api: Served, task: str, protocols: tuple[str, ...]) -> tuple[str |
 async def test_token_in_websocket_subprotocol_authenticates_the_caller(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """The token must work for local tasks and for tasks on other nodes, which receive a forwarding
-    ticket instead. The token must never be echoed or logged.
+    """The token must work for local tasks and for tasks on other nodes.
+
+    Other nodes receive a forwarding ticket instead of the token. The token must never be echoed or
+    logged.
     """
     caplog.set_level(logging.DEBUG)
     world, access = World(), forwarding_access()

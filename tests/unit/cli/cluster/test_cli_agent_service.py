@@ -76,7 +76,7 @@ def test_install_flags_are_converted_to_agent_config_settings() -> None:
         values_of({"label": ("ssd",)}, "")
 
 
-def test_systemd_unit_is_sandboxed_only_without_the_process_driver() -> None:
+def test_systemd_unit_is_sandboxed_only_when_the_process_driver_is_disabled() -> None:
     """Process tasks must have the same permissions as they would without Cube."""
     here = UnitSettings(program="/opt/my cube/100%")
     assert 'ExecStart="/opt/my cube/100%%" agent --config' in unit(here)
@@ -90,7 +90,7 @@ def test_systemd_unit_is_sandboxed_only_without_the_process_driver() -> None:
     assert "ExecStart=/usr/local/bin/cube agent" in for_all
 
 
-def test_unit_for_non_root_user_runs_setup_steps_as_root() -> None:
+def test_systemd_unit_for_a_non_root_user_runs_its_setup_steps_as_root() -> None:
     other = unit(UnitSettings(program="/x", user="cube", groups=("docker",), data_dir="/srv/a b"))
     assert "User=cube\nSupplementaryGroups=docker\n" in other
     # This step unpacks a new release as root. HOME is unset, because root would otherwise run
@@ -199,7 +199,8 @@ def test_systemd_service_uses_a_version_independent_path_to_the_cube_executable(
     monkeypatch.setattr(sys, "argv", ["/opt/cube/0.2-1f/lib/cube/__main__.py"])
     monkeypatch.setattr(sys, "executable", str(typed.with_name("python")))
     assert host.find_program() == str(typed)
-    monkeypatch.setenv(host.PROGRAM, "/usr/local/bin/cube")  # the self-extracting executable
+    # the path of Cube's self-extracting executable
+    monkeypatch.setenv(host.PROGRAM, "/usr/local/bin/cube")
     assert host.find_program() == "/usr/local/bin/cube"
     monkeypatch.delenv(host.PROGRAM)
     monkeypatch.setattr(sys, "executable", "/opt/cube/0.2-1f/bin/cube-python")

@@ -171,7 +171,7 @@ async def test_registry_hides_images_and_blobs_of_other_applications(api: Served
                 assert "MANIFEST_BLOB_UNKNOWN" in await response.text()
 
 
-def test_application_docs_show_cube_run_with_the_build_flag() -> None:
+def test_application_guide_shows_the_run_command_with_the_build_flag() -> None:
     # Without --build, the first run fails and later runs deploy the old image.
     guide = (Path(__file__).parents[4] / "docs" / "applications.md").read_text()
     assert "cube run --build compose.yaml" in guide
@@ -199,7 +199,7 @@ async def as_operator(api: Served, line: str) -> Done:
     return await cube(api, line, CUBE_TOKEN=format_api_token(token))
 
 
-async def test_token_create_names_the_application_and_explains_the_default_role(
+async def test_creating_a_token_prints_its_application_and_explains_the_default_role(
     api: Served,
 ) -> None:
     viewer = await as_operator(api, "token create --app shop")
@@ -208,14 +208,16 @@ async def test_token_create_names_the_application_and_explains_the_default_role(
     assert "deployer of application shop" in deployer.err and "--role" not in deployer.err
 
 
-async def test_grant_warns_if_no_token_belongs_to_the_application(api: Served) -> None:
+async def test_grant_command_warns_if_no_token_belongs_to_the_application(api: Served) -> None:
     assert "warning" not in (await as_operator(api, "app grant shop port=80")).err
     misspelled = await as_operator(api, "app grant shpo port=80")
     assert misspelled.code == 0
     assert "warning: no token belongs to application shpo" in misspelled.err
 
 
-async def test_plan_suggests_a_grant_for_a_secret_that_the_token_cannot_set(api: Served) -> None:
+async def test_plan_command_suggests_granting_access_to_a_secret_that_the_token_cannot_set(
+    api: Served,
+) -> None:
     job = JOB + 'env = { A = { secret = "NAME" } }\n'
     foreign = await as_shop(api, "plan -", job.replace("NAME", "smtp"))
     assert "cube app grant shop secret=smtp" in foreign.err

@@ -40,7 +40,7 @@ def task_on(node: str | None, slot: int = 0, **changes: Any) -> TaskView:
 
 
 def cluster(*polls: list[TaskView], **answers: Any) -> FakeClient:
-    """Return a fake client that serves the given task lists in order and then repeats the last."""
+    """Return a fake client that serves the given task lists in order, repeating the last list."""
     left = list(polls)
 
     def tasks(job: str = "", node: str = "") -> list[TaskView]:
@@ -100,7 +100,9 @@ def test_drain_command_reports_tasks_blocked_by_a_rollout_instead_of_waiting(
     assert (watch.staying, watch.held) == (("j.g.0",), {"j": rollout})
 
 
-async def test_drain_command_reports_unplaceable_tasks_before_stopping_them() -> None:
+async def test_drain_command_reports_tasks_that_cannot_be_placed_elsewhere_before_stopping_them() -> (
+    None
+):
     world = World()
     world.running(job_spec("shop", web={"count": 2, "placement": {"max_per_node": 1}}))
     async with served(world) as api:

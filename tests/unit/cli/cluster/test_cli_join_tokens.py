@@ -91,7 +91,8 @@ async def test_invalid_join_token_options_are_rejected(api: Served, wrong: tuple
 async def test_api_token_can_be_read_from_a_file_or_stdin(api: Served, tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text(format_api_token(OPERATOR) + "\n")
-    viewer = ("--token", format_api_token(ApiToken("0000abcd", b"x" * 32)))  # wrong secret
+    # this token has the wrong secret
+    viewer = ("--token", format_api_token(ApiToken("0000abcd", b"x" * 32)))
     assert (await cube(api, *viewer, "token", "ls"))[0] == 6
     assert (await cube(api, "--token-file", str(file), "token", "ls"))[0] == 0
     good = format_api_token(OPERATOR) + "\n"

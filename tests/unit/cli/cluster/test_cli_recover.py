@@ -53,7 +53,7 @@ def answer(directory: Path, word: str) -> tuple[int, str]:
     while True:
         try:
             shown += os.read(master, 1 << 16)
-        except OSError:  # the other end is closed
+        except OSError:  # the other end of the terminal has been closed
             break
     os.close(master)
     return process.wait(timeout=60), shown.decode()

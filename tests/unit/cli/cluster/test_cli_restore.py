@@ -279,7 +279,7 @@ def test_restore_from_directory_picks_the_newest_intact_backup(tmp_path: Path) -
     assert (done.code, "has backups of several clusters" in done.err) == (2, True)
 
 
-def test_restore_fails_instead_of_using_older_backup_if_newest_needs_newer_release(
+def test_restore_fails_rather_than_use_an_older_backup_if_the_newest_requires_a_newer_release(
     tmp_path: Path,
 ) -> None:
     state = a_world().state
@@ -302,7 +302,8 @@ def test_forced_restore_moves_existing_data_aside(tmp_path: Path) -> None:
     assert done.code == 0, done.err
     (aside,) = directory.glob("before-restore-*")
     assert files(aside) == before
-    assert (directory / "tasks").is_dir()  # the new node stops any tasks still running there
+    # the restored node will stop any tasks that are still running in this directory
+    assert (directory / "tasks").is_dir()
     assert set(restored_state(directory)[1].job_names) == {"shop"}
 
 

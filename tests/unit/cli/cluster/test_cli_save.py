@@ -62,7 +62,7 @@ def test_saved_snapshot_matches_download_and_is_readable_only_by_owner(
         assert os.stat(file).st_mode & 0o777 == 0o600
         assert "1 job, 2 nodes, 3 tasks" in done.out
         assert "keys.json" in done.err
-        # An existing file is overwritten only on request.
+        # An existing file is overwritten only if the user explicitly asks for that.
         file.write_bytes(b"mine")
         done = save_to(file, address)
         assert done.code == 2

@@ -24,7 +24,9 @@ def secret(name: str, actor: str) -> StoredView:
 
 
 @pytest.mark.parametrize("replaces", [True, False])
-def test_advice_after_key_theft_lists_the_certificates_to_replace(replaces: bool) -> None:
+def test_advice_shown_after_a_key_is_stolen_lists_the_certificates_to_replace(
+    replaces: bool,
+) -> None:
     secrets = [secret("cert/a.example", "cube"), secret("cert/b.example", "token:0000000c")]
     text = "\n".join(next_steps(secrets, replaces_certificates=replaces))
     assert "these certificates: cert/a.example\n" in text

@@ -56,7 +56,9 @@ def build(
     return arguments, set((directory / "environment").read_text().splitlines())
 
 
-def test_build_secrets_do_not_override_dockers_own_environment(directory: Path) -> None:
+def test_build_secrets_do_not_override_the_environment_variables_of_docker_itself(
+    directory: Path,
+) -> None:
     """Otherwise an untrusted compose file could choose the programs and libraries that run locally."""
     arguments, environment = build(directory, {}, PATH="/evil", LD_AUDIT="/evil.so")
     assert not {"PATH=/evil", "LD_AUDIT=/evil.so"} & environment
@@ -78,7 +80,9 @@ def test_docker_build_is_prevented_from_running_git(
 
 
 @pytest.mark.parametrize("context", ["https://a/b.git#main", "git://a/b", "github.com/a/b"])
-def test_git_context_without_buildkit_is_rejected(directory: Path, context: str) -> None:
+def test_git_url_as_build_context_is_rejected_without_buildkit(
+    directory: Path, context: str
+) -> None:
     (directory / "bin/docker").write_text('#!/bin/sh\n[ "$1" != buildx ]\n')
     with pytest.raises(CommandError, match=r"build\.context: requires BuildKit"):
         build(directory, {"context": context})
@@ -92,7 +96,10 @@ def test_build_context_cannot_be_parsed_as_a_docker_option(directory: Path) -> N
 def test_build_attestations_are_disabled_by_default(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Attestations contain the build time, so every build would replace all tasks."""
+    """Attestations contain the build time, so every build would produce a new image.
+
+    That would cause all of the job's tasks to be replaced.
+    """
     _, environment = build(directory, {})
     assert "BUILDX_NO_DEFAULT_ATTESTATIONS=1" in environment
     monkeypatch.setenv("BUILDX_NO_DEFAULT_ATTESTATIONS", "0")
@@ -110,20 +117,22 @@ def test_build_suggests_renaming_an_image_whose_name_includes_a_registry(directo
 @pytest.mark.parametrize(
     "cache",
     [
-        "ghcr.io/me/web:latest",  # a bare name means a registry
+        # a plain image name means that the cache is exported to a registry
+        "ghcr.io/me/web:latest",
         "type=registry,ref=ghcr.io/me/web",
         "type=gha,url=https://example.org",
         "type=s3,bucket=a,access_key_id=b,secret_access_key=c",
         "type=azblob,account_url=https://example.org",
         "type=future",
         "ref=ghcr.io/me/web",
-        "type=local,dest=cache,TYPE=registry,ref=a",  # the last type wins
+        # if `type` is given more than once, the last value is used
+        "type=local,dest=cache,TYPE=registry,ref=a",
         'type=inline,"type=registry",ref=a',
         'type=registry,ref=a,"b=,type=local,"',
-        "ref=a\n,type=local",  # only the first line is parsed
+        "ref=a\n,type=local",  # only the first line of the value is parsed
     ],
 )
-def test_cache_export_that_leaves_the_machine_is_ignored_with_a_warning(
+def test_build_cache_export_to_a_remote_destination_is_ignored_with_a_warning(
     directory: Path, cache: str
 ) -> None:
     tree: dict[str, object] = {"cache_to": [cache, "type=inline", "type=local,dest=cache,mode=max"]}
@@ -134,17 +143,20 @@ def test_cache_export_that_leaves_the_machine_is_ignored_with_a_warning(
     assert any(line.startswith("services.web.build.cache_to: ") for line in warnings)
 
 
-def test_ignored_cache_export_does_not_require_buildkit(directory: Path) -> None:
+def test_build_cache_export_that_is_ignored_does_not_require_buildkit(directory: Path) -> None:
     (directory / "bin/docker").write_text(DOCKER.replace("|| exit 0", '|| exec [ "$1" != buildx ]'))
     arguments, _ = build(directory, {"cache_to": ["ghcr.io/me/web"]})
     assert "--cache-to" not in arguments
 
 
 @pytest.mark.parametrize("path", [".:{bin}", ":{bin}", "project/..:{bin}", "{bin}:", ".", ""])
-def test_relative_path_entry_does_not_run_a_program_from_the_project(
+def test_relative_entry_in_the_path_variable_does_not_cause_a_project_file_to_be_executed(
     directory: Path, path: str
 ) -> None:
-    """The command is replaced, to cover every program that Cube or docker looks up in PATH."""
+    """The test replaces the CLI command with a shell that looks up a program in PATH.
+
+    The shell stands in for every program lookup that Cube or docker performs.
+    """
     (directory / "project").mkdir()
     (directory / "planted").write_text("#!/bin/sh\necho planted\n")
     (directory / "planted").chmod(0o755)

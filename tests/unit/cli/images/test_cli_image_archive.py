@@ -1,4 +1,7 @@
-"""Tests for `cube image push -` with container engine, skopeo and malformed archives."""
+"""Tests for `cube image push -` with various kinds of image archive.
+
+The tests cover archives written by container engines and by skopeo, as well as malformed archives.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,8 @@ from tests.fakes.image_registry import ImageRegistry, digest_of, image_registry
 from tests.support.command_line import cube_alone
 
 ROOT = Path(__file__).resolve().parents[3]
-LAYERS = (b"one" * 1000, b"two" * 1000)  # only the engine parses layer contents
+# the layers can contain any bytes, because only the container engine parses them
+LAYERS = (b"one" * 1000, b"two" * 1000)
 CONFIG = b'{"os": "linux"}'
 OCI = "application/vnd.oci.image."
 

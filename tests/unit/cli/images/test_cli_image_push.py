@@ -97,7 +97,7 @@ def test_local_registry_port_answers_tls_handshake_with_plain_http() -> None:
         ssl.create_default_context().wrap_bio(
             incoming, outgoing, server_hostname="x"
         ).do_handshake()
-    # with and without a line feed in the handshake
+    # test one TLS handshake that contains a line feed and one that does not
     for hello in (outgoing.read(), b"\x16\x03\x01"):
         with (
             RegistryPort(lambda: Client(["127.0.0.1:1"])) as port,

@@ -164,7 +164,7 @@ def test_compose_files_are_merged_in_command_line_order(tmp_path: Path) -> None:
     )
 
 
-def test_compose_include_extends_and_profiles_keys_are_resolved(tmp_path: Path) -> None:
+def test_include_extends_and_profiles_keys_in_a_compose_file_are_resolved(tmp_path: Path) -> None:
     write_project_files(tmp_path)
     done = cube_alone("job", "convert", str(tmp_path / "more.yaml"), cwd=tmp_path.parent)
     assert done.code == 0, done.err
@@ -229,7 +229,7 @@ async def test_run_and_plan_commands_send_the_same_job(tmp_path: Path) -> None:
         assert spec.spec.groups["web"].count == 2
 
 
-def test_yaml_is_imported_only_for_compose_files(tmp_path: Path) -> None:
+def test_yaml_library_is_imported_only_when_a_compose_file_is_read(tmp_path: Path) -> None:
     file = project(tmp_path)
     for arguments, expected in (
         (["ps"], False),

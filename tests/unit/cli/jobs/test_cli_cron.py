@@ -104,7 +104,7 @@ def test_submitting_a_cron_job_prints_its_next_run_time_without_waiting(
         ({"next_run_at": "2026-03-29T00:29:59.000Z"}, "is due in 0s"),
     ],
 )
-def test_next_run_message_covers_stopped_unscheduled_and_overdue_jobs(
+def test_message_about_the_next_cron_run_handles_stopped_unscheduled_and_overdue_jobs(
     changes: dict[str, Any], words: str
 ) -> None:
     assert words in job_runs.next_run(msgspec.structs.replace(JOB, **changes))

@@ -49,7 +49,7 @@ ROLLOUT = DeploymentView(
 
 
 class Agent:
-    """A fake client that returns the given deployment states in order and then repeats the last."""
+    """A fake client that returns the given deployment states in order, repeating the last state."""
 
     def __init__(self, *answers: dict[str, Any], newest: dict[str, Any] | None = None) -> None:
         self.answers = [msgspec.structs.replace(ROLLOUT, **changes) for changes in answers]

@@ -63,7 +63,7 @@ async def test_last_line_of_json_progress_output_reports_the_result_and_exit_cod
             assert [one["event"] for one in lines] == events
 
 
-def test_json_lines_test_covers_every_command_that_waits() -> None:
+def test_every_command_that_waits_is_covered_by_the_test_of_json_progress_output() -> None:
     root = make_root()
     waiting = {
         name
@@ -73,7 +73,7 @@ def test_json_lines_test_covers_every_command_that_waits() -> None:
     assert waiting | {"node"} == {words.split()[0] for words in WAITING}
 
 
-def test_json_task_line_is_printed_only_when_state_changes(
+def test_json_progress_line_for_a_task_is_printed_only_when_its_state_changes(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     shown = json_lines.TaskLines()
@@ -101,7 +101,7 @@ def test_aborting_a_prompt_in_json_mode_reports_the_command_as_interrupted(
     assert (outcome["result"], outcome["code"]) == ("interrupted", 130)
 
 
-def test_json_lines_in_docs_match_the_real_fields() -> None:
+def test_documented_json_progress_lines_have_the_same_fields_as_the_real_output() -> None:
     [block] = re.findall(r"```json\n(.*?)```", (ROOT / "docs" / "scripts.md").read_text(), re.S)
     lines = [json.loads(line) for line in block.splitlines()]
     assert {one["event"]: set(one) for one in lines} == FIELDS

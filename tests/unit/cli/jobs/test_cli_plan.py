@@ -91,7 +91,8 @@ async def test_plan_command_shows_the_diff_between_the_running_job_and_the_job_f
             "web.0  n1   n1",
         ]
         assert out[-1].startswith("  cube run --check-version 1 ")
-        # The suggested command applies the plan, but fails once the job has changed.
+        # The suggested command applies the plan. Running it again fails, because the job's version
+        # has changed.
         line = out[-1].split()[1:]
         code, _, _ = await cube(api, *line, "--detach")
         assert code == 0

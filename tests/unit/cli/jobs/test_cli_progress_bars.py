@@ -160,7 +160,7 @@ def test_redraw_after_terminal_resize_keeps_earlier_output(draw: Draw) -> None:
         bars.update([task(0)])
 
 
-def test_redraw_after_ctrl_z_keeps_shell_output(draw: Draw) -> None:
+def test_redraw_after_suspending_with_ctrl_z_preserves_the_output_of_the_shell(draw: Draw) -> None:
     tty, bars = draw(80, 24), ProgressBars()
     bars.update([task(0, "starting")])
     note("[1]+  Stopped")

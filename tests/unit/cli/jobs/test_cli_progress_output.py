@@ -144,7 +144,7 @@ def test_task_is_shown_as_healthy_only_after_passing_its_checks(
     assert display_state(msgspec.structs.replace(TASK, health=health)) == word
 
 
-# Completion
+# Detecting when a command has finished waiting
 
 
 def test_scale_down_is_done_once_surplus_tasks_have_stopped() -> None:
@@ -184,7 +184,7 @@ def test_hints_use_compose_key_names_for_compose_files(text: str, told: str) -> 
 
 
 def test_waiting_for_a_stopped_job_fails(capsys: pytest.CaptureFixture[str]) -> None:
-    """Another user stopped the job while this command was waiting for it."""
+    """Simulate another user stopping the job while the command is waiting for it."""
     client = FakeClient(
         job=msgspec.structs.replace(job(1), status="stopping"),
         tasks=[task(0, "stopping", desired="stop")],
@@ -252,7 +252,10 @@ def test_cli_explains_an_unplaced_task_once_and_keeps_waiting(
 def test_cli_prints_no_explanation_for_a_briefly_unplaced_task(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In a rolling update, a slot is unplaced between stopping the old task and placing the new one."""
+    """A replica is briefly unplaced during a rolling update.
+
+    This happens after its old task stops and before its new task is placed.
+    """
     watch, client = watched(60, 64, None, monkeypatch)
     watch.until_done()
     assert client.asked == 0
@@ -262,7 +265,10 @@ def test_cli_prints_no_explanation_for_a_briefly_unplaced_task(
 def test_cli_explains_unplaced_replacement_while_old_task_still_runs(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With start-first updates the old task keeps running, so no listed task appears unplaced."""
+    """When an update starts new tasks first, the old task keeps running.
+
+    As a result, none of the listed tasks appears to be unplaced.
+    """
 
     class OldStays(UnplacedJobClient):
         def tasks(self, _job: str) -> list[TaskView]:
@@ -278,7 +284,7 @@ def test_cli_explains_unplaced_replacement_while_old_task_still_runs(
 
 
 @pytest.mark.parametrize("timeout_s", [1.0, 20.0, LONG_S])
-def test_timeout_with_unplaced_task_exits_with_3_and_prints_reasons(
+def test_timeout_with_an_unplaced_task_exits_with_code_3_and_prints_the_reasons(
     timeout_s: float, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     watch, client = watched(0, 9_000, timeout_s, monkeypatch)
@@ -292,7 +298,7 @@ def test_timeout_with_unplaced_task_exits_with_3_and_prints_reasons(
 # Placement explanations
 
 
-def test_placement_reason_includes_required_and_available_amounts(
+def test_reason_for_a_failed_placement_includes_the_required_and_available_resources(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     reason = ReasonView("cpu", "not enough cpu", "0.1", "0.067 free")
@@ -503,7 +509,7 @@ def test_failed_batch_job_lists_its_tasks_and_exit_codes(
     ]
 
 
-# Untrusted text on a terminal
+# Printing untrusted text to a terminal
 
 EVIL = "a\x1b]0;title\x07\x9b2J\tb \x1b[31mred\x1b[0m\r\n"
 SANITIZED = "a?]0;title??2J\tb \x1b[31mred\x1b[0m"
@@ -516,7 +522,7 @@ def terminal() -> Iterator[Callable[[str], None]]:
 
     def shows(wanted: str) -> None:
         output = b""
-        # a terminal may deliver output in arbitrary pieces
+        # a terminal may deliver output in chunks of any size
         while len(output) < len(wanted.encode()):
             output += os.read(master, 1 << 16)
         assert output.decode() == wanted
@@ -528,7 +534,7 @@ def terminal() -> Iterator[Callable[[str], None]]:
     os.close(master)
 
 
-def test_printed_lines_and_tables_are_sanitized_on_a_terminal() -> None:
+def test_control_characters_in_lines_and_tables_are_sanitized_on_a_terminal() -> None:
     with terminal() as shows:
         for say in (out, note):
             say(EVIL.rstrip())

@@ -74,7 +74,7 @@ def test_symlink_pointing_outside_the_project_is_rejected(project: Path, name: s
      "build: hidden", "build: hidden/missing"],
 )  # fmt: skip
 def test_symlink_in_a_path_longer_than_path_max_is_rejected(project: Path, service: str) -> None:
-    """os.path.realpath() stops resolving links at PATH_MAX, but the kernel does not."""
+    """Unlike the kernel, os.path.realpath() stops resolving symlinks at PATH_MAX."""
     name, short = "d" * 250, project
     while len(os.path.realpath(short)) < os.pathconf(project, "PC_PATH_MAX") - len(name) - 1:
         (short / name).mkdir()
@@ -170,7 +170,7 @@ def test_fifo_as_env_file_is_rejected(project: Path) -> None:
 
 
 @pytest.mark.parametrize(("file", "is_read"), [("outside", True), (".config/cube/token", False)])
-def test_allow_read_option_permits_files_outside_the_project_except_credentials(
+def test_allow_read_option_permits_reading_files_outside_the_project_except_for_credentials(
     project: Path, file: str, is_read: bool
 ) -> None:
     @click.command()
@@ -201,19 +201,23 @@ def test_cube_token_variable_is_hidden_from_compose_files(
         "cache_to: ['type=local,dest=../new']",
         "secrets: [a]",
         "secrets: [b]",
-        # with no file or variable defined for a secret, docker reads the secret's id as a path
+        # if a secret has neither a file nor a variable, docker treats the secret's id as a file
+        # path
         "secrets: [{source: c, target: ../outside}]",
-        "dockerfile: ../missing",  # the builder can read the whole directory of the Dockerfile
-        "context: 'git@example.org:a.git'",  # Git gets access to the SSH agent implicitly
+        # the builder can read the whole directory that contains the Dockerfile
+        "dockerfile: ../missing",
+        # a Git URL as the build context implicitly gives Git access to the SSH agent
+        "context: 'git@example.org:a.git'",
         "context: 'ssh://example.org/a.git'",
         "context: 'ann@example.org:a.git'",
         "cache_to: ['type=local,dest=conf']",  # docker follows symlinks in the cache directory
         "cache_to: ['type=local,dest=.']",
         "cache_from: ['type=local,src=conf']",
         "additional_contexts: {a: 'oci-layout://conf:1'}",
-        # the path ends at the first colon
+        # the directory path in this value ends at the first colon after the scheme
         "additional_contexts: {a: 'oci-layout://conf:1:2@sha256:3'}",
-        "cache_from: ['type=s3,bucket=a']",  # buildx adds the user's AWS credentials
+        # for an S3 cache, buildx automatically supplies the user's AWS credentials
+        "cache_from: ['type=s3,bucket=a']",
         "cache_from: ['bucket=a,TYPE=s3']",
     ],
 )
@@ -321,7 +325,7 @@ def test_dotenv_file_cannot_make_the_cli_read_files_outside_the_project(
 @pytest.mark.parametrize(
     "command", [["dev", "--run"], ["run", "--yes", "--addr", "http://127.0.0.1:1"]]
 )
-def test_compose_file_cannot_run_a_process_on_this_machine(
+def test_compose_file_cannot_run_a_process_on_the_local_machine(
     project: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
@@ -334,7 +338,9 @@ def test_compose_file_cannot_run_a_process_on_this_machine(
     assert "--allow-read /" in capsys.readouterr().err
 
 
-def test_compose_file_can_run_a_process_if_it_may_read_everything(project: Path) -> None:
+def test_compose_file_can_run_a_local_process_if_it_is_allowed_to_read_all_files(
+    project: Path,
+) -> None:
     file = project / "compose.yaml"
     file.write_text("services: {a: {command: [date], x-cube: {driver: process}}}")
 

@@ -62,7 +62,7 @@ async def submit_front(api: Served, tmp_path: Path) -> str:
     return file
 
 
-async def test_replacing_a_file_defined_job_with_an_ad_hoc_command_needs_confirmation(
+async def test_replacing_a_job_defined_in_a_file_with_an_ad_hoc_command_needs_confirmation(
     tmp_path: Path,
 ) -> None:
     async with served() as api:
@@ -225,7 +225,7 @@ def test_job_file_outside_any_project_is_recorded_without_a_project_name(
     assert origin_of("/tmp/anything/job.toml") == "files"
 
 
-# cube update
+# The `cube update` command
 
 
 async def test_run_command_warns_before_reverting_an_edit_made_by_update_command(

@@ -152,7 +152,7 @@ def test_resolve_command_prints_host_and_port_for_a_fully_qualified_port_name(
     assert capsys.readouterr().out == "h1:20001\n"
 
 
-def test_service_ls_prints_one_line_per_service(capsys: pytest.CaptureFixture[str]) -> None:
+def test_service_ls_command_prints_one_line_per_service(capsys: pytest.CaptureFixture[str]) -> None:
     assert service_ls.callback is not None
     service_ls.callback(settings=settings_with([DB, WEB]), job=None)
     assert capsys.readouterr().out.splitlines() == [

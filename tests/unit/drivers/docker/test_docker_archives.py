@@ -28,7 +28,9 @@ def test_relative_path_is_resolved_against_the_working_directory(
     assert absolute(path, directory) == found
 
 
-def test_tmpfs_proc_and_sys_paths_are_recognized_as_unreachable_by_docker_cp() -> None:
+def test_paths_under_tmpfs_mounts_or_proc_or_sys_are_recognized_as_unreachable_by_docker_cp() -> (
+    None
+):
     inspected = {
         "HostConfig": {"Tmpfs": {"/run": ""}},
         "Mounts": [
@@ -56,7 +58,9 @@ def test_container_path_is_resolved_through_symlinks(
     assert resolved(path, lambda one: entries.get(one, (0, "")), behind=behind) == found
 
 
-def test_owner_of_copied_files_is_looked_up_in_containers_passwd_and_group_files() -> None:
+def test_owner_of_copied_files_is_looked_up_in_the_passwd_and_group_files_of_the_container() -> (
+    None
+):
     texts = {
         "/etc/passwd": "root:x:0:0::/:/bin/sh\napp:x:1000:1001:An App:/:/bin/sh\n:::\nodd\n"
         "far:x:99999999999999:-5::/:/\n",
@@ -79,7 +83,7 @@ def test_owner_of_copied_files_is_looked_up_in_containers_passwd_and_group_files
         assert owner_of(user, lambda _: "") is not None
 
 
-def test_file_copy_with_invalid_path_or_tty_is_rejected() -> None:
+def test_file_copy_request_is_rejected_if_its_path_is_invalid_or_it_asks_for_a_terminal() -> None:
     for path, tty in (("", False), ("a\0b", False), ("x" * 5000, False), ("a", True)):
         order = ExecOrder(argv=("tar",), tty=tty, files=FileOrder(action="get", path=path))
         assert "files" in order.validation_error()

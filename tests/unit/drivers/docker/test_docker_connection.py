@@ -29,7 +29,7 @@ UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 def run_with_response(
     response: bytes, then: Callable[[Connection], Awaitable[T]], **headers: str
 ) -> T:
-    """Call `then` on a connection and return the result.
+    """Call the `then` callback with a connection and return its result.
 
     The peer sends `response` and then closes the connection.
     """
@@ -50,7 +50,9 @@ async def body(connection: Connection) -> bytes:
     return b"".join([piece async for piece in connection.body()])
 
 
-def test_response_body_is_read_until_last_chunk_content_length_or_eof() -> None:
+def test_response_body_ends_at_the_last_chunk_or_the_content_length_or_the_end_of_the_stream() -> (
+    None
+):
     assert (
         run_with_response(CHUNKED + b"3\r\nabc\r\n2;x=y\r\nde\r\n0\r\nA: b\r\n\r\n", body)
         == b"abcde"
@@ -111,7 +113,7 @@ async def lines(connection: Connection) -> list[bytes]:
     return [line async for line in connection.lines()]
 
 
-def test_lines_are_joined_across_chunks() -> None:
+def test_lines_that_span_several_http_chunks_are_reassembled() -> None:
     response = CHUNKED + b"3\r\na\nb\r\n3\r\nc\nd\r\n0\r\n\r\n"
     assert run_with_response(response, lines) == [b"a", b"bc", b"d"]
 

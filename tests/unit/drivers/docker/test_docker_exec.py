@@ -64,7 +64,8 @@ def test_killing_a_process_tree_leaves_no_children_even_if_it_keeps_forking(
     script = "echo go; i=0; while [ $i -lt 400 ]; do sleep 1234 & i=$((i+1)); done; wait"
     process, mark = start_script(script)
     try:
-        time.sleep(0.01 * round_number)  # kill at a different point of the fork loop each round
+        # in each round, kill the script at a different point in its fork loop
+        time.sleep(0.01 * round_number)
         kill_tree(process.pid)
         reap(process)
         deadline = time.monotonic() + 30
@@ -76,7 +77,7 @@ def test_killing_a_process_tree_leaves_no_children_even_if_it_keeps_forking(
 
 
 class FakeEngine:
-    """An engine that returns the given exec inspections in order, then repeats the last."""
+    """A fake engine that returns the given exec statuses in order, repeating the last status."""
 
     def __init__(self, *inspections: dict[str, Any]) -> None:
         self.told = list(inspections)
@@ -122,8 +123,8 @@ def command() -> Iterator[psutil.Process]:
     "before",
     [
         [],
-        [exec_inspection(running=True, pid=0)],  # starting, but without a process yet
-        # requested, but not started yet
+        [exec_inspection(running=True, pid=0)],  # the command is starting, but has no process yet
+        # the command has been requested, but has not started yet
         [exec_inspection(running=False, pid=0), exec_inspection(running=True, pid=0)],
     ],
 )

@@ -51,12 +51,12 @@ def event(
     ("number", "heeded_after_s", "is_theirs"),
     [
         (signal.SIGTERM, 0.1, True),
-        (signal.SIGTERM, 300, True),  # a slow shutdown
+        (signal.SIGTERM, 300, True),  # the container shuts down slowly
         (signal.SIGTERM, 3600, False),  # the container ignored the signal
         (signal.SIGKILL, 0.1, True),
-        (signal.SIGWINCH, 5, True),  # the stop signal of httpd
+        (signal.SIGWINCH, 5, True),  # httpd uses this signal as its stop signal
         (signal.SIGHUP, 60, False),  # the container reloaded its configuration and exited later
-        (signal.SIGUSR1, 5, True),  # the stop signal of haproxy
+        (signal.SIGUSR1, 5, True),  # haproxy uses this signal as its stop signal
     ],
 )
 def test_container_exit_soon_after_an_external_signal_counts_as_an_external_stop(
@@ -128,7 +128,7 @@ REBOOTED = msgspec.structs.replace(EXITED, interrupted=HOST)
         (Client(live_restore=True), EXITED, ""),
         (Client(), REBOOTED, HOST),
         (Client(live_restore=True), REBOOTED, HOST),
-        # the engine saw the exit, so it runs on another host than the one that rebooted
+        # the engine saw the container exit, so the engine cannot be on the host that rebooted
         (Client(DIE), REBOOTED, ""),
     ],
 )
@@ -195,7 +195,7 @@ async def test_exit_event_received_just_before_engine_outage_is_remembered() -> 
         ends.on_lost()
 
 
-async def test_stop_requested_by_agent_while_docker_events_are_down_is_not_seen_as_external() -> (
+async def test_stop_requested_by_the_agent_is_not_seen_as_external_while_the_event_stream_is_down() -> (
     None
 ):
     engine: Any = Engine(OLDER, KILL, DIE)

@@ -33,7 +33,7 @@ async def test_login_comes_from_the_hosts_credential_helper(
     assert (login["Username"], login["Password"]) == ("ada", "s3")
 
 
-async def test_failing_credential_helper_raises_login_failed(
+async def test_failing_credential_helper_raises_a_login_failed_error(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     install_helper(monkeypatch, tmp_path, "exit 1")
@@ -42,7 +42,7 @@ async def test_failing_credential_helper_raises_login_failed(
     assert failed.value.code == "login_failed"
 
 
-async def test_hung_registry_credential_lookup_still_uses_a_concurrency_slot_after_cancellation(
+async def test_hung_lookup_of_registry_credentials_counts_towards_the_concurrency_limit_after_cancellation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     resume = threading.Event()

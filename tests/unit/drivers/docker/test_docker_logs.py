@@ -76,7 +76,7 @@ def test_tty_log_yields_one_entry_per_http_chunk() -> None:
     assert found == [("stdout", b"a\n"), ("stdout", b"b%\rc%\n"), ("stdout", b"open")]
 
 
-def test_log_lines_with_same_millisecond_and_stream_are_merged() -> None:
+def test_log_lines_written_to_the_same_stream_in_the_same_millisecond_are_merged() -> None:
     entries = [
         (stream, f"2026-01-02T03:04:05.{at} {text}".encode())
         for stream, at, text in (

@@ -63,7 +63,7 @@ def group_in(root: Path, cgroup_driver: str = "systemd") -> ParentGroup:
         ({"hostname": "another host"}, ""),
     ],
 )
-def test_parent_cgroup_is_used_only_with_local_rootful_engine_on_cgroup_v2(
+def test_parent_cgroup_is_used_only_with_a_local_engine_that_runs_as_root_on_cgroup_v2(
     tmp_path: Path, changes: dict[str, str], parent: str
 ) -> None:
     assert group_in(tmp_path).name(FACTS | changes) == parent

@@ -133,7 +133,7 @@ def test_bind_mount_with_create_option_lets_the_engine_create_the_directory() ->
     assert [mount["Source"] for mount in config["HostConfig"]["Mounts"]] == ["/srv/c"]
 
 
-def test_unset_launch_options_are_omitted_so_image_defaults_apply() -> None:
+def test_options_not_set_in_the_launch_spec_are_omitted_so_that_image_defaults_apply() -> None:
     config = config_of(stop_signal="")
     assert set(config) == {
         "Image", "Env", "Labels", "HostConfig", "AttachStdout", "AttachStderr"
@@ -194,14 +194,14 @@ def test_unset_launch_options_are_omitted_so_image_defaults_apply() -> None:
              "TmpfsOptions": {"SizeBytes": 9}}]}),
     ],
 )  # fmt: skip
-def test_launch_options_are_translated_to_docker_host_config(
+def test_launch_spec_options_are_translated_to_the_docker_host_config(
     changes: dict[str, Any], wanted: dict[str, Any]
 ) -> None:
     host = config_of(**changes)["HostConfig"]
     assert {key: host[key] for key in wanted} == wanted
 
 
-def test_container_gets_dockers_default_capabilities_except_those_dropped() -> None:
+def test_container_gets_the_default_docker_capabilities_except_those_that_are_dropped() -> None:
     default_capabilities = (
         "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL MKNOD NET_BIND_SERVICE NET_RAW SETFCAP"
     )
@@ -223,7 +223,7 @@ def test_file_based_docker_log_drivers_get_a_size_limit(driver: str) -> None:
 
 
 @pytest.mark.parametrize("driver", ["journald", "fluentd", ""])
-def test_non_file_docker_log_drivers_are_not_overridden(driver: str) -> None:
+def test_docker_log_drivers_that_do_not_write_to_files_are_not_overridden(driver: str) -> None:
     assert "LogConfig" not in config_of(driver)["HostConfig"]
 
 
@@ -245,7 +245,9 @@ def test_two_host_ports_can_map_to_the_same_container_port() -> None:
     assert "PortBindings" not in on_host["HostConfig"]
 
 
-def test_error_lists_all_missing_permissions_and_granting_them_allows_launch() -> None:
+def test_error_lists_all_missing_permissions_and_the_container_can_start_once_they_are_granted() -> (
+    None
+):
     launch = msgspec.structs.replace(
         LAUNCH,
         mounts=(MountSpec(MountType.BIND, "/x", source="/etc"),),
@@ -287,7 +289,7 @@ def test_job_from_older_release_cannot_use_proc_as_workdir_or_mount_target(
     assert (failed.value.code, failed.value.transient) == ("path_refused", False)
 
 
-def test_joining_another_containers_network_requires_host_network_permission() -> None:
+def test_joining_the_network_of_another_container_requires_the_host_network_permission() -> None:
     joined = DockerOptions(network_mode="container:database")
     assert required_privileges(joined, ()) == ("host_network", "network")
     assert required_privileges(DockerOptions(network_mode="mine"), ()) == ("network",)
@@ -438,7 +440,7 @@ def test_docker_inspect_output_is_converted_to_the_observed_task_status(
         ("a new word", 1, "", Health.NONE, ""),
     ],
 )
-def test_image_healthcheck_result_is_included_in_the_observation(
+def test_result_of_the_image_healthcheck_is_included_in_the_observed_task_status(
     status: str, code: int, output: str, health: Health, said: str
 ) -> None:
     log = [{"ExitCode": 9, "Output": "older"}, {"ExitCode": code, "Output": output}]

@@ -1,4 +1,4 @@
-"""Tests for choosing the login that accompanies a request for an image."""
+"""Tests for choosing which registry credentials to send when requesting an image."""
 
 from __future__ import annotations
 

@@ -78,7 +78,9 @@ async def test_failed_inspection_during_recovery_raises_a_single_driver_error() 
         await driver_on(engine).recover()
 
 
-async def test_recovery_removes_never_started_container_unless_start_is_in_progress() -> None:
+async def test_recovery_removes_a_container_that_never_started_unless_it_is_currently_starting() -> (
+    None
+):
     engine = Engine(left="created", begun="created", runs="running")
     driver = driver_on(engine)
     driver._starting.add((TaskId("begun"), 1))

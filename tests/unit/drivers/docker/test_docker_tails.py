@@ -1,4 +1,4 @@
-"""Tests for the memory that readers of containers' last lines hold together."""
+"""Tests for the memory limit shared by all readers of the last lines of container logs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests for half-closed TLS connections, against a standard library server on a thread."""
+"""Tests for half-closed TLS connections, using a standard library server in a thread."""
 
 from __future__ import annotations
 
@@ -99,7 +99,9 @@ async def test_tls_stream_still_reads_all_data_after_closing_its_write_side(cert
         assert await stream.read(1) == b""
 
 
-async def test_truncated_tls_connection_raises_instead_of_returning_eof(certs: Path) -> None:
+async def test_truncated_tls_connection_raises_an_error_instead_of_returning_eof(
+    certs: Path,
+) -> None:
     """If the peer sent no close_notify, the connection may have been closed by an attacker."""
     async with tls_connection(certs, lambda connection: connection.sendall(b"half")) as stream:
         await stream.handshake()
@@ -174,7 +176,7 @@ def client_of(
 
 
 @pytest.mark.parametrize("is_whole", [True, False])
-def test_command_output_read_through_sdk_raises_if_tls_is_truncated(
+def test_reading_command_output_through_the_sdk_fails_if_the_tls_stream_is_truncated(
     certs: Path, is_whole: bool
 ) -> None:
     with contextlib.closing(Engine(certs, says_goodbye=is_whole)) as engine:
@@ -187,7 +189,7 @@ def test_command_output_read_through_sdk_raises_if_tls_is_truncated(
 
 
 @pytest.mark.parametrize("is_whole", [True, False])
-async def test_command_output_stream_raises_if_tls_is_truncated(
+async def test_streaming_command_output_fails_if_the_tls_stream_is_truncated(
     certs: Path, is_whole: bool
 ) -> None:
     with contextlib.closing(Engine(certs, says_goodbye=is_whole)) as server:

@@ -172,7 +172,9 @@ def test_cgroup_member_pids_are_read_from_every_existing_hierarchy(tmp_path: Pat
     assert cgroup_pids([str(tmp_path), str(tmp_path / "absent")]) == {12, 345}
 
 
-def test_cgroup_v2_parents_protect_the_memory_reserved_by_their_tasks(tmp_path: Path) -> None:
+def test_parent_cgroups_protect_the_memory_reserved_by_their_tasks_on_cgroup_v2(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "cgroup.controllers").write_text("memory")
     first, second = detect(tmp_path, "cube", "node-1"), detect(tmp_path, "cube", "node-2")
     first.create("task.1", LIMITS)

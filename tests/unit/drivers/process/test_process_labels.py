@@ -7,7 +7,7 @@ import pytest
 from cube.drivers.process import host
 
 
-def test_process_missed_by_one_scan_during_exec_is_killed_by_the_next(
+def test_process_that_a_scan_misses_while_it_calls_exec_is_killed_after_the_next_scan(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     leftover = subprocess.Popen(["sleep", "1000"], env={"CUBE_TASK_ID": "t-1"})

@@ -1,4 +1,4 @@
-"""Tests for the memory and descriptors that a stalled reader of a process task's output holds."""
+"""Tests for the memory and file descriptors held by a stalled reader of process task logs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ WRITES = 20_000
 
 
 @pytest.mark.parametrize("tail", [None, 10_000, 1_000_000])
-def test_stalled_reader_of_many_small_writes_holds_little_memory(
+def test_stalled_log_reader_uses_little_memory_when_the_log_consists_of_many_small_writes(
     tail: int | None, tmp_path: Path
 ) -> None:
     path = segment_path(str(tmp_path), "stdout", 1)
@@ -41,7 +41,7 @@ def test_stalled_reader_of_many_small_writes_holds_little_memory(
     assert [chunk.at_ms for chunk in chunks] == list(range(0, 10 * WRITES, 10))[-(tail or WRITES) :]
 
 
-def test_one_read_of_many_small_writes_returns_few_chunks(tmp_path: Path) -> None:
+def test_log_reader_combines_many_small_writes_into_a_few_chunks(tmp_path: Path) -> None:
     path = segment_path(str(tmp_path), "stdout", 1)
     Path(f"{path}.log").write_bytes(b"x" * WRITES)
     Path(f"{path}.idx").write_bytes(b"".join(n.to_bytes(8) * 2 for n in range(WRITES)))
@@ -51,7 +51,9 @@ def test_one_read_of_many_small_writes_returns_few_chunks(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("tail", [None, 100])
-def test_stalled_or_abandoned_reader_keeps_no_file_open(tail: int | None, tmp_path: Path) -> None:
+def test_stalled_or_abandoned_log_reader_keeps_no_file_open(
+    tail: int | None, tmp_path: Path
+) -> None:
     files = StreamFiles(str(tmp_path), "stdout", 1_000, 5)
     files.write(b"x" * 5_000, 1)
     files.close()
@@ -60,7 +62,7 @@ def test_stalled_or_abandoned_reader_keeps_no_file_open(tail: int | None, tmp_pa
     assert [f for f in psutil.Process().open_files() if tmp_path in Path(f.path).parents] == []
 
 
-async def test_slow_scans_leave_the_default_executor_free(
+async def test_slow_scans_of_log_files_do_not_tie_up_the_default_executor(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     driver = ProcessDriver(ClusterId("c"), NodeId("n"), tmp_path, mock.Mock(), files=mock.Mock())
@@ -75,7 +77,8 @@ async def test_slow_scans_leave_the_default_executor_free(
             pass
 
     monkeypatch.setattr(LogReader, "_scan", scan)
-    readers = asyncio.gather(*(read() for _ in range(40)))  # the default has at most 32 threads
+    # the default executor has at most 32 threads
+    readers = asyncio.gather(*(read() for _ in range(40)))
     try:
         await asyncio.sleep(0)
         async with asyncio.timeout(10):

@@ -139,7 +139,7 @@ writes = st.lists(
 
 @settings(max_examples=examples(60), deadline=None)
 @given(writes=writes, segments=st.integers(1, 3), tail=st.integers(0, 50))
-def test_retained_log_is_a_suffix_of_the_written_output(
+def test_retained_log_is_the_most_recent_part_of_the_written_output(
     writes: list[tuple[str, bytes, int]], segments: int, tail: int
 ) -> None:
     with tempfile.TemporaryDirectory() as name:
@@ -172,7 +172,9 @@ def lines_of(text: bytes) -> list[bytes]:
     return [part + b"\n" for part in parts[:-1]] + ([parts[-1]] if parts[-1] else [])
 
 
-def test_output_rotated_away_before_being_read_is_counted_as_dropped(tmp_path: Path) -> None:
+def test_output_deleted_by_log_rotation_before_it_is_read_is_counted_as_dropped(
+    tmp_path: Path,
+) -> None:
     out = StreamFiles(str(tmp_path), "stdout", SEGMENT, 2)
     out.write(b"a" * 500, 1_000)
     reader = LogReader(tmp_path, ("stdout",), tail=None, since_ms=0)
@@ -203,7 +205,7 @@ def test_log_reader_that_keeps_up_misses_no_output(tmp_path: Path) -> None:
 
 
 def test_reading_many_small_log_chunks_uses_bounded_memory(tmp_path: Path) -> None:
-    """A task that writes a line every 10 ms fills the index before the log file."""
+    """A task that writes a line every 10 ms fills the timestamp index sooner than the log file."""
     for stream in ("stdout", "stderr"):
         lines = 10_000
         with open(tmp_path / f"{stream}.000001.log", "wb") as text:

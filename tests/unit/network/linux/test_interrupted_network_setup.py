@@ -63,7 +63,9 @@ def test_network_removal_deletes_the_gateway_interface_last(
 def test_network_setup_sets_the_owner_label_before_installing_nft_rules(
     commands: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Rules left without an owner would route the next agent's tasks to unused addresses."""
+    """If nft rules were left behind without an owner label, they would route traffic from the next
+    agent's tasks to unused addresses.
+    """
     done: list[str] = []
 
     def run(*argv: str, text: str = "") -> str:

@@ -45,7 +45,8 @@ def service(*addresses: str) -> NodeNetwork:
 
 
 def test_interface_names_are_distinct_and_fit_the_kernel_limit() -> None:
-    longest = Names("x" * 8, NODE_NUMBER_MAX)  # the longest `[network] interface` allowed
+    # the longest name allowed for the `[network] interface` setting
+    longest = Names("x" * 8, NODE_NUMBER_MAX)
     interface_names = {longest.gateway, longest.parent, longest.tunnel, longest.inbound}
     assert len(interface_names) == 4
     assert max(map(len, interface_names)) <= 15
@@ -146,7 +147,8 @@ def test_task_changes_update_nftables_set_elements_incrementally() -> None:
     assert lines[0].count("10.214.0.1 . ") == lines[1].count(" : 10.212.2.2") == 6
     none = table(service())
     assert "served" in none.since(one)
-    assert two.since(table(plan(FAR, NEAR))) == two.whole()  # changed rules replace the whole table
+    # When the rules change, the whole table is replaced.
+    assert two.since(table(plan(FAR, NEAR))) == two.whole()
 
 
 def test_only_clients_that_share_a_network_with_a_task_may_reach_it() -> None:
@@ -185,10 +187,11 @@ THEIR_RULE_GONE = message(
     ("data", "is_nftables", "expected"),
     [
         (TABLE_GONE, True, True),
-        # sent by this agent
+        # a message sent by this agent
         (message(10 << 8 | 2, bytes(4) + attribute(1, b"cube1\0"), who=42), True, False),
         (message(10 << 8 | 2, bytes(4) + attribute(1, b"cube12\0")), True, False),
-        (message(10 << 8 | 0, bytes(4) + attribute(1, b"cube1\0")), True, False),  # table created
+        # a message reporting that a table was created
+        (message(10 << 8 | 0, bytes(4) + attribute(1, b"cube1\0")), True, False),
         (THEIR_RULE_GONE, True, True),
         (THEIR_RULE_GONE[:-3] + TABLE_GONE, True, False),  # truncated message
         (message(17, bytes(16) + attribute(3, b"cube1w\0")), False, True),
@@ -202,7 +205,7 @@ THEIR_RULE_GONE = message(
         (bytes(40), True, False),
     ],
 )  # fmt: skip
-def test_netlink_messages_reveal_when_other_programs_remove_cubes_network_objects(
+def test_removal_of_network_objects_by_other_programs_is_detected_from_netlink_messages(
     data: bytes, is_nftables: bool, expected: bool
 ) -> None:
     assert removes(data, NAMES, is_nftables, own=[42]) is expected

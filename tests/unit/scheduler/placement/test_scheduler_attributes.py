@@ -34,9 +34,9 @@ from tests.support.builders import facts
         ("20.10.24+dfsg1", "==", "20.10.24", True),
         ("v3", "<", "3.0.1", True),
         ("-3", "<", "2", True),
-        ("9" * 5000 + ".1", ">", "1.2", True),  # compared as text
+        ("9" * 5000 + ".1", ">", "1.2", True),  # These values are compared as text.
         ("b", ">", "a", True),
-        ("9", "<", "a", True),  # compared as text, because "a" is not a number
+        ("9", "<", "a", True),  # These values are compared as text, because "a" is not a number.
         (None, "<", "10", False),
         (None, ">=", "10", False),
         ("a", "in", ("a", "b"), True),
@@ -103,7 +103,7 @@ def test_node_attributes_are_looked_up_by_dotted_name() -> None:
         ("000:1", "", True),
         ("1:0", "", True),
         ("root", "root", False),
-        ("root", None, False),  # a non-root agent, or an older release
+        ("root", None, False),  # The agent does not run as root, or it belongs to an older release.
     ],
 )
 def test_task_running_as_root_is_placed_only_on_nodes_that_allow_it(

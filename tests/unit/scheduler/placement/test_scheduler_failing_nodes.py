@@ -1,4 +1,4 @@
-"""Tests for avoiding nodes where a group keeps failing, unless no other node fits."""
+"""Tests for avoiding nodes where a group keeps failing, unless no other node is suitable."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def test_node_with_five_failures_in_five_minutes_is_avoided_until_the_failures_e
     assert list(cluster.where("web").values()).count("a") == 1
 
 
-def test_node_with_many_task_failures_still_gets_tasks_that_fit_nowhere_else() -> None:
+def test_node_with_many_task_failures_still_gets_tasks_that_fit_on_no_other_node() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(web(4, resources=Resources(1000, 1, 0), reschedule=SOON))
     cluster.settle()
@@ -69,11 +69,11 @@ def test_node_with_many_task_failures_still_gets_tasks_that_fit_nowhere_else() -
     cluster.now_ms += 1000
     cluster.settle()
     node_names = list(cluster.where("web").values())
-    assert (node_names.count("a"), node_names.count("b")) == (3, 4)  # b is full
+    assert (node_names.count("a"), node_names.count("b")) == (3, 4)  # Node "b" is full.
 
 
 @pytest.mark.parametrize("policy", list(PlacementPolicy))
-def test_failing_node_is_avoided_even_if_that_leaves_its_zone_empty(
+def test_failing_node_is_avoided_even_if_its_zone_is_left_without_tasks(
     policy: PlacementPolicy,
 ) -> None:
     cluster = Cluster()
@@ -105,8 +105,8 @@ def test_node_failure_counts_reset_only_when_an_update_changes_the_container_spe
 
 
 def test_task_history_cleanup_keeps_recent_failures_needed_to_detect_failing_nodes() -> None:
-    """A single slot alternates between two nodes. The record of each failure must be kept until the
-    failure expires.
+    """The tasks of a single slot fail on two nodes in turn. The record of each failure must be kept
+    until the failure expires.
     """
     cluster = Cluster("a", "b")
     cluster.submit(web(1, reschedule=SOON))
@@ -137,7 +137,7 @@ def test_why_command_names_the_avoided_node_and_its_failure_count() -> None:
     assert "a is avoided: g failed there 5 times in 5m" in [r.message for r in explanation.reasons]
 
 
-def test_failures_of_one_group_do_not_make_another_avoid_the_node() -> None:
+def test_failures_of_one_group_do_not_make_another_group_avoid_the_node() -> None:
     cluster = Cluster("a", "b")
     cluster.submit(job("web", {"g": group(reschedule=SOON), "h": group()}))
     cluster.settle()

@@ -45,7 +45,7 @@ def test_waiting_tasks_are_placed_as_soon_as_capacity_appears() -> None:
     assert len(cluster.live("web")) == 6
 
 
-def test_uncommitted_plan_is_recomputed_identically() -> None:
+def test_uncommitted_plan_is_identical_when_computed_again() -> None:
     cluster = Cluster("a")
     cluster.submit(web(4, resources=Resources(1000, 1, 0)))
     cluster.submit(job("more", one(resources=Resources(1000, 1, 0))))
@@ -63,7 +63,8 @@ def test_each_port_is_assigned_only_once_per_host() -> None:
         )
     cluster.submit(web(3, ports={"s": PortSpec(host=8080), "d": PortSpec()}))
     cluster.settle()
-    assert len(cluster.live("web")) == 1  # both nodes share a host, so 8080 is available once
+    # Both nodes share a host, so only one task can use port 8080.
+    assert len(cluster.live("web")) == 1
     cluster.submit(job("other", one(count=9, ports={"d": PortSpec()})))
     cluster.settle()
     hosts = [
@@ -133,7 +134,7 @@ def test_only_the_five_newest_finished_tasks_of_a_slot_are_kept() -> None:
     assert sum(task.ended for task in cluster.state.tasks.values()) == 5
 
 
-def test_tasks_of_scaled_down_slots_are_reaped_after_a_delay() -> None:
+def test_tasks_removed_by_scaling_down_are_deleted_after_a_delay() -> None:
     cluster = Cluster("a")
     cluster.submit(web(3))
     cluster.settle()
@@ -189,7 +190,7 @@ def test_idle_job_is_rechecked_when_the_retention_setting_changes() -> None:
     assert len(finished_task_ids(cluster)) == 1
 
 
-def test_finished_tasks_are_reaped_on_expiry_except_the_newest() -> None:
+def test_all_finished_tasks_except_the_newest_are_deleted_when_they_expire() -> None:
     cluster = Cluster("a")
     cluster.do(c.ChangeSettings(finished_for_ms=7_200_000))
     cluster.submit(web(1))
@@ -237,7 +238,7 @@ def test_stopped_job_keeps_the_newest_task_of_each_slot() -> None:
     assert len(finished_task_ids(cluster)) == 2
 
 
-def test_retention_of_tasks_in_scaled_down_slots_is_configurable() -> None:
+def test_retention_period_for_tasks_removed_by_scaling_down_is_configurable() -> None:
     cluster = Cluster("a")
     cluster.do(c.ChangeSettings(finished_beyond_ms=1000))
     cluster.submit(web(3))

@@ -77,8 +77,8 @@ def test_first_dynamic_port_is_determined_by_the_schedulers_random_seed() -> Non
 def test_port_that_a_job_declares_as_static_is_allocated_dynamically_only_as_a_last_resort() -> (
     None
 ):
-    """This must be true for every random seed. Otherwise the job that needs the port could not be
-    placed.
+    """A static port must be chosen last for every random seed. Otherwise the job that needs the
+    port could not be placed.
     """
     cluster = Cluster("a")
     cluster.submit(job("one", {"g": group(ports={"p": PortSpec(host=20001)})}))

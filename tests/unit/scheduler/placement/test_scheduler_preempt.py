@@ -1,4 +1,4 @@
-"""Tests for preempting low-priority tasks when a higher-priority task fits nowhere."""
+"""Tests for preempting low-priority tasks when no node has room for a higher-priority task."""
 
 from __future__ import annotations
 
@@ -67,7 +67,8 @@ def test_preempted_task_stops_with_an_explanation_before_the_new_task_starts() -
     assert victim.desired_reason == "preempted by high.g"
     assert cluster.live("high") == {}
     assert f"stopping {victim.name} on a to free resources" in explanation_text(cluster, "high")
-    assert cluster.plan().command is None  # no further task is preempted while the victim stops
+    # No other task is preempted while the first preempted task is stopping.
+    assert cluster.plan().command is None
     cluster.settle()
     assert cluster.where("high") == {0: "a"}
     assert len(cluster.live("low")) == 1
@@ -87,7 +88,7 @@ def test_preemption_requires_a_priority_difference_of_at_least_ten() -> None:
     assert victim_names(cluster) == {"low.g.0"}
 
 
-def test_preemption_prefers_fewest_victims_then_lowest_priority() -> None:
+def test_preemption_prefers_stopping_fewer_tasks_and_then_tasks_with_lower_priority() -> None:
     cluster = preempting_cluster("a", "b")
     cluster.do(c.SetEligibility(cluster.node("b"), False))
     cluster.submit(spec("many", 10, count=4, away=4))
@@ -106,7 +107,7 @@ def test_preemption_prefers_fewest_victims_then_lowest_priority() -> None:
     assert victim_names(cluster) == {"also.g.0"}
 
 
-def test_preemption_takes_no_more_service_tasks_than_update_parallelism_allows() -> None:
+def test_preemption_stops_no_more_service_tasks_than_the_update_parallelism_allows() -> None:
     cluster = preempting_cluster("a")
     cluster.submit(spec("low", 10, count=4, away=1))
     cluster.settle()
@@ -197,7 +198,7 @@ def test_preemption_stops_the_low_priority_task_and_spares_the_medium_priority_t
     assert victim_names(cluster) == {"low.g.0"}
 
 
-def test_number_of_preemption_victims_is_limited_per_task_and_per_plan() -> None:
+def test_number_of_preempted_tasks_is_limited_for_each_new_task_and_for_each_plan() -> None:
     cluster = preempting_cluster()
     cluster.do(c.RegisterNode(facts("a", capacity=Resources(200_000, 1 << 30, 0))))
     small = Resources(1000, 1, 0)
@@ -231,7 +232,7 @@ def test_preemption_stops_only_the_newer_of_two_tasks_with_equal_priority() -> N
         assert victim_names(cluster) == {"young.g.0"}
 
 
-def test_preemption_does_not_wait_for_victims_on_a_node_that_went_down() -> None:
+def test_preemption_does_not_wait_for_preempted_tasks_on_a_node_that_went_down() -> None:
     cluster = preempting_cluster("a", "b")
     cluster.submit(spec("low", 10, count=2, away=2, resources=BIG))
     cluster.settle()
@@ -243,7 +244,7 @@ def test_preemption_does_not_wait_for_victims_on_a_node_that_went_down() -> None
     assert len(cluster.live("high")) == 1
 
 
-def test_application_preempts_only_with_the_priority_grant() -> None:
+def test_application_can_preempt_other_tasks_only_if_granted_the_priority_permission() -> None:
     cluster = preempting_cluster("a")
     cluster.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
     cluster.do(ChangeApp("shop", AppAction.GRANT, ("allow=process",)))

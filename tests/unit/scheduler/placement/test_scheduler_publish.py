@@ -37,7 +37,7 @@ def ports(cluster: Cluster) -> list[int]:
     return sorted(task.ports[0].host for task in cluster.live("web").values())
 
 
-def test_only_first_task_on_host_gets_the_published_port() -> None:
+def test_only_the_first_task_on_a_host_gets_the_published_port() -> None:
     cluster = one_host("a", "b", "c")
     cluster.submit(publishing(3))
     cluster.settle()
@@ -62,7 +62,7 @@ def test_no_task_binds_the_published_port_when_the_mesh_network_runs_in_the_kern
 
 
 @pytest.mark.parametrize("canaries", [0, 1])
-def test_task_with_the_published_port_is_stopped_first_even_in_start_first_update(
+def test_task_holding_the_published_port_is_stopped_first_even_in_a_start_first_update(
     canaries: int,
 ) -> None:
     cluster = one_host("a", "b")
@@ -86,7 +86,8 @@ def test_replacement_task_waits_for_published_port_to_be_released() -> None:
     cluster.submit(publishing())
     cluster.settle()
     [task] = cluster.live("web").values()
-    cluster.report(task.id, "failed", exit_code=1, reason="exited")  # its container still exists
+    # The failed task's container still exists.
+    cluster.report(task.id, "failed", exit_code=1, reason="exited")
     cluster.now_ms += 3_600_000
     cluster.plan()
     assert cluster.live("web") == {}
@@ -100,7 +101,7 @@ def test_rebalance_does_not_move_the_task_holding_the_published_port() -> None:
     cluster.submit(publishing(2))
     cluster.place("web", "g", (0, "a", (20_000,)))
     cluster.now_ms += 1000
-    cluster.place("web", "g", (1, "a", (8080,)))  # The youngest task is normally moved first.
+    cluster.place("web", "g", (1, "a", (8080,)))  # The newest task is normally moved first.
     cluster.settle()
     cluster.do(c.RegisterNode(facts("b", advertise="host")))
     cluster.do(c.StartRebalance())

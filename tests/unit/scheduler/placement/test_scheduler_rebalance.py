@@ -103,7 +103,7 @@ def test_rebalance_runs_only_on_request_and_spreads_tasks_evenly() -> None:
     assert len(gone) == 2
 
 
-def test_joining_node_triggers_rebalance_when_enabled() -> None:
+def test_rebalance_starts_when_a_node_joins_if_automatic_rebalancing_is_enabled() -> None:
     cluster = Cluster("a", "b")
     cluster.do(c.ChangeSettings(rebalance=True))
     cluster.submit(spec("web", 6))
@@ -149,11 +149,11 @@ def test_rebalance_evens_out_node_usage_even_if_every_group_has_a_single_task() 
     assert sorted(where.count(node) for node in ("a", "b", "c")) == [2, 3, 3]
 
 
-def test_rebalance_skips_moves_with_too_little_gain() -> None:
+def test_rebalance_skips_moves_that_barely_improve_the_balance() -> None:
     cluster = cluster_with_new_node(
         *(spec(f"one-{number}", 1, resources=Resources(100, 1, 0)) for number in range(8))
     )
-    # A gain of a tenth of a node's capacity does not justify a move.
+    # Improving the balance by a tenth of a node's capacity does not justify a move.
     assert all_moves(cluster.state, cluster.now_ms) == []
 
 
@@ -174,7 +174,7 @@ def test_rebalance_skips_batch_and_binpack_tasks_and_tasks_with_volumes_or_fixed
     assert all_moves(cluster.state, cluster.now_ms) == []
 
 
-def test_rebalance_never_moves_a_task_against_its_affinity() -> None:
+def test_rebalance_never_moves_a_task_in_violation_of_its_affinity() -> None:
     preference = Placement(affinities=(Affinity("node.name", Operator.IN, ("a", "b"), 50),))
     cluster = cluster_with_new_node(spec("web", 6, placement=preference))
     assert all_moves(cluster.state, cluster.now_ms) == []

@@ -49,7 +49,7 @@ def only_explanation(cluster: Cluster, name: str = "web") -> Explanation:
 
 
 def set_up(cluster: Cluster, case: str) -> None:
-    """Make node n unsuitable in the way that `case` names."""
+    """Make node "n" unsuitable in the way that `case` specifies."""
     node = cluster.node("n")
     match case:
         case "not_ready":
@@ -70,7 +70,8 @@ def set_up(cluster: Cluster, case: str) -> None:
         case "port_range":
             cluster.do(c.RegisterNode(facts("n", port_first=2, port_last=1)))
         case _:
-            pass  # the group requests something that the node never had
+            # The node needs no change, because the group requests something that the node lacks.
+            pass
 
 
 CASES: list[tuple[str, GroupSpec, str, str]] = [
@@ -179,7 +180,7 @@ def test_why_command_reports_that_the_per_node_task_limit_blocks_a_replica() -> 
 def test_why_command_reports_nothing_once_the_job_has_converged() -> None:
     cluster = Cluster("a")
     cluster.submit(web(2))
-    assert only_explanation(cluster).kind == "waiting"  # no plan was made yet
+    assert only_explanation(cluster).kind == "waiting"  # No plan has been made yet.
     cluster.plan()
     assert {one.kind for one in why(cluster)} == {"waiting"}
     cluster.settle()
@@ -344,7 +345,7 @@ def test_why_command_suggests_checking_the_registry_when_image_pull_fails() -> N
     )
 
 
-def test_why_command_suggests_agent_setting_when_no_node_allows_the_user() -> None:
+def test_why_command_suggests_an_agent_setting_when_no_node_allows_the_requested_user() -> None:
     cluster = Cluster()
     allow = DriverInfo("process", healthy=True, attributes={ALLOW: ""})
     node = facts("a")
@@ -371,7 +372,7 @@ def test_why_command_suggests_freeing_or_changing_a_port_that_is_in_use() -> Non
     )
 
 
-def test_why_command_reports_batch_task_stopped_on_request_as_stopped() -> None:
+def test_why_command_describes_a_batch_task_as_stopped_if_it_was_stopped_on_request() -> None:
     cluster = Cluster("a")
     cluster.submit(job("work", one(), type=JobType.BATCH))
     cluster.settle()

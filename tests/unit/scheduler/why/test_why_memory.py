@@ -54,7 +54,7 @@ def test_oom_kills_without_a_limit_are_attributed_to_node_memory() -> None:
     )
 
 
-def test_raising_memory_limit_is_not_suggested_once_it_has_been_changed() -> None:
+def test_raising_the_memory_limit_is_not_suggested_once_the_limit_has_been_changed() -> None:
     world = World()
     [task] = world.running(job_spec(web={"resources": {"memory_max": "64MiB"}}))
     world.report(task, RUN, oom_kills=1)

@@ -38,7 +38,9 @@ def test_why_command_names_the_node_where_another_program_uses_the_port() -> Non
     ]
 
 
-def test_why_command_reports_env_var_naming_a_service_with_no_network_in_common() -> None:
+def test_why_command_reports_an_environment_variable_that_names_a_service_on_another_network() -> (
+    None
+):
     cluster = MeshCluster("n1")
     cluster.submit(job("shop", {"db": container(aliases=("database",))}))
     env = {"URL": "postgres://u:p@database.shop:5432/app", "SITE": "https://www.shop.example.com"}

@@ -131,7 +131,7 @@ def _without(world: World, task_id: TaskId) -> ClusterState:
     return draft.finish()
 
 
-def test_worker_changes_nothing_until_the_replica_has_caught_up() -> None:
+def test_worker_changes_nothing_until_its_copy_of_the_cluster_state_has_caught_up() -> None:
     async def scenario(world: World) -> None:
         [a, b] = world.run(count=2)
         await world.until(lambda: world.task(b).state is S.RUNNING)
@@ -249,7 +249,9 @@ def test_lost_task_that_is_still_running_is_reported_as_running() -> None:
     in_world(scenario)
 
 
-def test_replaced_lost_task_is_stopped_without_shutdown_delay_and_reported() -> None:
+def test_lost_task_that_was_replaced_is_stopped_without_a_shutdown_delay_and_then_reported() -> (
+    None
+):
     async def scenario(world: World) -> None:
         [id_] = world.run(shutdown_delay_ms=60_000)
         await world.until_state(id_, S.RUNNING)

@@ -75,7 +75,7 @@ def test_failing_check_with_ignore_policy_does_not_restart_the_task() -> None:
     in_world(scenario)
 
 
-def test_hanging_checks_do_not_delay_the_tasks_other_checks() -> None:
+def test_hanging_check_does_not_delay_other_checks_of_the_same_task() -> None:
     async def scenario(world: World) -> None:
         ports = {f"p{n}": PortSpec(80 + n) for n in range(8)}
         hanging = tuple(

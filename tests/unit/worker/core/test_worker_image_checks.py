@@ -71,7 +71,9 @@ def test_image_healthcheck_is_ignored_for_batch_and_one_shot_tasks(group: dict[s
     in_world(scenario)
 
 
-def test_job_checks_override_image_healthcheck_even_when_changed_in_place() -> None:
+def test_checks_in_the_job_spec_override_the_image_healthcheck_even_after_an_in_place_update() -> (
+    None
+):
     async def scenario(world: World) -> None:
         def check(*checks: CheckSpec) -> None:
             spec = world.states.state.jobs[world.task(id_).job_id].spec
@@ -101,7 +103,7 @@ def test_job_checks_override_image_healthcheck_even_when_changed_in_place() -> N
 def test_restarted_agent_ignores_image_healthcheck_only_for_tasks_of_older_releases() -> None:
     async def scenario(world: World) -> None:
         [new] = world.run("new", **CHECKED)
-        [old] = world.run("old")  # as if started by a release that ignored HEALTHCHECK
+        [old] = world.run("old")  # Simulate a task started by a release that ignored HEALTHCHECK.
         await world.until(lambda: world.task(new).state is world.task(old).state is S.RUNNING)
         await world.kill_agent()
         for id_ in (new, old):

@@ -39,7 +39,8 @@ def test_interrupted_task_restarts_promptly_regardless_of_restart_policy(
     async def scenario(world: World) -> None:
         [id_] = world.run(type=type_, restart=restart)
         await world.until_state(id_, S.RUNNING)
-        for attempt in range(2, 7):  # more often than any policy here allows
+        # Interrupt the task more often than any restart policy in this test allows.
+        for attempt in range(2, 7):
             start_ms = VirtualClock().monotonic_ms()
             world.host.end(NODE, id_, exit_code, 0, interrupted=STOPPED)
             await world.until_state(id_, S.RUNNING, attempt)
@@ -63,7 +64,7 @@ def test_task_stopped_externally_while_agent_was_down_does_not_count_as_a_failur
             world.host.end(NODE, id_, 0, 0, interrupted=STOPPED)
             world.start_agent()
             await world.until_state(id_, S.RUNNING, attempt)
-        world.host.end(NODE, id_, 3, 0)  # its first failure
+        world.host.end(NODE, id_, 3, 0)  # This is the first exit that counts as a failure.
         await world.until_state(id_, S.RUNNING, 5)
         world.host.end(NODE, id_, 0, 0)
         assert (await world.until_state(id_, S.COMPLETED)).exit_code == 0
@@ -133,7 +134,7 @@ def test_rejected_task_is_not_restarted_when_the_engine_returns() -> None:
     in_world(scenario)
 
 
-def test_task_whose_spec_is_gone_does_not_override_the_stop_signal_of_its_container() -> None:
+def test_container_keeps_its_own_stop_signal_when_the_task_spec_is_no_longer_available() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run()
         forgotten = local_of(AssignedTask(world.task(id_), None, JobType.SERVICE))

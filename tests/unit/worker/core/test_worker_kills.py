@@ -10,7 +10,7 @@ from cube.worker.core.settings import WorkerSettings
 from tests.fakes.worker_world import NODE, PORTS, World, in_world, tcp_check
 
 
-def test_first_oom_kill_is_reported_at_once_and_later_ones_with_backoff() -> None:
+def test_first_oom_kill_is_reported_immediately_and_later_kills_are_reported_with_backoff() -> None:
     kills, reported, reported_ms = OomKills(), 0, []
     for now_ms in range(0, 3_600_000, 1_000):
         kills.record(now_ms // 1_000 + 1, now_ms)

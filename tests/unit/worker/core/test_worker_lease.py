@@ -43,7 +43,7 @@ def now_ms() -> int:
     return VirtualClock().monotonic_ms()
 
 
-def test_leased_task_starts_only_after_a_leader_acknowledges_the_node() -> None:
+def test_task_that_needs_a_lease_starts_only_after_a_leader_acknowledges_the_node() -> None:
     async def scenario(world: World) -> None:
         lease_requests: list[int] = []
         assert world.loop is not None
@@ -63,8 +63,8 @@ def test_leased_task_starts_only_after_a_leader_acknowledges_the_node() -> None:
 
 
 def test_task_does_not_start_until_its_node_has_applied_the_log_up_to_the_lease_index() -> None:
-    """If the leader has already replaced the task, the replacement is visible in the state at that
-    index.
+    """If the leader has already replaced the task, the node sees the replacement once it has
+    applied the log up to the index recorded in the lease.
     """
 
     async def scenario(world: World) -> None:
@@ -73,7 +73,7 @@ def test_task_does_not_start_until_its_node_has_applied_the_log_up_to_the_lease_
         world.lease(index=world.states.state.index + 1)
         await world.pass_ms(1_000)
         assert world.starts(task) == 0
-        world.stop(task)  # committed by the leader before it granted the lease
+        world.stop(task)  # The leader committed this stop request before it granted the lease.
         await world.pass_ms(1_000)
         assert world.starts(task) == 0
         assert world.task(task).released
@@ -81,7 +81,7 @@ def test_task_does_not_start_until_its_node_has_applied_the_log_up_to_the_lease_
     in_world(scenario)
 
 
-def test_leased_task_keeps_running_while_the_lease_is_renewed() -> None:
+def test_task_keeps_running_while_its_lease_is_renewed() -> None:
     async def scenario(world: World) -> None:
         task = leased(world)
         for _ in range(100):
@@ -94,7 +94,7 @@ def test_leased_task_keeps_running_while_the_lease_is_renewed() -> None:
     in_world(scenario)
 
 
-def test_leased_task_is_stopped_on_time_and_fails_when_the_lease_expires() -> None:
+def test_task_is_stopped_on_time_and_marked_failed_when_its_lease_expires() -> None:
     async def scenario(world: World) -> None:
         task = leased(world)
         world.lease()
@@ -117,7 +117,7 @@ def test_leased_task_is_stopped_on_time_and_fails_when_the_lease_expires() -> No
     in_world(scenario)
 
 
-def test_leased_task_ignoring_sigterm_is_killed_before_the_lease_deadline() -> None:
+def test_task_that_ignores_sigterm_is_killed_before_its_lease_deadline() -> None:
     async def scenario(world: World) -> None:
         task = leased(world, env={"FAKE_IGNORE_SIGTERM": "1"})
         world.lease()
@@ -151,7 +151,7 @@ def test_stop_timeout_is_shortened_when_agent_restarts_after_the_lease_has_expir
     in_world(scenario)
 
 
-def test_leased_task_survives_an_agent_restart_within_the_lease() -> None:
+def test_task_survives_an_agent_restart_if_its_lease_has_not_expired() -> None:
     async def scenario(world: World) -> None:
         task = leased(world)
         world.lease()
@@ -167,14 +167,14 @@ def test_leased_task_survives_an_agent_restart_within_the_lease() -> None:
     in_world(scenario)
 
 
-def test_leased_task_is_not_restarted_in_place_without_a_valid_lease() -> None:
+def test_task_that_needs_a_lease_is_not_restarted_in_place_without_a_valid_lease() -> None:
     async def scenario(world: World) -> None:
         task = leased(world, restart=RestartPolicy(delay_ms=2 * LOST_AFTER_MS))
         world.lease()
         await world.until_state(task, TaskState.RUNNING)
         world.host.end(NODE, task, 1, 0)
         await world.until_state(task, TaskState.PENDING, 2)
-        await world.pass_ms(60_000)  # outlasts both the restart delay and the lease
+        await world.pass_ms(60_000)  # Wait until both the restart delay and the lease have expired.
         assert world.starts(task) == 1
         world.lease()
         await world.until_state(task, TaskState.RUNNING, 2)
@@ -182,7 +182,7 @@ def test_leased_task_is_not_restarted_in_place_without_a_valid_lease() -> None:
     in_world(scenario)
 
 
-def test_lost_leased_task_is_reported_as_failed_when_its_node_reconnects() -> None:
+def test_lost_task_that_needs_a_lease_is_reported_as_failed_when_its_node_reconnects() -> None:
     async def scenario(world: World) -> None:
         task = leased(world)
         world.lease()

@@ -24,7 +24,7 @@ from tests.fakes.worker_world import CLUSTER, NODE, PORTS, World, in_world, tcp_
 from tests.support.virtual_time import VirtualClock
 
 S = TaskState
-# Attempts
+# Task attempts and restarts
 
 
 def test_exit_is_noticed_when_task_exits_before_the_start_call_returns() -> None:
@@ -137,7 +137,7 @@ def test_crash_loop_produces_a_bounded_number_of_reports() -> None:
     in_world(scenario)
 
 
-# Starting
+# Starting tasks
 
 
 def test_task_is_rejected_without_starting_when_its_port_is_in_use() -> None:
@@ -154,7 +154,7 @@ def test_task_is_rejected_without_starting_when_its_port_is_in_use() -> None:
 
 
 def test_ports_are_not_rechecked_when_an_earlier_start_may_have_succeeded() -> None:
-    """The retry would find the port in use by the task itself."""
+    """If the port were checked again, the retry would find it in use by the task itself."""
 
     async def scenario(world: World) -> None:
         [id_] = world.run(
@@ -218,7 +218,7 @@ def test_task_is_rejected_when_the_node_forbids_or_cannot_run_it(code: str) -> N
 def test_replacement_task_that_cannot_start_is_marked_failed_unless_the_error_is_temporary(
     error: str, state: S
 ) -> None:
-    """Otherwise a task that no node can start would be retried forever."""
+    """If the task were not marked failed, a task that no node can start would be retried forever."""
 
     async def scenario(world: World) -> None:
         never = RestartPolicy(attempts=0)
@@ -283,7 +283,7 @@ def test_stopping_a_preparing_task_cancels_the_preparation() -> None:
     in_world(scenario)
 
 
-def test_stopping_a_starting_task_waits_for_the_start_and_then_stops_it() -> None:
+def test_task_stopped_while_starting_finishes_starting_before_it_is_stopped() -> None:
     async def scenario(world: World) -> None:
         [id_] = world.run(env={"FAKE_START_BLOCK_MS": "5000"})
         await world.until_state(id_, S.STARTING)
@@ -297,7 +297,7 @@ def test_stopping_a_starting_task_waits_for_the_start_and_then_stops_it() -> Non
     in_world(scenario)
 
 
-# Stopping
+# Stopping tasks
 
 
 @pytest.mark.parametrize(
@@ -393,7 +393,7 @@ def test_stop_is_retried_until_the_engine_responds() -> None:
     in_world(scenario)
 
 
-# Many tasks
+# Nodes with many tasks
 
 
 def test_reports_of_a_thousand_tasks_are_batched_into_few_log_entries() -> None:
@@ -409,7 +409,7 @@ def test_reports_of_a_thousand_tasks_are_batched_into_few_log_entries() -> None:
     in_world(scenario)
 
 
-# Drift
+# Differences between the expected and actual state of tasks
 
 
 def test_missed_exit_event_is_detected_by_the_next_resync() -> None:

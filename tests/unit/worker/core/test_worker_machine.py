@@ -132,13 +132,13 @@ def test_adopting_an_unchanged_task_issues_no_instructions_or_reports() -> None:
     assert bench.step(after_ms=50_000) == []
 
 
-def test_worker_reports_the_attempt_number_of_a_restarted_container_it_finds_at_startup() -> None:
+def test_worker_reports_the_attempt_number_of_a_restarted_container_found_at_startup() -> None:
     bench = Bench(make_task(S.RUNNING), found=(seen(RunState.RUNNING, attempt=2),))
     [report] = bench.reported()
     assert (report.attempt, report.state, report.handle) == (2, S.RUNNING, "h2")
 
 
-def test_earlier_attempt_still_running_is_stopped_before_the_next_starts() -> None:
+def test_earlier_attempt_that_is_still_running_is_stopped_before_the_next_attempt_starts() -> None:
     bench = Bench(make_task(S.PREPARING, attempt=2), found=(seen(RunState.RUNNING),))
     [stop] = bench.first
     assert stop == do.Stop(stop.token, "fake", ID, 1, "SIGTERM", 10_000)
@@ -167,7 +167,7 @@ def test_container_of_unknown_task_is_stopped_and_removed_without_a_report() -> 
     assert not bench.worker.tasks
 
 
-def test_attempt_that_may_have_started_is_killed_before_the_next_one() -> None:
+def test_attempt_that_may_have_started_is_killed_before_the_next_attempt_starts() -> None:
     bench = Bench(make_task())
     [prepare] = bench.first
     [start] = bench.done(prepare)
@@ -190,7 +190,7 @@ def test_attempt_that_definitely_failed_to_start_is_not_killed() -> None:
     assert bench.worker.tasks[ID].view.state is S.PENDING
 
 
-def test_container_is_killed_when_removal_fails_because_it_still_runs() -> None:
+def test_container_is_killed_when_it_cannot_be_removed_because_it_is_still_running() -> None:
     bench = Bench(make_task(S.RUNNING, desired=Desired.STOP), found=(seen(RunState.RUNNING),))
     [stop] = bench.first
     [remove] = bench.done(stop, seen(RunState.EXITED))
@@ -282,7 +282,9 @@ def test_only_one_batch_of_reports_is_in_flight_at_a_time() -> None:
     assert [report.reason for report in again.reports] == ["no_route"] * 2, "what is true by now"
 
 
-def test_acknowledged_report_missing_from_state_is_resent_with_backoff() -> None:
+def test_acknowledged_report_is_resent_with_backoff_if_it_does_not_appear_in_the_cluster_state() -> (
+    None
+):
     bench = Bench(make_task(S.RUNNING, handle="old"), found=(seen(RunState.RUNNING),))
     bench.reported()
     times = []
@@ -299,7 +301,7 @@ def test_acknowledged_report_missing_from_state_is_resent_with_backoff() -> None
         assert least <= gap <= least + 100
 
 
-def test_replaced_lost_task_is_not_reported_until_it_has_exited() -> None:
+def test_lost_task_that_was_replaced_is_not_reported_until_it_has_exited() -> None:
     lost = make_task(S.LOST, desired=Desired.STOP, desired_reason="replaced", started_at_ms=1)
     bench = Bench(lost, found=(seen(RunState.RUNNING),))
     [stop] = bench.first

@@ -50,7 +50,7 @@ def test_manual_restarts_do_not_count_as_failures_for_the_restart_policy() -> No
                 ),
                 20_000,
             )
-        world.host.end(NODE, id_, 1, VirtualClock().now_ms())  # its first failure
+        world.host.end(NODE, id_, 1, VirtualClock().now_ms())  # This is the task's first failure.
         await world.until(lambda: world.task(id_).attempt == 5, 20_000)
         await world.until_state(id_, S.RUNNING)
 

@@ -49,7 +49,8 @@ def test_task_using_the_network_of_another_task_restarts_whenever_that_task_rest
     async def scenario(world: World) -> None:
         vpn, client = placed(world, "vpn", "client")
         await world.until_state(client, S.RUNNING)
-        for attempt in range(2, 7):  # more often than the restart policy allows
+        # Restart the `vpn` task more often than the restart policy allows.
+        for attempt in range(2, 7):
             world.states.do(c.RestartTask(vpn))
             await world.until(lambda n=attempt: world.task(client).attempt == n, 60_000)  # type: ignore[misc]
             await world.until_state(client, S.RUNNING)

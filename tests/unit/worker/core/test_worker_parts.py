@@ -1,4 +1,4 @@
-"""Unit tests for building launches, deciding restarts and tracking health checks."""
+"""Tests for building task start requests, deciding on restarts and tracking health checks."""
 
 from __future__ import annotations
 
@@ -248,7 +248,7 @@ def test_task_health_is_that_of_its_worst_check(statuses: list[Health], whole: H
     assert overall(checks) is whole
 
 
-def test_container_gets_its_groups_dns_names_and_networks() -> None:
+def test_container_gets_the_dns_names_and_networks_of_its_group() -> None:
     launch = launch_of("docker", aliases=("database",))
     names = (
         "g",
@@ -260,12 +260,13 @@ def test_container_gets_its_groups_dns_names_and_networks() -> None:
         "2.g",
         "tasks.g",
     )
-    assert launch.network == LaunchNetwork(names, ("web",))  # defaults to the job's network
+    # By default, the task joins its job's network.
+    assert launch.network == LaunchNetwork(names, ("web",))
     named = launch_of("docker", networks=("front", "back")).network
     assert named is not None
     assert named.networks == ("front", "back")
 
 
-def test_process_tasks_and_host_network_containers_join_no_cube_network() -> None:
+def test_process_tasks_and_containers_on_the_host_network_do_not_join_a_cube_network() -> None:
     assert launch_of("process").network is None
     assert launch_of("docker", docker=DockerOptions(network_mode="host")).network is None
