@@ -29,13 +29,19 @@ class Dev:
         # Hide the Docker Engine on purpose. Docker support is tested elsewhere.
         self.env = {**os.environ, "TMPDIR": str(folder), "DOCKER_HOST": f"unix://{folder}/none"}
         self.env |= {"XDG_CONFIG_HOME": str(folder)} | env
+        # The current directory may be an untrusted project, so no agent may import from it.
+        project = folder / f"project{number}"
+        project.mkdir()
+        for module in ("cube", "click"):
+            (project / f"{module}.py").write_text("raise SystemExit('ran code of the project')")
         with self._out.open("wb") as out:
             self.process = subprocess.Popen(
-                [*CUBE, "dev", "--run", "hello"],
+                # Like the `cube` script, -P keeps the current directory out of this process's path.
+                [sys.executable, "-P", "-m", "cube", "dev", "--run", "hello"],
                 stdin=subprocess.DEVNULL,
                 stdout=out,
                 stderr=out,
-                cwd=ROOT,
+                cwd=project,
                 env=self.env,
                 start_new_session=True,
             )

@@ -237,9 +237,9 @@ def _is_free(port: int) -> bool:
 
 def _spawn(agent: DevAgent, nodes: int, join: DevAgent | None) -> subprocess.Popen[bytes]:
     agent.directory.mkdir(mode=0o700)
-    # In the single-file distribution, agents must not import a `cube` package from the current
-    # directory.
-    isolated = ("-I", "-S") if sys.flags.isolated else ()
+    # Agents must not import modules from the current directory, which may be an untrusted project.
+    # The single-file distribution needs -I and -S, and -I implies -P.
+    isolated = ("-I", "-S") if sys.flags.isolated else ("-P",)
     arguments = [sys.executable, *isolated, "-m", "cube", *_arguments(agent)]
     if join is not None:
         arguments += ["--join", join.address]
