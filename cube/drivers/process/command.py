@@ -29,6 +29,7 @@ KEYCTL_JOIN_SESSION_KEYRING = 1
 # Landlock's system calls have the same numbers on all of these architectures.
 LANDLOCK_CREATE_RULESET, LANDLOCK_ADD_RULE, LANDLOCK_RESTRICT_SELF = 444, 445, 446
 LANDLOCK_RULE_PATH_BENEATH = 1
+LANDLOCK_ACCESS_FS_WRITE_FILE, LANDLOCK_ACCESS_FS_READ_FILE = 1 << 1, 1 << 2
 LANDLOCK_ACCESS_FS_REFER = 1 << 13  # moving and linking files between directories; Linux 5.19
 LANDLOCK_GET_VERSION = 1  # LANDLOCK_CREATE_RULESET_VERSION in the kernel's headers
 LANDLOCK_VERSION_MIN = 2  # the first version with LANDLOCK_ACCESS_FS_REFER
@@ -172,13 +173,15 @@ def isolate_from_other_processes() -> None:
 
     A container can switch to a task's uid and create a device file for the host's disk. The task
     could open that file through /proc/PID/root, because the container's device limits do not apply
-    to it. Any Landlock ruleset closes that path, so this one allows the only right that it covers.
-    Landlock also forbids mounting.
+    to it. Any Landlock ruleset closes that path. The container could also send a descriptor through
+    a socket, so this ruleset allows opening files only below the host's root directory. Landlock
+    also forbids mounting.
 
     Do nothing if Landlock is unavailable. Raise OSError if it is available but fails.
     """
     syscall = ctypes.CDLL(None, use_errno=True).syscall
-    access = LANDLOCK_ACCESS_FS_REFER.to_bytes(8, sys.byteorder)
+    rights = LANDLOCK_ACCESS_FS_READ_FILE | LANDLOCK_ACCESS_FS_WRITE_FILE | LANDLOCK_ACCESS_FS_REFER
+    access = rights.to_bytes(8, sys.byteorder)
     ruleset = syscall(LANDLOCK_CREATE_RULESET, access, ctypes.c_size_t(len(access)), 0)
     if ruleset < 0:
         # The kernel is too old, Landlock is switched off, or a seccomp filter rejects the call.

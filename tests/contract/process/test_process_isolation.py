@@ -7,6 +7,7 @@ import ctypes
 import os
 import pwd
 import subprocess
+import sys
 import threading
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -256,6 +257,28 @@ async def test_process_task_cannot_read_secret_files_of_container(
         await docker.close()
 
 
+def reopen_in_isolation(path: str, flags: int) -> str:
+    """Give an isolated process a descriptor of `path`, and return its error from opening the file.
+
+    A container in the host's network can send such a descriptor through an abstract socket.
+    """
+    descriptor = os.open(path, os.O_PATH)
+    program = (
+        "import os; from cube.drivers.process.command import isolate_from_other_processes; "
+        f"isolate_from_other_processes(); os.open('/proc/self/fd/{descriptor}', {flags})"
+    )
+    try:
+        return subprocess.run(
+            [sys.executable, "-c", program],
+            pass_fds=[descriptor],
+            capture_output=True,
+            text=True,
+            check=False,
+        ).stderr
+    finally:
+        os.close(descriptor)
+
+
 @pytest.mark.docker
 @pytest.mark.skipif(not HAS_LANDLOCK, reason="needs Landlock from Linux 5.19")
 @pytest.mark.parametrize("user", ["", "nobody"])
@@ -277,7 +300,10 @@ async def test_process_task_cannot_open_device_file_of_container_with_its_uid(
     try:
         _ = await docker.driver.start(changed(launch, docker=DockerOptions(init=False)))
         await wait_for_output(docker, launch.task_id, "ready")
-        attack = f"head -c 4 /proc/{docker.inspected(launch.task_id)['State']['Pid']}/root/dev/disk"
+        device = f"/proc/{docker.inspected(launch.task_id)['State']['Pid']}/root/dev/disk"
+        for flags in (os.O_RDONLY, os.O_WRONLY):
+            assert "Permission denied" in reopen_in_isolation(device, flags)
+        attack = f"head -c 4 {device}"
         assert "Permission denied" in await exec_script(rig, thief.task_id, attack)
         await rig.driver.stop(thief.task_id, 1, "SIGKILL", 0)
         second = changed(rig.shell(thief, f"{attack} 2>&1"), attempt=2)
