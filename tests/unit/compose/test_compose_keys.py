@@ -113,6 +113,7 @@ VALUES: dict[str, Any] = {
     "runtime": "nvidia", "sysctls": {"net.core.somaxconn": 1024}, "userns_mode": "host", "uts": "host",
 }  # fmt: skip
 OTHERS: dict[tuple[str, str], Any] = {
+    ("build", "cache_to"): ["type=inline"],
     ("service", "volumes"): ["data:/d"],
     ("extends", "file"): "other/a.yaml",
     ("top level", "include"): ["other/a.yaml"],
