@@ -261,7 +261,10 @@ def free_names(state: ClusterState, app: str, names: Iterable[str], job: str = "
     A name does not count as taken if only `job` or the application's own jobs refer to it.
     """
     own = {*state.apps.get(app, App()).owned, NameKind.JOB.of(job)}
-    candidates = [name for name in names if _is_reserved_for(state, app, own, name)]
+    is_own = {item.name: False for item in state.jobs.values()}
+    is_own |= {value: True for kind, value in map(split_name, own) if kind is NameKind.JOB}
+    is_own |= {other: other == app for other in (*state.apps, app)}  # an application wins a tie
+    candidates = [name for name in names if _is_reserved_for(app, is_own, name)]
     if not candidates:
         return []
     taken = {NameKind.IMAGE.of(name) for name in state.repositories}
@@ -278,21 +281,19 @@ def free_names(state: ClusterState, app: str, names: Iterable[str], job: str = "
     return [name for name in candidates if name not in taken]
 
 
-def _is_reserved_for(state: ClusterState, app: str, own: set[str], name: str) -> bool:
+def _is_reserved_for(app: str, is_own: dict[str, bool], name: str) -> bool:
     """Return True if the name's longest prefix is the name of `app` or of one of its jobs.
 
-    The prefixes are the names of all applications and jobs, and an application wins a tie. `own`
-    holds the names that `app` owns.
+    `is_own` maps the name of every application and job to whether it belongs to `app`.
     """
     kind, value = split_name(name)
     if kind not in OWNABLE or not has_prefix(app, name) or name_error(name, AppAction.ASSIGN):
         return False
     if kind is NameKind.IMAGE and "/" in value and "." in value.partition("/")[0]:
         return False  # shop.example.com/web is an image in the registry shop.example.com
-    is_own = {job.name: False for job in state.jobs.values()}
-    is_own |= {job: True for owned, job in map(split_name, own) if owned is NameKind.JOB}
-    is_own |= {other: other == app for other in (*state.apps, app)}
-    return is_own[max((prefix for prefix in is_own if has_prefix(prefix, name)), key=len)]
+    # Look up the name's prefixes, because a scan of all jobs per name would block the Raft thread.
+    prefixes = (value[:end] for end in range(len(value), 0, -1))
+    return next(is_own[one] for one in prefixes if one in is_own and has_prefix(one, name))
 
 
 def _own(draft: Draft, app: str, names: list[str], *, is_assigned: bool = False) -> Rejected | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any, get_args
+from unittest import mock
 
 import msgspec
 import pytest
@@ -17,10 +18,10 @@ from cube.model.ids import JobId
 from cube.model.images.repository import Blob, PushedImage, digest_of
 from cube.model.network.addressing import RANGES, SERVICE_NUMBER_MAX, NetworkSettings
 from cube.model.outcome import Outcome, Rejected, RejectReason
-from cube.model.security.apps import AppAction, ChangeApp
+from cube.model.security.apps import AppAction, ChangeApp, has_prefix
 from cube.model.security.trust import TokenRole, secret_hash
 from cube.model.storage.stored_values import StoredKind
-from cube.statemachine.handlers import volumes
+from cube.statemachine.handlers import apps, volumes
 from cube.statemachine.snapshot import dump, load
 from tests.support.builders import Machine, facts, group, job
 
@@ -513,3 +514,12 @@ def test_claiming_a_name_does_not_reveal_its_earlier_events(machine: Machine) ->
     machine.do(ChangeApp("shop", AppAction.RELEASE, ("config=shop.old",)))
     machine.do(ChangeApp("shop", AppAction.ASSIGN, ("config=shop.old",)))
     assert shows_event(machine.state, "shop", event, index)
+
+
+def test_claiming_names_does_not_compare_each_name_with_every_job(machine: Machine) -> None:
+    for number in range(50):
+        machine.do(submit(f"shop-{number}"), actor=SHOP)
+    names = [f"volume=shop_{number}" for number in range(50)]
+    with mock.patch.object(apps, "has_prefix", wraps=has_prefix) as compare:
+        assert apps.free_names(machine.state, "shop", names) == names
+    assert compare.call_count <= 3 * len(names)
