@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from cube.drivers.docker.storage.image_checks import LABELS_BYTES_MAX, VOLUMES_MAX
+from cube.drivers.docker.storage.image_checks import LABELS_BYTES_MAX, VOLUMES_MAX, check_image
 from cube.drivers.docker.storage.scratch import scratch_container
 from cube.model.errors import DriverFailed
 from cube.model.job import MountSpec, MountType
@@ -60,6 +60,9 @@ def application_launch(
         ({}, {}, "/dev/", "/dev"),
         ({}, {"data": "/dev"}, "/data", "/dev"),
         ({}, {"up": "/"}, "/up/dev", "/dev"),
+        ({"Volumes": {"/data/link": {}}}, {}, "/data", "inside the volume at /data"),
+        ({"Volumes": {"/data": {}}}, {}, "/data/a/link", "inside the volume at /data"),
+        ({"Volumes": {"/data": {}}}, {"via": "/data/link/../../b"}, "/via", "link to /b"),
         ({}, {}, "/etc", "/etc/passwd"),
         ({}, {"etc/group": FIFO}, "", "/etc/group"),
         ({}, {"pipe": FIFO, "etc/passwd": "/pipe"}, "", "/etc/passwd"),
@@ -79,9 +82,18 @@ async def test_application_container_that_would_harm_the_engine_is_rejected(
 async def test_application_container_with_linked_account_file_and_volumes_starts(
     rig: DockerRig,
 ) -> None:
-    config: dict[str, Any] = {"Volumes": {"/data": {}}}
+    config: dict[str, Any] = {"Volumes": {"/etc/app/": {}, "/etc/apple": {}}}
     with application_launch(rig, config, {"etc/group": "/none"}, "/etc/app") as launch:
         assert (await run(rig, launch)).state is RunState.RUNNING
+
+
+async def test_single_file_volume_may_be_inside_another_volume(rig: DockerRig) -> None:
+    volumes = (
+        MountSpec(MountType.VOLUME, "/data", "shop_data"),
+        MountSpec(MountType.VOLUME, "/data/app.conf", "shop_conf.cube-file"),
+    )
+    with application_launch(rig, {}, {}) as launch:
+        check_image(rig.client, rig.node_id, rig.client.inspect_image(launch.image), volumes)
 
 
 async def test_scratch_container_does_not_inherit_label_values(rig: DockerRig) -> None:

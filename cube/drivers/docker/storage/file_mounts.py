@@ -32,7 +32,7 @@ class FileMounts:
         self._files = files
         self._scratch = asyncio.Lock()  # one scratch container at a time
         self._owners: dict[tuple[str, str], Owner] = {}  # cached uid and gid, by image id and user
-        self._checked: set[tuple[str, ...]] = set()  # an image id, followed by volume paths
+        self._checked: set[tuple[object, ...]] = set()  # an image id, followed by volumes
 
     async def provide(self, engine: Engine, launch: Launch, image: str, userns: str) -> Launch:
         """Write the launch's files, and return the launch with their mounts added.
@@ -62,9 +62,9 @@ class FileMounts:
         return msgspec.structs.replace(launch, mounts=launch.mounts + mounts)
 
     async def _check_image(self, engine: Engine, launch: Launch, image: str) -> None:
-        """Run check_image, unless the image has already passed with the same volume paths."""
+        """Run check_image, unless the image has already passed with the same volumes."""
         inspected = await engine.call(partial(_inspect, image=image))
-        volumes = [mount.target for mount in launch.mounts if mount.type is MountType.VOLUME]
+        volumes = [mount for mount in launch.mounts if mount.type is MountType.VOLUME]
         key = (inspected["Id"], *volumes)
         if key in self._checked:
             return

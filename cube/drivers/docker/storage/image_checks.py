@@ -17,6 +17,8 @@ from cube.drivers.docker.request import check_volume_paths
 from cube.drivers.docker.storage.files import KERNEL_MOUNTS, resolved, stat_path
 from cube.drivers.docker.storage.scratch import scratch_container
 from cube.model.errors import DriverFailed
+from cube.model.job import MountSpec
+from cube.model.storage.copies import directory_in_task, is_file_volume
 
 # Every event and listing repeats a container's labels, and the agent cannot read past an event that
 # is longer than connection.LINE_BYTES_MAX.
@@ -26,8 +28,8 @@ _FILE_TYPE = 0x8F280000  # Go's ModeType; none of these bits is set for a regula
 _ACCOUNT_FILES = ("/etc/passwd", "/etc/group")
 
 
-def check_image(client: Client, node_id: str, image: Raw, volumes: Sequence[str]) -> None:
-    """Check an inspected image, together with the paths at which the job mounts volumes."""
+def check_image(client: Client, node_id: str, image: Raw, volumes: Sequence[MountSpec]) -> None:
+    """Check an inspected image, together with the volumes that the job mounts."""
     config = image.get("Config") or {}
     if len(msgspec.json.encode(config.get("Labels"))) > LABELS_BYTES_MAX:
         raise _rejected(f"the image's labels are longer than {LABELS_BYTES_MAX} bytes")
@@ -35,10 +37,28 @@ def check_image(client: Client, node_id: str, image: Raw, volumes: Sequence[str]
     if len(declared) > VOLUMES_MAX:
         raise _rejected(f"the image declares more than {VOLUMES_MAX} volumes")
     with scratch_container(client, node_id, image["Id"]) as scratch:
-        targets = [_resolve(client, scratch, path) for path in (*volumes, *declared)]
+        directories = [_absolute(path) for path in (*map(directory_in_task, volumes), *declared)]
+        check_volume_paths(*directories)
+        for directory in directories:
+            _check_mount_point(client, scratch, directory, directories)
+        files = [_absolute(mount.target) for mount in volumes if is_file_volume(mount)]
+        targets = [*directories, *(_resolve(client, scratch, path) for path in files)]
         check_volume_paths(*targets)
         for name in _ACCOUNT_FILES:
             _check_account_file(client, scratch, name, targets)
+
+
+def _check_mount_point(client: Client, scratch: str, path: str, volumes: Sequence[str]) -> None:
+    """Reject a volume that a link could redirect to /dev.
+
+    The runtime follows links after it has made the earlier mounts, so they can lead elsewhere than
+    in the image. A task could put a link into a volume at any time.
+    """
+    for top in volumes:
+        if path.startswith(f"{top}/"):
+            raise _rejected(f"the volume at {path} is inside the volume at {top}; use only one")
+    if (found := _resolve(client, scratch, path)) != path:
+        raise _rejected(f"the volume's path {path} is a link to {found}; mount the volume there")
 
 
 def _check_account_file(client: Client, scratch: str, name: str, volumes: Sequence[str]) -> None:
@@ -56,9 +76,12 @@ def _check_account_file(client: Client, scratch: str, name: str, volumes: Sequen
         raise _rejected(f"{name} must be a regular file")
 
 
+def _absolute(path: str) -> str:
+    return posixpath.normpath(f"/{path.lstrip('/')}")
+
+
 def _resolve(client: Client, scratch: str, path: str) -> str:
-    absolute = posixpath.normpath(f"/{path.lstrip('/')}")
-    found = resolved(absolute, partial(stat_path, client, scratch), behind=True)
+    found = resolved(path, partial(stat_path, client, scratch), behind=True)
     if found is None:
         raise _rejected("the path of a volume has too many components")
     return found
