@@ -83,7 +83,7 @@ CAMPAIGNS = {
 # run and are reported, but their failures do not fail the run.
 QUARANTINED: dict[str, str] = {
     "tests/faults/test_network_between_tasks.py::"
-    "test_traffic_avoids_dead_host_and_host_can_rejoin_as_new_node": (
+    "test_traffic_avoids_a_dead_host_and_that_host_can_rejoin_as_a_new_node": (
         "gossip can suspect a restarted node again after it is ready, and the new task then goes elsewhere"
     ),
 }
