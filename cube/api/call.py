@@ -200,8 +200,7 @@ class Api:
         self.access = access = access or Access()
         self.blobs = blobs  # None if this node stores no images
         self.uploads: set[str] = set()  # blob uploads that are receiving data right now
-        # The (application, digest) pairs of recently uploaded blobs, which may not belong to an
-        # image yet.
+        # (application, digest) pairs of recent uploads, which may not belong to an image yet
         self.sent_blobs: deque[tuple[str, str]] = deque(maxlen=SENT_BLOBS_MAX)
         self.diff_ids: dict[str, str] = {}  # maps each layer's digest to its diff id
         self.image_check_lock = asyncio.Lock()  # serializes the image checks in registry.app_images

@@ -267,7 +267,6 @@ def groups(
         )
     )
     if tree.get("at_most_one"):
-        # the start-first update order cannot be combined with at_most_one
         more.get("update", {}).pop("order", None)
     return tree | more
 

@@ -129,14 +129,14 @@ def check_network(client: Client, mode: str) -> None:
         ) from None
 
 
-def listing(client: Client, marks: NodeLabels, task_id: TaskId | None = None) -> list[Found]:
+def listing(client: Client, node_labels: NodeLabels, task_id: TaskId | None = None) -> list[Found]:
     """List this node's containers for one task or for all tasks, oldest attempt first.
 
     The list includes containers that are kept only for their logs.
     """
-    items = client.containers(all=True, filters={"label": marks.filters(task_id)})
-    named = [_restore_name(client, marks, item) for item in items]
-    found = [container for item in named if (container := marks.found(item)) is not None]
+    items = client.containers(all=True, filters={"label": node_labels.filters(task_id)})
+    named = [_restore_name(client, node_labels, item) for item in items]
+    found = [container for item in named if (container := node_labels.found(item)) is not None]
     return sorted(found, key=lambda container: (container.task_id, container.attempt))
 
 

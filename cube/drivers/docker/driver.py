@@ -64,8 +64,6 @@ PENDING_MAX = 1_000  # maximum unhandled events; beyond this, all containers are
 # concurrent inspections in recover(); this leaves half of the thread pool free for other calls
 CONCURRENT_INSPECTS = 4
 INSPECT_RETRY_S = 1.0  # delay after a failed inspection
-# Delay before an unused network is removed, so that a job's next version has time to join it.
-SWEEP_DELAY_S = 60.0
 # Keep this timeout short, because a user is waiting, possibly through another node that gives up
 # after 30 s.
 LIST_IMAGES_TIMEOUT_MS = 20_000
@@ -113,8 +111,7 @@ class DockerDriver:
         self._parent_group = ParentGroup(lambda: self._engine)
         self._observer: asyncio.Task[None] | None = None
         self._ending: asyncio.Task[None] | None = None
-        self._sweeping: asyncio.Task[None] | None = None
-        self._must_sweep = False
+        self._networks = networks.NetworkSweeper(lambda: self._engine, cluster_id)
         self._on_change: Callable[[Observation], None] = lambda _: None
         # The last reported state of each attempt, whether it came from start(), recover() or
         # on_change. Removed attempts are dropped.
@@ -162,10 +159,11 @@ class DockerDriver:
                     await self._is_listening.wait()
 
     async def close(self) -> None:
-        for task in (self._observer, self._ending, self._sweeping):
+        for task in (self._observer, self._ending):
             if task is not None:
                 task.cancel()
                 await asyncio.wait({task})
+        await self._networks.close()
         await self._revived.close()
         await self._parent_group.close()
         if self._events is not None:
@@ -187,12 +185,12 @@ class DockerDriver:
         return DriverInfo(self.name, healthy=True, attributes={**facts, privileges.ALLOW: allow})
 
     async def recover(self) -> list[Observation]:
-        found = await self._engine.call(partial(containers.listing, marks=self._labels))
+        found = await self._engine.call(partial(containers.listing, node_labels=self._labels))
         self._record_listing(found)
         seen = await self._inspect_all([item for item in found if not item.is_kept])
         for item in seen:
             self._reported[item.task_id, item.attempt] = standing_of(item)
-        self._sweep_soon()
+        self._networks.sweep_soon()
         tasks = {item.task_id for item in seen}
         self._ends.keep(self._attempts.keys())
         self._files.sweep(lambda task_id: task_id in tasks or task_id in self._locks)
@@ -394,25 +392,9 @@ class DockerDriver:
                 self._rescan_soon()
                 raise
             self._files.remove(task_id)
-            self._sweep_soon()
+            self._networks.sweep_soon()
             if not keep_logs:
                 self._attempts.pop(task_id, None)
-
-    def _sweep_soon(self) -> None:
-        """Schedule the removal of networks that no task uses any more."""
-        self._must_sweep = True
-        if self._sweeping is None or self._sweeping.done():
-            self._sweeping = asyncio.create_task(self._sweep(), name="docker networks")
-
-    async def _sweep(self) -> None:
-        while self._must_sweep:
-            await asyncio.sleep(SWEEP_DELAY_S)
-            self._must_sweep = False
-            try:
-                await self._engine.call(partial(networks.sweep, cluster_id=self._cluster_id))
-            except DriverFailed as failure:
-                log.info("docker_networks_left code=%s", failure.code)
-                self._must_sweep = True
 
     async def kept(self) -> list[TaskId]:
         """Return the removed tasks whose logs are still stored. See cube.ports.kept.OutputKeeper."""
@@ -551,7 +533,7 @@ class DockerDriver:
     async def _rescan(self) -> None:
         """Report all containers that changed or disappeared while events were not being received."""
         before = dict(self._reported)
-        found = await self._engine.call(partial(containers.listing, marks=self._labels))
+        found = await self._engine.call(partial(containers.listing, node_labels=self._labels))
         self._record_listing(found)
         now = {
             (container.task_id, container.attempt): container

@@ -7,17 +7,19 @@ race with a task's start, in which case the start recreates the network.
 
 from __future__ import annotations
 
+import asyncio
 import ipaddress
 import logging
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
 import docker.errors
 from docker.types import IPAMConfig, IPAMPool
 
-from cube.drivers.docker.engine.engine import Client
+from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.labels import (
     LABEL_CLUSTER,
     LABEL_NETWORK,
@@ -31,6 +33,8 @@ from cube.model.launch import Launch
 
 log = logging.getLogger(__name__)
 
+# Delay before an unused network is removed, so that a job's next version has time to join it.
+SWEEP_DELAY_S = 60.0
 # The engine's own pools run out after about thirty networks. This range has 1024 subnets and does
 # not overlap the ranges of the cluster's own network (cube.model.network.addressing.RANGES).
 RANGE = ipaddress.IPv4Network("10.176.0.0/12")
@@ -198,3 +202,34 @@ def sweep(client: Client, cluster_id: ClusterId) -> int:
         log.info("docker_network_removed name=%s", network["Name"])
         removed += 1
     return removed
+
+
+class NetworkSweeper:
+    """A background task that removes the cluster's unused networks after SWEEP_DELAY_S."""
+
+    def __init__(self, engine: Callable[[], Engine], cluster_id: ClusterId) -> None:
+        self._engine = engine
+        self._cluster_id = cluster_id
+        self._task: asyncio.Task[None] | None = None
+        self._is_due = False
+
+    def sweep_soon(self) -> None:
+        """Schedule the removal of networks that no task uses any more."""
+        self._is_due = True
+        if self._task is None or self._task.done():
+            self._task = asyncio.create_task(self._run(), name="docker networks")
+
+    async def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait({self._task})
+
+    async def _run(self) -> None:
+        while self._is_due:
+            await asyncio.sleep(SWEEP_DELAY_S)
+            self._is_due = False
+            try:
+                await self._engine().call(partial(sweep, cluster_id=self._cluster_id))
+            except DriverFailed as failure:
+                log.info("docker_networks_left code=%s", failure.code)
+                self._is_due = True

@@ -124,7 +124,7 @@ async def read_output(
 
 
 async def _containers_of(engine: Engine, marks: NodeLabels, task_id: TaskId) -> list[Found]:
-    return await engine.call(partial(containers.listing, marks=marks, task_id=task_id))
+    return await engine.call(partial(containers.listing, node_labels=marks, task_id=task_id))
 
 
 async def _last_lines(

@@ -98,9 +98,7 @@ def test_dry_run_reports_that_a_rollout_would_fail_and_roll_back() -> None:
     assert only_effect(plan(cluster, web(3, command=("two",)))).fails == ""
 
 
-def test_dry_run_of_an_update_that_starts_new_tasks_first_keeps_the_old_task_if_the_new_one_does_not_fit() -> (
-    None
-):
+def test_dry_run_of_start_first_update_keeps_the_old_task_if_the_new_one_does_not_fit() -> None:
     cluster = Cluster("a")
     first = UpdatePolicy(order=UpdateOrder.START_FIRST)
     cluster.submit(web(1, update=first))
