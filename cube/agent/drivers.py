@@ -26,6 +26,11 @@ NO_LANDLOCK = (
     'enable Landlock (Linux 5.19 or newer), set [drivers.docker] enabled = "off", '
     'or accept the risk with [drivers.process] allow = ["root"]'
 )
+HOST_NETWORK = (
+    "takes no new tasks, because a process task could give a container in the host's network root "
+    "access to the host's files; remove host_network from [drivers.docker] allow, "
+    'or accept the risk with [drivers.process] allow = ["root"]'
+)
 
 
 def make_drivers(
@@ -87,9 +92,7 @@ def make_drivers(
                 closed=why_no_processes(os.environ)
                 if is_on
                 else f"takes no new tasks without {SWITCH}",
-                closed_unless_root=NO_LANDLOCK
-                if os.geteuid() == 0 and _lacks_required_landlock(config)
-                else "",
+                closed_unless_root=_root_risk(config, is_root=os.geteuid() == 0),
                 files_max=files_max,
             ),
         )
@@ -101,7 +104,8 @@ def permit(drivers: Mapping[str, Driver], config: Config) -> None:
     process, docker = drivers.get("process"), drivers.get("docker")
     if isinstance(process, ProcessDriver):
         process_config = config.drivers.process
-        process.permit(process_config.allow, process_config.users, process_config.user)
+        risk = _root_risk(config, is_root=os.geteuid() == 0)
+        process.permit(process_config.allow, process_config.users, process_config.user, risk)
     if docker is not None:
         from cube.drivers.docker.driver import DockerDriver
 
@@ -125,13 +129,19 @@ def runs_processes(config: Config) -> bool:
     return enabled is Switch.ON or (enabled is Switch.AUTO and config.insecure)
 
 
-def _lacks_required_landlock(config: Config) -> bool:
-    """Return True if a root agent could not keep process tasks out of containers' device files.
+def _root_risk(config: Config, *, is_root: bool) -> str:
+    """Return why a process task and a container together could become root, or "" if they cannot.
 
     Docker's `auto` counts even without an engine, which may start after the process tasks.
     """
-    has_docker = config.drivers.docker.enabled is not Switch.OFF
-    return has_docker and not config.insecure and not has_landlock()
+    docker = config.drivers.docker
+    if not is_root or config.insecure or docker.enabled is Switch.OFF:
+        return ""
+    if not has_landlock():
+        return NO_LANDLOCK
+    # The host's network includes its abstract sockets, through which a process task can send a
+    # descriptor of the host's root directory. Landlock does not restrict the container.
+    return HOST_NETWORK if "host_network" in docker.allow else ""
 
 
 def process_driver_notice(config: Config, *, is_root: bool) -> str:
@@ -143,8 +153,8 @@ def process_driver_notice(config: Config, *, is_root: bool) -> str:
         if confined := why_no_processes(os.environ):
             return f"off: {confined}"
         allows_root = "root" in config.drivers.process.allow
-        if is_root and not allows_root and _lacks_required_landlock(config):
-            return NO_LANDLOCK
+        if not allows_root and (closed := _root_risk(config, is_root=is_root)):
+            return closed
         return "" if is_root else f"on, as this agent's own account: {risk}"
     account_note = (
         "each with an account of its own" if is_root else f"as this agent's own account: {risk}"

@@ -42,7 +42,8 @@ ACCOUNTS_TEXT = (
     "Under a root agent on Linux 5.19 or newer, Cube uses Landlock to keep every task that is not "
     "root away from other processes' memory and files. Such a task cannot mount file systems, even in "
     "a user namespace, and a debugger started with `cube exec` cannot attach to it. Without "
-    "Landlock, the process driver takes no new tasks unless the Docker driver is `off`, `allow` "
+    "Landlock, or if `[drivers.docker] allow` includes `host_network`, "
+    "the process driver takes no new tasks unless the Docker driver is `off`, `allow` "
     "includes `root`, or the agent is `--insecure`. See "
     "[Security](SECURITY.md#who-can-do-what)."
 )

@@ -133,10 +133,10 @@ class ProcessDriver:
         self._watcher_tasks: list[asyncio.Task[None]] = []
         self.fault = "not opened"  # why the driver cannot run tasks; empty if it can
 
-    def permit(self, allow: tuple[str, ...], users: tuple[str, ...], user: str) -> None:
+    def permit(self, allow: tuple[str, ...], users: tuple[str, ...], user: str, risk: str) -> None:
         """Set the privileges and users that tasks may request, for tasks started from now on."""
         self._settings = msgspec.structs.replace(
-            self._settings, allow=allow, users=users, user=user
+            self._settings, allow=allow, users=users, user=user, closed_unless_root=risk
         )
 
     @property

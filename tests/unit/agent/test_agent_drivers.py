@@ -141,6 +141,55 @@ async def test_root_agent_with_both_drivers_takes_no_process_tasks_without_landl
         assert ("Landlock" in process_driver_notice(agent_config, is_root=uid == 0)) is expected
 
 
+@pytest.mark.parametrize(
+    ("docker", "uid", "insecure", "is_closed"),
+    [
+        ("on", 0, False, True),
+        ("auto", 0, False, True),
+        ("off", 0, False, False),
+        ("on", 1000, False, False),
+        ("on", 0, True, False),
+    ],
+)
+async def test_root_agent_that_allows_host_network_takes_no_process_tasks(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    docker: str,
+    uid: int,
+    insecure: bool,
+    is_closed: bool,
+) -> None:
+    """A process task could send such a container a descriptor of the host's root directory."""
+    monkeypatch.setattr("cube.agent.drivers.os.geteuid", lambda: uid)
+    monkeypatch.setattr("cube.agent.drivers.has_landlock", lambda: True)
+
+    def allowing(containers: list[str], processes: list[str]) -> Config:
+        drivers = {
+            "docker": {"enabled": docker, "allow": containers},
+            "process": {"enabled": "on", "allow": processes},
+        }
+        return build({"drivers": drivers}, {}, {"data_dir": str(tmp_path), "insecure": insecure})
+
+    risky = allowing(["host_network"], [])
+    drivers = make_drivers(
+        config=risky, cluster_id=ClusterId("c"), node_id=NodeId("n"), clock=SystemClock()
+    )
+    await drivers["process"].open(lambda _: None)
+    await drivers["process"].close()
+    assert (await drivers["process"].fingerprint()).healthy is not is_closed
+    for agent_config, expected in (
+        (allowing([], []), False),
+        (risky, is_closed),
+        (allowing(["host_network"], ["root"]), False),
+    ):
+        permit(drivers, agent_config)
+        info = await drivers["process"].fingerprint()
+        assert info.healthy is not expected
+        assert ("host_network" in info.reason) is expected
+        assert ("host_network" in process_driver_notice(agent_config, is_root=uid == 0)) is expected
+
+
 def test_agent_explains_process_driver_risks_at_startup(tmp_path: Path) -> None:
     def notice(enabled: str, *, is_root: bool, insecure: bool = False) -> str:
         return process_driver_notice(config(tmp_path, enabled, insecure=insecure), is_root=is_root)
