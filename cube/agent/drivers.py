@@ -26,9 +26,12 @@ NO_LANDLOCK = (
     'enable Landlock (Linux 5.19 or newer), set [drivers.docker] enabled = "off", '
     'or accept the risk with [drivers.process] allow = ["root"]'
 )
-HOST_NETWORK = (
-    "takes no new tasks, because a process task could give a container in the host's network root "
-    "access to the host's files; remove host_network from [drivers.docker] allow, "
+# These privileges let a container share Unix sockets with process tasks: abstract sockets in the
+# host's network, or socket files in the host's /dev/shm, which `ipc = "host"` mounts.
+SOCKET_PRIVILEGES = ("host_namespaces", "host_network")
+SHARED_SOCKETS = (
+    "takes no new tasks, because a process task could give a container root access to the host's "
+    "files; remove {privileges} from [drivers.docker] allow, "
     'or accept the risk with [drivers.process] allow = ["root"]'
 )
 
@@ -142,9 +145,10 @@ def _root_risk(config: Config, *, is_root: bool) -> str:
         return ""
     if not has_landlock():
         return NO_LANDLOCK
-    # The host's network includes its abstract sockets, through which a process task can send a
-    # descriptor of the host's root directory. Landlock does not restrict the container.
-    return HOST_NETWORK if "host_network" in docker.allow else ""
+    # A process task can send a descriptor of the host's root directory through a shared socket.
+    # Landlock does not restrict the container that receives it.
+    privileges = " and ".join(name for name in SOCKET_PRIVILEGES if name in docker.allow)
+    return SHARED_SOCKETS.format(privileges=privileges) if privileges else ""
 
 
 def process_driver_notice(config: Config, *, is_root: bool) -> str:

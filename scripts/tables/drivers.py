@@ -15,7 +15,8 @@ ALLOWED: dict[str, str] = {
     "cap_add": "capabilities beyond the default set",
     "devices": "host devices",
     "gpus": "GPUs",
-    "host_namespaces": "sharing host namespaces through `pid`, `ipc`, `uts`, `cgroup` or `userns_mode`",
+    "host_namespaces": "sharing host namespaces through `pid`, `ipc`, `uts`, `cgroup` or `userns_mode`; "
+    "this amounts to root on the host",
     "host_network": '`network_mode = "host"`',
     "network": "joining a named Docker network; with `host_network`, also another container's network",
     "privileged": "privileged containers, which have full access to the host",
@@ -42,7 +43,7 @@ ACCOUNTS_TEXT = (
     "Under a root agent on Linux 5.19 or newer, Cube uses Landlock to keep every task that is not "
     "root away from other processes' memory and files. Such a task cannot mount file systems, even in "
     "a user namespace, and a debugger started with `cube exec` cannot attach to it. Without "
-    "Landlock, or if `[drivers.docker] allow` includes `host_network`, "
+    "Landlock, or if `[drivers.docker] allow` includes `host_network` or `host_namespaces`, "
     "the process driver takes no new tasks unless the Docker driver is `off`, `allow` "
     "includes `root`, or the agent is `--insecure`. See "
     "[Security](SECURITY.md#who-can-do-what)."

@@ -155,10 +155,12 @@ async def test_root_agent_with_both_drivers_rejects_process_tasks_when_landlock_
         ("on", 0, True, False),
     ],
 )
-async def test_root_agent_that_allows_host_network_takes_no_process_tasks(
+@pytest.mark.parametrize("privilege", ["host_network", "host_namespaces"])
+async def test_root_agent_that_shares_host_sockets_with_containers_takes_no_process_tasks(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     *,
+    privilege: str,
     docker: str,
     uid: int,
     insecure: bool,
@@ -175,7 +177,7 @@ async def test_root_agent_that_allows_host_network_takes_no_process_tasks(
         }
         return build({"drivers": drivers}, {}, {"data_dir": str(tmp_path), "insecure": insecure})
 
-    risky = allowing(["host_network"], [])
+    risky = allowing([privilege], [])
     drivers = make_drivers(
         config=risky, cluster_id=ClusterId("c"), node_id=NodeId("n"), clock=SystemClock()
     )
@@ -185,13 +187,13 @@ async def test_root_agent_that_allows_host_network_takes_no_process_tasks(
     for agent_config, expected in (
         (allowing([], []), False),
         (risky, is_closed),
-        (allowing(["host_network"], ["root"]), False),
+        (allowing([privilege], ["root"]), False),
     ):
         permit(drivers, agent_config)
         info = await drivers["process"].fingerprint()
         assert info.healthy is not expected
-        assert ("host_network" in info.reason) is expected
-        assert ("host_network" in process_driver_notice(agent_config, is_root=uid == 0)) is expected
+        assert (privilege in info.reason) is expected
+        assert (privilege in process_driver_notice(agent_config, is_root=uid == 0)) is expected
 
 
 def test_agent_explains_process_driver_risks_at_startup(tmp_path: Path) -> None:
