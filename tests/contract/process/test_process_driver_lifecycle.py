@@ -270,7 +270,7 @@ async def run_and_kill_an_agent(rig: ProcessRig, launch: Launch) -> int:
         msgspec.json.encode(rig.settings).decode(),
         str(rig.directory / rig.node_id),
         stdout=asyncio.subprocess.PIPE,
-        cwd=Path(__file__).parents[2],
+        cwd=Path(__file__).parents[3],
     )
     assert agent.stdout is not None
     try:

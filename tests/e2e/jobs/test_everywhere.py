@@ -13,7 +13,7 @@ from tests.e2e.rollouts import docker_nodes
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 
-CASE = Path(__file__).parents[1] / "unit/compose/files/global-beside-replicated.yaml"
+CASE = Path(__file__).parents[2] / "unit/compose/files/global-beside-replicated.yaml"
 
 
 def groups(cluster: TestCluster, count: int) -> Counter[object]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 from cube.model import commands as c
@@ -10,8 +9,6 @@ from cube.model.deployment import DeploymentStatus, DeploymentStep
 from tests.fakes.served import Served, read, served
 from tests.support.builders import World, facts, job_spec
 from tests.support.command_line import cube
-
-ROOT = Path(__file__).resolve().parents[3]
 
 
 async def show(api: Served) -> Any:

@@ -7,7 +7,6 @@ import json
 import os
 import signal
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -26,8 +25,6 @@ from tests.unit.api.passing import create_token, forwarding_access
 from tests.unit.api.security.test_api_auth import IDS, bearer
 from tests.unit.api.test_api_streams import two_nodes
 from tests.unit.client.test_conversation import terminal
-
-ROOT = Path(__file__).resolve().parents[4]
 
 
 async def test_signalling_the_ingress_proxy_requires_the_operator_role() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -20,7 +19,6 @@ from tests.support.builders import World, job_spec
 from tests.support.command_line import cube
 from tests.unit.cli.jobs.test_cli_progress_output import TASK
 
-ROOT = Path(__file__).resolve().parents[4]
 JOB = JobView(
     name="j",
     type="service",

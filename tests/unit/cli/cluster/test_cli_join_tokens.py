@@ -32,7 +32,7 @@ from tests.fakes.keys import NODE_KEYS
 from tests.fakes.served import Served, served
 from tests.support import command_line
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[4]
 OPERATOR = ApiToken("0000abcd", b"o" * 32)
 WAIT_S = 60.0
 

@@ -30,7 +30,7 @@ from tests.support.command_line import Done, cube_alone
 from tests.support.data_dirs import CLUSTER, KEYS, LAST, TERM, make_data_dir
 from tests.unit.raft.test_raft_offline import files
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[4]
 
 
 def recover(directory: Path, *arguments: str) -> Done:

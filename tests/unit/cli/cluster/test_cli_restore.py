@@ -40,7 +40,7 @@ from tests.support.data_dirs import KEYS, make_data_dir
 from tests.support.ports import free_ports
 from tests.unit.raft.test_raft_offline import files
 
-ROOT = Path(__file__).resolve().parents[3]
+ROOT = Path(__file__).resolve().parents[4]
 CERTIFICATES = X509Certificates()
 
 

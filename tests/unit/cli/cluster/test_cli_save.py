@@ -17,8 +17,6 @@ from cube.cli.root import make_root
 from tests.support.command_line import Done, cube_alone
 from tests.unit.cli.cluster.test_cli_restore import a_world, save
 
-ROOT = Path(__file__).resolve().parents[4]
-
 
 @contextlib.contextmanager
 def agent(data: bytes, length: int) -> Iterator[str]:

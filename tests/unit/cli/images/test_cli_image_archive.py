@@ -22,7 +22,6 @@ from cube.cli.images.archive import send_saved
 from tests.fakes.image_registry import ImageRegistry, digest_of, image_registry
 from tests.support.command_line import cube_alone
 
-ROOT = Path(__file__).resolve().parents[3]
 # the layers can contain any bytes, because only the container engine parses them
 LAYERS = (b"one" * 1000, b"two" * 1000)
 CONFIG = b'{"os": "linux"}'

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
 
@@ -13,7 +12,6 @@ from tests.fakes.served import Served, served
 from tests.support.builders import Machine, World, job_spec
 from tests.support.command_line import cube
 
-ROOT = Path(__file__).resolve().parents[3]
 ONE, TWO = (f"sha256:{digit * 64}" for digit in "12")
 JOB = """
 name = "shop"

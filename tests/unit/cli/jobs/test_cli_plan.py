@@ -21,7 +21,6 @@ command = ["{command}"]
 [groups.web.resources]
 memory = "{memory}"
 """
-ROOT = Path(__file__).resolve().parents[3]
 
 
 def shop(tmp_path: Path, count: int = 2, command: str = "true", memory: str = "64MiB") -> str:

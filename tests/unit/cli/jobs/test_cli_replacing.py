@@ -19,7 +19,6 @@ from tests.fakes.served import Served, served
 from tests.support import command_line
 from tests.support.command_line import TerminalInput
 
-ROOT = Path(__file__).resolve().parents[3]
 FILE = """
 name = "front"
 type = "service"

@@ -447,7 +447,7 @@ def test_importing_the_scheduler_and_explain_modules_does_not_import_numpy() -> 
         "import sys, cube.scheduler.plan, cube.scheduler.why.explain, cube.scheduler.liveness;"
         "cube.scheduler.plan.Scheduler(); sys.exit('numpy' in sys.modules)"
     )
-    root = Path(__file__).parents[3]
+    root = Path(__file__).parents[4]
     result: Any = subprocess.run([sys.executable, "-c", script], cwd=root, check=False)
     assert result.returncode == 0
 
