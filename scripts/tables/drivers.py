@@ -11,16 +11,18 @@ from cube.model.security.privileges import (
 )
 
 ALLOWED: dict[str, str] = {
-    "bind": "bind mounts of host directories",
-    "cap_add": "capabilities beyond the default set",
-    "devices": "host devices",
+    "bind": "bind mounts of host directories; this amounts to root on the host",
+    "cap_add": "capabilities beyond the default set; this amounts to root on the host",
+    "devices": "any host device, including disks; this amounts to root on the host",
     "gpus": "GPUs",
     "host_namespaces": "sharing host namespaces through `pid`, `ipc`, `uts`, `cgroup` or `userns_mode`; "
     "this amounts to root on the host",
-    "host_network": '`network_mode = "host"`',
+    "host_network": '`network_mode = "host"`; such a container can read and forge the traffic of '
+    "all tasks on the node",
     "network": "joining a named Docker network; with `host_network`, also another container's network",
     "privileged": "privileged containers, which have full access to the host",
-    "security_opt": "any option other than `no-new-privileges`",
+    "security_opt": "any option other than `no-new-privileges`, including those that turn off "
+    "seccomp and AppArmor",
     "sysctls": "kernel parameters beyond those that only tune the container's own services",
     "volumes": "named volumes that this cluster did not create, which may hold other users' data",
 }

@@ -169,6 +169,23 @@ def test_host_can_reach_every_task(lab: Lab) -> None:
         assert lab.ask_udp(1, address).endswith(GATE1)
 
 
+def test_packet_socket_on_the_host_can_read_and_forge_the_traffic_of_tasks(lab: Lab) -> None:
+    """A packet socket needs only NET_RAW, which a container in the host's network has by default.
+
+    This is a known limitation, documented in docs/SECURITY.md.
+    """
+    every_protocol = socket.htons(0x0003)
+    with open_socket(lab, 1, socket.AF_PACKET, socket.SOCK_RAW, every_protocol) as raw:
+        raw.settimeout(REPLY_TIMEOUT_S)
+        assert lab.ask_udp("1t2", DB1).endswith(WEB)
+        while f"1t3 saw {WEB}".encode() not in raw.recv(2000):
+            pass
+        before = len(lab.talk.heard)
+        forged = frame(mac(1), mac_of(lab, "1t3"), datagram(WEB, DB1))
+        raw.sendto(forged, (lab.names(1).gateway, 0))
+        until(lambda: WEB in lab.talk.heard[before:])
+
+
 @contextlib.contextmanager
 def bridge_named(lab: Lab, name: str) -> Iterator[None]:
     """Rename the simulated bridge on host 1 for the duration of the `with` block."""
