@@ -192,7 +192,7 @@ DOCKER = Section(
     Key(
         "cap_add",
         type=Texts(DOCKER_LIST_MAX, _CAPABILITY, CAP_ADD_ACCEPTED),
-        help="Capabilities to add (beyond Docker's default set: **allow** `cap_add`).",
+        help="Capabilities to add (beyond the default set: **allow** `cap_add`).",
         example='["CHOWN"]',
     ),
     Key(

@@ -17,8 +17,8 @@ ALLOWED: dict[str, str] = {
     "gpus": "GPUs",
     "host_namespaces": "sharing host namespaces through `pid`, `ipc`, `uts`, `cgroup` or `userns_mode`; "
     "this amounts to root on the host",
-    "host_network": '`network_mode = "host"`; such a container can read and forge the traffic of '
-    "all tasks on the node",
+    "host_network": '`network_mode = "host"`; such a container can reach every task, and with '
+    "`NET_RAW` it can read and forge the traffic of all tasks on the node",
     "network": "joining a named Docker network; with `host_network`, also another container's network",
     "privileged": "privileged containers, which have full access to the host",
     "security_opt": "any option other than `no-new-privileges`, including those that turn off "
@@ -59,6 +59,10 @@ def reference() -> str:
         "A container has these without `docker.cap_add`; all others are dropped:",
         "",
         f"{', '.join(sorted(CAPABILITIES))}.",
+        "",
+        'With `network_mode = "host"` or `"container:NAME"`, NET_RAW is not in the default set, so '
+        'adding it needs `allow = ["cap_add"]`. A container that joins such a container through '
+        '`"group:NAME"` does not get NET_RAW, even with `cap_add`.',
     ]
     for driver, words, descriptions in (
         ("docker", ALLOW_WORDS, ALLOWED),

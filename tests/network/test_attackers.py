@@ -170,7 +170,7 @@ def test_host_can_reach_every_task(lab: Lab) -> None:
 
 
 def test_packet_socket_on_the_host_can_read_and_forge_the_traffic_of_tasks(lab: Lab) -> None:
-    """A packet socket needs only NET_RAW, which a container in the host's network has by default.
+    """A packet socket needs only NET_RAW, which `cap_add` can give a host-network container.
 
     This is a known limitation, documented in docs/SECURITY.md.
     """

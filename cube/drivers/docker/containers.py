@@ -34,6 +34,7 @@ from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import Protocol
 from cube.model.launch import Launch, Observation, RunState
+from cube.model.security.privileges import NET_RAW, may_share_host_network
 
 log = logging.getLogger(__name__)
 
@@ -127,6 +128,21 @@ def check_network(client: Client, mode: str) -> None:
             "docker.network_mode",
             transient=False,
         ) from None
+
+
+def restrict_for_partner(client: Client, launch: Launch) -> Launch:
+    """Return the launch spec with NET_RAW dropped if its partner may be in the host's network.
+
+    The job's spec cannot decide this, because the partner may still run an earlier version.
+    """
+    try:
+        mode = client.inspect_container(launch.partner)["HostConfig"]["NetworkMode"]
+    except docker.errors.NotFound:
+        return launch  # the engine reports the missing partner when the container starts
+    if not may_share_host_network(mode):
+        return launch
+    options = msgspec.structs.replace(launch.docker, cap_drop=(*launch.docker.cap_drop, NET_RAW))
+    return msgspec.structs.replace(launch, docker=options)
 
 
 def listing(client: Client, node_labels: NodeLabels, task_id: TaskId | None = None) -> list[Found]:

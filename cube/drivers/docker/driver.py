@@ -305,6 +305,9 @@ class DockerDriver:
         launch = await self._file_mounts.provide(
             self._engine, mesh.with_resolver(launch), image, facts["userns"]
         )
+        if launch.partner:
+            restrict = partial(containers.restrict_for_partner, launch=launch)
+            launch = await self._engine.call(restrict)
         has_address = launch.network is not None and launch.network.address
         identities = self._identities if has_address else None
         try:

@@ -207,7 +207,8 @@ def _capabilities(options: DockerOptions) -> dict[str, object]:
     dropped = {allowed.capability(name) for name in options.cap_drop}
     if allowed.ALL in added:
         return {"CapAdd": [allowed.ALL], "CapDrop": sorted(dropped - {allowed.ALL})}
-    kept = set() if allowed.ALL in dropped else set(allowed.CAPABILITIES)
+    defaults = allowed.default_capabilities(options.network_mode)
+    kept = set() if allowed.ALL in dropped else set(defaults)
     return {"CapAdd": sorted((kept | added) - dropped), "CapDrop": [allowed.ALL]}
 
 

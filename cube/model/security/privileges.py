@@ -15,7 +15,7 @@ from cube.model.units import whole_number
 # Listed in the order in which they are shown to users.
 ALLOW_WORDS = (
     "bind",  # mounts of host directories
-    "cap_add",  # capabilities beyond CAPABILITIES
+    "cap_add",  # capabilities beyond default_capabilities()
     "devices",
     "gpus",
     "host_namespaces",  # the host's PID, IPC, UTS, cgroup or user namespace
@@ -93,6 +93,7 @@ ALL_CAPABILITIES = CAPABILITIES | {
     "WAKE_ALARM",
 }
 ALL = "ALL"
+NET_RAW = "NET_RAW"
 
 # Name prefixes of namespaced kernel parameters that tune a container but cannot reroute its
 # packets.
@@ -153,18 +154,32 @@ def _is_partner_network(mode: str) -> bool:
     return mode.startswith(f"{PARTNER_MODE}:")
 
 
+def may_share_host_network(mode: str) -> bool:
+    """Return True for the host's network, and for another container's, which may be the host's."""
+    return mode == "host" or mode.startswith("container:")
+
+
+def default_capabilities(mode: str) -> frozenset[str]:
+    """Return the capabilities that a container with this network mode has without `cap_add`.
+
+    In the host's network, NET_RAW would let it read and forge the traffic of all tasks on the node.
+    """
+    return CAPABILITIES - {NET_RAW} if may_share_host_network(mode) else CAPABILITIES
+
+
 def required_privileges(docker: DockerOptions, mounts: Sequence[MountSpec]) -> tuple[str, ...]:
     """Return the privileges from ALLOW_WORDS that these Docker options and mounts require."""
     mode = docker.network_mode
     is_required = {
         "bind": any(mount.type is MountType.BIND for mount in mounts),
-        "cap_add": any(capability(name) not in CAPABILITIES for name in docker.cap_add),
+        "cap_add": any(
+            capability(name) not in default_capabilities(mode) for name in docker.cap_add
+        ),
         "devices": bool(docker.devices or docker.device_cgroup_rules),
         "gpus": docker.gpus not in ("", "0"),
         "host_namespaces": "host"
         in (docker.pid, docker.ipc, docker.uts, docker.cgroup, docker.userns_mode),
-        # The other container may be on the host's network itself.
-        "host_network": mode == "host" or mode.startswith("container:"),
+        "host_network": may_share_host_network(mode),
         "network": not (mode in _PLAIN_NETWORKS or mode == "host" or _is_partner_network(mode)),
         "privileged": docker.privileged,
         "security_opt": any(adds_rights(option) for option in docker.security_opt),

@@ -117,6 +117,8 @@ async def test_launch_limits_and_options_are_applied_to_container(rig: DockerRig
         ("host_network", {"docker": DockerOptions(network_mode="host")}),
         ("network", {"docker": DockerOptions(network_mode="container:x")}),
         ("cap_add", {"docker": DockerOptions(cap_add=("SYS_ADMIN",))}),
+        ("cap_add", {"docker": DockerOptions(network_mode="host", cap_add=("cap_net_raw",))}),
+        ("cap_add", {"docker": DockerOptions(network_mode="container:x", cap_add=("NET_RAW",))}),
         ("devices", {"docker": DockerOptions(devices=("/dev/fuse",))}),
         ("gpus", {"docker": DockerOptions(gpus="all")}),
         ("security_opt", {"docker": DockerOptions(security_opt=("seccomp=unconfined",))}),
@@ -190,6 +192,37 @@ async def test_container_capabilities_match_documented_set(rig: DockerRig) -> No
     assert int(outputs[0][1], 16) == sum(1 << number for number in numbers.values())
     assert outputs[0][3] == "1"
     assert int(outputs[1][1], 16) == 1
+
+
+async def test_container_in_the_host_network_has_net_raw_only_if_added_and_allowed(
+    docker_host: str,
+) -> None:
+    rig = DockerRig(docker_host, DockerSettings(host=docker_host, allow=ALLOW_WORDS))
+    await rig.open()
+
+    async def has_net_raw(partner: str = "", **options: Any) -> bool:
+        launch = shell(rig.launch(new_task_id()), "grep CapBnd /proc/self/status")
+        await run(rig, msgspec.structs.replace(with_options(launch, **options), partner=partner))
+        await ended(rig, launch.task_id)
+        return bool(int(text(await read(rig, launch.task_id)).split()[1], 16) & 1 << 13)
+
+    async def start_in(mode: str) -> str:
+        launch = with_options(rig.launch(new_task_id()), network_mode=mode)
+        return (await run(rig, launch)).handle
+
+    try:
+        host, isolated = await start_in("host"), await start_in("none")
+        found = {
+            "host": await has_net_raw(network_mode="host"),
+            "container": await has_net_raw(network_mode=f"container:{host}"),
+            "partner": await has_net_raw(host, network_mode="group:a"),
+            "partner, added": await has_net_raw(host, network_mode="group:a", cap_add=("NET_RAW",)),
+            "isolated partner": await has_net_raw(isolated, network_mode="group:a"),
+            "host, added": await has_net_raw(network_mode="host", cap_add=("NET_RAW",)),
+        }
+        assert [case for case in found if found[case]] == ["isolated partner", "host, added"]
+    finally:
+        await rig.close()
 
 
 async def test_options_that_weaken_isolation_work_when_allowed(docker_host: str) -> None:
