@@ -29,6 +29,7 @@ from cube.model.resources import NOTHING, Resources
 from cube.model.security.apps import App
 from cube.model.security.rotation import NO_KEY_FACTS, NodeKeyFacts
 from cube.model.security.trust import NO_TRUST, TrustState
+from cube.model.storage.operations import NO_STORAGE, Storage, VolumeSettings
 from cube.model.storage.stored_values import Stored, refs_in_tasks
 from cube.model.storage.volumes import Volume, volume_key
 from cube.model.tally import JobTally, tally_of
@@ -71,6 +72,7 @@ class ClusterSettings(msgspec.Struct, frozen=True):
     certificates: CertificateSettings = CertificateSettings()
     ingress: IngressSettings = IngressSettings()
     hold_level: bool = False  # if True, ClusterState.level is not raised automatically
+    volumes: VolumeSettings = VolumeSettings()
 
 
 class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -362,6 +364,7 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     rebalance_since_ms: int = 0
     # volume records, keyed by job id and then by volume_key
     volumes: immutables.Map[JobId, immutables.Map[str, Volume]] = immutables.Map()
+    storage: Storage = NO_STORAGE  # the current copy of each volume, backups and operations
     # secrets and configs, keyed by StoredRef.key
     stored: immutables.Map[str, Stored] = immutables.Map()
     # site certificates, keyed by host name

@@ -5,6 +5,8 @@ A rejected command is reported through a return value, not an exception (see out
 
 from __future__ import annotations
 
+from cube.model.storage.operations import FailureCode, VolumeFailure
+
 
 class CubeError(Exception):
     """The base class of Cube's exceptions. This class is never raised directly."""
@@ -22,6 +24,14 @@ class OutcomeUnknown(CubeError):
 
     Retry the operation only with the same command_id.
     """
+
+
+class VolumeFailed(CubeError):
+    """A failure of a volume operation. `code` is a model.storage.operations.FailureCode."""
+
+    def __init__(self, code: FailureCode, detail: str = "") -> None:
+        super().__init__(f"{code.value}: {detail}" if detail else code.value)
+        self.failure = VolumeFailure(code, detail)
 
 
 class DriverFailed(CubeError):

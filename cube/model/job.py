@@ -409,6 +409,18 @@ class CronSpec(msgspec.Struct, frozen=True):
     overlap: Overlap = Overlap.FORBID
 
 
+class VolumeOptions(msgspec.Struct, frozen=True, kw_only=True):
+    """A job's exceptions to the cluster's rules for one named volume."""
+
+    backup_ms: int = 24 * 3_600_000  # interval between backups; 0 turns them off
+    keep_daily: int = 7
+    keep_weekly: int = 4
+    keep_monthly: int = 6
+    pause_max_ms: int = 30_000  # a backup that would freeze the tasks for longer is abandoned
+    before: tuple[str, ...] = ()  # a command that runs in the task before each backup
+    move: bool = True  # if False, a drain leaves the volume on its node
+
+
 class JobSpec(msgspec.Struct, frozen=True, weakref=True):
     """The complete specification of a job.
 
@@ -421,6 +433,7 @@ class JobSpec(msgspec.Struct, frozen=True, weakref=True):
     priority: int = 50
     meta: dict[str, str] = {}
     cron: CronSpec | None = None
+    volumes: dict[str, VolumeOptions] = {}  # by volume name; other volumes have the defaults
 
     def is_everywhere(self, group: GroupSpec) -> bool:
         """Return True if the group runs one task per suitable node instead of `count` tasks."""

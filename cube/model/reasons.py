@@ -35,6 +35,8 @@ class StopReason(enum.StrEnum):
     FAILED = "failed"
     REJECTED = "rejected"
     PARTNER_MOVED = "partner_moved"
+    VOLUME_MOVED = "volume_moved"
+    VOLUME_RESTORED = "volume_restored"
     NOT_ELIGIBLE = "not_eligible"
     GROUP_REMOVED = "group_removed"
     TASK_STOPPED = "task_stopped"  # a user stopped the task

@@ -1,8 +1,11 @@
-"""The interface for managing named volumes on a node's disk."""
+"""The interfaces for managing and copying the named volumes on a node's disk."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Protocol, runtime_checkable
+
+import msgspec
 
 
 @runtime_checkable
@@ -24,5 +27,76 @@ class VolumeStore(Protocol):
 
         Raise DriverFailed "volume_in_use" if any container uses the volume, even a stopped
         container.
+        """
+        ...
+
+
+class VolumeUsage(msgspec.Struct, frozen=True):
+    """The disk space and the number of files that a volume uses."""
+
+    size_bytes: int
+    files: int
+
+
+class CopyProgress(msgspec.Struct, frozen=True):
+    """The progress of the current pass of a copy. `total_bytes` is 0 if it is unknown."""
+
+    done_bytes: int = 0
+    total_bytes: int = 0
+
+
+OnProgress = Callable[[CopyProgress], None]
+
+
+class VolumeDisk(Protocol):
+    """The volumes in this node's engine, by their names in the engine.
+
+    Every method has a timeout and raises only VolumeFailed.
+    """
+
+    async def names(self) -> list[str]:
+        """Return the sorted names of this cluster's volumes, including all copies."""
+        ...
+
+    async def usage(self, name: str) -> VolumeUsage | None:
+        """Measure a volume, or return None if it does not exist."""
+        ...
+
+    async def free_bytes(self) -> int:
+        """Return the free space of the file system on which the engine creates volumes."""
+        ...
+
+    async def create(self, name: str, app: str = "") -> None:
+        """Create an empty volume for this cluster and the application, unless it exists."""
+        ...
+
+    async def remove(self, name: str) -> None:
+        """Delete a volume with its data. A missing volume is not an error, but one in use is."""
+        ...
+
+    async def is_in_use(self, name: str) -> bool:
+        """Return True if a running or paused container, other than a tool's, mounts the volume."""
+        ...
+
+
+class VolumeTransfer(Protocol):
+    """The receiving end of one move, which pulls the volumes from the source node.
+
+    The new copies must exist in the engine. Every method raises only VolumeFailed, gives up if the
+    transfer stalls, and stops its tools when it is cancelled.
+    """
+
+    async def measure(self) -> dict[str, VolumeUsage]:
+        """Return the usage of each of the operation's volumes on the source, by volume name."""
+        ...
+
+    async def copy_live(self, on_progress: OnProgress) -> int:
+        """Copy the volumes while their tasks run, and return the size of the changed files."""
+        ...
+
+    async def copy_final(self, on_progress: OnProgress) -> None:
+        """Make the new copies identical to the source's, and flush them to disk.
+
+        The source takes part only once the operation is HOLDING and its tasks have stopped.
         """
         ...

@@ -19,6 +19,11 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.restarts import AnnounceRestart
 from cube.model.security.apps import ChangeApp
 from cube.model.security.trust import RevokeTokens
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    ForgetVolumeCopy,
+    StartVolumeOperation,
+)
 from cube.model.storage.volumes import RelocateVolume
 from cube.model.units import format_size
 from cube.statemachine.actors import announce, announce_leader
@@ -41,6 +46,7 @@ from cube.statemachine.handlers import (
     tasks,
     timekeeping,
     trust,
+    volume_operations,
     volumes,
 )
 from cube.statemachine.handlers.audit import audit_events
@@ -149,6 +155,8 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return nodes.remove(draft, body)
         case RelocateVolume():
             return volumes.relocate(draft, body)
+        case StartVolumeOperation() | AdvanceVolumeOperation() | ForgetVolumeCopy():
+            return volume_operations.change(draft, body)
         case c.InitTrust():
             return trust.init(draft, body)
         case c.RotateJoinToken() | c.CreateJoinToken() | c.UseJoinToken() | c.RemoveJoinToken():

@@ -48,6 +48,7 @@ class Draft:
         self.rebalance_since_ms = state.rebalance_since_ms
         self.trust = state.trust
         self.apps = state.apps
+        self.storage = state.storage
         self.specs_bytes = state.specs_bytes
         self.specs_bytes_max = state.specs_bytes_max
         self._nodes = MapDraft(state.nodes)
@@ -466,6 +467,7 @@ class Draft:
             rebalance_since_ms=self.rebalance_since_ms,
             trust=self.trust,
             apps=self.apps,
+            storage=self.storage,
             specs_bytes=self.specs_bytes,
             specs_bytes_max=self.specs_bytes_max,
             index=self.index,

@@ -34,6 +34,7 @@ from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.resources import NOTHING, Resources
 from cube.model.security.apps import App
 from cube.model.security.trust import NO_TRUST, TrustState
+from cube.model.storage.operations import NO_STORAGE, Storage
 from cube.model.storage.stored_values import Stored
 from cube.model.storage.volumes import Volume, written_by
 from cube.model.task import Task
@@ -56,6 +57,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     rebalance_since_ms: int = 0
     trust: TrustState = NO_TRUST
     apps: dict[str, App] = {}
+    storage: Storage = NO_STORAGE
     specs_bytes_max: int = 0
     index: int
     term: int
@@ -107,6 +109,7 @@ def dump_slices(
         "rebalance_since_ms": state.rebalance_since_ms,
         "trust": state.trust,
         "apps": state.apps,
+        "storage": state.storage,
         "specs_bytes_max": state.specs_bytes_max,
         "index": state.index,
         "term": state.term,
@@ -189,6 +192,7 @@ def load(data: bytes) -> ClusterState:
         rebalance_since_ms=snapshot.rebalance_since_ms,
         trust=snapshot.trust,
         apps=snapshot.apps,
+        storage=snapshot.storage,
         specs_bytes_max=snapshot.specs_bytes_max,
         specs_bytes=sum(growth((), job.versions) for job in snapshot.jobs),
         index=snapshot.index,

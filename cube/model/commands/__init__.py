@@ -76,6 +76,11 @@ from cube.model.restarts import AnnounceRestart
 from cube.model.security.apps import ChangeApp
 from cube.model.security.audit import AuditNote
 from cube.model.security.trust import RevokeTokens
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    ForgetVolumeCopy,
+    StartVolumeOperation,
+)
 from cube.model.storage.volumes import RelocateVolume
 
 __all__ = [
@@ -157,6 +162,9 @@ Body = (
     | SetLabels
     | RemoveNode
     | RelocateVolume
+    | StartVolumeOperation
+    | AdvanceVolumeOperation
+    | ForgetVolumeCopy
     | SubmitJob
     | ScaleJob
     | RestartJob

@@ -11,6 +11,7 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.network.addressing import NetworkSettings
 from cube.model.network.certificates import CertificateSettings
 from cube.model.network.ingress import IngressSettings
+from cube.model.storage.operations import VolumeSettings
 
 
 class InitCluster(msgspec.Struct, frozen=True, tag="init"):
@@ -38,6 +39,7 @@ class ChangeSettings(msgspec.Struct, frozen=True, tag="settings"):
     certificates: CertificateSettings | None = None
     ingress: IngressSettings | None = None
     hold_level: bool | None = None
+    volumes: VolumeSettings | None = None
 
 
 class RaiseLevel(msgspec.Struct, frozen=True, tag="level"):

@@ -366,6 +366,10 @@ def _describe_stop_reason(reason: StopReason, text: str) -> str:
             return "its run is over"
         case StopReason.PARTNER_MOVED:
             return "the task whose network it uses has moved"
+        case StopReason.VOLUME_MOVED:
+            return "its volume has moved"
+        case StopReason.VOLUME_RESTORED:
+            return "its volume was restored"
         case StopReason.NOT_ELIGIBLE:
             return "its node no longer fits"
         case StopReason.GROUP_REMOVED:

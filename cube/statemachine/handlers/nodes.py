@@ -21,6 +21,7 @@ from cube.statemachine.handlers.network import node_number
 from cube.statemachine.handlers.node_address import change_address
 from cube.statemachine.handlers.tasks import lose
 from cube.statemachine.handlers.trust import ban
+from cube.statemachine.handlers.volume_operations import fail_operations_of
 from cube.statemachine.handlers.volumes import mark_volumes_lost
 
 NODES_MAX = 10_000  # maximum number of nodes per cluster; the scheduler is benchmarked at this size
@@ -134,6 +135,7 @@ def set_status(draft: Draft, body: c.SetNodeStatus) -> Outcome:
         "status",
     )
     if is_down:
+        fail_operations_of(draft, node)
         for task in draft.tasks_of_node(node.id):
             if not task.ended:
                 lose(draft, task, f"node_{body.status}")
@@ -226,6 +228,7 @@ def remove(draft: Draft, body: c.RemoveNode) -> Outcome:
             draft.put_task(msgspec.structs.replace(task, released=True), "released")
         else:
             draft.drop_task(task)
+    fail_operations_of(draft, node)
     mark_volumes_lost(draft, node)
     draft.drop_node(node)
     ban(draft, node.id)

@@ -27,6 +27,13 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.join_tokens import JoinTokenRecord
 from cube.model.security.rotation import CaRotation
 from cube.model.security.trust import TokenRecord, TrustState
+from cube.model.storage.operations import (
+    BackupRecord,
+    SetAsideCopy,
+    Storage,
+    VolumeData,
+    VolumeOperation,
+)
 from cube.model.storage.stored_values import Stored, StoredVersion
 from cube.model.storage.volumes import Volume
 from cube.model.task import HistoryEntry, Task
@@ -36,6 +43,7 @@ from cube.statemachine.draft import Draft
 
 # Fields that record when something happened.
 STAMPS: dict[type, tuple[str, ...]] = {
+    BackupRecord: ("at_ms",),
     CaRotation: ("begun_at_ms",),
     Deployment: ("created_at_ms", "status_at_ms", "clock_at_ms"),
     HistoryEntry: ("at_ms",),
@@ -45,12 +53,15 @@ STAMPS: dict[type, tuple[str, ...]] = {
     Node: ("status_at_ms", "joined_at_ms"),
     PushedImage: ("pushed_at_ms",),
     Run: ("started_at_ms", "finished_at_ms"),
+    SetAsideCopy: ("at_ms",),
     SiteCertificate: ("since_ms",),
     Stored: ("created_at_ms",),
     StoredVersion: ("created_at_ms",),
     Task: ("created_at_ms", "health_at_ms", "started_at_ms", "finished_at_ms", "state_at_ms"),
     TokenRecord: ("created_at_ms",),
     Volume: ("created_at_ms",),
+    VolumeData: ("backup_tried_at_ms",),
+    VolumeOperation: ("started_at_ms", "step_at_ms"),
 }
 # Fields that hold a deadline in cluster time. A token's `expires_at_ms` is not listed, because it
 # moves with the token's creation time.
@@ -65,9 +76,11 @@ PARTS: dict[type, tuple[str, ...]] = {
     CronState: ("runs",),
     Job: ("versions", "deployments", "cron"),
     Repository: ("images",),
+    Storage: ("data", "operations", "set_aside"),
     Stored: ("versions",),
     Task: ("history",),
     TrustState: ("tokens", "join_tokens", "rotation"),
+    VolumeData: ("backup",),
 }
 _TIMES = {kind: (*STAMPS.get(kind, ()), *DUE.get(kind, ())) for kind in {*STAMPS, *DUE}}
 _EXPIRING = (JoinTokenRecord, TokenRecord)
@@ -105,6 +118,7 @@ def corrected(state: ClusterState, entry: c.Entry, body: c.CorrectTime) -> Clust
         tasks=tasks,
         tasks_by_job=ids.finish(),
         volumes=immutables.Map((key, shift.map(inner)) for key, inner in state.volumes.items()),
+        storage=shift.of(state.storage),
         stored=shift.map(state.stored),
         certificates=shift.map(state.certificates),
         acme_challenges=shift.map(state.acme_challenges),
@@ -227,6 +241,7 @@ class _TimeShift:
 def _parts(state: ClusterState) -> Iterator[Iterable[Any]]:
     """Yield the collections that contain timestamps. All values in a collection have the same type."""
     yield (state.trust,)
+    yield (state.storage,)
     yield chain.from_iterable(inner.values() for inner in state.volumes.values())
     yield state.nodes.values()
     yield state.jobs.values()

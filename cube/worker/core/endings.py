@@ -77,6 +77,8 @@ def _is_planned(reason: StopReason) -> bool:
             | StopReason.FAILED
             | StopReason.REJECTED
             | StopReason.PARTNER_MOVED
+            | StopReason.VOLUME_MOVED
+            | StopReason.VOLUME_RESTORED
             | StopReason.TASK_STOPPED
             | StopReason.JOB_STOPPED
             | StopReason.JOB_DELETED

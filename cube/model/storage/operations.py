@@ -1,0 +1,229 @@
+"""The replicated records of volume moves, backups and restores.
+
+Cube never changes a volume's data in place. A move or restore fills a new engine volume, called a
+*copy*, and a single log entry then makes it the current one. The previous copy is *set aside*. Each
+copy has its own name in the engine, so a task cannot start on an outdated or unfinished copy.
+"""
+
+from __future__ import annotations
+
+import enum
+
+import msgspec
+
+from cube.model.ids import NodeId
+
+COPY_SEPARATOR = ".cube-"  # separates a volume's name from the copy's id in the engine
+ACTIVE_OPERATIONS_MAX = 100
+FINISHED_OPERATIONS_MAX = 50  # the oldest finished operations are dropped first
+SET_ASIDE_MAX = 10_000  # beyond this, the oldest records are dropped, but their data stays on disk
+DETAIL_CHARS_MAX = 300
+MOVED_COPY_KEEP_MS = 24 * 3_600_000  # how long a node keeps the copy that a move left behind
+
+
+class OperationKind(enum.StrEnum):
+    MOVE = "move"
+    BACKUP = "backup"
+    RESTORE = "restore"
+
+
+class OperationStep(enum.StrEnum):
+    """The progress of an operation. Only moves have the HOLDING step."""
+
+    COPYING = "copying"  # the tasks keep running
+    HOLDING = "holding"  # the source keeps the tasks stopped while the last changes are copied
+    DONE = "done"
+    FAILED = "failed"  # the tasks keep the data that they had before the operation
+
+
+class FailureCode(enum.StrEnum):
+    """The reason why an operation failed. The comments describe VolumeFailure.detail."""
+
+    CANCELLED = "cancelled"
+    NODE_DOWN = "node_down"  # the node's name
+    INTERRUPTED = "interrupted"  # an agent restarted; the node's name
+    JOB_CHANGED = "job_changed"  # the tasks now use a different set of volumes
+    TARGET_UNFIT = "target_unfit"  # an explain.Obstacle code
+    NAME_TAKEN = "name_taken"  # the volume's name
+    NO_SPACE = "no_space"  # "NEEDED_BYTES FREE_BYTES"
+    NO_TOOLS = "no_tools"  # the missing program
+    NO_DATA = "no_data"  # the name of the volume that is missing from the engine or the backup
+    IMAGE = "image"  # the engine's message
+    ENGINE = "engine"  # the engine's message
+    TRANSFER = "transfer"  # the output of rsync, or the connection's error
+    FREEZE_TOO_LONG = "freeze_too_long"  # the limit in milliseconds
+    BEFORE_FAILED = "before_failed"  # the command's exit code
+    WRONG_PASSWORD = "wrong_password"
+    REPOSITORY = "repository"  # the output of restic
+
+
+class VolumeFailure(msgspec.Struct, frozen=True):
+    code: FailureCode
+    detail: str = ""
+
+
+class VolumeSettings(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster's settings for volumes. Backups are off while `repository` is empty."""
+
+    repository: str = ""  # a restic repository address
+    bandwidth_bytes_per_s: int = 0  # limit for each transfer; 0 means no limit
+
+
+class BackupRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """A finished backup. `at_ms` is the instant whose data it holds."""
+
+    snapshot: str  # restic's snapshot id
+    at_ms: int
+    size_bytes: int = 0
+    freeze_ms: int = 0
+
+
+class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
+    """The current copy of a named volume on a node, and the state of its backups.
+
+    A volume without a stored record has the defaults (see Storage.data_of).
+
+    - `copy_id`: empty for the volume that the engine created for the first task.
+    - `must_exist`: True if Cube filled the copy, so that it must never be created empty.
+    - `series`: distinguishes the backups of volumes that have the same name. It moves with the data.
+    - `backup_failure`: why the last backup failed, or None if it succeeded.
+    """
+
+    node_id: NodeId
+    name: str
+    series: str
+    copy_id: str = ""
+    must_exist: bool = False
+    backup: BackupRecord | None = None
+    backup_failure: VolumeFailure | None = None
+    backup_tried_at_ms: int = 0
+
+    @property
+    def engine_name(self) -> str:
+        return engine_name(self.name, self.copy_id)
+
+
+class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
+    """A copy that the operation of kind `replaced_by` replaced.
+
+    A node deletes the copy that a move left behind after MOVED_COPY_KEEP_MS. A copy that a restore
+    replaced may hold newer writes than the backup, so it is deleted only on request.
+    """
+
+    node_id: NodeId
+    name: str
+    copy_id: str
+    replaced_by: OperationKind
+    at_ms: int
+
+    @property
+    def engine_name(self) -> str:
+        return engine_name(self.name, self.copy_id)
+
+
+class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volume_start"):
+    """A command to move, back up or restore the volumes `names`, whose records are on `source`.
+
+    The node `target` does the work. For a backup, it equals `source`. `id` is random, and becomes
+    the id of the new copies. A restore reads `snapshot`. With `as_name`, it puts the only volume in
+    `names` into a new volume of that name, and leaves the original alone.
+    """
+
+    id: str
+    kind: OperationKind
+    names: tuple[str, ...]
+    source: NodeId
+    target: NodeId
+    snapshot: str = ""
+    as_name: str = ""
+
+
+class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
+    """A running or recently finished operation."""
+
+    request: StartVolumeOperation
+    step: OperationStep = OperationStep.COPYING
+    started_at_ms: int = 0
+    step_at_ms: int = 0
+    failure: VolumeFailure | None = None
+
+    @property
+    def id(self) -> str:
+        return self.request.id
+
+    @property
+    def is_active(self) -> bool:
+        return self.step in (OperationStep.COPYING, OperationStep.HOLDING)
+
+    def uses(self, node_id: NodeId, name: str) -> bool:
+        """Return True if the operation reads or replaces the named volume on this node."""
+        request = self.request
+        if node_id == request.source and name in request.names:
+            return True
+        return node_id == request.target and name in written_names(request)
+
+
+class AdvanceVolumeOperation(msgspec.Struct, frozen=True, tag="volume_step"):
+    """A command to move an active operation to `step`.
+
+    FAILED needs `failure`, and a backup's DONE needs `backup`. If the step is no longer possible,
+    the operation fails instead, so read the state afterwards.
+    """
+
+    id: str
+    step: OperationStep
+    failure: VolumeFailure | None = None
+    backup: BackupRecord | None = None
+
+
+class ForgetVolumeCopy(msgspec.Struct, frozen=True, tag="volume_forget"):
+    """A command to drop the record of a copy that was set aside and has now been deleted."""
+
+    node_id: NodeId
+    engine_name: str
+
+
+class Storage(msgspec.Struct, frozen=True, kw_only=True):
+    """The part of the cluster state that describes the data in volumes."""
+
+    data: dict[str, VolumeData] = {}  # by data_key, sorted
+    operations: tuple[VolumeOperation, ...] = ()  # oldest first
+    set_aside: tuple[SetAsideCopy, ...] = ()  # oldest first
+
+    def data_of(self, node_id: NodeId, name: str) -> VolumeData:
+        stored = self.data.get(data_key(node_id, name))
+        return stored or VolumeData(node_id=node_id, name=name, series=node_id)
+
+    def operation(self, id_: str) -> VolumeOperation | None:
+        return next((operation for operation in self.operations if operation.id == id_), None)
+
+    def active(self) -> list[VolumeOperation]:
+        return [operation for operation in self.operations if operation.is_active]
+
+    def held_names(self, node_id: NodeId) -> frozenset[str]:
+        """Return the volumes on this node that no running task may mount."""
+        return frozenset(
+            name
+            for operation in self.operations
+            if operation.step is OperationStep.HOLDING and operation.request.source == node_id
+            for name in operation.request.names
+        )
+
+
+NO_STORAGE = Storage()
+
+
+def data_key(node_id: NodeId, name: str) -> str:
+    return f"{node_id}/{name}"
+
+
+def engine_name(name: str, copy_id: str) -> str:
+    """Return the name that a copy of the volume has in the container engine."""
+    return f"{name}{COPY_SEPARATOR}{copy_id}" if copy_id else name
+
+
+def written_names(request: StartVolumeOperation) -> tuple[str, ...]:
+    """Return the volumes that get a new copy, with the id `request.id`, on the target."""
+    if request.kind is OperationKind.BACKUP:
+        return ()
+    return (request.as_name,) if request.as_name else request.names

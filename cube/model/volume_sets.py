@@ -1,0 +1,108 @@
+"""Find the volumes that must be frozen, copied and moved together."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from cube.model.cluster import ClusterState, Job
+from cube.model.ids import JobId, NodeId
+from cube.model.storage.volumes import Volume, volumes_of
+from cube.model.task import Task
+
+SlotKey = tuple[JobId, str, int]  # Job.volumes_id, group and slot number
+
+
+class VolumeSet(msgspec.Struct, frozen=True, kw_only=True):
+    """The volumes of a slot, and of all slots on its node that share a volume or a network with it.
+
+    All fields are sorted. `names` includes host directories that count as volumes, which begin with
+    a slash. `records` includes the retired and job-wide records of these names.
+    """
+
+    node_id: NodeId
+    names: tuple[str, ...]
+    slots: tuple[SlotKey, ...]
+    records: tuple[Volume, ...]
+
+    @property
+    def named_volumes(self) -> tuple[str, ...]:
+        """Return the names of the engine's volumes, without the host directories."""
+        return tuple(name for name in self.names if not name.startswith("/"))
+
+
+def sets_on(state: ClusterState, node_id: NodeId) -> list[VolumeSet]:
+    """Return the node's volume sets, sorted by name. The node may have been removed."""
+    by_name: dict[str, list[Volume]] = {}
+    links: dict[str | SlotKey, set[str | SlotKey]] = {}
+    for records in state.volumes.values():
+        for record in records.values():
+            if record.node_id != node_id:
+                continue
+            by_name.setdefault(record.name, []).append(record)
+            links.setdefault(record.name, set())
+            for slot in _slots_of(state, record):
+                links[record.name].add(slot)
+                links.setdefault(slot, set()).add(record.name)
+    sets = []
+    seen: set[str | SlotKey] = set()
+    for name in sorted(by_name):
+        if name in seen:
+            continue
+        members: list[str | SlotKey] = [name]
+        seen.add(name)
+        for member in members:  # the list grows until the whole set is in it
+            members += links[member] - seen
+            seen |= links[member]
+        names = sorted(member for member in members if isinstance(member, str))
+        found = [record for member in names for record in by_name[member]]
+        sets.append(
+            VolumeSet(
+                node_id=node_id,
+                names=tuple(names),
+                slots=tuple(sorted(member for member in members if isinstance(member, tuple))),
+                records=tuple(sorted(found, key=lambda record: (record.job_id, record.key))),
+            )
+        )
+    return sets
+
+
+def set_of(state: ClusterState, node_id: NodeId, name: str) -> VolumeSet | None:
+    """Return the set that contains the named volume on this node, or None if it has no record."""
+    return next((found for found in sets_on(state, node_id) if name in found.names), None)
+
+
+def _slots_of(state: ClusterState, record: Volume) -> Iterator[SlotKey]:
+    """Yield the record's slot, and the slots that share a network with it."""
+    if record.is_for_all:
+        return
+    yield record.job_id, record.group, record.slot
+    job = state.jobs.get(record.job_id)
+    group = None if job is None else job.spec.groups.get(record.group)
+    if job is not None and group is not None:
+        owner = group.partner or record.group
+        for name, other in job.spec.groups.items():
+            if owner in (name, other.partner):
+                yield record.job_id, name, record.slot
+
+
+def tasks_of_set(state: ClusterState, volume_set: VolumeSet) -> list[Task]:
+    """Return the unreleased tasks on the set's node that fill its slots or mount its volumes."""
+    slots, names = set(volume_set.slots), set(volume_set.names)
+    tasks = []
+    for task in state.tasks_of_node(volume_set.node_id):
+        job = state.jobs.get(task.job_id)
+        if task.released or job is None:
+            continue
+        group = job.group_of(task)
+        is_user = group is not None and not names.isdisjoint(volumes_of(group))
+        if is_user or (job.volumes_id, task.group, task.slot) in slots:
+            tasks.append(task)
+    return tasks
+
+
+def jobs_of_set(state: ClusterState, volume_set: VolumeSet) -> list[Job]:
+    """Return the existing jobs that have a slot in the set, sorted by id."""
+    ids = sorted({job_id for job_id, _, _ in volume_set.slots})
+    return [state.jobs[job_id] for job_id in ids if job_id in state.jobs]

@@ -1,0 +1,373 @@
+"""Start, advance and finish moves, backups and restores. See cube.model.storage.operations."""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+
+from cube.model.cluster import ClusterState, Node
+from cube.model.diagnostics.explain import Obstacle
+from cube.model.ids import NodeId
+from cube.model.lifecycle import Desired, NodeStatus
+from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.reasons import StopReason
+from cube.model.resources import NOTHING
+from cube.model.storage.operations import (
+    ACTIVE_OPERATIONS_MAX,
+    COPY_SEPARATOR,
+    DETAIL_CHARS_MAX,
+    FINISHED_OPERATIONS_MAX,
+    SET_ASIDE_MAX,
+    AdvanceVolumeOperation,
+    BackupRecord,
+    FailureCode,
+    ForgetVolumeCopy,
+    OperationKind,
+    OperationStep,
+    SetAsideCopy,
+    StartVolumeOperation,
+    VolumeData,
+    VolumeFailure,
+    VolumeOperation,
+    data_key,
+    written_names,
+)
+from cube.model.storage.volumes import volumes_of
+from cube.model.volume_claims import records_named
+from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
+from cube.statemachine.actors import announce
+from cube.statemachine.draft import Draft
+from cube.statemachine.handlers.tasks import set_desired
+
+_ID = re.compile(r"[a-z0-9]{6,32}")
+_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{1,199}")  # Docker's rule, with a length limit
+
+
+def change(
+    draft: Draft, body: StartVolumeOperation | AdvanceVolumeOperation | ForgetVolumeCopy
+) -> Outcome:
+    match body:
+        case StartVolumeOperation():
+            return _start(draft, body)
+        case AdvanceVolumeOperation():
+            return _advance(draft, body)
+        case ForgetVolumeCopy():
+            return _forget(draft, body)
+
+
+def _start(draft: Draft, request: StartVolumeOperation) -> Outcome:
+    rejection = refusal(draft.base, request)
+    if rejection is not None:
+        return rejection
+    now_ms = draft.now_ms
+    _put(draft, VolumeOperation(request=request, started_at_ms=now_ms, step_at_ms=now_ms))
+    return Done()
+
+
+def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | None:
+    """Return why the operation cannot start, or None if it can."""
+    if problem := _malformed(request):
+        return Rejected(RejectReason.INVALID, problem)
+    volume_set = set_of(state, request.source, request.names[0])
+    if volume_set is None:
+        source = state.name_of_node(request.source)
+        return Rejected(
+            RejectReason.NOT_FOUND, f"there is no volume {request.names[0]} on {source}"
+        )
+    if request.target not in state.nodes:
+        return Rejected(RejectReason.NOT_FOUND, f"there is no node {request.target}")
+    if len(state.storage.active()) >= ACTIVE_OPERATIONS_MAX:
+        return Rejected(
+            RejectReason.LIMIT, f"{ACTIVE_OPERATIONS_MAX} volume operations are running"
+        )
+    problem = _conflict(state, request) or _obstacle(state, request, volume_set)
+    return Rejected(RejectReason.REFUSED, problem) if problem else None
+
+
+def _malformed(request: StartVolumeOperation) -> str:
+    if not _ID.fullmatch(request.id) or not request.names:
+        return "an operation needs an id and at least one volume"
+    is_restore = request.kind is OperationKind.RESTORE
+    if is_restore != bool(request.snapshot) or (request.as_name and not is_restore):
+        return "a restore needs a snapshot, and only a restore takes a snapshot or a new name"
+    if request.as_name and len(request.names) > 1:
+        return "only one volume can be restored under a new name"
+    if request.as_name and (
+        not _NAME.fullmatch(request.as_name) or COPY_SEPARATOR in request.as_name
+    ):
+        return "a volume's name has 2 to 200 letters, digits, dots, dashes and underscores"
+    if request.kind is OperationKind.BACKUP and request.source != request.target:
+        return "a backup runs on the node that has the volume"
+    if request.kind is OperationKind.MOVE and request.source == request.target:
+        return f"volume {request.names[0]} is already on that node"
+    return ""
+
+
+def _conflict(state: ClusterState, request: StartVolumeOperation) -> str:
+    """Describe the operation that has the same id or is using one of the volumes, if any."""
+    if state.storage.operation(request.id) is not None:
+        return f"operation {request.id} already exists"
+    wanted = [(request.source, name) for name in request.names]
+    wanted += [(request.target, name) for name in written_names(request)]
+    for other in state.storage.active():
+        for node_id, name in wanted:
+            if other.uses(node_id, name):
+                return f"a {other.request.kind.value} of volume {name} is in progress"
+    return ""
+
+
+def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: VolumeSet) -> str:
+    """Describe why the volumes or the nodes rule out the operation, or return ""."""
+    for node_id in _needed_nodes(request):
+        node = state.nodes.get(node_id)
+        if node is None or node.status is not NodeStatus.READY:
+            status = "removed" if node is None else node.status.value
+            return f"node {state.name_of_node(node_id)} is {status}"
+    if _relocates(request):
+        for name in volume_set.names:
+            if name.startswith("/"):
+                return f"its tasks also use the host directory {name}, which cannot move"
+    if not _matches(request, volume_set):
+        return f"the volumes {', '.join(volume_set.named_volumes)} must be handled together"
+    if request.kind is OperationKind.BACKUP:
+        return ""
+    target = state.nodes[request.target]
+    if not request.as_name and not target.accepts_tasks:
+        return f"node {target.name} takes no new tasks"
+    if name := _taken_name(state, request):
+        return f"node {target.name} already has a volume {name}"
+    if name := _mounted_everywhere(state, written_names(request)):
+        return f"a group that runs on every node mounts volume {name}"
+    return ""
+
+
+def _needed_nodes(request: StartVolumeOperation) -> tuple[NodeId, ...]:
+    """Return the nodes that must stay up. A restore does not need the volume's present node."""
+    if request.kind is OperationKind.MOVE:
+        return request.source, request.target
+    return (request.target,)
+
+
+def _relocates(request: StartVolumeOperation) -> bool:
+    """Return True if the volumes' tasks will run on another node afterwards."""
+    return request.source != request.target and not request.as_name
+
+
+def _matches(request: StartVolumeOperation, volume_set: VolumeSet) -> bool:
+    """Return True if the request covers the set. A restore in place may cover only part of it."""
+    if _relocates(request):
+        return request.names == volume_set.names == volume_set.named_volumes
+    if request.kind is OperationKind.BACKUP:
+        return request.names == volume_set.named_volumes
+    return set(request.names) <= set(volume_set.named_volumes)
+
+
+def _taken_name(state: ClusterState, request: StartVolumeOperation) -> str:
+    """Return a name that the operation needs on the target but that other data has, or ""."""
+    if not (request.as_name or _relocates(request)):
+        return ""
+    for name in written_names(request):
+        is_filled = state.storage.data_of(request.target, name).must_exist
+        if is_filled or any(one.node_id == request.target for one in records_named(state, name)):
+            return name
+    return ""
+
+
+def _mounted_everywhere(state: ClusterState, names: tuple[str, ...]) -> str:
+    """Return one of the names that a group with a task on every node mounts, or ""."""
+    mounted = {
+        name
+        for job in state.jobs.values()
+        if not job.deleted and job.spec.has_everywhere
+        for group in job.spec.groups.values()
+        if job.spec.is_everywhere(group)
+        for name in volumes_of(group)
+    }
+    return next((name for name in names if name in mounted), "")
+
+
+def _advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
+    operation = draft.storage.operation(body.id)
+    if operation is None:
+        return Rejected(RejectReason.NOT_FOUND, f"there is no volume operation {body.id}")
+    if operation.step is body.step:
+        return Done(changed=False)
+    if not _may_follow(operation, body):
+        kind, step = operation.request.kind.value, operation.step.value
+        return Rejected(
+            RejectReason.REFUSED, f"the {kind} cannot go from {step} to {body.step.value}"
+        )
+    request = operation.request
+    if body.failure is not None:
+        _fail(draft, operation, body.failure)
+    elif body.backup is not None:
+        _record_backup(draft, request, backup=body.backup)
+        _set_step(draft, operation, OperationStep.DONE)
+    elif failure := _late_failure(draft.base, request):
+        _fail(draft, operation, failure)
+    else:
+        if body.step is OperationStep.DONE:
+            _switch(draft, request)
+        _set_step(draft, operation, body.step)
+    return Done()
+
+
+def _may_follow(operation: VolumeOperation, body: AdvanceVolumeOperation) -> bool:
+    kind = operation.request.kind
+    if not operation.is_active or (body.step is OperationStep.FAILED) != (body.failure is not None):
+        return False
+    if body.step is OperationStep.FAILED:
+        return True
+    if (kind is OperationKind.BACKUP) != (body.backup is not None):
+        return False
+    if kind is OperationKind.MOVE and operation.step is OperationStep.COPYING:
+        return body.step is OperationStep.HOLDING
+    return body.step is OperationStep.DONE
+
+
+def _late_failure(state: ClusterState, request: StartVolumeOperation) -> VolumeFailure | None:
+    """Return the change since the start that rules out a move or restore, if there is one."""
+    written = written_names(request)
+    if name := _taken_name(state, request) or _mounted_everywhere(state, written):
+        return VolumeFailure(FailureCode.NAME_TAKEN, name)
+    if request.as_name:
+        return None
+    volume_set = set_of(state, request.source, request.names[0])
+    if volume_set is None or not _matches(request, volume_set):
+        return VolumeFailure(FailureCode.JOB_CHANGED)
+    target = state.nodes[request.target]
+    if not target.accepts_tasks:
+        return VolumeFailure(FailureCode.TARGET_UNFIT, Obstacle.NOT_READY.value)
+    shortage = _shortage(state, volume_set, target) if _relocates(request) else None
+    return None if shortage is None else VolumeFailure(FailureCode.TARGET_UNFIT, shortage.value)
+
+
+def _shortage(state: ClusterState, volume_set: VolumeSet, target: Node) -> Obstacle | None:
+    """Return the resource that the target lacks for the set's tasks, if there is one."""
+    needed, free = NOTHING, state.free(target)
+    for task in tasks_of_set(state, volume_set):
+        if task.desired is Desired.RUN:
+            needed += task.resources
+    for obstacle, amount, available in (
+        (Obstacle.CPU, needed.cpu_milli, free.cpu_milli),
+        (Obstacle.MEMORY, needed.memory_bytes, free.memory_bytes),
+        (Obstacle.DISK, needed.disk_bytes, free.disk_bytes),
+    ):
+        if amount > max(available, 0):
+            return obstacle
+    return None
+
+
+def _switch(draft: Draft, request: StartVolumeOperation) -> None:
+    """Make the new copies current, and replace the tasks that used the previous copies."""
+    if request.as_name:
+        series = f"{request.target}.{request.id}"
+        new = VolumeData(node_id=request.target, name=request.as_name, series=series)
+        _put_data(draft, msgspec.structs.replace(new, copy_id=request.id, must_exist=True))
+        return
+    for name in request.names:
+        _replace_copy(draft, request, name)
+    volume_set = set_of(draft.base, request.source, request.names[0])
+    assert volume_set is not None, "checked by _late_failure"
+    for record in volume_set.records:
+        draft.put_volume(msgspec.structs.replace(record, node_id=request.target, lost_with=""))
+    is_move = request.kind is OperationKind.MOVE
+    reason = StopReason.VOLUME_MOVED if is_move else StopReason.VOLUME_RESTORED
+    for task in tasks_of_set(draft.base, volume_set):
+        if task.live:
+            set_desired(draft, task, Desired.STOP, reason)
+    for job in jobs_of_set(draft.base, volume_set):
+        runs = () if job.cron is None else [draft.job(run.job_id) for run in job.cron.active]
+        for changed in filter(None, (job, *runs)):  # the event also wakes the scheduler
+            draft.put_job(changed, reason.value)
+
+
+def _replace_copy(draft: Draft, request: StartVolumeOperation, name: str) -> None:
+    old = draft.storage.data_of(request.source, name)
+    if _relocates(request):
+        # A later task that mounts this name on the source must not find the outdated data.
+        unused_id = f"{request.id}-new"
+        series = f"{request.source}.{request.id}"
+        _put_data(
+            draft, VolumeData(node_id=request.source, name=name, series=series, copy_id=unused_id)
+        )
+    _put_data(
+        draft,
+        msgspec.structs.replace(old, node_id=request.target, copy_id=request.id, must_exist=True),
+    )
+    aside = SetAsideCopy(
+        node_id=request.source,
+        name=name,
+        copy_id=old.copy_id,
+        replaced_by=request.kind,
+        at_ms=draft.now_ms,
+    )
+    copies = (*draft.storage.set_aside, aside)[-SET_ASIDE_MAX:]
+    draft.storage = msgspec.structs.replace(draft.storage, set_aside=copies)
+
+
+def fail_operations_of(draft: Draft, node: Node) -> None:
+    """Fail the operations that cannot continue now that the node is down or removed."""
+    for operation in draft.storage.active():
+        if node.id in _needed_nodes(operation.request):
+            _fail(draft, operation, VolumeFailure(FailureCode.NODE_DOWN, node.name))
+
+
+def _fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> None:
+    failure = VolumeFailure(failure.code, failure.detail[:DETAIL_CHARS_MAX])
+    if operation.request.kind is OperationKind.BACKUP:
+        _record_backup(draft, operation.request, failure=failure)
+    _set_step(draft, msgspec.structs.replace(operation, failure=failure), OperationStep.FAILED)
+
+
+def _record_backup(
+    draft: Draft,
+    request: StartVolumeOperation,
+    *,
+    backup: BackupRecord | None = None,
+    failure: VolumeFailure | None = None,
+) -> None:
+    for name in request.names:
+        data = draft.storage.data_of(request.source, name)
+        data = msgspec.structs.replace(
+            data,
+            backup=backup or data.backup,
+            backup_failure=failure,
+            backup_tried_at_ms=draft.now_ms,
+        )
+        _put_data(draft, data)
+
+
+def _forget(draft: Draft, body: ForgetVolumeCopy) -> Outcome:
+    before = draft.storage.set_aside
+    kept = tuple(
+        copy
+        for copy in before
+        if (copy.node_id, copy.engine_name) != (body.node_id, body.engine_name)
+    )
+    draft.storage = msgspec.structs.replace(draft.storage, set_aside=kept)
+    return Done(changed=len(kept) != len(before))
+
+
+def _put_data(draft: Draft, data: VolumeData) -> None:
+    records = {**draft.storage.data, data_key(data.node_id, data.name): data}
+    draft.storage = msgspec.structs.replace(draft.storage, data=dict(sorted(records.items())))
+
+
+def _set_step(draft: Draft, operation: VolumeOperation, step: OperationStep) -> None:
+    _put(draft, msgspec.structs.replace(operation, step=step, step_at_ms=draft.now_ms))
+
+
+def _put(draft: Draft, operation: VolumeOperation) -> None:
+    """Store the operation as the newest one, drop old finished ones, and emit an event."""
+    operations = [other for other in draft.storage.operations if other.id != operation.id]
+    operations.append(operation)
+    finished = [other.id for other in operations if not other.is_active]
+    dropped = set(finished[:-FINISHED_OPERATIONS_MAX])
+    kept = tuple(other for other in operations if other.id not in dropped)
+    draft.storage = msgspec.structs.replace(draft.storage, operations=kept)
+    request, failure = operation.request, operation.failure
+    detail = "" if failure is None else failure.code.value
+    kind = f"volume_{request.kind.value}_{operation.step.value}"
+    announce(draft, kind, ", ".join(request.names), detail)

@@ -1,0 +1,1 @@
+"""Move, back up and restore the data in volumes. See DESIGN.md."""
