@@ -44,6 +44,7 @@ from cube.ports.blobs import ClusterBlobs
 from cube.ports.clock import Clock
 from cube.ports.cluster import Cluster, Peers, Proposed, SealSecret, TokenIssuer
 from cube.ports.diagnosis import Diagnosis
+from cube.ports.volumes import LocalVolumes
 
 JSON = "application/json"
 # jobs with at most this many slots and tasks are processed on the event loop (about 20 ms)
@@ -188,6 +189,7 @@ class Api:
         host_clock: Clock | None = None,
         new_id: Callable[[], str],
         blobs: ClusterBlobs | None = None,
+        volumes: LocalVolumes | None = None,
         measures: RecordedMetrics | None = None,
         note: Callable[[AuditNote], bool] = lambda _: True,
         diagnose: Callable[[], Diagnosis] = Diagnosis,
@@ -199,6 +201,7 @@ class Api:
         """
         self.access = access = access or Access()
         self.blobs = blobs  # None if this node stores no images
+        self.volumes = volumes  # None if this node has no container engine
         self.uploads: set[str] = set()  # blob uploads that are receiving data right now
         # (application, digest) pairs of recent uploads, which may not belong to an image yet
         self.sent_blobs: deque[tuple[str, str]] = deque(maxlen=SENT_BLOBS_MAX)

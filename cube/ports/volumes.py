@@ -100,3 +100,45 @@ class VolumeTransfer(Protocol):
         The source takes part only once the operation is HOLDING and its tasks have stopped.
         """
         ...
+
+
+class VolumeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """A backup of one volume set in the repository. `at_ms` is the instant whose data it holds."""
+
+    id: str  # restic's full snapshot id
+    at_ms: int
+    series: dict[str, str]  # VolumeData.series of each volume in the snapshot, by volume name
+    size_bytes: int = 0  # of all its volumes together; 0 if it is unknown
+
+
+class LocalVolumes(Protocol):
+    """The API's access to this node's volumes and to the backup repository.
+
+    Every method has a timeout and raises only VolumeFailed.
+    """
+
+    async def usage(self, engine_name: str) -> VolumeUsage | None:
+        """Measure a volume in this node's engine, or return None if it does not exist."""
+        ...
+
+    async def free_bytes(self) -> int:
+        """Return the free space of the file system on which the engine creates volumes."""
+        ...
+
+    def progress(self, operation_id: str) -> CopyProgress | None:
+        """Return the progress of an operation, or None if this node is not running it."""
+        ...
+
+    async def snapshots(self) -> list[VolumeSnapshot]:
+        """Return the volume backups in the cluster's repository, oldest first.
+
+        A repository that has not been initialised yet has none.
+        """
+        ...
+
+    async def check_repository(self, address: str) -> None:
+        """Check that the cluster's password and credentials open the repository at `address`.
+
+        Initialise the repository if it does not exist.
+        """
+        ...

@@ -5,11 +5,36 @@ from __future__ import annotations
 import msgspec
 
 
+class FailureView(msgspec.Struct, frozen=True, kw_only=True):
+    """The reason why a move, backup or restore failed. `hint` has one suggestion per line."""
+
+    code: str
+    what: str
+    why: str
+    hint: str
+
+
+class BackupView(msgspec.Struct, frozen=True, kw_only=True):
+    """A snapshot in the repository, which holds the data of the instant `at`.
+
+    `size_bytes` covers all volumes that were backed up together, and is 0 if it is unknown.
+    """
+
+    snapshot: str
+    at: str | None
+    size_bytes: int = 0
+
+
 class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     """A slot's volume and the node that holds it.
 
     `tasks` lists the slot's tasks that have not ended. `lost` is true if the node was removed, in
-    which case the slot waits until the volume is recovered.
+    which case the slot waits until the volume is recovered or restored.
+
+    `backup` is the last successful backup, and `backup_failure` is set if the last attempt failed.
+    `backup_interval` is 0 if the volume is not backed up automatically, as is always the case for a
+    host directory, whose name begins with a slash. `operation` is the id of the move, backup or
+    restore that is using the volume.
     """
 
     name: str
@@ -22,6 +47,10 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     tasks: tuple[str, ...]
     created_at: str | None
     lost: bool = False
+    backup: BackupView | None = None
+    backup_failure: FailureView | None = None
+    backup_interval: float = 0.0
+    operation: str | None = None
 
 
 class NodeVolumeView(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,3 +85,110 @@ class VolumeRecovered(msgspec.Struct, frozen=True, kw_only=True):
     node: str | None
     jobs: tuple[str, ...]
     index: int
+
+
+class VolumeSpace(msgspec.Struct, frozen=True, kw_only=True):
+    """The sizes of a node's volumes, and the free space for new ones.
+
+    `sizes` and `files` are keyed by the volume's name in the container engine. They omit volumes
+    that do not exist or were not measured in time; `unmeasured` lists the latter.
+    """
+
+    node: str
+    free_bytes: int
+    sizes: dict[str, int]
+    files: dict[str, int]
+    unmeasured: tuple[str, ...] = ()
+
+
+class OperationView(msgspec.Struct, frozen=True, kw_only=True):
+    """A running or recently finished move, backup or restore.
+
+    `kind` is move, backup or restore. `step` is copying, holding (the tasks are stopped for the last
+    pass of a move), done or failed. `done_bytes` and `total_bytes` describe the current pass. They
+    are 0 if they are unknown, and always in lists.
+    """
+
+    id: str
+    kind: str
+    volumes: tuple[str, ...]
+    source: str
+    target: str
+    step: str
+    started_at: str | None
+    step_at: str | None
+    jobs: tuple[str, ...] = ()
+    snapshot: str = ""
+    as_name: str = ""
+    failure: FailureView | None = None
+    done_bytes: int = 0
+    total_bytes: int = 0
+
+    @property
+    def is_active(self) -> bool:
+        return self.step not in ("done", "failed")
+
+
+class SetAsideView(msgspec.Struct, frozen=True, kw_only=True):
+    """A volume's previous data, which a move or restore (`replaced_by`) left on a node.
+
+    `name` is its name in the container engine. `expires_at` is null if the data is kept until it is
+    removed on request.
+    """
+
+    name: str
+    volume: str
+    node_name: str
+    replaced_by: str
+    at: str | None
+    expires_at: str | None
+
+
+class VolumeHistory(msgspec.Struct, frozen=True, kw_only=True):
+    """A volume's backups, recent operations and previous data, each oldest first.
+
+    If the repository could not be read, `backups` is empty and `repository_failure` says why.
+    """
+
+    name: str
+    node_name: str
+    backups: tuple[BackupView, ...]
+    operations: tuple[OperationView, ...]
+    set_aside: tuple[SetAsideView, ...]
+    repository_failure: FailureView | None = None
+
+
+class MovePlan(msgspec.Struct, frozen=True, kw_only=True):
+    """The predicted effect of a move.
+
+    `volumes` lists all volumes that move together, and `tasks` the tasks that restart. `free_bytes`
+    is the free space on the target. `interruption_max` estimates by how much the copying delays the
+    restart if every file changes. `size_bytes` is null if the volumes were not measured in time.
+    """
+
+    volumes: tuple[str, ...]
+    source: str
+    target: str
+    tasks: tuple[str, ...]
+    size_bytes: int | None
+    free_bytes: int
+    interruption_max: float | None
+    warnings: tuple[str, ...] = ()
+
+
+class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
+    """The predicted effect of a restore.
+
+    `volumes` lists all volumes that are restored together, and `tasks` the tasks that restart.
+    `source` is the node that has the present data, and `target` the one that gets the restored data.
+    """
+
+    volumes: tuple[str, ...]
+    source: str
+    source_id: str
+    source_status: str
+    target: str
+    backup: BackupView
+    tasks: tuple[str, ...]
+    as_name: str = ""
+    warnings: tuple[str, ...] = ()

@@ -1,0 +1,100 @@
+"""Describe failed moves, backups and restores for users."""
+
+from __future__ import annotations
+
+from cube.model.diagnostics.explain import Obstacle
+from cube.model.storage.operations import FailureCode, OperationKind, VolumeFailure
+from cube.model.units import format_duration, format_size, whole_number
+from cube.model.views.volumes import FailureView
+
+_VERBS = {
+    OperationKind.MOVE: "move",
+    OperationKind.BACKUP: "back up",
+    OperationKind.RESTORE: "restore",
+}
+_UNFIT = {
+    Obstacle.NOT_READY.value: "takes no new tasks",
+    Obstacle.CPU.value: "has too little unreserved CPU for the tasks",
+    Obstacle.MEMORY.value: "has too little unreserved memory for the tasks",
+    Obstacle.DISK.value: "has too little unreserved disk space for the tasks",
+    Obstacle.CONSTRAINT.value: "does not meet the job's constraints",
+    Obstacle.PORT.value: "has no free port for the tasks",
+}
+
+# The reason and the hint for each code. See describe_failure for the placeholders.
+_TEXTS = {
+    FailureCode.CANCELLED: ("it was cancelled", "{again}"),
+    FailureCode.NODE_DOWN: ("node {detail} went down", "cube node show {detail}\n{again}"),
+    FailureCode.INTERRUPTED: ("the agent on {detail} restarted", "{again}"),
+    FailureCode.JOB_CHANGED: ("the job changed, and its tasks now use other volumes", "{again}"),
+    FailureCode.TARGET_UNFIT: ("{node} {detail}", "cube node show {node}"),
+    FailureCode.NAME_TAKEN: ("{node} already has a volume {detail}", "cube volume ls"),
+    FailureCode.NO_SPACE: ("{node} {detail}", "cube node gc {node}    (frees disk space)"),
+    FailureCode.NO_TOOLS: (
+        "{detail} is not installed",
+        "install rsync and restic on every host, then: {again}",
+    ),
+    FailureCode.NO_DATA: ("the data of volume {detail} is missing", "cube volume history {name}"),
+    FailureCode.IMAGE: ("{node} could not pull an image: {detail}", "{again}"),
+    FailureCode.ENGINE: ("the container engine failed: {detail}", "cube node show {node}"),
+    FailureCode.TRANSFER: ("the copying failed: {detail}", "{again}"),
+    FailureCode.FREEZE_TOO_LONG: (
+        "the tasks would have been frozen for more than {detail}",
+        "raise the volume's pause_max in the job file, or back up at a quieter time",
+    ),
+    FailureCode.BEFORE_FAILED: (
+        "the volume's before command failed ({detail})",
+        "run the command with cube exec to see its output",
+    ),
+    FailureCode.WRONG_PASSWORD: (
+        "the secret backup/password does not open the repository",
+        "cube secret set backup/password    (enter the repository's password)",
+    ),
+    FailureCode.REPOSITORY: (
+        "the repository failed: {detail}",
+        "check volume_repository in cube cluster settings, and the secret backup/credentials",
+    ),
+}
+
+
+def describe_failure(
+    failure: VolumeFailure, kind: OperationKind, name: str, node: str
+) -> FailureView:
+    """Return what failed, why, and what to try.
+
+    `name` is the volume, and `node` is the name of the operation's target node.
+    """
+    again = f"cube volume {kind.value} {name}" + (f" {node}" if kind is OperationKind.MOVE else "")
+    values = {"name": name, "node": node, "again": again, "detail": _detail(failure)}
+    why, hint = _TEXTS[failure.code]
+    return FailureView(
+        code=failure.code.value,
+        what=cannot(kind, name, node),
+        why=why.format_map(values),
+        hint=hint.format_map(values),
+    )
+
+
+def cannot(kind: OperationKind, name: str, node: str) -> str:
+    """Return the first line of an error about an operation whose target is `node`."""
+    where = f" to {node}" if kind is OperationKind.MOVE else ""
+    return f"cannot {_VERBS[kind]} volume {name}{where}"
+
+
+def _detail(failure: VolumeFailure) -> str:
+    """Format a failure's detail. Details may come from another release, so none is trusted."""
+    detail = failure.detail.strip()
+    numbers = [whole_number(word) for word in detail.split()]
+    match failure.code, numbers:
+        case FailureCode.NO_SPACE, [int(needed), int(free)]:
+            return f"has {format_size(free)} free, and {format_size(needed)} are needed"
+        case FailureCode.NO_SPACE, _:
+            return "has run out of disk space"
+        case FailureCode.FREEZE_TOO_LONG, [int(limit_ms)]:
+            return format_duration(limit_ms)
+        case FailureCode.BEFORE_FAILED, [int(code)]:
+            return f"exit code {code}"
+        case FailureCode.TARGET_UNFIT, _:
+            return _UNFIT.get(detail, f"cannot run the tasks ({detail})")
+        case _:
+            return detail
