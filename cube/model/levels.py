@@ -21,6 +21,7 @@ from cube.model import commands as c
 from cube.model.cluster import ClusterState
 from cube.model.encoding.content import default_of
 from cube.model.restarts import AnnounceRestart
+from cube.model.storage.repository import BACKUP_SECRETS
 from cube.model.units import listed
 
 LEVEL = 4  # the highest feature level that this release supports
@@ -34,6 +35,8 @@ KEPT_DATA = 3
 # From this level on, the state machine checks ownership of application names, site host names and
 # the proxy's job.
 OWNERSHIP = 4
+# From this level on, the secrets of the backup repository can be stored.
+BACKUPS = 4
 # The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER`. The default is 1.
 SINCE: dict[str, int] = {
     "ApplyPlan.seen_index": 2,
@@ -148,6 +151,8 @@ def usable(
     if isinstance(body, AUTOMATIC_COMMANDS):
         body = _without(body, above)
     wanted = max((above[name] for name in features_used(body, above)), default=0)
+    if isinstance(body, c.StoreVersion) and body.name in BACKUP_SECRETS and state.level < BACKUPS:
+        wanted = max(wanted, BACKUPS)
     return _refusal(state, wanted) if wanted else body
 
 

@@ -18,6 +18,7 @@ from cube.model.cluster import ClusterState
 from cube.model.commands import RemoveStored, StoreVersion
 from cube.model.errors import BadPacket
 from cube.model.outcome import Done, StoredAccepted
+from cube.model.storage.repository import secret_error
 from cube.model.storage.stored_values import NAME_ACCEPTED, Stored, StoredKind, StoredRef, is_name
 from cube.model.views.answers import Page
 from cube.model.views.stored import (
@@ -159,6 +160,8 @@ async def _store(
     if kind is StoredKind.SECRET:
         if not value:
             raise invalid("value", "is empty")
+        if problem := secret_error(name, value):
+            raise invalid("value", problem)
         try:
             data, fingerprint = call.api.seal(name, value)
         except BadPacket as error:

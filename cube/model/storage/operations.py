@@ -67,6 +67,8 @@ class VolumeSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     repository: str = ""  # a restic repository address
     bandwidth_bytes_per_s: int = 0  # limit for each transfer; 0 means no limit
+    # True if Cube generated the password, and nobody has confirmed that it is kept elsewhere
+    is_password_unsaved: bool = False
 
 
 class BackupRecord(msgspec.Struct, frozen=True, kw_only=True):

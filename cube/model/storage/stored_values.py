@@ -13,6 +13,7 @@ from collections.abc import Iterator
 import msgspec
 
 from cube.model.job import GroupSpec, JobSpec, MountType, SecretRef
+from cube.model.storage.repository import BACKUP_SECRETS
 
 NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,126}[A-Za-z0-9])?")
 # Name prefix of the secrets that hold a site's certificate and key. Jobs cannot reference them.
@@ -33,8 +34,8 @@ class StoredKind(enum.StrEnum):
 
 def is_name(kind: StoredKind, name: str) -> bool:
     """Return True if the name is valid for a secret or config of this kind."""
-    is_cert = kind is StoredKind.SECRET and _CERT_NAME.fullmatch(name) is not None
-    return is_cert or NAME.fullmatch(name) is not None
+    is_reserved = name in BACKUP_SECRETS or _CERT_NAME.fullmatch(name) is not None
+    return (kind is StoredKind.SECRET and is_reserved) or NAME.fullmatch(name) is not None
 
 
 class StoredRef(msgspec.Struct, frozen=True, order=True):

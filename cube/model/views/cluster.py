@@ -149,6 +149,10 @@ class SettingsView(msgspec.Struct, frozen=True):
     # `auto` or `hold`; controls whether the feature level may rise after an upgrade
     level: str = "auto"
     feature_level: int = 1
+    volume_repository: str = ""  # the restic repository for backups; empty if they are off
+    volume_bandwidth: str = "0"  # the limit for each transfer, as a size per second; 0 means none
+    # False until an operator confirms that a generated password is kept outside the cluster
+    volume_password_saved: bool = True
 
 
 class SettingsChanged(msgspec.Struct, frozen=True):

@@ -14,9 +14,11 @@ from cube.model import commands as c
 from cube.model.cluster import Job
 from cube.model.events import ConfigEvent, SecretEvent
 from cube.model.job import JobSpec, JobType
-from cube.model.levels import KEPT_DATA, OWNERSHIP
+from cube.model.levels import BACKUPS, KEPT_DATA, OWNERSHIP
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, StoredAccepted
+from cube.model.proxy_trust import is_operator
 from cube.model.security.apps import NameKind
+from cube.model.storage.repository import BACKUP_SECRETS, PASSWORD_SECRET
 from cube.model.storage.stored_values import (
     FINGERPRINT_BYTES,
     FROM_FILES,
@@ -62,6 +64,8 @@ def uses_of(draft: Draft, spec: JobSpec) -> dict[str, int]:
 def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
     """Return a rejection if a secret or config in the spec is missing or used by too many jobs."""
     refs = list(refs_of(spec))
+    if draft.level >= BACKUPS and any(ref.name in BACKUP_SECRETS for ref in refs):
+        return Rejected(RejectReason.REFUSED, "no job may use the secrets of the backup repository")
     missing = [ref for ref in refs if draft.stored(ref.key) is None]
     if missing:
         what = ", ".join(f"no {ref}" for ref in missing[:MESSAGE_NAMES_MAX])
@@ -105,10 +109,11 @@ def store(draft: Draft, body: c.StoreVersion) -> Outcome:
     Each such service, except `except_job`, gets a new job version and a deployment that records the
     reason. Storing the same value again changes nothing.
     """
-    error = _validation_error(body)
-    if error:
+    if error := _validation_error(body, draft.level):
         return Rejected(RejectReason.INVALID, error)
     ref = StoredRef(body.kind, body.name)
+    if rejection := _admit_backup_secret(draft, ref):
+        return rejection
     existing = draft.stored(ref.key)
     current_version = 0 if existing is None else existing.newest.version
     if body.expected_version is not None and body.expected_version != current_version:
@@ -157,9 +162,24 @@ def store(draft: Draft, body: c.StoreVersion) -> Outcome:
     )
 
 
-def _validation_error(body: c.StoreVersion) -> str:
+def _admit_backup_secret(draft: Draft, ref: StoredRef) -> Rejected | None:
+    """Reject a change to a secret of the backup repository, unless an operator makes it.
+
+    An operator who sets the password has it, so it no longer counts as unsaved.
+    """
+    if ref.name not in BACKUP_SECRETS:
+        return None
+    if not is_operator(draft.trust, draft.actor):
+        return Rejected(RejectReason.FORBIDDEN, f"only an operator may change {ref}")
+    if ref.name == PASSWORD_SECRET and draft.settings.volumes.is_password_unsaved:
+        volumes = msgspec.structs.replace(draft.settings.volumes, is_password_unsaved=False)
+        draft.settings = msgspec.structs.replace(draft.settings, volumes=volumes)
+    return None
+
+
+def _validation_error(body: c.StoreVersion, level: int) -> str:
     is_secret = body.kind is StoredKind.SECRET
-    if not is_name(body.kind, body.name):
+    if not is_name(body.kind, body.name) or (body.name in BACKUP_SECRETS and level < BACKUPS):
         return f"the name of a {body.kind.value} has {NAME_ACCEPTED}"
     if not 0 <= body.size_bytes <= body.kind.bytes_max:
         return f"a {body.kind.value} has at most {body.kind.bytes_max} bytes"
@@ -255,6 +275,8 @@ def remove(draft: Draft, body: c.RemoveStored) -> Outcome:
     existing = draft.stored(ref.key)
     if existing is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no {ref}")
+    if rejection := _admit_backup_secret(draft, ref):
+        return rejection
     users = sorted({shown_job(draft, name) for name in users_of(draft, ref.key)})
     if users:
         return Rejected(

@@ -18,7 +18,15 @@ from cube.model.network.addressing import RANGES, NetworkSettings, Transport
 from cube.model.network.certificates import CA_CHARS_MAX, LETS_ENCRYPT, OFF, CertificateSettings
 from cube.model.network.ingress import IngressSettings
 from cube.model.outcome import Done
-from cube.model.units import exact_duration, format_duration, parse_duration_ms
+from cube.model.storage.operations import VolumeSettings
+from cube.model.storage.repository import BANDWIDTH_BYTES_PER_S_MIN, address_error
+from cube.model.units import (
+    exact_duration,
+    exact_size,
+    format_duration,
+    parse_duration_ms,
+    parse_size_bytes,
+)
 from cube.model.views.cluster import SettingsChanged, SettingsView
 
 # values of the `level` setting; `hold` keeps the cluster at its current feature level
@@ -47,6 +55,9 @@ class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ingress_acme_ca: str | None = None
     ingress_image: str | None = None
     level: str | None = None
+    volume_repository: str | None = None
+    volume_bandwidth: str | int | None = None
+    volume_password_saved: bool | None = None
 
 
 async def show_settings(call: Call) -> Reply[SettingsView]:
@@ -78,6 +89,7 @@ async def change_settings(call: Call) -> Reply[SettingsChanged]:
         _certificates(call.state.settings.certificates, body),
         _ingress(call.state.settings.ingress, body),
         _hold_level(body.level),
+        _volumes(call.state.settings.volumes, body),
     )
     proposed = await call.propose(command, data)
     outcome = proposed.outcome
@@ -133,6 +145,27 @@ def _ingress(current: IngressSettings, body: SettingsBody) -> IngressSettings | 
     return msgspec.structs.replace(current, image=image)
 
 
+def _volumes(current: VolumeSettings, body: SettingsBody) -> VolumeSettings | None:
+    changed = current
+    if body.volume_repository is not None:
+        address = "" if body.volume_repository == OFF else body.volume_repository
+        if address and (problem := address_error(address)):
+            raise invalid("volume_repository", problem)
+        changed = msgspec.structs.replace(changed, repository=address)
+    if body.volume_bandwidth is not None:
+        try:
+            rate = parse_size_bytes(body.volume_bandwidth)
+        except ValueError as error:
+            raise invalid("volume_bandwidth", str(error)) from None
+        if 0 < rate < BANDWIDTH_BYTES_PER_S_MIN:
+            raise invalid("volume_bandwidth", "must be at least 1KiB per second, or 0 for no limit")
+        changed = msgspec.structs.replace(changed, bandwidth_bytes_per_s=rate)
+    if body.volume_password_saved is not None:
+        is_unsaved = not body.volume_password_saved
+        changed = msgspec.structs.replace(changed, is_password_unsaved=is_unsaved)
+    return None if changed == current else changed
+
+
 def _hold_level(level: str | None) -> bool | None:
     if level not in (None, AUTO, HOLD):
         raise invalid("level", f"must be {AUTO} or {HOLD}")
@@ -166,4 +199,7 @@ def _view(state: ClusterState) -> SettingsView:
         settings.ingress.image,
         HOLD if settings.hold_level else AUTO,
         state.level,
+        settings.volumes.repository,
+        exact_size(settings.volumes.bandwidth_bytes_per_s),
+        not settings.volumes.is_password_unsaved,
     )

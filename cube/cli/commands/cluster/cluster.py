@@ -54,6 +54,10 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
     directory; ingress_email=ADDRESS, for warnings of the authority; ingress_acme_ca=FILE, the CA of a
     private one (empty: those that the hosts trust). ingress_image: what serves sites.
 
+    Volumes: volume_repository=ADDRESS backs them up to a restic repository, with the login in the
+    secret backup/credentials (off: no backups). volume_bandwidth=SIZE limits each transfer, per second
+    (0: no limit). volume_password_saved=on confirms that a generated password is kept elsewhere.
+
     level=auto: what is new in a release of Cube is used once every node has had it for 10 minutes; then
     no node can go back to an older one. level=hold: not yet."""
     given = dict(_setting(assignment) for assignment in changes)
@@ -82,6 +86,9 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
         ["ingress_acme", shown.ingress_acme or "-"],
         ["ingress_acme_ca", "set" if shown.ingress_acme_ca else "-"],
         ["ingress_image", shown.ingress_image or "-"],
+        ["volume_repository", shown.volume_repository or "-"],
+        ["volume_bandwidth", shown.volume_bandwidth],
+        ["volume_password_saved", "on" if shown.volume_password_saved else "off"],
         ["level", f"{shown.level} ({shown.feature_level})"],
     ]
     table(["SETTING", "VALUE"], rows)
@@ -106,6 +113,9 @@ _EXAMPLES = (
     "ingress_acme=on",
     "ingress_acme_ca=root-ca.pem",
     "ingress_image=caddy:2",
+    "volume_repository=s3:https://s3.example.com/bucket",
+    "volume_bandwidth=50M",
+    "volume_password_saved=on",
     "level=auto",
 )
 _KEYS = tuple(example.partition("=")[0] for example in _EXAMPLES)
@@ -125,7 +135,7 @@ def _setting(assignment: str) -> tuple[str, str | bool | int]:
         raise CommandError(USAGE, f"{key} must be a number, not {value or 'nothing'}")
     if key.startswith("finished_") and number is not None:
         return key, number
-    if key not in ("preemption", "rebalance", "network"):
+    if key not in ("preemption", "rebalance", "network", "volume_password_saved"):
         return key, value
     if value not in _SWITCH:
         raise CommandError(USAGE, f"{key} must be on or off, not {value or 'nothing'}")

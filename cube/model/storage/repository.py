@@ -1,0 +1,154 @@
+"""The address, password and credentials of the restic repository that holds the backups."""
+
+from __future__ import annotations
+
+import re
+from urllib.parse import quote
+
+# The names of these secrets contain a slash, so no job can use them. Only operators can set them.
+PASSWORD_SECRET = "backup/password"
+CREDENTIALS_SECRET = "backup/credentials"  # lines of KEY=VALUE for restic's environment
+BACKUP_SECRETS = (PASSWORD_SECRET, CREDENTIALS_SECRET)
+
+ADDRESS_CHARS_MAX = 1_000
+ADDRESS_EXAMPLE = "s3:https://s3.example.com/bucket"
+BANDWIDTH_BYTES_PER_S_MIN = 1024  # rsync and restic count in KiB per second
+
+# The variables that restic's backends read. Variables that name a file or a program are left out.
+CREDENTIAL_KEYS = frozenset(
+    {
+        "AWS_ACCESS_KEY_ID",
+        "AWS_DEFAULT_REGION",
+        "AWS_SECRET_ACCESS_KEY",
+        "AWS_SESSION_TOKEN",
+        "AZURE_ACCOUNT_KEY",
+        "AZURE_ACCOUNT_NAME",
+        "AZURE_ACCOUNT_SAS",
+        "AZURE_ENDPOINT_SUFFIX",
+        "B2_ACCOUNT_ID",
+        "B2_ACCOUNT_KEY",
+        "GOOGLE_ACCESS_TOKEN",
+        "GOOGLE_PROJECT_ID",
+        "OS_APPLICATION_CREDENTIAL_ID",
+        "OS_APPLICATION_CREDENTIAL_NAME",
+        "OS_APPLICATION_CREDENTIAL_SECRET",
+        "OS_AUTH_TOKEN",
+        "OS_AUTH_URL",
+        "OS_PASSWORD",
+        "OS_PROJECT_DOMAIN_ID",
+        "OS_PROJECT_DOMAIN_NAME",
+        "OS_PROJECT_NAME",
+        "OS_REGION_NAME",
+        "OS_STORAGE_URL",
+        "OS_TENANT_ID",
+        "OS_TENANT_NAME",
+        "OS_TRUST_ID",
+        "OS_USERNAME",
+        "OS_USER_DOMAIN_ID",
+        "OS_USER_DOMAIN_NAME",
+        "OS_USER_ID",
+        "RESTIC_REST_PASSWORD",
+        "RESTIC_REST_USERNAME",
+        "ST_AUTH",
+        "ST_KEY",
+        "ST_USER",
+    }
+)
+
+_BACKENDS = ("s3", "b2", "azure", "gs", "swift", "rest")
+_ADDRESS = re.compile(r"[a-z0-9]+:[!-~]+")
+_REST = re.compile(r"(rest:https?://)(.+)")
+_KEY = re.compile(r"[A-Z][A-Z0-9]*(_[A-Z0-9]+)+")
+_CONTROL = re.compile(r"[\x00-\x1f\x7f]")
+
+
+def address_error(address: str) -> str:
+    """Return why the text cannot be a repository's address, or "" if it can.
+
+    The message never quotes the address, which may contain a password.
+    """
+    backend = address.partition(":")[0]
+    if backend in ("sftp", "rclone"):
+        return f"cannot use {backend}, which needs another program; use s3: or rest: instead"
+    if address.startswith(("/", "local:")):
+        return "cannot be a directory, because all nodes must reach it; use s3: or rest: instead"
+    if backend not in _BACKENDS or not _ADDRESS.fullmatch(address):
+        kinds = ", ".join(f"{name}:" for name in _BACKENDS)
+        return f"must begin with one of {kinds} and have no spaces, as in {ADDRESS_EXAMPLE}"
+    if len(address) > ADDRESS_CHARS_MAX:
+        return f"must have at most {ADDRESS_CHARS_MAX} characters"
+    if "@" in address or "?" in address:
+        return (
+            "must not contain a login, because viewers can read the settings; "
+            f"put it in the secret {CREDENTIALS_SECRET}"
+        )
+    if backend == "rest" and not _REST.fullmatch(address):
+        return "must begin with rest:https:// or rest:http://"
+    return ""
+
+
+def parse_password(value: bytes) -> str:
+    """Return the password without surrounding white space, as restic reads it from a file.
+
+    Raise ValueError unless it is one line of text.
+    """
+    password = _text(value).strip()
+    if not password or _CONTROL.search(password):
+        raise ValueError("must be one line of text")
+    return password
+
+
+def parse_credentials(value: bytes) -> dict[str, str]:
+    """Parse lines of KEY=VALUE. Blank lines, comments, `export` and enclosing quotes are ignored.
+
+    Raise ValueError for a key that is not in CREDENTIAL_KEYS. The message never quotes a value.
+    """
+    credentials = {}
+    for number, raw in enumerate(_text(value).split("\n"), 1):
+        line = raw.strip()
+        if not line or line.startswith("#"):
+            continue
+        key, equals, text = (part.strip() for part in line.removeprefix("export ").partition("="))
+        if not equals or not _KEY.fullmatch(key) or _CONTROL.search(text):
+            raise ValueError(f"line {number} is not KEY=VALUE, as in AWS_ACCESS_KEY_ID=abc")
+        if key not in CREDENTIAL_KEYS:
+            raise ValueError(
+                f"line {number} sets {key[:60]}, which is not a login for one of restic's backends"
+            )
+        is_quoted = len(text) > 1 and text[0] == text[-1] and text[0] in "'\""
+        credentials[key] = text[1:-1] if is_quoted else text
+    return credentials
+
+
+def secret_error(name: str, value: bytes) -> str:
+    """Return why the value is invalid for one of BACKUP_SECRETS, or "" for any other case."""
+    try:
+        if name == PASSWORD_SECRET:
+            _ = parse_password(value)
+        elif name == CREDENTIALS_SECRET:
+            _ = parse_credentials(value)
+    except ValueError as error:
+        return str(error)
+    return ""
+
+
+def restic_environment(address: str, password: bytes, credentials: bytes) -> dict[str, str]:
+    """Return the variables with which restic opens the repository. All of them are secret.
+
+    `password` and `credentials` are the values of the two secrets. Raise ValueError if one is invalid.
+    """
+    variables = parse_credentials(credentials)
+    rest = _REST.fullmatch(address)
+    if rest is not None and "RESTIC_REST_USERNAME" in variables:
+        # Before version 0.16.1, restic reads this login only from the address.
+        user = quote(variables["RESTIC_REST_USERNAME"], safe="")
+        secret = quote(variables.get("RESTIC_REST_PASSWORD", ""), safe="")
+        address = f"{rest[1]}{user}:{secret}@{rest[2]}"
+    return {**variables, "RESTIC_REPOSITORY": address, "RESTIC_PASSWORD": parse_password(password)}
+
+
+def _text(value: bytes) -> str:
+    try:
+        return value.decode("utf-8-sig")
+    except UnicodeDecodeError:
+        raise ValueError("must be text in UTF-8") from None

@@ -1,0 +1,68 @@
+"""Combine the options that jobs give their volumes into the options of a volume set."""
+
+from __future__ import annotations
+
+from cube.model.cluster import ClusterState, Job
+from cube.model.job import VolumeOptions
+from cube.model.storage.volumes import volumes_of
+from cube.model.task import Task
+from cube.model.volume_sets import VolumeSet, jobs_of_set, tasks_of_set
+
+DEFAULT_OPTIONS = VolumeOptions()
+
+
+def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
+    """Return the options that apply to the whole set. A set without a job has the defaults.
+
+    The most careful choice wins: the shortest interval, the longest retention and the shortest
+    pause. Backups are off only if they are off for every volume. `before` is always empty, because
+    each command belongs to one task; see `before_commands`.
+    """
+    by_job = [_options_in(job, volume_set) for job in jobs_of_set(state, volume_set)]
+    every = [options for of_job in by_job for options in of_job]
+    if not every:
+        return DEFAULT_OPTIONS
+    backed_up = [options for options in every if options.backup_ms] or every
+    return VolumeOptions(
+        backup_ms=min(options.backup_ms for options in backed_up),
+        keep_daily=max(options.keep_daily for options in backed_up),
+        keep_weekly=max(options.keep_weekly for options in backed_up),
+        keep_monthly=max(options.keep_monthly for options in backed_up),
+        pause_max_ms=min(_pause_max_ms(of_job) for of_job in by_job if of_job),
+        move=all(options.move for options in every),
+    )
+
+
+def before_commands(
+    state: ClusterState, volume_set: VolumeSet
+) -> list[tuple[Task, tuple[str, ...]]]:
+    """Return each command to run before a backup of the set, with the task to run it in.
+
+    A command runs in one live task of the job that declares it. That task mounts the volume, and
+    can write to it if any can. Without such a task, the command is left out.
+    """
+    tasks = [task for task in tasks_of_set(state, volume_set) if task.live]
+    commands: dict[tuple[str, str], tuple[Task, tuple[str, ...]]] = {}
+    for needs_write in (True, False):
+        for task in sorted(tasks, key=lambda task: (task.group, task.slot, task.id)):
+            job = state.jobs[task.job_id]
+            group = job.group_of(task)
+            for mount in () if group is None else group.mounts:
+                before = job.spec.volumes.get(mount.source, DEFAULT_OPTIONS).before
+                if before and mount.is_sticky and not (needs_write and mount.read_only):
+                    _ = commands.setdefault((job.volumes_id, mount.source), (task, before))
+    distinct = {(task.id, before): (task, before) for task, before in commands.values()}
+    return list(distinct.values())
+
+
+def _options_in(job: Job, volume_set: VolumeSet) -> list[VolumeOptions]:
+    """Return the job's options for each of the set's named volumes that it mounts."""
+    mounted = {name for group in job.spec.groups.values() for name in volumes_of(group)}
+    names = [name for name in volume_set.named_volumes if name in mounted]
+    return [job.spec.volumes.get(name, DEFAULT_OPTIONS) for name in names]
+
+
+def _pause_max_ms(of_job: list[VolumeOptions]) -> int:
+    """Return the pause that a job allows. A limit on one volume overrides the others' default."""
+    default_ms = DEFAULT_OPTIONS.pause_max_ms
+    return min({options.pause_max_ms for options in of_job} - {default_ms}, default=default_ms)
