@@ -28,7 +28,7 @@ UNUSED = re.compile(
     r"(libllvm|libz3|perl|libperl|locales|dpkg|debconf|postgresql-(client-)?common)"
 )
 PATH = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-ACCOUNTS = {"root": 0, "www-data": 33, "redis": 998, "postgres": 999}
+ACCOUNTS = {"root": 0, "www-data": 33, "mysql": 997, "redis": 998, "postgres": 999}
 
 
 @dataclass(frozen=True)
@@ -38,6 +38,7 @@ class BaseImage:
 
 
 POSTGRES, REDIS, NGINX, DJANGO = "base/postgres:15", "base/redis:7", "base/nginx:1", "base/django:5"
+MARIADB, SQLITE = "base/mariadb:10", "base/sqlite:3"
 IMAGES = {
     POSTGRES: BaseImage(
         ("postgresql", "gosu", "bash"),
@@ -59,6 +60,8 @@ IMAGES = {
     ),
     NGINX: BaseImage(("nginx",), ("STOPSIGNAL SIGQUIT", 'CMD ["nginx", "-g", "daemon off;"]')),
     DJANGO: BaseImage(("python3", "curl", "passwd", "tzdata")),
+    MARIADB: BaseImage(("mariadb-server-core", "mariadb-client-core", "sed", "grep")),
+    SQLITE: BaseImage(("sqlite3",)),
 }
 
 
