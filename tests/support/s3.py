@@ -1,0 +1,108 @@
+"""Runs `rclone serve s3` as a real S3 server for tests of backups."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import shutil
+import socket
+import subprocess
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from tests.support.ports import free_ports
+
+WAIT_S = 60.0
+ACCESS_KEY = "cube-test-access"
+SECRET_KEY = "cube-test-secret-key"
+PASSWORD = "cube-test-password"
+CREDENTIALS = f"AWS_ACCESS_KEY_ID={ACCESS_KEY}\nAWS_SECRET_ACCESS_KEY={SECRET_KEY}\n"
+# Debian 12's rclone cannot serve S3, so .ci/run installs conda-forge's build here.
+CONDA_PREFIX = Path("~/.cache/cube-tests/rclone").expanduser()
+
+
+class S3Server:
+    """An S3 server that stores its buckets in `root`. It can be stopped and started again."""
+
+    def __init__(self, home: Path, host: str, port: int, prefix: Sequence[str]) -> None:
+        self.host, self.port = host, port
+        self.root, self.log = home / "s3", home / "s3.log"
+        self._prefix = prefix
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def address(self, bucket: str = "backups") -> str:
+        """Return restic's address for a repository in the bucket."""
+        return f"s3:http://{self.host}:{self.port}/{bucket}"
+
+    def start(self) -> None:
+        self.root.mkdir(parents=True, exist_ok=True)
+        options = [f"--addr={self.host}:{self.port}", f"--auth-key={ACCESS_KEY},{SECRET_KEY}"]
+        options += ["--config=", "--dir-cache-time=0s"]  # tests also change the files directly
+        with self.log.open("wb") as log:
+            self._process = subprocess.Popen(
+                [*self._prefix, str(_rclone()), "serve", "s3", *options, str(self.root)],
+                stdout=log,
+                stderr=subprocess.STDOUT,
+            )
+        deadline = time.monotonic() + WAIT_S
+        while not self._is_listening():
+            assert self._process.poll() is None, self.log.read_text()
+            assert time.monotonic() < deadline, self.log.read_text()
+            time.sleep(0.02)
+
+    def stop(self) -> None:
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait()
+
+    def restic(self, *arguments: str, bucket: str = "backups", password: str = PASSWORD) -> str:
+        """Run the host's own restic on the repository, and return its output."""
+        variables = dict(line.split("=") for line in CREDENTIALS.split())
+        variables |= {"RESTIC_REPOSITORY": self.address(bucket), "RESTIC_PASSWORD": password}
+        done = subprocess.run(
+            [*self._prefix, "restic", "--no-cache", *arguments],
+            env=os.environ | variables,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def _is_listening(self) -> bool:
+        if self._prefix:  # the server may be in another network namespace
+            return "Starting s3 server" in self.log.read_text()
+        with socket.socket() as probe:
+            return probe.connect_ex((self.host, self.port)) == 0
+
+
+@functools.cache
+def _rclone() -> str | None:
+    for program in (shutil.which("rclone", path=CONDA_PREFIX / "bin"), shutil.which("rclone")):
+        if program is not None:
+            usage = subprocess.run([program, "serve", "--help"], capture_output=True, check=False)
+            if b" s3 " in usage.stdout:
+                return program
+    return None
+
+
+@contextlib.contextmanager
+def s3_server(
+    home: Path, host: str = "127.0.0.1", prefix: Sequence[str] = ()
+) -> Iterator[S3Server]:
+    """Start a server on `host` and yield it, or skip the test if no rclone can serve S3.
+
+    `prefix` goes before each command, for example to enter a network namespace.
+    """
+    if _rclone() is None:
+        pytest.skip(f"try: micromamba create -y -p {CONDA_PREFIX} -c conda-forge rclone")
+    server = S3Server(home, host, free_ports(1)[0], prefix)
+    try:
+        server.start()
+        yield server
+    finally:
+        server.stop()
