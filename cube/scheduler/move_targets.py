@@ -1,0 +1,170 @@
+"""Decide whether a volume set can move now, and to which node.
+
+The state machine checks only what protects the data (statemachine.handlers.volume_operations).
+This module checks that the set's tasks could be placed on the target afterwards.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator
+
+import immutables
+import msgspec
+
+from cube.model.cluster import ClusterState, Job, Node
+from cube.model.diagnostics.explain import Obstacle, Reason
+from cube.model.ids import JobId, NodeId
+from cube.model.job import GroupSpec, JobType
+from cube.model.resources import NOTHING, Resources
+from cube.model.storage.operations import OperationKind
+from cube.model.task import Task
+from cube.model.volume_claims import records_named
+from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
+from cube.scheduler import filters, score
+from cube.scheduler.attributes import satisfies
+
+
+def running_batch_task(state: ClusterState, volume_set: VolumeSet) -> Task | None:
+    """Return a task of the set that a move would interrupt before it has finished its work.
+
+    Such a task belongs to a batch job, a cron run or a one-shot group.
+    """
+    for task in tasks_of_set(state, volume_set):
+        job = state.jobs[task.job_id]
+        group = job.group_of(task)
+        if task.live and group is not None and _ends_by_itself(job, group):
+            return task
+    return None
+
+
+def move_obstacles(
+    state: ClusterState, volume_set: VolumeSet, node: Node, now_ms: int
+) -> list[Reason]:
+    """Return the reasons why the node cannot take the set's tasks, or [] if it can.
+
+    The tasks must fit together, beside those of other sets that are moving to the node. A slot that
+    needs no task now, as in a stopped job, only has to fit on the node if it were empty.
+    """
+    state = _without_own_ports(state, volume_set, node)
+    found = list(_accepting(state, node, now_ms))
+    needed = NOTHING
+    counts: Counter[tuple[JobId, str]] = Counter()
+    for job, name, group in _slots(state, volume_set):
+        context = filters.Context(state, group, now_ms)
+        if not _needs_task(job, group):
+            empty = msgspec.structs.replace(state, reserved=immutables.Map())
+            context = filters.Context(empty, group, now_ms)
+            found += filters.reasons(context, node, (), _RESOURCE_FILTERS)
+            continue
+        on_node = {node.id: _count_on(state, node.id, job.id, name) + counts[job.id, name]}
+        context = msgspec.structs.replace(context, on_node=on_node)
+        found += filters.reasons(context, node, (), _OTHER_FILTERS)
+        counts[job.id, name] += 1
+        needed += group.resources
+    reserved = state.reserved.set(node.id, _reserved(state, volume_set, node.id))
+    whole_set = filters.Context(
+        msgspec.structs.replace(state, reserved=reserved), _group_needing(needed), now_ms
+    )
+    found += filter(None, (check(whole_set, node) for check in _RESOURCE_FILTERS))
+    found += _taken_names(state, volume_set, node)
+    return list(dict.fromkeys(found))
+
+
+def best_target(
+    state: ClusterState, volume_set: VolumeSet, now_ms: int, avoid: Collection[NodeId] = ()
+) -> Node | None:
+    """Return the best other node that can take the set's tasks, or None if there is none.
+
+    The nodes in `avoid` come last. Like the scheduler, prefer nodes that match the groups'
+    affinities and run few of their tasks, and then the node that is least utilised.
+    """
+    slots = list(_slots(state, volume_set))
+
+    def cost(node: Node) -> tuple[bool, int, float, str]:
+        points = 0
+        for job, name, group in slots:
+            points += score.SAME_GROUP_POINTS * _count_on(state, node.id, job.id, name)
+            points -= sum(one.weight for one in group.placement.affinities if satisfies(node, one))
+        used, capacity = _reserved(state, volume_set, node.id), node.facts.capacity
+        utilisation = max(
+            score.share(used.cpu_milli, capacity.cpu_milli),
+            score.share(used.memory_bytes, capacity.memory_bytes),
+        )
+        return node.id in avoid, points, utilisation, node.name
+
+    others = [
+        node
+        for node in state.nodes.values()
+        if node.accepts_tasks and node.id != volume_set.node_id
+    ]
+    others.sort(key=cost)
+    return next((n for n in others if not move_obstacles(state, volume_set, n, now_ms)), None)
+
+
+_RESOURCE_FILTERS = (filters.cpu, filters.memory, filters.disk)
+_OTHER_FILTERS = tuple(one for one in filters.CAPACITY_FILTERS if one not in _RESOURCE_FILTERS)
+
+
+def _group_needing(resources: Resources) -> GroupSpec:
+    return GroupSpec(resources=resources)
+
+
+def _accepting(state: ClusterState, node: Node, now_ms: int) -> Iterator[Reason]:
+    context = filters.Context(state, _group_needing(NOTHING), now_ms)
+    return filter(None, (check(context, node) for check in filters.ACCEPTING))
+
+
+def _ends_by_itself(job: Job, group: GroupSpec) -> bool:
+    return job.spec.type in (JobType.BATCH, JobType.CRON) or group.one_shot
+
+
+def _needs_task(job: Job, group: GroupSpec) -> bool:
+    return not job.stopped and not _ends_by_itself(job, group)
+
+
+def _slots(state: ClusterState, volume_set: VolumeSet) -> Iterator[tuple[Job, str, GroupSpec]]:
+    """Yield the job, the group's name and the group of each slot that the jobs still have."""
+    for job_id, name, slot in volume_set.slots:
+        job = state.jobs.get(job_id)
+        group = None if job is None or job.deleted else job.spec.groups.get(name)
+        if job is not None and group is not None and slot < group.count:
+            yield job, name, group
+
+
+def _count_on(state: ClusterState, node_id: NodeId, job_id: JobId, group: str) -> int:
+    tasks = (state.tasks[task_id] for task_id in state.tasks_by_node.get(node_id, ()))
+    return sum(task.live and (task.job_id, task.group) == (job_id, group) for task in tasks)
+
+
+def _reserved(state: ClusterState, volume_set: VolumeSet, node_id: NodeId) -> Resources:
+    """Return the node's reservations, plus what the other sets that are moving to it will need."""
+    reserved = state.reserved.get(node_id, NOTHING)
+    for operation in state.storage.active():
+        request = operation.request
+        if request.kind is OperationKind.MOVE and request.target == node_id:
+            other = set_of(state, request.source, request.names[0])
+            if other is not None and other != volume_set:
+                for job, _, group in _slots(state, other):
+                    reserved += group.resources if _needs_task(job, group) else NOTHING
+    return reserved
+
+
+def _without_own_ports(state: ClusterState, volume_set: VolumeSet, node: Node) -> ClusterState:
+    """Free the ports of the set's tasks, which matter if both nodes have the same address."""
+    address = node.facts.advertise
+    own = {task.id for task in tasks_of_set(state, volume_set) if task.address == address}
+    if not own or address not in state.ports:
+        return state
+    kept = {key: holder for key, holder in state.ports[address].items() if holder not in own}
+    return msgspec.structs.replace(state, ports=state.ports.set(address, immutables.Map(kept)))
+
+
+def _taken_names(state: ClusterState, volume_set: VolumeSet, node: Node) -> Iterator[Reason]:
+    """Yield a reason for each of the set's names that another volume has on the node."""
+    if node.id == volume_set.node_id:
+        return
+    for name in volume_set.named_volumes:
+        is_filled = state.storage.data_of(node.id, name).must_exist
+        if is_filled or any(record.node_id == node.id for record in records_named(state, name)):
+            yield Reason(Obstacle.IN_USE, f"node already has another volume named {name}")

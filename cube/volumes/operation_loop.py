@@ -1,0 +1,163 @@
+"""Run the volume operations whose target is this node, each in its own asyncio task."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+
+from cube.cluster.proposer import Propose
+from cube.cluster.state_feed import States
+from cube.model.cluster import ClusterState
+from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
+from cube.model.ids import NodeId
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    BackupRecord,
+    FailureCode,
+    OperationKind,
+    OperationStep,
+    StartVolumeOperation,
+    VolumeFailure,
+)
+from cube.ports.volumes import CopyProgress
+
+PROPOSAL_RETRY_S = 0.5  # pause before a step is proposed again
+
+_log = logging.getLogger(__name__)
+
+
+class StepProposer:
+    """A proposer of operations' steps. Repeating a step is harmless, so it retries freely."""
+
+    def __init__(self, node_id: NodeId, states: States, propose: Propose) -> None:
+        self._node_id = node_id
+        self._states = states
+        self._propose = propose
+
+    async def advance(self, body: AdvanceVolumeOperation) -> bool:
+        """Propose the step until it is committed or the operation has ended.
+
+        Return True if the operation is at that step afterwards.
+        """
+        while (operation := self._states.state.storage.operation(body.id)) and operation.is_active:
+            try:
+                await self._propose(body, actor=f"node:{self._node_id}")
+            except (Unavailable, OutcomeUnknown) as error:
+                _log.info("volume_step_delayed id=%s step=%s cause=%s", body.id, body.step, error)
+                await asyncio.sleep(PROPOSAL_RETRY_S)
+            else:
+                operation = self._states.state.storage.operation(body.id)
+                break
+        return operation is not None and operation.step is body.step
+
+    async def fail(self, id_: str, failure: VolumeFailure) -> None:
+        _log.warning("volume_operation_failed id=%s code=%s", id_, failure.code.value)
+        await self.advance(AdvanceVolumeOperation(id_, OperationStep.FAILED, failure))
+
+
+class RunningOperation:
+    """A runner's view of its operation."""
+
+    def __init__(self, request: StartVolumeOperation, states: States, steps: StepProposer) -> None:
+        self.request = request
+        self.progress = CopyProgress()
+        self._states = states
+        self._steps = steps
+
+    @property
+    def state(self) -> ClusterState:
+        """Return this node's newest state."""
+        return self._states.state
+
+    def report(self, progress: CopyProgress) -> None:
+        self.progress = progress
+
+    async def hold(self) -> None:
+        """Advance a move to HOLDING. Raise VolumeFailed if the move has failed instead."""
+        body = AdvanceVolumeOperation(self.request.id, OperationStep.HOLDING)
+        if not await self._steps.advance(body):
+            raise VolumeFailed(FailureCode.CANCELLED)
+
+
+# A function that does an operation's work. When it returns, the loop proposes DONE, with the record
+# that a backup returns. When it raises VolumeFailed, the loop proposes FAILED. It is cancelled if
+# the operation ends in another way, and is never called twice for one operation.
+Runner = Callable[[RunningOperation], Awaitable[BackupRecord | None]]
+
+
+class OperationLoop:
+    """The loop that starts and cancels runners as operations begin and end in the state.
+
+    Operations do not survive a restart of the loop: it fails those that it finds at its start,
+    including the moves of which this node is the source. `caught_up` is StateFeed.caught_up.
+    """
+
+    def __init__(
+        self,
+        *,
+        node_id: NodeId,
+        states: States,
+        caught_up: asyncio.Event,
+        propose: Propose,
+        runners: Mapping[OperationKind, Runner],
+    ) -> None:
+        self._node_id = node_id
+        self._states = states
+        self._caught_up = caught_up
+        self._steps = StepProposer(node_id, states, propose)
+        self._runners = runners
+        self._running: dict[str, RunningOperation] = {}
+
+    def progress(self) -> dict[str, CopyProgress]:
+        """Return the progress of each operation whose runner has not finished, by id."""
+        return {id_: running.progress for id_, running in self._running.items()}
+
+    def is_running(self, id_: str) -> bool:
+        """Return True while the operation's runner may still use its copies."""
+        return id_ in self._running
+
+    async def run(self) -> None:
+        await self._caught_up.wait()
+        state = self._states.state
+        async with asyncio.TaskGroup() as group:
+            tasks = {
+                request.id: group.create_task(self._fail_interrupted(request))
+                for request in _active(state).values()
+                if self._needs_this_node(request)
+            }
+            while True:
+                active = _active(state)
+                for id_ in sorted(tasks.keys() - active.keys()):
+                    tasks.pop(id_).cancel()
+                for id_, request in active.items():
+                    if request.target == self._node_id and id_ not in tasks:
+                        tasks[id_] = group.create_task(self._run(request), name=f"volume-{id_}")
+                state = await self._states.changed(state.index)
+
+    def _needs_this_node(self, request: StartVolumeOperation) -> bool:
+        is_source = request.kind is OperationKind.MOVE and request.source == self._node_id
+        return is_source or request.target == self._node_id
+
+    async def _fail_interrupted(self, request: StartVolumeOperation) -> None:
+        name = self._states.state.name_of_node(self._node_id)
+        await self._steps.fail(request.id, VolumeFailure(FailureCode.INTERRUPTED, name))
+
+    async def _run(self, request: StartVolumeOperation) -> None:
+        _log.info("volume_operation_started id=%s kind=%s", request.id, request.kind.value)
+        running = self._running[request.id] = RunningOperation(request, self._states, self._steps)
+        try:
+            runner = self._runners.get(request.kind)
+            if runner is None:
+                raise VolumeFailed(FailureCode.NO_TOOLS, "docker")
+            backup = await runner(running)
+            done = AdvanceVolumeOperation(request.id, OperationStep.DONE, backup=backup)
+            await self._steps.advance(done)
+        except VolumeFailed as error:
+            await self._steps.fail(request.id, error.failure)
+        finally:
+            del self._running[request.id]
+
+
+def _active(state: ClusterState) -> dict[str, StartVolumeOperation]:
+    return {operation.id: operation.request for operation in state.storage.active()}
