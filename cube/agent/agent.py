@@ -32,6 +32,7 @@ from cube.agent.runtime.fatal_errors import removed
 from cube.agent.runtime.reloading import adopted
 from cube.agent.runtime.watchdog import status_line
 from cube.agent.sites import sealing_certificates
+from cube.agent.volumes import NodeVolumes
 from cube.api.app import make_app
 from cube.api.call import Api, ApiSettings
 from cube.api.handlers.cluster.raft_snapshot import encoded
@@ -71,6 +72,7 @@ class Agent:
         self._task_files_max = task_files_max
         self._networking = NodeNetworking(base)
         self._images = NodeImages(base)
+        self._volumes = NodeVolumes(base)
         self._keys = KeyManager(base)
         self._states = _make_state_repair(base)
         self._host = NodeHost(base, self._networking, self._images, self._states)
@@ -138,6 +140,7 @@ class Agent:
             exit_stack.callback(base.disk.close)
             exit_stack.push_async_callback(self._remote.close)
             exit_stack.push_async_callback(self._images.close)
+            exit_stack.push_async_callback(self._volumes.close)
             base.trust.use_temporary_certificate()
             await self._listen(exit_stack)
             async with asyncio.TaskGroup() as group:
@@ -255,6 +258,7 @@ class Agent:
         own = self._host.facts({})
         return {
             **self._networking.loops(node),
+            **self._volumes.loops(node),
             "keys": self._keys.run(node, outside.seal.set_keys),
             "images": self._images.upkeep.run(),
             "states": _run_state_repair(self._states, base, node, outside.log, self._remote),

@@ -1,0 +1,71 @@
+"""Set up the services that move, back up and restore this node's volumes."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING
+
+from cube.agent.base import Base
+from cube.agent.node import Loops, Node
+from cube.config import Switch
+from cube.drivers.docker.engine.settings import DockerSettings
+from cube.model.errors import VolumeFailed
+from cube.model.ids import ClusterId
+from cube.model.storage.operations import FailureCode
+from cube.ports.volumes import VolumeDisk
+
+if TYPE_CHECKING:
+    from cube.volumes.adapters.toolbox import Toolbox
+
+
+class NodeVolumes:
+    """The volume services of one node.
+
+    Adapters are imported at first use, because they import the Docker SDK, which is slow to load.
+    """
+
+    def __init__(self, base: Base) -> None:
+        self._base = base
+        self._toolbox: Toolbox | None = None
+
+    @property
+    def has_docker(self) -> bool:
+        return self._base.config.drivers.docker.enabled is not Switch.OFF
+
+    @property
+    def toolbox(self) -> Toolbox:
+        """Return the runner of tools. Raise VolumeFailed without Docker or before the node joins."""
+        if self._toolbox is None:
+            base = self._base
+            if not self.has_docker or not (cluster_id := base.records.now.cluster_id):
+                raise VolumeFailed(FailureCode.ENGINE, "this node does not run containers")
+            from cube.drivers.docker.engine.engine import Engine
+            from cube.volumes.adapters.toolbox import Toolbox
+
+            engine = Engine(DockerSettings(host=base.config.drivers.docker.host or None))
+            self._toolbox = Toolbox(engine, ClusterId(cluster_id), base.node_id)
+        return self._toolbox
+
+    @property
+    def disk(self) -> VolumeDisk:
+        """Return the engine's volumes. Raise VolumeFailed as `toolbox` does."""
+        toolbox = self.toolbox
+        from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
+
+        return EngineVolumeDisk(toolbox)
+
+    def loops(self, node: Node) -> Loops:
+        """Return the background loops, of which a node without Docker has none."""
+        if not self.has_docker:
+            return {}
+        return {
+            "volume tools": self._remove_leftovers(),
+        }
+
+    async def close(self) -> None:
+        if self._toolbox is not None:
+            await self._toolbox.engine.close()
+
+    async def _remove_leftovers(self) -> None:
+        with contextlib.suppress(VolumeFailed):  # the next tool tries again
+            await self.toolbox.remove_leftovers()

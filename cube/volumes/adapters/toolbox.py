@@ -1,0 +1,481 @@
+"""Run rsync, restic and shell scripts on volumes, each in a confined container.
+
+A tool sees only the volumes that it is given, so a link that a task planted leads nowhere. Its
+standard input is connected to the agent, and it ends when that connection does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import logging
+import socket
+import urllib.parse
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, TypeVar
+
+import docker.errors
+import docker.utils
+
+from cube.drivers.docker.engine.connection import (
+    HEAD_BYTES_MAX,
+    STREAM_ERRORS,
+    SWITCHING_PROTOCOLS,
+    Connection,
+    open_stream,
+)
+from cube.drivers.docker.engine.engine import Client, Engine, describe
+from cube.drivers.docker.engine.frames import Frames
+from cube.drivers.docker.labels import LABEL_CLUSTER
+from cube.host import entropy
+from cube.model.errors import DriverFailed, VolumeFailed
+from cube.model.ids import ClusterId, NodeId
+from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode
+from cube.volumes.adapters.toolbox_image import ToolsImage, ensure_image, plan_image
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+LABEL_TOOL = "cube.tool"  # container label that holds the id of the node that runs the tool
+VOLUMES = "/volumes"
+SCRATCH = "/scratch"
+STDOUT_BYTES_MAX = 1 << 20
+STDERR_BYTES_MAX = 16 * 1024
+LINE_BYTES_MAX = 1 << 20
+MEMORY_BYTES = 1 << 30
+PROCESSES_MAX = 256  # includes threads
+REQUEST_TIMEOUT_S = 30.0
+IMPORT_TIMEOUT_MS = 120_000
+STOP_GRACE_S = 3  # restic needs this time to remove its lock from the repository
+# DAC_READ_SEARCH is left out, because it allows opening any file of the host by its handle.
+READ_CAPABILITIES = ("DAC_OVERRIDE",)
+# MKNOD lets a tool copy a device file. The engine's device rules still forbid opening it.
+WRITE_CAPABILITIES = (*READ_CAPABILITIES, "CHOWN", "FOWNER", "FSETID", "SETFCAP", "MKNOD")
+ENVIRONMENT = ("PATH=/bin", "LD_LIBRARY_PATH=/lib", "HOME=/tmp", "LC_ALL=C", "TZ=UTC")
+UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
+ATTACH_QUERY = {"stream": 1, "stdin": 1, "stdout": 1, "stderr": 1}
+# Wait for a line with the input's size, run the tool on that input, and interrupt the tool when the
+# agent's connection closes.
+SUPERVISOR = f"""
+mkfifo /tmp/.input && read -r size || exit 125
+exec 3<&0
+{{
+    head -c "$size" >/tmp/.input; cat >/dev/null
+    kill -INT -1; sleep {STOP_GRACE_S}; kill -KILL -1
+}} <&3 >/dev/null 2>&1 &
+"$@" </tmp/.input 3<&-
+exit $?
+"""
+
+OnLine = Callable[[bytes], None]
+
+
+@dataclass(frozen=True)
+class ToolMount:
+    """An existing engine volume, which the tool sees at /volumes/`name`."""
+
+    engine_name: str
+    name: str
+    is_writable: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class Tool:
+    """A command, and everything that it may use.
+
+    `argv` and `env` are visible in `docker inspect`, so send credentials through standard input.
+
+    - `programs`: what the command runs besides argv[0] and toolbox_image.UTILITIES.
+    - `has_network`: gives the tool the host's network.
+    - `has_scratch`: mounts an empty volume at /scratch, which is deleted with the tool. /tmp is
+      always writable, but counts as memory.
+    - `host_directories`: existing directories of the host, which are writable at the same path.
+    """
+
+    argv: tuple[str, ...]
+    mounts: tuple[ToolMount, ...] = ()
+    programs: tuple[str, ...] = ()
+    env: Mapping[str, str] = field(default_factory=dict)
+    has_network: bool = False
+    has_scratch: bool = False
+    host_directories: tuple[str, ...] = ()
+    memory_bytes: int = MEMORY_BYTES
+
+
+@dataclass(frozen=True)
+class ToolResult:
+    """A tool's exit code, and the end of each output. `is_truncated` refers to `stdout`."""
+
+    exit_code: int
+    stdout: bytes = b""
+    stderr: bytes = b""
+    is_truncated: bool = False
+
+    @property
+    def message(self) -> str:
+        """Return the end of the error output on one line, or the exit code if there is none."""
+        text = " ".join(self.stderr.decode(errors="replace").split())
+        return text[-DETAIL_CHARS_MAX:] or f"exit code {self.exit_code}"
+
+
+@contextlib.contextmanager
+def _engine_failures() -> Iterator[None]:
+    """Convert the errors of a request to the engine to VolumeFailed."""
+    try:
+        yield
+    except DriverFailed as failure:
+        raise VolumeFailed(FailureCode.ENGINE, failure.message[:DETAIL_CHARS_MAX]) from failure
+    except STREAM_ERRORS as error:
+        raise VolumeFailed(FailureCode.ENGINE, describe(error)[:DETAIL_CHARS_MAX]) from error
+
+
+async def _exit_code(waiting: Connection) -> int:
+    """Read the response to a request that waits for a container's exit."""
+    waiting.idle_timeout_s = None
+    with _engine_failures():
+        return int(json.loads(b"".join([line async for line in waiting.lines()]))["StatusCode"])
+
+
+class PreparedTool:
+    """A running container whose command has not started yet. See Toolbox.prepare."""
+
+    def __init__(self, streams: Connection, waiting: Connection) -> None:
+        self._streams, self._waiting = streams, waiting
+        self.is_running = False
+
+    async def run(
+        self,
+        stdin: bytes = b"",
+        *,
+        timeout_s: float | None,
+        on_line: OnLine | None = None,
+        stdout_bytes_max: int = STDOUT_BYTES_MAX,
+    ) -> ToolResult:
+        """Start the command, which is possible only once, and wait for it to exit.
+
+        `on_line` receives each line of standard output without its line feed. An exit code other
+        than 0 is not an error. Raise VolumeFailed ENGINE after `timeout_s`, which may be None if
+        the caller has its own limit.
+        """
+        self._streams.idle_timeout_s = None
+        self.is_running = True
+        # Write while reading, because the tool may produce output before it has read its input.
+        writing = asyncio.create_task(self._write(b"%d\n%b" % (len(stdin), stdin)))
+        try:
+            async with asyncio.timeout(timeout_s) as limit:
+                stdout, stderr, is_truncated = await self._read(on_line, stdout_bytes_max)
+                exit_code = await _exit_code(self._waiting)
+        except TimeoutError:
+            if not limit.expired():
+                raise
+            detail = f"a tool did not finish within {timeout_s:g}s"
+            raise VolumeFailed(FailureCode.ENGINE, detail) from None
+        finally:
+            writing.cancel()
+        self.is_running = False
+        return ToolResult(exit_code, stdout, stderr, is_truncated)
+
+    async def interrupt(self) -> None:
+        """Interrupt the command if it is running, and give it STOP_GRACE_S to exit."""
+        if not self.is_running:
+            return
+        with contextlib.suppress(*STREAM_ERRORS):
+            self._streams.write_eof()
+            async with asyncio.timeout(STOP_GRACE_S):
+                while await self._streams.read():
+                    pass
+
+    async def _write(self, data: bytes) -> None:
+        with contextlib.suppress(*STREAM_ERRORS):  # the exit code explains an early exit
+            await self._streams.write(data)
+
+    async def _read(self, on_line: OnLine | None, bytes_max: int) -> tuple[bytes, bytes, bool]:
+        frames, stdout, stderr, line, total_bytes = Frames(), bytearray(), b"", b"", 0
+        while True:
+            with _engine_failures():
+                try:
+                    data = await self._streams.read()
+                except ConnectionResetError:  # the tool exited without reading all of its input
+                    data = b""
+                pieces = frames.feed(data)
+            if not data:
+                break
+            for stream, piece in pieces:
+                if stream == "stderr":
+                    stderr = (stderr + piece)[-STDERR_BYTES_MAX:]
+                    continue
+                total_bytes += len(piece)
+                stdout += piece
+                del stdout[: max(0, len(stdout) - bytes_max)]
+                if on_line is not None:
+                    *lines, line = (line + piece).split(b"\n")
+                    line = line[:LINE_BYTES_MAX]
+                    for complete in lines:
+                        on_line(complete)
+        if on_line is not None and line:
+            on_line(line)
+        return bytes(stdout), stderr, total_bytes > bytes_max
+
+
+class AttachedTool:
+    """A running tool whose standard streams are on `socket`. See Toolbox.attach.
+
+    Bytes written to the socket are the tool's input, and shutting down the sending side ends the
+    input. Its output arrives in the engine's frames (cube.drivers.docker.engine.frames.Frames).
+    The socket is non-blocking. Close it after passing it to a child process.
+    """
+
+    def __init__(self, streams: socket.socket, waiting: Connection) -> None:
+        self.socket = streams
+        self._waiting = waiting
+
+    async def wait(self) -> int:
+        """Wait without a time limit for the tool to exit, and return its exit code. Call it once."""
+        return await _exit_code(self._waiting)
+
+
+class Toolbox:
+    """The runner of one node's tools. All methods raise only VolumeFailed.
+
+    The codes are NO_TOOLS for a missing program, NO_DATA for a missing volume, and otherwise ENGINE.
+    """
+
+    def __init__(self, engine: Engine, cluster_id: ClusterId, node_id: NodeId) -> None:
+        self.engine = engine
+        self.cluster_id = cluster_id
+        self._labels = {LABEL_CLUSTER: cluster_id, LABEL_TOOL: node_id}
+        self._images: dict[frozenset[str], ToolsImage] = {}
+        self._setup = asyncio.Lock()
+        self._has_leftovers = True
+
+    async def call(self, function: Callable[[Client], T], timeout_ms: int = 0) -> T:
+        """Make requests to the engine, like Engine.call."""
+        with _engine_failures():
+            return await self.engine.call(function, timeout_ms)
+
+    async def remove_leftovers(self) -> None:
+        """Remove the tools of this node's previous agent. After one success, do nothing."""
+        labels = [f"{key}={value}" for key, value in self._labels.items()]
+        async with self._setup:
+            if self._has_leftovers:
+                for found in await self.call(
+                    lambda client: client.containers(all=True, filters={"label": labels})
+                ):
+                    await self._remove(found["Id"])
+                self._has_leftovers = False
+
+    async def image(self, *programs: str) -> str:
+        """Return the name of the image that has these programs, importing it if necessary."""
+        key = frozenset(programs)
+        async with self._setup:
+            with _engine_failures():
+                image = self._images.pop(key, None) or await asyncio.to_thread(plan_image, key)
+            await self.call(partial(ensure_image, image=image), IMPORT_TIMEOUT_MS)
+            self._images[key] = image
+        return image.name
+
+    async def run(
+        self,
+        tool: Tool,
+        stdin: bytes = b"",
+        *,
+        timeout_s: float | None,
+        on_line: OnLine | None = None,
+        stdout_bytes_max: int = STDOUT_BYTES_MAX,
+    ) -> ToolResult:
+        """Run a tool to completion. See PreparedTool.run."""
+        async with self.prepare(tool) as prepared:
+            return await prepared.run(
+                stdin, timeout_s=timeout_s, on_line=on_line, stdout_bytes_max=stdout_bytes_max
+            )
+
+    @contextlib.asynccontextmanager
+    async def prepare(self, tool: Tool) -> AsyncIterator[PreparedTool]:
+        """Start a tool's container, so that its command can later start within milliseconds.
+
+        When the block ends or the agent dies, the command gets SIGINT and then SIGKILL. A script
+        should `exec` a program that needs time to clean up.
+        """
+        async with contextlib.AsyncExitStack() as stack:
+            argv = ("sh", "-c", SUPERVISOR, "tool", *tool.argv)
+            name = await self._create(stack, tool, argv)
+            streams = await self._request(stack, f"{name}/attach", ATTACH_QUERY, UPGRADE)
+            prepared = PreparedTool(streams, await self._start(stack, name))
+            stack.push_async_callback(prepared.interrupt)
+            yield prepared
+
+    @contextlib.asynccontextmanager
+    async def attach(self, tool: Tool) -> AsyncIterator[AttachedTool]:
+        """Start a tool whose streams the caller handles, and kill it when the block ends.
+
+        The command must exit at the end of its input, as `rsync --server` does, or it outlives an
+        agent that dies. An engine that is reached through TLS is not supported.
+        """
+        async with contextlib.AsyncExitStack() as stack:
+            name = await self._create(stack, tool, tool.argv)
+            with _engine_failures():
+                async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                    streams = await _attach_socket(stack, self.engine, name)
+            yield AttachedTool(streams, await self._start(stack, name))
+
+    async def _create(
+        self, stack: contextlib.AsyncExitStack, tool: Tool, argv: tuple[str, ...]
+    ) -> str:
+        """Create a container that `stack` removes, and return its name."""
+        await self.remove_leftovers()
+        image = await self.image(tool.argv[0], *tool.programs)
+        with _engine_failures():
+            is_remapped = (await self.engine.facts())["userns"] == "userns"
+        name = f"cube-tool-{entropy.short_id()}"
+        request = {
+            "Image": image,
+            "Entrypoint": list(argv),
+            "Env": [*ENVIRONMENT, *(f"{key}={value}" for key, value in tool.env.items())],
+            "Labels": self._labels,
+            "OpenStdin": True,
+            "StdinOnce": True,
+            "HostConfig": host_config(tool, is_remapped=is_remapped),
+        }
+        # A request cannot be cancelled, so let it finish before the container is removed.
+        creating = asyncio.create_task(self.call(partial(_create, name, request, tool.mounts)))
+        stack.push_async_callback(self._discard, name, creating)
+        await asyncio.shield(creating)
+        return name
+
+    async def _start(self, stack: contextlib.AsyncExitStack, name: str) -> Connection:
+        """Start a container, and return the connection on which its exit code will arrive."""
+        waiting = await self._request(stack, f"{name}/wait", {"condition": "next-exit"})
+        await self.call(lambda client: client.start(name))
+        return waiting
+
+    async def _request(
+        self,
+        stack: contextlib.AsyncExitStack,
+        path: str,
+        query: Mapping[str, str | int],
+        headers: dict[str, str] | None = None,
+    ) -> Connection:
+        with _engine_failures():
+            connection = await stack.enter_async_context(
+                open_stream(
+                    self.engine,
+                    "POST",
+                    f"/containers/{path}",
+                    idle_timeout_s=REQUEST_TIMEOUT_S,
+                    query=query,
+                    headers=headers,
+                )
+            )
+            if not connection.is_ok and connection.status != SWITCHING_PROTOCOLS:
+                raise await connection.problem()
+        return connection
+
+    async def _discard(self, name: str, creating: asyncio.Task[None]) -> None:
+        with contextlib.suppress(VolumeFailed):
+            await creating
+        try:
+            await self._remove(name)
+        except VolumeFailed as failure:
+            log.warning("volume_tool_not_removed container=%s reason=%r", name, str(failure))
+
+    async def _remove(self, name: str) -> None:
+        """Kill and remove a container, and wait until its volumes are free."""
+        await self.call(partial(_remove, name))
+
+
+def host_config(tool: Tool, *, is_remapped: bool) -> dict[str, Any]:
+    """Return the engine's HostConfig, which confines the tool.
+
+    An engine that remaps user ids does not offer the host's network, so its bridge is used.
+    """
+    mounts: list[dict[str, Any]] = [
+        {
+            "Type": "volume",
+            "Source": mount.engine_name,
+            "Target": f"{VOLUMES}/{mount.name}",
+            "ReadOnly": not mount.is_writable,
+            "VolumeOptions": {"NoCopy": True},
+        }
+        for mount in tool.mounts
+    ]
+    mounts += [{"Type": "bind", "Source": path, "Target": path} for path in tool.host_directories]
+    if tool.has_scratch:
+        mounts.append({"Type": "volume", "Target": SCRATCH})
+    writes = tool.has_scratch or any(mount.is_writable for mount in tool.mounts)
+    network = "bridge" if is_remapped else "host"
+    return {
+        "AutoRemove": True,
+        "Mounts": mounts,
+        "Tmpfs": {"/tmp": "rw,noexec,nosuid,nodev"},
+        "ReadonlyRootfs": True,
+        "NetworkMode": network if tool.has_network else "none",
+        "IpcMode": "none",
+        "CapDrop": ["ALL"],
+        "CapAdd": list(WRITE_CAPABILITIES if writes else READ_CAPABILITIES),
+        "SecurityOpt": ["no-new-privileges"],
+        "Memory": tool.memory_bytes,
+        "MemorySwap": tool.memory_bytes,
+        "PidsLimit": PROCESSES_MAX,
+        "LogConfig": {"Type": "none"},  # the output can be the volume's data
+    }
+
+
+def _create(
+    name: str, request: dict[str, Any], mounts: tuple[ToolMount, ...], client: Client
+) -> None:
+    for mount in mounts:  # the engine would create a missing volume, which would look like no data
+        try:
+            client.inspect_volume(mount.engine_name)
+        except docker.errors.NotFound:
+            raise VolumeFailed(FailureCode.NO_DATA, mount.name) from None
+    client.create_container_from_config(request, name)
+
+
+def _remove(name: str, client: Client) -> None:
+    with contextlib.suppress(docker.errors.NotFound):
+        try:
+            client.remove_container(name, v=True, force=True)
+        except docker.errors.APIError as error:
+            if error.status_code != 409:
+                raise
+            # The engine is already removing it.
+            client.wait(name, timeout=REQUEST_TIMEOUT_S, condition="removed")
+
+
+async def _attach_socket(
+    stack: contextlib.AsyncExitStack, engine: Engine, name: str
+) -> socket.socket:
+    """Attach to a container that has not started, and return a socket that `stack` closes."""
+    loop, client = asyncio.get_running_loop(), await engine.connected_client()
+    url = docker.utils.parse_host(engine.where.get("base_url"), tls=bool(engine.where.get("tls")))
+    parts = urllib.parse.urlsplit(url)
+    address: Any
+    if parts.scheme == "http+unix":
+        family, address = socket.AF_UNIX, "/" + url.partition("://")[2].lstrip("/")
+    elif parts.scheme == "http":
+        found = await loop.getaddrinfo(parts.hostname, parts.port, type=socket.SOCK_STREAM)
+        family, _, _, _, address = found[0]
+    else:
+        raise ValueError("moving a volume needs an engine on a Unix socket")
+    streams = stack.enter_context(socket.socket(family, socket.SOCK_STREAM))
+    streams.setblocking(False)
+    await loop.sock_connect(streams, address)
+    target = (
+        f"/v{client.api_version}/containers/{name}/attach?{urllib.parse.urlencode(ATTACH_QUERY)}"
+    )
+    headers = "".join(f"{key}: {value}\r\n" for key, value in UPGRADE.items())
+    await loop.sock_sendall(
+        streams, f"POST {target} HTTP/1.1\r\nHost: docker\r\n{headers}\r\n".encode()
+    )
+    head = b""
+    while b"\r\n\r\n" not in head:  # no output can follow, because the container has not started
+        data = await loop.sock_recv(streams, HEAD_BYTES_MAX)
+        if not data or len(head := head + data) > HEAD_BYTES_MAX:
+            raise ValueError("invalid response to an attach request")
+    if not head.startswith(b"HTTP/1.1 %d" % SWITCHING_PROTOCOLS):
+        raise ValueError(f"cannot attach to a tool: {head.splitlines()[0]!r}")
+    return streams

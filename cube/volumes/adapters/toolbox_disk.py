@@ -1,0 +1,81 @@
+"""Create, measure and remove the volumes in this node's engine."""
+
+from __future__ import annotations
+
+import re
+from functools import partial
+
+import docker.errors
+
+from cube.drivers.docker.engine.engine import Client
+from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
+from cube.drivers.docker.storage.volumes import VOLUMES_MAX
+from cube.model.errors import VolumeFailed
+from cube.model.storage.operations import FailureCode
+from cube.ports.volumes import VolumeUsage
+from cube.volumes.adapters.toolbox import LABEL_TOOL, SCRATCH, VOLUMES, Tool, Toolbox, ToolMount
+
+MEASURE_TIMEOUT_S = 600.0
+REMOVE_TIMEOUT_MS = 600_000  # the engine responds after it has deleted every file
+# du prints a total even if it fails because a task deleted a file in the meantime.
+MEASURE = 'du -sx --block-size=1 "$0"; du -sx --inodes "$0"'
+_TWO_NUMBERS = re.compile(rb"(\d+)\D+(\d+)\D*")
+
+
+class EngineVolumeDisk:
+    """The implementation of cube.ports.volumes.VolumeDisk for a Docker Engine."""
+
+    def __init__(self, toolbox: Toolbox) -> None:
+        self._toolbox = toolbox
+
+    async def names(self) -> list[str]:
+        label = f"{LABEL_CLUSTER}={self._toolbox.cluster_id}"
+        found = await self._toolbox.call(lambda client: client.volumes(filters={"label": label}))
+        return sorted(str(volume["Name"]) for volume in found.get("Volumes") or ())[:VOLUMES_MAX]
+
+    async def usage(self, name: str) -> VolumeUsage | None:
+        tool = Tool(
+            argv=("sh", "-c", MEASURE, f"{VOLUMES}/data"), mounts=(ToolMount(name, "data"),)
+        )
+        try:
+            size_bytes, inodes = await self._two_numbers(tool)
+        except VolumeFailed as error:
+            if error.failure.code is FailureCode.NO_DATA:
+                return None
+            raise
+        return VolumeUsage(size_bytes, inodes - 1)  # the volume's own directory does not count
+
+    async def free_bytes(self) -> int:
+        tool = Tool(argv=("stat", "-f", "-c", "%a %S", SCRATCH), has_scratch=True)
+        blocks, block_bytes = await self._two_numbers(tool)
+        return blocks * block_bytes
+
+    async def create(self, name: str, app: str = "") -> None:
+        labels = {LABEL_CLUSTER: str(self._toolbox.cluster_id)} | ({LABEL_APP: app} if app else {})
+        # For an existing volume, the engine changes nothing and returns its labels.
+        volume = await self._toolbox.call(lambda client: client.create_volume(name, labels=labels))
+        if (volume.get("Labels") or {}).get(LABEL_CLUSTER) != self._toolbox.cluster_id:
+            raise VolumeFailed(FailureCode.NAME_TAKEN, name)
+
+    async def remove(self, name: str) -> None:
+        await self._toolbox.remove_leftovers()
+        await self._toolbox.call(partial(self._remove, name), REMOVE_TIMEOUT_MS)
+
+    async def is_in_use(self, name: str) -> bool:
+        users = await self._toolbox.call(lambda client: client.containers(filters={"volume": name}))
+        return any(LABEL_TOOL not in (user.get("Labels") or {}) for user in users)
+
+    def _remove(self, name: str, client: Client) -> None:
+        try:
+            labels = client.inspect_volume(name).get("Labels") or {}
+            if labels.get(LABEL_CLUSTER) != self._toolbox.cluster_id:
+                raise VolumeFailed(FailureCode.NAME_TAKEN, name)
+            client.remove_volume(name)
+        except docker.errors.NotFound:
+            return
+
+    async def _two_numbers(self, tool: Tool) -> tuple[int, int]:
+        result = await self._toolbox.run(tool, timeout_s=MEASURE_TIMEOUT_S)
+        if (numbers := _TWO_NUMBERS.fullmatch(result.stdout)) is None:
+            raise VolumeFailed(FailureCode.ENGINE, result.message)
+        return int(numbers[1]), int(numbers[2])

@@ -1,0 +1,149 @@
+"""Build the image in which the volume tools run from this host's programs.
+
+No registry is needed. The image's tag is a digest of its files, so an upgraded program leads to a
+new image. All functions block.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import io
+import os
+import re
+import shutil
+import ssl
+import subprocess
+import tarfile
+import tempfile
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import docker.errors
+
+from cube.drivers.docker.engine.engine import Client
+from cube.model.errors import VolumeFailed
+from cube.model.storage.operations import FailureCode
+
+REPOSITORY = "cube-tools"
+LABEL_TOOLS_IMAGE = "cube.tools"
+UTILITIES = (
+    *("sh", "cat", "chmod", "chown", "cp", "date", "du", "env", "find", "flock", "grep", "head"),
+    *("ln", "ls", "mkdir", "mkfifo", "mv", "rm", "sleep", "sort", "stat", "sync", "timeout"),
+    *("touch", "tr", "wc", "xargs", "comm", "cut"),
+)
+SYSTEM_PATH = "/usr/local/bin:/usr/bin:/bin"
+CERTIFICATES = "etc/ssl/certs/ca-certificates.crt"
+HOST_CERTIFICATES = (f"/{CERTIFICATES}", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem")
+# Before version 2.34, glibc loads these at run time to resolve names, so ldd does not list them.
+RESOLVER_LIBRARIES = ("libnss_files.so.2", "libnss_dns.so.2", "libresolv.so.2")
+ACCOUNTS = {"etc/passwd": b"root:x:0:0::/tmp:/bin/sh\n", "etc/group": b"root:x:0:\n"}
+LDD_TIMEOUT_S = 30
+DIGEST_CHARS = 16
+_LIBRARY = re.compile(r"^\s+(?:(\S+) => )?(/.*) \(0x[0-9a-f]+\)$", re.MULTILINE)
+
+
+@dataclass(frozen=True)
+class ToolsImage:
+    """An image's name, and the host file for each path in it."""
+
+    repository: str
+    tag: str
+    files: Mapping[str, Path]
+
+    @property
+    def name(self) -> str:
+        return f"{self.repository}:{self.tag}"
+
+
+def find_program(name: str) -> Path | None:
+    """Return the host's program of this name, or None if it is not installed."""
+    found = shutil.which(name, path=f"{os.environ.get('PATH') or SYSTEM_PATH}:{SYSTEM_PATH}")
+    return None if found is None else Path(found).resolve()
+
+
+def plan_image(programs: Iterable[str]) -> ToolsImage:
+    """Describe the image that has the utilities and `programs`.
+
+    Raise VolumeFailed NO_TOOLS if one of them is not installed, or OSError if it is unreadable.
+    """
+    extras = sorted(set(programs) - set(UTILITIES))
+    files: dict[str, Path] = {}
+    for name in (*extras, *UTILITIES):
+        if (path := find_program(name)) is None:
+            raise VolumeFailed(FailureCode.NO_TOOLS, name)
+        files[f"bin/{name}"] = path
+    files |= _libraries(list(dict.fromkeys(files.values())))
+    bundles = (ssl.get_default_verify_paths().cafile, *HOST_CERTIFICATES)
+    if bundle := next((path for path in bundles if path and Path(path).is_file()), None):
+        files[CERTIFICATES] = Path(bundle)
+    digest = hashlib.sha256(repr(ACCOUNTS).encode())
+    for name, path in sorted(files.items()):
+        with path.open("rb") as file:
+            digest.update(name.encode() + b"\0" + hashlib.file_digest(file, "sha256").digest())
+    return ToolsImage("-".join([REPOSITORY, *extras]), digest.hexdigest()[:DIGEST_CHARS], files)
+
+
+def _libraries(programs: list[Path]) -> dict[str, Path]:
+    """Return the shared libraries and the loader that the programs need, by path in the image."""
+    if (ldd := find_program("ldd")) is None:
+        raise VolumeFailed(FailureCode.NO_TOOLS, "ldd")
+    try:
+        # ldd fails for a static program, but still lists the libraries of the others.
+        listed = subprocess.run(
+            [ldd, *programs],
+            capture_output=True,
+            text=True,
+            env={"PATH": SYSTEM_PATH},
+            timeout=LDD_TIMEOUT_S,
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        raise VolumeFailed(FailureCode.NO_TOOLS, "ldd") from None
+    files: dict[str, Path] = {}
+    for name, path in _LIBRARY.findall(listed.stdout):
+        in_image = f"lib/{name}" if name and "/" not in name else (name or path).lstrip("/")
+        files.setdefault(in_image, Path(path))
+    if libc := files.get("lib/libc.so.6"):
+        resolvers = (libc.with_name(name) for name in RESOLVER_LIBRARIES)
+        files |= {f"lib/{path.name}": path for path in resolvers if path.exists()}
+    return files
+
+
+def ensure_image(client: Client, image: ToolsImage) -> None:
+    """Import the image unless the engine has it, and remove its unused earlier versions."""
+    with contextlib.suppress(docker.errors.NotFound):
+        client.inspect_image(image.name)
+        return
+    with tempfile.TemporaryFile() as archive:
+        _write_archive(archive, image.files)
+        archive.seek(0)
+        client.import_image_from_data(
+            archive, image.repository, image.tag, changes=[f"LABEL {LABEL_TOOLS_IMAGE}=1"]
+        )
+    client.inspect_image(image.name)  # a failed import can still have the status 200
+    for listed in client.images(image.repository, filters={"label": LABEL_TOOLS_IMAGE}):
+        for name in listed.get("RepoTags") or ():
+            if name != image.name and name.startswith(f"{image.repository}:"):
+                with contextlib.suppress(docker.errors.APIError):  # a container uses it
+                    client.remove_image(name)
+
+
+def _write_archive(archive: io.BufferedRandom, files: Mapping[str, Path]) -> None:
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        first_names: dict[Path, str] = {}
+        for name, path in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.mode = 0o755
+            if (first := first_names.setdefault(path, name)) != name:  # such as BusyBox
+                entry.type, entry.linkname = tarfile.LNKTYPE, first
+                tar.addfile(entry)
+                continue
+            with path.open("rb") as file:
+                entry.size = os.fstat(file.fileno()).st_size
+                tar.addfile(entry, file)
+        for name, content in ACCOUNTS.items():
+            entry = tarfile.TarInfo(name)
+            entry.size = len(content)
+            tar.addfile(entry, io.BytesIO(content))
