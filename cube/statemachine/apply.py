@@ -21,7 +21,9 @@ from cube.model.security.apps import ChangeApp
 from cube.model.security.trust import RevokeTokens
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
+    ClaimRepository,
     ForgetVolumeCopy,
+    RecordRepositoryCheck,
     StartVolumeOperation,
 )
 from cube.model.storage.volumes import RelocateVolume
@@ -30,6 +32,7 @@ from cube.statemachine.actors import announce, announce_leader
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import (
     apps,
+    backup_repository,
     certificates,
     deployments,
     jobs,
@@ -157,6 +160,8 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return volumes.relocate(draft, body)
         case StartVolumeOperation() | AdvanceVolumeOperation() | ForgetVolumeCopy():
             return volume_operations.change(draft, body)
+        case ClaimRepository() | RecordRepositoryCheck():
+            return backup_repository.change(draft, body)
         case c.InitTrust():
             return trust.init(draft, body)
         case c.RotateJoinToken() | c.CreateJoinToken() | c.UseJoinToken() | c.RemoveJoinToken():
@@ -243,6 +248,8 @@ def _change_settings(draft: Draft, body: c.ChangeSettings) -> Outcome:
         return Rejected(RejectReason.REFUSED, f"the network's range is {known}, and never changes")
     if settings.certificates != draft.settings.certificates:
         certificates.reset_failures(draft)
+    if settings.volumes.repository != draft.settings.volumes.repository:
+        backup_repository.forget_backups(draft)
     draft.settings = settings
     if settings.network.enabled:
         network.number_all(draft)

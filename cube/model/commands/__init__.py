@@ -78,7 +78,9 @@ from cube.model.security.audit import AuditNote
 from cube.model.security.trust import RevokeTokens
 from cube.model.storage.operations import (
     AdvanceVolumeOperation,
+    ClaimRepository,
     ForgetVolumeCopy,
+    RecordRepositoryCheck,
     StartVolumeOperation,
 )
 from cube.model.storage.volumes import RelocateVolume
@@ -165,6 +167,8 @@ Body = (
     | StartVolumeOperation
     | AdvanceVolumeOperation
     | ForgetVolumeCopy
+    | ClaimRepository
+    | RecordRepositoryCheck
     | SubmitJob
     | ScaleJob
     | RestartJob

@@ -50,6 +50,19 @@ _TEXTS = {
         "the secret backup/password does not open the repository",
         "cube secret set backup/password    (enter the repository's password)",
     ),
+    FailureCode.UNSTEADY: ("its tasks kept starting or stopping during the backup", "{again}"),
+    FailureCode.NO_PASSWORD: (
+        "the secret backup/password is not set",
+        "cube secret set backup/password    (enter the repository's password)",
+    ),
+    FailureCode.UNREACHABLE: (
+        "the repository cannot be reached: {detail}",
+        "check volume_repository in cube cluster settings, and the network of {node}",
+    ),
+    FailureCode.REPOSITORY_FULL: (
+        "the repository is full: {detail}",
+        "make room in the repository or raise its quota, then: {again}",
+    ),
     FailureCode.REPOSITORY: (
         "the repository failed: {detail}",
         "check volume_repository in cube cluster settings, and the secret backup/credentials",

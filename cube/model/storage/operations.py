@@ -19,6 +19,7 @@ FINISHED_OPERATIONS_MAX = 50  # the oldest finished operations are dropped first
 SET_ASIDE_MAX = 10_000  # beyond this, the oldest records are dropped, but their data stays on disk
 DETAIL_CHARS_MAX = 300
 MOVED_COPY_KEEP_MS = 24 * 3_600_000  # how long a node keeps the copy that a move left behind
+CLAIM_MS = 120_000  # how long one node has the sole right to initialise a repository
 
 
 class OperationKind(enum.StrEnum):
@@ -53,7 +54,11 @@ class FailureCode(enum.StrEnum):
     TRANSFER = "transfer"  # the output of rsync, or the connection's error
     FREEZE_TOO_LONG = "freeze_too_long"  # the limit in milliseconds
     BEFORE_FAILED = "before_failed"  # the command's exit code
+    UNSTEADY = "unsteady"  # tasks started or stopped during each attempt to freeze them
     WRONG_PASSWORD = "wrong_password"
+    NO_PASSWORD = "no_password"  # the secret that holds the password is missing
+    UNREACHABLE = "unreachable"  # the output of restic
+    REPOSITORY_FULL = "repository_full"  # the output of restic
     REPOSITORY = "repository"  # the output of restic
 
 
@@ -99,6 +104,7 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
     backup: BackupRecord | None = None
     backup_failure: VolumeFailure | None = None
     backup_tried_at_ms: int = 0
+    backup_failures: int = 0  # consecutive failed backups
 
     @property
     def engine_name(self) -> str:
@@ -168,8 +174,9 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
 class AdvanceVolumeOperation(msgspec.Struct, frozen=True, tag="volume_step"):
     """A command to move an active operation to `step`.
 
-    FAILED needs `failure`, and a backup's DONE needs `backup`. If the step is no longer possible,
-    the operation fails instead, so read the state afterwards.
+    FAILED needs `failure`, and a backup's DONE needs `backup`. A restore's DONE may name the backup
+    that it read. If the step is no longer possible, the operation fails instead, so read the state
+    afterwards.
     """
 
     id: str
@@ -185,12 +192,61 @@ class ForgetVolumeCopy(msgspec.Struct, frozen=True, tag="volume_forget"):
     engine_name: str
 
 
+class CheckStage(enum.StrEnum):
+    """The stages of the repository's weekly check, in order."""
+
+    PRUNE = "prune"  # delete the backups that are no longer kept
+    CHECK = "check"  # check the repository's structure
+    RESTORE = "restore"  # restore one backup as a trial
+
+
+class RepositoryCheck(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of the repository's last weekly check.
+
+    If there is a `failure`, `stage` says where it occurred. `volume` is a volume of the backup that
+    was chosen for the trial restore. `passed_at_ms` is 0 if no check has passed yet.
+    """
+
+    at_ms: int
+    passed_at_ms: int = 0
+    stage: CheckStage = CheckStage.RESTORE
+    volume: str = ""
+    failure: VolumeFailure | None = None
+
+
+class RecordRepositoryCheck(msgspec.Struct, frozen=True, kw_only=True, tag="repository_check"):
+    """A command to record a RepositoryCheck. It is ignored if the repository has been changed."""
+
+    repository: str
+    stage: CheckStage = CheckStage.RESTORE
+    volume: str = ""
+    failure: VolumeFailure | None = None
+
+
+class ClaimRepository(msgspec.Struct, frozen=True, tag="repository_claim"):
+    """A command to get the sole right to initialise a repository for CLAIM_MS.
+
+    Two concurrent runs of `restic init` can leave a repository that no password opens.
+    """
+
+    repository: str
+    node_id: NodeId
+
+
+class RepositoryClaim(msgspec.Struct, frozen=True, kw_only=True):
+    repository: str
+    node_id: NodeId
+    at_ms: int
+
+
 class Storage(msgspec.Struct, frozen=True, kw_only=True):
     """The part of the cluster state that describes the data in volumes."""
 
     data: dict[str, VolumeData] = {}  # by data_key, sorted
     operations: tuple[VolumeOperation, ...] = ()  # oldest first
     set_aside: tuple[SetAsideCopy, ...] = ()  # oldest first
+    check: RepositoryCheck | None = None
+    claim: RepositoryClaim | None = None
 
     def data_of(self, node_id: NodeId, name: str) -> VolumeData:
         stored = self.data.get(data_key(node_id, name))

@@ -29,6 +29,8 @@ from cube.model.security.rotation import CaRotation
 from cube.model.security.trust import TokenRecord, TrustState
 from cube.model.storage.operations import (
     BackupRecord,
+    RepositoryCheck,
+    RepositoryClaim,
     SetAsideCopy,
     Storage,
     VolumeData,
@@ -52,6 +54,8 @@ STAMPS: dict[type, tuple[str, ...]] = {
     JoinTokenRecord: ("created_at_ms",),
     Node: ("status_at_ms", "joined_at_ms"),
     PushedImage: ("pushed_at_ms",),
+    RepositoryCheck: ("at_ms", "passed_at_ms"),
+    RepositoryClaim: ("at_ms",),
     Run: ("started_at_ms", "finished_at_ms"),
     SetAsideCopy: ("at_ms",),
     SiteCertificate: ("since_ms",),
@@ -76,7 +80,7 @@ PARTS: dict[type, tuple[str, ...]] = {
     CronState: ("runs",),
     Job: ("versions", "deployments", "cron"),
     Repository: ("images",),
-    Storage: ("data", "operations", "set_aside"),
+    Storage: ("data", "operations", "set_aside", "check", "claim"),
     Stored: ("versions",),
     Task: ("history",),
     TrustState: ("tokens", "join_tokens", "rotation"),

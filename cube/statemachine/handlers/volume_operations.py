@@ -200,15 +200,17 @@ def _advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
         )
     request = operation.request
     if body.failure is not None:
-        _fail(draft, operation, body.failure)
-    elif body.backup is not None:
+        fail(draft, operation, body.failure)
+    elif request.kind is OperationKind.BACKUP:
         _record_backup(draft, request, backup=body.backup)
         _set_step(draft, operation, OperationStep.DONE)
     elif failure := _late_failure(draft.base, request):
-        _fail(draft, operation, failure)
+        fail(draft, operation, failure)
     else:
         if body.step is OperationStep.DONE:
             _switch(draft, request)
+            if body.backup is not None and not request.as_name:
+                _record_backup(draft, request, backup=body.backup)
         _set_step(draft, operation, body.step)
     return Done()
 
@@ -219,7 +221,8 @@ def _may_follow(operation: VolumeOperation, body: AdvanceVolumeOperation) -> boo
         return False
     if body.step is OperationStep.FAILED:
         return True
-    if (kind is OperationKind.BACKUP) != (body.backup is not None):
+    has_backup = body.backup is not None
+    if kind is not OperationKind.RESTORE and (kind is OperationKind.BACKUP) != has_backup:
         return False
     if kind is OperationKind.MOVE and operation.step is OperationStep.COPYING:
         return body.step is OperationStep.HOLDING
@@ -311,10 +314,10 @@ def fail_operations_of(draft: Draft, node: Node) -> None:
     """Fail the operations that cannot continue now that the node is down or removed."""
     for operation in draft.storage.active():
         if node.id in _needed_nodes(operation.request):
-            _fail(draft, operation, VolumeFailure(FailureCode.NODE_DOWN, node.name))
+            fail(draft, operation, VolumeFailure(FailureCode.NODE_DOWN, node.name))
 
 
-def _fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> None:
+def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> None:
     failure = VolumeFailure(failure.code, failure.detail[:DETAIL_CHARS_MAX])
     if operation.request.kind is OperationKind.BACKUP:
         _record_backup(draft, operation.request, failure=failure)
@@ -329,11 +332,12 @@ def _record_backup(
     failure: VolumeFailure | None = None,
 ) -> None:
     for name in request.names:
-        data = draft.storage.data_of(request.source, name)
+        data = draft.storage.data_of(request.target, name)
         data = msgspec.structs.replace(
             data,
             backup=backup or data.backup,
             backup_failure=failure,
+            backup_failures=0 if failure is None else data.backup_failures + 1,
             backup_tried_at_ms=draft.now_ms,
         )
         _put_data(draft, data)

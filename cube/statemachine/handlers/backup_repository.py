@@ -1,0 +1,74 @@
+"""Record who may initialise the backup repository, and the results of its weekly check."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.storage.operations import (
+    CLAIM_MS,
+    DETAIL_CHARS_MAX,
+    ClaimRepository,
+    FailureCode,
+    OperationKind,
+    RecordRepositoryCheck,
+    RepositoryCheck,
+    RepositoryClaim,
+    VolumeFailure,
+)
+from cube.statemachine.actors import announce
+from cube.statemachine.draft import Draft
+from cube.statemachine.handlers import volume_operations
+
+
+def change(draft: Draft, body: ClaimRepository | RecordRepositoryCheck) -> Outcome:
+    return _claim(draft, body) if isinstance(body, ClaimRepository) else _record(draft, body)
+
+
+def _claim(draft: Draft, body: ClaimRepository) -> Outcome:
+    held = draft.storage.claim
+    if (
+        held is not None
+        and held.repository == body.repository
+        and held.node_id != body.node_id
+        and draft.now_ms < held.at_ms + CLAIM_MS
+    ):
+        return Rejected(RejectReason.REFUSED, "another node is initialising the repository")
+    claim = RepositoryClaim(repository=body.repository, node_id=body.node_id, at_ms=draft.now_ms)
+    draft.storage = msgspec.structs.replace(draft.storage, claim=claim)
+    return Done()
+
+
+def _record(draft: Draft, body: RecordRepositoryCheck) -> Outcome:
+    if body.repository != draft.settings.volumes.repository:
+        return Done(changed=False)
+    failure, previous = body.failure, draft.storage.check
+    passed_at_ms = draft.now_ms
+    if failure is not None:
+        failure = VolumeFailure(failure.code, failure.detail[:DETAIL_CHARS_MAX])
+        passed_at_ms = 0 if previous is None else previous.passed_at_ms
+    check = RepositoryCheck(
+        at_ms=draft.now_ms,
+        passed_at_ms=passed_at_ms,
+        stage=body.stage,
+        volume=body.volume,
+        failure=failure,
+    )
+    draft.storage = msgspec.structs.replace(draft.storage, check=check)
+    kind = "repository_check_done" if failure is None else "repository_check_failed"
+    announce(draft, kind, body.volume, "" if failure is None else failure.code.value)
+    return Done()
+
+
+def forget_backups(draft: Draft) -> None:
+    """Drop what is known about the previous repository, so that all backups are due again."""
+    for operation in draft.storage.active():
+        if operation.request.kind is OperationKind.BACKUP:
+            volume_operations.fail(draft, operation, VolumeFailure(FailureCode.CANCELLED))
+    data = {
+        key: msgspec.structs.replace(
+            one, backup=None, backup_failure=None, backup_failures=0, backup_tried_at_ms=0
+        )
+        for key, one in draft.storage.data.items()
+    }
+    draft.storage = msgspec.structs.replace(draft.storage, data=data, check=None)
