@@ -199,6 +199,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
     if type_ == "service":
         _apply_modes(reading)
     _mark_one_shots(reading, known)
+    _read_volume_options(root, known.volumes)
     x_cube = root.raw("x-cube")
     if isinstance(x_cube, dict):
         for key in x_cube:
@@ -344,6 +345,18 @@ def _volumes(root: ComposeSection, project: str, job: str) -> dict[str, str]:
     return volumes
 
 
+def _read_volume_options(root: ComposeSection, volumes: dict[str, str]) -> None:
+    """Copy the `x-cube` of each top-level volume that an active service mounts into the job."""
+    reading = root.reading
+    mounted = {str(mount.get("source")) for _, mounts in reading.mounts() for mount in mounts}
+    for path, name, tree in root.named("volumes"):
+        x_cube = tree.get("x-cube") if isinstance(tree, dict) else None
+        if volumes[name] in mounted:
+            _merge_x_cube(reading, ("volumes", volumes[name]), x_cube, f"{path}.x-cube")
+        elif x_cube:
+            reading.note(f"{path}.x-cube", "has no effect: no active service mounts the volume")
+
+
 def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:
     """Return the job, using the legacy name for each volume that exists only under that name.
 
@@ -366,9 +379,9 @@ def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:
         name: msgspec.structs.replace(group, mounts=tuple(map(renamed, group.mounts)))
         for name, group in composed.spec.groups.items()
     }
-    return msgspec.structs.replace(
-        composed, spec=msgspec.structs.replace(composed.spec, groups=groups)
-    )
+    volumes = {old_names.get(name, name): item for name, item in composed.spec.volumes.items()}
+    spec = msgspec.structs.replace(composed.spec, groups=groups, volumes=volumes)
+    return msgspec.structs.replace(composed, spec=spec)
 
 
 def _share_volumes(reading: Reading) -> None:

@@ -46,6 +46,7 @@ from cube.jobfile.values import (
     mapping,
     nullable,
 )
+from cube.jobfile.volumes import VOLUME, VOLUME_NAME
 from cube.model.images.references import REFERENCE, REFERENCE_CHARS_MAX
 from cube.model.job import (
     ARGV_BYTES_MAX,
@@ -329,6 +330,7 @@ JOB = Section(
     ),
     Key("cron", type=Subtable(CRON), applies=lambda job: job.cron is not None),
     Key("groups", type=NamedSubtables(GROUP, NAME, required=True), after="cron"),
+    Key("volumes", type=NamedSubtables(VOLUME, VOLUME_NAME), applies=lambda job: job.volumes),
     defaults=JobSpec(name="", type=JobType.SERVICE, groups={}),
     intro="These keys go at the top of the file.",
 )
@@ -348,6 +350,7 @@ SECTIONS = {
     "groups.X.placement": PLACEMENT,
     "groups.X.placement.affinities[]": AFFINITY,
     "groups.X.docker": DOCKER,
+    "volumes.X": VOLUME,
 }
 
 

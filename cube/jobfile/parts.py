@@ -19,6 +19,7 @@ from cube.jobfile.group_keys import (
 )
 from cube.jobfile.keys import ABSOLUTE_PATH, GROUP
 from cube.jobfile.stored import MODE, read_stored_mount, reject_kernel_path
+from cube.jobfile.volumes import VOLUME_NAME
 from cube.model.job import (
     Affinity,
     CheckSpec,
@@ -37,7 +38,6 @@ from cube.model.parsing.tree_reader import Table, as_text, kind, shown, text_pro
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX, is_file_volume, volume_at
 from cube.model.storage.volumes import plain_path
 
-_VOLUME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{1,127}")
 _VOLUME_ACCEPTED = "accepted: letters, digits, -, _ and ., 2 to 128 characters"
 _NO_MOUNTS = 'it sees the node\'s own files; for this write driver = "docker"'
 _CONDITION_SYNONYMS = {"key": "attribute", "op": "operator", "target": "attribute"}
@@ -226,7 +226,7 @@ def _validate_mount_source(table: Table, mount: MountSpec) -> None:
         table.error("source", f"is required by a {mount.type.value} mount")
     elif mount.type is MountType.BIND and not mount.source.startswith("/"):
         table.error("source", "must be an absolute path on the node")
-    elif mount.type is MountType.VOLUME and not _VOLUME.fullmatch(mount.source):
+    elif mount.type is MountType.VOLUME and not VOLUME_NAME.fullmatch(mount.source):
         table.error(
             "source",
             f"{shown(mount.source)} is not a name for a volume",

@@ -9,6 +9,7 @@ import msgspec
 
 from cube.jobfile.group import read_group
 from cube.jobfile.keys import CRON, JOB, NAME, NAME_ACCEPTED, TIMEZONE_CHARS_MAX
+from cube.jobfile.volumes import read_volumes
 from cube.model.errors import BadConfig
 from cube.model.job import (
     CONDITIONS_MAX,
@@ -76,7 +77,9 @@ def read_job(root: Table) -> JobSpec:
         meta=lambda: _meta(root.table("meta")),
         cron=lambda: _cron(root, type_),
         groups=lambda: _groups(root, type_, name),
+        volumes={},
     )
+    fields["volumes"] = read_volumes(root.table("volumes"), fields["groups"])
     job = JobSpec(**fields)
     for group_name, group in job.groups.items():
         if job.cron is not None and job.cron.overlap is Overlap.ALLOW and group.at_most_one:

@@ -57,7 +57,10 @@ _OPTIONAL = {
         f'type = "{CheckType.TCP}"',
         f'type = "{CheckType.EXEC}"\ncommand = ["test", "-e", "/tmp/ready"]',
     ],
+    "volumes.X": [""],
 }
+# The mount that precedes [volumes.X], because only a mounted volume can have options.
+_VOLUME_MOUNT = f'type = "{MountType.VOLUME}"\nsource = "state"\ntarget = "/state"'
 
 
 def skeleton(name: str, driver: DriverName) -> str:
@@ -82,8 +85,10 @@ def skeleton(name: str, driver: DriverName) -> str:
             tree = _with_table(job, path, tomllib.loads(text))
             if _is_valid(tree):
                 title = f"[{heading.replace('[]', '')}]" if path.endswith("[]") else heading
+                if path == "volumes.X":
+                    title = f"[[groups.web.mounts]]\n{_VOLUME_MOUNT}\n{title}"
                 lines += ["", *(() if explained else _comment(section.intro))]
-                lines += [f"#{line}" for line in (title, *text.splitlines())]
+                lines += [f"#{line}" for line in (*title.splitlines(), *text.splitlines())]
                 lines += _keys(tree, path, text, explained)
     return "\n".join(lines) + "\n"
 
@@ -92,6 +97,9 @@ def _with_table(job: Tree, path: str, table: Tree) -> Tree:
     tree = copy.deepcopy(job)
     if path == "cron":
         return tree | {"type": "cron", "cron": table}
+    if path == "volumes.X":
+        mount = tomllib.loads(_VOLUME_MOUNT)
+        return _with_table(tree, "groups.X.mounts[]", mount) | {"volumes": {"state": table}}
     above, _, key = path.removesuffix("[]").rpartition(".")
     _table_at(tree, above)[key] = [table]
     return tree
@@ -151,8 +159,9 @@ def _is_valid(tree: Tree) -> bool:
 
 
 def _sample_path(section: str) -> str:
-    """Return the section's path in a sample job with a group "web" and a port "http"."""
-    return section.replace("groups.X", "groups.web").replace("ports.X", "ports.http")
+    """Return the section's path in a sample job with a group "web", a port "http" and a volume "state"."""
+    path = section.replace("groups.X", "groups.web").replace("ports.X", "ports.http")
+    return path.replace("volumes.X", "volumes.state")
 
 
 def _table_at(tree: Tree, section: str) -> Tree:

@@ -8,6 +8,7 @@ import re
 from cube.jobfile.keys import DURATION_KEYS, SIZE_KEYS
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import Tree, render
+from cube.jobfile.volumes import VOLUME
 from cube.model.job import JobSpec
 from cube.model.units import exact_duration, exact_size
 
@@ -56,7 +57,12 @@ def _without_defaults(whole: Tree) -> Tree:
         for name, group in groups.items()
     }
     defaults = _table(_without_null(render(parse_tree(skeleton))))
-    return _pruned(whole, defaults, "")
+    pruned = _pruned({key: whole[key] for key in whole if key != "volumes"}, defaults, "")
+    if "volumes" in whole:
+        plain = VOLUME.render(VOLUME.defaults)
+        volumes = _table(whole["volumes"]).items()
+        pruned["volumes"] = {name: _without(_table(item), plain) for name, item in volumes}
+    return pruned
 
 
 def _pruned(tree: Tree, defaults: Tree, path: str) -> Tree:

@@ -163,6 +163,21 @@ cap_drop = ["ALL"]
 cap_add = ["NET_BIND_SERVICE"]
 """,
     ),
+    "volumes.X": (
+        "[volumes.X]",
+        """
+name = "shop"
+type = "service"
+
+[groups.db]
+image = "postgres:17"
+mounts = [{ type = "volume", source = "shop-db", target = "/var/lib/postgresql/data" }]
+
+[volumes.shop-db]
+backup = "6h"
+keep = { daily = 14, monthly = 12 }
+""",
+    ),
 }
 
 

@@ -54,6 +54,7 @@ _SAFE_KEYS = frozenset(
         "aliases",
         "networks",
         "ingress",
+        "backup",
     )
 )
 # Keys nested under these spec keys are user-defined, even if they look like known keys.
@@ -71,7 +72,7 @@ _PATTERNS = tuple(
         # can detect a secret in a command such as `mysql -pSECRET`.
         (r"(?m)\bargv=(['\"])(?:\\.|(?!\1).)*(?:\1|$)", f"argv={HIDDEN}"),
         (
-            r"(?i)((?:passw(?:or)?d|pwd|secret|token|api_?key|credentials?)=)[^\s\"&,;\\]+",
+            r"(?i)((?:passw(?:or)?d|pwd|secret|token|(?:api|access|account|\bst)_?key|_sas|credentials?)=)[^\s\"&,;\\]+",
             rf"\1{HIDDEN}",
         ),
     )

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from cube.model.job import DriverName, GroupSpec, JobSpec, SecretRef, UpdateOrder
 from cube.model.parsing.tree_reader import join
-from cube.model.storage.volumes import shared_by
+from cube.model.storage.volumes import shared_by, volumes_of
 from cube.model.units import listed
 
 # Almost any word is a top-level domain nowadays, so only those commonly used for APIs are listed.
@@ -39,6 +39,7 @@ def warnings(spec: JobSpec) -> list[str]:
     Default values never cause a warning.
     """
     messages = [*_hidden_domains(spec), *_unshared_volumes(spec), *_on_one_node(spec)]
+    messages += _unused_volume_options(spec)
     for name, group in spec.groups.items():
         base = f"groups.{name}"
         messages += [
@@ -90,6 +91,18 @@ def _unshared_volumes(spec: JobSpec) -> list[str]:
                     "shared = true in both, each may have its own, on another node"
                 )
     return messages
+
+
+def _unused_volume_options(spec: JobSpec) -> list[str]:
+    """Warn about options for volumes that only groups with a task on every node mount."""
+    placed = (group for group in spec.groups.values() if not spec.is_everywhere(group))
+    covered = {name for group in placed for name in volumes_of(group)}
+    return [
+        f"{join('volumes', name)}: volumes of groups that run on every node are neither backed up "
+        "nor moved"
+        for name in spec.volumes
+        if name not in covered
+    ]
 
 
 def _on_one_node(spec: JobSpec) -> list[str]:

@@ -15,7 +15,7 @@ from cube.jobfile.reference import default_of, type_of
 from cube.jobfile.render import render
 from cube.jobfile.section import REQUIRED
 from cube.jobfile.skeleton import skeleton
-from cube.model.job import DriverName, GroupSpec, JobSpec
+from cube.model.job import DriverName, GroupSpec, JobSpec, VolumeOptions
 from cube.model.security.privileges import ALLOW_WORDS, PROCESS_ALLOW_WORDS
 
 WITH_ALL = """
@@ -32,25 +32,28 @@ mounts = [
 ]
 checks = [{ type = "http" }, { type = "exec", command = ["true"] }]
 placement.affinities = [{ attribute = "node.name", value = "n1" }]
+[volumes.data]
+move = false
 """
+USER_NAMED = ("groups", "groups.X.ports", "volumes")
 
 
 def keys_of_the_model(tree: dict[str, object], path: str = "") -> Iterator[tuple[str, str]]:
     """Yield (table, key) for every key in a rendered job spec."""
     for key, value in tree.items():
-        if path not in ("groups", "groups.X.ports"):
+        if path not in USER_NAMED:
             yield path, key
-        name = "X" if path in ("groups", "groups.X.ports") else key
+        name = "X" if path in USER_NAMED else key
         inner = f"{path}.{name}" if path else name
         for item in value if isinstance(value, list) else [value]:
-            if isinstance(item, dict):
+            if isinstance(item, dict) and key != "keep":  # `keep` is documented as one key
                 below = f"{inner}[]" if isinstance(value, list) else inner
                 yield from keys_of_the_model(item, below)
 
 
 def test_job_file_reference_documents_exactly_the_keys_in_the_model() -> None:
     model = set(keys_of_the_model(render(parse_toml(WITH_ALL.encode()))))
-    sections = {("", "cron"), ("", "groups")} | {("groups.X", name) for name in (
+    sections = {("", "cron"), ("", "groups"), ("", "volumes")} | {("groups.X", name) for name in (
         "resources", "ports", "mounts", "checks", "restart", "reschedule", "update", "placement", "docker",
     )}  # fmt: skip
     documented = {(path, key) for path, section in SECTIONS.items() for key in section.documented}
@@ -86,8 +89,12 @@ def test_every_field_of_the_model_has_a_job_file_key() -> None:
         for key in section.keys.values()
     }
     fields = {(model, field) for model, _ in declared for field in model.__struct_fields__}
-    # this field has no key of its own, because it is written as part of `env`
-    assert fields - declared == {(GroupSpec, "env_services")}
+    # these fields have no keys of their own, because they are written as part of `env` or `keep`
+    assert fields - declared == {
+        (GroupSpec, "env_services"),
+        (VolumeOptions, "keep_weekly"),
+        (VolumeOptions, "keep_monthly"),
+    }
 
 
 def test_every_driver_allow_option_is_documented() -> None:

@@ -34,7 +34,8 @@ SHOP_DB = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_db"),)
 # Two sets of fields for each struct. The first set is read by cube.model.security.app_names. The
 # second set affects only the job itself.
 FIELDS: dict[Any, tuple[str, str]] = {
-    s.JobSpec: ("name groups priority", "type meta cron"),
+    s.JobSpec: ("name groups priority", "type meta cron volumes"),
+    s.VolumeOptions: ("", "backup_ms keep_daily keep_weekly keep_monthly pause_max_ms before move"),
     s.GroupSpec: (
         "driver image env depends_on ports mounts docker networks ingress env_services user ulimits",
         """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms

@@ -1,0 +1,135 @@
+"""Declare and parse [volumes.NAME], a job's exceptions to the cluster's rules for its volumes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from cube.jobfile.section import Key, Section
+from cube.jobfile.values import Boolean, Custom, Duration, Integer, Schema, Texts, nullable
+from cube.model.job import ARGV_BYTES_MAX, ARGV_MAX, GroupSpec, MountType, VolumeOptions
+from cube.model.parsing.tree_reader import Table
+from cube.model.units import format_duration
+
+VOLUME_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{1,127}")
+VOLUMES_MAX = 256
+OFF = "off"
+# All jobs share the repository and their node's time for backups, so no job may use up either.
+BACKUP_MS_MIN = 15 * 60_000
+PAUSE_MS_MAX = 10 * 60_000
+# At least one daily backup is kept, so that retention never deletes the newest backup.
+_KEEP = {"daily": Integer(1, 366), "weekly": Integer(0, 260), "monthly": Integer(0, 120)}
+_SYNONYMS = {"schedule": "backup", "interval": "backup", "retention": "keep", "command": "before"}
+
+
+class _Interval(Duration):
+    """A duration, or "off", which the model stores as 0."""
+
+    def read(self, table: Table, name: str, default: Any) -> Any:
+        value = table.raw(name)
+        # YAML 1.1 reads an unquoted `off` as false.
+        return 0 if value == OFF or value is False else super().read(table, name, default)
+
+    def render(self, value: Any) -> object:
+        return super().render(value) if value else OFF
+
+    def schema(self) -> Schema:
+        schema = super().schema()
+        types = ["boolean", "number", "string"]
+        return schema | {"type": types, "pattern": f"^{OFF}$|{schema['pattern']}"}
+
+    def describe(self) -> str:
+        return f"{super().describe()}, or `{OFF}`"
+
+
+def _keep_tree(options: VolumeOptions) -> dict[str, int]:
+    return {
+        "daily": options.keep_daily,
+        "weekly": options.keep_weekly,
+        "monthly": options.keep_monthly,
+    }
+
+
+VOLUME = Section(
+    Key(
+        "backup",
+        field="backup_ms",
+        type=_Interval(BACKUP_MS_MIN),
+        help="The time between backups, once the cluster has a `volume_repository`.",
+    ),
+    Key(
+        "keep",
+        field="keep_daily",
+        inline=True,
+        type=Custom(
+            json_schema={
+                "type": "object",
+                "properties": {name: nullable(type_.schema()) for name, type_ in _KEEP.items()},
+                "additionalProperties": False,
+            },
+            to_tree=_keep_tree,
+            description="table",
+        ),
+        default_varies=True,
+        help="For how many days, weeks and months one backup each is kept.",
+    ),
+    Key(
+        "pause_max",
+        field="pause_max_ms",
+        type=Duration(1),
+        help="A backup that would freeze the tasks for longer than this fails instead. At most "
+        f"{format_duration(PAUSE_MS_MAX)}.",
+    ),
+    Key(
+        "before",
+        type=Texts(
+            ARGV_MAX,
+            accepted='write the words of the command: ["redis-cli", "save"]',
+            lines=True,
+            bytes_max=ARGV_BYTES_MAX,
+        ),
+        nullable=True,
+        help="A command that runs in a task that mounts the volume, before each backup. If it "
+        "fails, the backup fails.",
+        example='["redis-cli", "save"]',
+    ),
+    Key("move", type=Boolean(), help="`false` leaves the volume on a node that is being drained."),
+    defaults=VolumeOptions(),
+    intro="Options for the named volume `X`, which a group must mount. Changing them restarts no "
+    "task. Volumes that are backed up together get the shortest interval and the longest retention "
+    "of any of them, so their backups stop only if all of them are `off`.",
+)
+
+
+def read_volumes(table: Table, groups: Mapping[str, GroupSpec]) -> dict[str, VolumeOptions]:
+    """Parse the options of each volume. Volumes that have only default options are left out."""
+    mounted = {
+        mount.source
+        for group in groups.values()
+        for mount in group.mounts
+        if mount.type is MountType.VOLUME
+    }
+    volumes = {}
+    for name, tree in table.entries(VOLUMES_MAX, "volumes"):
+        if name not in mounted:
+            hint = table.errors.name_hint(name, mounted) or "write the `source` of a volume mount"
+            table.error(name, "no group mounts this volume", hint)
+        elif (options := _options(table.inner(name, tree))) != VOLUME.defaults:
+            volumes[name] = options
+    return dict(sorted(volumes.items()))
+
+
+def _options(table: Table) -> VolumeOptions:
+    keep, defaults = table.table("keep"), _keep_tree(VolumeOptions())
+    counts = {
+        f"keep_{name}": type_.read(keep, name, defaults[name]) for name, type_ in _KEEP.items()
+    }
+    keep.close()
+    options = VolumeOptions(**VOLUME.read_all(table, keep=0) | counts)
+    if options.pause_max_ms > PAUSE_MS_MAX:
+        table.error("pause_max", f"must be at most {format_duration(PAUSE_MS_MAX)}")
+    if options.before and not options.before[0]:
+        table.error("before", "must begin with a program")
+    table.close(_SYNONYMS)
+    return options
