@@ -80,6 +80,16 @@ class LaunchFile(msgspec.Struct, frozen=True, kw_only=True):
         return f"LaunchFile({self.value.ref}, {self.target})"
 
 
+class LaunchCopy(msgspec.Struct, frozen=True):
+    """The engine volume that holds a named volume's data. See cube.model.storage.operations.
+
+    If `must_exist` is True, the driver neither creates it nor fills it with the image's files.
+    """
+
+    engine_name: str
+    must_exist: bool = False
+
+
 class Launch(msgspec.Struct, frozen=True, kw_only=True):
     """The launch spec: everything that a driver needs to run one attempt of a task.
 
@@ -118,6 +128,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     # Maps each volume name to an application. The volume must have been created for that
     # application; see App.claimed.
     volume_claims: dict[str, str] = {}
+    volume_copies: dict[str, LaunchCopy] = {}  # by volume name; use copy_of()
     user: str = ""
     working_dir: str = ""
     stop_signal: str = "SIGTERM"
@@ -139,6 +150,10 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     docker: DockerOptions = DockerOptions()  # includes the group's ulimits
     ulimits: tuple[Ulimit, ...] = ()
     disk_bytes: int = 0  # limit for the task's directory, if the driver can enforce it
+
+    def copy_of(self, volume: str) -> LaunchCopy:
+        """Return the current copy of a named volume. Only its name may be passed to the engine."""
+        return self.volume_copies.get(volume) or LaunchCopy(volume)
 
     def __repr__(self) -> str:
         return f"Launch({self.task_name} attempt {self.attempt}, {self.task_id})"

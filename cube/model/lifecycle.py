@@ -60,7 +60,8 @@ VANISHED = TaskReason.VANISHED
 # Reasons for a restart that is not the task's fault and does not count as a failure.
 RESTART_ASKED = TaskReason.RESTART_ASKED
 PARTNER_CHANGED = TaskReason.PARTNER_CHANGED
-NO_FAILURES = frozenset({RESTART_ASKED, PARTNER_CHANGED, INTERRUPTED, VANISHED})
+VOLUME_HELD = TaskReason.VOLUME_HELD
+NO_FAILURES = frozenset({RESTART_ASKED, PARTNER_CHANGED, INTERRUPTED, VANISHED, VOLUME_HELD})
 
 
 # The status_reason of a node that reported a running task while it was marked as down.

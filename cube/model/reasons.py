@@ -77,6 +77,7 @@ class TaskReason(enum.StrEnum):
     NO_LEASE = "no_lease"  # the task cannot start until a leader acknowledges its node
     # the task cannot start until the container whose network it shares is running
     NO_PARTNER = "no_partner"
+    VOLUME_HELD = "volume_held"  # the task stays stopped while a move copies its volumes
     NODE_DOWN = "node_down"
     NODE_LEFT = "node_left"
     DRIVER = "driver"  # any other value, describing an exit or a driver error

@@ -63,6 +63,7 @@ def is_failure(state: TaskState, reason: str) -> bool:
             | TaskReason.VANISHED
             | TaskReason.NO_LEASE
             | TaskReason.NO_PARTNER
+            | TaskReason.VOLUME_HELD
             | TaskReason.NODE_DOWN
             | TaskReason.NODE_LEFT
         ):

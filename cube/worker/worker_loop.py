@@ -18,8 +18,10 @@ from cube.model.derived import are_same
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.model.job import CheckType, JobType
-from cube.model.launch import Observation
+from cube.model.launch import LaunchCopy, Observation
 from cube.model.security.apps import NameKind, owner_of
+from cube.model.storage.operations import OperationStep, Storage
+from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
@@ -119,7 +121,9 @@ class WorkerLoop:
         self.on_checked = on_checked
         # (sent_ms, index) of a pending lease, which takes effect when the state reaches that index
         self._lease: tuple[int, int] | None = None
-        self._last_queued: tuple[list[Task], bool] | None = None
+        self._last_queued: tuple[list[Task], bool, Storage] | None = None
+        self._settled_holds: frozenset[str] = frozenset()
+        self._holds_changed = asyncio.Event()
         # The queue holds at most one result for each instruction in progress (one per task and one
         # per health check), one view of the cluster state, and HINTS_MAX change notifications.
         self._inputs: asyncio.Queue[i.Input] = asyncio.Queue()
@@ -173,6 +177,7 @@ class WorkerLoop:
                     for instruction in self._worker.step(inputs, now_ms):
                         self._carry_out(instruction)
                     self._update_lease_demand()
+                    self._update_holds()
         finally:
             for name in sorted(self._opened):
                 await self._drivers[name].close()
@@ -226,9 +231,10 @@ class WorkerLoop:
         if (
             last_queued is None
             or is_caught_up != last_queued[1]
+            or state.storage is not last_queued[2]
             or not are_same(tasks, last_queued[0])
         ):
-            self._last_queued = (tasks, is_caught_up)
+            self._last_queued = (tasks, is_caught_up, state.storage)
             is_waiting = self._newest is not None
             self._newest = assignments_of(state, tasks, self._node_id, is_caught_up)
             if not is_waiting:
@@ -253,6 +259,23 @@ class WorkerLoop:
         wanted, self.wants_lease = self.wants_lease, self._worker.wants_lease
         if self.wants_lease and not wanted:
             self.on_lease_wanted()
+
+    # Moves of volumes
+
+    async def wait_until_held(self, operation_id: str) -> None:
+        """Wait until the worker has seen that the move is HOLDING and has stopped its tasks.
+
+        From then until the move ends, no task that mounts its volumes runs or starts on this node.
+        This never returns if the move ends first, so the caller must set a timeout.
+        """
+        while operation_id not in self._settled_holds:
+            await self._holds_changed.wait()
+
+    def _update_holds(self) -> None:
+        before, self._settled_holds = self._settled_holds, self._worker.settled_holds
+        if self._settled_holds != before:
+            self._holds_changed.set()
+            self._holds_changed.clear()
 
     # Instructions
 
@@ -466,6 +489,11 @@ def assignments_of(
         leader_now_ms=state.now_ms,
         complete=is_caught_up,
         node_name="" if node is None else node.name,
+        holds={
+            operation.id: operation.request.names
+            for operation in state.storage.operations
+            if operation.step is OperationStep.HOLDING and operation.request.source == node_id
+        },
     )
 
 
@@ -473,7 +501,14 @@ def _assigned_task(state: ClusterState, task: Task) -> i.AssignedTask:
     job = state.jobs.get(task.job_id)
     job_type = JobType.SERVICE if job is None else job.spec.type
     uses, digest = state.uses_of(task), state.digest_for(task)
-    return i.AssignedTask(task, state.group_of(task), job_type, uses, digest)
+    group = state.group_of(task)
+    names = () if group is None else volumes_of(group)
+    copies = {
+        data.name: LaunchCopy(data.engine_name, data.must_exist)
+        for data in (state.storage.data_of(task.node_id, name) for name in names)
+        if data.copy_id
+    }
+    return i.AssignedTask(task, group, job_type, uses, digest, copies)
 
 
 def _failed(token: int, failure: DriverFailed) -> i.InstructionFailed:

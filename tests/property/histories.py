@@ -35,14 +35,18 @@ from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.join_tokens import join_token_id
 from cube.model.security.rotation import ResealedValue, RotationPhase
 from cube.model.security.trust import GossipKey, RevokeTokens, TokenRecord, TokenRole
+from cube.model.storage import operations as v
 from cube.model.storage.stored_values import StoredKind
 from cube.model.storage.volumes import RelocateVolume
+from cube.model.volume_sets import sets_on
 from cube.statemachine.apply import apply
 from tests.support.builders import facts, group, job
 
 NAMES = st.sampled_from(["a", "b", "c"])  # "c" is a cron job
 GROUPS = st.sampled_from(["g", "h", "nope"])
 NODES = st.sampled_from([NodeId(f"id-n{i}") for i in range(4)])
+VOLUMES = st.sampled_from(["u", "v", "data"])
+OPERATIONS = st.sampled_from(["first1", "second", "third3", "no"])
 TASK_POOL_SEEDS = 3
 MESH = Mesh(MeshKind.KERNEL, "key", 7703, 1420)
 NETWORK = NetworkSettings(enabled=True, range="10.212.0.0/14")
@@ -369,6 +373,55 @@ def image_bodies() -> st.SearchStrategy[c.Body]:
     )
 
 
+@cache
+def volume_bodies() -> st.SearchStrategy[c.Body]:
+    return st.one_of(
+        st.builds(
+            v.StartVolumeOperation,
+            id=OPERATIONS,
+            kind=st.sampled_from(v.OperationKind),
+            names=st.lists(VOLUMES, max_size=2).map(tuple),
+            source=NODES,
+            target=NODES,
+            snapshot=st.sampled_from(["", "snapshot"]),
+            as_name=st.sampled_from(["", "", "data"]),
+        ),
+        st.builds(
+            v.AdvanceVolumeOperation,
+            OPERATIONS,
+            st.sampled_from(v.OperationStep),
+            st.sampled_from([None, v.VolumeFailure(v.FailureCode.CANCELLED)]),
+            st.sampled_from([None, v.BackupRecord(snapshot="snapshot", at_ms=1000)]),
+        ),
+        st.builds(v.ForgetVolumeCopy, NODES, VOLUMES),
+        st.builds(v.ClaimRepository, st.just(""), NODES),
+        st.builds(v.RecordRepositoryCheck, repository=st.sampled_from(["", "other"])),
+    )
+
+
+def likely_operation(draw: st.DrawFn, state: ClusterState) -> c.Body | None:
+    """Draw the next step of an active volume operation, or the start of a new operation."""
+    for operation in state.storage.active():
+        kind = operation.request.kind
+        if kind is v.OperationKind.MOVE and operation.step is v.OperationStep.COPYING:
+            return v.AdvanceVolumeOperation(operation.id, v.OperationStep.HOLDING)
+        record = v.BackupRecord(snapshot="snapshot", at_ms=state.now_ms)
+        backup = record if kind is v.OperationKind.BACKUP else None
+        return v.AdvanceVolumeOperation(operation.id, v.OperationStep.DONE, backup=backup)
+    sets = [found for node_id in sorted(state.nodes) for found in sets_on(state, node_id)]
+    if not sets:
+        return None
+    found, kind = draw(st.sampled_from(sets)), draw(st.sampled_from(v.OperationKind))
+    return v.StartVolumeOperation(
+        id=f"operation{state.index}",
+        kind=kind,
+        names=found.names,
+        source=found.node_id,
+        target=found.node_id if kind is v.OperationKind.BACKUP else draw(NODES),
+        snapshot="snapshot" if kind is v.OperationKind.RESTORE else "",
+    )
+
+
 def notes() -> st.SearchStrategy[c.Body]:
     return st.builds(
         c.NoteExec,
@@ -451,7 +504,8 @@ def bodies() -> st.SearchStrategy[c.Body]:
             st.dictionaries(st.text(max_size=2), st.text(max_size=2), max_size=2),
         ),
         st.builds(c.RemoveNode, NODES, st.booleans()),
-        st.builds(RelocateVolume, st.just("data"), NODES, NODES | st.just("")),
+        st.builds(RelocateVolume, VOLUMES, NODES, NODES | st.just("")),
+        volume_bodies(),
         trust_bodies(),
         stored_bodies(),
         stored_bodies(),
@@ -479,7 +533,9 @@ def likely(draw: st.DrawFn, state: ClusterState) -> c.Body | None:
     jobs = sorted(state.jobs.values(), key=lambda job: job.id)
     tasks = sorted(state.tasks.values(), key=lambda task: task.id)
     kinds = ["place", "place", "report", "report", "down", "stop", "reap", "run", "run", "secret"]
-    kind = draw(st.sampled_from([*kinds, "image"]))
+    kind = draw(st.sampled_from([*kinds, "image", "volume", "volume"]))
+    if kind == "volume":
+        return likely_operation(draw, state)
     if kind == "image":
         reference = draw(st.sampled_from(["1", *IMAGE_DIGESTS]))
         return c.RemoveImage("app", reference) if draw(st.booleans()) else draw(image_bodies())

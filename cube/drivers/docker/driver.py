@@ -41,7 +41,7 @@ from cube.drivers.task_files import TaskFiles
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.images.references import ImagePulled, ImageSeen
-from cube.model.job import MountType, Protocol
+from cube.model.job import Protocol
 from cube.model.launch import (
     DriverInfo,
     ExecResult,
@@ -257,11 +257,9 @@ class DockerDriver:
         mode = launch.docker.network_mode
         if privileges.is_named_network(mode):
             await self._engine.call(partial(containers.check_network, mode=mode))
-        names = {mount.source for mount in launch.mounts if mount.type is MountType.VOLUME}
-        if names and "volumes" not in self._settings.allow:
-            await self._engine.call(
-                partial(volumes.check_owned_by_cluster, node_labels=self._labels, names=names)
-            )
+        if volumes.engine_names(launch) and "volumes" not in self._settings.allow:
+            check = partial(volumes.check_owned_by_cluster, node_labels=self._labels, launch=launch)
+            await self._engine.call(check)
         digest = await self._images.ensure(launch)
         # do this after the pull, so that a bad image does not leave a volume behind
         if launch.volume_claims:

@@ -173,7 +173,7 @@ def _host_config(
         "DeviceRequests": _gpus(options.gpus),
         "Ulimits": [{"Name": u.name, "Soft": u.soft, "Hard": u.hard} for u in options.ulimits],
         "Mounts": [
-            _mount(mount, node_labels)
+            _mount(mount, launch, node_labels)
             for mount in (*launch.mounts, *launch.own_mounts)
             if not (mount.exec or mount.create)
         ],
@@ -247,7 +247,7 @@ def _bind(mount: MountSpec) -> str:
     return f"{mount.source}:{mount.target}{':ro' if mount.read_only else ''}"
 
 
-def _mount(mount: MountSpec, node_labels: NodeLabels) -> dict[str, object]:
+def _mount(mount: MountSpec, launch: Launch, node_labels: NodeLabels) -> dict[str, object]:
     body: dict[str, object] = {
         "Type": mount.type.value,
         "Target": mount.target,
@@ -255,8 +255,10 @@ def _mount(mount: MountSpec, node_labels: NodeLabels) -> dict[str, object]:
     }
     match mount.type:
         case MountType.VOLUME:
-            body["Source"] = mount.source
-            body["VolumeOptions"] = {"Labels": node_labels.volume_labels()}
+            copy = launch.copy_of(mount.source)
+            body["Source"] = copy.engine_name
+            no_copy = {"NoCopy": True} if copy.must_exist else {}
+            body["VolumeOptions"] = {"Labels": node_labels.volume_labels(), **no_copy}
         case MountType.BIND:
             body["Source"] = mount.source
         case MountType.TMPFS if mount.size_bytes:

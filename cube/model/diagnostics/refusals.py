@@ -91,5 +91,6 @@ SELF_EXPLANATORY = frozenset(
         "engine_down",
         "not_allowed",
         "init_missing",
+        "volume_missing",
     }
 )

@@ -9,7 +9,7 @@ import msgspec
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle
 from cube.model.ids import NodeId
-from cube.model.lifecycle import Desired, NodeStatus
+from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING
@@ -278,7 +278,8 @@ def _switch(draft: Draft, request: StartVolumeOperation) -> None:
     is_move = request.kind is OperationKind.MOVE
     reason = StopReason.VOLUME_MOVED if is_move else StopReason.VOLUME_RESTORED
     for task in tasks_of_set(draft.base, volume_set):
-        if task.live:
+        # A lost task would otherwise resume when its node returns.
+        if not task.ended or task.state is TaskState.LOST:
             set_desired(draft, task, Desired.STOP, reason)
     for job in jobs_of_set(draft.base, volume_set):
         runs = () if job.cron is None else [draft.job(run.job_id) for run in job.cron.active]

@@ -14,7 +14,9 @@ from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import ENDED, Health, TaskState
 from cube.model.task import Task
 from cube.worker.core.answers import apply_observation, on_running
+from cube.worker.core.endings import conclude
 from cube.worker.core.health import adopted_checks, uses_image_check
+from cube.worker.core.holds import HOLD, is_on_hold
 from cube.worker.core.inputs import AssignedTask
 from cube.worker.core.local_task import LocalTask, Phase, view_of
 from cube.worker.core.restart import restart_times
@@ -41,6 +43,7 @@ def local_of(wanted: AssignedTask) -> LocalTask:
         has_template=wanted.group is not None,
         job_type=wanted.job_type,
         uses=wanted.uses,
+        copies=wanted.copies,
         digest=wanted.digest,
         attempt=wanted.task.attempt,
         view=view,
@@ -112,7 +115,12 @@ def adopt(
         # happened long ago.
         if subject.attempt == task.attempt:
             local.kills.before = max(0, subject.oom_kills - task.oom_kills)
-        apply_observation(local, subject, step)
+        if subject.state is not RunState.RUNNING and is_on_hold(local, step):
+            # The previous agent process probably stopped it, so its exit code means nothing.
+            local.may_run = False
+            conclude(local, HOLD, step)
+        else:
+            apply_observation(local, subject, step)
         return
     if subject is not None and subject.state is RunState.RUNNING:
         local.leftovers.append(subject.attempt)
@@ -135,6 +143,8 @@ def _adopt_missing(local: LocalTask, task: Task, leader_now_ms: int, step: StepC
         policy = local.group.restart
         recent = [at for at in local.restarts_ms if at > step.now_ms - policy.window_ms]
         delay_ms = doubling_ms(len(recent), policy.delay_ms, policy.max_delay_ms)
+        if task.reason == HOLD.reason:
+            delay_ms = 0
         waited_ms = max(0, leader_now_ms - task.state_at_ms)
         local.is_touched = True
         local.enter(Phase.WAITING, step.now_ms + max(0, delay_ms - waited_ms))

@@ -23,6 +23,7 @@ from cube.worker.core.endings import (
     stop_on_request,
 )
 from cube.worker.core.health import CheckState
+from cube.worker.core.holds import HOLD, is_on_hold
 from cube.worker.core.instructions import Cancel, Inspect, Kill, Prepare, Probe, Remove, Start, Stop
 from cube.worker.core.launch import LaunchRefused, build_launch
 from cube.worker.core.local_task import BEFORE_ENDING, Cause, LocalTask, Phase, first_health
@@ -70,6 +71,9 @@ def _advance_once(local: LocalTask, step: StepContext) -> bool:
     ):
         # Skip the shutdown delay: the task is now being removed, or its lease has run out.
         local.due_ms = None
+    if _must_stop_for_hold(local, step):
+        fail_attempt(local, HOLD, step, kill=False)
+        return True
     if _should_restart(local):
         restart(local, step)
         return True
@@ -86,6 +90,12 @@ def _advance_once(local: LocalTask, step: StepContext) -> bool:
         step.issue(local, functools.partial(_stop, local, local.leftovers[0], step))
         return False
     return _run_phase(local, step)
+
+
+def _must_stop_for_hold(local: LocalTask, step: StepContext) -> bool:
+    """Return True if the task is on hold and its attempt may be running, even after a failed start."""
+    is_up = local.may_run and local.phase in (Phase.STARTING, Phase.RUNNING)
+    return is_up and local.cause is None and not local.leftovers and is_on_hold(local, step)
 
 
 def _should_restart(local: LocalTask) -> bool:
@@ -112,6 +122,9 @@ def _has_other_partner(local: LocalTask) -> bool:
 def _run_phase(local: LocalTask, step: StepContext) -> bool:
     """Issue the current phase's instruction, or enter the next phase and return True."""
     match local.phase:
+        case Phase.WAITING | Phase.PREPARING | Phase.STARTING if is_on_hold(local, step):
+            if local.view.reason != HOLD.reason:
+                local.set_status(reason=HOLD.reason, message=HOLD.message)
         case Phase.WAITING:
             local.prepared = None
             local.enter(Phase.PREPARING)
@@ -232,6 +245,7 @@ def _launch(local: LocalTask, step: StepContext) -> bool:
         local.uses,
         digest=("" if is_substitute else local.digest) or local.prepared or "",
         partner=local.partner,
+        copies=local.copies,
     )
     if isinstance(launch, LaunchRefused):
         finish(local, TaskState.FAILED, launch.code, launch.message)

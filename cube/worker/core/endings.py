@@ -22,6 +22,7 @@ from cube.model.lifecycle import (
     PARTITIONED,
     RESTART_ASKED,
     VANISHED,
+    VOLUME_HELD,
     TaskState,
 )
 from cube.model.reasons import StopReason, gave_up, restarting
@@ -175,6 +176,9 @@ def conclude(local: LocalTask, cause: Cause, step: StepContext) -> None:
     assert not local.may_run
     local.cause = None
     local.is_hinted = False
+    if cause.reason == VOLUME_HELD:
+        # Drop the exit code. With code 0, the scheduler would take the task's work for finished.
+        cause = Cause(cause.reason, cause.message)
     if not local.is_wanted:
         local.end = TaskState.COMPLETED
         local.set_status(

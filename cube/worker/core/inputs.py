@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.model.job import GroupSpec, JobType
-from cube.model.launch import Observation
+from cube.model.launch import LaunchCopy, Observation
 from cube.model.task import Task
 
 
@@ -21,13 +21,15 @@ class AssignedTask(msgspec.Struct, frozen=True):
     job_type: JobType
     uses: dict[str, int] = {}
     digest: str = ""  # image digest of the job version; empty until a node reports one
+    copies: dict[str, LaunchCopy] = {}  # the volumes whose name in the engine is different
 
 
 class Assignments(msgspec.Struct, frozen=True, kw_only=True):
     """All tasks that the cluster state at `index` assigns to this node, sorted by id.
 
     `leader_now_ms` is the cluster time in that state. If `complete` is False, this node's replica
-    may be far behind, and the worker must not act on the assignments.
+    may be far behind, and the worker must not act on the assignments. `holds` maps the id of
+    each move that keeps tasks stopped on this node to the names of its volumes.
     """
 
     tasks: tuple[AssignedTask, ...]
@@ -35,6 +37,7 @@ class Assignments(msgspec.Struct, frozen=True, kw_only=True):
     leader_now_ms: int
     complete: bool
     node_name: str = ""
+    holds: dict[str, tuple[str, ...]] = {}
 
 
 class Recovered(msgspec.Struct, frozen=True):

@@ -12,6 +12,7 @@ from cube.model.ids import ClusterId, NodeId
 from cube.model.job import DockerOptions, DriverName, GroupSpec, MountType, SecretRef
 from cube.model.launch import (
     Launch,
+    LaunchCopy,
     LaunchFile,
     LaunchLease,
     LaunchNetwork,
@@ -51,6 +52,7 @@ def build_launch(
     *,
     digest: str = "",
     partner: str = "",
+    copies: Mapping[str, LaunchCopy] = MappingProxyType({}),
 ) -> Launch | LaunchRefused:
     """Return the launch spec for this attempt of the task, without the values of secrets.
 
@@ -102,6 +104,7 @@ def build_launch(
         network=launch_network(task, group),
         partner=partner,
         mounts=tuple(mount for mount in group.mounts if mount.type not in KIND_OF_MOUNT),
+        volume_copies=dict(copies),
         docker=_docker(group),
         ulimits=group.ulimits,
         disk_bytes=group.resources.disk_bytes,

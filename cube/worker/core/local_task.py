@@ -10,6 +10,7 @@ import msgspec
 from cube.model.commands import TaskReport
 from cube.model.ids import TaskId
 from cube.model.job import GroupSpec, JobType
+from cube.model.launch import LaunchCopy
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.reasons import IMAGE_CHECK
 from cube.model.task import Task
@@ -74,6 +75,7 @@ class LocalTask:
     has_template: bool
     job_type: JobType
     uses: dict[str, int] = field(default_factory=dict)
+    copies: dict[str, LaunchCopy] = field(default_factory=dict)
     attempt: int
     view: TaskReport  # the task's status as it should appear in the state
     told: TaskReport

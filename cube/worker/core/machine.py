@@ -18,6 +18,7 @@ import msgspec
 
 from cube.model.backoff import doubling_ms
 from cube.model.ids import ClusterId, NodeId, TaskId
+from cube.model.job import DriverName
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task
@@ -27,6 +28,7 @@ from cube.worker.core.advance import advance
 from cube.worker.core.answers import on_done, on_failed, on_probe, report_health
 from cube.worker.core.endings import finish
 from cube.worker.core.health import changed_checks
+from cube.worker.core.holds import may_use
 from cube.worker.core.instructions import Instruction, WakeAt
 from cube.worker.core.launch import LocalNode
 from cube.worker.core.local_task import LocalTask, Phase
@@ -117,6 +119,18 @@ class Worker:
         )
 
     @property
+    def settled_holds(self) -> frozenset[str]:
+        """Return the ids of the moves whose volumes no task uses, or will use until the move ends."""
+        with_volumes = (one for name, one in self._drivers.items() if name != DriverName.PROCESS)
+        if not self._context.holds or not all(driver.is_recovered for driver in with_volumes):
+            return frozenset()
+        return frozenset(
+            id_
+            for id_, names in self._context.holds.items()
+            if not any(may_use(local, names) for local in self._tasks.values())
+        )
+
+    @property
     def tasks(self) -> dict[TaskId, LocalTask]:
         """Return the worker's task records, for tests and debugging. Do not modify them."""
         return self._tasks
@@ -165,13 +179,18 @@ class Worker:
         node = self._context.node
         if wanted.node_name and wanted.node_name != node.name:
             self._context.node = msgspec.structs.replace(node, name=wanted.node_name)
+        if wanted.holds != self._context.holds:
+            self._context.holds = wanted.holds
+            self._touched.update(dict.fromkeys(self._tasks))
         seen: set[TaskId] = set()
         for item in wanted.tasks:
             seen.add(item.task.id)
             local = self._tasks.get(item.task.id)
             if local is None:
                 self._on_new(item)
-            elif local.task is not item.task or local.group is not item.group:
+                continue
+            local.copies = item.copies
+            if local.task is not item.task or local.group is not item.group:
                 self._on_changed(local, item)
         for task_id, local in self._tasks.items():
             if task_id not in seen and local.task is not None:

@@ -26,6 +26,7 @@ class StepContext:
         self.settings = settings
         self.node = node
         self.lease = Lease(leased_from_ms)
+        self.holds: dict[str, tuple[str, ...]] = {}  # see Assignments.holds
         self.now_ms = 0
         self.instructions: list[Instruction] = []
         self.operations: dict[int, TaskId] = {}

@@ -66,7 +66,9 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     SetNodeStatus AnnounceRestart SetEligibility SetDrain SetLabels RemoveNode RelocateVolume ApplyPlan
     ReportTasks InitTrust RotateJoinToken CreateJoinToken UseJoinToken RemoveJoinToken CreateToken
     KeepTokenKey RemoveToken InstallGossipKey UseGossipKey RemoveGossipKey BeginCaRotation ResealSecrets
-    EndRotationPhase AdvanceCertificate ForgetCertificates ChangeApp RevokeTokens"""
+    EndRotationPhase AdvanceCertificate ForgetCertificates ChangeApp RevokeTokens
+    StartVolumeOperation AdvanceVolumeOperation ForgetVolumeCopy ClaimRepository
+    RecordRepositoryCheck"""
 
 
 def submit(name: str, **changes: Any) -> c.SubmitJob:

@@ -23,7 +23,7 @@ from cube.drivers.docker.storage.scratch import UNREADABLE, Entry, read_entry, s
 from cube.drivers.task_files import Owner
 from cube.model.errors import DriverFailed
 from cube.model.job import MountSpec, MountType
-from cube.model.launch import Launch, LaunchFile
+from cube.model.launch import Launch, LaunchCopy, LaunchFile
 from cube.model.storage.copies import (
     FILE_BYTES_MAX,
     MANIFEST,
@@ -59,7 +59,8 @@ def copy_files(
             by_volume.setdefault(volume_at(file.copy_to, launch.mounts), []).append(file)
     mounts: list[MountSpec] = []
     for mount in launch.mounts:
-        volume = _Volume(client, node_labels, launch.node_id, image, mount, owner)
+        copy = launch.copy_of(mount.source)
+        volume = _Volume(client, node_labels, launch.node_id, image, mount, copy, owner)
         if mount in by_volume:
             volume.update({name_in(mount, file.target): file for file in by_volume[mount]})
         mounts += volume.single_file_mounts() if is_file_volume(mount) else [mount]
@@ -119,6 +120,7 @@ class _Volume:
     node_id: str
     image: str
     mount: MountSpec
+    copy: LaunchCopy
     owner: Owner
     # The mount point must be unpredictable. Otherwise an image could put a link there and forge the
     # volume's contents.
@@ -206,7 +208,7 @@ class _Volume:
             labels[LABEL_SINGLE_FILE] = "1"
         mount = {
             "Type": "volume",
-            "Source": self.mount.source,
+            "Source": self.copy.engine_name,
             "Target": self.mount_point,
             "VolumeOptions": {"Labels": labels, "NoCopy": True},
         }
@@ -216,8 +218,9 @@ class _Volume:
         """Return the mounts that expose the volume's only file at the target, or raise DriverFailed."""
         with self._session() as session:
             entry = session.read(SINGLE_FILE, 0)
-        volume = self.client.inspect_volume(self.mount.source)
-        is_ours = LABEL_SINGLE_FILE in (volume.get("Labels") or {})
+        volume = self.client.inspect_volume(self.copy.engine_name)
+        # A copy that Cube filled has no such label, but no job can mount it under another name.
+        is_ours = self.copy.must_exist or LABEL_SINGLE_FILE in (volume.get("Labels") or {})
         if (
             not is_ours or entry is None or not entry.header.isreg()
         ):  # reject symlinks, because the engine would follow them

@@ -14,6 +14,7 @@ from cube.drivers.docker.storage.copies import copy_files
 from cube.drivers.docker.storage.files import owner_of, read_accounts
 from cube.drivers.docker.storage.image_checks import check_image
 from cube.drivers.docker.storage.scratch import scratch_container
+from cube.drivers.docker.storage.volumes import check_copies_exist
 from cube.drivers.task_files import TRAVERSE_ALL, TRAVERSE_OWNER, Owner, TaskFiles
 from cube.model.job import ID_MAX, MountSpec, MountType
 from cube.model.launch import Launch
@@ -40,6 +41,8 @@ class FileMounts:
         Pass the result only to the engine, because the added bind mounts bypass the node's rules.
         `userns` is the value of the engine's `userns` attribute. Raise DriverFailed on failure.
         """
+        if launch.volume_copies:
+            await engine.call(partial(check_copies_exist, launch=launch))
         if launch.app:
             await self._check_image(engine, launch, image)
         owner = await self._owner(engine, launch, image)

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-
 import docker.errors
 
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import LABEL_APP, NodeLabels
 from cube.model.errors import DriverFailed
+from cube.model.job import MountType
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
 
@@ -21,12 +20,34 @@ def volume_names(client: Client, node_labels: NodeLabels) -> list[str]:
     return sorted(str(volume["Name"]) for volume in found)[:VOLUMES_MAX]
 
 
-def check_owned_by_cluster(client: Client, node_labels: NodeLabels, names: Collection[str]) -> None:
-    """Raise DriverFailed if any of these volumes exists but was not created by this cluster.
+def engine_names(launch: Launch) -> list[str]:
+    """Return the names that the task's volumes have in the engine."""
+    mounts = (mount for mount in launch.mounts if mount.type is MountType.VOLUME)
+    return sorted({launch.copy_of(mount.source).engine_name for mount in mounts})
+
+
+def check_copies_exist(client: Client, launch: Launch) -> None:
+    """Raise DriverFailed if a copy that Cube filled is missing. The engine would create it empty."""
+    for name, copy in launch.volume_copies.items():
+        if not copy.must_exist:
+            continue
+        try:
+            client.inspect_volume(copy.engine_name)
+        except docker.errors.NotFound:
+            raise DriverFailed(
+                "volume_missing",
+                f"the data of volume {name} should be in the Docker volume {copy.engine_name}, "
+                f"which this node does not have; put it back, or run `cube volume restore {name}`",
+                transient=False,
+            ) from None
+
+
+def check_owned_by_cluster(client: Client, node_labels: NodeLabels, launch: Launch) -> None:
+    """Raise DriverFailed if one of the task's volumes exists but was not created by this cluster.
 
     Such a volume may hold another program's data, or map a host directory.
     """
-    for name in names:
+    for name in engine_names(launch):
         try:
             labels = client.inspect_volume(name).get("Labels") or {}
         except docker.errors.NotFound:
@@ -45,12 +66,14 @@ def claim(client: Client, node_labels: NodeLabels, launch: Launch) -> None:
 
     Raise DriverFailed if a claimed volume exists but was not created for that application.
     """
+    check_copies_exist(client, launch)
     for name, app in launch.volume_claims.items():
+        engine_name = launch.copy_of(name).engine_name
         wanted = {**node_labels.volume_labels(), LABEL_APP: app}
         try:
-            volume = client.inspect_volume(name)
+            volume = client.inspect_volume(engine_name)
         except docker.errors.NotFound:
-            volume = client.create_volume(name, labels=wanted)
+            volume = client.create_volume(engine_name, labels=wanted)
         labels = volume.get("Labels") or {}
         if app == launch.app and not wanted.items() <= labels.items():
             raise DriverFailed(
