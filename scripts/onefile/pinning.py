@@ -1,6 +1,6 @@
 """Regenerate pins.txt, which lists the URL and sha256 of each package in the single-file build.
 
-Python and its libraries come from conda-forge and are listed in this module. Everything else comes
+Python, its libraries and restic come from conda-forge and are listed here. Everything else comes
 from PyPI, at the versions that the tests use (scripts/constraints.txt).
 """
 
@@ -27,6 +27,7 @@ LIBRARIES = (
     "libzlib-1.3.2-h25fd6f3_3",
     "libgcc-15.3.0-h3363355_7",
     "libstdcxx-15.3.0-h934c35e_7",
+    "restic-0.18.1-ha8f183a_0",
 )
 # Cube's runtime dependencies, including transitive ones.
 PACKAGES = (

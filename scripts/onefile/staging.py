@@ -25,6 +25,7 @@ from onefile.pinning import PINS, fetch
 ROOT = Path(__file__).resolve().parents[2]
 LIB = "lib/python3.11"
 PYTHON = "bin/cube-python"
+RESTIC = "libexec/restic"  # see cube.volumes.adapters.toolbox_image.find_program
 # modules from this directory to include in the build
 BUNDLED_MODULES = ("unpacked.py", "newer_glibc.py")
 
@@ -162,6 +163,8 @@ def _destination(path: str, package: str) -> str | None:
         return f"licenses/{package}/{found[1] or found[2]}"
     if path == f"bin/{PurePosixPath(LIB).name}":
         return PYTHON
+    if path == "bin/restic":
+        return RESTIC
     if _LIBRARY.match(path):
         return path
     if not path.startswith(f"{LIB}/") or ".dist-info/" in path or _LEFT_OUT.search(path):

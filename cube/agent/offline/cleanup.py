@@ -12,16 +12,19 @@ from pathlib import Path
 from cube.agent.drivers import TASKS_DIRECTORY, make_drivers
 from cube.config import Config
 from cube.drivers.docker.driver import DockerDriver
+from cube.drivers.docker.engine.engine import Engine
+from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.process.driver import ProcessDriver
 from cube.host.file_disk import FileDisk
 from cube.host.system_clock import SystemClock
 from cube.host.trees import remove_tree
-from cube.model.errors import DriverFailed
-from cube.model.ids import ClusterId
+from cube.model.errors import DriverFailed, VolumeFailed
+from cube.model.ids import ClusterId, NodeId
 from cube.model.launch import Observation, RunState
 from cube.network.adapters.linux.network import RECORD_FILE, LinuxNetwork
 from cube.ports.driver import Driver
 from cube.trust.joining.record import read_record
+from cube.volumes.adapters.toolbox import Toolbox
 
 
 async def end_tasks(config: Config, grace_ms: int = 0) -> int:
@@ -42,6 +45,8 @@ async def end_tasks(config: Config, grace_ms: int = 0) -> int:
             clock=SystemClock(),
         )
         counts = [await _stop_all(driver, grace_ms) for driver in drivers.values()]
+        if "docker" in drivers:
+            await _remove_tools(config, ClusterId(record.cluster_id), record.node_id)
         if disk.read(RECORD_FILE) is not None:
             network = config.network
             await LinuxNetwork(
@@ -74,6 +79,16 @@ async def _stop_all(driver: Driver, grace_ms: int) -> int:
     finally:
         await driver.close()
     return running_count
+
+
+async def _remove_tools(config: Config, cluster_id: ClusterId, node_id: NodeId) -> None:
+    """Remove the containers of volume tools, which would keep their volumes from being deleted."""
+    engine = Engine(DockerSettings(host=config.drivers.docker.host or None))
+    try:
+        with contextlib.suppress(VolumeFailed):  # the engine is not running
+            await Toolbox(engine, cluster_id, node_id).remove_leftovers()
+    finally:
+        await engine.close()
 
 
 async def _stop_and_remove(driver: Driver, observation: Observation, grace_ms: int) -> None:

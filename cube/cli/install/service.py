@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import shutil
 import sys
 import time
 from collections.abc import Mapping
@@ -36,7 +37,7 @@ from cube.cli.install.systemd import NAME, UNIT
 from cube.cli.install.unit_file import CONFIG, GENERATED_HEADER, UnitSettings, unit
 from cube.cli.output import note, out
 from cube.cli.tokenfile import read_token
-from cube.config import Config
+from cube.config import Config, Switch
 from cube.drivers.docker.engine.settings import CONTAINERS_GROUP
 from cube.drivers.process.settings import CGROUP_PARENT, CGROUP_ROOT
 from cube.drivers.task_files import ROOTS
@@ -102,6 +103,7 @@ def install(
     ready = _start(before, has_changed=has_changed)
     _remove_join_token()  # the node has joined and no longer needs the token
     _warn_of_firewalld(config)
+    _warn_of_missing_tools(config)
     _print_summary(config, ready, has_changed=has_changed or not before.is_active)
 
 
@@ -114,6 +116,18 @@ def _warn_of_firewalld(config: Config) -> None:
         if is_running and attempt("firewall-cmd", *query).returncode:
             note("warning: firewalld blocks the network between tasks on this host")
             note(f"  try: {firewalld_command(interface)}")
+
+
+def _warn_of_missing_tools(config: Config) -> None:
+    """Name the packages that a host with Docker lacks for moving and backing up volumes."""
+    if config.drivers.docker.enabled is Switch.OFF or not shutil.which("dockerd"):
+        return
+    # Imported lazily, because it loads the Docker SDK.
+    from cube.volumes.adapters import toolbox_image
+
+    if missing := [name for name in ("rsync", "restic") if not toolbox_image.find_program(name)]:
+        note(f"warning: moving and backing up volumes needs {' and '.join(missing)} on this host")
+        note(f"  try: {sudo_prefix()}apt-get install {' '.join(missing)}")
 
 
 def _read(path: str) -> str:
@@ -244,7 +258,9 @@ def _leftovers() -> list[str]:
 
     The node's state and configuration are not included.
     """
-    leftovers = ["images that tasks used, including the cluster's own (docker image ls)"]
+    leftovers = [
+        "images that tasks used, including the cluster's own, and cube-tools* (docker image ls)"
+    ]
     leftovers.append(f"{find_program()} (the program)")
     if PROGRAM in os.environ:
         leftovers.append(f"{Path(sys.prefix).parent} (the unpacked program)")

@@ -41,6 +41,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 LABEL_TOOL = "cube.tool"  # container label that holds the id of the node that runs the tool
+NAME_PREFIX = "cube-tool-"
 VOLUMES = "/volumes"
 SCRATCH = "/scratch"
 STDOUT_BYTES_MAX = 1 << 20
@@ -265,7 +266,8 @@ class Toolbox:
                 for found in await self.call(
                     lambda client: client.containers(all=True, filters={"label": labels})
                 ):
-                    await self._remove(found["Id"])
+                    if is_tool(found):
+                        await self._remove(found["Id"])
                 self._has_leftovers = False
 
     async def image(self, *programs: str) -> str:
@@ -330,7 +332,7 @@ class Toolbox:
         image = await self.image(tool.argv[0], *tool.programs)
         with _engine_failures():
             is_remapped = (await self.engine.facts())["userns"] == "userns"
-        name = f"cube-tool-{entropy.short_id()}"
+        name = f"{NAME_PREFIX}{entropy.short_id()}"
         request = {
             "Image": image,
             "Entrypoint": list(argv),
@@ -385,6 +387,13 @@ class Toolbox:
     async def _remove(self, name: str) -> None:
         """Kill and remove a container, and wait until its volumes are free."""
         await self.call(partial(_remove, name))
+
+
+def is_tool(listed: Mapping[str, Any]) -> bool:
+    """Return True if a listed container is a tool's. A task's image could set the label alone."""
+    names = listed.get("Names") or ()
+    is_named = any(name.startswith(f"/{NAME_PREFIX}") for name in names)
+    return is_named and LABEL_TOOL in (listed.get("Labels") or {})
 
 
 def host_config(tool: Tool, *, is_remapped: bool) -> dict[str, Any]:

@@ -13,7 +13,7 @@ from cube.drivers.docker.storage.volumes import VOLUMES_MAX
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
 from cube.ports.volumes import VolumeUsage
-from cube.volumes.adapters.toolbox import LABEL_TOOL, SCRATCH, VOLUMES, Tool, Toolbox, ToolMount
+from cube.volumes.adapters.toolbox import SCRATCH, VOLUMES, Tool, Toolbox, ToolMount, is_tool
 
 MEASURE_TIMEOUT_S = 600.0
 REMOVE_TIMEOUT_MS = 600_000  # the engine responds after it has deleted every file
@@ -63,7 +63,7 @@ class EngineVolumeDisk:
 
     async def is_in_use(self, name: str) -> bool:
         users = await self._toolbox.call(lambda client: client.containers(filters={"volume": name}))
-        return any(LABEL_TOOL not in (user.get("Labels") or {}) for user in users)
+        return not all(is_tool(user) for user in users)
 
     def _remove(self, name: str, client: Client) -> None:
         try:

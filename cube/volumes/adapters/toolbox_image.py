@@ -14,6 +14,7 @@ import re
 import shutil
 import ssl
 import subprocess
+import sys
 import tarfile
 import tempfile
 from collections.abc import Iterable, Mapping
@@ -58,8 +59,9 @@ class ToolsImage:
 
 
 def find_program(name: str) -> Path | None:
-    """Return the host's program of this name, or None if it is not installed."""
-    found = shutil.which(name, path=f"{os.environ.get('PATH') or SYSTEM_PATH}:{SYSTEM_PATH}")
+    """Return the program that the single-file build includes, or else the host's, or None."""
+    directories = (f"{sys.prefix}/libexec", os.environ.get("PATH"), SYSTEM_PATH)
+    found = shutil.which(name, path=":".join(filter(None, directories)))
     return None if found is None else Path(found).resolve()
 
 
