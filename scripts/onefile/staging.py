@@ -87,7 +87,7 @@ def download(pins: list[Pin], cache: Path) -> dict[str, Path]:
         return dict(zip((pin.name for pin in pins), pool.map(get, pins), strict=True))
 
 
-def _read_conda(path: Path) -> Files:
+def read_conda(path: Path) -> Files:
     """Yield the files of a conda-forge package, resolving symbolic links."""
     with zipfile.ZipFile(path) as packed:
         for part in packed.namelist():
@@ -137,7 +137,7 @@ def stage(into: Path, cache: Path, version: str, build: str) -> dict[str, str]:
     archives = download(pins, cache)
     for pin in pins:
         if pin.url.endswith(".conda"):
-            files = _read_conda(archives[pin.name])
+            files = read_conda(archives[pin.name])
         elif pin.url.endswith(".whl"):
             files = _read_wheel(archives[pin.name])
         else:

@@ -21,7 +21,7 @@ ACCESS_KEY = "cube-test-access"
 SECRET_KEY = "cube-test-secret-key"
 PASSWORD = "cube-test-password"
 CREDENTIALS = f"AWS_ACCESS_KEY_ID={ACCESS_KEY}\nAWS_SECRET_ACCESS_KEY={SECRET_KEY}\n"
-# Debian 12's rclone cannot serve S3, so .ci/run installs conda-forge's build here.
+# Debian 12's rclone cannot serve S3, so scripts/tools/rclone installs conda-forge's build here.
 CONDA_PREFIX = Path("~/.cache/cube-tests/rclone").expanduser()
 
 
@@ -99,7 +99,7 @@ def s3_server(
     `prefix` goes before each command, for example to enter a network namespace.
     """
     if _rclone() is None:
-        pytest.skip(f"try: micromamba create -y -p {CONDA_PREFIX} -c conda-forge rclone")
+        pytest.skip("needs an rclone that can serve S3: run scripts/tools/rclone")
     server = S3Server(home, host, free_ports(1)[0], prefix)
     try:
         server.start()

@@ -1,0 +1,224 @@
+"""Measure how long moves and backups interrupt a task, on three simulated hosts. Requires root.
+
+The task keeps changing one page of its large file, so the last pass always has to read all of it.
+All times come from the engines' events. `added_s` is a move's downtime minus that of `cube restart`.
+The hosts share this machine's disk and processors, and their links have no bandwidth limit.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import random
+import shutil
+import statistics
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET
+from tests.e2e.harness import wait_for
+from tests.faults.databases import JOB, VOLUME, Server, connect, servers_on
+from tests.faults.engines import why_no_engines
+from tests.faults.networked import TASK_LABEL, Networked, networked
+from tests.faults.networks import CLIENTS
+from tests.support.s3 import CREDENTIALS, PASSWORD, s3_server
+
+MB = 1_000_000
+HOSTS = (1, 2, 3)
+REFLINK_HOST = 3
+TIMEOUT_S = 600
+SAMPLE_INTERVAL_S = 0.2
+RESTARTS = 3
+FILES_PER_DIRECTORY = 1_000
+SMALL_FILE_BYTES = 1_000
+WRITER = (
+    "trap exit TERM; while :; do"
+    " dd if=/dev/urandom of=/data/large bs=8k count=1 conv=notrunc 2>/dev/null;"
+    " sleep 0.2 & wait; done"
+)
+SERVICE = {"image": "busybox", "command": ["sh", "-c", WRITER], "volumes": ["data:/data"]}
+
+
+class Bench:
+    """A cluster that runs one task with one volume."""
+
+    def __init__(self, cluster: Networked) -> None:
+        self.cluster = cluster
+        file = cluster.directory / "compose.yaml"
+        volumes = {"data": {"x-cube": {"backup": "off", "pause_max": "5m"}}}
+        file.write_text(json.dumps({"name": JOB, "services": {"db": SERVICE}, "volumes": volumes}))
+        cluster.cube("run", str(file))
+
+    def task(self) -> Server:
+        hosts = self.cluster.network
+        return wait_for(
+            "the task runs",
+            lambda: [server for host in HOSTS for server in servers_on(hosts, host)],
+            TIMEOUT_S,
+        )[0]
+
+    def fill(self, size_mb: int, files: int = 0) -> None:
+        """Replace the volume's data with one large file and `files` small ones."""
+        task = self.task()
+        with connect(task.engine) as client:
+            data = Path(
+                f"/proc/{client.inspect_container(task.container)['State']['Pid']}/root/data"
+            )
+        rng = random.Random(0)
+        with (data / "large").open("wb") as large:
+            for _ in range(size_mb):
+                large.write(rng.randbytes(MB))
+        shutil.rmtree(data / "small", ignore_errors=True)
+        for number in range(files):
+            directory = data / "small" / str(number // FILES_PER_DIRECTORY)
+            if number % FILES_PER_DIRECTORY == 0:
+                directory.mkdir(parents=True)
+            (directory / str(number)).write_bytes(rng.randbytes(SMALL_FILE_BYTES))
+        os.sync()
+
+    def gap_s(self, first: str, last: str, *command: str) -> float:
+        """Run a command, and return the time from the task's event `first` to its event `last`."""
+        print("cube", *command, file=sys.stderr)
+        since = time.time()
+        self.cluster.cube(*command)
+        self.task()
+        times: dict[str, float] = {}
+        filters = {"label": f"{TASK_LABEL}={JOB}.db.0", "event": [first, last]}
+        for host in HOSTS:
+            with connect(self.cluster.network.engine(host)) as client:
+                events: Any = client.events(since, time.time(), filters, decode=True)
+                times |= {event["Action"]: event["timeNano"] / 1e9 for event in events}
+        return round(times[last] - times[first], 2)
+
+    def move(self, restart_s: float, target: int = 0) -> dict[str, float]:
+        """Move the volume, by default between the first two hosts."""
+        target = target or (2 if self.task().host == 1 else 1)
+        started_at = time.monotonic()
+        downtime_s = self.gap_s("die", "start", "volume", "move", VOLUME, f"n{target}")
+        return {
+            "downtime_s": downtime_s,
+            "added_s": round(downtime_s - restart_s, 2),
+            "total_s": round(time.monotonic() - started_at, 1),
+        }
+
+    def back_up(self) -> dict[str, float]:
+        started_at = time.monotonic()
+        freeze_s = self.gap_s("pause", "unpause", "volume", "backup", VOLUME)
+        return {"freeze_s": freeze_s, "total_s": round(time.monotonic() - started_at, 1)}
+
+    def use_repository(self, address: str) -> None:
+        for name, value in ((PASSWORD_SECRET, PASSWORD), (CREDENTIALS_SECRET, CREDENTIALS)):
+            file = self.cluster.directory / "secret"
+            file.write_text(value)
+            self.cluster.cube("secret", "set", name, str(file))
+        self.cluster.cube("cluster", "settings", f"volume_repository={address}")
+
+    def mount_xfs(self, host: int, size_mb: int) -> bool:
+        """Put an engine's volumes on XFS, and return False if this machine cannot.
+
+        The mount is in the engine's mount namespace, so it ends with the engine.
+        """
+        home = Path(self.cluster.network.engine(host).removeprefix("unix://")).parent
+        image, pid = home / "xfs", (home / "docker.pid").read_text().strip()
+        with image.open("wb") as file:
+            file.truncate(size_mb * MB)
+        mount = ["mount", "-o", "loop", str(image), str(home / "data" / "volumes")]
+        try:
+            subprocess.run(["mkfs.xfs", "-q", "-m", "reflink=1", image], check=True)
+            subprocess.run(["nsenter", "--mount", "--target", pid, *mount], check=True)
+        except (OSError, subprocess.CalledProcessError):
+            return False
+        return True
+
+
+@contextlib.contextmanager
+def memory_growth(cluster: Networked) -> Iterator[dict[str, float]]:
+    """Yield a dict that, after the block, has the peak memory growth of any agent.
+
+    `children_mb` is the peak of the memory that only the agent's child processes use.
+    """
+    agents = [psutil.Process(agent.pid) for agent in cluster.agents]
+    before = [agent.memory_info().rss for agent in agents]
+    peaks, is_done = {"agent_mb": 0.0, "children_mb": 0.0}, threading.Event()
+
+    def sample() -> None:
+        while not is_done.wait(SAMPLE_INTERVAL_S):
+            for agent, rss in zip(agents, before, strict=True):
+                with contextlib.suppress(psutil.Error):  # a child has exited
+                    grown = agent.memory_info().rss - rss
+                    peaks["agent_mb"] = max(peaks["agent_mb"], round(grown / MB, 1))
+                    used = sum(child.memory_full_info().uss for child in agent.children())
+                    peaks["children_mb"] = max(peaks["children_mb"], round(used / MB, 1))
+
+    thread = threading.Thread(target=sample, daemon=True)
+    thread.start()
+    try:
+        yield peaks
+    finally:
+        is_done.set()
+        thread.join()
+
+
+def measure_moves(bench: Bench, size_mb: int, files: int) -> dict[str, Any]:
+    restart_s = statistics.median(
+        bench.gap_s("die", "start", "restart", JOB) for _ in range(RESTARTS)
+    )
+    moves: dict[str, Any] = {"restart_s": restart_s}
+    with memory_growth(bench.cluster) as moves["memory_growth"]:
+        moves["empty"] = bench.move(restart_s)
+        for name, data in {
+            "100 MB": (100, 0),
+            f"{size_mb} MB": (size_mb, 0),
+            f"{files} files": (0, files),
+        }.items():
+            bench.fill(*data)
+            moves[name] = bench.move(restart_s)
+    return moves
+
+
+def measure_backups(bench: Bench, size_mb: int) -> dict[str, Any]:
+    bench.fill(0)
+    if bench.task().host == REFLINK_HOST:
+        bench.move(0)
+    bench.fill(size_mb)
+    backups: dict[str, Any] = {f"{size_mb} MB": bench.back_up()}
+    name = f"{size_mb} MB with reflinks"
+    backups[name] = "skipped: needs xfsprogs, and XFS in the kernel"
+    if bench.mount_xfs(REFLINK_HOST, 4 * size_mb + 4_000):
+        bench.fill(0)
+        bench.move(0, REFLINK_HOST)
+        bench.fill(size_mb)
+        backups[name] = bench.back_up()
+    return backups
+
+
+def main(args: list[str]) -> dict[str, Any]:
+    parser = argparse.ArgumentParser(prog="scripts/bench volumes", description=__doc__)
+    parser.add_argument("--size-mb", type=int, default=1_000, help="the size of the large file")
+    parser.add_argument("--files", type=int, default=100_000, help="the number of small files")
+    parser.add_argument("--only", choices=("moves", "backups"))
+    options = parser.parse_args(args)
+    if reason := why_no_engines():
+        raise SystemExit(f"cannot simulate hosts: {reason}")
+    result: dict[str, Any] = {}
+    with networked(len(HOSTS)) as cluster:
+        bench = Bench(cluster)
+        if options.only != "backups":
+            result["moves"] = measure_moves(bench, options.size_mb, options.files)
+            print(json.dumps(result), file=sys.stderr)
+        if options.only != "moves":
+            with contextlib.ExitStack() as stack:
+                with cluster.network.outside():
+                    s3 = stack.enter_context(s3_server(cluster.directory, CLIENTS))
+                bench.use_repository(s3.address())
+                result["backups"] = measure_backups(bench, options.size_mb)
+    return result
