@@ -258,7 +258,7 @@ class Agent:
         own = self._host.facts({})
         return {
             **self._networking.loops(node),
-            **self._volumes.loops(node),
+            **self._volumes.loops(node, outside),
             "keys": self._keys.run(node, outside.seal.set_keys),
             "images": self._images.upkeep.run(),
             "states": _run_state_repair(self._states, base, node, outside.log, self._remote),

@@ -6,13 +6,16 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from cube.agent.base import Base
+from cube.agent.dependencies import Outside
 from cube.agent.node import Loops, Node
 from cube.config import Switch
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.model.errors import VolumeFailed
 from cube.model.ids import ClusterId
-from cube.model.storage.operations import FailureCode
+from cube.model.storage.operations import FailureCode, OperationKind
 from cube.ports.volumes import VolumeDisk
+from cube.volumes.node_loops import VolumeLoops
+from cube.volumes.operation_loop import OperationLoop, Runner
 
 if TYPE_CHECKING:
     from cube.volumes.adapters.toolbox import Toolbox
@@ -27,6 +30,7 @@ class NodeVolumes:
     def __init__(self, base: Base) -> None:
         self._base = base
         self._toolbox: Toolbox | None = None
+        self.operations: OperationLoop | None = None  # None until the loops have started
 
     @property
     def has_docker(self) -> bool:
@@ -54,13 +58,30 @@ class NodeVolumes:
 
         return EngineVolumeDisk(toolbox)
 
-    def loops(self, node: Node) -> Loops:
+    def loops(self, node: Node, outside: Outside) -> Loops:
         """Return the background loops, of which a node without Docker has none."""
         if not self.has_docker:
             return {}
+        loops = VolumeLoops(
+            node_id=node.id,
+            states=outside.feed,
+            caught_up=outside.feed.caught_up,
+            clock=outside.time,
+            propose=node.proposer.propose,
+            new_seed=outside.new_id,
+            disk=lambda: self.disk,
+            runners=self._runners(node, outside),
+            is_serving=lambda _id: False,
+        )
+        self.operations = loops.operations
+        keep_running = node.supervisor.keep_running
         return {
             "volume tools": self._remove_leftovers(),
+            **{name: keep_running(name, run) for name, run in loops.by_name().items()},
         }
+
+    def _runners(self, node: Node, outside: Outside) -> dict[OperationKind, Runner]:
+        return {}
 
     async def close(self) -> None:
         if self._toolbox is not None:

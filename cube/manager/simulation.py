@@ -18,11 +18,21 @@ from cube.model.ids import CommandId, JobId, NodeId, TaskId
 from cube.model.job import JobType
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.outcome import Done, Outcome, PlanApplied
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    FailureCode,
+    OperationKind,
+    OperationStep,
+    StartVolumeOperation,
+    VolumeFailure,
+)
 from cube.model.task import Task
+from cube.scheduler.move_targets import running_batch_task
 from cube.scheduler.plan import Scheduler
 from cube.scheduler.precheck import draining_nodes
 from cube.scheduler.reconcile import reconcile
 from cube.scheduler.restart import up_to_date
+from cube.scheduler.volume_drains import possible_moves
 from cube.scheduler.work import WaitCause
 from cube.statemachine.apply import apply
 
@@ -57,6 +67,8 @@ class Simulation:
         self._placed = 0
         self._tasks_examined = 0
         self._wake_at_ms: int | None = None  # wake-up time requested by the last plan
+        # the volume sets whose move has been tried, by node and names
+        self._tried: frozenset[tuple[NodeId, tuple[str, ...]]] = frozenset()
         # tasks whose nodes may need to send a report
         self._awaiting_report = _tasks_awaiting_report(state)
 
@@ -106,7 +118,7 @@ class Simulation:
                 self.cut = self.cut or "stopped: it takes too long to foresee the rest"
             if self.cut:
                 return
-            if self._simulate_reports() or moved:
+            if self._simulate_reports() or moved or self._move_volumes():
                 continue
             wake_at_ms = self._next_wake_ms(job_ids)
             if wake_at_ms is None:
@@ -194,6 +206,33 @@ class Simulation:
                 part = tuple(items[first : first + c.REPORTS_MAX])
                 self.do(c.ReportTasks(node_id, part))
         return bool(reports)
+
+    def _move_volumes(self) -> bool:
+        """Start or complete one move from a draining node. Return False if none is left."""
+        if not self.state.volumes:
+            return False
+        for node_id in sorted(draining_nodes(self.state)):
+            for operation in self.state.storage.active():
+                if operation.request.source == node_id:
+                    self._end_operation(operation.request)
+                    return True
+            seed = f"dry-run/{self._number}"
+            for volume_set, request in possible_moves(self.state, node_id, self.now_ms, seed):
+                key = node_id, volume_set.names
+                if key not in self._tried and running_batch_task(self.state, volume_set) is None:
+                    self._tried |= {key}
+                    self.do(request)
+                    return True
+        return False
+
+    def _end_operation(self, request: StartVolumeOperation) -> None:
+        """Complete a move, or cancel another operation so that a move can follow it."""
+        if request.kind is OperationKind.MOVE:
+            self.do(AdvanceVolumeOperation(request.id, OperationStep.HOLDING))
+            self.do(AdvanceVolumeOperation(request.id, OperationStep.DONE))
+        else:
+            failure = VolumeFailure(FailureCode.CANCELLED)
+            self.do(AdvanceVolumeOperation(request.id, OperationStep.FAILED, failure))
 
     def _completed_run(self, task: Task) -> c.TaskReport | None:
         """Complete a cron run as soon as it starts, so that runs do not pile up and consume capacity."""

@@ -192,8 +192,9 @@ class GroupPass:
         if rollout.is_draining(node):
             assert node is not None
             draft.wake(node.drain_deadline_ms)
-            # Some tasks stay until the drain deadline. Batch tasks may finish by themselves, and
-            # tasks that run on every node or use volumes cannot move to another node.
+            # Some tasks stay until the drain deadline. Batch tasks may finish by themselves, tasks
+            # that run on every node have nowhere to go, and tasks with volumes follow their data
+            # (see volume_drains).
             moves = (
                 draft.job.spec.type is JobType.SERVICE
                 and not self._is_everywhere

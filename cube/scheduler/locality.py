@@ -1,8 +1,8 @@
 """Pin slots to the node that holds their volumes or runs the task whose network they share.
 
-Data never moves: ClusterState.volumes records where each volume is, and the state machine rejects
-any other placement. A group that runs on every node has a task and a volume on each node, so it
-needs no pinning.
+ClusterState.volumes records where each volume is, and the state machine rejects any other
+placement. Only a move or restore changes these records (see cube/volumes/DESIGN.md). A group that
+runs on every node has a task and a volume on each node, so it needs no pinning.
 """
 
 from __future__ import annotations
@@ -31,8 +31,7 @@ def local_volumes(
     if job.volumes_id not in state.volumes or job.spec.is_everywhere(group):
         return ()
     volumes: dict[tuple[str, NodeId], Volume] = {}
-    # Groups that share this group's network run on the same node, and their volumes cannot move
-    # either.
+    # Groups that share this group's network run on the same node, so their volumes count too.
     followers = [
         (other_name, group_spec)
         for other_name, group_spec in job.spec.groups.items()

@@ -110,7 +110,7 @@ class MisplacedTasks:
         homes = local_volumes(draft.state, draft.job, self._name, group, task.slot)
         if homes:
             names = ", ".join(home.name for home in homes)
-            return f"{'volume' if len(homes) == 1 else 'volumes'} {names} cannot move"
+            return f"volume {names} is there" if len(homes) == 1 else f"volumes {names} are there"
         if obstacle.code == Obstacle.DRIVER and group.is_leased:
             return "it cannot be stopped there, and must not run twice"
         return ""

@@ -7,7 +7,7 @@ This module checks that the set's tasks could be placed on the target afterwards
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator, Sequence
 
 import immutables
 import msgspec
@@ -72,16 +72,16 @@ def move_obstacles(
 
 
 def best_target(
-    state: ClusterState, volume_set: VolumeSet, now_ms: int, avoid: Collection[NodeId] = ()
+    state: ClusterState, volume_set: VolumeSet, now_ms: int, avoid: Sequence[NodeId] = ()
 ) -> Node | None:
     """Return the best other node that can take the set's tasks, or None if there is none.
 
-    The nodes in `avoid` come last. Like the scheduler, prefer nodes that match the groups'
-    affinities and run few of their tasks, and then the node that is least utilised.
+    Prefer the nodes that occur least often in `avoid`. Then, like the scheduler, prefer nodes that
+    match the groups' affinities and run few of their tasks, and finally the least utilised node.
     """
     slots = list(_slots(state, volume_set))
 
-    def cost(node: Node) -> tuple[bool, int, float, str]:
+    def cost(node: Node) -> tuple[int, int, float, str]:
         points = 0
         for job, name, group in slots:
             points += score.SAME_GROUP_POINTS * _count_on(state, node.id, job.id, name)
@@ -91,7 +91,7 @@ def best_target(
             score.share(used.cpu_milli, capacity.cpu_milli),
             score.share(used.memory_bytes, capacity.memory_bytes),
         )
-        return node.id in avoid, points, utilisation, node.name
+        return avoid.count(node.id), points, utilisation, node.name
 
     others = [
         node

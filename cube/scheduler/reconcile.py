@@ -22,6 +22,7 @@ from cube.scheduler.failures import failing_nodes
 from cube.scheduler.group_pass import NEW, GroupPass, Vacancy, count_by_node, placed_reason
 from cube.scheduler.locality import pin_to_partners, pin_to_volumes
 from cube.scheduler.slots import Slot, reap_surplus, reap_unwanted_slot, slots_of
+from cube.scheduler.volume_drains import spare_moving_tasks
 from cube.scheduler.work import (
     JobWork,
     PlacementRequest,
@@ -72,6 +73,7 @@ def reconcile(
                 _reconcile_everywhere if job.spec.is_everywhere(group) else _reconcile_counted
             )
             passes.append(reconcile_group(draft, name, group, tasks, is_behind))
+    spare_moving_tasks(draft)
     pin_to_volumes(draft)
     pin_to_partners(draft, groups, by_group)
     removed_groups.free_capacity(draft)

@@ -28,6 +28,8 @@ _TEXTS = {
     FailureCode.INTERRUPTED: ("the agent on {detail} restarted", "{again}"),
     FailureCode.JOB_CHANGED: ("the job changed, and its tasks now use other volumes", "{again}"),
     FailureCode.TARGET_UNFIT: ("{node} {detail}", "cube node show {node}"),
+    FailureCode.BATCH_RUNNING: ("{detail} is using the volume and has not finished", "{again}"),
+    FailureCode.STALLED: ("{detail} stopped copying while the tasks were stopped", "{again}"),
     FailureCode.NAME_TAKEN: ("{node} already has a volume {detail}", "cube volume ls"),
     FailureCode.NO_SPACE: ("{node} {detail}", "cube node gc {node}    (frees disk space)"),
     FailureCode.NO_TOOLS: (

@@ -45,6 +45,8 @@ class FailureCode(enum.StrEnum):
     INTERRUPTED = "interrupted"  # an agent restarted; the node's name
     JOB_CHANGED = "job_changed"  # the tasks now use a different set of volumes
     TARGET_UNFIT = "target_unfit"  # an explain.Obstacle code
+    BATCH_RUNNING = "batch_running"  # the name of the task that a move would interrupt
+    STALLED = "stalled"  # the name of the target that stopped copying
     NAME_TAKEN = "name_taken"  # the volume's name
     NO_SPACE = "no_space"  # "NEEDED_BYTES FREE_BYTES"
     NO_TOOLS = "no_tools"  # the missing program
@@ -134,7 +136,8 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
 
     The node `target` does the work. For a backup, it equals `source`. `id` is random, and becomes
     the id of the new copies. A restore reads `snapshot`. With `as_name`, it puts the only volume in
-    `names` into a new volume of that name, and leaves the original alone.
+    `names` into a new volume of that name, and leaves the original alone. `for_drain` marks a move
+    that the source's drain started.
     """
 
     id: str
@@ -144,6 +147,7 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
     target: NodeId
     snapshot: str = ""
     as_name: str = ""
+    for_drain: bool = False
 
 
 class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,12 +11,17 @@ from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.diagnostics.memory import describe_oom_kills
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType
+from cube.model.levels import SINCE
 from cube.model.lifecycle import Health, TaskState
 from cube.model.reasons import TaskReason, task_reason_of
 from cube.model.task import Task
 from cube.model.units import exact_size
+from cube.model.volume_claims import records_named
+from cube.model.volume_sets import set_of
 from cube.scheduler.advice import advice
 from cube.scheduler.failures import current_failure, failures_of, flaps, restart_cause
+from cube.scheduler.locality import local_volumes
+from cube.scheduler.move_targets import best_target
 from cube.scheduler.restart import up_to_date
 from cube.scheduler.why import empty_slots
 from cube.scheduler.why.group import FAILURES_MAX, GroupView, task_count
@@ -146,8 +151,25 @@ def misplaced(view: GroupView, work: JobWork) -> Iterator[Explanation]:
             f"{obstacle.message}{after}",
             reasons=[obstacle],
             nodes=empty_slots.on_each_node(view) if is_stuck else (),
+            hints=_move_hints(view, node_id, min(slots)) if stays else (),
             since_ms=0,
         )
+
+
+def _move_hints(view: GroupView, node_id: NodeId, slot: int) -> list[str]:
+    """Return the command that moves the slot's volumes to a suitable node, if they can move."""
+    state = view.state
+    homes = local_volumes(state, view.job, view.name, view.group, slot)
+    volume_set = set_of(state, node_id, homes[0].name) if homes else None
+    if volume_set is None or volume_set.names != volume_set.named_volumes:
+        return []
+    target = best_target(state, volume_set, view.now_ms)
+    if target is None or state.level < SINCE["StartVolumeOperation"]:
+        return []
+    name = homes[0].name
+    if any(record.node_id != node_id for record in records_named(state, name)):
+        name += f"@{state.name_of_node(node_id)}"
+    return [f"cube volume move {name} {target.name}"]
 
 
 def outdated(view: GroupView, work: JobWork) -> Iterator[Explanation]:

@@ -21,7 +21,7 @@ from cube.statemachine.handlers.network import node_number
 from cube.statemachine.handlers.node_address import change_address
 from cube.statemachine.handlers.tasks import lose
 from cube.statemachine.handlers.trust import ban
-from cube.statemachine.handlers.volume_operations import fail_operations_of
+from cube.statemachine.handlers.volume_operations import cancel_drain_moves, fail_operations_of
 from cube.statemachine.handlers.volumes import mark_volumes_lost
 
 NODES_MAX = 10_000  # maximum number of nodes per cluster; the scheduler is benchmarked at this size
@@ -189,6 +189,8 @@ def configure_node(draft: Draft, body: c.SetEligibility | c.SetDrain | c.SetLabe
             deadline_ms = None if body.deadline_ms is None else draft.now_ms + body.deadline_ms
             kind, is_unchanged = "drain", deadline_ms is None and node.drain_deadline_ms is None
             node = msgspec.structs.replace(node, drain_deadline_ms=deadline_ms)
+            if deadline_ms is None:
+                cancel_drain_moves(draft, node)
         case _:
             kind, is_unchanged = "labels", node.labels == body.labels
             node = msgspec.structs.replace(node, labels=body.labels)

@@ -124,6 +124,9 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
         if node is None or node.status is not NodeStatus.READY:
             status = "removed" if node is None else node.status.value
             return f"node {state.name_of_node(node_id)} is {status}"
+    source = state.nodes.get(request.source)
+    if request.for_drain and (source is None or source.drain_deadline_ms is None):
+        return f"node {state.name_of_node(request.source)} is not being drained"
     if _relocates(request):
         for name in volume_set.names:
             if name.startswith("/"):
@@ -316,6 +319,15 @@ def fail_operations_of(draft: Draft, node: Node) -> None:
     for operation in draft.storage.active():
         if node.id in _needed_nodes(operation.request):
             fail(draft, operation, VolumeFailure(FailureCode.NODE_DOWN, node.name))
+
+
+def cancel_drain_moves(draft: Draft, node: Node) -> None:
+    """Cancel the moves that the node's drain started, unless they have already stopped tasks."""
+    for operation in draft.storage.active():
+        request = operation.request
+        is_copying = operation.step is OperationStep.COPYING
+        if request.for_drain and request.source == node.id and is_copying:
+            fail(draft, operation, VolumeFailure(FailureCode.CANCELLED))
 
 
 def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> None:

@@ -257,7 +257,7 @@ def test_node_label_change_does_not_fail_an_unrelated_rollout() -> None:
 def test_batch_tasks_and_one_shot_tasks_and_tasks_with_volumes_stay_on_an_unsuitable_node() -> None:
     data = MountSpec(MountType.VOLUME, "/data", "data")
     cases: list[tuple[dict[str, Any], JobType, str]] = [
-        ({"mounts": (data,)}, JobType.SERVICE, "volume data cannot move"),
+        ({"mounts": (data,)}, JobType.SERVICE, "volume data is there"),
         ({}, JobType.BATCH, "are not moved"),
         ({"one_shot": True}, JobType.SERVICE, "are not moved"),
     ]

@@ -1,0 +1,146 @@
+"""Choose the moves that empty a draining node, and keep their tasks running in the meantime.
+
+The draining node proposes the moves itself, one at a time (cube.volumes.drain_loop).
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator
+
+import msgspec
+
+from cube.model.backoff import doubling_ms
+from cube.model.cluster import ClusterState
+from cube.model.ids import NodeId, TaskId
+from cube.model.job import VolumeOptions
+from cube.model.levels import usable
+from cube.model.reasons import StopReason
+from cube.model.storage.operations import (
+    OperationKind,
+    OperationStep,
+    StartVolumeOperation,
+    VolumeOperation,
+)
+from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on, tasks_of_set
+from cube.scheduler.move_targets import best_target, running_batch_task
+from cube.scheduler.work import WorkDraft
+from cube.statemachine.handlers.volume_operations import refusal
+
+# Delay before a failed move is tried again. It doubles with each failure.
+RETRY_MS = 10_000
+RETRY_MAX_MS = 600_000
+FAILURE_MEMORY_MS = 3_600_000  # older failures do not count
+RECHECK_INTERVAL_MS = 5_000  # how often a task that outlives the deadline is examined again
+_DRAIN_REASONS = (StopReason.DRAIN, StopReason.DRAIN_DEADLINE)
+
+
+def next_move(
+    state: ClusterState, node_id: NodeId, now_ms: int, seed: str
+) -> StartVolumeOperation | None:
+    """Return the move that the draining node should start now, if any. `seed` determines its id."""
+    for operation in state.storage.active():
+        if operation.request.kind is OperationKind.MOVE and operation.request.source == node_id:
+            return None
+    for volume_set, request in possible_moves(state, node_id, now_ms, seed):
+        is_due = _retry_at_ms(state, volume_set, now_ms) <= now_ms
+        is_idle = running_batch_task(state, volume_set) is None
+        if is_due and is_idle and refusal(state, request) is None:
+            return request
+    return None
+
+
+def possible_moves(
+    state: ClusterState, node_id: NodeId, now_ms: int, seed: str
+) -> Iterator[tuple[VolumeSet, StartVolumeOperation]]:
+    """Yield each set that the node's drain can move, with the move, beginning with those in use.
+
+    Obstacles that pass by themselves are ignored: other operations, batch tasks and back-off.
+    """
+    sets = sets_on(state, node_id)
+    sets.sort(key=lambda found: not any(task.live for task in tasks_of_set(state, found)))
+    for volume_set in sets:
+        if request := _move_of(state, volume_set, now_ms, seed):
+            yield volume_set, request
+
+
+def spare_moving_tasks(draft: WorkDraft) -> None:
+    """Withdraw the drain's stops of tasks whose volumes are moving or are waiting for their turn.
+
+    Once a set's move has failed, the deadline applies to its tasks again.
+    """
+    state = draft.state
+    if draft.job.volumes_id not in state.volumes:
+        return
+    drained = {task_id for task_id, reason in draft.stops if reason in _DRAIN_REASONS}
+    spared: set[TaskId] = set()
+    for node_id in {state.tasks[task_id].node_id for task_id in drained}:
+        for volume_set in sets_on(state, node_id):
+            own = drained.intersection(task.id for task in tasks_of_set(state, volume_set))
+            if own and _will_move(state, volume_set, draft.now_ms):
+                spared |= own
+    if spared:
+        draft.stops = [stop for stop in draft.stops if stop[0] not in spared]
+        draft.wake(draft.now_ms + RECHECK_INTERVAL_MS)
+
+
+def _will_move(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> bool:
+    if any(operation.is_active for operation in _moves_of(state, volume_set)):
+        return True
+    if _failures(state, volume_set, now_ms) or running_batch_task(state, volume_set):
+        return False
+    return _move_of(state, volume_set, now_ms, seed="") is not None
+
+
+def _move_of(
+    state: ClusterState, volume_set: VolumeSet, now_ms: int, seed: str
+) -> StartVolumeOperation | None:
+    """Return the move that takes the set to the best other node, or None if the set must stay."""
+    jobs = [job for job in jobs_of_set(state, volume_set) if not job.deleted]
+    options = [job.spec.volumes.get(n, VolumeOptions()) for job in jobs for n in volume_set.names]
+    if not jobs or not all(option.move for option in options):
+        return None
+    failed_on = [failed.request.target for failed in _failures(state, volume_set, now_ms)]
+    target = best_target(state, volume_set, now_ms, avoid=failed_on)
+    if target is None:
+        return None
+    request = StartVolumeOperation(
+        id=hashlib.blake2b(seed.encode(), digest_size=6).hexdigest(),
+        kind=OperationKind.MOVE,
+        names=volume_set.names,
+        source=volume_set.node_id,
+        target=target.id,
+        for_drain=True,
+    )
+    if isinstance(usable(state, request), str):
+        return None
+    idle = msgspec.structs.replace(state.storage, operations=())
+    return None if refusal(msgspec.structs.replace(state, storage=idle), request) else request
+
+
+def _moves_of(state: ClusterState, volume_set: VolumeSet) -> list[VolumeOperation]:
+    return [
+        operation
+        for operation in state.storage.operations
+        if operation.request.kind is OperationKind.MOVE
+        and operation.request.source == volume_set.node_id
+        and not set(operation.request.names).isdisjoint(volume_set.names)
+    ]
+
+
+def _failures(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> list[VolumeOperation]:
+    """Return the drain's recent failed attempts to move the set, oldest first."""
+    return [
+        operation
+        for operation in _moves_of(state, volume_set)
+        if operation.request.for_drain
+        and operation.step is OperationStep.FAILED
+        and operation.step_at_ms + FAILURE_MEMORY_MS > now_ms
+    ]
+
+
+def _retry_at_ms(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> int:
+    failures = _failures(state, volume_set, now_ms)
+    if not failures:
+        return 0
+    return failures[-1].step_at_ms + doubling_ms(len(failures), RETRY_MS, RETRY_MAX_MS)

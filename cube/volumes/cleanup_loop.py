@@ -1,0 +1,95 @@
+"""Delete the copies that failed operations and finished moves have left on this node."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from cube.asyncutil.timeouts import within
+from cube.cluster.proposer import Propose
+from cube.cluster.state_feed import States
+from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
+from cube.model.ids import NodeId
+from cube.model.storage.operations import ForgetVolumeCopy, Storage
+from cube.ports.clock import Clock
+from cube.ports.volumes import VolumeDisk
+from cube.volumes.core.leftovers import Leftover, leftovers
+
+CHECK_INTERVAL_S = 60.0  # also the pause before a failed deletion is tried again
+RUNNER_POLL_INTERVAL_S = 0.5  # how often to check whether a cancelled runner has finished
+
+_log = logging.getLogger(__name__)
+
+
+class CleanupLoop:
+    """The loop that deletes the copies that cube.volumes.core.leftovers finds.
+
+    `clock` gives cluster time. `is_running` is OperationLoop.is_running.
+    """
+
+    def __init__(
+        self,
+        *,
+        node_id: NodeId,
+        states: States,
+        caught_up: asyncio.Event,
+        clock: Clock,
+        propose: Propose,
+        disk: Callable[[], VolumeDisk],
+        is_running: Callable[[str], bool],
+    ) -> None:
+        self._node_id = node_id
+        self._states = states
+        self._caught_up = caught_up
+        self._clock = clock
+        self._propose = propose
+        self._disk = disk
+        self._is_running = is_running
+        self._deleted: set[Leftover] = set()
+        self._failing: set[Leftover] = set()  # each failure is logged only once
+
+    async def run(self) -> None:
+        await self._caught_up.wait()
+        while True:
+            storage = self._states.state.storage
+            is_waiting = await self._clean()
+            pause_s = RUNNER_POLL_INTERVAL_S if is_waiting else CHECK_INTERVAL_S
+            await within(pause_s, self._storage_changed(storage))
+
+    async def _storage_changed(self, storage: Storage) -> None:
+        state = self._states.state
+        while state.storage is storage:
+            state = await self._states.changed(state.index)
+
+    def _leftovers(self) -> list[Leftover]:
+        return leftovers(self._states.state, self._node_id, self._clock.now_ms())
+
+    async def _clean(self) -> bool:
+        """Delete the leftovers. Return True if a runner still uses one of them."""
+        found = self._leftovers()
+        self._deleted.intersection_update(found)
+        self._failing.intersection_update(found)
+        is_waiting = False
+        for leftover in found:
+            if self._is_running(leftover.operation_id):
+                is_waiting = True
+            # The state may have changed during the previous deletion.
+            elif leftover not in self._deleted and leftover in self._leftovers():
+                await self._delete(leftover)
+        return is_waiting
+
+    async def _delete(self, leftover: Leftover) -> None:
+        name = leftover.engine_name
+        try:
+            await self._disk().remove(name)
+            if not leftover.operation_id:
+                forget = ForgetVolumeCopy(self._node_id, name)
+                await self._propose(forget, actor=f"node:{self._node_id}")
+        except (VolumeFailed, Unavailable, OutcomeUnknown) as error:
+            if leftover not in self._failing:
+                _log.warning("volume_copy_kept name=%s cause=%s", name, error)
+            self._failing.add(leftover)
+        else:
+            _log.info("volume_copy_deleted name=%s", name)
+            self._deleted.add(leftover)

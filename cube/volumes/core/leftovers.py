@@ -1,0 +1,60 @@
+"""Find the copies that a node may delete. Each needs a record in the state that proves it."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cube.model.cluster import ClusterState
+from cube.model.ids import NodeId
+from cube.model.lifecycle import NodeStatus
+from cube.model.storage.operations import (
+    MOVED_COPY_KEEP_MS,
+    OperationKind,
+    OperationStep,
+    SetAsideCopy,
+    engine_name,
+    written_names,
+)
+from cube.model.volume_claims import records_named
+
+
+class Leftover(msgspec.Struct, frozen=True):
+    """A copy to delete. `operation_id` names its failed operation, and is empty if it was moved."""
+
+    engine_name: str
+    operation_id: str = ""
+
+
+def leftovers(state: ClusterState, node_id: NodeId, now_ms: int) -> list[Leftover]:
+    """Return the unfinished copies of failed operations, and the expired copies of moves."""
+    found = [
+        Leftover(engine_name(name, operation.id), operation.id)
+        for operation in state.storage.operations
+        if operation.step is OperationStep.FAILED and operation.request.target == node_id
+        for name in written_names(operation.request)
+        if state.storage.data_of(node_id, name).copy_id != operation.id
+    ]
+    found += [
+        Leftover(copy.engine_name)
+        for copy in state.storage.set_aside
+        if copy.node_id == node_id
+        and copy.replaced_by is OperationKind.MOVE
+        and copy.at_ms + MOVED_COPY_KEEP_MS <= now_ms
+        and not _is_needed(state, copy)
+    ]
+    return found
+
+
+def _is_needed(state: ClusterState, copy: SetAsideCopy) -> bool:
+    """Return True if the copy is in use again, or may be all that remains of the volume."""
+    if state.storage.data_of(copy.node_id, copy.name).copy_id == copy.copy_id:
+        return True
+    own = state.nodes.get(copy.node_id)
+    for record in records_named(state, copy.name):
+        node = state.nodes.get(record.node_id)
+        if own is None or node is None or node.status is not NodeStatus.READY:
+            return True
+        may_share_engine = node.facts.advertise == own.facts.advertise
+        if may_share_engine and state.storage.data_of(node.id, copy.name).copy_id == copy.copy_id:
+            return True
+    return False

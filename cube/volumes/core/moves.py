@@ -1,0 +1,52 @@
+"""Decide how much room a move needs, when it has copied enough, and when it has stalled."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cube.model.cluster import ClusterState
+from cube.model.security.apps import NameKind, owner_of
+from cube.model.storage.operations import StartVolumeOperation
+from cube.model.volume_sets import set_of, tasks_of_set
+
+# The target must have this much space to spare, because volumes grow during a move.
+SPARE_PERCENT = 10
+SPARE_BYTES_MIN = 64 << 20
+LIVE_PASSES_MAX = 5
+SMALL_PASS_BYTES = 4 << 20  # starting another pass takes longer than copying this much
+SHRINK_PERCENT = 75  # a pass got shorter if it is at most this share of the previous one
+# How long a source keeps its tasks stopped while no transfer is open. This includes the time in
+# which the target flushes its disk and proposes the last step.
+HOLD_IDLE_MS = 120_000
+
+
+def space_needed_bytes(size_bytes: int) -> int:
+    """Return the free space that a node needs to receive volumes of this size."""
+    return size_bytes + max(size_bytes * SPARE_PERCENT // 100, SPARE_BYTES_MIN)
+
+
+def needs_another_pass(changed_bytes: Sequence[int]) -> bool:
+    """Return True if another live pass is likely to shorten the tasks' interruption.
+
+    `changed_bytes` holds the size of the changed files in each pass so far.
+    """
+    if not changed_bytes:
+        return True
+    *earlier, last = changed_bytes
+    if last <= SMALL_PASS_BYTES or len(changed_bytes) >= LIVE_PASSES_MAX:
+        return False
+    return not earlier or last * 100 <= earlier[-1] * SHRINK_PERCENT
+
+
+def hold_idle_max_ms(state: ClusterState, request: StartVolumeOperation) -> int:
+    """Return how long a move may be HOLDING without a transfer, allowing for its tasks to stop."""
+    volume_set = set_of(state, request.source, request.names[0])
+    tasks = [] if volume_set is None else tasks_of_set(state, volume_set)
+    groups = filter(None, map(state.group_of, tasks))
+    stop_ms = max((group.shutdown_delay_ms + group.stop_timeout_ms for group in groups), default=0)
+    return HOLD_IDLE_MS + stop_ms
+
+
+def app_of_volume(state: ClusterState, name: str) -> str:
+    """Return the application whose label the volume's copies need, or "" if it has no owner."""
+    return owner_of(state.apps, NameKind.VOLUME.of(name))

@@ -1,0 +1,141 @@
+"""Run a move on its target, and watch it on its source. See DESIGN.md for the steps."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from cube.cluster.state_feed import States
+from cube.model.cluster import ClusterState
+from cube.model.errors import DriverFailed, VolumeFailed
+from cube.model.ids import NodeId
+from cube.model.storage.operations import (
+    FailureCode,
+    OperationStep,
+    StartVolumeOperation,
+    VolumeFailure,
+    engine_name,
+)
+from cube.model.task import Task
+from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
+from cube.ports.clock import Clock
+from cube.ports.volumes import VolumeDisk, VolumeTransfer
+from cube.scheduler.move_targets import move_obstacles, running_batch_task
+from cube.volumes.core import moves
+from cube.volumes.operation_loop import RunningOperation, StepProposer
+
+PULL_TIMEOUT_S = 1_800.0  # for the images of all tasks together
+HOLD_CHECK_INTERVAL_S = 1.0
+
+# A function that makes a task's image available on this node. It raises DriverFailed.
+PullImage = Callable[[ClusterState, Task], Awaitable[None]]
+
+
+class MoveRunner:
+    """The runner that copies a volume set to this node.
+
+    `disk` and `transfer` return the adapters, and may raise VolumeFailed.
+    """
+
+    def __init__(
+        self,
+        *,
+        disk: Callable[[], VolumeDisk],
+        transfer: Callable[[StartVolumeOperation], VolumeTransfer],
+        pull_image: PullImage,
+    ) -> None:
+        self._disk = disk
+        self._transfer = transfer
+        self._pull_image = pull_image
+
+    async def __call__(self, operation: RunningOperation) -> None:
+        request = operation.request
+        volume_set = _checked_set(operation.state, request)
+        disk, transfer = self._disk(), self._transfer(request)
+        await _check_space(disk, transfer)
+        await self._pull_images(operation.state, volume_set)
+        for name in request.names:
+            app = moves.app_of_volume(operation.state, name)
+            await disk.create(engine_name(name, request.id), app)
+        changed_bytes: list[int] = []
+        while moves.needs_another_pass(changed_bytes):
+            changed_bytes.append(await transfer.copy_live(operation.report))
+        _checked_set(operation.state, request)  # copying may have taken hours
+        await operation.hold()
+        await transfer.copy_final(operation.report)
+
+    async def _pull_images(self, state: ClusterState, volume_set: VolumeSet) -> None:
+        try:
+            async with asyncio.timeout(PULL_TIMEOUT_S):
+                for task in tasks_of_set(state, volume_set):
+                    if task.live:
+                        await self._pull_image(state, task)
+        except DriverFailed as error:
+            raise VolumeFailed(FailureCode.IMAGE, error.message) from error
+        except TimeoutError:
+            raise VolumeFailed(FailureCode.IMAGE, "the pull took too long") from None
+
+
+def _checked_set(state: ClusterState, request: StartVolumeOperation) -> VolumeSet:
+    """Return the set to move. Raise VolumeFailed if its tasks cannot move to the target now."""
+    volume_set = set_of(state, request.source, request.names[0])
+    target = state.nodes.get(request.target)
+    if volume_set is None or target is None:
+        raise VolumeFailed(FailureCode.JOB_CHANGED)
+    if task := running_batch_task(state, volume_set):
+        raise VolumeFailed(FailureCode.BATCH_RUNNING, task.name)
+    if reasons := move_obstacles(state, volume_set, target, state.now_ms):
+        raise VolumeFailed(FailureCode.TARGET_UNFIT, str(reasons[0].code))
+    return volume_set
+
+
+async def _check_space(disk: VolumeDisk, transfer: VolumeTransfer) -> None:
+    usages = await transfer.measure()
+    needed_bytes = moves.space_needed_bytes(sum(usage.size_bytes for usage in usages.values()))
+    free_bytes = await disk.free_bytes()
+    if free_bytes < needed_bytes:
+        raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
+
+
+class HoldWatchdog:
+    """The loop that fails a move whose target keeps this node's tasks stopped without copying.
+
+    `is_serving` returns True while this node has a transfer open for the operation with that id. An
+    open transfer has its own limit on stalls.
+    """
+
+    def __init__(
+        self,
+        *,
+        node_id: NodeId,
+        states: States,
+        clock: Clock,
+        steps: StepProposer,
+        is_serving: Callable[[str], bool],
+    ) -> None:
+        self._node_id = node_id
+        self._states = states
+        self._clock = clock
+        self._steps = steps
+        self._is_serving = is_serving
+
+    async def run(self) -> None:
+        idle_since_ms: dict[str, int] = {}
+        while True:
+            state, now_ms = self._states.state, self._clock.monotonic_ms()
+            holding = [
+                operation.request
+                for operation in state.storage.operations
+                if operation.step is OperationStep.HOLDING
+                and operation.request.source == self._node_id
+            ]
+            idle = [request for request in holding if not self._is_serving(request.id)]
+            idle_since_ms = {request.id: idle_since_ms.get(request.id, now_ms) for request in idle}
+            for request in idle:
+                if now_ms - idle_since_ms[request.id] >= moves.hold_idle_max_ms(state, request):
+                    target = state.name_of_node(request.target)
+                    await self._steps.fail(request.id, VolumeFailure(FailureCode.STALLED, target))
+            if holding:
+                await asyncio.sleep(HOLD_CHECK_INTERVAL_S)
+            else:
+                await self._states.changed(state.index)
