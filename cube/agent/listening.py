@@ -10,12 +10,14 @@ import logging
 import socket
 import ssl
 from asyncio import sslproto
+from collections.abc import Awaitable, Callable, Mapping
 
 from aiohttp import web
 
 from cube.agent.runtime.gc_tuning import give_back_memory
 from cube.api.limits.connection_guard import HEADER_TIMEOUT_S, ConnectionGuard
 from cube.api.limits.connection_limits import ConnectionLimits, bounds_of
+from cube.asyncutil.socket_ready import until_ready
 from cube.config.settings import BindSection
 from cube.host import descriptors
 from cube.host.accepting import Acceptor
@@ -38,6 +40,10 @@ BURST_CONNECTIONS = 64
 # lets the rest of a burst of connections close before memory is released
 MEMORY_RELEASE_DELAY_S = 2.0
 
+# Takes over a socket, and returns once it has authenticated the peer or closed the socket. Until
+# then the connection counts as unauthenticated, and may be cancelled. Raises only OSError.
+Admit = Callable[[socket.socket], Awaitable[None]]
+
 _log = logging.getLogger(__name__)
 
 
@@ -51,11 +57,12 @@ class ApiServer:
         tls: ssl.SSLContext | None,
         *,
         takes_any_port: bool = False,
+        other_protocols: Mapping[bytes, Admit] | None = None,
     ) -> None:
         """Configure the server, which uses plain HTTP if `tls` is None.
 
         With `takes_any_port`, the server falls back to a free port if the configured port is in
-        use.
+        use. `other_protocols` share the port, and are recognised by a connection's first byte.
         """
         self._runner = web.AppRunner(
             app, access_log=None, handle_signals=False, shutdown_timeout=SHUTDOWN_TIMEOUT_S
@@ -63,6 +70,7 @@ class ApiServer:
         self._bind = bind
         self._tls = tls
         self._takes_any_port = takes_any_port
+        self._other_protocols = other_protocols or {}
         self._acceptors: list[Acceptor] = []
         self._limits = ConnectionLimits(bounds_of(descriptors.limit()))
         self._numbers = itertools.count()
@@ -135,6 +143,8 @@ class ApiServer:
         """
         tls = self._tls
         try:
+            if self._other_protocols and await self._hand_over(guard, connection):
+                return
             await asyncio.get_running_loop().connect_accepted_socket(
                 lambda: guard,
                 connection,
@@ -146,6 +156,25 @@ class ApiServer:
         except OSError as error:
             _log.debug("handshake_failed error=%s", error)
             guard.stop()
+
+    async def _hand_over(self, guard: ConnectionGuard, connection: socket.socket) -> bool:
+        """Pass the connection to the protocol that its first byte names. Return False if it is HTTP."""
+        try:
+            await until_ready(connection)
+            admit = self._other_protocols.get(connection.recv(1, socket.MSG_PEEK))
+        except OSError:
+            connection.close()
+            raise
+        if admit is None:
+            return False
+        task = asyncio.current_task()
+        assert task is not None
+        guard.divert(task.cancel)
+        try:
+            await admit(connection)
+        finally:
+            guard.stop()
+        return True
 
     def _forget(self, number: int) -> None:
         self._limits.closed(number)

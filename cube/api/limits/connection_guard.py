@@ -48,6 +48,7 @@ class ConnectionGuard(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._is_idle = False  # True between a response and the first byte of the next request
         self._deadline: asyncio.TimerHandle | None = None
+        self._interrupt: Callable[[], object] | None = None
         self._start_deadline()
 
     @property
@@ -55,8 +56,15 @@ class ConnectionGuard(asyncio.Protocol):
         """Return True while the TLS handshake is still in progress."""
         return self._transport is None
 
+    def divert(self, interrupt: Callable[[], object]) -> None:
+        """Make end() call `interrupt`, because another protocol now owns the socket."""
+        self._interrupt = interrupt
+
     def end(self) -> None:
         """Close the connection immediately, whatever state it is in."""
+        if self._interrupt is not None:
+            self._interrupt()
+            return
         if self._transport is not None:
             self._transport.abort()
             return

@@ -1,0 +1,16 @@
+"""Wait for a socket that has no asyncio transport."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+
+
+async def until_ready(connection: socket.socket, *, to_write: bool = False) -> None:
+    """Wait until the socket can be read, or written, without blocking."""
+    loop, ready, number = asyncio.get_running_loop(), asyncio.Event(), connection.fileno()
+    (loop.add_writer if to_write else loop.add_reader)(number, ready.set)
+    try:
+        await ready.wait()
+    finally:
+        (loop.remove_writer if to_write else loop.remove_reader)(number)
