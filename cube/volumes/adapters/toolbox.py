@@ -230,7 +230,8 @@ class AttachedTool:
     The socket is non-blocking. Close it after passing it to a child process.
     """
 
-    def __init__(self, streams: socket.socket, waiting: Connection) -> None:
+    def __init__(self, container: str, streams: socket.socket, waiting: Connection) -> None:
+        self.container = container
         self.socket = streams
         self._waiting = waiting
 
@@ -321,8 +322,25 @@ class Toolbox:
             name = await self._create(stack, tool, tool.argv)
             with _engine_failures():
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
-                    streams = await _attach_socket(stack, self.engine, name)
-            yield AttachedTool(streams, await self._start(stack, name))
+                    path = f"containers/{name}/attach?{urllib.parse.urlencode(ATTACH_QUERY)}"
+                    streams = await _attach_socket(stack, self.engine, path)
+            yield AttachedTool(name, streams, await self._start(stack, name))
+
+    @contextlib.asynccontextmanager
+    async def execute(self, tool: AttachedTool, *argv: str) -> AsyncIterator[socket.socket]:
+        """Start another command in a tool's container, and yield a socket like the tool's own.
+
+        This is much faster than a new container. The command is killed only with the tool.
+        """
+        created = await self.call(
+            lambda client: client.exec_create(tool.container, list(argv), stdin=True)
+        )
+        async with contextlib.AsyncExitStack() as stack:
+            with _engine_failures():
+                async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                    path = f"exec/{created['Id']}/start"
+                    streams = await _attach_socket(stack, self.engine, path, "{}")
+            yield streams
 
     async def _create(
         self, stack: contextlib.AsyncExitStack, tool: Tool, argv: tuple[str, ...]
@@ -456,9 +474,9 @@ def _remove(name: str, client: Client) -> None:
 
 
 async def _attach_socket(
-    stack: contextlib.AsyncExitStack, engine: Engine, name: str
+    stack: contextlib.AsyncExitStack, engine: Engine, path: str, body: str = ""
 ) -> socket.socket:
-    """Attach to a container that has not started, and return a socket that `stack` closes."""
+    """Request a command's streams from the engine, and return a socket that `stack` closes."""
     loop, client = asyncio.get_running_loop(), await engine.connected_client()
     url = docker.utils.parse_host(engine.where.get("base_url"), tls=bool(engine.where.get("tls")))
     parts = urllib.parse.urlsplit(url)
@@ -473,16 +491,13 @@ async def _attach_socket(
     streams = stack.enter_context(socket.socket(family, socket.SOCK_STREAM))
     streams.setblocking(False)
     await loop.sock_connect(streams, address)
-    target = (
-        f"/v{client.api_version}/containers/{name}/attach?{urllib.parse.urlencode(ATTACH_QUERY)}"
-    )
-    headers = "".join(f"{key}: {value}\r\n" for key, value in UPGRADE.items())
-    await loop.sock_sendall(
-        streams, f"POST {target} HTTP/1.1\r\nHost: docker\r\n{headers}\r\n".encode()
-    )
+    fields = {**UPGRADE, "Content-Type": "application/json", "Content-Length": len(body)}
+    headers = "".join(f"{key}: {value}\r\n" for key, value in fields.items())
+    request = f"POST /v{client.api_version}/{path} HTTP/1.1\r\nHost: docker\r\n{headers}\r\n{body}"
+    await loop.sock_sendall(streams, request.encode())
     head = b""
-    while b"\r\n\r\n" not in head:  # no output can follow, because the container has not started
-        data = await loop.sock_recv(streams, HEAD_BYTES_MAX)
+    while not head.endswith(b"\r\n\r\n"):
+        data = await loop.sock_recv(streams, 1)  # leave the output that follows in the socket
         if not data or len(head := head + data) > HEAD_BYTES_MAX:
             raise ValueError("invalid response to an attach request")
     if not head.startswith(b"HTTP/1.1 %d" % SWITCHING_PROTOCOLS):
