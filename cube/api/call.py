@@ -53,6 +53,8 @@ INLINE_SLOTS_MAX = 4_000
 SENT_BLOBS_MAX = 10_000
 # maximum number of cached diff ids; the cache avoids unpacking a base layer on every push
 DIFF_IDS_MAX = 10_000
+# number of requests that may measure volumes, and that may read the backups, at the same time
+VOLUME_TOOLS_MAX = 2
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
 View = TypeVar("View")
@@ -202,6 +204,8 @@ class Api:
         self.access = access = access or Access()
         self.blobs = blobs  # None if this node stores no images
         self.volumes = volumes  # None if this node has no container engine
+        self.volume_measurements = asyncio.Semaphore(VOLUME_TOOLS_MAX)
+        self.repository_reads = asyncio.Semaphore(VOLUME_TOOLS_MAX)
         self.uploads: set[str] = set()  # blob uploads that are receiving data right now
         # (application, digest) pairs of recent uploads, which may not belong to an image yet
         self.sent_blobs: deque[tuple[str, str]] = deque(maxlen=SENT_BLOBS_MAX)

@@ -30,6 +30,7 @@ from cube.api.handlers import (
 )
 from cube.api.handlers.cluster import cluster, join_tokens, keys, raft_snapshot, settings
 from cube.api.handlers.jobs import deployments, jobs, plans, rebalance, runs, tags
+from cube.api.handlers.storage import operations, space
 from cube.api.handlers.tasks import exec_sessions, stats, tasks
 from cube.api.limits.shares import Lane
 from cube.api.logs import job_logs, task_logs
@@ -203,6 +204,35 @@ _NODES = (
     ),
 )  # fmt: skip
 
+_VOLUME_DATA = (
+    _route("GET", "/v1/nodes/{node}/volume-space", _VIEWER, _READ, space.show_space, "volumes"),
+    _route("GET", "/v1/volumes/set-aside", _VIEWER, _PAGE, operations.list_set_aside),
+    _route("GET", "/v1/volumes/{volume}/history", _VIEWER, _READ, operations.show_history),
+    _route("GET", "/v1/volumes/{volume}/move", _VIEWER, _READ, operations.plan_move, "node"),
+    _route(
+        "POST", "/v1/volumes/{volume}/move", _OPERATOR, _WRITE, operations.move_volume,
+        body=operations.MoveBody, statuses=(202,),
+    ),
+    _route(  # A pipeline may back up a database before it migrates it.
+        "POST", "/v1/volumes/{volume}/backup", _DEPLOYER, _WRITE, operations.back_up_volume,
+        statuses=(202,),
+    ),
+    _route(
+        "GET", "/v1/volumes/{volume}/restore", _VIEWER, _READ, operations.plan_restore, "snapshot",
+        "at", "node", "as_name",
+    ),
+    _route(
+        "POST", "/v1/volumes/{volume}/restore", _OPERATOR, _WRITE, operations.restore_volume,
+        body=operations.RestoreBody, statuses=(202,),
+    ),
+    _route("GET", "/v1/volume-operations", _VIEWER, _PAGE, operations.list_operations),
+    _route("GET", "/v1/volume-operations/{operation}", _VIEWER, _READ, operations.show_operation),
+    _route(
+        "POST", "/v1/volume-operations/{operation}/cancel", _OPERATOR, _WRITE,
+        operations.cancel_operation,
+    ),
+)  # fmt: skip
+
 _TRUST = (
     _route("GET", "/v1/apps", _VIEWER, _PAGE, apps.list_apps),
     _route("POST", "/v1/apps/{name}", _OPERATOR, _WRITE, apps.change_app, body=apps.AppBody),
@@ -325,6 +355,7 @@ ROUTES: tuple[Route, ...] = (
     *_DEPLOYMENTS,
     *_TASKS,
     *_NODES,
+    *_VOLUME_DATA,
     *_TRUST,
     *_STORED,
     *_IMAGES,

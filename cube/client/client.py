@@ -14,11 +14,12 @@ from urllib.parse import quote
 
 import msgspec
 
-from cube.client.base import JSON, TOML, BaseClient, given
+from cube.client.base import JSON, TOML, given
 from cube.client.errors import ApiProblem
 from cube.client.logs import read_log_lines
 from cube.client.streams import StreamedEvent, read_events, read_output
 from cube.client.transport import Request, random_key
+from cube.client.volumes import VolumeClient
 from cube.model.views.access import (
     JoinTokenMade,
     JoinTokenView,
@@ -56,7 +57,7 @@ if TYPE_CHECKING:
     from cube.model.sessions import ExecOrder
 
 
-class Client(BaseClient):
+class Client(VolumeClient):
     # Cluster operations
 
     def status(self) -> StatusView:

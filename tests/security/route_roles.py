@@ -61,6 +61,13 @@ POST /v1/sign-in/codes
 GET /v1/nodes/{node}/volumes
 GET /v1/nodes/{node}/gc
 GET /v1/volumes
+GET /v1/nodes/{node}/volume-space
+GET /v1/volumes/set-aside
+GET /v1/volumes/{volume}/history
+GET /v1/volumes/{volume}/move
+GET /v1/volumes/{volume}/restore
+GET /v1/volume-operations
+GET /v1/volume-operations/{operation}
 GET /v1/images
 GET /v1/images/{image:.+}
 GET /v1/secrets
@@ -87,6 +94,7 @@ POST /v1/jobs/{job}/scale
 POST /v1/jobs/{job}/restart
 POST /v1/jobs/{job}/rollback
 POST /v1/jobs/{job}/stop
+POST /v1/volumes/{volume}/backup
 POST /v1/jobs/{job}/start
 POST /v1/jobs/{job}/run
 POST /v1/deployments/{deployment}/promote
@@ -122,6 +130,9 @@ PUT /v1/nodes/{node}/eligibility
 PUT /v1/nodes/{node}/labels
 DELETE /v1/nodes/{node}/volumes/{name}
 POST /v1/volumes/recover
+POST /v1/volumes/{volume}/move
+POST /v1/volumes/{volume}/restore
+POST /v1/volume-operations/{operation}/cancel
 POST /v1/nodes/{node}/gc
 POST /v1/apps/{name}
 GET /v1/tokens

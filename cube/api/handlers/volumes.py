@@ -17,6 +17,7 @@ from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid
 from cube.api.lookup import find_node, shown
 from cube.api.render import rfc3339
+from cube.api.render_volumes import backup_failure_view, last_backup_view
 from cube.api.security.audit import PASSED_ON
 from cube.model.cluster import ClusterState, Node
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
@@ -31,6 +32,8 @@ from cube.model.views.volumes import (
     VolumeView,
 )
 from cube.model.volume_claims import all_volumes, claims_of, records_named
+from cube.model.volume_options import options_of_set
+from cube.model.volume_sets import sets_on
 
 NAME_CHARS_MAX = 255
 
@@ -40,14 +43,28 @@ async def list_volumes(call: Call) -> Reply[Page[VolumeView]]:
     state = call.state
     volumes = all_volumes(state, retired=query.flag(call.query, "retired"))
     page, following = query.sorted_page(volumes, _key, call.query)
-    return call.json(Page(tuple(_view(state, volume) for volume in page), following, state.index))
+    intervals = _backup_intervals(state, {volume.node_id for volume in page})
+    views = tuple(_view(state, one, intervals.get((one.node_id, one.name), 0.0)) for one in page)
+    return call.json(Page(views, following, state.index))
+
+
+def _backup_intervals(state: ClusterState, nodes: set[NodeId]) -> dict[tuple[NodeId, str], float]:
+    """Return the seconds between automatic backups of each named volume on these nodes."""
+    intervals: dict[tuple[NodeId, str], float] = {}
+    for node_id in nodes if state.settings.volumes.repository else ():
+        for found in sets_on(state, node_id):
+            interval_s = options_of_set(state, found).backup_ms / 1000
+            intervals |= {(node_id, name): interval_s for name in found.named_volumes}
+    return intervals
 
 
 def _key(volume: Volume) -> str:
     return f"{volume.name}/{volume.job}/{volume.group}/{volume.slot:06d}/{volume.job_id}"
 
 
-def _view(state: ClusterState, volume: Volume) -> VolumeView:
+def _view(state: ClusterState, volume: Volume, backup_interval: float) -> VolumeView:
+    data = state.storage.data_of(volume.node_id, volume.name)
+    using = (one.id for one in state.storage.active() if one.uses(volume.node_id, volume.name))
     node = state.nodes.get(volume.node_id)
     job = state.job_named(volume.job)
     tasks = [] if job is None else state.tasks_under(job)
@@ -66,6 +83,11 @@ def _view(state: ClusterState, volume: Volume) -> VolumeView:
         ),
         created_at=rfc3339(volume.created_at_ms),
         lost=bool(volume.lost_with),
+        backup=last_backup_view(data),
+        backup_failure=backup_failure_view(data, state.name_of_node(volume.node_id)),
+        backup_interval=backup_interval,
+        operation=next(using, None),
+        engine_name=data.engine_name,
     )
 
 

@@ -45,6 +45,8 @@ PATHS: Mapping[str, tuple[str, Schema]] = {
     "secrets.name": ("Name of a secret.", _example("db-password")),
     "tokens.name": ("Id of an API token.", _example("f9c96930")),
     "volumes.name": ("Name of a volume.", _example("data")),
+    "volume": ("Name of a volume; `NAME@NODE` if several nodes have one.", _example("shop_db")),
+    "operation": ("Id of a move, backup or restore.", _example("3fa9c1d27b")),
     "node": ("Name or id of a node, or the first characters of its id.", _example("n1")),
     "service": ("Name of a service: `JOB.GROUP.PORT`.", _example("shop.web.http")),
     "task": (
@@ -98,6 +100,12 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     "job": ("Only of this job.", _TEXT),
     "latest": ("1: only the newest of each job.", _FLAG),
     "node": ("Only tasks on this node.", _TEXT),
+    "move.node": ("The node to move the volume to. Required.", _example("n2")),
+    "restore.node": ("The node to restore the volume on.", _TEXT),
+    "as_name": ("Restore into a new volume with this name.", _TEXT),
+    "at": ("Use the newest backup that is not after this time (RFC 3339).", _TEXT),
+    "snapshot": ("Use the backup whose id begins with this text.", _TEXT),
+    "volumes": ("Measure only the volumes with these names in the engine: `NAME,NAME`.", _TEXT),
     "origin": (
         "Where the job comes from: `command`, `api` or `files PROJECT`.",
         {"type": "string", "default": "api", "examples": ["files shop"]},

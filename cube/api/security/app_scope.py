@@ -17,6 +17,7 @@ from cube.model import events as e
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId, TaskId
 from cube.model.security.apps import App, NameKind
+from cube.model.storage.operations import Storage, data_key
 from cube.model.task_ids import TaskIdSet
 
 K = TypeVar("K")
@@ -78,6 +79,8 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
     for task in tasks.values():
         by_node.setdefault(task.node_id, []).append(task.id)
     tokens = {id_: token for id_, token in state.trust.tokens.items() if token.app == app}
+    volumes = _where_nested(state.volumes, lambda _, volume: NameKind.JOB.of(volume.job) in owned)
+    keys = {data_key(one.node_id, one.name) for of_job in volumes.values() for one in of_job.values()}
     return ClusterState(
         cluster_id=state.cluster_id,
         cluster_name=state.cluster_name,
@@ -104,9 +107,8 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
         preempted=_where(state.preempted, lambda id_, _: id_ in tasks),
         ports=_where_nested(state.ports, lambda _, id_: id_ in tasks),
         ending=_where_nested(state.ending, lambda id_, _: id_ in tasks),
-        volumes=_where_nested(
-            state.volumes, lambda _, volume: NameKind.JOB.of(volume.job) in owned
-        ),
+        volumes=volumes,
+        storage=Storage(data={key: one for key, one in state.storage.data.items() if key in keys}),
         stored=_where(state.stored, lambda _, value: f"{value.kind.value}={value.name}" in usable),
         repositories=_where(state.repositories, lambda name, _: NameKind.IMAGE.of(name) in usable),
         certificates=_where(state.certificates, lambda host, _: NameKind.SITE.of(host) in usable),

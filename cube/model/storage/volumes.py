@@ -103,6 +103,11 @@ def written_by(group: GroupSpec) -> tuple[str, ...]:
 _COMMON_HOST_PATHS = re.compile(r"/|/(dev|proc|sys)(/.*)?|/.*\.sock")
 
 
+def is_common_host_path(path: str) -> bool:
+    """Return True for a socket, a device or the host's root, none of which holds a task's data."""
+    return _COMMON_HOST_PATHS.fullmatch(plain_path(path)) is not None
+
+
 def plain_path(path: str) -> str:
     """Normalise an absolute path, so that `//srv/./data/` becomes `/srv/data`.
 

@@ -18,11 +18,13 @@ class BackupView(msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot in the repository, which holds the data of the instant `at`.
 
     `size_bytes` covers all volumes that were backed up together, and is 0 if it is unknown.
+    `foreign` is true for the backup of another volume with the same name.
     """
 
     snapshot: str
     at: str | None
     size_bytes: int = 0
+    foreign: bool = False
 
 
 class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
@@ -34,7 +36,8 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     `backup` is the last successful backup, and `backup_failure` is set if the last attempt failed.
     `backup_interval` is 0 if the volume is not backed up automatically, as is always the case for a
     host directory, whose name begins with a slash. `operation` is the id of the move, backup or
-    restore that is using the volume.
+    restore that is using the volume. `engine_name` is the name in the container engine, which
+    differs from `name` after a move or restore.
     """
 
     name: str
@@ -51,6 +54,7 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     backup_failure: FailureView | None = None
     backup_interval: float = 0.0
     operation: str | None = None
+    engine_name: str = ""
 
 
 class NodeVolumeView(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,7 +99,7 @@ class VolumeSpace(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     node: str
-    free_bytes: int
+    free_bytes: int | None
     sizes: dict[str, int]
     files: dict[str, int]
     unmeasured: tuple[str, ...] = ()
@@ -117,7 +121,6 @@ class OperationView(msgspec.Struct, frozen=True, kw_only=True):
     step: str
     started_at: str | None
     step_at: str | None
-    jobs: tuple[str, ...] = ()
     snapshot: str = ""
     as_name: str = ""
     failure: FailureView | None = None
@@ -163,7 +166,7 @@ class MovePlan(msgspec.Struct, frozen=True, kw_only=True):
 
     `volumes` lists all volumes that move together, and `tasks` the tasks that restart. `free_bytes`
     is the free space on the target. `interruption_max` estimates by how much the copying delays the
-    restart if every file changes. `size_bytes` is null if the volumes were not measured in time.
+    restart if every file changes. A value that was not measured in time is null.
     """
 
     volumes: tuple[str, ...]
@@ -171,7 +174,7 @@ class MovePlan(msgspec.Struct, frozen=True, kw_only=True):
     target: str
     tasks: tuple[str, ...]
     size_bytes: int | None
-    free_bytes: int
+    free_bytes: int | None
     interruption_max: float | None
     warnings: tuple[str, ...] = ()
 

@@ -57,6 +57,7 @@ ASKS = {
     "secret rm": "unused",
     "token rm": IDS[TokenRole.VIEWER],
     "volume recover": "lost --empty",
+    "volume restore": "posts",
     "volume rm": "unclaimed",
 }
 # Commands that need no confirmation, grouped by the reason why they are safe.
@@ -67,17 +68,17 @@ DOES_NOT_ASK = {
         image show, job convert, job init,
         job ls, job runs, job show, job validate, job versions, logs, node, node ls, node show, plan, ps,
         raft members, raft snapshot inspect, secret ls, secret show, service ls, service resolve, status,
-        task show, token ls, top, ui, version, volume ls, why""",
+        task show, token ls, top, ui, version, volume history, volume ls, why""",
     "it only adds, and refuses to overwrite": """
         agent, agent install, cluster join-token, cluster new-secret, debug bundle, dev, job trigger,
-        token create""",
+        token create, volume backup""",
     "it refuses a directory that has data, or with --force moves the data aside": """
         cluster restore, raft snapshot restore""",
     "it makes a new version, and the previous one is kept": """
         config set, deployment fail, deployment promote, image push, restart, scale, secret set,
         update""",
     "its only purpose is to stop, move or signal tasks, and their job and volumes stay": """
-        rebalance, stop, task restart, task signal, task stop""",
+        rebalance, stop, task restart, task signal, task stop, volume cancel, volume move""",
     "another command undoes it": """
         app assign, app grant, app release, app revoke,
         cluster join-token rm, cluster settings, context use, deployment pause, deployment resume,
@@ -104,6 +105,7 @@ DESTRUCTIVE_ROUTES = {
     "POST /v1/jobs": "run",
     "POST /v1/jobs/{job}/rollback": "rollback",
     "POST /v1/volumes/recover": "volume recover",
+    "POST /v1/volumes/{volume}/restore": "volume restore",
     "PUT /v1/nodes/{node}/drain": "node drain",
 }
 # Routes used by the commands in DOES_NOT_ASK.
@@ -122,7 +124,8 @@ HARMLESS_ROUTES = """
     PUT /v1/configs/{name}, PUT /v1/nodes/{node}/eligibility, PUT /v1/nodes/{node}/labels,
     PUT /v1/secrets/{name}, PUT /v2/{name}/manifests/{reference}, POST /v2/{name}/blobs/uploads/,
     PATCH /v2/{name}/blobs/uploads/{upload}, PUT /v2/{name}/blobs/uploads/{upload},
-    DELETE /v2/{name}/blobs/uploads/{upload}"""
+    DELETE /v2/{name}/blobs/uploads/{upload}, POST /v1/volumes/{volume}/move,
+    POST /v1/volumes/{volume}/backup, POST /v1/volume-operations/{operation}/cancel"""
 
 
 def names_in(text: str) -> list[str]:

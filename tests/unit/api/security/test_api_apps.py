@@ -20,7 +20,10 @@ from tests.unit.api.security.test_token_revocation_ends_streams import TIMEOUT_S
 
 CLOSED_TO_APPS = """GET /metrics, GET /v1/rebalance, GET /v1/nodes/{node}/stats, POST /v1/nodes/{node}/plan,
     GET /v1/nodes/{node}/volumes, GET /v1/nodes/{node}/gc, POST /tasks, GET /tasks, DELETE /tasks/{task},
-    GET /nodes, GET /stats, DELETE /v2/{name}/blobs/{digest}"""
+    GET /nodes, GET /stats, DELETE /v2/{name}/blobs/{digest}, GET /v1/nodes/{node}/volume-space,
+    GET /v1/volumes/set-aside, GET /v1/volumes/{volume}/history, GET /v1/volumes/{volume}/move,
+    GET /v1/volumes/{volume}/restore, POST /v1/volumes/{volume}/backup, GET /v1/volume-operations,
+    GET /v1/volume-operations/{operation}"""
 
 
 def test_every_viewer_and_deployer_route_explicitly_allows_or_denies_app_tokens() -> None:

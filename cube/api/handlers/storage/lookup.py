@@ -1,0 +1,107 @@
+"""Resolve references to volumes and their backups."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+from cube.api.call import Call
+from cube.api.errors import Problem, did_you_mean
+from cube.api.lookup import CANDIDATES_MAX, shown
+from cube.api.render import rfc3339
+from cube.api.render_volumes import node_name
+from cube.model.cluster import ClusterState
+from cube.model.errors import VolumeFailed
+from cube.model.storage.operations import FailureCode, VolumeData
+from cube.model.storage.repository import ADDRESS_EXAMPLE
+from cube.model.volume_claims import all_volumes, records_named
+from cube.model.volume_sets import VolumeSet, set_of
+from cube.ports.volumes import VolumeSnapshot
+
+SNAPSHOTS_TIMEOUT_S = 20  # shorter than a client's timeout, so that the user learns the cause
+
+
+def find_volume(state: ClusterState, reference: str) -> tuple[VolumeData, VolumeSet]:
+    """Find a named volume and its set by `NAME` or `NAME@NODE`. The node may have been removed.
+
+    Raise Problem if the volume is unknown, ambiguous or a host directory.
+    """
+    name, _, node = reference.partition("@")
+    if name.startswith("/"):
+        raise Problem(
+            "refused",
+            f"{shown(name)} is a host directory, which Cube cannot move or back up",
+            hint="keep the data in a named volume",
+        )
+    records = records_named(state, name)
+    if not records:
+        known = {volume.name for volume in all_volumes(state)}
+        hint = did_you_mean(name, known) or "cube volume ls"
+        raise Problem("not_found", f"no task has had a volume {shown(name)}", hint=hint)
+    if not node:  # a volume that no job mounts any more does not make the name ambiguous
+        records = [record for record in records if not record.is_retired] or records
+    places = {record.node_id: node_name(state, record.node_id, name) for record in records}
+    matches = [node_id for node_id, place in places.items() if node in ("", place, node_id)]
+    if len(matches) != 1:
+        # A new node may have the name of a removed one.
+        is_distinct = len(set(places.values())) == len(places)
+        choices = sorted(f"{name}@{place}" for place in (places.values() if is_distinct else places))
+        hint = f"use {' or '.join(choices[:CANDIDATES_MAX])}"
+        if matches:
+            raise Problem("ambiguous", f"{len(matches)} nodes have a volume {name}", hint=hint)
+        raise Problem("not_found", f"there is no volume {name} on {shown(node)}", hint=hint)
+    volume_set = set_of(state, matches[0], name)
+    assert volume_set is not None, "every record belongs to a set"
+    return state.storage.data_of(matches[0], name), volume_set
+
+
+def require_repository(state: ClusterState) -> None:
+    if not state.settings.volumes.repository:
+        raise Problem(
+            "refused",
+            "the cluster has no repository for backups",
+            hint=f"cube cluster settings volume_repository={ADDRESS_EXAMPLE}",
+        )
+
+
+async def read_snapshots(call: Call, name: str) -> list[VolumeSnapshot]:
+    """Return the backups of all volumes with this name, oldest first. May raise VolumeFailed."""
+    if call.api.volumes is None:
+        raise VolumeFailed(FailureCode.ENGINE, "this node has none; ask another node with --addr")
+    try:
+        async with asyncio.timeout(SNAPSHOTS_TIMEOUT_S), call.api.repository_reads:
+            snapshots = await call.api.volumes.snapshots()
+    except TimeoutError:
+        detail = f"it did not respond within {SNAPSHOTS_TIMEOUT_S}s"
+        raise VolumeFailed(FailureCode.REPOSITORY, detail) from None
+    return [snapshot for snapshot in snapshots if name in snapshot.series]
+
+
+def choose_snapshot(
+    snapshots: Sequence[VolumeSnapshot], data: VolumeData, prefix: str, at_ms: int | None
+) -> VolumeSnapshot:
+    """Return the backup whose id starts with `prefix`, or else the newest that is not after `at_ms`.
+
+    Only an id can select the backup of another volume with the same name. Raise Problem unless
+    exactly one backup matches.
+    """
+    hint = f"cube volume history {data.name}"
+    if prefix:
+        matches = [snapshot for snapshot in snapshots if snapshot.id.startswith(prefix)]
+        if len(matches) > 1:
+            detail = f"{shown(prefix)} matches {len(matches)} backups"
+            raise Problem("ambiguous", detail, hint="use more characters of the id")
+        if not matches:
+            detail = f"volume {data.name} has no backup {shown(prefix)}"
+            raise Problem("not_found", detail, hint=hint)
+        return matches[0]
+    own = [snapshot for snapshot in snapshots if snapshot.series.get(data.name) == data.series]
+    if not own:
+        others = ", but another volume of that name has" if snapshots else ""
+        raise Problem("not_found", f"volume {data.name} has no backup{others}", hint=hint)
+    early = [snapshot for snapshot in own if at_ms is None or snapshot.at_ms <= at_ms]
+    if not early:
+        oldest = rfc3339(min(snapshot.at_ms for snapshot in own))
+        detail = f"volume {data.name} has no backup that old; the oldest is from {oldest}"
+        raise Problem("not_found", detail, hint=hint)
+    return max(early, key=lambda snapshot: snapshot.at_ms)

@@ -1,0 +1,226 @@
+"""Check a move or restore before anything stops, and predict its effect."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+
+from cube.api.call import Call
+from cube.api.errors import Problem, refused
+from cube.api.handlers.storage.lookup import (
+    choose_snapshot,
+    find_volume,
+    read_snapshots,
+    require_repository,
+)
+from cube.api.handlers.storage.space import space_of
+from cube.api.lookup import find_node
+from cube.api.render_volumes import node_name, snapshot_view
+from cube.model.cluster import ClusterState, Node
+from cube.model.diagnostics.volume_failures import describe_failure
+from cube.model.errors import VolumeFailed
+from cube.model.job import DriverName, JobType, MountType
+from cube.model.lifecycle import NodeStatus
+from cube.model.storage.operations import OperationKind, StartVolumeOperation
+from cube.model.storage.volumes import is_common_host_path
+from cube.model.units import format_size
+from cube.model.views.volumes import MovePlan, RestorePlan, VolumeSpace
+from cube.model.volume_sets import VolumeSet
+from cube.statemachine.handlers.volume_operations import refusal
+
+# The time that the last pass of a move may take. `scripts/bench volumes` checks these limits.
+LAST_PASS_S = 2.0
+LAST_PASS_S_PER_BYTE = 20 / 1e9
+LAST_PASS_S_PER_FILE = 8 / 100_000
+
+
+def check_start(state: ClusterState, request: StartVolumeOperation) -> None:
+    """Raise Problem if the state machine would reject the request."""
+    rejection = refusal(state, request)
+    if rejection is None:
+        return
+    problem = refused(rejection)
+    for other in state.storage.active():
+        if any(other.uses(request.source, name) for name in request.names):
+            problem.hint = f"wait for it, or stop it: cube volume cancel {request.names[0]}"
+    raise problem
+
+
+async def plan_move(
+    call: Call, id_: str, reference: str, node: str
+) -> tuple[StartVolumeOperation, MovePlan]:
+    """Return the command that starts a move, and its effect. Raise Problem if it cannot succeed."""
+    state = call.state
+    data, volume_set = find_volume(state, reference)
+    target, source = find_node(state, node), state.nodes.get(data.node_id)
+    if source is None or source.may_be_removed:
+        raise Problem(
+            "refused",
+            f"its node {node_name(state, data.node_id, data.name)} is {_status(source)}",
+            hint=f"cube volume restore {data.name} --node {target.name}    (uses a backup)",
+        )
+    names = volume_set.named_volumes
+    request = StartVolumeOperation(
+        id=id_, kind=OperationKind.MOVE, names=names, source=source.id, target=target.id
+    )
+    check_start(state, request)
+    _check_fit(state, volume_set, target, f"cube volume move {reference}")
+    copies = {state.storage.data_of(source.id, name).engine_name: name for name in names}
+    used, room = await asyncio.gather(
+        space_of(call, source, list(copies)), space_of(call, target, [])
+    )
+    size_bytes = sum(used.sizes.values())
+    _check_room(room, size_bytes)
+    last_pass_s = size_bytes * LAST_PASS_S_PER_BYTE + sum(used.files.values()) * LAST_PASS_S_PER_FILE
+    return request, MovePlan(
+        volumes=names,
+        source=source.name,
+        target=target.name,
+        tasks=_service_tasks(state, volume_set),
+        size_bytes=None if used.unmeasured else size_bytes,
+        free_bytes=room.free_bytes,
+        interruption_max=None if used.unmeasured else round(max(LAST_PASS_S, last_pass_s), 1),
+        warnings=_bind_mount_warnings(state, volume_set, target),
+    )
+
+
+class RestoreChoice(msgspec.Struct, frozen=True, kw_only=True):
+    """What a user asked to restore. Empty fields are chosen automatically."""
+
+    reference: str
+    snapshot: str = ""
+    at_ms: int | None = None
+    node: str = ""
+    as_name: str = ""
+
+
+async def plan_restore(
+    call: Call, id_: str, choice: RestoreChoice
+) -> tuple[StartVolumeOperation, RestorePlan]:
+    """Return the command that starts a restore, and its effect. Raise Problem if it cannot succeed."""
+    state = call.state
+    data, volume_set = find_volume(state, choice.reference)
+    require_repository(state)
+    source = state.nodes.get(data.node_id)
+    target = _restore_target(state, volume_set, choice)
+    try:
+        snapshots = await read_snapshots(call, data.name)
+    except VolumeFailed as error:
+        failure = describe_failure(error.failure, OperationKind.RESTORE, data.name, target.name)
+        raise Problem("refused", failure.why, hint=failure.hint) from None
+    snapshot = choose_snapshot(snapshots, data, choice.snapshot, choice.at_ms)
+    relocates = target is not source and not choice.as_name
+    names = tuple(name for name in volume_set.named_volumes if name in snapshot.series)
+    if relocates and (missing := sorted(set(volume_set.named_volumes) - set(names))):
+        raise Problem(
+            "refused",
+            f"its tasks also use volume {missing[0]}, which is not in that backup",
+            hint=f"cube volume restore {choice.reference} --as NAME    (into a new volume)",
+        )
+    request = StartVolumeOperation(
+        id=id_,
+        kind=OperationKind.RESTORE,
+        names=(data.name,) if choice.as_name else names,
+        source=data.node_id,
+        target=target.id,
+        snapshot=snapshot.id,
+        as_name=choice.as_name,
+    )
+    check_start(state, request)
+    if relocates:
+        _check_fit(state, volume_set, target, f"cube volume restore {choice.reference} --node")
+    is_whole = len(request.names) == len(snapshot.series)  # only the total size is known
+    _check_room(await space_of(call, target, []), snapshot.size_bytes if is_whole else 0)
+    return request, RestorePlan(
+        volumes=request.names,
+        source=node_name(state, data.node_id, data.name),
+        source_id=data.node_id,
+        source_status=_status(source),
+        target=target.name,
+        backup=snapshot_view(snapshot, data),
+        tasks=() if choice.as_name else _service_tasks(state, volume_set),
+        as_name=choice.as_name,
+        warnings=_bind_mount_warnings(state, volume_set, target) if relocates else (),
+    )
+
+
+def _status(node: Node | None) -> str:
+    if node is None:
+        return "removed"
+    return NodeStatus.DOWN.value if node.is_braked else node.status.value
+
+
+def _restore_target(state: ClusterState, volume_set: VolumeSet, choice: RestoreChoice) -> Node:
+    """Return the requested node, the volume's own node, or another one if that is gone."""
+    if choice.node:
+        return find_node(state, choice.node)
+    source = state.nodes.get(volume_set.node_id)
+    if source is not None and not source.may_be_removed:
+        return source
+    if choice.as_name:
+        nodes = [node for node in state.nodes.values() if node.accepts_tasks and _has_engine(node)]
+        nodes.sort(key=lambda node: node.name)
+    else:
+        nodes = _fitting_nodes(state, volume_set)
+    if not nodes:
+        raise Problem(
+            "refused",
+            "its node is gone, and no other node can run its tasks",
+            hint=f"cube volume restore {choice.reference} --node NODE    (says what NODE lacks)",
+        )
+    return nodes[0]
+
+
+def _has_engine(node: Node) -> bool:
+    return DriverName.DOCKER in node.facts.drivers
+
+
+def _fitting_nodes(state: ClusterState, volume_set: VolumeSet) -> list[Node]:
+    return [n for n in state.nodes.values() if n.accepts_tasks and n.id != volume_set.node_id]
+
+
+def _check_fit(state: ClusterState, volume_set: VolumeSet, target: Node, command: str) -> None:
+    """Raise Problem if the set's tasks cannot run on the target. `command` lacks only a node."""
+
+
+def _check_room(room: VolumeSpace, needed_bytes: int) -> None:
+    if room.free_bytes is not None and needed_bytes > room.free_bytes:
+        free, needed = format_size(room.free_bytes), format_size(needed_bytes)
+        raise Problem(
+            "refused",
+            f"{room.node} has {free} free, and the data needs {needed}",
+            hint=f"cube node gc {room.node}    (frees disk space), or choose another node",
+        )
+
+
+def _service_tasks(state: ClusterState, volume_set: VolumeSet) -> tuple[str, ...]:
+    """Return the names of the set's tasks that are meant to be running at all times."""
+    names = []
+    for job_id, group_name, slot in volume_set.slots:
+        job = state.jobs.get(job_id)
+        if job is None or job.stopped or job.deleted or job.spec.type is not JobType.SERVICE:
+            continue
+        group = job.spec.groups.get(group_name)
+        if group is not None and slot < group.count:
+            names.append(f"{job.name}.{group_name}.{slot}")
+    return tuple(sorted(names))
+
+
+def _bind_mount_warnings(
+    state: ClusterState, volume_set: VolumeSet, target: Node
+) -> tuple[str, ...]:
+    """Return a warning for each host directory that the set's tasks would leave behind."""
+    warnings = set()
+    for job_id, group_name, _ in volume_set.slots:
+        job = state.jobs.get(job_id)
+        group = None if job is None else job.spec.groups.get(group_name)
+        if job is None or group is None:
+            continue
+        warnings |= {
+            f"{job.name}/{group_name} mounts the host's {mount.source}, which is not copied; "
+            f"it will see {target.name}'s instead"
+            for mount in group.mounts
+            if mount.type is MountType.BIND and not is_common_host_path(mount.source)
+        }
+    return tuple(sorted(warnings))

@@ -1,0 +1,108 @@
+"""The handler for /v1/nodes/{node}/volume-space, and reads of that kind from other nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping, Sequence
+from http import HTTPStatus
+from typing import TypeVar
+
+import aiohttp
+import msgspec
+
+from cube.api import forwarding
+from cube.api.call import Call, Reply
+from cube.api.errors import Problem
+from cube.api.lookup import find_node
+from cube.model.cluster import ClusterState, Node
+from cube.model.diagnostics.volume_failures import describe_failure
+from cube.model.errors import VolumeFailed
+from cube.model.storage.operations import OperationKind
+from cube.model.views.answers import ProblemView
+from cube.model.views.volumes import VolumeSpace
+from cube.model.volume_sets import sets_on
+from cube.ports.volumes import LocalVolumes, VolumeUsage
+
+MEASURE_TIMEOUT_S = 6.0  # volumes that take longer are reported as unmeasured
+FORWARDING_S = 2.0  # the extra time allowed for asking another node
+
+View = TypeVar("View")
+
+
+async def show_space(call: Call) -> Reply[VolumeSpace]:
+    """Measure the volumes on a node's disk, and the free space for new ones."""
+    node = find_node(call.state, call.path("node"))
+    wanted = call.query.get("volumes")
+    return call.json(await space_of(call, node, None if wanted is None else wanted.split(",")))
+
+
+async def space_of(call: Call, node: Node, names: Sequence[str] | None) -> VolumeSpace:
+    """Measure the node's volumes with these names in the engine, or all. May raise Problem."""
+    if not forwarding.is_here(call, node):
+        path = f"/v1/nodes/{node.id}/volume-space"
+        parameters = {} if names is None else {"volumes": ",".join(names)}
+        limit_s = MEASURE_TIMEOUT_S + FORWARDING_S
+        return await read_from(call, node, path, VolumeSpace, limit_s, parameters)
+    if call.api.volumes is None:
+        raise Problem("refused", f"node {node.name} has no container engine")
+    # Measure only what the state knows, because the engine may hold other people's volumes.
+    known = [name for name in _engine_names(call.state, node) if names is None or name in names]
+    try:
+        return await _measure(call, call.api.volumes, node, known)
+    except VolumeFailed as error:
+        failure = describe_failure(error.failure, OperationKind.MOVE, "NAME", node.name)
+        hint = f"cube node show {node.name}"
+        raise Problem("driver_failed", f"on {node.name}, {failure.why}", hint=hint) from None
+
+
+def _engine_names(state: ClusterState, node: Node) -> list[str]:
+    """Return the node's current copies, followed by those that were set aside."""
+    storage = state.storage
+    names = [name for found in sets_on(state, node.id) for name in found.named_volumes]
+    names += [data.name for data in storage.data.values() if data.node_id == node.id]
+    copies = [storage.data_of(node.id, name).engine_name for name in names]
+    copies += [copy.engine_name for copy in storage.set_aside if copy.node_id == node.id]
+    return list(dict.fromkeys(copies))
+
+
+async def _measure(
+    call: Call, volumes: LocalVolumes, node: Node, names: Sequence[str]
+) -> VolumeSpace:
+    free_bytes: int | None = None
+    usages: dict[str, VolumeUsage | None] = {}
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(MEASURE_TIMEOUT_S), call.api.volume_measurements:
+            free_bytes = await volumes.free_bytes()
+            for name in names:
+                usages[name] = await volumes.usage(name)
+    return VolumeSpace(
+        node=node.name,
+        free_bytes=free_bytes,
+        sizes={name: usage.size_bytes for name, usage in usages.items() if usage is not None},
+        files={name: usage.files for name, usage in usages.items() if usage is not None},
+        unmeasured=tuple(name for name in names if name not in usages),
+    )
+
+
+async def read_from(
+    call: Call,
+    node: Node,
+    path: str,
+    shape: type[View],
+    limit_s: float,
+    parameters: Mapping[str, str] | None = None,
+) -> View:
+    """Read a view from another node. Raise Problem if that fails or takes too long."""
+    try:
+        async with (
+            asyncio.timeout(limit_s),
+            forwarding.opened(call, node, path, parameters=parameters) as upstream,
+        ):
+            status, body = upstream.status, await forwarding.read_short(upstream)
+        if status == HTTPStatus.OK:
+            return msgspec.json.decode(body, type=shape)
+        problem = msgspec.json.decode(body, type=ProblemView)
+    except (aiohttp.ClientError, TimeoutError, msgspec.MsgspecError) as error:
+        raise forwarding.unreachable(node, error) from None
+    raise Problem("driver_failed", problem.detail, hint=problem.hint)

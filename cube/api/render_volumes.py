@@ -1,0 +1,81 @@
+"""Convert the records of moves, backups and restores into API views."""
+
+from __future__ import annotations
+
+from cube.api.render import rfc3339
+from cube.model.cluster import ClusterState
+from cube.model.diagnostics.volume_failures import describe_failure
+from cube.model.ids import NodeId
+from cube.model.storage.operations import (
+    MOVED_COPY_KEEP_MS,
+    OperationKind,
+    SetAsideCopy,
+    VolumeData,
+    VolumeOperation,
+)
+from cube.model.views.volumes import BackupView, FailureView, OperationView, SetAsideView
+from cube.model.volume_claims import records_named
+from cube.ports.volumes import VolumeSnapshot
+
+
+def node_name(state: ClusterState, node_id: NodeId, volume: str) -> str:
+    """Return the name of a node. The name of a removed node is read from the volume's records."""
+    if node_id in state.nodes:
+        return state.nodes[node_id].name
+    names = (one.lost_with for one in records_named(state, volume) if one.node_id == node_id)
+    return next(filter(None, names), node_id)
+
+
+def operation_view(state: ClusterState, operation: VolumeOperation) -> OperationView:
+    request, failure = operation.request, operation.failure
+    name = request.names[0]
+    target = node_name(state, request.target, name)
+    return OperationView(
+        id=request.id,
+        kind=request.kind.value,
+        volumes=request.names,
+        source=node_name(state, request.source, name),
+        target=target,
+        step=operation.step.value,
+        started_at=rfc3339(operation.started_at_ms),
+        step_at=rfc3339(operation.step_at_ms),
+        snapshot=request.snapshot,
+        as_name=request.as_name,
+        failure=None if failure is None else describe_failure(failure, request.kind, name, target),
+    )
+
+
+def last_backup_view(data: VolumeData) -> BackupView | None:
+    if data.backup is None:
+        return None
+    backup = data.backup
+    return BackupView(
+        snapshot=backup.snapshot, at=rfc3339(backup.at_ms), size_bytes=backup.size_bytes
+    )
+
+
+def backup_failure_view(data: VolumeData, node: str) -> FailureView | None:
+    if data.backup_failure is None:
+        return None
+    return describe_failure(data.backup_failure, OperationKind.BACKUP, data.name, node)
+
+
+def snapshot_view(snapshot: VolumeSnapshot, data: VolumeData) -> BackupView:
+    return BackupView(
+        snapshot=snapshot.id,
+        at=rfc3339(snapshot.at_ms),
+        size_bytes=snapshot.size_bytes,
+        foreign=snapshot.series.get(data.name) != data.series,
+    )
+
+
+def set_aside_view(state: ClusterState, copy: SetAsideCopy) -> SetAsideView:
+    expires = copy.replaced_by is OperationKind.MOVE
+    return SetAsideView(
+        name=copy.engine_name,
+        volume=copy.name,
+        node_name=state.name_of_node(copy.node_id),
+        replaced_by=copy.replaced_by.value,
+        at=rfc3339(copy.at_ms),
+        expires_at=rfc3339(copy.at_ms + MOVED_COPY_KEEP_MS) if expires else None,
+    )
