@@ -294,7 +294,24 @@ EXAMPLES: dict[str, str] = {
         """,
     "context show": "cube context show",
     "context rm": "cube context rm lab",
-    "volume": "cube volume ls",
+    "volume": """
+        cube volume ls
+        cube volume move blog_blog-db n2
+        cube volume restore blog_blog-db --at 02:00
+    """,
+    "volume move": """
+        cube volume move blog_blog-db n2 --dry-run  # size, room and interruption
+        cube volume move blog_blog-db n2
+        cube volume move blog_blog-db@n1 n2  # where several nodes have one
+    """,
+    "volume backup": "cube volume backup blog_blog-db",
+    "volume history": "cube volume history blog_blog-db",
+    "volume restore": """
+        cube volume restore blog_blog-db  # from the newest backup
+        cube volume restore blog_blog-db --at 2h  # as it was two hours ago
+        cube volume restore blog_blog-db --at 02:00 --as check  # into a new volume
+    """,
+    "volume cancel": "cube volume cancel blog_blog-db",
     "volume ls": "cube volume ls",
     "volume recover": """
         cube volume recover blog_blog-db --node n2  # the data is there now

@@ -80,7 +80,9 @@ def view_for(state: ClusterState, app: str) -> ClusterState:
         by_node.setdefault(task.node_id, []).append(task.id)
     tokens = {id_: token for id_, token in state.trust.tokens.items() if token.app == app}
     volumes = _where_nested(state.volumes, lambda _, volume: NameKind.JOB.of(volume.job) in owned)
-    keys = {data_key(one.node_id, one.name) for of_job in volumes.values() for one in of_job.values()}
+    keys = {
+        data_key(one.node_id, one.name) for of_job in volumes.values() for one in of_job.values()
+    }
     return ClusterState(
         cluster_id=state.cluster_id,
         cluster_name=state.cluster_name,

@@ -7,59 +7,23 @@ from __future__ import annotations
 
 import click
 
+from cube.cli.backup_time import restore_hints
+from cube.cli.commands import volume_data
+from cube.cli.commands.volume_list import volume_ls
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import CONFLICT, NOT_FOUND, USAGE, CommandError
-from cube.cli.output import Style, age, note, out, print_json_result, raw, table
+from cube.cli.output import note, print_json_result
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.units import plural
 from cube.model.views.nodes import NodeView
 from cube.model.views.volumes import VolumeView
 
-SHOWN_MAX = 3  # maximum number of task names in one row
-
 
 @group("volume")
 def volume() -> None:
     """Manage named volumes."""
-
-
-@command("ls")
-def volume_ls(settings: Settings) -> None:
-    """List volumes with their nodes and users, including those that no longer belong to a job."""
-    client = settings.client
-    if settings.output == "json":
-        raw(client.read_raw("/v1/volumes", limit="1000"))
-        return
-    volumes = client.volumes()
-    unowned = unowned_volumes(client, client.nodes())
-    if settings.output == "name":
-        for name in dict.fromkeys(
-            [*(item.name for item in volumes), *(name for _, name in unowned)]
-        ):
-            out(name)
-        return
-    style = Style(settings)
-    rows = []
-    for item in volumes:
-        used = ", ".join(item.tasks[:SHOWN_MAX]) or "–"
-        where = item.node_name
-        if item.lost:
-            where += f" ({style.state('lost')})"
-        elif item.node_status != "ready":
-            where += f" ({style.state(item.node_status)})"
-        rows.append(
-            [item.name, where, f"{item.job}.{item.group}.{item.slot}", used, age(item.created_at)]
-        )
-    rows += [[name, node.name, "–", "–", "–"] for node, name in unowned]
-    if rows:
-        table(["VOLUME", "NODE", "BELONGS TO", "USED BY", "AGE"], rows)
-    else:
-        note("no volumes")
-    if unowned:
-        several = "belongs to no job" if len(unowned) == 1 else "belong to no job"
-        note(f"{plural(len(unowned), 'volume')} {several}. next: cube volume rm NAME")
 
 
 def unowned_volumes(client: Client, nodes: list[NodeView]) -> list[tuple[NodeView, str]]:
@@ -175,6 +139,9 @@ def volume_recover(
         losses = [
             f"the data of {item.name}, which was on {item.node_name}, is abandoned" for item in lost
         ]
+        losses += restore_hints(lost)
+        for hint in restore_hints(lost) if yes else ():
+            note(hint)
         confirm(
             f"start with {plural(len(lost), 'empty volume')}{settings.at_cluster}", losses, yes=yes
         )
@@ -225,5 +192,14 @@ def _check_data_is_on(client: Client, node: str, names: tuple[str, ...]) -> None
         )
 
 
-for item in (volume_ls, volume_rm, volume_recover):
+for item in (
+    volume_ls,
+    volume_data.volume_move,
+    volume_data.volume_backup,
+    volume_data.volume_history,
+    volume_data.volume_restore,
+    volume_data.volume_cancel,
+    volume_rm,
+    volume_recover,
+):
     volume.add_command(item)

@@ -20,6 +20,7 @@ from cube.client.clustertime import now
 from cube.model.views.jobs import JobChanged
 from cube.model.views.nodes import NodeChanged
 from cube.model.views.tasks import TaskChanged, TaskView
+from cube.model.views.volumes import OperationView
 
 
 class _Change(msgspec.Struct, frozen=True, kw_only=True, tag="change", tag_field="event"):
@@ -55,6 +56,13 @@ class _Task(msgspec.Struct, frozen=True, kw_only=True, tag="task", tag_field="ev
     message: str
 
 
+class _Volume(msgspec.Struct, frozen=True, kw_only=True, tag="volume", tag_field="event"):
+    """An output line for a move, backup or restore that has reached a new step."""
+
+    at: str
+    operation: OperationView
+
+
 class _Outcome(msgspec.Struct, frozen=True, kw_only=True, tag="outcome", tag_field="event"):
     """The last output line, which describes how the command ended.
 
@@ -82,6 +90,10 @@ class TaskLines(Display):
 
     def __init__(self) -> None:
         self._lines = Lines()
+
+    def set_operations(self, operations: Sequence[OperationView]) -> None:
+        for operation in self._lines.advanced(operations):
+            _print(_Volume(at=_timestamp(), operation=operation))
 
     def update(self, tasks: Sequence[TaskView], behind: Container[str] = ()) -> None:
         del behind

@@ -16,12 +16,14 @@ from cube.cli.exits import clean
 from cube.cli.job_state import display_state, serves
 from cube.cli.output import Style, note, until
 from cube.cli.waiting.screen import Screen, terminal_size
-from cube.model.units import format_duration
+from cube.model.units import format_duration, format_size, listed
 from cube.model.views.tasks import TaskView
+from cube.model.views.volumes import OperationView
 
 BAR_WIDTH = 10
 # If there are more tasks than this, show one row per group instead of one row per task.
 TASKS_MAX = 12
+OPERATIONS_MAX = 3  # maximum number of rows for volumes that are being copied
 TROUBLES_MAX = 3  # maximum number of failing tasks listed below the group rows
 # If at least this many tasks in a group have the same state and node, they are shown on one line.
 _COMBINE_MIN = 4
@@ -58,6 +60,9 @@ class Display:
         even if they are healthy.
         """
 
+    def set_operations(self, operations: Sequence[OperationView]) -> None:
+        """Show the current state of moves, backups or restores, by the next update at the latest."""
+
     def set_status(self, text: str) -> None:
         """Show what the command is currently waiting for. Pass "" if there is no message."""
 
@@ -76,7 +81,19 @@ class Lines(Display):
 
     def __init__(self) -> None:
         self._last: dict[str, tuple[str, str, str]] = {}
+        self._steps: dict[str, str] = {}
         self._status_text = ""
+
+    def set_operations(self, operations: Sequence[OperationView]) -> None:
+        for operation in self.advanced(operations):
+            row = _operation_row(operation)
+            note(f"  {row.name}  {row.node}  {row.word}")
+
+    def advanced(self, operations: Sequence[OperationView]) -> list[OperationView]:
+        """Return the operations whose step has changed since the previous call."""
+        changes = [one for one in operations if self._steps.get(one.id) != one.step]
+        self._steps |= {one.id: one.step for one in changes}
+        return changes
 
     def update(self, tasks: Sequence[TaskView], behind: Container[str] = ()) -> None:
         del behind
@@ -136,15 +153,19 @@ class ProgressBars(Display):
         self._screen = Screen()
         self._started_at = time.monotonic()
         self._status_text = ""
+        self._operation_rows: list[_Row] = []
+
+    def set_operations(self, operations: Sequence[OperationView]) -> None:
+        self._operation_rows = [_operation_row(one) for one in operations[-OPERATIONS_MAX:]]
 
     def update(self, tasks: Sequence[TaskView], behind: Container[str] = ()) -> None:
         columns, height = terminal_size()
-        height = max(1, height - _ROWS_RESERVED)
+        height = max(1, height - _ROWS_RESERVED - len(self._operation_rows))
         if len(tasks) <= min(TASKS_MAX, height):
             rows = [_row(task, behind) for task in tasks]
         else:
             rows = _group_rows(tasks, behind)[:height]
-        lines = self._render(rows, columns - 1)
+        lines = self._render([*self._operation_rows, *rows], columns - 1)
         lines.append(f"  {self._summary(tasks, behind)}"[: columns - 1])
         self._screen.draw(lines)
 
@@ -175,6 +196,8 @@ class ProgressBars(Display):
         if any(task.id in behind for task in tasks):
             word = "done"
         text = self._status_text or f"{len(finished)} of {len(tasks)} {word}"
+        if self._operation_rows and not tasks:
+            text = "waiting for the data"
         seconds = int(time.monotonic() - self._started_at)
         text += f" ({format_duration(seconds * 1000) if seconds else '0s'})"
         is_waiting = len(finished) < len(tasks) and self.due_at is not None
@@ -201,6 +224,17 @@ def _row(task: TaskView, behind: Container[str]) -> _Row:
         word = "waiting" if task.desired == "run" else "stopping"
     done = _done(task, behind)
     return _Row(clean(task.name), clean(task.node_name or "–"), done, word, _why(task))
+
+
+def _operation_row(operation: OperationView) -> _Row:
+    source, target = operation.source, operation.target
+    word = "copying the last changes" if operation.step == "holding" else operation.step
+    done, amount = BAR_WIDTH if operation.step == "done" else 0, ""
+    if operation.is_active and operation.total_bytes > 0:
+        done = min(BAR_WIDTH, BAR_WIDTH * operation.done_bytes // operation.total_bytes)
+        amount = f": {format_size(operation.done_bytes)} of {format_size(operation.total_bytes)}"
+    nodes = source if source == target else f"{source} → {target}"
+    return _Row(clean(listed(operation.volumes, 1)), clean(nodes), done, clean(word), amount)
 
 
 def _group_rows(tasks: Sequence[TaskView], behind: Container[str]) -> list[_Row]:

@@ -45,7 +45,9 @@ def find_volume(state: ClusterState, reference: str) -> tuple[VolumeData, Volume
     if len(matches) != 1:
         # A new node may have the name of a removed one.
         is_distinct = len(set(places.values())) == len(places)
-        choices = sorted(f"{name}@{place}" for place in (places.values() if is_distinct else places))
+        choices = sorted(
+            f"{name}@{place}" for place in (places.values() if is_distinct else places)
+        )
         hint = f"use {' or '.join(choices[:CANDIDATES_MAX])}"
         if matches:
             raise Problem("ambiguous", f"{len(matches)} nodes have a volume {name}", hint=hint)

@@ -210,7 +210,9 @@ async def cancel_operation(call: Call) -> Reply[OperationView]:
     if operation.step is OperationStep.DONE:
         raise Problem("refused", f"the {operation.request.kind.value} has already finished")
     failure = VolumeFailure(FailureCode.CANCELLED)
-    _ = await call.propose(AdvanceVolumeOperation(operation.id, OperationStep.FAILED, failure), data)
+    _ = await call.propose(
+        AdvanceVolumeOperation(operation.id, OperationStep.FAILED, failure), data
+    )
     return call.json(operation_view(call.state, _find_operation(call.state, operation.id)))
 
 
@@ -221,7 +223,9 @@ async def list_set_aside(call: Call) -> Reply[Page[SetAsideView]]:
     page, following = query.sorted_page(
         copies, lambda copy: f"{copy.engine_name}/{copy.node_id}", call.query
     )
-    return call.json(Page(tuple(set_aside_view(state, one) for one in page), following, state.index))
+    return call.json(
+        Page(tuple(set_aside_view(state, one) for one in page), following, state.index)
+    )
 
 
 async def show_history(call: Call) -> Reply[VolumeHistory]:

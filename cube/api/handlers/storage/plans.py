@@ -27,6 +27,7 @@ from cube.model.storage.volumes import is_common_host_path
 from cube.model.units import format_size
 from cube.model.views.volumes import MovePlan, RestorePlan, VolumeSpace
 from cube.model.volume_sets import VolumeSet
+from cube.scheduler.move_targets import best_target, move_obstacles, running_batch_task
 from cube.statemachine.handlers.volume_operations import refusal
 
 # The time that the last pass of a move may take. `scripts/bench volumes` checks these limits.
@@ -72,7 +73,12 @@ async def plan_move(
     )
     size_bytes = sum(used.sizes.values())
     _check_room(room, size_bytes)
-    last_pass_s = size_bytes * LAST_PASS_S_PER_BYTE + sum(used.files.values()) * LAST_PASS_S_PER_FILE
+    last_pass_s = (
+        size_bytes * LAST_PASS_S_PER_BYTE + sum(used.files.values()) * LAST_PASS_S_PER_FILE
+    )
+    warnings = _bind_mount_warnings(state, volume_set, target)
+    if (task := running_batch_task(state, volume_set)) is not None:
+        warnings += (f"{task.name} has not finished its work, and the move will interrupt it",)
     return request, MovePlan(
         volumes=names,
         source=source.name,
@@ -81,7 +87,7 @@ async def plan_move(
         size_bytes=None if used.unmeasured else size_bytes,
         free_bytes=room.free_bytes,
         interruption_max=None if used.unmeasured else round(max(LAST_PASS_S, last_pass_s), 1),
-        warnings=_bind_mount_warnings(state, volume_set, target),
+        warnings=warnings,
     )
 
 
@@ -160,28 +166,32 @@ def _restore_target(state: ClusterState, volume_set: VolumeSet, choice: RestoreC
         return source
     if choice.as_name:
         nodes = [node for node in state.nodes.values() if node.accepts_tasks and _has_engine(node)]
-        nodes.sort(key=lambda node: node.name)
+        target = min(nodes, key=lambda node: node.name, default=None)
     else:
-        nodes = _fitting_nodes(state, volume_set)
-    if not nodes:
+        target = best_target(state, volume_set, state.now_ms)
+    if target is None:
         raise Problem(
             "refused",
             "its node is gone, and no other node can run its tasks",
             hint=f"cube volume restore {choice.reference} --node NODE    (says what NODE lacks)",
         )
-    return nodes[0]
+    return target
 
 
 def _has_engine(node: Node) -> bool:
     return DriverName.DOCKER in node.facts.drivers
 
 
-def _fitting_nodes(state: ClusterState, volume_set: VolumeSet) -> list[Node]:
-    return [n for n in state.nodes.values() if n.accepts_tasks and n.id != volume_set.node_id]
-
-
 def _check_fit(state: ClusterState, volume_set: VolumeSet, target: Node, command: str) -> None:
     """Raise Problem if the set's tasks cannot run on the target. `command` lacks only a node."""
+    reasons = move_obstacles(state, volume_set, target, state.now_ms)
+    if reasons:
+        better = best_target(state, volume_set, state.now_ms)
+        raise Problem(
+            "refused",
+            f"{target.name} cannot run its tasks: {'; '.join(one.message for one in reasons)}",
+            hint=f"cube node show {target.name}" if better is None else f"{command} {better.name}",
+        )
 
 
 def _check_room(room: VolumeSpace, needed_bytes: int) -> None:
@@ -202,7 +212,7 @@ def _service_tasks(state: ClusterState, volume_set: VolumeSet) -> tuple[str, ...
         if job is None or job.stopped or job.deleted or job.spec.type is not JobType.SERVICE:
             continue
         group = job.spec.groups.get(group_name)
-        if group is not None and slot < group.count:
+        if group is not None and slot < group.count and not group.one_shot:
             names.append(f"{job.name}.{group_name}.{slot}")
     return tuple(sorted(names))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from cube.cli.backup_time import restore_hints
 from cube.cli.commands.nodes.drain import node_drain, node_undrain
 from cube.cli.commands.nodes.gc import node_gc
 from cube.cli.confirm import confirm, yes_option
@@ -230,18 +231,16 @@ def node_rm(
 
 def _volume_loss_warnings(client: Client, node: NodeView) -> list[str]:
     """Return warnings about the volumes that would be lost with a node."""
-    owners = [
-        f"{volume.name} of {volume.job}.{volume.group}.{volume.slot}"
-        for volume in client.volumes()
-        if volume.node_id == node.id
-    ]
+    volumes = [volume for volume in client.volumes() if volume.node_id == node.id]
+    owners = [f"{volume.name} of {volume.job}.{volume.group}.{volume.slot}" for volume in volumes]
     if not owners:
         return []
     effect = "tasks that use them wait until you run cube volume recover"
     if client.settings().feature_level < KEPT_DATA:
         effect = "tasks that use them start on other nodes with empty volumes; cube stop JOB prevents that"
     count = plural(len(owners), "volume")
-    return [f"this gives up {count} on {node.name}: {listed(owners, VOLUMES_NAMED_MAX)}", effect]
+    loss = f"this gives up {count} on {node.name}: {listed(owners, VOLUMES_NAMED_MAX)}"
+    return [loss, effect, *restore_hints(volumes)]
 
 
 for item in (

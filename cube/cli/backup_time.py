@@ -1,0 +1,73 @@
+"""Parse the --at option of `cube volume restore`, and describe the times of backups."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import re
+from collections.abc import Sequence
+
+from cube.cli.exits import USAGE, CommandError
+from cube.cli.output import age
+from cube.model.units import parse_duration_ms
+from cube.model.views.volumes import VolumeView
+
+HINTS_MAX = 5
+SNAPSHOT_CHARS = 8  # the length of the short ids that restic shows
+_SNAPSHOT = re.compile(rf"[0-9a-f]{{{SNAPSHOT_CHARS},64}}")
+_CLOCK = r"\d\d?:\d\d(?P<seconds>:\d\d)?"
+_TIME_OF_DAY = re.compile(_CLOCK)
+_DATE_TIME = re.compile(rf"\d{{4}}-\d\d-\d\d(?P<clock>[T ]{_CLOCK}(?P<fraction>\.\d+)?\S*)?")
+_MILLISECOND = datetime.timedelta(milliseconds=1)
+
+
+def parse_at(text: str, now: datetime.datetime) -> str | datetime.datetime:
+    """Return the snapshot id, or the latest instant, that `text` stands for.
+
+    Times without a zone are local, and a time of day is its most recent occurrence. A time includes
+    the whole of its last unit, so `02:00` selects a backup from 02:00:14. Raise CommandError if the
+    text is not understood.
+    """
+    if _SNAPSHOT.fullmatch(text):
+        return text
+    with contextlib.suppress(ValueError, OverflowError):
+        if found := _TIME_OF_DAY.fullmatch(text):
+            clock = datetime.time.fromisoformat(text if text[2] == ":" else f"0{text}")
+            moment = datetime.datetime.combine(now.astimezone().date(), clock)
+            if moment.astimezone() > now:
+                moment -= datetime.timedelta(days=1)
+            return _end_of(moment, seconds=1 if found["seconds"] else 60)
+        if found := _DATE_TIME.fullmatch(text):
+            moment = datetime.datetime.fromisoformat(text)
+            if found["fraction"]:
+                return moment.astimezone()
+            unit_s = 1 if found["seconds"] else 60 if found["clock"] else 86_400
+            return _end_of(moment, seconds=unit_s)
+        return now - parse_duration_ms(text) * _MILLISECOND
+    raise CommandError(
+        USAGE,
+        f"--at: {text[:80]!r} is neither a time nor the id of a backup",
+        hint="--at 02:00    --at '2026-01-31 02:00'    --at 2h    --at 3fa9c1d2",
+    )
+
+
+def _end_of(moment: datetime.datetime, *, seconds: int) -> datetime.datetime:
+    return (moment + datetime.timedelta(seconds=seconds) - _MILLISECOND).astimezone()
+
+
+def local_time(at: str | None) -> str:
+    """Format an RFC 3339 time in the local zone, in a form that --at accepts."""
+    if at is None:
+        return "–"
+    return datetime.datetime.fromisoformat(at).astimezone().strftime("%Y-%m-%d %H:%M:%S")
+
+
+def restore_hints(volumes: Sequence[VolumeView]) -> list[str]:
+    """Return a line that offers a restore for each of the first few volumes that have a backup."""
+    hints = [
+        f"{volume.name} has a backup from {age(volume.backup.at)} ago; "
+        f"to use it: cube volume restore {volume.name}@{volume.node_name}"
+        for volume in volumes
+        if volume.backup is not None
+    ]
+    return list(dict.fromkeys(hints))[:HINTS_MAX]

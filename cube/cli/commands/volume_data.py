@@ -1,0 +1,261 @@
+"""The `cube volume` commands that move, back up and restore the data in volumes."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Iterator
+
+import click
+
+from cube.cli.backup_time import SNAPSHOT_CHARS, local_time, parse_at
+from cube.cli.confirm import confirm, yes_option
+from cube.cli.context import Settings, command
+from cube.cli.errors import to_command_error
+from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError
+from cube.cli.output import age, note, out, print_json_result, table, until
+from cube.cli.waiting.volume_operation import wait_for
+from cube.client.clustertime import now
+from cube.client.errors import ApiProblem
+from cube.model.units import format_duration, format_size
+from cube.model.views.volumes import (
+    MovePlan,
+    OperationView,
+    RestorePlan,
+    SetAsideView,
+    VolumeHistory,
+)
+
+_volume_argument = click.argument("name", metavar="VOLUME")
+
+
+@contextlib.contextmanager
+def _explaining(what: str) -> Iterator[None]:
+    """Turn the API's refusal into an error that begins with `what`."""
+    try:
+        yield
+    except ApiProblem as problem:
+        error = to_command_error(problem)
+        if error is None or problem.code not in ("refused", "driver_failed", "node_unreachable"):
+            raise
+        raise CommandError(error.code, what, error.what, error.hint) from None
+
+
+def _volumes(names: tuple[str, ...]) -> str:
+    return f"volume {names[0]}" if len(names) == 1 else f"volumes {', '.join(names)}"
+
+
+@command("move", waits=True)
+@_volume_argument
+@click.argument("node", metavar="NODE")
+@click.option("--dry-run", is_flag=True, help="Show what would happen, and change nothing.")
+def volume_move(settings: Settings, name: str, node: str, dry_run: bool) -> None:
+    """Move a volume and its tasks to another node.
+
+    The data is copied while the tasks run. They are then stopped, the last changes are copied, and
+    they start on NODE. Volumes that the same tasks use move together. If the move fails, the tasks
+    keep running where they were. Write VOLUME@NODE if several nodes have a volume of that name.
+    """
+    client = settings.client
+    with _explaining(f"cannot move volume {name} to {node}"):
+        plan = client.plan_move(name, node)
+        for warning in plan.warnings:
+            note(f"warning: {warning}")
+        if dry_run:
+            print_json_result(settings, plan)
+            if settings.output != "json":
+                _print_move_plan(plan, f"cube volume move {name} {node}")
+            return
+        operation = client.move_volume(name, node)
+    size = "" if plan.size_bytes is None else f" ({format_size(plan.size_bytes)})"
+    note(f"moving {_volumes(plan.volumes)}{size} from {plan.source} to {plan.target}")
+    wait_for(settings, operation, plan.tasks)
+    moved = f"moved {_volumes(plan.volumes)} to {plan.target}"
+    settings.report.done(moved)
+    note(f"{moved}; {plan.source} keeps the old data for a day. next: cube volume ls")
+
+
+def _print_move_plan(plan: MovePlan, apply_command: str) -> None:
+    unknown = "could not be measured in time"
+    interruption = "none, because no service is using the data"
+    if plan.tasks:
+        interruption = f"a restart of {', '.join(plan.tasks)}"
+    if plan.tasks and plan.interruption_max is not None:
+        copying = format_duration(math.ceil(plan.interruption_max) * 1000)
+        interruption += f", plus up to about {copying} of copying"
+    room = unknown if plan.free_bytes is None else f"{format_size(plan.free_bytes)} free"
+    out(f"{_volumes(plan.volumes)} would move from {plan.source} to {plan.target}")
+    out(f"  size:          {unknown if plan.size_bytes is None else format_size(plan.size_bytes)}")
+    out(f"  room:          {room} on {plan.target}")
+    out(f"  interruption:  {interruption}")
+    out(f"next: {apply_command}")
+
+
+@command("backup", waits=True)
+@_volume_argument
+def volume_backup(settings: Settings, name: str) -> None:
+    """Back up a volume now, together with the other volumes of its tasks.
+
+    The tasks are frozen briefly, so that the backup holds the data of one instant.
+    """
+    with _explaining(f"cannot back up volume {name}"):
+        operation = settings.client.back_up_volume(name)
+    note(f"backing up {_volumes(operation.volumes)} on {operation.source}")
+    wait_for(settings, operation)
+    backed_up = f"backed up {_volumes(operation.volumes)}"
+    settings.report.done(backed_up)
+    note(f"{backed_up}. next: cube volume history {name}")
+
+
+@command("restore", waits=True)
+@_volume_argument
+@click.option(
+    "--at",
+    metavar="TIME",
+    help="Use the newest backup that is not after a time (02:00, '2026-01-31 02:00') or age (2h), "
+    "or the backup with this id.",
+)
+@click.option(
+    "--as", "as_name", metavar="NAME", default="", help="Restore into a new volume of this name."
+)
+@click.option("--node", "node_name", metavar="NODE", default="", help="The node to restore on.")
+@yes_option
+def volume_restore(
+    settings: Settings, name: str, at: str | None, as_name: str, node_name: str, yes: bool
+) -> None:
+    """Restore a volume from its newest backup, and restart its tasks with that data.
+
+    The present data is set aside, not deleted. If the volume's node is down or removed, the volume
+    and its tasks go to another node. With --as, the volume and its tasks are left alone.
+    """
+    client = settings.client
+    wanted = "" if at is None else parse_at(at, now())
+    snapshot, latest = (wanted, "") if isinstance(wanted, str) else ("", wanted.isoformat())
+    with _explaining(f"cannot restore volume {name}"):
+        plan = client.plan_restore(
+            name, snapshot=snapshot, at=latest, node=node_name, as_name=as_name
+        )
+        backup = f"the backup of {local_time(plan.backup.at)} ({age(plan.backup.at)} ago)"
+        what = f"{_volumes(plan.volumes)}{as_name and f' as {as_name}'} on {plan.target}"
+        if not as_name:
+            consequences = restore_consequences(plan)
+            confirm(f"restore {what}{settings.at_cluster} from {backup}", consequences, yes=yes)
+            for line in consequences if yes else ():
+                note(line)
+        operation = client.restore_volume(name, plan)
+    note(f"restoring {what} from {backup}")
+    wait_for(settings, operation, plan.tasks)
+    settings.report.done(f"restored {what}")
+    if as_name:
+        note(f"restored {what}. next: mount it in a job on {plan.target}")
+    else:
+        note(f"restored {what}. next: cube volume history {plan.volumes[0]}")
+
+
+def restore_consequences(plan: RestorePlan) -> list[str]:
+    """Return what the user must know before the restored data replaces the present data."""
+    lines = [f"all writes after {local_time(plan.backup.at)} are given up"]
+    tasks = ", ".join(plan.tasks)
+    if plan.backup.foreign:
+        lines.append("warning: this backup is of another volume with the same name")
+    if plan.source_status == "ready":
+        lines.append(f"the present data is set aside on {plan.source}, not deleted")
+    elif plan.source_status != "removed":
+        lines.append(
+            f"{plan.source} is {plan.source_status}; if you wait and it comes back, nothing is lost"
+        )
+    if plan.source_status != "ready" and tasks:
+        lines.append(
+            f"warning: {tasks} may still be running on {plan.source} and accepting writes; "
+            "turn that host off if you can"
+        )
+    if tasks:
+        lines.append(f"{tasks} will restart on {plan.target}")
+    return [*lines, *(f"warning: {warning}" for warning in plan.warnings)]
+
+
+@command("cancel")
+@_volume_argument
+def volume_cancel(settings: Settings, name: str) -> None:
+    """Cancel a volume's move, backup or restore. Its tasks keep the data that they had."""
+    volume, _, node = name.partition("@")
+    running = [
+        operation
+        for operation in settings.client.volume_operations()
+        if operation.is_active and volume in (*operation.volumes, operation.as_name or None)
+        if node in ("", operation.source)
+    ]
+    if not running:
+        what = f"volume {name} is not being moved, backed up or restored"
+        raise CommandError(NOT_FOUND, what, hint="cube volume ls")
+    if len(running) > 1:
+        hints = [f"cube volume cancel {volume}@{operation.source}" for operation in running]
+        what = f"{len(running)} volumes named {volume} are being copied; choose one"
+        raise CommandError(USAGE, what, hint="\n".join(hints))
+    operation = settings.client.cancel_volume_operation(running[0].id)
+    print_json_result(settings, operation)
+    note(f"cancelled the {operation.kind} of {_volumes(operation.volumes)}. next: cube volume ls")
+
+
+@command("history")
+@_volume_argument
+def volume_history(settings: Settings, name: str) -> None:
+    """List a volume's backups, its recent moves and restores, and its data that was set aside."""
+    with _explaining(f"cannot show the history of volume {name}"):
+        history = settings.client.volume_history(name)
+    print_json_result(settings, history)
+    if settings.output == "name":
+        for backup in history.backups:
+            out(backup.snapshot)
+    elif settings.output != "json":
+        _print_history(history, name)
+    if (failure := history.repository_failure) is not None:
+        what = f"cannot list the backups of volume {name}"
+        raise CommandError(FAILED, what, failure.why, failure.hint)
+
+
+def _print_history(history: VolumeHistory, reference: str) -> None:
+    if history.backups:
+        rows = [
+            [
+                backup.snapshot[:SNAPSHOT_CHARS],
+                local_time(backup.at),
+                age(backup.at),
+                format_size(backup.size_bytes) if backup.size_bytes else "–",
+                "of an earlier volume with this name" if backup.foreign else "",
+            ]
+            for backup in history.backups
+        ]
+        table(["BACKUP", "TIME", "AGE", "SIZE", ""], rows)
+    elif history.repository_failure is None:
+        out(f"volume {history.name} has no backups")
+    if history.operations:
+        out()
+        rows = [_operation_row(operation) for operation in history.operations]
+        table(["OPERATION", "STARTED", "NODE", "STATE", "DETAIL"], rows, below="DETAIL")
+    if history.set_aside:
+        out()
+        rows = [_set_aside_row(copy) for copy in history.set_aside]
+        table(["SET ASIDE", "NODE", "BY", "TIME", "KEPT"], rows)
+    if history.backups:
+        note(f"next: cube volume restore {reference} --at BACKUP")
+    elif history.repository_failure is None:
+        note(f"next: cube volume backup {reference}")
+
+
+def _operation_row(operation: OperationView) -> list[str]:
+    source, target = operation.source, operation.target
+    detail = operation.snapshot and f"from {operation.snapshot[:SNAPSHOT_CHARS]}"
+    detail += operation.as_name and f" as {operation.as_name}"
+    return [
+        operation.kind,
+        local_time(operation.started_at),
+        source if source == target else f"{source} → {target}",
+        operation.step,
+        detail if operation.failure is None else operation.failure.why,
+    ]
+
+
+def _set_aside_row(copy: SetAsideView) -> list[str]:
+    kept = "until you remove it" if copy.expires_at is None else f"for {until(copy.expires_at)}"
+    return [copy.name, copy.node_name, copy.replaced_by, local_time(copy.at), kept]

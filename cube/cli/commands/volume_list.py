@@ -1,0 +1,195 @@
+"""The `cube volume ls` command, which shows where the data is and how safe it is."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import threading
+import time
+from collections.abc import Mapping, Sequence
+
+import msgspec
+
+from cube.cli.context import Settings, command
+from cube.cli.output import Style, age, note, out, raw, table
+from cube.client.errors import ApiProblem, ClientError
+from cube.model.units import format_size, plural
+from cube.model.views.nodes import NodeView
+from cube.model.views.volumes import NodeVolumeView, SetAsideView, VolumeView
+
+SHOWN_MAX = 3  # maximum number of task names in one row
+NODES_TIMEOUT_S = 9.0  # nodes that take longer are left out; a node stops measuring before this
+THREADS_MAX = 16
+_HEADER = (
+    "VOLUME",
+    "NODE",
+    "BELONGS TO",
+    "USED BY",
+    "SIZE",
+    "BACKUP",
+    "IF THE NODE IS LOST",
+    "AGE",
+)
+
+
+class Disk(msgspec.Struct):
+    """What a node has reported so far. `problem` says why its volumes are not listed."""
+
+    items: tuple[NodeVolumeView, ...] = ()
+    sizes: dict[str, int] = {}
+    problem: str = ""
+
+
+def read_disks(settings: Settings, nodes: Sequence[NodeView], *, measure: bool) -> dict[str, Disk]:
+    """Ask the nodes about their volumes in parallel, and return what arrives in time, by node name."""
+    disks = {
+        node.name: Disk(problem=f"{node.name} did not list its volumes in time") for node in nodes
+    }
+    waiting = collections.deque(nodes)
+    threads = [
+        threading.Thread(target=_read_some, args=(settings, waiting, disks, measure), daemon=True)
+        for _ in nodes[:THREADS_MAX]
+    ]
+    deadline = time.monotonic() + min(NODES_TIMEOUT_S, settings.timeout_s or NODES_TIMEOUT_S)
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(0.0, deadline - time.monotonic()))
+    return dict(disks)
+
+
+def _read_some(
+    settings: Settings, waiting: collections.deque[NodeView], disks: dict[str, Disk], measure: bool
+) -> None:
+    with settings.another_client() as client, contextlib.suppress(IndexError):
+        while node := waiting.popleft():
+            name = node.name
+            if node.status in ("down", "left"):
+                disks[name] = Disk(problem=f"{name} is {node.status}; its volumes are not listed")
+                continue
+            try:
+                disks[name] = disk = Disk(items=client.node_volumes(name).items)
+            except ClientError as error:
+                # An application's token sees only the volumes of its own jobs.
+                is_app = isinstance(error, ApiProblem) and error.code == "forbidden"
+                disks[name] = Disk(
+                    problem="" if is_app else f"{name} did not list its volumes: {error}"
+                )
+                continue
+            with contextlib.suppress(ClientError):  # the sizes are then shown as unknown
+                disk.sizes = client.volume_space(name).sizes if measure else {}
+
+
+@command("ls")
+def volume_ls(settings: Settings) -> None:
+    """List volumes with their size, their last backup, and what would be lost with their node.
+
+    The list includes volumes that no longer belong to a job, and data that a move or restore set aside.
+    """
+    client = settings.client
+    if settings.output == "json":
+        raw(client.read_raw("/v1/volumes", limit="1000"))
+        return
+    volumes, nodes = client.volumes(), client.nodes()
+    disks = read_disks(settings, nodes, measure=settings.output != "name")
+    set_aside: list[SetAsideView] = []
+    with contextlib.suppress(ApiProblem):  # closed to applications, and missing in older releases
+        set_aside = client.set_aside_volumes()
+    others = _other_volumes(nodes, disks, set_aside)
+    for disk in disks.values():
+        if disk.problem:
+            note(f"note: {disk.problem}")
+    if settings.output == "name":
+        for name in dict.fromkeys(
+            [*(one.name for one in volumes), *(one.name for _, one in others)]
+        ):
+            out(name)
+        return
+    style = Style(settings)
+    rows = [_row(style, volume, disks) for volume in volumes]
+    rows += [_other_row(node, item, disks) for node, item in others]
+    rows += [_set_aside_row(copy, disks) for copy in set_aside]
+    if not rows:
+        note("no volumes")
+        return
+    table(_HEADER, rows, spare=("AGE", "USED BY", "BELONGS TO"))
+    _print_advice(settings, volumes, [item for _, item in others])
+    if any(copy.expires_at is None for copy in set_aside):
+        note("data that a restore set aside is kept until you run: cube volume rm NAME --node NODE")
+
+
+def _other_volumes(
+    nodes: Sequence[NodeView], disks: Mapping[str, Disk], set_aside: Sequence[SetAsideView]
+) -> list[tuple[str, NodeVolumeView]]:
+    """Return the volumes that belong to no slot and were not set aside, once per host."""
+    hosts = {node.name: node.http_address.rpartition(":")[0] for node in nodes}
+    skipped = {(copy.name, hosts.get(copy.node_name)) for copy in set_aside}
+    found: dict[tuple[str, str], tuple[str, NodeVolumeView]] = {}
+    for node, host in hosts.items():
+        for item in disks[node].items:
+            is_for_groups = all(claim.count(".") == 1 for claim in item.claims)
+            if is_for_groups and (item.name, host) not in skipped:
+                found.setdefault((item.name, host), (node, item))
+    return [found[key] for key in sorted(found)]
+
+
+def _size(disks: Mapping[str, Disk], node: str, engine_name: str) -> str:
+    size_bytes = disks.get(node, Disk()).sizes.get(engine_name)
+    return "–" if size_bytes is None else format_size(size_bytes)
+
+
+def _row(style: Style, volume: VolumeView, disks: Mapping[str, Disk]) -> list[str]:
+    where = volume.node_name
+    if volume.lost:
+        where += f" ({style.state('lost')})"
+    elif volume.node_status != "ready":
+        where += f" ({style.state(volume.node_status)})"
+    backup, loss = "–", "lose everything"
+    if volume.name.startswith("/"):
+        backup = "not covered"
+    elif volume.backup is not None:
+        backup, loss = f"{age(volume.backup.at)} old", f"lose the last {age(volume.backup.at)}"
+    elif volume.backup_interval:
+        backup = "none yet"
+    if volume.backup_failure is not None:
+        backup += f" (last try {style.state('failed')})"
+    return [
+        volume.name,
+        where,
+        f"{volume.job}.{volume.group}.{volume.slot}",
+        ", ".join(volume.tasks[:SHOWN_MAX]) or "–",
+        "–" if volume.lost else _size(disks, volume.node_name, volume.engine_name),
+        backup,
+        loss,
+        age(volume.created_at),
+    ]
+
+
+def _other_row(node: str, item: NodeVolumeView, disks: Mapping[str, Disk]) -> list[str]:
+    owners, backup = ", ".join(item.claims[:SHOWN_MAX]), "not covered" if item.claims else "–"
+    loss = "lose everything" if item.claims else "–"
+    return [item.name, node, owners or "–", "–", _size(disks, node, item.name), backup, loss, "–"]
+
+
+def _set_aside_row(copy: SetAsideView, disks: Mapping[str, Disk]) -> list[str]:
+    size = _size(disks, copy.node_name, copy.name)
+    name = f"{copy.name} (set aside)"
+    return [name, copy.node_name, "–", "–", size, "–", "–", age(copy.at)]
+
+
+def _print_advice(
+    settings: Settings, volumes: Sequence[VolumeView], others: Sequence[NodeVolumeView]
+) -> None:
+    named = [volume for volume in volumes if not volume.name.startswith("/")]
+    if len(named) < len(volumes):
+        note("not covered: host directories are not moved or backed up; use named volumes")
+    if any(item.claims for item in others):
+        note("not covered: volumes of groups that run on every node are not moved or backed up")
+    failures = {volume.name: volume.backup_failure for volume in named if volume.backup_failure}
+    for failure in list(failures.values())[:SHOWN_MAX]:
+        note(f"{failure.what}: {failure.why}")
+    if named and not settings.client.settings().volume_repository:
+        note("backups are off. next: cube cluster settings volume_repository=ADDRESS")
+    if unowned := sum(not item.claims for item in others):
+        verb = "belongs" if unowned == 1 else "belong"
+        note(f"{plural(unowned, 'volume')} {verb} to no job. next: cube volume rm NAME")
