@@ -92,12 +92,12 @@ DATABASES = {
         },
         directory="/var/lib/postgresql/data",
         client=_PSQL,
-        create=f"pgbench -h 127.0.0.1 -U bank -iq && {_PSQL} -c 'CREATE EXTENSION amcheck;{_TABLES}'",
+        create=f"pgbench -h 127.0.0.1 -U bank -iq bank && {_PSQL} -c 'CREATE EXTENSION amcheck;{_TABLES}'",
         transaction=_TRANSFER,
         ledger=f"{_PSQL} -c 'SELECT n FROM ledger'",
         check="pg_amcheck -h 127.0.0.1 -U bank --heapallindexed bank"
         f' && {_PSQL} -c "{_BALANCED}{_PGBENCH_BALANCED}"',
-        extra_load="pgbench -h 127.0.0.1 -U bank --no-vacuum --client 2 --rate 50 --time 86400",
+        extra_load="pgbench -h 127.0.0.1 -U bank -n --client 2 --rate 50 --time 86400 bank",
     ),
     "sqlite": Database(
         service={"image": SQLITE, "command": ["sleep", "infinity"], "init": True},
