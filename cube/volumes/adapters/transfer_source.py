@@ -1,0 +1,192 @@
+"""Serve the volumes of a move to its target node. See cube.volumes.core.transfer."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import socket
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from cube.asyncutil.timeouts import within
+from cube.cluster.state_feed import States
+from cube.drivers.docker.engine.frames import Frames
+from cube.model.cluster import ClusterState
+from cube.model.errors import VolumeFailed
+from cube.model.ids import NodeId
+from cube.model.storage.operations import FailureCode, OperationStep, StartVolumeOperation
+from cube.model.units import format_duration
+from cube.ports.volumes import VolumeDisk
+from cube.volumes.adapters.toolbox import AttachedTool, Tool, Toolbox, ToolMount
+from cube.volumes.adapters.transfer_link import STDERR_BYTES_MAX, Link
+from cube.volumes.core import transfer as t
+from cube.volumes.core.transfer_scripts import note_script, result_of, send_script
+
+HELLO_TIMEOUT_S = 10.0  # includes the time for this node's state to catch up with the target's
+NOTE_TIMEOUT_S = 600.0
+NOTE_OUTPUT_BYTES_MAX = 1 << 20
+IN_USE_POLL_S = 0.1
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, kw_only=True)
+class TransferSource:
+    """The serving side of a node. `wait_until_held` is WorkerLoop.wait_until_held."""
+
+    node_id: NodeId
+    states: States
+    toolbox: Toolbox
+    disk: VolumeDisk
+    wait_until_held: Callable[[str], Awaitable[None]]
+
+    async def serve(self, connection: socket.socket, caller: NodeId | None) -> None:
+        """Serve a connection until it or its move ends. `caller` is from its certificate."""
+        async with contextlib.AsyncExitStack() as stack:
+            link = Link(connection)
+            stack.callback(link.close)
+            try:
+                request = await self._greet(link, caller)
+                await _first_of(
+                    _Session(self, link, request, stack).run(),
+                    link.broken(),
+                    self._fail_when_ended(request),
+                )
+            except VolumeFailed as error:
+                _log.debug("volume_transfer_ended caller=%s cause=%s", caller, error)
+                await link.fail(error.failure)
+
+    async def _greet(self, link: Link, caller: NodeId | None) -> StartVolumeOperation:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(HELLO_TIMEOUT_S):
+                hello: t.Hello = await link.receive(t.Hello)
+                id_ = hello.operation_id
+                await until(self.states, lambda state: state.storage.operation(id_) is not None)
+                state = self.states.state
+                if request := t.served_move(state, id_, self.node_id, caller or hello.node_id):
+                    return request
+        raise VolumeFailed(FailureCode.TRANSFER, "the source knows of no such move to this node")
+
+    async def _fail_when_ended(self, request: StartVolumeOperation) -> None:
+        await until_ended(self.states, request)
+        raise VolumeFailed(FailureCode.CANCELLED)
+
+
+class _Session:
+    """The source's side of one move. Its container keeps the notes from one pass to the next."""
+
+    def __init__(
+        self,
+        source: TransferSource,
+        link: Link,
+        request: StartVolumeOperation,
+        stack: contextlib.AsyncExitStack,
+    ) -> None:
+        self._source, self._link, self._request, self._stack = source, link, request, stack
+        storage = source.states.state.storage
+        self._engine_names = {
+            name: storage.data_of(source.node_id, name).engine_name for name in request.names
+        }
+
+    async def run(self) -> None:
+        mounts = tuple(ToolMount(found, name) for name, found in self._engine_names.items())
+        tool = await self._stack.enter_async_context(self._source.toolbox.attach(idle_tool(mounts)))
+        reply = t.Reply()
+        while True:
+            self._link.send(reply)
+            match await self._link.receive(t.Request):
+                case t.Measure():
+                    reply = await self._measure()
+                case t.BeginPass(is_final):
+                    reply = await self._begin(tool, is_final=is_final)
+                case t.Send(only_changed):
+                    reply = await self._send(tool, only_changed=only_changed)
+                case t.EndPass() if self._is_holding() and not await self._is_in_use():
+                    reply = t.Reply()
+                case _:
+                    detail = "the volume was in use during the final pass"
+                    raise VolumeFailed(FailureCode.TRANSFER, detail)
+
+    async def _measure(self) -> t.Reply:
+        usage = {}
+        for name, engine_name in self._engine_names.items():
+            if (found := await self._source.disk.usage(engine_name)) is None:
+                raise VolumeFailed(FailureCode.NO_DATA, name)
+            usage[name] = found
+        return t.Reply(usage=usage)
+
+    async def _begin(self, tool: AttachedTool, *, is_final: bool) -> t.Reply:
+        if is_final:
+            limit_ms = t.stop_limit_ms(self._source.states.state, self._request)
+            if not await within(limit_ms / 1000, self._until_stopped()):
+                detail = f"the volume was still in use after {format_duration(limit_ms)}"
+                raise VolumeFailed(FailureCode.TRANSFER, detail)
+        async with self._source.toolbox.execute(tool, *note_script(is_final=is_final)) as streams:
+            sums = await _output_of(streams)
+        return t.Reply(has_changes=bool(sums), changed_bytes=sum(map(int, sums.split())))
+
+    async def _send(self, tool: AttachedTool, *, only_changed: bool) -> t.Reply:
+        limit = self._source.states.state.settings.volumes.bandwidth_bytes_per_s
+        argv = send_script(self._request.names, only_changed=only_changed, limit_bytes_per_s=limit)
+        async with self._source.toolbox.execute(tool, *argv) as streams:
+            return t.Reply(errors=result_of(await self._link.relay(streams)).errors)
+
+    async def _until_stopped(self) -> None:
+        await until(self._source.states, lambda _: self._is_holding())
+        await self._source.wait_until_held(self._request.id)
+        while await self._is_in_use():  # by a container that the worker does not know
+            await asyncio.sleep(IN_USE_POLL_S)
+
+    def _is_holding(self) -> bool:
+        operation = self._source.states.state.storage.operation(self._request.id)
+        return operation is not None and operation.step is OperationStep.HOLDING
+
+    async def _is_in_use(self) -> bool:
+        return any([await self._source.disk.is_in_use(one) for one in self._engine_names.values()])
+
+
+def idle_tool(mounts: tuple[ToolMount, ...]) -> Tool:
+    """Return a tool that only keeps a container with rsync alive for as long as the agent is."""
+    return Tool(argv=("cat",), programs=("rsync",), mounts=mounts)
+
+
+async def until(states: States, is_true: Callable[[ClusterState], bool]) -> None:
+    """Wait until the condition holds for this node's state."""
+    while not is_true(states.state):
+        await states.changed(states.state.index)
+
+
+async def until_ended(states: States, move: StartVolumeOperation) -> None:
+    await until(states, lambda state: not t.served_move(state, move.id, move.source, move.target))
+
+
+async def _first_of(*works: Awaitable[None]) -> None:
+    """Wait for one of `works` to finish, cancel the others, and propagate its exception."""
+    tasks = [asyncio.ensure_future(work) for work in works]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+    next(task for task in tasks if task in done).result()
+
+
+async def _output_of(streams: socket.socket) -> bytes:
+    """Return the standard output of a script. Raise VolumeFailed unless it succeeds."""
+    loop, frames, stdout, stderr = asyncio.get_running_loop(), Frames(), b"", b""
+    try:
+        async with asyncio.timeout(NOTE_TIMEOUT_S):
+            while data := await loop.sock_recv(streams, STDERR_BYTES_MAX):
+                for stream, piece in frames.feed(data):
+                    if stream == "stdout":
+                        stdout = (stdout + piece)[:NOTE_OUTPUT_BYTES_MAX]
+                    else:
+                        stderr = (stderr + piece)[-STDERR_BYTES_MAX:]
+    except (OSError, ValueError) as error:
+        detail = f"cannot list the files: {str(error) or 'timed out'}"
+        raise VolumeFailed(FailureCode.ENGINE, detail) from error
+    if (result := result_of(stderr)).exit_code != 0:
+        raise VolumeFailed(FailureCode.TRANSFER, f"cannot list the files: {result.message}")
+    return stdout

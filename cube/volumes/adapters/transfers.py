@@ -1,0 +1,101 @@
+"""Keep track of the transfers that a node serves and receives.
+
+The modules that copy are imported at first use, because they load the Docker SDK.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import TYPE_CHECKING
+
+from cube.cluster.state_feed import States
+from cube.model.errors import VolumeFailed
+from cube.model.ids import NodeId
+from cube.model.storage.operations import ACTIVE_OPERATIONS_MAX, StartVolumeOperation
+from cube.ports.volumes import VolumeTransfer
+from cube.volumes.adapters.transfer_sockets import TransferTls, accept
+
+if TYPE_CHECKING:
+    from cube.volumes.adapters.toolbox import Toolbox
+
+TASKS_MAX = ACTIVE_OPERATIONS_MAX  # with this many open transfers, a node accepts no more
+
+_log = logging.getLogger(__name__)
+
+
+class Transfers:
+    """Both sides of one node's transfers. `tls` is None in an insecure cluster.
+
+    `toolbox` may raise VolumeFailed. The node serves nothing until `wait_until_held` is set to
+    WorkerLoop.wait_until_held.
+    """
+
+    def __init__(
+        self,
+        *,
+        node_id: NodeId,
+        states: States,
+        tls: TransferTls | None,
+        toolbox: Callable[[], Toolbox],
+    ) -> None:
+        self._node_id, self._states, self._tls, self._toolbox = node_id, states, tls, toolbox
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._served: list[str] = []
+        self.wait_until_held: Callable[[str], Awaitable[None]] | None = None
+
+    def receive(self, request: StartVolumeOperation) -> VolumeTransfer:
+        """Return the receiving end of a move to this node. May raise VolumeFailed."""
+        toolbox = self._toolbox()
+        from cube.volumes.adapters.transfer_target import RsyncTransfer
+
+        return RsyncTransfer(
+            request, states=self._states, toolbox=toolbox, tls=self._tls, spawn=self._spawn
+        )
+
+    def is_serving(self, operation_id: str) -> bool:
+        """Return True while the target of this move is connected."""
+        return operation_id in self._served
+
+    async def admit(self, connection: socket.socket) -> None:
+        """Authenticate a connection and serve it in the background. See cube.agent.listening.Admit."""
+        connection, caller = await accept(connection, self._tls)
+        if self.wait_until_held is None or len(self._tasks) >= TASKS_MAX:
+            connection.close()
+            return
+        try:
+            toolbox = self._toolbox()
+        except VolumeFailed:
+            connection.close()
+            return
+        from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
+        from cube.volumes.adapters.transfer_source import TransferSource
+
+        source = TransferSource(
+            node_id=self._node_id,
+            states=self._states,
+            toolbox=toolbox,
+            disk=EngineVolumeDisk(toolbox),
+            wait_until_held=self.wait_until_held,
+            served=self._served,
+        )
+        self._spawn(source.serve(connection, caller))
+
+    async def close(self) -> None:
+        """End all transfers, and remove their containers."""
+        self.wait_until_held = None
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _spawn(self, work: Coroutine[None, None, None]) -> None:
+        task = asyncio.create_task(work, name="volume-transfer")
+        self._tasks.add(task)
+        task.add_done_callback(self._forget)
+
+    def _forget(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            _log.error("volume_transfer_crashed", exc_info=error)

@@ -1,0 +1,83 @@
+"""The messages between the two nodes of a move, and the rules for what the source serves.
+
+The target sends Hello and then one request at a time. The source answers each with a Reply, or
+ends the connection with a VolumeFailure. A pass is BeginPass, Send for the changed files, Send for
+everything else, and EndPass.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from cube.model.cluster import ClusterState
+from cube.model.ids import NodeId
+from cube.model.storage.operations import OperationKind, StartVolumeOperation
+from cube.model.storage.volumes import volumes_of
+from cube.ports.volumes import VolumeUsage
+
+# The first byte of a transfer's connection to the API's port. It can begin neither HTTP nor TLS.
+FIRST_BYTE = b"\xcb"
+# Time for the source to learn of the hold, and for the engine to stop a container after SIGKILL.
+STOP_MARGIN_MS = 30_000
+
+
+class Hello(msgspec.Struct, frozen=True, tag="hello"):
+    """The first request. `node_id` is believed only if the cluster has no certificates."""
+
+    operation_id: str
+    node_id: NodeId
+
+
+class Measure(msgspec.Struct, frozen=True, tag="measure"):
+    """A request for Reply.usage."""
+
+
+class BeginPass(msgspec.Struct, frozen=True, tag="begin"):
+    """A request to list the files that changed since the previous pass began."""
+
+    is_final: bool
+
+
+class Send(msgspec.Struct, frozen=True, tag="send"):
+    """A request to run the sending rsync. The reply follows the end of its stream."""
+
+    only_changed: bool
+
+
+class EndPass(msgspec.Struct, frozen=True, tag="end"):
+    """A request to confirm that no task has started since the final pass began."""
+
+
+Request = Hello | Measure | BeginPass | Send | EndPass
+
+
+class Reply(msgspec.Struct, frozen=True, kw_only=True):
+    """The answer to any request. `errors` is the error output of the sending rsync."""
+
+    usage: dict[str, VolumeUsage] = {}
+    has_changes: bool = False
+    changed_bytes: int = 0
+    errors: str = ""
+
+
+def served_move(
+    state: ClusterState, operation_id: str, source: NodeId, caller: NodeId
+) -> StartVolumeOperation | None:
+    """Return the active move of this id if it goes from `source` to `caller`, or else None."""
+    operation = state.storage.operation(operation_id)
+    if operation is None or not operation.is_active:
+        return None
+    request = operation.request
+    is_move = request.kind is OperationKind.MOVE
+    return request if is_move and (request.source, request.target) == (source, caller) else None
+
+
+def stop_limit_ms(state: ClusterState, request: StartVolumeOperation) -> int:
+    """Return how long the tasks that mount a move's volumes may take to stop."""
+    groups = (state.group_of(task) for task in state.tasks_of_node(request.source))
+    limits = [
+        group.shutdown_delay_ms + group.stop_timeout_ms
+        for group in groups
+        if group is not None and not set(request.names).isdisjoint(volumes_of(group))
+    ]
+    return max(limits, default=0) + STOP_MARGIN_MS

@@ -1,0 +1,152 @@
+"""The shell scripts that copy volumes between two tools' containers, and their results.
+
+rsync's comparison of size and modification time misses writes to mapped pages and times that were
+set back. So each pass first notes every file's inode and ctime, which a task cannot set, and copies
+the files whose note differs from the previous pass regardless of their times. An ordinary run of
+rsync then handles deletions and everything that is not a regular file.
+"""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+
+from cube.model.storage.operations import DETAIL_CHARS_MAX
+
+Argv = tuple[str, ...]
+
+CHANGED = "/tmp/changed"  # the list of changed files, in the source's container
+PARTIAL_TRANSFER, FILES_VANISHED = 23, 24  # rsync's exit codes
+
+# The exit code is the last line of the error output, so an interrupted script has none.
+_REPORTING = 'sh -ec "$0" transfer "$@"; printf "\\nexit %d\\n" $? >&2'
+_EXIT = re.compile(r"(.*)\nexit (\d+)\n", re.DOTALL)
+
+# Print numbers that add up to the size of the changed files, or nothing if there are none.
+_NOTE = rf"""
+is_final=$1
+cd /tmp
+touch settled
+sort -z settled >previous
+# A file that changed within the last second could change again and keep its ctime.
+find /volumes -ignore_readdir_race -type f -fprintf all '%i %C@ %s %P\0' \
+    ! -newerct '1 second ago' -fprintf settled '%i %C@ %s %P\0' || [ -z "$is_final" ]
+# After this, the next write to a mapped page changes its file's ctime.
+[ -n "$is_final" ] || sync -f /volumes/*
+sort -z -o all all
+comm -z -23 all previous >different
+cut -z -d ' ' -f 4- different >{CHANGED}
+cut -z -d ' ' -f 3 different >sizes
+xargs -0 -r -n 5000 sh -c 'IFS=+; sum="$*"; echo $(($sum))' sum <sizes
+rm all previous different sizes
+"""
+
+# The source chooses its own options and paths. It takes only the list of the protocol's features
+# from the target, because that depends on the target's version of rsync.
+_SEND = """
+read -r features
+case $features in ''|*[!A-Za-z0-9.]*) echo 'invalid list of features' >&2; exit 2;; esac
+flags=$1
+shift
+exec rsync --server --sender "-${flags}e$features" "$@"
+"""
+
+# rsync runs this as its remote shell. Descriptors 3 and 4 are the container's input and output.
+_REMOTE_SHELL = """
+for word; do case $word in -[!-]*e*.*) echo "${word#*e}" >&4; break;; esac; done
+exec 5<&0
+cat <&5 >&4 2>/dev/null &
+exec cat <&3 4>&- 5<&- 2>/dev/null
+"""
+
+_RECEIVE = """
+remote_shell=$1 flushes=$2
+shift 2
+printf %s "$remote_shell" >/tmp/remote-shell
+# A write in place would also change a former hard link that is now a separate file at the source.
+linked=$(find /volumes -type f -links +1 -print -quit)
+[ -n "$linked" ] || set -- --inplace "$@"
+code=0
+rsync --rsh='sh /tmp/remote-shell' --blocking-io "$@" /volumes/ 3<&0 4>&1 >&2 || code=$?
+[ -z "$flushes" ] || sync -f /volumes/*
+exit $code
+"""
+
+_RECEIVER_OPTIONS = (
+    *("-aHAXS", "--numeric-ids", "--no-whole-file", "--modify-window=-1"),
+    # SELinux labels belong to the host. Any filter for attributes replaces the one for system.*.
+    *("--filter=-x security.selinux", "--filter=-x system.*"),
+)
+_LISTED = ("--from0", "--ignore-missing-args")
+
+# Messages that only mean that a task changed a file while rsync read it. The error numbers are
+# ENOENT, ENOTDIR, EISDIR, EINVAL, ELOOP and ENODATA.
+_RACE = re.compile(
+    r"rsync: (?!\[receiver\]|\[generator\]).* \((2|20|21|22|40|61)\)"
+    r"|(file|directory) has vanished: .*"
+    r"|(WARNING|ERROR): .* failed verification -- .*"
+    r"|IO error encountered -- skipping file deletion"
+    r"|rsync (error|warning): some files.*"
+)
+
+
+class ScriptResult(msgspec.Struct, frozen=True):
+    """A script's exit code, which is None if it was interrupted, and its error output."""
+
+    exit_code: int | None
+    errors: str
+
+    @property
+    def message(self) -> str:
+        """Return the errors that races with a task do not explain, or else all errors."""
+        text = " ".join(_unexplained(self.errors) or self.errors.split())
+        ending = "it was interrupted" if self.exit_code is None else f"exit code {self.exit_code}"
+        return text[:DETAIL_CHARS_MAX] or ending
+
+
+def note_script(*, is_final: bool) -> Argv:
+    """Return the source's command that begins a pass."""
+    return _script(_NOTE, "final" if is_final else "")
+
+
+def send_script(names: tuple[str, ...], *, only_changed: bool, limit_bytes_per_s: int) -> Argv:
+    """Return the source's counterpart of receive_script. A limit of 0 means no limit."""
+    options = ["-@-1", "--numeric-ids"]
+    if limit_bytes_per_s:
+        options.append(f"--bwlimit={max(1, limit_bytes_per_s // 1024)}")
+    if only_changed:
+        options += [f"--files-from={CHANGED}", *_LISTED]
+        return _script(_SEND, "lHogDtpAXdRSI", *options, ".", "/volumes/")
+    return _script(_SEND, "lHogDtpAXrS", *options, ".", *(f"/volumes/{name}" for name in names))
+
+
+def receive_script(names: tuple[str, ...], *, only_changed: bool) -> Argv:
+    """Return the target's command that copies the changed files, or the rest and flushes all."""
+    if only_changed:
+        options = ("--ignore-times", "--force", f"--files-from=:{CHANGED}", *_LISTED)
+        return _script(_RECEIVE, _REMOTE_SHELL, "", *_RECEIVER_OPTIONS, *options, "source:/volumes/")
+    paths = (f"source:/volumes/{name}" for name in names)
+    return _script(_RECEIVE, _REMOTE_SHELL, "flush", *_RECEIVER_OPTIONS, "--delete", *paths)
+
+
+def result_of(stderr: bytes) -> ScriptResult:
+    """Split the error output of one of these scripts into its exit code and its messages."""
+    text = stderr.decode(errors="replace")
+    found = _EXIT.fullmatch(text)
+    return ScriptResult(None, text) if found is None else ScriptResult(int(found[2]), found[1])
+
+
+def has_copied(result: ScriptResult, *, is_final: bool) -> bool:
+    """Return True if rsync succeeded. Before the final pass, it may lose races with a task."""
+    if is_final or result.exit_code not in (PARTIAL_TRANSFER, FILES_VANISHED):
+        return result.exit_code == 0
+    return result.exit_code == FILES_VANISHED or not _unexplained(result.errors)
+
+
+def _unexplained(errors: str) -> list[str]:
+    return [line for line in errors.split("\n") if line and not _RACE.fullmatch(line)]
+
+
+def _script(text: str, *arguments: str) -> Argv:
+    return ("sh", "-c", _REPORTING, text, *arguments)
