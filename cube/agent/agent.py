@@ -52,6 +52,7 @@ from cube.ports.remote import RemoteNodes
 from cube.raft.log import PySyncObjLog
 from cube.statemachine.divergence import REPLACED_STATE_FILE
 from cube.trust.joining.record import NodeRecord
+from cube.volumes.core.transfer import FIRST_BYTE
 
 _log = logging.getLogger(__name__)
 
@@ -178,7 +179,8 @@ class Agent:
         )
         app = make_app(api)
         tls = None if base.config.insecure else base.trust.tls.api_server
-        web = ApiServer(app, base.config.bind, tls)
+        transfers = {FIRST_BYTE: self._volumes.transfers.admit}
+        web = ApiServer(app, base.config.bind, tls, other_protocols=transfers)
         exit_stack.push_async_callback(web.close)
         await web.open()
         exit_stack.push_async_callback(self._registry.close)

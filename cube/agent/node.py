@@ -127,6 +127,7 @@ class Node:
             outside.drivers, outside.clock, measuring.execs.note, outside.values.login
         )
         self._worker_loop = self._make_worker_loop()
+        self.wait_until_held = self._worker_loop.wait_until_held
         self._leases = LeaseKeeper(outside.write_lease, self._worker_loop.on_leased)
         self._heartbeats = self._make_heartbeats()
         self.registration = Registration(

@@ -14,6 +14,8 @@ from cube.model.errors import VolumeFailed
 from cube.model.ids import ClusterId
 from cube.model.storage.operations import FailureCode, OperationKind
 from cube.ports.volumes import VolumeDisk
+from cube.volumes.adapters.transfer_sockets import TransferTls
+from cube.volumes.adapters.transfers import Transfers
 from cube.volumes.node_loops import VolumeLoops
 from cube.volumes.operation_loop import OperationLoop, Runner
 
@@ -31,6 +33,12 @@ class NodeVolumes:
         self._base = base
         self._toolbox: Toolbox | None = None
         self.operations: OperationLoop | None = None  # None until the loops have started
+        self.transfers = Transfers(
+            node_id=base.node_id,
+            states=base.feed,
+            tls=_transfer_tls(base),
+            toolbox=lambda: self.toolbox,
+        )
 
     @property
     def has_docker(self) -> bool:
@@ -71,8 +79,9 @@ class NodeVolumes:
             new_seed=outside.new_id,
             disk=lambda: self.disk,
             runners=self._runners(node, outside),
-            is_serving=lambda _id: False,
+            is_serving=self.transfers.is_serving,
         )
+        self.transfers.wait_until_held = node.wait_until_held
         self.operations = loops.operations
         keep_running = node.supervisor.keep_running
         return {
@@ -84,9 +93,21 @@ class NodeVolumes:
         return {}
 
     async def close(self) -> None:
+        await self.transfers.close()
         if self._toolbox is not None:
             await self._toolbox.engine.close()
 
     async def _remove_leftovers(self) -> None:
         with contextlib.suppress(VolumeFailed):  # the next tool tries again
             await self.toolbox.remove_leftovers()
+
+
+def _transfer_tls(base: Base) -> TransferTls | None:
+    if base.config.insecure:
+        return None
+    tls = base.trust.tls
+    return TransferTls(
+        server=lambda: tls.server.now,
+        client=lambda: tls.client.now,
+        peer_id=lambda connection: tls.peer(connection).node_id,
+    )

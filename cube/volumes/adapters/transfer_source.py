@@ -33,13 +33,14 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, kw_only=True)
 class TransferSource:
-    """The serving side of a node. `wait_until_held` is WorkerLoop.wait_until_held."""
+    """The serving side of a node. `served` has the id of the move of each open connection."""
 
     node_id: NodeId
     states: States
     toolbox: Toolbox
     disk: VolumeDisk
     wait_until_held: Callable[[str], Awaitable[None]]
+    served: list[str]
 
     async def serve(self, connection: socket.socket, caller: NodeId | None) -> None:
         """Serve a connection until it or its move ends. `caller` is from its certificate."""
@@ -48,6 +49,8 @@ class TransferSource:
             stack.callback(link.close)
             try:
                 request = await self._greet(link, caller)
+                self.served.append(request.id)
+                stack.callback(self.served.remove, request.id)
                 await _first_of(
                     _Session(self, link, request, stack).run(),
                     link.broken(),

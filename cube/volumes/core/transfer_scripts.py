@@ -125,7 +125,9 @@ def receive_script(names: tuple[str, ...], *, only_changed: bool) -> Argv:
     """Return the target's command that copies the changed files, or the rest and flushes all."""
     if only_changed:
         options = ("--ignore-times", "--force", f"--files-from=:{CHANGED}", *_LISTED)
-        return _script(_RECEIVE, _REMOTE_SHELL, "", *_RECEIVER_OPTIONS, *options, "source:/volumes/")
+        return _script(
+            _RECEIVE, _REMOTE_SHELL, "", *_RECEIVER_OPTIONS, *options, "source:/volumes/"
+        )
     paths = (f"source:/volumes/{name}" for name in names)
     return _script(_RECEIVE, _REMOTE_SHELL, "flush", *_RECEIVER_OPTIONS, "--delete", *paths)
 

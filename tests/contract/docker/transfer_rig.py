@@ -1,0 +1,160 @@
+"""Two nodes' transfers on one real engine, with a link between them that a test can break."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import msgspec
+from aiohttp import web
+
+from cube.agent.listening import ApiServer
+from cube.config.settings import BindSection
+from cube.drivers.docker.engine.engine import Engine
+from cube.model import commands as c
+from cube.model.ids import ClusterId, NodeId
+from cube.model.job import DriverName, MountSpec, MountType
+from cube.model.outcome import Done
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    OperationKind,
+    OperationStep,
+    StartVolumeOperation,
+    engine_name,
+)
+from cube.ports.volumes import CopyProgress
+from cube.trust.adapters.tls import NodeTls
+from cube.volumes.adapters.toolbox import Toolbox
+from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
+from cube.volumes.adapters.transfer_sockets import TransferTls
+from cube.volumes.adapters.transfers import Transfers
+from cube.volumes.core.transfer import FIRST_BYTE
+from tests.contract.docker_rig import IMAGE, DockerRig
+from tests.support.builders import Machine, facts, group, job
+from tests.support.raft_tls import Authority
+
+HOST = "127.0.0.1"
+SOURCE, TARGET, OTHER = NodeId("id-n1"), NodeId("id-n2"), NodeId("id-n3")
+
+
+class Wire:
+    """A TCP proxy that counts bytes. After `limit_bytes` it disconnects, or goes silent."""
+
+    def __init__(self, port: int) -> None:
+        self._port = port
+        self.carried_bytes = 0
+        self.limit_bytes = 1 << 60
+        self.goes_silent = False
+
+    async def carry(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        far_reader, far_writer = await asyncio.open_connection(HOST, self._port)
+        await asyncio.gather(self._copy(reader, far_writer), self._copy(far_reader, writer))
+
+    async def _copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            while data := await reader.read(1 << 16):
+                self.carried_bytes += len(data)
+                if self.carried_bytes <= self.limit_bytes:
+                    writer.write(data)
+                    await writer.drain()
+                elif not self.goes_silent:
+                    return
+
+
+class Move:
+    """A move of two volumes from n1 to n2. `source` and `copy` are the first one's directories."""
+
+    def __init__(self, rig: DockerRig, directory: Path, *, has_tls: bool) -> None:
+        self.rig, self._directory = rig, directory
+        self.authority = Authority() if has_tls else None
+        self.engine = Engine(rig.settings)
+        self.machine = Machine()
+        self.names = tuple(f"{name}-{secrets.token_hex(4)}" for name in ("data", "logs"))
+        self.request = StartVolumeOperation(
+            id="move01", kind=OperationKind.MOVE, names=self.names, source=SOURCE, target=TARGET
+        )
+        self.is_held = asyncio.Event()
+        self.progress: list[CopyProgress] = []
+        self.nodes: list[Transfers] = []
+        self.serving = self.node(SOURCE)
+        self.serving.wait_until_held = self._wait_until_held
+        self.transfer = self.node(TARGET).receive(self.request)
+
+    def node(self, node_id: NodeId, authority: Authority | None = None) -> Transfers:
+        """Return a node's transfers. Its certificate is from `authority`, or the cluster's CA."""
+        tls = None
+        if self.authority is not None:
+            files = (authority or self.authority).node(
+                self._directory / str(len(self.nodes)), node_id
+            )
+            (files / "ca.crt").write_text(self.authority.pem)
+            own = NodeTls(files, ClusterId(self.authority.cluster))
+            tls = TransferTls(
+                lambda: own.server.now, lambda: own.client.now, lambda peer: own.peer(peer).node_id
+            )
+        toolbox = Toolbox(self.engine, self.rig.cluster_id, NodeId(f"tools-{len(self.nodes)}"))
+        self.nodes.append(
+            Transfers(node_id=node_id, states=self.machine, tls=tls, toolbox=lambda: toolbox)
+        )
+        return self.nodes[-1]
+
+    async def start(self, wire: Wire, port: int) -> None:
+        self.wire = wire
+        for node in (facts("n1", http_address=f"{HOST}:{port}"), facts("n2"), facts("n3")):
+            self.machine.do(c.RegisterNode(node))
+        mounts = tuple(MountSpec(MountType.VOLUME, f"/{name}", name) for name in self.names)
+        database = group(driver=DriverName.DOCKER, image=IMAGE, mounts=mounts, stop_timeout_ms=0)
+        self.machine.running(job("shop", {"db": database}), "n1")
+        assert self.machine.do(self.request) == Done()
+        disk = EngineVolumeDisk(Toolbox(self.engine, self.rig.cluster_id, SOURCE))
+        self.directories: list[tuple[Path, Path]] = []
+        for name in self.names:
+            both = (name, engine_name(name, self.request.id))
+            for one in both:
+                await disk.create(one)
+            found = [Path(self.rig.client.inspect_volume(one)["Mountpoint"]) for one in both]
+            self.directories.append((found[0], found[1]))
+        self.source, self.copy = self.directories[0]
+
+    async def copy_live(self) -> int:
+        return await self.transfer.copy_live(self.progress.append)
+
+    async def copy_final(self) -> None:
+        await self.transfer.copy_final(self.progress.append)
+
+    def hold(self) -> None:
+        self.machine.do(AdvanceVolumeOperation(self.request.id, OperationStep.HOLDING))
+
+    async def finish(self) -> None:
+        self.hold()
+        self.is_held.set()
+        await self.copy_final()
+
+    def claiming(self, node_id: NodeId) -> StartVolumeOperation:
+        """Return the request as a node would have it that believes itself to be the target."""
+        return msgspec.structs.replace(self.request, target=node_id)
+
+    async def _wait_until_held(self, _operation_id: str) -> None:
+        await self.is_held.wait()
+
+
+@contextlib.asynccontextmanager
+async def started_move(rig: DockerRig, directory: Path, *, has_tls: bool) -> AsyncIterator[Move]:
+    move = Move(rig, directory, has_tls=has_tls)
+    protocols = {FIRST_BYTE: move.serving.admit}
+    bind = BindSection(address=HOST, http=0)
+    server = ApiServer(web.Application(), bind, None, other_protocols=protocols)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(move.engine.close)
+        await server.open()
+        stack.push_async_callback(server.close)
+        wire = Wire(server.port)
+        proxy = await stack.enter_async_context(await asyncio.start_server(wire.carry, HOST, 0))
+        await move.start(wire, proxy.sockets[0].getsockname()[1])
+        try:
+            yield move
+        finally:
+            await asyncio.gather(*(node.close() for node in move.nodes))
