@@ -27,6 +27,7 @@ from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.diagnostics.path_faults import path_warnings
 from cube.model.diagnostics.unbound_tasks import unbound_warnings
+from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.errors import Unavailable
 from cube.model.ids import CommandId, NodeId
 from cube.model.levels import versions
@@ -249,6 +250,7 @@ class ClusterView:
         messages += restarts(self._feed.state, node.leader_clock.now_ms())
         messages += self._replicas.of(self._feed.state.nodes)
         messages += self._lost_volumes.of(self._feed.state.volumes)
+        messages += backup_warnings(self._feed.state, node.leader_clock.now_ms())
         messages += silent_drivers(self._feed.state)
         messages += without_egress(self._feed.state) or path_warnings(self._feed.state)
         messages += unbound_warnings(self._feed.state)

@@ -1,8 +1,8 @@
 """The metrics that /metrics derives from the state, listed in `METRICS`.
 
 Only the leader reports cluster-wide metrics, so that a sum over all nodes counts nothing twice.
-Each node reports its own metrics. Label values come from bounded sets; `job`, `task`, `node` and
-`site` are bounded by the cluster's limits.
+Each node reports its own metrics. Label values come from bounded sets; `job`, `task`, `node`,
+`volume` and `site` are bounded by the cluster's limits.
 
 The drawback is that cluster-wide metrics disappear while there is no leader, and their `instance`
 label changes with the leader.
@@ -18,11 +18,13 @@ import msgspec
 
 from cube.api.slots import JobStatus, JobSummary
 from cube.model.cluster import ClusterState, Job
+from cube.model.diagnostics.volume_backups import BackupStatus, WatchedVolume, watched_volumes
 from cube.model.ids import NodeId
 from cube.model.job import JobType
 from cube.model.launch import TaskStats
 from cube.model.lifecycle import GossipStatus, NodeStatus
 from cube.model.resources import NOTHING
+from cube.model.storage.operations import OperationKind
 from cube.ports.cluster import MemberView
 from cube.ports.log import LogStatus, RaftRole
 from cube.sites.core.certificates import secret_of
@@ -131,6 +133,37 @@ METRICS = (
         "When a site's automatically renewed certificate expires; 0 if it has none yet.",
         "site",
     ),
+    _cluster(
+        "cube_volume_backup_status",
+        "1 for the status of each volume that should be backed up: ok, missing, late or failing. "
+        "Absent without a repository.",
+        "volume",
+        "node",
+        "status",
+    ),
+    _cluster(
+        "cube_volume_backup_timestamp_seconds",
+        "The instant of a volume's latest backup; 0 if there is none.",
+        "volume",
+        "node",
+    ),
+    _cluster(
+        "cube_volume_backup_bytes",
+        "The size of a volume's latest backup, including the volumes that were backed up with it.",
+        "volume",
+        "node",
+    ),
+    _cluster(
+        "cube_volume_backup_freeze_seconds",
+        "How long a volume's latest backup froze its tasks.",
+        "volume",
+        "node",
+    ),
+    _cluster(
+        "cube_volume_repository_check_failed",
+        "1 if the latest weekly check of the repository, with its trial restore, failed.",
+    ),
+    _cluster("cube_volume_operations", "Moves, backups and restores in progress.", "kind"),
 )
 
 
@@ -151,6 +184,7 @@ class MetricInputs(msgspec.Struct, frozen=True):
     summaries: Sequence[tuple[Job, JobSummary]] = ()
     pending: Mapping[str, int] = {}
     warnings: int = 0
+    now_ms: int = 0  # cluster time
 
 
 def samples_of(inputs: MetricInputs) -> Samples:
@@ -159,7 +193,9 @@ def samples_of(inputs: MetricInputs) -> Samples:
     This takes about a microsecond per task, so run it off the event loop.
     """
     found = _node_samples(inputs) | _host_samples(inputs) | _task_samples(inputs.use)
-    return found | _cluster_samples(inputs) if inputs.log.role is RaftRole.LEADER else found
+    if inputs.log.role is not RaftRole.LEADER:
+        return found
+    return found | _cluster_samples(inputs) | _volume_samples(inputs.state, inputs.now_ms)
 
 
 def _unlabelled(value: float) -> Mapping[tuple[str, ...], float]:
@@ -275,6 +311,32 @@ def _cluster_samples(inputs: MetricInputs) -> dict[str, Mapping[tuple[str, ...],
         "cube_warnings": _unlabelled(inputs.warnings),
         "cube_backup_timestamp_seconds": _unlabelled(saved_ms / 1000),
         "cube_site_certificate_expiry_timestamp_seconds": _certificate_expiries(state),
+    }
+
+
+def _volume_samples(state: ClusterState, now_ms: int) -> dict[str, Mapping[tuple[str, ...], float]]:
+    watched = watched_volumes(state, now_ms) if state.settings.volumes.repository else []
+    volumes: dict[tuple[str, ...], WatchedVolume] = {
+        (one.data.name, one.node): one for one in watched
+    }
+    backups = {key: one.data.backup for key, one in volumes.items() if one.data.backup}
+    check = state.storage.check if state.settings.volumes.repository else None
+    kinds = (operation.request.kind.value for operation in state.storage.active())
+    return {
+        "cube_volume_backup_status": {
+            (*key, status.value): volume.status is status
+            for key, volume in volumes.items()
+            for status in BackupStatus
+        },
+        "cube_volume_backup_timestamp_seconds": {
+            key: backups[key].at_ms / 1000 if key in backups else 0 for key in volumes
+        },
+        "cube_volume_backup_bytes": {key: backup.size_bytes for key, backup in backups.items()},
+        "cube_volume_backup_freeze_seconds": {
+            key: backup.freeze_ms / 1000 for key, backup in backups.items()
+        },
+        "cube_volume_repository_check_failed": _unlabelled(bool(check and check.failure)),
+        "cube_volume_operations": _count(kinds, OperationKind),
     }
 
 

@@ -86,6 +86,23 @@ groups:
           summary: no backup of the cluster's state in the last 2 days
           command: cube status
 
+      # Failed backups are retried, so one failure does not fire this alert.
+      - alert: CubeVolumeNotBackedUp
+        expr: max by (cluster, volume, node) (cube_volume_backup_status{status="ok"}) == 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: backups of volume {{ $labels.volume }} on {{ $labels.node }} are missing, late or failing
+          command: cube status
+
+      - alert: CubeRepositoryCheckFailed
+        expr: max by (cluster) (cube_volume_repository_check_failed) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: the weekly check or trial restore of the volumes' backups failed
+          command: cube status
+
       - alert: CubeClocksDiffer
         expr: abs(max by (cluster, node, instance) (cube_node_clock_offset_seconds)) > 1
         for: 15m

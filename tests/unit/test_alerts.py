@@ -18,6 +18,7 @@ RULES: list[dict[str, Any]] = yaml.safe_load(ALERTS.read_text())["groups"][0]["r
 DAY_S = 86_400
 MINUTES = 90  # length of each scenario
 HOSTS = ("n1", "n2", "n3")
+DB = {"volume": "shop_db", "node": "n2"}
 
 Series = dict[str, str]  # values by series name and labels, in promtool's notation
 
@@ -46,6 +47,8 @@ def leader_series(leader: str) -> Series:
         of_leader("cube_job_wanted_tasks", leader, job="shop"): steady(3),
         of_leader("cube_job_healthy_tasks", leader, job="shop"): steady(3),
         of_leader("cube_backup_timestamp_seconds", leader): steady(0),
+        of_leader("cube_volume_backup_status", leader, **DB, status="ok"): steady(1),
+        of_leader("cube_volume_repository_check_failed", leader): steady(0),
         of_leader(
             "cube_site_certificate_expiry_timestamp_seconds", leader, site="a.example"
         ): steady(60 * DAY_S),
@@ -137,6 +140,14 @@ CASES = {
     "CubeBackupOld": Case(
         {of_leader("cube_backup_timestamp_seconds"): steady(-3 * DAY_S)}, "61m", PROD,
         "no backup of the cluster's state in the last 2 days", "cube status",
+    ),
+    "CubeVolumeNotBackedUp": Case(
+        {of_leader("cube_volume_backup_status", **DB, status="ok"): steady(0)}, "61m", PROD | DB,
+        "backups of volume shop_db on n2 are missing, late or failing", "cube status",
+    ),
+    "CubeRepositoryCheckFailed": Case(
+        {of_leader("cube_volume_repository_check_failed"): steady(1)}, "16m", PROD,
+        "the weekly check or trial restore of the volumes' backups failed", "cube status",
     ),
     "CubeClocksDiffer": Case(
         {of_node("cube_node_clock_offset_seconds"): steady(-7)}, "16m", ON_N1,

@@ -76,6 +76,7 @@ async def show_metrics(call: Call) -> web.Response:
         summaries=job_summaries,
         pending=await _pending(call, job_summaries) if is_leader else {},
         warnings=len(cluster.warnings()) if is_leader else 0,
+        now_ms=call.api.clock.now_ms(),
     )
     measured = call.api.measures.registry
     body = await call.in_thread(

@@ -10,10 +10,12 @@ from collections.abc import Callable
 
 import click
 
+from cube.cli.commands.cluster.backup_password import confirm_replacement, password_consequences
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import USAGE, CommandError, clean
 from cube.cli.output import age, listing, note, out, print_json_result, raw, table, write
+from cube.model.storage.repository import BACKUP_SECRETS
 from cube.model.storage.stored_values import CERT, StoredKind
 from cube.model.units import listed, plural
 
@@ -38,8 +40,16 @@ def _set_command(kind: str) -> click.Command:
         metavar="N",
         help="Fail unless this is the current version (0: does not exist yet).",
     )
-    def set_(settings: Settings, name: str, file: str | None, check_version: int | None) -> None:
+    def set_(
+        settings: Settings,
+        name: str,
+        file: str | None,
+        check_version: int | None,
+        yes: bool = False,
+    ) -> None:
         value = _read_value(kind, name, file)
+        if kind == "secret":
+            confirm_replacement(settings, name, value, yes=yes)
         changed = settings.client.store(kind, name, value, check_version)
         print_json_result(settings, changed)
         if settings.output == "json":
@@ -50,6 +60,9 @@ def _set_command(kind: str) -> click.Command:
         note(f"{kind} {name} is at version {changed.version} ({plural(len(value), 'byte')})")
         if name.startswith(CERT):
             note(f"https://{name.removeprefix(CERT)} is served with it")
+            return
+        if name in BACKUP_SECRETS:
+            note("to test it: cube cluster settings volume_repository=ADDRESS")
             return
         if kind == "secret" and value.endswith(b"\n"):
             note(
@@ -67,7 +80,7 @@ def _set_command(kind: str) -> click.Command:
         f"Store a {kind} or a new version of it, from a file, standard input or a terminal. "
         "Redeploys the services that use it."
     )
-    return set_
+    return yes_option(set_) if kind == "secret" else set_
 
 
 def _read_value(kind: str, name: str, file: str | None) -> bytes:
@@ -190,7 +203,8 @@ def _rm_command(kind: str) -> click.Command:
         # Ask for confirmation only if no job uses the secret or config. If a job does use it, the
         # API rejects the removal anyway.
         if not settings.client.stored_value(kind, name).used_by:
-            confirm(f"permanently delete {kind} {name}{settings.at_cluster}", yes=yes)
+            action = f"permanently delete {kind} {name}{settings.at_cluster}"
+            confirm(action, password_consequences(settings.client, name), yes=yes)
         removed = settings.client.remove_stored(kind, name)
         print_json_result(settings, removed)
         note(f"removed {kind} {name}")

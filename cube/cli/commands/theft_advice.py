@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from cube.cli.exits import clean
 from cube.client.client import Client
 from cube.model.network.certificates import ACCOUNT, ORDER
+from cube.model.storage.repository import BACKUP_SECRETS
 from cube.model.storage.stored_values import CERT
 from cube.model.units import listed
 from cube.model.views.stored import StoredView
@@ -27,12 +28,15 @@ def exposed(client: Client, node_id: str) -> list[str]:
         if not secret.name.startswith(CERT) and secret.name not in (ACCOUNT, ORDER)
     ]
     used = [secret.name for secret in secrets if jobs.intersection(secret.used_by)]
-    others = [secret.name for secret in secrets if secret.name not in used]
+    backup = [secret.name for secret in secrets if secret.name in BACKUP_SECRETS]
+    others = [secret.name for secret in secrets if secret.name not in (*used, *backup)]
     lines = []
     if used:
         lines.append(f"secrets of jobs that ran there: {_names(used)}")
     if others:
         lines.append(f"every node can open all secrets, so these too: {_names(others)}")
+    if backup:
+        lines.append(f"with these, a thief can read and delete all backups: {_names(backup)}")
     return [
         *lines,
         "what else was on its disk: volumes, SSH and TLS keys, logins of the Docker Engine",
@@ -61,6 +65,11 @@ def next_steps(secrets: Sequence[StoredView], *, replaces_certificates: bool) ->
         lines.append(
             "  get each with a new key, run cube secret set cert/HOST, and have the old one revoked"
         )
+    if any(secret.name in BACKUP_SECRETS for secret in secrets):
+        lines += [
+            "revoke the backup repository's login at its provider, and set a new backup/credentials",
+            "  a new password does not change restic's key: use a new repository for later backups",
+        ]
     return [
         *lines,
         "change secrets only after the rotation, with cube secret set NAME; cube secret ls lists all",

@@ -25,6 +25,7 @@ from cube.scheduler.locality import describe_location, local_volumes
 from cube.scheduler.placement.preempt import Reservation, reservations
 from cube.scheduler.restart import stays_ended
 from cube.scheduler.why.group import LAST, GroupView, failure_text, task_count
+from cube.scheduler.why.volumes import restore_hints
 from cube.scheduler.work import PlacementRequest, WaitCause, Waiting
 
 
@@ -64,6 +65,8 @@ def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
     summary = f"{count} cannot be placed: {cause}{after}"
     # cube.manager.suggestions finds further remedies by simulating changes.
     hints = () if failure is None else start_failure_advice(failure.code, view.name) or ()
+    if request.only_on:
+        hints = (*hints, *restore_hints(view, slots))
     return view.make(
         slots, ExplanationKind.UNPLACED, summary, reasons=reasons, nodes=explained, hints=hints
     )
@@ -232,6 +235,7 @@ def _lost_volumes(view: GroupView, slots: Sequence[int]) -> Explanation:
     detail = "; ".join(f"volume {name} was lost with node {node}" for name, node in sorted(lost))
     names = " ".join(sorted({name for name, _ in lost}))
     hints = (
+        *restore_hints(view, slots),
         f"cube volume recover {names} --node NODE    if the data is on NODE now",
         f"cube volume recover {names} --empty    to start without the data",
     )

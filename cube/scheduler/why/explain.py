@@ -4,8 +4,8 @@ Any node can do this from its local state, without numpy or the scheduler's node
 calls reconcile and the placement filters, so it always agrees with the scheduler.
 cube.manager.suggestions finds remedies by simulating changes.
 
-The details are in empty_slots (slots without a task), running_tasks (slots with a task) and network
-(unreachable tasks).
+The details are in empty_slots (slots without a task), running_tasks (slots with a task), network
+(unreachable tasks) and volumes (moves and restores).
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from cube.scheduler import cron
 from cube.scheduler.advice import advice, is_job_error
 from cube.scheduler.failures import FAILING_MIN, FAILING_WINDOW_MS, current_failure, failing_nodes
 from cube.scheduler.reconcile import reconcile
-from cube.scheduler.why import empty_slots, network, running_tasks
+from cube.scheduler.why import empty_slots, network, running_tasks, volumes
 from cube.scheduler.why.group import GroupView
 from cube.scheduler.why.nodes import on_restarting_nodes
 from cube.scheduler.work import JobWork
@@ -92,6 +92,7 @@ def _explain_group(view: GroupView, work: JobWork) -> Iterator[Explanation]:
     yield from empty_slots.on_braked_nodes(view)
     yield from on_restarting_nodes(view)
     yield from empty_slots.stopping(view)
+    yield from volumes.held(view)
     yield from running_tasks.not_serving(view)
     yield from running_tasks.flapping(view)
     yield from running_tasks.outdated(view, work)

@@ -25,6 +25,7 @@ from cube.scheduler.move_targets import best_target
 from cube.scheduler.restart import up_to_date
 from cube.scheduler.why import empty_slots
 from cube.scheduler.why.group import FAILURES_MAX, GroupView, task_count
+from cube.scheduler.why.volumes import holding_move
 from cube.scheduler.work import JobWork
 
 TASKS_MAX = 5  # maximum number of tasks listed individually
@@ -37,7 +38,8 @@ def not_serving(view: GroupView) -> Iterator[Explanation]:
         if not view.has_slot(number) or slot.serves():
             continue
         for task in slot.live[:1]:
-            grouped.setdefault(_summarise_task(view, task), []).append(task)
+            if holding_move(view, task) is None:
+                grouped.setdefault(_summarise_task(view, task), []).append(task)
     for (kind, summary), tasks in grouped.items():
         slots = [task.slot for task in tasks]
         failed = kind is ExplanationKind.FAILING

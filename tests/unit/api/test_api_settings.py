@@ -28,6 +28,9 @@ DEFAULTS = {
     "ingress_image": "caddy:2",
     "level": "auto",
     "feature_level": LEVEL,
+    "volume_repository": "",
+    "volume_bandwidth": "0",
+    "volume_password_saved": True,
 }
 
 
@@ -153,7 +156,7 @@ async def test_cli_reads_the_ca_certificate_of_a_private_acme_server_from_a_file
     file.write_text(CA)
     async with served() as api:
         code, out, _ = await cube(api, "cluster", "settings", f"ingress_acme_ca={file}")
-        assert (code, out.split()[-7:-5]) == (0, ["ingress_acme_ca", "set"])
+        assert code == 0 and ["ingress_acme_ca", "set"] in map(str.split, out.splitlines())
         assert api.world.state.settings.certificates.acme_ca == CA
         missing = await cube(api, "cluster", "settings", "ingress_acme_ca=/no/such.pem")
         assert (missing[0], "No such file" in missing[2]) == (2, True)
@@ -168,7 +171,8 @@ async def test_cluster_settings_command_can_show_change_and_validate_settings() 
             "finished_per_slot", "5", "finished_for", "0s", "finished_beyond", "10m",
             "network", "off", "network_range", "-", "network_transport", "wireguard", "ingress_email", "-",
             "ingress_acme", DEFAULTS["ingress_acme"], "ingress_acme_ca", "-",
-            "ingress_image", "caddy:2", "level", "auto", f"({LEVEL})",
+            "ingress_image", "caddy:2", "volume_repository", "-", "volume_bandwidth", "0",
+            "volume_password_saved", "on", "level", "auto", f"({LEVEL})",
         ]  # fmt: skip
         assert (await cube(api, "cluster", "settings"))[1] == out
         code, out, _ = await cube(

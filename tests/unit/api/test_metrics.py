@@ -60,6 +60,9 @@ async def test_leader_exports_cluster_metrics_and_every_node_exports_node_metric
     names = {figure.name for figure in METRICS if figure.of_cluster}
     # this cluster serves no websites, so it has no site certificates
     names -= {"cube_site_certificate_expiry_timestamp_seconds"}
+    names = {
+        name for name in names if not name.startswith("cube_volume_backup_")
+    }  # nor any volumes
     assert names <= {name for name, _ in samples}
     assert not names & {name for name, _ in follower_samples}
     for answer, leads in ((samples, 1), (follower_samples, 0)):

@@ -9,17 +9,31 @@ import msgspec
 
 from cube.api.bodies import Duration, read_json, within
 from cube.api.call import Call, Reply
-from cube.api.errors import invalid
+from cube.api.errors import Problem, invalid
 from cube.model import commands
-from cube.model.cluster import FINISHED_FOR_MS_MIN, FINISHED_PER_SLOT_MAX, ClusterState
+from cube.model.cluster import (
+    FINISHED_FOR_MS_MIN,
+    FINISHED_PER_SLOT_MAX,
+    ClusterSettings,
+    ClusterState,
+)
+from cube.model.diagnostics.volume_failures import describe_failure
+from cube.model.errors import VolumeFailed
 from cube.model.images.references import REFERENCE, REFERENCE_CHARS_MAX
 from cube.model.job import PlacementPolicy
+from cube.model.levels import BACKUPS
 from cube.model.network.addressing import RANGES, NetworkSettings, Transport
 from cube.model.network.certificates import CA_CHARS_MAX, LETS_ENCRYPT, OFF, CertificateSettings
 from cube.model.network.ingress import IngressSettings
 from cube.model.outcome import Done
-from cube.model.storage.operations import VolumeSettings
-from cube.model.storage.repository import BANDWIDTH_BYTES_PER_S_MIN, address_error
+from cube.model.storage.operations import FailureCode, OperationKind, VolumeSettings
+from cube.model.storage.repository import (
+    BANDWIDTH_BYTES_PER_S_MIN,
+    CREDENTIALS_SECRET,
+    PASSWORD_SECRET,
+    address_error,
+)
+from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import (
     exact_duration,
     exact_size,
@@ -36,6 +50,12 @@ _DIRECTORY = re.compile(r"https://[\x21-\x7e]{1,1000}")
 _CERTIFICATES = re.compile(
     r"(\s*-----BEGIN CERTIFICATE-----[A-Za-z0-9+/=\s]+-----END CERTIFICATE-----)+\s*"
 )
+_CHECK_HINT = f"check the address, and the login in the secret {CREDENTIALS_SECRET}"
+_CHECK_HINTS = {
+    FailureCode.WRONG_PASSWORD: f"cube secret set {PASSWORD_SECRET}    (with its existing password)",
+    FailureCode.NO_TOOLS: "install rsync and restic on every host",
+    FailureCode.ENGINE: "check the container engine on that node",
+}
 
 
 class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -68,6 +88,22 @@ async def show_settings(call: Call) -> Reply[SettingsView]:
 async def change_settings(call: Call) -> Reply[SettingsChanged]:
     """Change the cluster's settings. Omitted settings keep their current values."""
     body, data = await read_json(call, SettingsBody)
+    _ = _command(ClusterSettings(), body)  # reject invalid values before any waiting
+    if body.volume_repository not in (None, "", OFF):
+        await call.catch_up()  # the secrets may have just been set through another node
+        # The check may initialise the repository, so nothing may be rejected after it.
+        _ = _command(call.state.settings, body)
+        await _check_repository(call, str(body.volume_repository))
+    # Related settings are written together, so catch up with the log first to avoid overwriting
+    # other users' changes.
+    await call.catch_up()
+    proposed = await call.propose(_command(call.state.settings, body), data)
+    outcome = proposed.outcome
+    assert isinstance(outcome, Done), outcome
+    return call.json(SettingsChanged(_view(call.state), outcome.changed, proposed.index))
+
+
+def _command(current: ClusterSettings, body: SettingsBody) -> commands.ChangeSettings:
     count = body.finished_per_slot
     if count is not None and not 1 <= count <= FINISHED_PER_SLOT_MAX:
         raise invalid("finished_per_slot", f"must be between 1 and {FINISHED_PER_SLOT_MAX}")
@@ -75,26 +111,39 @@ async def change_settings(call: Call) -> Reply[SettingsChanged]:
     if finished_for_ms is not None and 0 < finished_for_ms < FINISHED_FOR_MS_MIN:
         least = format_duration(FINISHED_FOR_MS_MIN)
         raise invalid("finished_for", f"must be at least {least}, or 0 for no age limit")
-    # Related settings are written together, so catch up with the log first to avoid overwriting
-    # other users' changes.
-    await call.catch_up()
-    command = commands.ChangeSettings(
+    return commands.ChangeSettings(
         body.policy,
         body.preemption,
         body.rebalance,
         count,
         finished_for_ms,
         _duration_ms("finished_beyond", body.finished_beyond),
-        _network(call.state.settings.network, body),
-        _certificates(call.state.settings.certificates, body),
-        _ingress(call.state.settings.ingress, body),
+        _network(current.network, body),
+        _certificates(current.certificates, body),
+        _ingress(current.ingress, body),
         _hold_level(body.level),
-        _volumes(call.state.settings.volumes, body),
+        _volumes(current.volumes, body),
     )
-    proposed = await call.propose(command, data)
-    outcome = proposed.outcome
-    assert isinstance(outcome, Done), outcome
-    return call.json(SettingsChanged(_view(call.state), outcome.changed, proposed.index))
+
+
+async def _check_repository(call: Call, address: str) -> None:
+    """Raise a Problem unless the cluster's secrets open the repository. A new one is initialised."""
+    if call.state.level < BACKUPS:
+        return  # the proposal is refused, with an explanation
+    what = f"cannot use the repository {address}"
+    if StoredRef(StoredKind.SECRET, PASSWORD_SECRET).key not in call.state.stored:
+        why = f"the secret {PASSWORD_SECRET} is not set"
+        raise Problem("refused", f"{what}: {why}", hint=f"cube secret set {PASSWORD_SECRET}")
+    node = call.state.name_of_node(call.api.cluster.node_id())
+    if call.api.volumes is None:
+        why = f"{node} has no container engine to check it with"
+        raise Problem("refused", f"{what}: {why}", hint="use --addr with a node that runs Docker")
+    try:
+        await call.api.volumes.check_repository(address)
+    except VolumeFailed as error:
+        failure = describe_failure(error.failure, OperationKind.BACKUP, "", node)
+        hint = _CHECK_HINTS.get(error.failure.code, _CHECK_HINT)
+        raise Problem("refused", f"{what}: {failure.why}", hint=hint) from None
 
 
 def _network(current: NetworkSettings, body: SettingsBody) -> NetworkSettings | None:

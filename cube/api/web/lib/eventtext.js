@@ -6,6 +6,7 @@ const JOB = {
   submitted: "was submitted", scaled: "was scaled", restarted: "was restarted", rolled_back: "was rolled back", stopped: "was stopped", started: "was started", deleted: "was removed",
   secret_changed: "has a new secret", config_changed: "has a new config", run_started: "run started", run_completed: "run completed", run_failed: "run failed", run_skipped: "run was skipped",
   run_stopping: "run is stopping", run_stopped: "run was stopped", volume_recovered: "has a lost volume back", volume_emptied: "starts again with an empty volume",
+  volume_moved: "has its volume on another node", volume_restored: "has its volume back from a backup",
 };
 const JOB_STEPS = new Set(["removed", "run_removed"]); // consequences of other events, which add no information
 const DEPLOYMENT = { running: "is rolling out", paused: "is paused", successful: "is running", failed: "failed", rolled_back: "was rolled back" };
@@ -19,6 +20,7 @@ const CLUSTER = {
   join_token_created: "A join token was created", join_token_rotated: "The join token was renewed", join_token_used: "A join token was used", join_token_removed: "A join token was removed",
   token_created: "An API token was created", token_removed: "An API token was removed", ca_rotation_begun: "New certificates are being issued", ca_rotated: "All nodes have new certificates",
   image_pushed: "An image was pushed", image_removed: "An image was removed", time_corrected: "The cluster's time was corrected",
+  repository_check_done: "The backups passed their weekly check", repository_check_failed: "The backups failed their weekly check",
 };
 const NAMED = new Set(["image_pushed", "image_removed"]);
 
@@ -37,10 +39,19 @@ function ofNode(event) {
   return { look: "ok", text: `${event.node} ${NODE[event.kind] ?? event.kind}`, detail: event.message, to };
 }
 
+const VOLUME = {
+  volume_move_copying: "is being moved", volume_move_holding: "is stopped for the last pass of its move", volume_move_done: "was moved", volume_move_failed: "could not be moved",
+  volume_backup_copying: "is being backed up", volume_backup_done: "was backed up", volume_backup_failed: "could not be backed up",
+  volume_restore_copying: "is being restored", volume_restore_done: "was restored", volume_restore_failed: "could not be restored",
+};
+const VOLUME_STEPS = new Set(["volume_move_holding", "volume_backup_copying", "volume_backup_done"]); // routine, and frequent with many volumes
+const ofVolume = (event) => ({ look: event.kind.endsWith("_failed") ? "bad" : event.kind.endsWith("_done") ? "ok" : "wait", text: `The volume ${event.name} ${VOLUME[event.kind]}${by(event)}`, to: "volumes" });
+
 function ofCluster(event) {
+  if (event.kind in VOLUME) return ofVolume(event);
   if (event.kind === "leader") return { look: "ok", text: event.name ? `${event.name} became the leader` : event.message, to: "cluster" };
   const what = CLUSTER[event.kind] ?? `The cluster: ${event.kind.replaceAll("_", " ")}`;
-  return { look: "ok", text: `${what}${NAMED.has(event.kind) ? `: ${event.name}` : ""}${by(event)}`, to: "cluster" };
+  return { look: event.kind.endsWith("_failed") ? "bad" : "ok", text: `${what}${NAMED.has(event.kind) ? `: ${event.name}` : ""}${by(event)}`, to: "cluster" };
 }
 
 const stored = (kind) => (event) => ({ look: "ok", text: `The ${kind} ${event.name} was ${event.kind}${by(event)}`, to: "secrets" });
@@ -63,7 +74,7 @@ export const sentence = (event) => TOPICS[event.topic]?.(event) ?? { look: "ok",
 const STEPS = new Set(["scheduled", "preparing", "starting", "stopping"]);
 const isTaskStep = (event) => STEPS.has(event.state) || event.kind === "removed" || event.kind === "desired" || event.kind === "version" || event.kind === "released" || (event.state === "running" && event.kind === "state");
 export const isStep = (event) =>
-  event.topic === "task" ? isTaskStep(event) : event.topic === "deployment" ? event.status === "running" : event.topic === "job" ? JOB_STEPS.has(event.kind) : event.topic === "node" ? NODE_STEPS.has(event.kind) : event.topic === "audit";
+  event.topic === "task" ? isTaskStep(event) : event.topic === "deployment" ? event.status === "running" : event.topic === "job" ? JOB_STEPS.has(event.kind) : event.topic === "node" ? NODE_STEPS.has(event.kind) : event.topic === "audit" || VOLUME_STEPS.has(event.kind);
 
 // The overview shows only user actions and failures. Steps of individual tasks are on the events page.
 export const isNews = (event) => (event.topic === "task" ? event.kind === "state" && event.desired === "run" && (event.state === "pending" || event.state === "failed") && Boolean(event.message) : !isStep(event));

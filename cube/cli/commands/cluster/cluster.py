@@ -11,6 +11,7 @@ from pathlib import Path
 
 import click
 
+from cube.cli.commands.cluster.backup_password import change_settings
 from cube.cli.commands.cluster.join_token import join_token
 from cube.cli.commands.cluster.raft_snapshot import restore
 from cube.cli.commands.cluster.recover import recover
@@ -65,7 +66,7 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
         raw(settings.client.read_raw("/v1/cluster/settings"))
         return
     if given:
-        changed = settings.client.change_settings(given)
+        changed = change_settings(settings.client, given)
         print_json_result(settings, changed)
         if settings.output == "json":
             return

@@ -1,0 +1,80 @@
+"""Generate the password of the backup repository, and guard it against accidental loss."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Mapping
+
+from cube.cli.confirm import confirm
+from cube.cli.context import Settings
+from cube.cli.output import note
+from cube.client.client import Client
+from cube.client.errors import ApiProblem
+from cube.model.network.certificates import OFF
+from cube.model.storage.repository import PASSWORD_SECRET, address_error
+from cube.model.views.cluster import SettingsChanged
+
+PASSWORD_BYTES = 20
+_CLIENT_ERRORS = range(400, 500)
+
+
+def change_settings(client: Client, changes: Mapping[str, str | bool | int]) -> SettingsChanged:
+    """Change the cluster's settings, and generate a password if a new repository needs one.
+
+    The password is generated here and not by the agent, because a secret can never be read back: it
+    must be shown even if the response is lost. It is discarded if the change is refused.
+    """
+    address = str(changes.get("volume_repository", OFF))
+    if address == OFF or address_error(address) or _has_password(client):
+        return client.change_settings(changes)
+    previous = client.settings().volume_repository
+    password = secrets.token_hex(PASSWORD_BYTES)
+    is_stored = is_discarded = False
+    try:
+        _ = client.store("secret", PASSWORD_SECRET, password.encode(), version=0)
+        is_stored = True
+        # Set this first, so that `cube status` warns even if this process is killed.
+        _ = client.change_settings({"volume_password_saved": False})
+        return client.change_settings({**changes, "volume_password_saved": False})
+    except ApiProblem as problem:
+        # A repeated request can be refused although its first attempt succeeded.
+        if problem.status in _CLIENT_ERRORS and client.settings().volume_repository == previous:
+            if is_stored:
+                _ = client.remove_stored("secret", PASSWORD_SECRET)
+            is_discarded = True
+        raise
+    finally:
+        if not is_discarded:
+            _show(password)
+
+
+def _show(password: str) -> None:
+    note(f"generated the repository's password (secret {PASSWORD_SECRET}); it is shown only now:")
+    note(f"\n    {password}\n")
+    note("keep it outside this cluster: without it, no backup can be read if all hosts are lost")
+    note("then: cube cluster settings volume_password_saved=on")
+
+
+def _has_password(client: Client) -> bool:
+    return any(secret.name == PASSWORD_SECRET for secret in client.stored("secret"))
+
+
+def password_consequences(client: Client, name: str) -> list[str]:
+    """Return what is at stake if the named secret is replaced or removed, if it is the password."""
+    if name != PASSWORD_SECRET or not _has_password(client):
+        return []
+    repository = client.settings().volume_repository
+    if not repository:
+        return []
+    return [
+        f"the backups in {repository} can be read only with the repository's password",
+        "this does not change that password; restic key add gives the repository another one",
+    ]
+
+
+def confirm_replacement(settings: Settings, name: str, value: bytes, *, yes: bool) -> None:
+    """Ask before the password of the repository in use is replaced by a different value."""
+    client = settings.client
+    consequences = password_consequences(client, name)
+    if consequences and not client.compare_secret(name, value).same:
+        confirm(f"replace secret {name}{settings.at_cluster}", consequences, yes=yes)

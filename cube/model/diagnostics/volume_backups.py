@@ -1,0 +1,133 @@
+"""Find the volumes whose backups are missing, late or failing, for `cube status` and the metrics."""
+
+from __future__ import annotations
+
+import enum
+
+import msgspec
+
+from cube.model.cluster import ClusterState
+from cube.model.diagnostics.volume_failures import describe_failure
+from cube.model.ids import NodeId
+from cube.model.levels import BACKUPS
+from cube.model.storage.operations import CheckStage, OperationKind, VolumeData
+from cube.model.storage.repository import PASSWORD_SECRET
+from cube.model.units import format_duration, listed
+from cube.model.volume_claims import NAMES_SHOWN_MAX, all_volumes
+from cube.model.volume_options import DEFAULT_OPTIONS
+
+FIRST_BACKUP_MS = 3_600_000  # a volume may be this old before it needs a backup
+LATE_INTERVALS = 2  # a backup is late once it is this many intervals old
+FAILURES_SHOWN_MAX = 3
+
+_STAGES = {
+    CheckStage.PRUNE: "the weekly deletion of old backups",
+    CheckStage.CHECK: "the weekly check of the backup repository",
+    CheckStage.RESTORE: "the weekly trial restore",
+}
+
+
+class BackupStatus(enum.StrEnum):
+    OK = "ok"  # this includes a new volume that is waiting for its first backup
+    MISSING = "missing"
+    LATE = "late"
+    FAILING = "failing"
+
+
+class WatchedVolume(msgspec.Struct, frozen=True):
+    """A volume that a job wants backed up."""
+
+    data: VolumeData
+    node: str  # the node's name
+    status: BackupStatus
+
+
+def watched_volumes(state: ClusterState, now_ms: int) -> list[WatchedVolume]:
+    """Return the volumes that should have backups, sorted by name.
+
+    Host directories, volumes that are lost or no longer mounted, and volumes whose backups are off
+    are skipped. Without a repository, every volume that is no longer new is MISSING.
+    """
+    wanted: dict[tuple[str, NodeId], tuple[int, int]] = {}
+    for record in all_volumes(state):
+        job = state.jobs.get(record.job_id)
+        if job is None or job.deleted or record.lost_with or record.name.startswith("/"):
+            continue
+        if interval_ms := job.spec.volumes.get(record.name, DEFAULT_OPTIONS).backup_ms:
+            key, own = (record.name, record.node_id), (interval_ms, record.created_at_ms)
+            wanted[key] = min(own, wanted.get(key, own))
+    has_repository = bool(state.settings.volumes.repository)
+    watched = []
+    for (name, node_id), (interval_ms, created_at_ms) in sorted(wanted.items()):
+        data = state.storage.data_of(node_id, name)
+        if has_repository and data.backup_failure is not None:
+            status = BackupStatus.FAILING
+        elif has_repository and data.backup is not None:
+            is_late = now_ms - data.backup.at_ms > LATE_INTERVALS * interval_ms
+            status = BackupStatus.LATE if is_late else BackupStatus.OK
+        else:
+            is_new = now_ms - created_at_ms <= FIRST_BACKUP_MS
+            status = BackupStatus.OK if is_new else BackupStatus.MISSING
+        watched.append(WatchedVolume(data, state.name_of_node(node_id), status))
+    return watched
+
+
+def backup_warnings(state: ClusterState, now_ms: int) -> list[str]:
+    """Return the warnings about backups of volumes. Their number does not grow with the cluster."""
+    if state.level < BACKUPS:
+        return []
+    volumes = watched_volumes(state, now_ms)
+    missing, late, failing = (
+        [volume for volume in volumes if volume.status is status]
+        for status in (BackupStatus.MISSING, BackupStatus.LATE, BackupStatus.FAILING)
+    )
+    if not state.settings.volumes.repository:
+        hint = 'set cube cluster settings volume_repository=ADDRESS, or backup = "off" in the job'
+        return [f"{_subject(missing)} not backed up; {hint}"] if missing else []
+    warnings = [_failure(volume, now_ms) for volume in failing[:FAILURES_SHOWN_MAX]]
+    if others := failing[FAILURES_SHOWN_MAX:]:
+        warnings.append(f"{_subject(others)} failing to back up too; see cube volume ls")
+    if missing:
+        hint = f"cube volume backup {missing[0].data.name} makes one"
+        warnings.append(f"{_subject(missing)} still without a backup; {hint}")
+    if late:
+        oldest_ms = min(volume.data.backup.at_ms for volume in late if volume.data.backup)
+        age = format_duration(now_ms - oldest_ms)
+        warnings.append(f"{_subject(late)} overdue for a backup, after {age}; see cube volume ls")
+    return warnings + _repository_warnings(state)
+
+
+def _subject(volumes: list[WatchedVolume]) -> str:
+    names = list(dict.fromkeys(volume.data.name for volume in volumes))
+    if len(names) == 1:
+        return f"volume {names[0]} is"
+    return f"volumes {listed(names, NAMES_SHOWN_MAX)} are"
+
+
+def _failure(volume: WatchedVolume, now_ms: int) -> str:
+    data = volume.data
+    assert data.backup_failure is not None
+    why = describe_failure(data.backup_failure, OperationKind.BACKUP, data.name, volume.node).why
+    last = "it has no backup"
+    if data.backup is not None:
+        last = f"its last backup is {format_duration(max(0, now_ms - data.backup.at_ms))} old"
+    return (
+        f"the backup of volume {data.name} on {volume.node} failed: {why}; {last}; "
+        f"cube volume backup {data.name} tries again"
+    )
+
+
+def _repository_warnings(state: ClusterState) -> list[str]:
+    warnings = []
+    check = state.storage.check
+    if check is not None and check.failure is not None:
+        why = describe_failure(check.failure, OperationKind.RESTORE, check.volume, "the node").why
+        is_trial = check.stage is CheckStage.RESTORE and check.volume
+        of_volume = f" of volume {check.volume}" if is_trial else ""
+        warnings.append(f"{_STAGES[check.stage]}{of_volume} failed: {why}")
+    if state.settings.volumes.is_password_unsaved:
+        warnings.append(
+            f"the generated password of the backups ({PASSWORD_SECRET}) may exist only in this "
+            "cluster; keep it elsewhere, then run cube cluster settings volume_password_saved=on"
+        )
+    return warnings

@@ -1,0 +1,86 @@
+"""Explain tasks that wait for their volumes, and how to get the data back, for `cube why`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
+from cube.model.lifecycle import NodeStatus
+from cube.model.storage.operations import OperationKind, OperationStep, VolumeOperation
+from cube.model.storage.volumes import Volume
+from cube.model.task import Task
+from cube.model.units import format_duration
+from cube.model.volume_sets import set_of, tasks_of_set
+from cube.scheduler.locality import local_volumes
+from cube.scheduler.why.group import GroupView, task_count
+
+HINTS_MAX = 3
+
+
+def restore_hints(view: GroupView, slots: Sequence[int]) -> list[str]:
+    """Suggest a restore for each slot whose volumes are on a node that is down or was removed.
+
+    One volume stands for its slot, because a restore on another node takes the whole set along.
+    """
+    state = view.state
+    hints: dict[str, None] = {}
+    for slot in slots:
+        volumes = local_volumes(state, view.job, view.name, view.group, slot)
+        if not volumes or any(volume.name.startswith("/") for volume in volumes):
+            continue  # a host directory cannot be restored, and it ties the slot to its node
+        node = state.nodes.get(volumes[0].node_id)
+        if node is None or node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
+            hints[_restore_hint(view, volumes[0])] = None
+        if len(hints) > HINTS_MAX:
+            break
+    return [hint for hint in hints if hint][:HINTS_MAX]
+
+
+def _restore_hint(view: GroupView, volume: Volume) -> str:
+    state, name = view.state, volume.name
+    for operation in state.storage.active():
+        if operation.request.kind is OperationKind.RESTORE and operation.uses(volume.node_id, name):
+            target = state.name_of_node(operation.request.target)
+            return f"cube volume history {name}    a restore on {target} is in progress"
+    if not state.settings.volumes.repository:
+        return ""
+    node = volume.lost_with or state.name_of_node(volume.node_id)
+    records = state.volumes[volume.job_id].values()
+    is_ambiguous = any(one.name == name and one.node_id != volume.node_id for one in records)
+    chosen = f"{name}@{node}" if is_ambiguous else name
+    backup = state.storage.data_of(volume.node_id, name).backup
+    if backup is None:
+        return f"cube volume history {chosen}    no backup of it is known; this asks the repository"
+    age = format_duration(max(1000, view.now_ms - backup.at_ms))
+    hint = f"cube volume restore {chosen}    gives up all writes since its backup, {age} ago"
+    return hint if volume.lost_with else f"{hint}; if {node} comes back first, nothing is lost"
+
+
+def holding_move(view: GroupView, task: Task) -> VolumeOperation | None:
+    """Return the move that keeps the task stopped, if there is one."""
+    for operation in view.state.storage.operations:
+        request = operation.request
+        if operation.step is OperationStep.HOLDING and request.source == task.node_id:
+            volume_set = set_of(view.state, request.source, request.names[0])
+            if volume_set is not None and task in tasks_of_set(view.state, volume_set):
+                return operation
+    return None
+
+
+def held(view: GroupView) -> Iterator[Explanation]:
+    """Explain the tasks that are stopped while a move copies the last changes to their volumes."""
+    grouped: dict[VolumeOperation, list[int]] = {}
+    for task in view.live():
+        if (operation := holding_move(view, task)) is not None:
+            grouped.setdefault(operation, []).append(task.slot)
+    for operation, slots in grouped.items():
+        name, target = operation.request.names[0], view.state.name_of_node(operation.request.target)
+        detail = f"the last changes to volume {name} are being copied to {target}"
+        yield view.make(
+            sorted(slots),
+            ExplanationKind.WAITING,
+            f"{task_count(slots)} stopped for a move: {detail}",
+            reasons=[Reason("volume_move", detail)],
+            hints=[f"cube volume history {name}"],
+            since_ms=operation.step_at_ms,
+        )

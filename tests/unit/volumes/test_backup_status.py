@@ -1,0 +1,223 @@
+"""Tests for the options of volume sets, and for what status, why and the metrics say about volumes."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from cube.api.state_metrics import MetricInputs, samples_of
+from cube.model import commands as c
+from cube.model.diagnostics.volume_backups import backup_warnings
+from cube.model.ids import NodeId
+from cube.model.job import JobSpec, MountSpec, MountType, VolumeOptions
+from cube.model.outcome import Rejected
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    BackupRecord,
+    FailureCode,
+    OperationKind,
+    OperationStep,
+    RecordRepositoryCheck,
+    StartVolumeOperation,
+    VolumeFailure,
+    VolumeSettings,
+)
+from cube.model.volume_options import before_commands, options_of_set
+from cube.model.volume_sets import VolumeSet, sets_on
+from cube.ports.log import RaftRole
+from cube.scheduler.why.explain import explain
+from tests.fakes.cluster import FakeCluster
+from tests.fakes.scheduler_cluster import Cluster, web
+
+HOUR_MS = 3_600_000
+ADDRESS = "s3:host/bucket"
+A, B = NodeId("id-a"), NodeId("id-b")
+OFF = VolumeOptions(backup_ms=0)
+
+
+def spec(*names: str, **options: VolumeOptions) -> JobSpec:
+    mounts = tuple(MountSpec(MountType.VOLUME, f"/{name}", name) for name in names)
+    return msgspec.structs.replace(web(1, mounts=mounts), volumes=options)
+
+
+def running(job: JobSpec, repository: str = ADDRESS) -> Cluster:
+    """Return a cluster of the nodes a and b, in which the job runs on a."""
+    cluster = Cluster("a", "b")
+    cluster.do(c.ChangeSettings(volumes=VolumeSettings(repository=repository)))
+    cluster.submit(job)
+    cluster.settle()
+    assert cluster.where("web") == {0: "a"}
+    return cluster
+
+
+def start(cluster: Cluster, kind: OperationKind, target: NodeId = A) -> str:
+    id_ = f"op{cluster.state.index:06}"
+    snapshot = "abc" if kind is OperationKind.RESTORE else ""
+    request = StartVolumeOperation(
+        id=id_, kind=kind, names=("data",), source=A, target=target, snapshot=snapshot
+    )
+    assert not isinstance(cluster.do(request), Rejected)
+    return id_
+
+
+def back_up(cluster: Cluster, failure: VolumeFailure | None = None) -> None:
+    record = None if failure else BackupRecord(snapshot="abc", at_ms=cluster.now_ms, freeze_ms=250)
+    step = OperationStep.FAILED if failure else OperationStep.DONE
+    cluster.do(AdvanceVolumeOperation(start(cluster, OperationKind.BACKUP), step, failure, record))
+
+
+def warned(cluster: Cluster, after_hours: int) -> str:
+    return "\n".join(backup_warnings(cluster.state, cluster.now_ms + after_hours * HOUR_MS))
+
+
+def why(cluster: Cluster) -> list[str]:
+    explanations = explain(cluster.state, cluster.now_ms, "web")
+    return [line for one in explanations for line in (one.summary, *one.suggestions)]
+
+
+def only_set(cluster: Cluster) -> VolumeSet:
+    [volume_set] = sets_on(cluster.state, A)
+    return volume_set
+
+
+@pytest.mark.parametrize(
+    ("data", "logs", "expected"),
+    [
+        (OFF, VolumeOptions(), VolumeOptions()),
+        (OFF, OFF, OFF),
+        (
+            VolumeOptions(backup_ms=HOUR_MS),
+            VolumeOptions(keep_daily=30),
+            VolumeOptions(backup_ms=HOUR_MS, keep_daily=30),
+        ),
+        (VolumeOptions(keep_monthly=0), OFF, VolumeOptions(keep_monthly=0)),
+        (VolumeOptions(pause_max_ms=90_000), VolumeOptions(), VolumeOptions(pause_max_ms=90_000)),
+        (
+            VolumeOptions(pause_max_ms=90_000),
+            VolumeOptions(pause_max_ms=5),
+            VolumeOptions(pause_max_ms=5),
+        ),
+        (VolumeOptions(move=False), VolumeOptions(), VolumeOptions(move=False)),
+    ],
+)
+def test_set_gets_the_most_careful_options_of_its_volumes(
+    data: VolumeOptions, logs: VolumeOptions, expected: VolumeOptions
+) -> None:
+    cluster = running(spec("data", "logs", data=data, logs=logs))
+    assert options_of_set(cluster.state, only_set(cluster)) == expected
+
+
+def test_command_of_two_volumes_runs_once_in_their_task() -> None:
+    options = VolumeOptions(before=("sync",))
+    cluster = running(spec("data", "logs", data=options, logs=options))
+    assert before_commands(cluster.state, only_set(cluster)) == [
+        (cluster.live("web")[0], ("sync",))
+    ]
+
+
+def test_changing_a_volumes_options_restarts_no_task() -> None:
+    cluster = running(spec("data"))
+    before = cluster.live("web")[0]
+    cluster.submit(spec("data", data=OFF))
+    cluster.settle()
+    after = cluster.live("web")[0]
+    assert (after.id, after.attempt, after.state) == (before.id, before.attempt, before.state)
+    assert options_of_set(cluster.state, only_set(cluster)) == OFF
+
+
+@pytest.mark.parametrize("repository", ["", ADDRESS])
+@pytest.mark.parametrize("job", [spec(), spec("data", data=OFF)])
+def test_status_is_silent_if_no_volume_needs_a_backup(job: JobSpec, repository: str) -> None:
+    assert warned(running(job, repository), 1000) == ""
+
+
+@pytest.mark.parametrize(
+    ("repository", "text"),
+    [("", "volume_repository=ADDRESS"), (ADDRESS, "cube volume backup data")],
+)
+def test_status_warns_about_a_volume_without_a_backup_unless_it_is_new(
+    repository: str, text: str
+) -> None:
+    cluster = running(spec("data"), repository)
+    assert warned(cluster, 0) == ""
+    assert text in warned(cluster, 2)
+
+
+def test_status_warns_about_a_backup_that_is_two_intervals_old() -> None:
+    cluster = running(spec("data", data=VolumeOptions(backup_ms=6 * HOUR_MS)))
+    back_up(cluster)
+    assert warned(cluster, 11) == ""
+    assert (
+        warned(cluster, 13) == "volume data is overdue for a backup, after 13h; see cube volume ls"
+    )
+
+
+def test_status_shows_why_a_backup_failed_until_one_succeeds() -> None:
+    cluster = running(spec("data"))
+    back_up(cluster)
+    back_up(cluster, VolumeFailure(FailureCode.WRONG_PASSWORD))
+    assert "does not open the repository; its last backup is 3h old" in warned(cluster, 3)
+    back_up(cluster)
+    assert warned(cluster, 3) == ""
+
+
+def test_status_warns_about_a_failed_trial_restore_and_an_unsaved_password() -> None:
+    cluster = running(spec("data"))
+    cluster.do(
+        c.ChangeSettings(volumes=VolumeSettings(repository=ADDRESS, is_password_unsaved=True))
+    )
+    failure = VolumeFailure(FailureCode.REPOSITORY, "bad pack")
+    cluster.do(RecordRepositoryCheck(repository=ADDRESS, volume="data", failure=failure))
+    trial, password = warned(cluster, 0).splitlines()
+    assert (
+        trial == "the weekly trial restore of volume data failed: the repository failed: bad pack"
+    )
+    assert password.endswith("volume_password_saved=on")
+
+
+def test_metrics_report_a_late_backup() -> None:
+    cluster = running(spec("data"))
+    back_up(cluster)
+    log, later_ms = FakeCluster(cluster, "a").log_status(), cluster.now_ms + 50 * HOUR_MS
+    log = msgspec.structs.replace(log, role=RaftRole.LEADER)
+    samples = samples_of(MetricInputs(cluster.state, A, "1", log, (), True, now_ms=later_ms))
+    assert [key for key, value in samples["cube_volume_backup_status"].items() if value] == [
+        ("data", "a", "late")
+    ]
+    assert samples["cube_volume_backup_timestamp_seconds"] == {("data", "a"): cluster.now_ms / 1000}
+    assert samples["cube_volume_backup_freeze_seconds"] == {("data", "a"): 0.25}
+
+
+def test_why_offers_the_restore_while_the_host_is_down_or_removed() -> None:
+    cluster = running(spec("data"))
+    back_up(cluster)
+    cluster.now_ms += 3 * HOUR_MS
+    cluster.down("a")
+    cluster.settle()
+    offer = "cube volume restore data    gives up all writes since its backup, 3h ago"
+    assert f"{offer}; if a comes back first, nothing is lost" in why(cluster)
+    cluster.do(c.RemoveNode(A))
+    assert why(cluster)[1] == offer
+    start(cluster, OperationKind.RESTORE, B)
+    assert why(cluster)[1].endswith("a restore on b is in progress")
+
+
+@pytest.mark.parametrize("repository", ["", ADDRESS])
+def test_why_offers_no_restore_without_a_backup(repository: str) -> None:
+    cluster = running(spec("data"), repository)
+    cluster.down("a")
+    cluster.settle()
+    text = "\n".join(why(cluster))
+    assert "which is down" in text and "cube volume restore" not in text
+
+
+def test_why_names_the_move_that_holds_a_task() -> None:
+    cluster = running(spec("data"))
+    id_ = start(cluster, OperationKind.MOVE, B)
+    assert why(cluster) == []
+    cluster.do(AdvanceVolumeOperation(id_, OperationStep.HOLDING))
+    cluster.report(cluster.live("web")[0], "pending", attempt=2)
+    assert why(cluster) == [
+        "1 task stopped for a move: the last changes to volume data are being copied to b",
+        "cube volume history data",
+    ]
