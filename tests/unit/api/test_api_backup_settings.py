@@ -166,6 +166,6 @@ async def test_backup_secret_is_refused_until_all_nodes_know_it(api: Served) -> 
 
 async def test_removing_a_compromised_node_lists_the_backup_secrets(api: Served) -> None:
     await cube(api, SET_REPOSITORY)
-    client = Client([f"http://{api.address}"])
-    lines = await asyncio.to_thread(exposed, client, api.cluster.node_id())
+    with Client([f"http://{api.address}"]) as client:
+        lines = await asyncio.to_thread(exposed, client, api.cluster.node_id())
     assert f"with these, a thief can read and delete all backups: {PASSWORD_SECRET}" in lines

@@ -1,0 +1,111 @@
+"""Tests for the dashboard's volumes page in a real browser, using the real API."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from playwright.async_api import expect
+
+from cube.model import commands as c
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    BackupRecord,
+    FailureCode,
+    OperationKind,
+    OperationStep,
+    VolumeFailure,
+    VolumeSettings,
+)
+from cube.ports.volumes import CopyProgress, VolumeSnapshot, VolumeUsage
+from tests.dashboard import sample
+from tests.dashboard.test_dashboard import MARKUP, node_for, open_dashboard
+
+pytestmark = [pytest.mark.root]
+HOUR_MS = 3_600_000
+MIB = 1 << 20
+OLD, NEW = "a" * 64, "b" * 64
+
+
+class Volumes:
+    """A LocalVolumes with two backups of shop_db, whose operations are always a quarter done."""
+
+    def __init__(self, world: sample.Sample) -> None:
+        series = {"shop_db": str(world.node("off-1"))}
+        self._snapshots = [
+            VolumeSnapshot(id=id_, at_ms=world.now_ms - hours * HOUR_MS, series=series)
+            for id_, hours in ((OLD, 5), (NEW, 3))
+        ]
+
+    async def usage(self, engine_name: str) -> VolumeUsage:
+        return VolumeUsage(400 * MIB, 10)
+
+    async def free_bytes(self) -> int:
+        return sample.GIB
+
+    def progress(self, operation_id: str) -> CopyProgress:
+        return CopyProgress(100 * MIB, 400 * MIB)
+
+    async def snapshots(self) -> list[VolumeSnapshot]:
+        return self._snapshots
+
+    async def check_repository(self, address: str) -> None:
+        pass
+
+
+def shop() -> sample.Sample:
+    """Return a cluster with a repository, whose only volume is on off-1."""
+    world = sample.Sample({"office": 2})
+    world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
+    world.run("shop", db={"mounts": [{"type": "volume", "source": "shop_db", "target": "/data"}]})
+    world.settle(60)
+    return world
+
+
+async def test_volumes_page_backs_up_moves_and_restores_a_volume(tmp_path: Path) -> None:
+    world = shop()
+    async with (
+        open_dashboard(world, tmp_path) as (api, browser),
+        node_for(browser, world, "off-2") as other,
+    ):
+        api.shared.volumes = other.shared.volumes = Volumes(world)
+        page = await browser.open(f"http://{api.address}/ui/volumes")
+        volumes = page.locator("section", has=page.locator("#volumes"))
+        operations = page.locator("section", has=page.locator("#operations"))
+        dialog = page.locator("dialog")
+        await expect(volumes).to_contain_text("none yet")
+
+        failure = VolumeFailure(FailureCode.REPOSITORY, MARKUP)
+        record = BackupRecord(snapshot=NEW, at_ms=world.now_ms - 3 * HOUR_MS)
+        for step, failed, backup, text in (
+            (OperationStep.FAILED, failure, None, MARKUP),
+            (OperationStep.DONE, None, record, "3 h ago, every 1 day"),
+        ):
+            await volumes.get_by_role("button", name="Back up").click()
+            await expect(volumes).to_contain_text("in progress")
+            [operation] = world.state.storage.active()
+            world.do(AdvanceVolumeOperation(operation.id, step, failed, backup))
+            await expect(volumes).to_contain_text(text)
+
+        await volumes.get_by_role("button", name="Move…").click()
+        await dialog.get_by_role("button", name="Next").click()
+        await expect(dialog).to_contain_text("(400 MiB) will be copied from off-1 to off-2")
+        assert world.state.storage.active() == []
+        await dialog.get_by_role("button", name="Move", exact=True).click()
+        await expect(operations).to_contain_text("100 MiB of 400 MiB")
+        [move] = world.state.storage.active()
+        assert (move.request.kind, move.request.target) == (OperationKind.MOVE, world.node("off-2"))
+        await operations.get_by_role("button", name="Cancel").click()
+        await expect(operations).to_contain_text("it was cancelled")
+
+        world.down("off-1")
+        await expect(volumes.get_by_role("button", name="Move…")).to_have_count(0)
+        await volumes.get_by_role("button", name="Restore…").click()
+        await dialog.get_by_label("Backup").select_option(OLD)
+        await dialog.get_by_role("button", name="Next").click()
+        await expect(dialog).to_contain_text("(5 h ago), on off-2")
+        assert world.state.storage.active() == []
+        await dialog.get_by_role("button", name="Restore", exact=True).click()
+        await expect(operations).to_contain_text("Restore of shop_db")
+        [restore] = world.state.storage.active()
+        assert (restore.request.snapshot, restore.request.target) == (OLD, world.node("off-2"))
