@@ -58,6 +58,7 @@ def shop() -> sample.Sample:
     world = sample.Sample({"office": 2})
     world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
     world.run("shop", db={"mounts": [{"type": "volume", "source": "shop_db", "target": "/data"}]})
+    world.assign("shop", "db", [0], "off-1")
     world.settle(60)
     return world
 
