@@ -77,11 +77,12 @@ OnLine = Callable[[bytes], None]
 
 @dataclass(frozen=True)
 class ToolMount:
-    """An existing engine volume, which the tool sees at /volumes/`name`."""
+    """An existing engine volume, which the tool sees at `parent`/`name`."""
 
     engine_name: str
     name: str
     is_writable: bool = False
+    parent: str = VOLUMES
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -353,6 +354,8 @@ class Toolbox:
         name = f"{NAME_PREFIX}{entropy.short_id()}"
         request = {
             "Image": image,
+            # restic takes a lock for stale if it has this host name and an unknown process id.
+            "Hostname": name,
             "Entrypoint": list(argv),
             "Env": [*ENVIRONMENT, *(f"{key}={value}" for key, value in tool.env.items())],
             "Labels": self._labels,
@@ -423,7 +426,7 @@ def host_config(tool: Tool, *, is_remapped: bool) -> dict[str, Any]:
         {
             "Type": "volume",
             "Source": mount.engine_name,
-            "Target": f"{VOLUMES}/{mount.name}",
+            "Target": f"{mount.parent}/{mount.name}",
             "ReadOnly": not mount.is_writable,
             "VolumeOptions": {"NoCopy": True},
         }

@@ -1,0 +1,315 @@
+"""Read and write the backup repository with restic 0.14 or newer, in a confined container."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+from cube.model.errors import VolumeFailed
+from cube.model.job import VolumeOptions
+from cube.model.storage.operations import CLAIM_MS, FailureCode
+from cube.ports.volumes import CopyProgress, OnProgress
+from cube.volumes.adapters.toolbox import (
+    SCRATCH,
+    STDOUT_BYTES_MAX,
+    VOLUMES,
+    OnLine,
+    Tool,
+    Toolbox,
+    ToolMount,
+)
+from cube.volumes.core import restic_output as output
+from cube.volumes.core.restic_output import StoredBackup
+
+OPEN_TIMEOUT_S = 25.0  # restic itself retries an unreachable repository for up to 15 minutes
+LIST_TIMEOUT_S = 120.0
+WORK_TIMEOUT_S = 24 * 3600.0
+STALL_S = 900.0  # a backup that makes no progress for this long fails
+UPLOADING_BYTES_MAX = 256 << 20  # restic reports no progress while it uploads its buffers
+CLAIM_POLL_S = 2.0
+LOCK_POLL_S = 10.0
+LOCK_WAIT_S = 35 * 60.0  # a dead process's lock becomes stale after 30 minutes
+LIST_BYTES_MAX = 32 << 20
+ERROR_LINES_MAX = 40
+ERROR_LINE_BYTES_MAX = 4096
+KEEP_ALL = "2d"  # backups this close to the newest one are kept, whatever the retention
+SNAPSHOT_ID_CHARS = 64
+RESTORE_ROOT = "/tmp"
+
+# Read the secret variables from standard input, up to an empty line. restic gets the rest.
+_READ_VARIABLES = 'while IFS= read -r line && [ -n "$line" ]; do export "$line"; done\n'
+RUN = 'exec restic "$@" 2>&1'
+RUN_SILENTLY = 'exec restic "$@" 2>&1 >/dev/null'
+NO_ACCESS = Tool(argv=())
+
+Claim = Callable[[], Awaitable[bool]]
+
+
+class _ResticFailed(VolumeFailed):
+    """A failure that restic reported, as opposed to a failure of the engine."""
+
+    def __init__(self, text: str, secrets: Sequence[str]) -> None:
+        failure = output.failure_of(text, secrets)
+        super().__init__(failure.code, failure.detail)
+        self.is_missing, self.is_locked = output.is_missing(text), output.is_locked(text)
+
+
+class Restic:
+    """One repository. All methods have a timeout and raise only VolumeFailed.
+
+    `variables` comes from cube.model.storage.repository.restic_environment. `claim` returns True if
+    this node may initialise the repository now (see ClaimRepository). Without it, it never does.
+    """
+
+    def __init__(
+        self,
+        toolbox: Toolbox,
+        variables: Mapping[str, str],
+        *,
+        bandwidth_bytes_per_s: int = 0,
+        claim: Claim | None = None,
+        creating: asyncio.Lock | None = None,
+    ) -> None:
+        """Create the handle. All handles of one node share the lock `creating`."""
+        self._toolbox = toolbox
+        self._variables = variables
+        self._bandwidth_bytes_per_s = bandwidth_bytes_per_s
+        self._claim = claim
+        self._creating = creating or asyncio.Lock()
+
+    async def exists(self) -> bool:
+        """Open the repository, and return False if nothing has been initialised at its address."""
+        try:
+            await self.run("cat", "config", "--no-lock", timeout_s=OPEN_TIMEOUT_S)
+        except _ResticFailed as error:
+            if error.is_missing:
+                return False
+            raise
+        return True
+
+    async def ensure(self) -> None:
+        """Open the repository, and initialise it if it does not exist."""
+        deadline_s = asyncio.get_running_loop().time() + 2 * CLAIM_MS / 1000
+        while not await self.exists():
+            if self._claim is None or asyncio.get_running_loop().time() > deadline_s:
+                raise VolumeFailed(FailureCode.REPOSITORY, "there is no repository at this address")
+            if not self._creating.locked():
+                async with self._creating:
+                    if await self._claim():
+                        await self._init()
+                        return
+            await asyncio.sleep(CLAIM_POLL_S)
+
+    async def _init(self) -> None:
+        try:
+            await self.run("init", timeout_s=OPEN_TIMEOUT_S)
+        except _ResticFailed:
+            if not await self.exists():  # another node may have been first
+                raise
+
+    async def backups(self, snapshot: str = "") -> list[StoredBackup]:
+        """Return all volume backups, oldest first, or only the one whose id is `snapshot`."""
+        if not await self.exists():  # fails sooner than a listing may take
+            return []
+        return await self._list(snapshot)
+
+    async def _list(self, snapshot: str) -> list[StoredBackup]:
+        only = ("--", snapshot) if snapshot else ()
+        listed = await self.run(
+            "snapshots",
+            "--json",
+            "--no-lock",
+            *only,
+            timeout_s=LIST_TIMEOUT_S,
+            output_bytes_max=LIST_BYTES_MAX,
+        )
+        try:
+            return output.parse_backups(listed)
+        except ValueError as error:
+            raise VolumeFailed(FailureCode.REPOSITORY, str(error)) from None
+
+    async def back_up(
+        self,
+        volumes: Mapping[str, str],
+        tags: Sequence[str],
+        at_ms: int,
+        on_progress: OnProgress,
+    ) -> str:
+        """Store `volumes`, which maps names to engine volumes, and return the snapshot's id."""
+        last, snapshot = None, ""
+        loop, stall_s = asyncio.get_running_loop(), STALL_S + LOCK_WAIT_S
+        if self._bandwidth_bytes_per_s:
+            stall_s += UPLOADING_BYTES_MAX / self._bandwidth_bytes_per_s
+
+        def on_line(line: bytes) -> None:
+            nonlocal last, snapshot
+            message = output.parse_message(line)
+            if message is not None and message.message_type == "summary":
+                snapshot = message.snapshot_id
+            elif message is not None and message.message_type == "status" and message != last:
+                last = message
+                if not stall.expired():
+                    stall.reschedule(loop.time() + stall_s - LOCK_WAIT_S)
+                on_progress(CopyProgress(message.bytes_done, message.total_bytes))
+
+        # --force reads every file, because a file can change without a change of its times.
+        arguments = ["backup", "--json", "--force", "--host=cube"]
+        arguments += [f"--time={output.format_time(at_ms)}", *(f"--tag={tag}" for tag in tags)]
+        arguments += [f"{VOLUMES}/{name}" for name in volumes]
+        mounts = tuple(ToolMount(engine_name, name) for name, engine_name in volumes.items())
+        try:
+            async with asyncio.timeout(stall_s) as stall:
+                await self.run(*arguments, access=Tool(argv=(), mounts=mounts), on_line=on_line)
+        except TimeoutError:
+            raise VolumeFailed(FailureCode.UNREACHABLE, "the upload made no progress") from None
+        except _ResticFailed:
+            if snapshot:  # it lacks the files that restic could not read
+                with contextlib.suppress(VolumeFailed):
+                    await self.run("forget", snapshot)
+            raise
+        if len(snapshot) == SNAPSHOT_ID_CHARS:
+            return snapshot
+        found = await self._list(snapshot) if snapshot else []  # version 0.14 shortens the id
+        if not found:
+            raise VolumeFailed(FailureCode.REPOSITORY, "restic did not store a snapshot")
+        return found[0].snapshot.id
+
+    async def restore(self, snapshot: str, volumes: Mapping[str, str]) -> None:
+        """Fill empty engine volumes from a snapshot, verify their contents, and flush them.
+
+        `volumes` maps names in the snapshot to engine volumes. No lock is taken, so a repository
+        that is full or read-only works too.
+        """
+        mounts = tuple(
+            ToolMount(engine_name, name, is_writable=True, parent=RESTORE_ROOT + VOLUMES)
+            for name, engine_name in volumes.items()
+        )
+        includes = [f"--include={VOLUMES}/{name}" for name in volumes]
+        await self._restore(
+            snapshot, Tool(argv=(), mounts=mounts), f"--target={RESTORE_ROOT}", *includes
+        )
+        paths = [f"{mount.parent}/{mount.name}" for mount in mounts]
+        flush = Tool(argv=("sync", "-f", *paths), mounts=mounts)
+        result = await self._toolbox.run(flush, timeout_s=WORK_TIMEOUT_S)
+        if result.exit_code:
+            raise VolumeFailed(FailureCode.ENGINE, result.message)
+
+    async def try_restore(self, snapshot: str, *, has_room: bool) -> None:
+        """Restore a snapshot into a temporary volume, or only read all of it if there is no room."""
+        if has_room:
+            await self._restore(snapshot, Tool(argv=(), has_scratch=True), f"--target={SCRATCH}")
+        else:
+            await self.run("dump", "--no-lock", "--", snapshot, VOLUMES, script=RUN_SILENTLY)
+
+    async def _restore(self, snapshot: str, access: Tool, *options: str) -> None:
+        try:
+            await self.run(
+                "restore", "--no-lock", "--verify", *options, "--", snapshot, access=access
+            )
+        except _ResticFailed as error:
+            if error.failure.code is FailureCode.REPOSITORY_FULL:  # only the local disk is written
+                raise VolumeFailed(FailureCode.NO_SPACE) from None
+            raise
+
+    async def forget(self, tags: Sequence[str], options: VolumeOptions) -> None:
+        """Apply the retention in `options` to the snapshots that have all of these tags."""
+        assert tags, "without a tag, restic would forget the backups of every volume"
+        await self.run(
+            "forget",
+            f"--tag={','.join(tags)}",
+            "--group-by=paths",
+            f"--keep-within={KEEP_ALL}",
+            f"--keep-daily={options.keep_daily}",
+            f"--keep-weekly={options.keep_weekly}",
+            f"--keep-monthly={options.keep_monthly}",
+        )
+
+    async def prune(self) -> None:
+        """Delete the data that only forgotten snapshots used."""
+        await self.run("prune", access=Tool(argv=(), has_scratch=True))
+
+    async def check(self) -> None:
+        """Check that the repository has every piece of data that a snapshot refers to."""
+        await self.run("check", access=Tool(argv=(), has_scratch=True))
+
+    async def run(
+        self,
+        *arguments: str,
+        access: Tool = NO_ACCESS,
+        stdin: bytes = b"",
+        timeout_s: float = WORK_TIMEOUT_S,
+        on_line: OnLine | None = None,
+        script: str = RUN,
+        output_bytes_max: int = STDOUT_BYTES_MAX,
+    ) -> bytes:
+        """Run restic, and return the end of its output and error output together.
+
+        `access` names the volumes and directories that restic sees; its `argv` is ignored. While
+        the repository is locked, stale locks are removed and the command is repeated.
+        """
+        tool = self._tool(arguments, access, script)
+        deadline_s = asyncio.get_running_loop().time() + LOCK_WAIT_S
+        pause_s = 0.0
+        while True:
+            try:
+                return await self._run_once(tool, stdin, timeout_s, on_line, output_bytes_max)
+            except _ResticFailed as error:
+                if not error.is_locked or asyncio.get_running_loop().time() > deadline_s:
+                    raise
+            await asyncio.sleep(pause_s)
+            pause_s = LOCK_POLL_S
+            await self._run_once(self._tool(("unlock",), NO_ACCESS, RUN), b"", LIST_TIMEOUT_S, None)
+
+    def _tool(self, arguments: Sequence[str], access: Tool, script: str) -> Tool:
+        options = [f"--cache-dir={SCRATCH}/.cache" if access.has_scratch else "--no-cache"]
+        if self._bandwidth_bytes_per_s:
+            limit_kib = max(1, self._bandwidth_bytes_per_s // 1024)
+            options += [f"--limit-upload={limit_kib}", f"--limit-download={limit_kib}"]
+        return dataclasses.replace(
+            access,
+            argv=("sh", "-c", _READ_VARIABLES + script, "restic", *options, *arguments),
+            programs=("restic",),
+            env={"RESTIC_PROGRESS_FPS": "1"},
+            has_network=True,
+        )
+
+    async def _run_once(
+        self,
+        tool: Tool,
+        stdin: bytes,
+        timeout_s: float,
+        on_line: OnLine | None,
+        output_bytes_max: int = STDOUT_BYTES_MAX,
+    ) -> bytes:
+        lines: deque[str] = deque(maxlen=ERROR_LINES_MAX)
+        secrets = [value for key, value in self._variables.items() if key != "RESTIC_REPOSITORY"]
+
+        def watch(line: bytes) -> None:
+            if len(line) <= ERROR_LINE_BYTES_MAX and (text := output.plain_text(line)):
+                lines.append(text)
+                if output.is_hopeless(text):
+                    raise _ResticFailed(text, secrets)
+            if on_line is not None:
+                on_line(line)
+
+        variables = "".join(f"{key}={value}\n" for key, value in self._variables.items())
+        async with self._toolbox.prepare(tool) as prepared:
+            try:
+                async with asyncio.timeout(timeout_s):
+                    result = await prepared.run(
+                        f"{variables}\n".encode() + stdin,
+                        timeout_s=None,
+                        on_line=watch,
+                        stdout_bytes_max=output_bytes_max,
+                    )
+            except TimeoutError:
+                if retries := [line for line in lines if output.RETRY in line]:
+                    raise _ResticFailed(retries[-1], secrets) from None
+                detail = f"no answer within {timeout_s:g}s"
+                raise VolumeFailed(FailureCode.UNREACHABLE, detail) from None
+        if result.exit_code:
+            raise _ResticFailed("\n".join(lines) or result.message, secrets)
+        return result.stdout

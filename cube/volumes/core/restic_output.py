@@ -1,0 +1,160 @@
+"""Read restic's output, and describe volume backups in its tags."""
+
+from __future__ import annotations
+
+import datetime
+import re
+from collections.abc import Iterable, Mapping
+
+import msgspec
+
+from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure
+from cube.model.units import whole_number
+from cube.ports.volumes import VolumeSnapshot
+
+HIDDEN = "***"
+SECRET_CHARS_MIN = 4  # hiding a shorter value would only garble the message
+RETRY = "returned error, retrying"
+
+_EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+_VOLUME_TAG = re.compile(r"volume:([a-zA-Z0-9][a-zA-Z0-9_.-]*)@(.+)")
+_SIZE_TAG = re.compile(r"bytes:(.+)=(.+)")
+_URL_LOGIN = re.compile(r"(?<=://)[^/\s]*@")
+_URL_QUERY = re.compile(r"(://[^\s?\"]*)\?[^\s\"]*")  # may contain a signature
+_ADVICE = re.compile(r"Is there a repository at the following location\?.*", re.DOTALL)
+_STACK_FRAME = re.compile(r"\t.*|(github\.com/|main\.|runtime\.|golang\.org/)\S*")
+_PATTERNS = {
+    FailureCode.WRONG_PASSWORD: r"wrong password or no key found",
+    FailureCode.REPOSITORY_FULL: (
+        r"no space left|quota|insufficient storage|storage ?full|minimum free (disk|drive)"
+        r"|cap[ _]exceeded"
+    ),
+    FailureCode.UNREACHABLE: (
+        r"dial tcp|no such host|connection (refused|reset)|i/o timeout|handshake timeout"
+        r"|network is unreachable|no route to host"
+    ),
+}
+_MISSING = re.compile(
+    r"repository does not exist|unable to open config file.*("
+    r"(key|bucket|blob|container|config/?>?) does not exist|not ?found|doesn't exist|\b404\b)",
+    re.IGNORECASE,
+)
+
+
+class Message(msgspec.Struct, frozen=True):
+    """A line that `restic backup --json` or `restic restore --json` prints."""
+
+    message_type: str
+    total_bytes: int = 0
+    bytes_done: int = 0
+    files_done: int = 0
+    snapshot_id: str = ""
+
+
+class _Snapshot(msgspec.Struct, frozen=True):
+    id: str
+    time: str
+    tags: tuple[str, ...] | None = None
+
+
+class StoredBackup(msgspec.Struct, frozen=True):
+    """A snapshot, and the space that each of its volumes needs when it is restored."""
+
+    snapshot: VolumeSnapshot
+    sizes: dict[str, int]
+
+
+def volume_tags(series: Mapping[str, str]) -> list[str]:
+    return [f"volume:{name}@{one}" for name, one in series.items()]
+
+
+def size_tags(sizes: Mapping[str, int]) -> list[str]:
+    return [f"bytes:{name}={size_bytes}" for name, size_bytes in sizes.items()]
+
+
+def format_time(at_ms: int) -> str:
+    """Format a time for the option --time of a restic that runs in UTC."""
+    at = _EPOCH + datetime.timedelta(milliseconds=at_ms)
+    return at.replace(tzinfo=None).isoformat(" ", "milliseconds")
+
+
+def parse_message(line: bytes) -> Message | None:
+    try:
+        return msgspec.json.decode(line, type=Message)
+    except ValueError:
+        return None
+
+
+def parse_backups(output: bytes) -> list[StoredBackup]:
+    """Return the volume backups in the output of `restic snapshots --json`, oldest first.
+
+    Other snapshots are left out. Raise ValueError if the output has no list of snapshots.
+    """
+    lists = [line for line in output.split(b"\n") if line.startswith((b"[", b"null"))]
+    if not lists:
+        raise ValueError("restic printed no list of snapshots")
+    backups = []
+    for found in msgspec.json.decode(lists[-1], type=list[_Snapshot] | None) or ():
+        series = _tagged(_VOLUME_TAG, found.tags or ())
+        if series:
+            tagged = _tagged(_SIZE_TAG, found.tags or ())
+            sizes = {name: whole_number(tagged.get(name, "")) or 0 for name in series}
+            at = datetime.datetime.fromisoformat(found.time).astimezone(datetime.UTC)
+            snapshot = VolumeSnapshot(
+                id=found.id,
+                at_ms=(at - _EPOCH) // datetime.timedelta(milliseconds=1),
+                series=series,
+                size_bytes=sum(sizes.values()),
+            )
+            backups.append(StoredBackup(snapshot, sizes))
+    return sorted(backups, key=lambda backup: (backup.snapshot.at_ms, backup.snapshot.id))
+
+
+def _tagged(pattern: re.Pattern[str], tags: Iterable[str]) -> dict[str, str]:
+    return {match[1]: match[2] for tag in tags if (match := pattern.fullmatch(tag))}
+
+
+def is_missing(text: str) -> bool:
+    """Return True if restic's error says that there is no repository at the address."""
+    return _code_of(text) is FailureCode.REPOSITORY and _MISSING.search(text) is not None
+
+
+def is_locked(text: str) -> bool:
+    return "repository is already locked" in text
+
+
+def is_hopeless(line: str) -> bool:
+    """Return True if restic announces a retry although the repository is full."""
+    return RETRY in line and _code_of(line) is FailureCode.REPOSITORY_FULL
+
+
+def failure_of(text: str, secrets: Iterable[str]) -> VolumeFailure:
+    """Classify restic's error output, and shorten it to a detail without `secrets`."""
+    code = _code_of(text)
+    if code is FailureCode.WRONG_PASSWORD:
+        return VolumeFailure(code)
+    for secret in sorted(secrets, key=len, reverse=True):
+        if len(secret) >= SECRET_CHARS_MIN:
+            text = text.replace(secret, HIDDEN)
+    text = _URL_QUERY.sub(r"\1", _URL_LOGIN.sub("", _ADVICE.sub("", text)))
+    lines = [line for line in text.split("\n") if line.strip() and not _STACK_FRAME.fullmatch(line)]
+    # The last line that shows the cause says more than a summary such as "There were 3 errors".
+    causes = [line for line in lines if _code_of(line) is code is not FailureCode.REPOSITORY]
+    words = " ".join(causes[-1:] or lines[-3:]).replace("Fatal: ", "").split()
+    detail = "".join(char for char in " ".join(words) if char.isprintable())
+    return VolumeFailure(code, detail[-DETAIL_CHARS_MAX:])
+
+
+def plain_text(line: bytes) -> str:
+    """Return a line of output as text. Since version 0.17, errors can be wrapped in JSON."""
+    try:
+        value = msgspec.json.decode(line, type=dict[str, object])
+    except ValueError:
+        return line.decode(errors="replace")
+    return str(value.get("message") or value.get("error") or "")
+
+
+def _code_of(text: str) -> FailureCode:
+    text = _ADVICE.sub("", text)
+    found = (code for code, pattern in _PATTERNS.items() if re.search(pattern, text, re.IGNORECASE))
+    return next(found, FailureCode.REPOSITORY)
