@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from typing import TYPE_CHECKING
 
 from cube.agent.base import Base
@@ -16,8 +17,10 @@ from cube.model.storage.operations import FailureCode, OperationKind
 from cube.ports.volumes import VolumeDisk
 from cube.volumes.adapters.transfer_sockets import TransferTls
 from cube.volumes.adapters.transfers import Transfers
+from cube.volumes.moves import MoveRunner
 from cube.volumes.node_loops import VolumeLoops
 from cube.volumes.operation_loop import OperationLoop, Runner
+from cube.worker.image_prefetch import prefetch_image
 
 if TYPE_CHECKING:
     from cube.volumes.adapters.toolbox import Toolbox
@@ -90,7 +93,12 @@ class NodeVolumes:
         }
 
     def _runners(self, node: Node, outside: Outside) -> dict[OperationKind, Runner]:
-        return {}
+        move = MoveRunner(
+            disk=lambda: self.disk,
+            transfer=self.transfers.receive,
+            pull_image=functools.partial(prefetch_image, node.id, outside.drivers, outside.values),
+        )
+        return {OperationKind.MOVE: move}
 
     async def close(self) -> None:
         await self.transfers.close()
