@@ -90,11 +90,25 @@ class JobPlanView(msgspec.Struct, frozen=True, kw_only=True):
     cluster_images: tuple[str, ...] = ()
 
 
+class VolumeSetView(msgspec.Struct, frozen=True, kw_only=True):
+    """Volumes that a drain moves together, and the tasks that use them.
+
+    `target` is the node that they would move to. If it is null, `reason` says why they stay.
+    `engine_names` are the volumes' names in the container engine, in the same order.
+    """
+
+    volumes: tuple[str, ...]
+    engine_names: tuple[str, ...]
+    tasks: tuple[str, ...]
+    target: str | None
+    reason: str = ""
+
+
 class NodePlanView(msgspec.Struct, frozen=True, kw_only=True):
     """The predicted result of an action on a node.
 
     `fits` is true if every task that must leave the node can be placed. `jobs` lists the affected
-    jobs.
+    jobs. For a drain, `volumes` lists the node's volumes.
     """
 
     node: str
@@ -103,3 +117,4 @@ class NodePlanView(msgspec.Struct, frozen=True, kw_only=True):
     jobs: tuple[JobEffectView, ...]
     cut: str
     index: int
+    volumes: tuple[VolumeSetView, ...] = ()

@@ -18,10 +18,11 @@ from cube.api.call import Call, Reply, View
 from cube.api.errors import Problem, invalid, refused
 from cube.api.handlers.jobs import tags
 from cube.api.handlers.jobs.jobs import read_job
+from cube.api.handlers.storage.plans import drained_volumes
 from cube.api.lookup import find_node
 from cube.jobfile.diff import spec_changes
 from cube.model import commands
-from cube.model.cluster import ClusterState, Job, JobVersion
+from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect, Move
 from cube.model.ids import JobId
 from cube.model.images.references import digest_in, pinned
@@ -191,14 +192,16 @@ async def plan_node(call: Call) -> Reply[NodePlanView]:
         except ValueError as error:
             raise invalid("deadline", str(error)) from None
         command = commands.SetDrain(node.id, deadline_ms)
+    state = call.state
     return await _dry_run_reply(
-        call, call.state, command, lambda found: _node_plan(node.name, body.action, found)
+        call, state, command, lambda found: _node_plan(state, node, body.action, found)
     )
 
 
-def _node_plan(node: str, action: str, found: DryRun) -> NodePlanView:
+def _node_plan(state: ClusterState, node: Node, action: str, found: DryRun) -> NodePlanView:
     return NodePlanView(
-        node=node,
+        node=node.name,
+        volumes=drained_volumes(state, node) if action == "drain" else (),
         action=action,
         fits=not any(effect.displaced for effect in found.jobs),
         jobs=tuple(_effect(effect) for effect in found.jobs if effect.groups),

@@ -25,9 +25,12 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import OperationKind, StartVolumeOperation
 from cube.model.storage.volumes import is_common_host_path
 from cube.model.units import format_size
+from cube.model.views.dry_runs import VolumeSetView
 from cube.model.views.volumes import MovePlan, RestorePlan, VolumeSpace
-from cube.model.volume_sets import VolumeSet
+from cube.model.volume_options import options_of_set
+from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on
 from cube.scheduler.move_targets import best_target, move_obstacles, running_batch_task
+from cube.scheduler.volume_drains import possible_moves
 from cube.statemachine.handlers.volume_operations import refusal
 
 # The time that the last pass of a move may take. `scripts/bench volumes` checks these limits.
@@ -78,7 +81,7 @@ async def plan_move(
     )
     warnings = _bind_mount_warnings(state, volume_set, target)
     if (task := running_batch_task(state, volume_set)) is not None:
-        warnings += (f"{task.name} has not finished its work, and the move will interrupt it",)
+        warnings += (f"the move fails unless {task.name} finishes while the data is being copied",)
     return request, MovePlan(
         volumes=names,
         source=source.name,
@@ -234,3 +237,33 @@ def _bind_mount_warnings(
             if mount.type is MountType.BIND and not is_common_host_path(mount.source)
         }
     return tuple(sorted(warnings))
+
+
+def drained_volumes(state: ClusterState, node: Node) -> tuple[VolumeSetView, ...]:
+    """Return the node's volume sets, each with the node that a drain would move it to."""
+    draining = msgspec.structs.replace(node, drain_deadline_ms=state.now_ms)
+    state = msgspec.structs.replace(state, nodes=state.nodes.set(node.id, draining))
+    moves = possible_moves(state, node.id, state.now_ms, seed="")
+    targets = {found.names: state.name_of_node(request.target) for found, request in moves}
+    return tuple(
+        VolumeSetView(
+            volumes=found.names,
+            engine_names=tuple(state.storage.data_of(node.id, n).engine_name for n in found.names),
+            tasks=_service_tasks(state, found),
+            target=targets.get(found.names),
+            reason="" if found.names in targets else _why_it_stays(state, found),
+        )
+        for found in sets_on(state, node.id)
+    )
+
+
+def _why_it_stays(state: ClusterState, volume_set: VolumeSet) -> str:
+    if volume_set.names != volume_set.named_volumes:
+        return "host directories cannot move"
+    if all(job.deleted for job in jobs_of_set(state, volume_set)):
+        return "no job uses the data"
+    if not options_of_set(state, volume_set).move:
+        return "the job sets move = false"
+    if best_target(state, volume_set, state.now_ms) is None:
+        return "no other node can run the tasks"
+    return f"cube volume move {volume_set.names[0]} NODE --dry-run says why"

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 import click
 
 from cube.cli.commands.jobs.run_submission import review, submission_of
+from cube.cli.commands.nodes.drain_volumes import print_volume_plan
 from cube.cli.context import Settings, command
 from cube.cli.exits import FAILED, OK, UNPLACED, USAGE, CommandError, clean
 from cube.cli.explanations import print_explanations
@@ -164,11 +165,13 @@ def _print_node_plan(settings: Settings, found: NodePlanView) -> None:
     style = Style(settings)
     verb = "draining" if found.action == "drain" else "losing"
     if not found.jobs:
-        out(f"{verb} {found.node} would change nothing")
+        moves_data = any(one.target for one in found.volumes)
+        out(f"{verb} {found.node} would {'move no task' if moves_data else 'change nothing'}")
     else:
         out(f"{verb} {found.node} would change {plural(len(found.jobs), 'job')}:")
         moves = [(job, move) for job in found.jobs for move in job.moves]
         _print_rows(style, [(f"{job.job}.{move.group}.{move.slot}", move) for job, move in moves])
+    print_volume_plan(settings.client, found)
     jobs_with_unplaced = [job for job in found.jobs if job.displaced]
     if jobs_with_unplaced:
         count = sum(job.displaced for job in jobs_with_unplaced)

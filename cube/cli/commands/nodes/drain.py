@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import click
 import msgspec
 
+from cube.cli.commands.nodes.drain_volumes import DrainVolumes, print_staying
 from cube.cli.confirm import confirm
 from cube.cli.context import Settings, command
 from cube.cli.exits import INTERRUPTED, TIMED_OUT, UNPLACED, CommandError, clean
@@ -19,7 +20,7 @@ from cube.cli.output import note, print_json_result
 from cube.cli.waiting.progress import Display, Lines
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
-from cube.model.units import plural
+from cube.model.units import listed, plural
 from cube.model.views.dry_runs import NodePlanView
 from cube.model.views.nodes import NodeChanged
 from cube.model.views.tasks import TaskView
@@ -89,7 +90,9 @@ class DrainWatch:
         node: str,
         timeout_s: float | None,
         shown: Display | None = None,
+        volumes: DrainVolumes | None = None,
     ) -> None:
+        self._volumes = volumes
         self.staying: tuple[str, ...] = ()
         self.held: dict[str, str] = {}
         self._shown = shown or Lines()
@@ -107,6 +110,7 @@ class DrainWatch:
     def until_empty(self, known_unplaced: Sequence[str] = ()) -> DrainOutcome:
         """Wait until all tasks have left the node, except those that stay until the deadline.
 
+        Also wait for the volumes to move. Copying may extend the timeout (see DrainVolumes).
         `known_unplaced` names the tasks that are known not to fit elsewhere. This method does not
         wait for their replacements. Raise CommandError on timeout.
         """
@@ -120,6 +124,11 @@ class DrainWatch:
         emptied_at: float | None = None
         while True:
             at = time.monotonic()
+            waiting: list[str] = []
+            if self._volumes is not None:
+                self._volumes.update(self._shown)
+                waiting = self._volumes.waiting
+                started_at = at if self._volumes.extends_timeout else started_at
             here = self._active_tasks()
             moving = {task.name: task for task in here if not self._stays_until_deadline(task)}
             self._leaving |= moving
@@ -129,7 +138,7 @@ class DrainWatch:
                 successors.pop(name, None)
             self.staying = tuple(sorted({task.name for task in here if task.name not in moving}))
             self._show(moving, successors)
-            if not moving:
+            if not moving and not waiting:
                 # A stopped task counts as moved only after its replacement has been placed on
                 # another node.
                 emptied_at = emptied_at or at
@@ -146,6 +155,9 @@ class DrainWatch:
                     f"timed out: {plural(len(moving), 'task')} still on {self._node}: {names}",
                     hint=f"cube node show {self._node}   cube plan drain {self._node}",
                 )
+            if waiting and self._timeout_s is not None and at - started_at > self._timeout_s:
+                what = f"timed out: volume {waiting[0]} is still on {self._node}"
+                raise CommandError(TIMED_OUT, what, hint=f"cube volume history {waiting[0]}")
             time.sleep(max(POLL_S, time.monotonic() - at))  # spend at most half of the time polling
 
     def _successors(self) -> dict[str, TaskView]:
@@ -211,8 +223,10 @@ class DrainWatch:
         """Return True if the task stays on the node until the drain deadline.
 
         Batch tasks stay because they may finish on their own. A task also stays if it cannot move,
-        because it has volumes or because its group runs on every node.
+        because its volumes stay or because its group runs on every node.
         """
+        if self._volumes is not None and self._volumes.takes_along(task.name):
+            return False
         key = f"{task.job}/{task.group}"
         if key not in self._stays:
             try:
@@ -258,21 +272,27 @@ def node_drain(settings: Settings, name: str, deadline: str, yes: bool, detach: 
     """Move a node's tasks to other nodes, following each group's update policy, and place no new ones
     on it.
 
+    Volumes move with their tasks, one set at a time. The deadline does not stop a task whose volume is
+    being copied.
+
     Exit: 3 if a task has no other place; cube plan drain shows which and why, and changes nothing.
     """
     client = settings.client
-    unplaced = displaced(client.plan_node(name, "drain", deadline))
+    plan = client.plan_node(name, "drain", deadline)
+    unplaced = displaced(plan)
     if unplaced:
         those = "that task" if len(unplaced) == 1 else "those tasks"
         hint = f"cube plan drain {name}\ncube node drain --yes {name}"
         confirm(f"drain {name} and stop {those}", [unplaced_message(unplaced)], yes=yes, hint=hint)
         if yes:
             note(unplaced_message(unplaced))
+    volumes = DrainVolumes(client, plan, has_hard_limit=settings.timeout_s is not None)
     changed = client.drain(name, deadline)
     settings.report.change(changed)
     note(f"draining {changed.name}; cube node undrain {changed.name} cancels it")
     if not detach:
-        unplaced = _watch_drain(settings, changed, deadline, unplaced)
+        unplaced = _watch_drain(settings, changed, deadline, unplaced, volumes)
+    print_staying(volumes.plan, note)
     if unplaced:
         jobs = sorted({task.partition(".")[0] for task in unplaced})
         hints = [f"cube why {job}" for job in jobs[:JOBS_NAMED_MAX]]
@@ -287,7 +307,11 @@ def node_drain(settings: Settings, name: str, deadline: str, yes: bool, detach: 
 
 
 def _watch_drain(
-    settings: Settings, node: NodeChanged, deadline: str, known_unplaced: tuple[str, ...]
+    settings: Settings,
+    node: NodeChanged,
+    deadline: str,
+    known_unplaced: tuple[str, ...],
+    volumes: DrainVolumes,
 ) -> tuple[str, ...]:
     """Wait for the drain to finish, and return the tasks that cannot be placed elsewhere."""
     from cube.cli.waiting.watching import display, retry_during_outages
@@ -296,7 +320,7 @@ def _watch_drain(
     shown = display(settings)
     retry_during_outages(settings, settings.client, shown.pause)
     limit_s = settings.timeout_s or parse_duration_ms(deadline) / 1000 + DEADLINE_GRACE_S
-    watch = DrainWatch(settings.client, node.id, node.name, limit_s, shown)
+    watch = DrainWatch(settings.client, node.id, node.name, limit_s, shown, volumes)
     try:
         left = watch.until_empty(known_unplaced)
     except KeyboardInterrupt:
@@ -305,6 +329,8 @@ def _watch_drain(
         raise click.exceptions.Exit(INTERRUPTED) from None
     if left.moved:
         note(f"{plural(len(left.moved), 'task')} moved from {node.name} to other nodes")
+    if volumes.moved:
+        note(f"{plural(len(volumes.moved), 'volume')} moved: {listed(volumes.moved, NAMED_MAX)}")
     if left.over:
         note(f"{plural(len(left.over), 'task')} finished")
     if watch.staying:
