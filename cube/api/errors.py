@@ -171,8 +171,8 @@ def problem_of(error: CubeError | web.HTTPException) -> Problem:
             )
         case DriverFailed(code="too_many_sessions"):
             return Problem("too_many_streams", error.message, headers={"Retry-After": "5"})
-        # the task has exited, but the state does not show it yet
-        case DriverFailed(code="not_running"):
+        # the task is frozen, or it has exited but the state does not show it yet
+        case DriverFailed(code="not_running" | "paused"):
             return Problem("refused", error.message)
         case DriverFailed(code="no_such_file"):
             return Problem("not_found", error.message)

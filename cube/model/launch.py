@@ -165,6 +165,9 @@ class RunState(enum.StrEnum):
     GONE = "gone"  # the driver has no record of this attempt
 
 
+PAUSED = "paused"  # Observation.reason of a running attempt whose processes are frozen
+
+
 class Observation(msgspec.Struct, frozen=True, kw_only=True):
     """A driver's view of one attempt. Times use the node's wall clock and are for display only.
 

@@ -6,6 +6,14 @@ from collections.abc import Mapping
 
 from cube.model.cluster import ClusterState
 from cube.model.ids import JobId, NodeId
+from cube.model.storage.operations import (
+    StartVolumeOperation,
+    Storage,
+    VolumeData,
+    engine_name,
+    is_operation_claim,
+    written_names,
+)
 from cube.model.storage.volumes import Volume, retired_id, volumes_of
 from cube.model.units import listed
 
@@ -14,28 +22,63 @@ WARNINGS_MAX = 10
 
 
 def claims_of(state: ClusterState, node_id: NodeId, name: str) -> tuple[str, ...]:
-    """Return the sorted claims on the volume `name` on this node's host.
+    """Return the sorted claims on the engine volume `name` on this node's host.
+
+    Only a volume's current copy is claimed by its users. An operation claims the copies that it
+    reads or fills, as `move ID`; such claims come last.
 
     A slot's claim is written `job.group.slot`. It remains even if the job is stopped or no longer
     needs the slot. The claim of a group that runs on every node is written `job.group`. Nodes on
     one host may share a container engine and its data, so a claim on one node applies to every node
     on that host.
     """
-    host_nodes = _on_same_host(state, node_id)
+    host_nodes, storage = _on_same_host(state, node_id), state.storage
     claims = {
         f"{volume.job}.{volume.group}.{volume.slot}"
         for volume in all_volumes(state)
-        if volume.name == name and volume.node_id in host_nodes
+        if volume.node_id in host_nodes
+        and name.startswith(volume.name)
+        and storage.data_of(volume.node_id, volume.name).engine_name == name
     }
+    for mounted, groups in everywhere_claims(state).items():
+        if any(storage.data_of(other, mounted).engine_name == name for other in host_nodes):
+            claims |= groups
+    for operation in storage.active():
+        if any(name in _used_by(storage, operation.request, other) for other in host_nodes):
+            claims.add(f"{operation.request.kind.value} {operation.id}")
+    return tuple(sorted(claims, key=lambda claim: (is_operation_claim(claim), claim)))
+
+
+def _used_by(storage: Storage, request: StartVolumeOperation, node_id: NodeId) -> set[str]:
+    """Return the engine volumes on this node that the operation reads, fills or replaces."""
+    used = set()
+    if node_id == request.source:
+        used |= {storage.data_of(node_id, name).engine_name for name in request.names}
+    if node_id == request.target:
+        used |= {engine_name(name, request.id) for name in written_names(request)}
+    return used
+
+
+def everywhere_claims(state: ClusterState) -> dict[str, set[str]]:
+    """Return the groups (`job.group`) that run on every node, by the volumes that they mount."""
+    claims: dict[str, set[str]] = {}
     for job in state.jobs.values():
-        if not job.deleted:
-            claims |= {
-                f"{job.name}.{group_name}"
-                for version in job.versions
-                for group_name, group in version.spec.groups.items()
-                if version.spec.is_everywhere(group) and name in volumes_of(group)
-            }
-    return tuple(sorted(claims))
+        for version in () if job.deleted else job.versions:
+            for group_name, group in version.spec.groups.items():
+                for name in volumes_of(group) if version.spec.is_everywhere(group) else ():
+                    claims.setdefault(name, set()).add(f"{job.name}.{group_name}")
+    return claims
+
+
+def unassigned_copies(state: ClusterState) -> list[VolumeData]:
+    """Return the filled copies that no slot has mounted, such as those restored under a new name."""
+    filled = [data for data in state.storage.data.values() if data.must_exist]
+    if not filled:
+        return []
+    recorded = {
+        (one.node_id, one.name) for of_job in state.volumes.values() for one in of_job.values()
+    }
+    return [data for data in filled if (data.node_id, data.name) not in recorded]
 
 
 def all_volumes(state: ClusterState, *, retired: bool = False) -> list[Volume]:

@@ -18,6 +18,7 @@ from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.reasons import StopReason
 from cube.model.storage.volumes import Volume, records_of, shared_by, shared_with
 from cube.model.task import Task
+from cube.model.volume_claims import unassigned_copies
 from cube.scheduler.work import PlacementRequest, WaitCause, Waiting, WorkDraft
 
 
@@ -28,7 +29,9 @@ def local_volumes(
 
     This includes the volumes of groups that share the task's network.
     """
-    if job.volumes_id not in state.volumes or job.spec.is_everywhere(group):
+    if (job.volumes_id not in state.volumes and not state.storage.data) or job.spec.is_everywhere(
+        group
+    ):
         return ()
     volumes: dict[tuple[str, NodeId], Volume] = {}
     # Groups that share this group's network run on the same node, so their volumes count too.
@@ -39,7 +42,8 @@ def local_volumes(
     ]
     for group_name, group_spec in ((name, group), *followers):
         for record in records_of(group_name, slot, group_spec):
-            if (volume := state.volume(job.volumes_id, *record)) is not None:
+            volume = state.volume(job.volumes_id, *record) or _restored(state, job, *record)
+            if volume is not None:
                 volumes.setdefault((volume.name, volume.node_id), volume)
     # a new shared volume is created on the same node as the volumes mounted alongside it
     if not volumes:
@@ -51,13 +55,24 @@ def local_volumes(
     return tuple(volumes.values())
 
 
+def _restored(state: ClusterState, job: Job, group: str, slot: int, name: str) -> Volume | None:
+    """Return the record that slot 0 will get for a volume that was restored under this new name."""
+    if slot or not any(one.name == name and one.must_exist for one in state.storage.data.values()):
+        return None
+    for data in unassigned_copies(state):
+        if data.name == name and data.node_id in state.nodes:
+            at, id_ = data.node_id, job.volumes_id
+            return Volume(name=name, node_id=at, job_id=id_, job=job.name, group=group, slot=slot)
+    return None
+
+
 def pin_to_volumes(draft: WorkDraft) -> None:
     """Restrict each slot that has volumes to the node that holds those volumes.
 
     A slot waits if no node is suitable. It also waits if it shares a new volume with another slot
     that is being placed in this plan, because that placement determines the volume's node.
     """
-    has_homes = draft.job.volumes_id in draft.state.volumes
+    has_homes = draft.job.volumes_id in draft.state.volumes or bool(draft.state.storage.data)
     if has_homes or any(shared_by(request.spec) for request in draft.requests):
         claimed_volumes: set[str] = set()
         draft.requests = [

@@ -10,6 +10,7 @@ from cube.model.diagnostics.checks import describe_check
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.job import CheckType
+from cube.model.launch import PAUSED
 from cube.model.task import Task
 from cube.model.units import format_duration
 from cube.ports.clock import Clock
@@ -82,6 +83,28 @@ async def run_check(probe: Probe, driver: Driver, prober: Prober) -> ProbeResult
             return ProbeResult(probe.token, probed.is_healthy, probed.message)
         case CheckType.EXEC:
             return await _execute(probe, driver)
+
+
+async def reconsider(
+    probe: Probe, failed: ProbeResult, driver: Driver, prober: Prober
+) -> ProbeResult:
+    """Return the result that counts for a check that failed while a backup may have frozen the task.
+
+    If the task is frozen, the check counts neither way. Otherwise it is repeated once, because a
+    freeze may have just ended.
+    """
+    if not await _is_paused(probe, driver):
+        failed = await run_check(probe, driver, prober)
+        if failed.is_healthy is not False or not await _is_paused(probe, driver):
+            return failed
+    return ProbeResult(failed.token, None, "the task is frozen for a backup")
+
+
+async def _is_paused(probe: Probe, driver: Driver) -> bool:
+    try:
+        return (await driver.inspect(probe.task_id, probe.attempt)).reason == PAUSED
+    except DriverFailed:
+        return False
 
 
 async def _execute(probe: Probe, driver: Driver) -> ProbeResult:

@@ -20,7 +20,7 @@ from cube.model.ids import NodeId
 from cube.model.job import CheckType, JobType
 from cube.model.launch import LaunchCopy, Observation
 from cube.model.security.apps import NameKind, owner_of
-from cube.model.storage.operations import OperationStep, Storage
+from cube.model.storage.operations import OperationKind, OperationStep, Storage
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 from cube.ports.clock import Clock
@@ -28,7 +28,7 @@ from cube.ports.driver import Driver
 from cube.ports.host_ports import HostPorts
 from cube.ports.prober import Prober
 from cube.trust.stored_values import StoredValues
-from cube.worker.checks import named, run_check
+from cube.worker.checks import named, reconsider, run_check
 from cube.worker.core import inputs as i
 from cube.worker.core import instructions as do
 from cube.worker.core.launch import with_app_limits
@@ -450,12 +450,19 @@ class WorkerLoop:
     async def _probe(self, probe: do.Probe) -> None:
         async with self._app_slot(probe):
             started_ms = self._clock.monotonic_ms()
-            result = await run_check(probe, self._drivers[probe.driver], self._prober)
+            driver, was_backing_up = self._drivers[probe.driver], self._is_backing_up()
+            result = await run_check(probe, driver, self._prober)
+            if result.is_healthy is False and (was_backing_up or self._is_backing_up()):
+                result = await reconsider(probe, result, driver, self._prober)
         if not result.is_healthy:
             message = self._values.hide(probe.task_id, result.message)
             result = msgspec.structs.replace(result, message=message)
         self.on_checked(probe, result, self._clock.monotonic_ms() - started_ms)
         self._inputs.put_nowait(named(probe, result))
+
+    def _is_backing_up(self) -> bool:
+        requests = (operation.request for operation in self._states.state.storage.active())
+        return any((OperationKind.BACKUP, self._node_id) == (r.kind, r.source) for r in requests)
 
     async def _report(self, report: do.Report) -> None:
         for item in report.reports:

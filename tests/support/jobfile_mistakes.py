@@ -398,6 +398,11 @@ ONE_ERROR = [
     (MOUNT + 'target = "/d"\nsource = "s"', "groups.g.mounts[0].type", "is required"),
     (MOUNT + 'type = "volume"\nsource = "ss"', "groups.g.mounts[0].target", "is required"),
     (MOUNT + 'type = "volume"\ntarget = "d"\nsource = "ss"', "groups.g.mounts[0].target", "absol"),
+    (
+        MOUNT + 'type = "volume"\ntarget = "/d"\nsource = "db.cube-first1"',
+        "groups.g.mounts[0].source",
+        "reserved for Cube's copies",
+    ),
     (MOUNT + 'type = "volume"\ntarget = "/d"', "groups.g.mounts[0].source", "is required"),
     (
         MOUNT + 'type = "volume"\ntarget = "/d"\nsource = "/etc"',

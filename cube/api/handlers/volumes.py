@@ -22,6 +22,12 @@ from cube.api.security.audit import PASSED_ON
 from cube.model.cluster import ClusterState, Node
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
+from cube.model.storage.operations import (
+    ForgetVolumeCopy,
+    SetAsideCopy,
+    VolumeData,
+    is_operation_claim,
+)
 from cube.model.storage.volumes import RelocateVolume, Volume
 from cube.model.views.answers import Page
 from cube.model.views.volumes import (
@@ -166,26 +172,68 @@ async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
     node, name = find_node(call.state, call.path("node")), call.path("name")
     if not name or len(name) > NAME_CHARS_MAX or "/" in name:
         raise Problem("not_found", f"{shown(name)} is not a valid volume name")
+    if call.request.get(PASSED_ON):
+        return await _remove_copy(call, node, name)
+    current = call.state.storage.data_of(node.id, name).engine_name
+    # After a move or restore, a volume's plain name may still be that of an earlier copy.
+    may_be_earlier = current != name and not claims_of(call.state, node.id, name)
+    for engine_name in (name, current) if may_be_earlier else (current,):
+        reply = await _remove_if_known(call, node, engine_name)
+        if reply is not None:
+            return reply
+    raise _no_volume(node, name)
+
+
+async def _remove_if_known(call: Call, node: Node, name: str) -> Reply[VolumeRemoved] | None:
+    """Delete an engine volume and its records. Return None if there is no such volume.
+
+    A copy that the state knows counts as removed even if it had already disappeared.
+    """
+    storage = call.state.storage
+    known = (*storage.data.values(), *storage.set_aside)
+    copy = next((one for one in known if (one.node_id, one.engine_name) == (node.id, name)), None)
+    reply: Reply[VolumeRemoved] | None = None
+    try:
+        reply = await _remove_copy(call, node, name)
+    except Problem as problem:
+        if problem.code != "not_found":
+            raise
+    if reply is None or reply.status == HTTPStatus.NOT_FOUND:
+        if copy is None or (isinstance(copy, VolumeData) and not copy.copy_id):
+            return None
+        reply = call.json(VolumeRemoved(node=node.name, name=name))
+    command: ForgetVolumeCopy | RelocateVolume | None = None
+    if isinstance(copy, SetAsideCopy):
+        command = ForgetVolumeCopy(node.id, name)
+    elif copy is not None:
+        command = RelocateVolume(copy.name, node.id)
+    elif not storage.data_of(node.id, name).copy_id and any(
+        volume.node_id == node.id for volume in records_named(call.state, name)
+    ):
+        command = RelocateVolume(name, node.id)
+    if command is not None and reply.status == HTTPStatus.OK:
+        # If there is no leader, the record stays in the state, where it pins a future job with the
+        # same name to this node. Removing a copy again drops its record.
+        with contextlib.suppress(Unavailable, OutcomeUnknown):
+            await call.api.cluster.propose(command, actor=call.actor)
+    return reply
+
+
+async def _remove_copy(call: Call, node: Node, name: str) -> Reply[VolumeRemoved]:
+    """Delete the engine volume `name` on the node, unless it is claimed."""
     if claims := claims_of(call.state, node.id, name):
         owner = claims[0].partition(".")[0]
         more = f" and {len(claims) - 1} more" if len(claims) > 1 else ""
+        hint = f"remove the job first: cube rm {owner} (this keeps the volume's data)"
         raise Problem(
             "refused",
             f"volume {name} on {node.name} belongs to {claims[0]}{more}",
-            hint=f"remove the job first: cube rm {owner} (this keeps the volume's data)",
+            hint="wait until it has ended" if is_operation_claim(claims[0]) else hint,
         )
     if forwarding.is_here(call, node):
-        reply = await _remove_here(call, node, name)
-    else:
-        path = f"/v1/nodes/{node.id}/volumes/{quote(name, safe='')}"
-        reply = await forwarding.ask(call, node, path, "DELETE", action=f"remove volume {name}")
-    is_recorded = any(volume.node_id == node.id for volume in records_named(call.state, name))
-    if is_recorded and reply.status == HTTPStatus.OK and not call.request.get(PASSED_ON):
-        # If there is no leader, the volume's record stays in the state. The only effect of the
-        # stale record is to pin a future job with the same name to this node.
-        with contextlib.suppress(Unavailable, OutcomeUnknown):
-            await call.api.cluster.propose(RelocateVolume(name, node.id), actor=call.actor)
-    return reply
+        return await _remove_here(call, node, name)
+    path = f"/v1/nodes/{node.id}/volumes/{quote(name, safe='')}"
+    return await forwarding.ask(call, node, path, "DELETE", action=f"remove volume {name}")
 
 
 async def _remove_here(call: Call, node: Node, name: str) -> Reply[VolumeRemoved]:
@@ -200,9 +248,13 @@ async def _remove_here(call: Call, node: Node, name: str) -> Reply[VolumeRemoved
             hint="a task that was just removed may still use it; try again in a few seconds",
         ) from None
     if not is_gone:
-        raise Problem(
-            "not_found",
-            f"node {node.name} has no volume {shown(name)} created by this cluster",
-            hint="cube volume ls lists them",
-        )
+        raise _no_volume(node, name)
     return call.json(VolumeRemoved(node=node.name, name=name))
+
+
+def _no_volume(node: Node, name: str) -> Problem:
+    return Problem(
+        "not_found",
+        f"node {node.name} has no volume {shown(name)} created by this cluster",
+        hint="cube volume ls lists them",
+    )

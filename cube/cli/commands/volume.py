@@ -16,6 +16,7 @@ from cube.cli.exits import CONFLICT, NOT_FOUND, USAGE, CommandError
 from cube.cli.output import note, print_json_result
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
+from cube.model.storage.operations import is_copy_of, is_operation_claim
 from cube.model.units import plural
 from cube.model.views.nodes import NodeView
 from cube.model.views.volumes import VolumeView
@@ -65,21 +66,21 @@ def volume_rm(settings: Settings, name: str, node_name: str | None, yes: bool) -
     if not yes and (owner := _owner(client, node_name, name)):
         what = f"volume {name} on {node_name} belongs to {owner}"
         hint = f"remove the job first: cube rm {owner.partition('.')[0]} (this keeps the volume's data)"
+        if is_operation_claim(owner):
+            hint = "wait until it has ended"
         raise CommandError(CONFLICT, what, hint=hint)
     confirm(f"permanently delete volume {name} on {where} with all its contents", yes=yes)
-    print_json_result(settings, client.remove_volume(node_name, name))
-    note(f"deleted volume {name} on {node_name}. next: cube volume ls")
+    removed = client.remove_volume(node_name, name)
+    print_json_result(settings, removed)
+    note(f"deleted volume {removed.name} on {node_name}. next: cube volume ls")
 
 
 def _owner(client: Client, node: str, name: str) -> str:
     """Return the name of a task slot that owns the volume, or "" if the volume has no owner."""
-    claims = (
-        claim
-        for item in client.node_volumes(node).items
-        if item.name == name
-        for claim in item.claims
-    )
-    return next(claims, "")
+    items = client.node_volumes(node).items
+    found = [item for item in items if item.name == name]
+    found = found or [item for item in items if is_copy_of(item.name, name)]
+    return next((claim for item in found for claim in item.claims), "")
 
 
 def _node_with_volume(client: Client, name: str) -> str:
@@ -88,7 +89,13 @@ def _node_with_volume(client: Client, name: str) -> str:
     Raise CommandError if the volume does not exist, was lost, or exists on several nodes.
     """
     owned = [item for item in client.volumes() if item.name == name]
-    places = [node.name for node, found in unowned_volumes(client, client.nodes()) if found == name]
+    places = sorted(
+        {
+            node.name
+            for node, found in unowned_volumes(client, client.nodes())
+            if found == name or (not owned and is_copy_of(found, name))
+        }
+    )
     if len(places) == 1:
         return places[0]
     if len(places) > 1:
@@ -134,7 +141,7 @@ def volume_recover(
     volumes = [item for item in client.volumes() if item.lost]
     lost = [_find_lost(volumes, name, lost_with) for name in dict.fromkeys(names)]
     if node_name:
-        _check_data_is_on(client, node_name, names)
+        _check_data_is_on(client, node_name, tuple(item.engine_name or item.name for item in lost))
     else:
         losses = [
             f"the data of {item.name}, which was on {item.node_name}, is abandoned" for item in lost

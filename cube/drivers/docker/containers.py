@@ -324,6 +324,14 @@ def signal(client: Client, container_id: str, name: str) -> None:
             raise
 
 
+def thaw(client: Client, container_id: str) -> None:
+    """Let a paused container run again, so that it can handle its stop signal."""
+    try:
+        client.unpause(container_id)
+    except docker.errors.APIError as error:  # it has probably been thawed in the meantime
+        log.debug("docker_thaw_failed container=%s error=%s", container_id, error.explanation)
+
+
 def stop_signal(inspected: Raw) -> str:
     """Return the container's or image's stop signal, for jobs that do not specify one."""
     return inspected["Config"].get("StopSignal") or "SIGTERM"

@@ -12,6 +12,7 @@ from cube.model.lifecycle import Health
 # how much of the health check's command to show in a message; enough to recognize it
 COMMAND_CHARS_MAX = 80
 OUTPUT_CHARS_MAX = 200  # how much of the health check's output to include in the message
+RETRIES_DEFAULT = 3  # the engine's default for the failed checks that make a container unhealthy
 
 Standing = tuple[bool, Health]  # a container's (is_running, health) pair
 
@@ -40,11 +41,16 @@ def health_of(inspected: Mapping[str, Any]) -> tuple[Health, str]:
     """
     health_state = inspected["State"].get("Health") or {}
     health = _HEALTH_BY_STATUS.get(health_state.get("Status", ""), Health.NONE)
+    check = inspected.get("Config", {}).get("Healthcheck") or {}
+    retries = check.get("Retries") or RETRIES_DEFAULT
+    if health is Health.UNHEALTHY and health_state.get("FailingStreak", retries) < retries:
+        # The engine calls a container unhealthy from a pause until its next successful check.
+        health = Health.UNKNOWN
     last = (health_state.get("Log") or [{}])[-1]
     code = last.get("ExitCode", 0)
     if health is Health.NONE or not code:
         return health, ""
-    test = ((inspected["Config"].get("Healthcheck") or {}).get("Test") or [""])[1:]
+    test = (check.get("Test") or [""])[1:]
     output = " ".join((last.get("Output") or "").split())[:OUTPUT_CHARS_MAX]
     # A negative code means that the engine could not run the check or timed out. The output then
     # holds the reason.

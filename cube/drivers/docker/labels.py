@@ -15,7 +15,7 @@ import msgspec
 
 from cube.drivers.docker.health import Standing, health_of, listed_health
 from cube.model.ids import ClusterId, NodeId, TaskId
-from cube.model.launch import Launch, Observation, RunState
+from cube.model.launch import PAUSED, Launch, Observation, RunState
 from cube.model.lifecycle import Health
 
 LABEL_CLUSTER = "cube.cluster"
@@ -202,7 +202,7 @@ def observe(inspected: Raw, task_id: TaskId, attempt: int) -> Observation:
             state=RunState.RUNNING,
             handle=inspected["Id"],
             partner=_partner(inspected),
-            reason="paused" if status == "paused" else "",
+            reason=PAUSED if status == "paused" else "",
             started_at_ms=time_ms(state["StartedAt"]),
             health=health,
             health_message=health_message,

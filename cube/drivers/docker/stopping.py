@@ -13,7 +13,7 @@ from cube.drivers.docker.exit_causes import ExitTracker
 from cube.drivers.docker.labels import NodeLabels, gone
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
-from cube.model.launch import Observation, RunState
+from cube.model.launch import PAUSED, Observation, RunState
 from cube.ports.clock import Clock
 
 STOP_POLL_MS = 1_000  # fallback polling interval in case the exit event is lost
@@ -106,6 +106,8 @@ def _send_signal(
         return gone(task_id, attempt)
     observation = node_labels.observe(inspected, task_id, attempt)
     if observation.state is RunState.RUNNING:
+        if observation.reason == PAUSED:
+            containers.thaw(client, observation.handle)
         containers.signal(client, observation.handle, name or containers.stop_signal(inspected))
     elif observation.state is RunState.GONE:
         containers.discard_unstarted(client, inspected)

@@ -17,6 +17,7 @@ COPY_SEPARATOR = ".cube-"  # separates a volume's name from the copy's id in the
 ACTIVE_OPERATIONS_MAX = 100
 FINISHED_OPERATIONS_MAX = 50  # the oldest finished operations are dropped first
 SET_ASIDE_MAX = 10_000  # beyond this, the oldest records are dropped, but their data stays on disk
+UNASSIGNED_MAX = 1_000  # volumes that were restored under a new name, and that no job has mounted
 DETAIL_CHARS_MAX = 300
 MOVED_COPY_KEEP_MS = 24 * 3_600_000  # how long a node keeps the copy that a move left behind
 CLAIM_MS = 120_000  # how long one node has the sole right to initialise a repository
@@ -282,6 +283,16 @@ def data_key(node_id: NodeId, name: str) -> str:
 def engine_name(name: str, copy_id: str) -> str:
     """Return the name that a copy of the volume has in the container engine."""
     return f"{name}{COPY_SEPARATOR}{copy_id}" if copy_id else name
+
+
+def is_copy_of(candidate: str, name: str) -> bool:
+    """Return True if `candidate` is the engine's name for a copy of the volume that has an id."""
+    return candidate.startswith(f"{name}{COPY_SEPARATOR}")
+
+
+def is_operation_claim(claim: str) -> bool:
+    """Return True if a claim on a volume is that of an operation (`move ID`), and not of a job."""
+    return " " in claim
 
 
 def written_names(request: StartVolumeOperation) -> tuple[str, ...]:

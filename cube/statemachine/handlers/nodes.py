@@ -22,7 +22,7 @@ from cube.statemachine.handlers.node_address import change_address
 from cube.statemachine.handlers.tasks import lose
 from cube.statemachine.handlers.trust import ban
 from cube.statemachine.handlers.volume_operations import cancel_drain_moves, fail_operations_of
-from cube.statemachine.handlers.volumes import mark_volumes_lost
+from cube.statemachine.handlers.volumes import mark_volumes_lost, prune_copies
 
 NODES_MAX = 10_000  # maximum number of nodes per cluster; the scheduler is benchmarked at this size
 
@@ -233,5 +233,6 @@ def remove(draft: Draft, body: c.RemoveNode) -> Outcome:
     fail_operations_of(draft, node)
     mark_volumes_lost(draft, node)
     draft.drop_node(node)
+    prune_copies(draft)
     ban(draft, node.id)
     return Done()

@@ -19,6 +19,7 @@ from cube.model.storage.operations import (
     DETAIL_CHARS_MAX,
     FINISHED_OPERATIONS_MAX,
     SET_ASIDE_MAX,
+    UNASSIGNED_MAX,
     AdvanceVolumeOperation,
     BackupRecord,
     FailureCode,
@@ -30,18 +31,19 @@ from cube.model.storage.operations import (
     VolumeData,
     VolumeFailure,
     VolumeOperation,
-    data_key,
     written_names,
 )
 from cube.model.storage.volumes import volumes_of
-from cube.model.volume_claims import records_named
+from cube.model.volume_claims import records_named, unassigned_copies
 from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.tasks import set_desired
+from cube.statemachine.handlers.volume_copies import put_data, put_placeholder
+from cube.statemachine.handlers.volumes import prune_copies
 
 _ID = re.compile(r"[a-z0-9]{6,32}")
-_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{1,199}")  # Docker's rule, with a length limit
+_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{1,127}")  # as in job files
 
 
 def change(
@@ -81,6 +83,8 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
         return Rejected(
             RejectReason.LIMIT, f"{ACTIVE_OPERATIONS_MAX} volume operations are running"
         )
+    if request.as_name and len(unassigned_copies(state)) >= UNASSIGNED_MAX:
+        return Rejected(RejectReason.LIMIT, f"{UNASSIGNED_MAX} restored volumes belong to no job")
     problem = _conflict(state, request) or _obstacle(state, request, volume_set)
     return Rejected(RejectReason.REFUSED, problem) if problem else None
 
@@ -88,6 +92,8 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
 def _malformed(request: StartVolumeOperation) -> str:
     if not _ID.fullmatch(request.id) or not request.names:
         return "an operation needs an id and at least one volume"
+    if len(set(request.names)) < len(request.names):
+        return "a volume is named twice"
     is_restore = request.kind is OperationKind.RESTORE
     if is_restore != bool(request.snapshot) or (request.as_name and not is_restore):
         return "a restore needs a snapshot, and only a restore takes a snapshot or a new name"
@@ -96,7 +102,7 @@ def _malformed(request: StartVolumeOperation) -> str:
     if request.as_name and (
         not _NAME.fullmatch(request.as_name) or COPY_SEPARATOR in request.as_name
     ):
-        return "a volume's name has 2 to 200 letters, digits, dots, dashes and underscores"
+        return "a volume's name has 2 to 128 letters, digits, dots, dashes and underscores"
     if request.kind is OperationKind.BACKUP and request.source != request.target:
         return "a backup runs on the node that has the volume"
     if request.kind is OperationKind.MOVE and request.source == request.target:
@@ -106,7 +112,8 @@ def _malformed(request: StartVolumeOperation) -> str:
 
 def _conflict(state: ClusterState, request: StartVolumeOperation) -> str:
     """Describe the operation that has the same id or is using one of the volumes, if any."""
-    if state.storage.operation(request.id) is not None:
+    copies = (*state.storage.data.values(), *state.storage.set_aside)
+    if state.storage.operation(request.id) or any(one.copy_id == request.id for one in copies):
         return f"operation {request.id} already exists"
     wanted = [(request.source, name) for name in request.names]
     wanted += [(request.target, name) for name in written_names(request)]
@@ -215,6 +222,7 @@ def _advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
             if body.backup is not None and not request.as_name:
                 _record_backup(draft, request, backup=body.backup)
         _set_step(draft, operation, body.step)
+    prune_copies(draft)
     return Done()
 
 
@@ -270,7 +278,7 @@ def _switch(draft: Draft, request: StartVolumeOperation) -> None:
     if request.as_name:
         series = f"{request.target}.{request.id}"
         new = VolumeData(node_id=request.target, name=request.as_name, series=series)
-        _put_data(draft, msgspec.structs.replace(new, copy_id=request.id, must_exist=True))
+        put_data(draft, msgspec.structs.replace(new, copy_id=request.id, must_exist=True))
         return
     for name in request.names:
         _replace_copy(draft, request, name)
@@ -294,12 +302,8 @@ def _replace_copy(draft: Draft, request: StartVolumeOperation, name: str) -> Non
     old = draft.storage.data_of(request.source, name)
     if _relocates(request):
         # A later task that mounts this name on the source must not find the outdated data.
-        unused_id = f"{request.id}-new"
-        series = f"{request.source}.{request.id}"
-        _put_data(
-            draft, VolumeData(node_id=request.source, name=name, series=series, copy_id=unused_id)
-        )
-    _put_data(
+        put_placeholder(draft, request.source, name, request.id)
+    put_data(
         draft,
         msgspec.structs.replace(old, node_id=request.target, copy_id=request.id, must_exist=True),
     )
@@ -353,7 +357,7 @@ def _record_backup(
             backup_failures=0 if failure is None else data.backup_failures + 1,
             backup_tried_at_ms=draft.now_ms,
         )
-        _put_data(draft, data)
+        put_data(draft, data)
 
 
 def _forget(draft: Draft, body: ForgetVolumeCopy) -> Outcome:
@@ -364,12 +368,8 @@ def _forget(draft: Draft, body: ForgetVolumeCopy) -> Outcome:
         if (copy.node_id, copy.engine_name) != (body.node_id, body.engine_name)
     )
     draft.storage = msgspec.structs.replace(draft.storage, set_aside=kept)
+    prune_copies(draft)
     return Done(changed=len(kept) != len(before))
-
-
-def _put_data(draft: Draft, data: VolumeData) -> None:
-    records = {**draft.storage.data, data_key(data.node_id, data.name): data}
-    draft.storage = msgspec.structs.replace(draft.storage, data=dict(sorted(records.items())))
 
 
 def _set_step(draft: Draft, operation: VolumeOperation, step: OperationStep) -> None:

@@ -15,9 +15,10 @@ import msgspec
 from cube.model.cluster import Job, Node
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec
-from cube.model.levels import KEPT_DATA
+from cube.model.levels import BACKUPS, KEPT_DATA
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.apps import App, NameKind
+from cube.model.storage.operations import data_key
 from cube.model.storage.volumes import (
     RelocateVolume,
     Volume,
@@ -27,6 +28,7 @@ from cube.model.storage.volumes import (
     volumes_of,
 )
 from cube.statemachine.draft import Draft
+from cube.statemachine.handlers import volume_copies
 
 # maximum number of records kept for volumes that no job uses any more
 RETIRED_MAX = 10_000
@@ -170,6 +172,11 @@ def _every_record(draft: Draft) -> Iterator[Volume]:
         yield from draft.volumes_under(job_id)
 
 
+def prune_copies(draft: Draft) -> None:
+    """Drop the records of copies that nothing needs. Do not call it after retiring a volume."""
+    volume_copies.prune(draft, _every_record(draft))
+
+
 def mark_volumes_lost(draft: Draft, node: Node) -> None:
     """Mark the volumes of a removed node as lost, so that their slots are not placed elsewhere."""
     for volume in _every_record(draft):
@@ -191,6 +198,9 @@ def relocate(draft: Draft, body: RelocateVolume) -> Outcome:
         if (volume.name, volume.node_id) == (body.name, body.node_id)
         and (volume.lost_with or volume.is_retired)
     ]
+    storage = draft.storage
+    if matches and body.to and (rejection := _recover_copy(draft, body)):
+        return rejection
     for volume in matches:
         if body.to:
             draft.put_volume(msgspec.structs.replace(volume, node_id=body.to, lost_with=""))
@@ -204,7 +214,32 @@ def relocate(draft: Draft, body: RelocateVolume) -> Outcome:
         # storing the job emits an event, which wakes the scheduler
         for owner in filter(None, (job, *runs)):
             draft.put_job(owner, "volume_recovered" if body.to else "volume_emptied")
-    return Done(changed=bool(matches))
+    if not body.to and _is_unused_copy(draft, body):
+        volume_copies.put_placeholder(draft, body.node_id, body.name, f"{draft.base.index}")
+    prune_copies(draft)
+    return Done(changed=bool(matches) or draft.storage != storage)
+
+
+def _recover_copy(draft: Draft, body: RelocateVolume) -> Rejected | None:
+    """Make the lost volume's copy the current one on the node `to`, unless another one is in use."""
+    if draft.level < BACKUPS:
+        return None
+    lost, present = (draft.storage.data_of(at, body.name) for at in (body.node_id, body.to))
+    if not (present.must_exist or _is_recorded(draft, body.to, body.name)):
+        volume_copies.hand_over(draft, body.name, body.node_id, body.to)
+    elif present.copy_id != lost.copy_id:
+        node = draft.base.name_of_node(body.to)
+        return Rejected(RejectReason.REFUSED, f"node {node} has another volume {body.name}")
+    return None
+
+
+def _is_unused_copy(draft: Draft, body: RelocateVolume) -> bool:
+    has_copy = data_key(body.node_id, body.name) in draft.storage.data
+    return has_copy and not _is_recorded(draft, body.node_id, body.name)
+
+
+def _is_recorded(draft: Draft, node_id: NodeId, name: str) -> bool:
+    return any((one.node_id, one.name) == (node_id, name) for one in _every_record(draft))
 
 
 def moved_volumes(job: Job, spec: JobSpec, stable: int) -> Rejected | None:

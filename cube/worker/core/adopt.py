@@ -14,9 +14,8 @@ from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import ENDED, Health, TaskState
 from cube.model.task import Task
 from cube.worker.core.answers import apply_observation, on_running
-from cube.worker.core.endings import conclude
 from cube.worker.core.health import adopted_checks, uses_image_check
-from cube.worker.core.holds import HOLD, is_on_hold
+from cube.worker.core.holds import HOLD
 from cube.worker.core.inputs import AssignedTask
 from cube.worker.core.local_task import LocalTask, Phase, view_of
 from cube.worker.core.restart import restart_times
@@ -115,12 +114,7 @@ def adopt(
         # happened long ago.
         if subject.attempt == task.attempt:
             local.kills.before = max(0, subject.oom_kills - task.oom_kills)
-        if subject.state is not RunState.RUNNING and is_on_hold(local, step):
-            # The previous agent process probably stopped it, so its exit code means nothing.
-            local.may_run = False
-            conclude(local, HOLD, step)
-        else:
-            apply_observation(local, subject, step)
+        apply_observation(local, subject, step)
         return
     if subject is not None and subject.state is RunState.RUNNING:
         local.leftovers.append(subject.attempt)

@@ -22,11 +22,11 @@ from cube.model.lifecycle import (
     PARTITIONED,
     RESTART_ASKED,
     VANISHED,
-    VOLUME_HELD,
     TaskState,
 )
 from cube.model.reasons import StopReason, gave_up, restarting
 from cube.model.units import format_duration, format_size
+from cube.worker.core.holds import HOLD, is_on_hold
 from cube.worker.core.local_task import Cause, LocalTask, Phase, first_health
 from cube.worker.core.restart import Final, after_end
 from cube.worker.core.step import StepContext
@@ -176,9 +176,9 @@ def conclude(local: LocalTask, cause: Cause, step: StepContext) -> None:
     assert not local.may_run
     local.cause = None
     local.is_hinted = False
-    if cause.reason == VOLUME_HELD:
+    if cause.reason == HOLD.reason or (cause.reason in NO_FAILURES and is_on_hold(local, step)):
         # Drop the exit code. With code 0, the scheduler would take the task's work for finished.
-        cause = Cause(cause.reason, cause.message)
+        cause = HOLD
     if not local.is_wanted:
         local.end = TaskState.COMPLETED
         local.set_status(

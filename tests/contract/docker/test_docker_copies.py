@@ -12,8 +12,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from cube.drivers.docker.labels import LABEL_CLUSTER
+from cube.model.errors import DriverFailed
 from cube.model.job import MountSpec, MountType
-from cube.model.launch import Launch, LaunchFile, LaunchValue
+from cube.model.launch import Launch, LaunchCopy, LaunchFile, LaunchValue
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from tests.contract.docker_rig import IMAGE, DockerRig, run, shell
 from tests.contract.driver_cases import ended, new_task_id, read, text
@@ -110,3 +112,39 @@ async def test_copy_to_volume_can_replace_file_with_directory_and_directory_with
     assert await volume.output({"x": "1"}, "cat /data/x") == "1"
     assert await volume.output({"x/y": "2"}, "cat /data/x/y") == "2"
     assert await volume.output({"x": "3"}, "cat /data/x") == "3"
+
+
+def with_filled_copy(launch: Launch) -> tuple[Launch, str]:
+    """Return the launch spec as it is after a move of its volume, and the name of the copy."""
+    name = launch.mounts[0].source
+    copy = LaunchCopy(f"{name}.cube-first1", must_exist=True)
+    return msgspec.structs.replace(launch, volume_copies={name: copy}), copy.engine_name
+
+
+@pytest.mark.parametrize("file", ["", "file"])
+async def test_files_go_into_the_current_copy_which_is_never_created_empty(
+    volume: Volume, file: str
+) -> None:
+    rig = volume.rig
+    script = f"cat /data/{file}".rstrip("/")
+    launch, copy = with_filled_copy(volume.launch({file: "mine"}, script))
+    with pytest.raises(DriverFailed, match=f"should be in the Docker volume {copy}"):
+        await run(rig, launch)
+    assert rig.client.volumes(filters={"name": volume.name})["Volumes"] == []
+    rig.client.create_volume(copy, labels={LABEL_CLUSTER: rig.cluster_id})
+    await run(rig, launch)
+    await ended(rig, launch.task_id)
+    assert text(await read(rig, launch.task_id)) == "mine"
+    assert [
+        one["Name"] for one in rig.client.volumes(filters={"name": volume.name})["Volumes"]
+    ] == [copy]
+
+
+async def test_image_files_are_not_copied_into_a_filled_copy_that_is_empty(volume: Volume) -> None:
+    rig, mounts = volume.rig, (MountSpec(MountType.VOLUME, "/etc", volume.name),)
+    launch = msgspec.structs.replace(volume.launch({}, "ls /etc"), mounts=mounts)
+    launch, copy = with_filled_copy(launch)
+    rig.client.create_volume(copy, labels={LABEL_CLUSTER: rig.cluster_id})
+    await run(rig, launch)
+    await ended(rig, launch.task_id)
+    assert "passwd" not in text(await read(rig, launch.task_id))

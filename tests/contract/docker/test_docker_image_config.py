@@ -10,6 +10,7 @@ import docker.errors
 import msgspec
 import pytest
 
+from cube.model.errors import DriverFailed
 from cube.model.job import DockerOptions
 from cube.model.launch import Launch, Observation, RunState
 from cube.model.lifecycle import Health
@@ -90,6 +91,22 @@ async def test_image_health_check_changes_are_reported(rig: DockerRig, image: st
     )
     assert (await run(rig, off)).health is Health.NONE
     assert "Health" not in rig.inspected(off.task_id)["State"]
+
+
+async def test_pause_does_not_make_a_container_unhealthy(rig: DockerRig, image: str) -> None:
+    launch = shell(launch_from_image(rig, image), "touch /well; sleep 600")
+    handle = (await run(rig, launch)).handle
+
+    async def is_healthy() -> bool:
+        return (await rig.driver.inspect(launch.task_id, 1)).health is Health.HEALTHY
+
+    await until(is_healthy, rig.patience_s)
+    rig.client.pause(handle)
+    assert (await rig.driver.inspect(launch.task_id, 1)).health is not Health.UNHEALTHY
+    with pytest.raises(DriverFailed, match="a backup may have frozen"):
+        await rig.driver.execute(launch.task_id, 1, ("true",), 10_000)
+    rig.client.unpause(handle)
+    await until(is_healthy, rig.patience_s)
 
 
 async def test_image_stop_signal_is_used_unless_job_overrides_it(

@@ -13,6 +13,7 @@ from cube.model.lifecycle import NodeStatus, TaskState
 from tests.fakes.served import Served, read, served
 from tests.support.builders import TERM, Machine, job_spec
 from tests.support.command_line import cube
+from tests.support.volume_operations import advance, complete, start
 
 Json = Any
 ROOT = Path(__file__).resolve().parents[3]
@@ -138,3 +139,53 @@ async def test_volume_commands_list_volumes_and_remove_only_unclaimed_ones() -> 
         code, _, err = await cube(api, "volume", "rm", "old", "--yes")
         assert (code, "deleted volume old on n1" in err) == (0, True)
         assert api.local_tasks.volumes == {"data": True}
+
+
+async def test_plain_name_removes_the_copy_that_was_set_aside_before_the_current_one() -> None:
+    async with served() as api:
+        with_shop(api.world)
+        complete(api.world, "restore", "n1", "n1")
+        api.local_tasks.volumes.update({"data": True, "data.cube-first1": True})
+        await remove(api, 409, "data.cube-first1")
+        assert (await remove(api, 200))["name"] == "data"
+        assert api.world.state.storage.set_aside == ()
+        assert "belongs to shop.db.0" in (await remove(api, 409))["detail"]
+        remove_shop(api.world)
+        assert (await remove(api, 200))["name"] == "data.cube-first1"
+        assert (api.local_tasks.volumes, api.world.state.storage.data) == ({}, {})
+        assert not api.world.state.volumes
+
+
+async def test_copy_is_kept_during_its_restore_and_forgotten_even_if_it_has_disappeared() -> None:
+    async with served() as api:
+        with_shop(api.world)
+        start(api.world, "restore", "n1", "n1", as_name="check")
+        assert "restore first1" in (await remove(api, 409, "check.cube-first1"))["detail"]
+        advance(api.world, "done")
+        await remove(api, 200, "check")
+        assert api.world.state.storage.data == {}
+        await remove(api, 404, "check")
+
+
+def remove_shop(world: Machine) -> None:
+    world.do(c.DeleteJob("shop"))
+    (task,) = world.state.tasks.values()
+    world.report(task, TaskState.COMPLETED, released=True)
+
+
+async def test_commands_find_a_restored_volume_by_its_plain_name() -> None:
+    async with served() as api:
+        with_shop(api.world, "n2")
+        complete(api.world, "restore", "n2", "n2")
+        gone = api.world.state.node_names["n2"]
+        api.world.do(c.SetNodeStatus(TERM, gone, NodeStatus.DOWN, "gone"))
+        api.world.do(c.RemoveNode(gone))
+        api.local_tasks.volumes["data"] = True  # the outdated copy
+        code, _, notes = await cube(api, "volume", "recover", "data", "--node", "n1")
+        assert (code, "has no volume data.cube-first1" in notes) == (4, True)
+        api.local_tasks.volumes = {"data.cube-first1": True}
+        assert (await cube(api, "volume", "recover", "data", "--node", "n1"))[0] == 0
+        assert "belongs to shop.db.0" in (await cube(api, "volume", "rm", "data"))[2]
+        api.world.do(c.DeleteJob("shop"))
+        assert (await cube(api, "volume", "rm", "data", "--yes"))[0] == 0
+        assert api.local_tasks.volumes == {}

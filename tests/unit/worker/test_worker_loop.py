@@ -7,14 +7,16 @@ import itertools
 from collections.abc import AsyncIterator, Callable
 from typing import Any
 
+import msgspec
 import pytest
 
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId
 from cube.model.job import CheckSpec, CheckType, MountSpec, MountType, PortSpec, SecretRef
-from cube.model.launch import DriverInfo, Launch, LogChunk, RunState
+from cube.model.launch import PAUSED, DriverInfo, Launch, LogChunk, RunState
 from cube.model.lifecycle import TaskState
+from cube.model.outcome import Done
 from cube.model.resources import Resources
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.storage.stored_values import StoredKind
@@ -28,6 +30,7 @@ from tests.fakes.driver import FakeDriver, FakeHost
 from tests.fakes.worker_world import NODE, World
 from tests.support import builders
 from tests.support.virtual_time import VirtualClock, run_virtual
+from tests.support.volume_operations import advance, start, volumes
 from tests.unit.worker.core.test_worker_machine import make_task
 
 S = TaskState
@@ -121,6 +124,52 @@ def test_worker_passes_every_health_check_result_to_its_on_checked_callback() ->
         world.run(host_ports=(20_001,), ports={"http": PortSpec(80)}, checks=(check,))
         await world.until(lambda: len(results) == 2)
         assert set(results) == {("up", True)}
+
+    in_world(scenario)
+
+
+@pytest.mark.parametrize(
+    ("is_backing_up", "is_paused", "expected"),
+    [(True, True, None), (True, False, False), (False, True, False)],
+)
+def test_failed_check_counts_neither_way_only_while_a_backup_freezes_the_task(
+    is_backing_up: bool, is_paused: bool, expected: bool | None
+) -> None:
+    async def scenario(world: World) -> None:
+        results: list[bool | None] = []
+        check = CheckSpec("up", CheckType.EXEC, command=("hang",))
+        [id_] = world.run(mounts=volumes("data"), checks=(check,))
+        await world.until_state(id_, S.RUNNING)
+        assert world.loop is not None
+        world.loop.on_checked = lambda _probe, result, _ms: results.append(result.is_healthy)
+        attempt = world.host.attempts[NODE, id_]
+        attempt.seen = msgspec.structs.replace(attempt.seen, reason=PAUSED if is_paused else "")
+        if is_backing_up:
+            node = world.states.state.nodes[NODE].name
+            assert start(world.states, "backup", node, node) == Done()
+        await world.until(lambda: len(results) == 2)
+        assert results == [expected, expected]
+
+    in_world(scenario)
+
+
+def test_hold_is_signalled_once_the_task_has_stopped_and_a_failed_move_restarts_it() -> None:
+    async def scenario(world: World) -> None:
+        world.states.do(c.RegisterNode(builders.facts("target")))
+        [id_] = world.run(mounts=volumes("data"), env={"FAKE_IGNORE_SIGTERM": "1"})
+        await world.until_state(id_, S.RUNNING)
+        assert world.loop is not None
+        start(world.states, "move", world.states.state.nodes[NODE].name, "target")
+        advance(world.states, "holding")
+        world.states.wake()
+        await asyncio.wait_for(world.loop.wait_until_held("first1"), 60)
+        assert world.host.attempts[NODE, id_].seen.state is RunState.EXITED
+        await world.pass_ms(120_000)
+        assert (world.starts(id_), world.task(id_).reason) == (1, "volume_held")
+        world.states.do(c.SetEligibility(NodeId("id-target"), False))
+        advance(world.states, "done")
+        world.states.wake()
+        await world.until_state(id_, S.RUNNING, attempt=2)
 
     in_world(scenario)
 

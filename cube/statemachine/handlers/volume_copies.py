@@ -1,0 +1,73 @@
+"""Keep the records of copies (Storage.data) in step with the records of volumes and nodes.
+
+A volume without a record of its copy is mounted under its plain name, and its backups get the
+node's id as their series. When that would expose outdated data or mix two volumes' backups, a
+*placeholder* names a copy that does not exist yet, and the engine creates it empty.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from cube.model.ids import NodeId
+from cube.model.storage.operations import VolumeData, data_key
+from cube.model.storage.volumes import Volume
+from cube.model.volume_claims import everywhere_claims
+from cube.statemachine.draft import Draft
+
+
+def put_data(draft: Draft, data: VolumeData) -> None:
+    records = {**draft.storage.data, data_key(data.node_id, data.name): data}
+    draft.storage = msgspec.structs.replace(draft.storage, data=dict(sorted(records.items())))
+
+
+def put_placeholder(draft: Draft, node_id: NodeId, name: str, unique: str) -> None:
+    """Make the next task that mounts the volume on this node start a new, empty one."""
+    series, copy_id = f"{node_id}.{unique}", f"{unique}-new"
+    put_data(draft, VolumeData(node_id=node_id, name=name, series=series, copy_id=copy_id))
+
+
+def hand_over(draft: Draft, name: str, source: NodeId, target: NodeId) -> None:
+    """Record that the node `target` has the copy that `source` had, such as after a rejoin."""
+    data = msgspec.structs.replace(draft.storage.data_of(source, name), node_id=target)
+    put_data(draft, data)
+    current = (target, data.engine_name)
+    kept = tuple(
+        one for one in draft.storage.set_aside if (one.node_id, one.engine_name) != current
+    )
+    draft.storage = msgspec.structs.replace(draft.storage, set_aside=kept)
+
+
+def prune(draft: Draft, volumes: Iterable[Volume]) -> None:
+    """Drop the records of copies that nothing needs. `volumes` holds all records of volumes.
+
+    What remains belongs to a volume's record, describes data on a node's disk, or is a placeholder
+    that one of those needs.
+    """
+    storage = draft.storage
+    if not storage.data and not storage.set_aside:
+        return
+    recorded = {(volume.node_id, volume.name) for volume in volumes}
+    set_aside = tuple(copy for copy in storage.set_aside if draft.node(copy.node_id) is not None)
+    in_use = {
+        key: data
+        for key, data in storage.data.items()
+        if (data.node_id, data.name) in recorded
+        or (data.must_exist and draft.node(data.node_id) is not None)
+    }
+    hidden = {(copy.node_id, copy.name) for copy in set_aside if not copy.copy_id}
+    series = {(data.series, data.name) for data in in_use.values()}
+    mounted = everywhere_claims(draft.base)
+
+    def is_needed_placeholder(data: VolumeData) -> bool:
+        place = data.node_id, data.name
+        is_needed = place in hidden or place in series or data.name in mounted
+        return is_needed and bool(data.copy_id) and draft.node(data.node_id) is not None
+
+    kept = {
+        key: one for key, one in storage.data.items() if key in in_use or is_needed_placeholder(one)
+    }
+    if (len(kept), len(set_aside)) != (len(storage.data), len(storage.set_aside)):
+        draft.storage = msgspec.structs.replace(storage, data=kept, set_aside=set_aside)
