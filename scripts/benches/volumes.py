@@ -125,16 +125,16 @@ class Bench:
     def mount_xfs(self, host: int, size_mb: int) -> bool:
         """Put an engine's volumes on XFS, and return False if this machine cannot.
 
-        The mount is in the engine's mount namespace, so it ends with the engine.
+        Stopping the engine unmounts the file system.
         """
         home = Path(self.cluster.network.engine(host).removeprefix("unix://")).parent
-        image, pid = home / "xfs", (home / "docker.pid").read_text().strip()
+        image = home / "xfs"
         with image.open("wb") as file:
             file.truncate(size_mb * MB)
         mount = ["mount", "-o", "loop", str(image), str(home / "data" / "volumes")]
         try:
             subprocess.run(["mkfs.xfs", "-q", "-m", "reflink=1", image], check=True)
-            subprocess.run(["nsenter", "--mount", "--target", pid, *mount], check=True)
+            subprocess.run(mount, check=True)
         except (OSError, subprocess.CalledProcessError):
             return False
         return True
