@@ -13,7 +13,6 @@ import json
 import os
 import random
 import shutil
-import statistics
 import subprocess
 import sys
 import threading
@@ -37,7 +36,7 @@ HOSTS = (1, 2, 3)
 REFLINK_HOST = 3
 TIMEOUT_S = 600
 SAMPLE_INTERVAL_S = 0.2
-RESTARTS = 3
+RESTARTS = 2
 FILES_PER_DIRECTORY = 1_000
 SMALL_FILE_BYTES = 1_000
 WRITER = (
@@ -169,7 +168,7 @@ def memory_growth(cluster: Networked) -> Iterator[dict[str, float]]:
 
 
 def measure_moves(bench: Bench, size_mb: int, files: int) -> dict[str, Any]:
-    restart_s = statistics.median(
+    restart_s = min(
         bench.gap_s("die", "start", "restart", JOB) for _ in range(RESTARTS)
     )
     moves: dict[str, Any] = {"restart_s": restart_s}

@@ -24,7 +24,7 @@ from tests.support.ports import free_ports
 _CLONE_NEWNET = 0x40000000
 _NAMESPACES = Path("/run/netns")
 _PREFIX = "cubefault"
-_CLIENTS = "10.99.0.250"
+CLIENTS = "10.99.0.250"
 _CHAIN = "add table inet cube; add chain inet cube in { type filter hook input priority 0; }"
 
 
@@ -94,7 +94,7 @@ class Hosts:
         _ip("netns", "add", switch)
         _ip("-n", switch, "link", "add", "br0", "type", "bridge")
         _ip("-n", switch, "link", "set", "br0", "up")
-        self._plug(self._namespace("clients"), _CLIENTS, "clients")
+        self._plug(self._namespace("clients"), CLIENTS, "clients")
         for number in range(1, self.count + 1):
             self._plug(self._namespace(number), self.address(number), f"port{number}")
             self._nft(number, _CHAIN)
@@ -162,8 +162,8 @@ class Hosts:
         """Return a UDP socket and its address, which every host can reach even during a partition."""
         with inside(self._namespace("clients")):
             sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        sock.bind((_CLIENTS, 0))
-        return sock, f"{_CLIENTS}:{sock.getsockname()[1]}"
+        sock.bind((CLIENTS, 0))
+        return sock, f"{CLIENTS}:{sock.getsockname()[1]}"
 
     # Network faults, which last until heal() is called
 
