@@ -173,6 +173,7 @@ class Agent:
             host_clock=base.clock,
             new_id=entropy.short_id,
             blobs=self._images.blobs,
+            volumes=self._volumes if self._volumes.has_docker else None,
             measures=self._measuring.measures,
             note=self._measuring.writes.note,
             diagnose=diagnose,

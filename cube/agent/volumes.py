@@ -14,7 +14,7 @@ from cube.drivers.docker.engine.settings import DockerSettings
 from cube.model.errors import VolumeFailed
 from cube.model.ids import ClusterId
 from cube.model.storage.operations import FailureCode, OperationKind
-from cube.ports.volumes import VolumeDisk
+from cube.ports.volumes import CopyProgress, VolumeDisk, VolumeUsage
 from cube.volumes.adapters.transfer_sockets import TransferTls
 from cube.volumes.adapters.transfers import Transfers
 from cube.volumes.moves import MoveRunner
@@ -68,6 +68,15 @@ class NodeVolumes:
         from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
 
         return EngineVolumeDisk(toolbox)
+
+    async def usage(self, engine_name: str) -> VolumeUsage | None:
+        return await self.disk.usage(engine_name)
+
+    async def free_bytes(self) -> int:
+        return await self.disk.free_bytes()
+
+    def progress(self, operation_id: str) -> CopyProgress | None:
+        return None if self.operations is None else self.operations.progress().get(operation_id)
 
     def loops(self, node: Node, outside: Outside) -> Loops:
         """Return the background loops, of which a node without Docker has none."""
