@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from cube.model.cluster import ClusterState
 from cube.model.ids import JobId, NodeId
 from cube.model.storage.operations import (
+    STAGING_PREFIX,
     StartVolumeOperation,
     Storage,
     VolumeData,
@@ -44,19 +45,21 @@ def claims_of(state: ClusterState, node_id: NodeId, name: str) -> tuple[str, ...
         if any(storage.data_of(other, mounted).engine_name == name for other in host_nodes):
             claims |= groups
     for operation in storage.active():
-        if any(name in _used_by(storage, operation.request, other) for other in host_nodes):
+        if any(_is_used_by(storage, operation.request, other, name) for other in host_nodes):
             claims.add(f"{operation.request.kind.value} {operation.id}")
     return tuple(sorted(claims, key=lambda claim: (is_operation_claim(claim), claim)))
 
 
-def _used_by(storage: Storage, request: StartVolumeOperation, node_id: NodeId) -> set[str]:
-    """Return the engine volumes on this node that the operation reads, fills or replaces."""
+def _is_used_by(
+    storage: Storage, request: StartVolumeOperation, node_id: NodeId, name: str
+) -> bool:
+    """Return True if the operation reads, fills or replaces the engine volume on this node."""
     used = set()
     if node_id == request.source:
-        used |= {storage.data_of(node_id, name).engine_name for name in request.names}
+        used |= {storage.data_of(node_id, one).engine_name for one in request.names}
     if node_id == request.target:
-        used |= {engine_name(name, request.id) for name in written_names(request)}
-    return used
+        used |= {engine_name(one, request.id) for one in written_names(request)}
+    return name in used or (bool(used) and name.startswith(f"{STAGING_PREFIX}{node_id}-"))
 
 
 def everywhere_claims(state: ClusterState) -> dict[str, set[str]]:

@@ -26,7 +26,7 @@ class VolumeStore(Protocol):
         """Delete a volume and its data. Return False if this cluster created no such volume.
 
         Raise DriverFailed "volume_in_use" if any container uses the volume, even a stopped
-        container.
+        container. Containers that are only kept for their logs are deleted with the volume.
         """
         ...
 

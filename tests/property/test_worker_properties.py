@@ -37,6 +37,7 @@ from cube.worker.core.settings import WorkerSettings
 from cube.worker.worker_loop import assignments_of
 from tests.support import builders
 from tests.support.examples import examples
+from tests.support.volume_operations import volumes
 
 NODE = NodeId("id-a")
 TASKS_MAX = 4
@@ -89,6 +90,7 @@ class World:
         self.now_ms = 10_000
         self.leased_from_ms: int | None = None  # contents of the lease file
         self.jobs = 0
+        self.moves = 0  # while this number is odd, a move with that id holds all tasks
         self.tag = 0  # all image tags currently resolve to the digest that this number selects
         self.told: dict[TaskId, Task] = {}  # the tasks last sent to the worker
         self.is_told = False  # whether the worker has received the latest state
@@ -123,6 +125,9 @@ class World:
             elif not isinstance(instruction, do.Cancel):
                 self.under_way.append(instruction)
         self.check_stopped()
+        if self.worker.settled_holds:
+            assert all(seen.state is not RunState.RUNNING for seen in self.host.attempts.values())
+            assert not any(isinstance(one, do.Start) for one in self.under_way)
 
     def check(self, instruction: do.Instruction) -> None:
         match instruction:
@@ -208,6 +213,7 @@ class World:
             lost_after_ms=LOST_AFTER_MS,
             checks=(check,) if self.jobs % 2 else (),
             image="app:1" if self.jobs % 4 < 2 else "",
+            mounts=volumes("data"),
             count=2,
         )
         self.leader.submit(builders.job(name, {"g": group}, type=job_type))
@@ -225,6 +231,8 @@ class World:
             case "stop" | "scale_down" if tasks:
                 task = tasks[pick % len(tasks)]
                 self.leader.do(c.ApplyPlan(1, "", stops=(c.PlannedStop(task.id, what),)))
+            case "hold":
+                self.moves += 1
             case "tag":
                 self.tag += 1
             case "other" if tasks:  # another node is the first to resolve the image tag to a digest
@@ -243,7 +251,10 @@ class World:
         if complete:
             self.told = {task.id: task for task in tasks}
             self.is_told = self.is_any_told = True
-        self.step(assignments_of(state, tasks, NODE, complete))
+        holds = {str(self.moves): ("data",)} if self.moves % 2 else {}
+        self.step(
+            msgspec.structs.replace(assignments_of(state, tasks, NODE, complete), holds=holds)
+        )
 
     def answer(self, pick: int, how: str) -> None:
         if not self.under_way:
@@ -331,6 +342,7 @@ class World:
 
     def settle(self) -> None:
         """Run the simulation for a few minutes without faults or new changes."""
+        self.moves = 0
         self.lead("ready", 0)
         for _ in range(400):
             if not self.is_told:
@@ -382,7 +394,9 @@ ACTIONS = st.one_of(
     st.tuples(st.just("place"), RESTARTS, st.sampled_from([JobType.SERVICE, JobType.BATCH])),
     st.tuples(
         st.just("lead"),
-        st.sampled_from(["down", "ready", "stop", "scale_down", "delete", "reap", "tag", "other"]),
+        st.sampled_from(
+            ["down", "ready", "stop", "scale_down", "delete", "reap", "tag", "other", "hold"]
+        ),
         PICK,
     ),
     st.tuples(st.just("tell"), st.booleans()),
@@ -455,7 +469,7 @@ def random_action(rng: random.Random) -> tuple:  # type: ignore[type-arg]
             return kind, restart, rng.choice([JobType.SERVICE, JobType.BATCH])
         case "lead":
             choices = ["down", "ready", "ready", "stop", "scale_down", "delete", "reap", "reap"]
-            choices += ["tag", "other", "other"]
+            choices += ["tag", "other", "other", "hold", "hold"]
             return kind, rng.choice(choices), pick
         case "tell":
             return kind, rng.random() < 0.9

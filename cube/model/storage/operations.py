@@ -14,6 +14,7 @@ import msgspec
 from cube.model.ids import NodeId
 
 COPY_SEPARATOR = ".cube-"  # separates a volume's name from the copy's id in the engine
+STAGING_PREFIX = "cube-staging-"  # followed by a node's id, begins the names of a backup's copies
 ACTIVE_OPERATIONS_MAX = 100
 FINISHED_OPERATIONS_MAX = 50  # the oldest finished operations are dropped first
 SET_ASIDE_MAX = 10_000  # beyond this, the oldest records are dropped, but their data stays on disk

@@ -9,7 +9,7 @@ import docker.errors
 
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
-from cube.drivers.docker.storage.volumes import VOLUMES_MAX
+from cube.drivers.docker.storage.volumes import VOLUMES_MAX, delete_volume
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
 from cube.ports.volumes import VolumeUsage
@@ -70,7 +70,7 @@ class EngineVolumeDisk:
             labels = client.inspect_volume(name).get("Labels") or {}
             if labels.get(LABEL_CLUSTER) != self._toolbox.cluster_id:
                 raise VolumeFailed(FailureCode.NAME_TAKEN, name)
-            client.remove_volume(name)
+            delete_volume(client, name)
         except docker.errors.NotFound:
             return
 

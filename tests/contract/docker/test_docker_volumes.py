@@ -73,6 +73,21 @@ async def test_volume_outlives_tasks_and_is_removed_only_on_request(rig: DockerR
                 rig.client.remove_volume(volume)
 
 
+async def test_container_kept_for_its_logs_does_not_block_the_removal_of_its_volume(
+    rig: DockerRig,
+) -> None:
+    name = f"test-{new_task_id()}"
+    mounts = (MountSpec(MountType.VOLUME, "/data", source=name),)
+    launch = msgspec.structs.replace(rig.launch(new_task_id()), mounts=mounts)
+    assert isinstance(rig.driver, VolumeStore)
+    await run(rig, launch)
+    await rig.driver.stop(launch.task_id, launch.attempt, "SIGKILL", 0)
+    with pytest.raises(DriverFailed, match="still used"):
+        await rig.driver.remove_volume(name)
+    await rig.driver.remove(launch.task_id, keep_logs=True)
+    assert await rig.driver.remove_volume(name) is True
+
+
 async def test_application_cannot_mount_existing_volume_that_was_not_created_for_that_application(
     rig: DockerRig,
 ) -> None:

@@ -276,6 +276,12 @@ def test_only_the_current_copy_and_those_of_an_active_operation_are_claimed() ->
     assert claims("b", "data.cube-first1") == ("web.g.0",)
 
 
+def test_staging_copy_is_claimed_during_a_backup() -> None:
+    cluster = running()
+    start(cluster, "backup", "a", "a")
+    assert claims_of(cluster.state, cluster.node("a"), "cube-staging-id-a-x") == ("backup first1",)
+
+
 def test_copy_that_was_set_aside_stays_claimed_by_another_node_of_its_host() -> None:
     cluster = Cluster(facts("a", advertise="host"), facts("twin", advertise="host"), "b")
     cluster.running(web(2, mounts=DATA), "a", "twin")

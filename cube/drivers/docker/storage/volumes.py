@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import docker.errors
 
+from cube.drivers.docker import containers
 from cube.drivers.docker.engine.engine import Client
-from cube.drivers.docker.labels import LABEL_APP, NodeLabels
+from cube.drivers.docker.labels import KEPT_PREFIX, LABEL_APP, LABEL_TASK, NodeLabels, Raw
 from cube.model.errors import DriverFailed
 from cube.model.job import MountType
 from cube.model.launch import Launch
@@ -84,6 +85,24 @@ def claim(client: Client, node_labels: NodeLabels, launch: Launch) -> None:
             )
 
 
+def delete_volume(client: Client, name: str) -> None:
+    """Delete an engine volume, and the containers that mount it but are only kept for their logs.
+
+    A slot's last finished task is kept indefinitely, so its container would block the deletion for
+    good. No container is deleted if any other uses the volume.
+    """
+    users = client.containers(all=True, filters={"volume": name})
+    if all(map(_is_kept, users)):
+        for user in users:
+            containers.delete(client, user["Id"])
+    client.remove_volume(name)
+
+
+def _is_kept(listed: Raw) -> bool:
+    is_named = any(name.startswith(f"/{KEPT_PREFIX}") for name in listed.get("Names") or ())
+    return is_named and LABEL_TASK in (listed.get("Labels") or {}) and listed["State"] != "running"
+
+
 def remove_volume(client: Client, node_labels: NodeLabels, name: str) -> bool:
     """Remove one of this cluster's volumes. See cube.ports.volumes.VolumeStore.
 
@@ -93,7 +112,7 @@ def remove_volume(client: Client, node_labels: NodeLabels, name: str) -> bool:
         labels = client.inspect_volume(name).get("Labels") or {}
         if any(labels.get(key) != value for key, value in node_labels.volume_labels().items()):
             return False
-        client.remove_volume(name)
+        delete_volume(client, name)
     except docker.errors.NotFound:
         return False
     except docker.errors.APIError as error:
