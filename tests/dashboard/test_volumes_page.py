@@ -110,3 +110,11 @@ async def test_volumes_page_backs_up_moves_and_restores_a_volume(tmp_path: Path)
         await expect(operations).to_contain_text("Restore of shop_db")
         [restore] = world.state.storage.active()
         assert (restore.request.snapshot, restore.request.target) == (OLD, world.node("off-2"))
+
+
+async def test_drain_dialog_names_the_volumes_that_move_along(tmp_path: Path) -> None:
+    async with open_dashboard(shop(), tmp_path) as (api, browser):
+        page = await browser.open(f"http://{api.address}/ui/nodes/off-1")
+        await page.get_by_role("button", name="Drain…").click()
+        await expect(page.locator("dialog")).to_contain_text("Volumes that move along: shop_db.")
+        await expect(page.locator("dialog")).not_to_contain_text("cannot move")

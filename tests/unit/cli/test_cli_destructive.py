@@ -74,6 +74,7 @@ DOES_NOT_ASK = {
         token create, volume backup""",
     "it refuses a directory that has data, or with --force moves the data aside": """
         cluster restore, raft snapshot restore""",
+    # `secret set` asks before it replaces the password of the backup repository.
     "it makes a new version, and the previous one is kept": """
         config set, deployment fail, deployment promote, image push, restart, scale, secret set,
         update""",

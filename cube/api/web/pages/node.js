@@ -14,10 +14,13 @@ import { Missing } from "./missing.js";
 function Plan({ plan }) {
   const leaving = plan.jobs.flatMap(({ job, moves }) => moves.filter((move) => move.came_from === plan.node).map((move) => ({ ...move, task: `${job}.${move.group}.${move.slot}`, job })));
   const [moving, stuck] = [leaving.filter((move) => move.node), leaving.filter((move) => !move.node)];
+  const [carried, left] = [(plan.volumes ?? []).filter((set) => set.target), (plan.volumes ?? []).filter((set) => !set.target)];
   const alone = moving.filter(({ job, group }) => jobs.value.find((one) => one.name === job)?.groups[group]?.count === 1);
   return html`<div class="bones">
     ${stuck.length > 0 && html`<p class="state warn"><${Mark} look="warn" /><b>${plural(stuck.length, "task")} cannot move, and will be stopped after 5 minutes: ${list(stuck.map((move) => move.task))}.</b></p>`}
     <p>${moving.length ? html`<b>${plural(moving.length, "task")}</b> will move to other nodes.` : "No task moves."}</p>
+    ${carried.length > 0 && html`<p>Volumes that move along: ${list(carried.flatMap((set) => set.volumes))}.</p>`}
+    ${left.length > 0 && html`<p>Volumes that stay: ${list(left.map((set) => `${set.volumes.join(", ")} (${set.reason})`))}.</p>`}
     ${alone.length > 0 && html`<p>The only one of its group: ${list(alone.map((move) => move.task))}.</p>`}
   </div>`;
 }
