@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 
 from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
@@ -58,7 +58,7 @@ class VolumeLoops:
             is_running=self.operations.is_running,
         )
 
-    def by_name(self) -> dict[str, Callable[[], Awaitable[None]]]:
+    def by_name(self) -> dict[str, Callable[[], Coroutine[None, None, None]]]:
         return {
             "volume operations": self.operations.run,
             "volume holds": self._watchdog.run,

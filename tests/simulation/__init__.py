@@ -15,5 +15,6 @@ that follows the contract of cube.ports.log.
 - faults: fault injection
 - watch, schedules, convergence: invariants, checked continuously and after the faults end
 - scenario: the run for one seed, as used by scripts/campaigns/simulate
+- volumes, volume_scenario: simulated data in volumes, and the run that moves and restores it
 - planted: old bugs, reintroduced to check that the simulation finds them
 """

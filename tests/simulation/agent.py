@@ -12,7 +12,7 @@ import msgspec
 from cube.agent.cluster_view import ClusterView
 from cube.agent.dependencies import Outside
 from cube.agent.metrics import NodeTelemetry
-from cube.agent.node import Node
+from cube.agent.node import Loops, Node
 from cube.agent.peers import PeerRequestHandler
 from cube.agent.removal import until_removed
 from cube.cluster.cluster_clock import ClusterClock
@@ -43,6 +43,7 @@ from tests.simulation.host import CLUSTER, Host
 from tests.simulation.log import RaftLog
 from tests.simulation.network import Datagrams, Network
 from tests.simulation.peers import PeerAgent, Peers
+from tests.simulation.volumes import Volumes
 from tests.support.builders import facts
 
 RESTART_GRACE_MS = 60_000
@@ -110,7 +111,10 @@ class Agent:
         feed: StateFeed,
         config: Config,
         driver: Driver,
+        volumes: Volumes | None = None,
     ) -> None:
+        """Create the agent. With `volumes`, its driver stands in for Docker instead of processes."""
+        self.volumes = volumes
         self.host = host
         self.network = network
         self.feed = feed
@@ -192,9 +196,12 @@ class Agent:
         surroundings = RepairDependencies(
             log, self.remote, hand_over, log.compact, self._simulated_host.changed.set
         )
-        node_task = asyncio.create_task(
-            node.run(found, lambda: {"states": self.keeper.run(surroundings)})
-        )
+
+        def extra_loops() -> Loops:
+            loops = {} if self.volumes is None else self.volumes.loops(self, dependencies)
+            return {"states": self.keeper.run(surroundings), **loops}
+
+        node_task = asyncio.create_task(node.run(found, extra_loops))
         removal = asyncio.create_task(until_removed(node, cast("Any", NoNetworking)))
         await asyncio.wait((node_task, removal), return_when=asyncio.FIRST_COMPLETED)
         if node_task.done():
@@ -241,7 +248,7 @@ class Agent:
             datagrams=Datagrams(self.network, self.me.gossip_address),
             seal=NoSeal(),
             remote=self.remote,
-            drivers={"process": self.driver},
+            drivers={"process" if self.volumes is None else "docker": self.driver},
             prober=host,
             ports=host,
             launches=LaunchNetworks(

@@ -21,6 +21,7 @@ from tests.simulation.network import Network
 from tests.simulation.pace import Pace
 from tests.simulation.peers import PeerAgent
 from tests.simulation.time import ProcessLoop, Time
+from tests.simulation.volumes import Volumes
 from tests.simulation.watch import Watch
 
 T = TypeVar("T")
@@ -67,6 +68,7 @@ class Cluster:
         self.leaving: set[str] = set()  # hosts that are being removed permanently
         self._host_count = 0  # number of host names used so far
         self.watch = Watch(self.hosts, self.network, self.note, self.fail)
+        self.volumes: Volumes | None = None  # if set before the agents start, they have volumes
         self.agents: dict[str, Agent] = {}
         self.history: deque[str] = deque(maxlen=HISTORY_KEPT)
         self.touched = 0  # number of task starts and stops
@@ -103,6 +105,8 @@ class Cluster:
         self.touched += 1
         self.note(f"{name} {event} {launch.task_name} ({launch.task_id}) attempt {launch.attempt}")
         self.watch.on_driver(name, event, launch)
+        if self.volumes is not None:
+            self.volumes.on_task(self.hosts[name], event, launch)
         agent = self.agents.get(name)
         if event != "ended" and agent is not None and not agent.feed.caught_up.is_set():
             self.fail(f"{name} acts by the state that it had before its absence")
@@ -142,6 +146,7 @@ class Cluster:
                 self.watch.feed(DIGEST_EVERY),
                 config,
                 Driver(host, lambda what, task: self._on_task(name, what, task)),
+                self.volumes,
             )
             await agent.run()
 

@@ -18,12 +18,14 @@ from cube.cluster.core.clocks import Clocks
 from cube.model.commands import ApplyPlan, Command
 from cube.model.encoding.codec import decode_command, encode_command
 from cube.model.ids import CommandId
+from cube.model.storage.operations import OperationStep
 from cube.ports.log import RaftRole
 from cube.scheduler import liveness, rollout, singleton
 from cube.scheduler.agenda import Agenda
-from cube.statemachine.handlers import nodes, plans, runs
+from cube.statemachine.handlers import nodes, plans, runs, volume_operations
+from cube.volumes.core import moves
 from cube.worker import worker_loop
-from cube.worker.core import answers, endings
+from cube.worker.core import advance, answers, endings, machine
 
 
 def lease_not_waited_for(patch: pytest.MonkeyPatch) -> None:
@@ -155,9 +157,35 @@ def each_version_starts_the_clock(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(runs, "sync_schedule", lambda draft, _, job: original(draft, None, job))
 
 
+def last_pass_before_the_stop(patch: pytest.MonkeyPatch) -> None:
+    """Let a move copy the last changes while its tasks are still shutting down."""
+    patch.setattr(machine, "may_use", lambda *_: False)
+
+
+def move_ends_with_a_live_pass(patch: pytest.MonkeyPatch) -> None:
+    """Make the new copy current although the tasks were never stopped for the last pass."""
+    patch.setattr(advance, "is_on_hold", lambda *_: False)
+    patch.setattr(machine, "may_use", lambda *_: False)
+
+
+def failed_move_may_finish(patch: pytest.MonkeyPatch) -> None:
+    """Accept a move's late DONE after it has failed and the source has restarted its tasks."""
+    may_follow = volume_operations._may_follow
+    patch.setattr(
+        volume_operations,
+        "_may_follow",
+        lambda operation, body: body.step is OperationStep.DONE or may_follow(operation, body),
+    )
+
+
+def source_waits_forever(patch: pytest.MonkeyPatch) -> None:
+    """Let a target that hangs keep the source's tasks stopped."""
+    patch.setattr(moves, "HOLD_IDLE_MS", 1 << 50)
+
+
 def plant(name: str) -> None:
     """Inject the named bug for the rest of this process's lifetime."""
-    {bug.__name__: bug for bug in PLANTED}[name](pytest.MonkeyPatch())
+    {bug.__name__: bug for bug in PLANTED + PLANTED_IN_VOLUMES}[name](pytest.MonkeyPatch())
 
 
 Plant = Callable[[pytest.MonkeyPatch], None]
@@ -167,3 +195,10 @@ PLANTED: tuple[Plant, ...] = (
     old_state_is_obeyed, nobody_wakes_the_parked, all_replaced_at_once, retried_as_another,
     results_go_with_their_node, removal_ends_a_lease, each_version_starts_the_clock,
 )  # fmt: skip
+# These bugs need the scenario with volumes.
+PLANTED_IN_VOLUMES: tuple[Plant, ...] = (
+    last_pass_before_the_stop,
+    move_ends_with_a_live_pass,
+    failed_move_may_finish,
+    source_waits_forever,
+)

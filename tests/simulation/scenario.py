@@ -10,7 +10,8 @@ import asyncio
 import random
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any
 
 import msgspec
 
@@ -57,8 +58,15 @@ class RunResult(msgspec.Struct):
     history: list[str] = msgspec.field(default_factory=list)
 
 
-def play(seed: int, rounds: int = 2, *, rests: bool = True) -> RunResult:
-    """Run the scenario for `seed` deterministically.
+# A scenario's arguments are the cluster, the result to fill in, a source of randomness, the number
+# of rounds, and whether to include idle periods.
+Scenario = Callable[[Cluster, RunResult, random.Random, int, bool], Coroutine[Any, Any, None]]
+
+
+def play(
+    seed: int, rounds: int = 2, *, rests: bool = True, scenario: Scenario | None = None
+) -> RunResult:
+    """Run the scenario for `seed` deterministically. The default is this module's scenario.
 
     If `rests` is True, the scenario includes idle periods.
     """
@@ -67,7 +75,7 @@ def play(seed: int, rounds: int = 2, *, rests: bool = True) -> RunResult:
     result = RunResult(seed, len(cluster.hosts))
     started_s = time.process_time()
     try:
-        cluster.run(_run_scenario(cluster, result, rng, rounds, rests))
+        cluster.run((scenario or _run_scenario)(cluster, result, rng, rounds, rests))
     except Failure as failure:
         result.failure = str(failure)
     forget_apps()
@@ -92,7 +100,7 @@ async def _run_scenario(
     faults = Faults(cluster)
     for _ in range(rounds):
         started_s = now_s()
-        await _storm(users, operator, faults, rng)
+        await storm(users, operator, faults, rng)
         healed_s = now_s()
         await settle(cluster, users, healed_s + SETTLE_S)
         result.settled_s = max(result.settled_s, now_s() - healed_s)
@@ -115,8 +123,12 @@ async def form(cluster: Cluster) -> None:
     await settle(cluster, (), 120.0)
 
 
-async def _storm(
-    users: Sequence[User], operator: Operator, faults: Faults, rng: random.Random
+async def storm(
+    users: Sequence[User],
+    operator: Operator,
+    faults: Faults,
+    rng: random.Random,
+    pause_s: tuple[float, float] = (5, 60),
 ) -> None:
     """Simulate users, the operator and faults for a while.
 
@@ -125,7 +137,7 @@ async def _storm(
     people = (*users, operator)
     for person in people:
         person.is_leaving = False
-    work = [asyncio.create_task(person.run(rng.uniform(5, 60))) for person in people]
+    work = [asyncio.create_task(person.run(rng.uniform(*pause_s))) for person in people]
     fault_task = asyncio.create_task(faults.run(rng.choice((5.0, 20.0, 60.0))))
     await asyncio.sleep(rng.uniform(*STORM_S))
     fault_task.cancel()

@@ -13,7 +13,9 @@ from cube.model.launch import Launch
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.outcome import Rejected
 from cube.model.reasons import StopReason, stop_reason_of
+from cube.model.storage.operations import OperationStep, VolumeOperation
 from cube.model.task import Task
+from cube.model.volume_sets import set_of, tasks_of_set
 from cube.scheduler.rollout import settled_at_ms
 from cube.statemachine.apply import Step
 from tests.simulation.host import Host
@@ -56,6 +58,8 @@ class Watch:
         self._fail = fail
         self._done: set[TaskId] = set()  # tasks that exited on their own
         self._completed_slots: set[Slot] = set()  # completed slots of batch jobs
+        self._held: set[TaskId] = set()  # tasks that a move has asked their node to stop
+        self.on_operation: Callable[[VolumeOperation], None] = lambda _: None
         self.schedules = Schedules(fail)
         self._doubted_s = -DOUBT_S  # last time at which at least half of the clocks were wrong
         self._term = 0
@@ -78,6 +82,8 @@ class Watch:
             self._term, self._led_since_s = entry.term, self._network.now_s()
         self.schedules.on_entry(before, entry, after)
         self._check_time(after)
+        if after.storage.operations != before.storage.operations:
+            self._note_operations(before, after)
         self._check_term(entry, step)
         match entry.command.body:
             case ApplyPlan() as plan:
@@ -89,6 +95,16 @@ class Watch:
                 self._check_down(node_id, entry.command.actor.removeprefix("leader:"))
             case _:
                 pass
+
+    def _note_operations(self, before: ClusterState, after: ClusterState) -> None:
+        for operation in after.storage.operations:
+            if operation in before.storage.operations:
+                continue
+            self.on_operation(operation)
+            request = operation.request
+            volume_set = set_of(after, request.source, request.names[0])
+            if operation.step is OperationStep.HOLDING and volume_set is not None:
+                self._held.update(task.id for task in tasks_of_set(after, volume_set))
 
     def _check_term(self, entry: Entry, step: Step) -> None:
         """Check that a leader's decision takes effect only in that leader's term."""
@@ -223,7 +239,7 @@ class Watch:
     def _check_stopped(self, name: str, launch: Launch) -> None:
         """Check that a node stops only tasks that the cluster no longer wants."""
         task = self.state.tasks.get(TaskId(launch.task_id))
-        if task is None or not task.live or launch.lease is not None:
+        if task is None or not task.live or launch.lease is not None or task.id in self._held:
             return
         if task.restart_after < launch.attempt and task.attempt <= launch.attempt:
             self._fail(f"{name} has stopped {launch.task_name} ({task.id}), which is to run")

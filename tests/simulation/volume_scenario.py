@@ -1,0 +1,199 @@
+"""The scenario in which databases are moved, drained and restored while faults are injected.
+
+tests/simulation/volumes.py checks every write. This module checks that all operations end, that
+every task runs again on the current data, and that obsolete copies are deleted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import Iterator
+
+import msgspec
+
+from cube.model.commands import Body
+from cube.model.errors import OutcomeUnknown, Unavailable
+from cube.model.job import DriverName, JobSpec, MountSpec, MountType, UpdateOrder, UpdatePolicy
+from cube.model.storage.operations import (
+    MOVED_COPY_KEEP_MS,
+    AdvanceVolumeOperation,
+    FailureCode,
+    OperationKind,
+    OperationStep,
+    StartVolumeOperation,
+    VolumeFailure,
+    engine_name,
+)
+from cube.model.volume_claims import all_volumes
+from cube.model.volume_sets import sets_on
+from tests.simulation.cluster import Cluster
+from tests.simulation.faults import Faults
+from tests.simulation.operators import Operator
+from tests.simulation.pace import WAKE_UP_S
+from tests.simulation.scenario import (
+    SETTLE_POLL_INTERVAL_S,
+    SETTLE_S,
+    RunResult,
+    form,
+    settle,
+    storm,
+)
+from tests.simulation.users import REQUEST_TIMEOUT_S, User
+from tests.simulation.volumes import Volumes
+from tests.support.builders import group, job
+
+DATABASES = 3
+
+
+class Owner(User):
+    """A user who moves, restores, restarts and updates databases."""
+
+    async def deploy(self) -> None:
+        for number in range(DATABASES):
+            await self.submit(self._database(f"db{number}"))
+
+    def _database(self, name: str) -> JobSpec:
+        names = [f"{name}-data", f"{name}-log"][: self.dice.randint(1, 2)]
+        database = group(
+            driver=DriverName.DOCKER,
+            image="database",
+            mounts=tuple(MountSpec(MountType.VOLUME, f"/{one}", one) for one in names),
+            env={"FAKE_IGNORE_SIGTERM": self.dice.choice("01")},
+            update=UpdatePolicy(order=UpdateOrder.STOP_FIRST, min_healthy_ms=0),
+        )
+        return job(name, {"g": database})
+
+    async def act(self) -> None:
+        match self.dice.choice(("move", "move", "move", "move", "restore", "cancel", "change")):
+            case "move":
+                await self._start(OperationKind.MOVE)
+            case "restore":
+                await self._start(OperationKind.RESTORE)
+            case "cancel":
+                for operation in self.cluster.watch.state.storage.active()[:1]:
+                    failure = VolumeFailure(FailureCode.CANCELLED)
+                    await self._propose(
+                        AdvanceVolumeOperation(operation.id, OperationStep.FAILED, failure)
+                    )
+            case _:
+                await self._change_job(self.dice.choice(sorted(self.specs)))
+
+    async def _change_job(self, name: str) -> None:
+        spec = self.wanted[name]
+        if spec is None:
+            if await self.ask("POST", f"/v1/jobs/{name}/start"):
+                self.wanted[name] = self.specs[name]
+        elif self.dice.random() < 0.3:
+            if await self.ask("POST", f"/v1/jobs/{name}/stop"):
+                self.wanted[name] = None
+        else:
+            env = {**spec.groups["g"].env, "VERSION": str(self.dice.random())}
+            groups = {"g": msgspec.structs.replace(spec.groups["g"], env=env)}
+            await self.submit(msgspec.structs.replace(spec, groups=groups))
+
+    async def _start(self, kind: OperationKind) -> None:
+        state = self.cluster.watch.state
+        nodes = sorted(state.nodes)
+        volume_set = self.dice.choice([one for id_ in nodes for one in sets_on(state, id_)])
+        if kind is OperationKind.MOVE:
+            nodes.remove(volume_set.node_id)
+        await self._propose(
+            StartVolumeOperation(
+                id=f"{self.dice.getrandbits(48):012x}",
+                kind=kind,
+                names=volume_set.names,
+                source=volume_set.node_id,
+                target=self.dice.choice(nodes),
+                snapshot="backup" if kind is OperationKind.RESTORE else "",
+            )
+        )
+
+    async def _propose(self, body: Body) -> None:
+        """Propose the command through a random node, without waiting for a certain outcome."""
+        name = self.dice.choice(sorted(self.cluster.hosts))
+        if name in self.cluster.agents:
+            with contextlib.suppress(Unavailable, OutcomeUnknown):
+                await self.cluster.ask(
+                    name, lambda agent: agent.view.propose(body, actor="owner"), REQUEST_TIMEOUT_S
+                )
+
+
+class Drainer(Operator):
+    """An operator who removes no hosts, because their volumes would be lost."""
+
+    async def act(self) -> None:
+        await self.dice.choice((self.cordon, self.drain, self.drain, self.drain))()
+
+
+async def run_volume_scenario(
+    cluster: Cluster, result: RunResult, rng: random.Random, rounds: int, rests: bool
+) -> None:
+    now_s = asyncio.get_running_loop().time
+    volumes = cluster.volumes = Volumes(cluster)
+    await form(cluster)
+    owner, operator, faults = Owner(cluster, "owner"), Drainer(cluster, "operator"), Faults(cluster)
+    await owner.deploy()
+    await settle(cluster, [owner], now_s() + SETTLE_S)
+    for _ in range(rounds):
+        started_s = now_s()
+        await storm([owner], operator, faults, rng, pause_s=(3, 15))
+        healed_s = now_s()
+        while problems := list(_unfinished(cluster, volumes)):
+            if now_s() > healed_s + SETTLE_S:
+                cluster.fail("volumes do not settle: " + "; ".join(problems))
+            await asyncio.sleep(SETTLE_POLL_INTERVAL_S)
+        await settle(cluster, [owner], healed_s + SETTLE_S)
+        result.settled_s = max(result.settled_s, now_s() - healed_s)
+        result.storm_s += now_s() - started_s
+        result.commands = len(owner.told) + len(operator.told)
+    if rests:
+        result.quiet_s += await _wait_for_clean_up(cluster, volumes)
+    for problem in _unfinished(cluster, volumes):
+        cluster.fail(problem)
+
+
+def _unfinished(cluster: Cluster, volumes: Volumes) -> Iterator[str]:
+    """Yield each operation that is active or not cleaned up, and each volume that lacks data."""
+    state = cluster.watch.state
+    disks = {host.node_id: volumes.on(host) for host in cluster.hosts.values()}
+    for operation in state.storage.operations:
+        request = operation.request
+        if operation.is_active:
+            yield f"{request.kind} {request.id} is still {operation.step}"
+        name = engine_name(request.names[0], request.id)
+        if operation.step is OperationStep.FAILED and name in disks[request.target]:
+            yield f"the unfinished copy {name} is not deleted"
+    for record in all_volumes(state):
+        name = state.storage.data_of(record.node_id, record.name).engine_name
+        data = disks[record.node_id].get(name)
+        if data is None or data.writes != volumes.acknowledged.get(data.lineage):
+            yield f"the current copy {name} lacks acknowledged writes"
+    for copy in state.storage.set_aside:
+        if (
+            copy.replaced_by is OperationKind.RESTORE
+            and copy.engine_name not in disks[copy.node_id]
+        ):
+            yield f"{copy.engine_name}, which a restore set aside, is gone"
+
+
+async def _wait_for_clean_up(cluster: Cluster, volumes: Volumes) -> float:
+    """Wait until the copies that moves left behind have expired, and check that they are gone."""
+    moved = [
+        copy
+        for copy in cluster.watch.state.storage.set_aside
+        if copy.replaced_by is OperationKind.MOVE
+    ]
+    nodes = [agent.node for agent in cluster.agents.values()]
+    quiet_s = MOVED_COPY_KEEP_MS / 1000 + 3_600
+    volumes.is_writing = False
+    cluster.pace.rest(nodes, is_leased=False)
+    await asyncio.sleep(quiet_s)
+    cluster.pace.wake()
+    await asyncio.sleep(WAKE_UP_S)
+    for copy in moved:
+        on_disk = volumes.on(cluster.hosts[copy.node_id.removeprefix("id-")])
+        if copy.engine_name in on_disk or copy in cluster.watch.state.storage.set_aside:
+            cluster.fail(f"{copy.engine_name}, which a move left behind, is kept forever")
+    return quiet_s + WAKE_UP_S

@@ -1,0 +1,255 @@
+"""Simulated volumes, each of which holds a counter that its tasks keep incrementing.
+
+The production loops (cube.volumes.node_loops) move them. The disk, the transfer and the reading of
+a backup are simulated. Every write counts as acknowledged, and is checked against the ground truth.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import functools
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, TypeVar
+
+from cube.agent.dependencies import Outside
+from cube.agent.node import Loops
+from cube.model.errors import Unavailable, VolumeFailed
+from cube.model.job import MountType
+from cube.model.launch import Launch, RunState
+from cube.model.storage.operations import (
+    FailureCode,
+    OperationKind,
+    StartVolumeOperation,
+    VolumeOperation,
+    engine_name,
+)
+from cube.ports.volumes import OnProgress, VolumeUsage
+from cube.volumes.moves import MoveRunner
+from cube.volumes.node_loops import VolumeLoops
+from cube.volumes.operation_loop import RunningOperation
+from cube.worker.image_prefetch import prefetch_image
+from tests.simulation.host import Host
+
+if TYPE_CHECKING:
+    from tests.simulation.agent import Agent
+    from tests.simulation.cluster import Cluster
+
+T = TypeVar("T")
+WRITE_INTERVAL_S = 0.7
+WRITE_BYTES = 1 << 20
+STALL_S = 30.0  # the transfer gives up if the source does not respond for this long
+WEDGE_CHANCE = 0.05  # probability that a target hangs forever after the tasks have been stopped
+
+
+@dataclasses.dataclass
+class Data:
+    """The contents of one engine volume.
+
+    A move keeps the `lineage`, and a restore begins a new one. `is_whole` is False for a copy that
+    is unfinished or was made while tasks could write.
+    """
+
+    lineage: str = ""
+    writes: int = 0
+    is_whole: bool = False
+
+
+class Volumes:
+    """The volumes of all hosts, and the checks on them."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.is_writing = True
+        self.acknowledged: dict[str, int] = {}  # the number of writes, by lineage
+        self._disks: dict[str, dict[str, Data]] = {}
+        cluster.watch.on_operation = self._count
+
+    def _count(self, operation: VolumeOperation) -> None:
+        request, failure = operation.request, operation.failure
+        kind = "drain's move" if request.for_drain else request.kind.value
+        what = f"{kind} {operation.step}" + ("" if failure is None else f", {failure.code}")
+        self.cluster.note(f"{what}: {request.id} {request.names} to {request.target}")
+        if not operation.is_active:
+            self.cluster.counts[f"volume: {what}"] += 1
+
+    def on(self, host: Host) -> dict[str, Data]:
+        """Return the host's volumes, by their names in the engine."""
+        return self._disks.setdefault(host.name, {})
+
+    def loops(self, agent: Agent, outside: Outside) -> Loops:
+        """Return an agent's loops, assembled as in cube.agent.volumes."""
+        disk, node = Disk(self, agent.host), agent.node
+        move = MoveRunner(
+            disk=lambda: disk,
+            transfer=lambda request: Transfer(self, agent.host, request),
+            pull_image=functools.partial(prefetch_image, node.id, outside.drivers, outside.values),
+        )
+        loops = VolumeLoops(
+            node_id=node.id,
+            states=outside.feed,
+            caught_up=outside.feed.caught_up,
+            clock=outside.time,
+            propose=node.proposer.propose,
+            new_seed=outside.new_id,
+            disk=lambda: disk,
+            runners={OperationKind.MOVE: move, OperationKind.RESTORE: disk.restore},
+            is_serving=lambda _id: False,  # simulated transfers end long before the limit
+        )
+        return {name: run() for name, run in loops.by_name().items()}
+
+    def on_task(self, host: Host, event: str, launch: Launch) -> None:
+        if event == "started":
+            self._mount(host, launch)
+            host.engine.call_later(WRITE_INTERVAL_S, self._keep_writing, host, launch)
+        self._write(host, launch)  # like a database, a task also writes when it stops
+
+    def _mount(self, host: Host, launch: Launch) -> None:
+        for volume, name in mounted(launch).items():
+            if name not in self.on(host):
+                if volume in self.acknowledged:
+                    self.cluster.fail(f"{launch.task_name} starts on an empty volume {name}")
+                self.acknowledged[volume] = 0
+                self.on(host)[name] = Data(volume, is_whole=True)
+            data = self.on(host)[name]
+            if not data.is_whole:
+                self.cluster.fail(f"{launch.task_name} starts on the unfinished copy {name}")
+            for other in self.cluster.hosts.values():
+                if any(used.lineage == data.lineage for used in self.in_use(other).values()):
+                    self.cluster.fail(f"{volume} has writers on {other.name} and {host.name}")
+
+    def in_use(self, host: Host) -> dict[str, Data]:
+        """Return the volumes that the host's running tasks mount."""
+        launches = (attempt.launch for attempt in host.running().values())
+        return {name: self.on(host)[name] for one in launches for name in mounted(one).values()}
+
+    def _keep_writing(self, host: Host, launch: Launch) -> None:
+        attempt = host.tasks.attempts.get((host.node_id, launch.task_id))
+        is_current = attempt is not None and attempt.launch is launch
+        if self.is_writing and attempt and is_current and attempt.seen.state is RunState.RUNNING:
+            self._write(host, launch)
+            host.engine.call_later(WRITE_INTERVAL_S, self._keep_writing, host, launch)
+
+    def _write(self, host: Host, launch: Launch) -> None:
+        for name in mounted(launch).values():
+            data = self.on(host)[name]
+            if lost := self.acknowledged.get(data.lineage, 0) - data.writes:
+                self.cluster.fail(f"{name} on {host.name} lacks {lost} acknowledged writes")
+            self.acknowledged[data.lineage] = data.writes = data.writes + 1
+
+
+def mounted(launch: Launch) -> dict[str, str]:
+    """Return the engine's name of each named volume that the task mounts."""
+    names = [mount.source for mount in launch.mounts if mount.type is MountType.VOLUME]
+    return {name: launch.copy_of(name).engine_name for name in names}
+
+
+class Disk:
+    """A simulated implementation of cube.ports.volumes.VolumeDisk."""
+
+    def __init__(self, volumes: Volumes, host: Host) -> None:
+        self._volumes = volumes
+        self._host = host
+
+    async def _engine(self) -> dict[str, Data]:
+        await asyncio.sleep(self._host.dice.uniform(0.01, 0.3))
+        if self._host.tasks.engine_down:
+            raise VolumeFailed(FailureCode.ENGINE, "the fake engine is down")
+        return self._volumes.on(self._host)
+
+    async def names(self) -> list[str]:
+        return sorted(await self._engine())
+
+    async def usage(self, name: str) -> VolumeUsage | None:
+        data = (await self._engine()).get(name)
+        return None if data is None else VolumeUsage(data.writes * WRITE_BYTES, 1)
+
+    async def free_bytes(self) -> int:
+        await self._engine()
+        return 0 if self._host.disk.is_broken else 1 << 40
+
+    async def create(self, name: str, app: str = "") -> None:
+        (await self._engine()).setdefault(name, Data())
+
+    async def remove(self, name: str) -> None:
+        if await self.is_in_use(name):
+            self._volumes.cluster.fail(f"{self._host.name} deletes {name}, which is in use")
+        self._volumes.cluster.note(f"{self._host.name} deletes {name}")
+        self._volumes.on(self._host).pop(name, None)
+
+    async def is_in_use(self, name: str) -> bool:
+        await self._engine()
+        return name in self._volumes.in_use(self._host)
+
+    async def restore(self, operation: RunningOperation) -> None:
+        """Fill the operation's copies from a backup, in place of the real runner."""
+        names = [engine_name(name, operation.request.id) for name in operation.request.names]
+        for name in names:
+            await self.create(name)
+        await asyncio.sleep(self._host.dice.uniform(0.1, 10.0))
+        for name in names:
+            self._volumes.on(self._host)[name] = Data(name, is_whole=True)
+            self._volumes.acknowledged[name] = 0
+
+
+class Transfer:
+    """A simulated implementation of cube.ports.volumes.VolumeTransfer."""
+
+    def __init__(self, volumes: Volumes, target: Host, request: StartVolumeOperation) -> None:
+        self._volumes = volumes
+        self._target = target
+        self._request = request
+
+    async def measure(self) -> dict[str, VolumeUsage]:
+        found = await self._ask(self._read)
+        return {name: VolumeUsage(data.writes * WRITE_BYTES, 1) for name, data in found.items()}
+
+    async def copy_live(self, on_progress: OnProgress) -> int:
+        found = await self._ask(self._read)
+        await asyncio.sleep(self._target.dice.uniform(0.1, 8.0))
+        return self._store(found, is_whole=False)
+
+    async def copy_final(self, on_progress: OnProgress) -> None:
+        async def read_when_held(source: Agent) -> dict[str, Data]:
+            await source.node.wait_until_held(self._request.id)
+            return await self._read(source)
+
+        found = await self._ask(read_when_held)
+        if self._target.dice.random() < WEDGE_CHANCE:
+            self._volumes.cluster.counts["fault: wedged target"] += 1
+            await asyncio.Event().wait()
+        await asyncio.sleep(self._target.dice.uniform(0.1, 8.0))
+        self._store(found, is_whole=True)
+
+    async def _ask(self, ask: Callable[[Agent], Awaitable[T]]) -> T:
+        cluster, source = self._volumes.cluster, self._request.source.removeprefix("id-")
+
+        async def answer() -> T:
+            agent = cluster.agents.get(source)
+            if agent is None or agent.view.joined() is not None:
+                raise Unavailable(f"{source} is not ready")
+            return await ask(agent)
+
+        try:
+            return await cluster.network.ask(self._target.name, f"{source}:7700", answer, STALL_S)
+        except Unavailable as error:
+            raise VolumeFailed(FailureCode.TRANSFER, str(error)) from error
+
+    async def _read(self, source: Agent) -> dict[str, Data]:
+        found = {}
+        for name in self._request.names:
+            current = source.feed.state.storage.data_of(source.host.node_id, name)
+            data = self._volumes.on(source.host).get(current.engine_name)
+            if data is None:
+                raise VolumeFailed(FailureCode.NO_DATA, name)
+            found[name] = dataclasses.replace(data)
+        return found
+
+    def _store(self, found: dict[str, Data], *, is_whole: bool) -> int:
+        """Write the copies, and return the size of what has changed."""
+        disk, changed_bytes = self._volumes.on(self._target), 0
+        for volume, data in found.items():
+            name = engine_name(volume, self._request.id)
+            changed_bytes += (data.writes - disk[name].writes) * WRITE_BYTES
+            disk[name] = dataclasses.replace(data, is_whole=is_whole)
+        return changed_bytes
