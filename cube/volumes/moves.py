@@ -100,8 +100,8 @@ async def _check_space(disk: VolumeDisk, transfer: VolumeTransfer) -> None:
 class HoldWatchdog:
     """The loop that fails a move whose target keeps this node's tasks stopped without copying.
 
-    `is_serving` returns True while this node has a transfer open for the operation with that id. An
-    open transfer has its own limit on stalls.
+    `is_serving` returns True while this node works on a request of the move with that id. Each
+    request has its own limit on stalls. A connection alone is no sign of progress.
     """
 
     def __init__(

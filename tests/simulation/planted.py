@@ -18,12 +18,14 @@ from cube.cluster.core.clocks import Clocks
 from cube.model.commands import ApplyPlan, Command
 from cube.model.encoding.codec import decode_command, encode_command
 from cube.model.ids import CommandId
-from cube.model.storage.operations import OperationStep
+from cube.model.storage.operations import engine_name
 from cube.ports.log import RaftRole
 from cube.scheduler import liveness, rollout, singleton
 from cube.scheduler.agenda import Agenda
-from cube.statemachine.handlers import nodes, plans, runs, volume_operations
+from cube.statemachine.handlers import nodes, plans, runs
+from cube.volumes import cleanup_loop
 from cube.volumes.core import moves
+from cube.volumes.core.leftovers import Leftover
 from cube.worker import worker_loop
 from cube.worker.core import advance, answers, endings, machine
 
@@ -168,14 +170,15 @@ def move_ends_with_a_live_pass(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(machine, "may_use", lambda *_: False)
 
 
-def failed_move_may_finish(patch: pytest.MonkeyPatch) -> None:
-    """Accept a move's late DONE after it has failed and the source has restarted its tasks."""
-    may_follow = volume_operations._may_follow
-    patch.setattr(
-        volume_operations,
-        "_may_follow",
-        lambda operation, body: body.step is OperationStep.DONE or may_follow(operation, body),
-    )
+def finished_copy_is_cleaned_up(patch: pytest.MonkeyPatch) -> None:
+    """Delete the copy of every operation that has ended, even if it succeeded."""
+
+    def of_ended(state: Any, node_id: Any, _: int) -> list[Leftover]:
+        ended = [one.request for one in state.storage.operations if not one.is_active]
+        own = [request for request in ended if request.target == node_id]
+        return [Leftover(engine_name(one.names[0], one.id), one.id) for one in own]
+
+    patch.setattr(cleanup_loop, "leftovers", of_ended)
 
 
 def source_waits_forever(patch: pytest.MonkeyPatch) -> None:
@@ -199,6 +202,6 @@ PLANTED: tuple[Plant, ...] = (
 PLANTED_IN_VOLUMES: tuple[Plant, ...] = (
     last_pass_before_the_stop,
     move_ends_with_a_live_pass,
-    failed_move_may_finish,
+    finished_copy_is_cleaned_up,
     source_waits_forever,
 )

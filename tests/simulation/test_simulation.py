@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.planted import PLANTED
+from tests.simulation.planted import PLANTED, PLANTED_IN_VOLUMES
 
 SIMULATE = Path(__file__).parent.parent.parent / "scripts" / "campaigns" / "simulate"
 FAILED = 1
@@ -54,6 +54,12 @@ def test_simulated_cluster_keeps_its_invariants_for_fixed_seeds(arguments: str) 
     assert summary["acknowledged_commands"] > 0
 
 
+def test_simulated_moves_drains_and_restores_lose_no_write() -> None:
+    code, summary, report = simulate("--volumes", "--seed", 2)
+    assert code == 0, report
+    assert summary["happened"]["volume: move done"] > 0
+
+
 def test_simulator_reports_an_injected_bug() -> None:
     code, summary, _ = simulate("--planted", "all_replaced_at_once", "--seeds", SEEDS_MAX)
     assert code == FAILED
@@ -66,3 +72,12 @@ def test_simulator_reports_an_injected_bug() -> None:
 def test_simulator_detects_every_deliberately_injected_bug(name: str) -> None:
     code, _, _ = simulate("--planted", name, "--seeds", SEEDS_MAX)
     assert code == FAILED
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("name", [one.__name__ for one in PLANTED_IN_VOLUMES])
+def test_simulator_detects_every_bug_injected_into_moves(name: str) -> None:
+    code, summary, _ = simulate("--volumes", "--planted", name, "--seeds", SEEDS_MAX)
+    assert code == FAILED
+    assert summary["failed_seeds"]

@@ -68,9 +68,9 @@ class Owner(User):
     async def act(self) -> None:
         match self.dice.choice(("move", "move", "move", "move", "restore", "cancel", "change")):
             case "move":
-                await self._start(OperationKind.MOVE)
+                await self.start(OperationKind.MOVE)
             case "restore":
-                await self._start(OperationKind.RESTORE)
+                await self.start(OperationKind.RESTORE)
             case "cancel":
                 for operation in self.cluster.watch.state.storage.active()[:1]:
                     failure = VolumeFailure(FailureCode.CANCELLED)
@@ -93,7 +93,7 @@ class Owner(User):
             groups = {"g": msgspec.structs.replace(spec.groups["g"], env=env)}
             await self.submit(msgspec.structs.replace(spec, groups=groups))
 
-    async def _start(self, kind: OperationKind) -> None:
+    async def start(self, kind: OperationKind) -> None:
         state = self.cluster.watch.state
         nodes = sorted(state.nodes)
         volume_set = self.dice.choice([one for id_ in nodes for one in sets_on(state, id_)])
@@ -140,18 +140,28 @@ async def run_volume_scenario(
         started_s = now_s()
         await storm([owner], operator, faults, rng, pause_s=(3, 15))
         healed_s = now_s()
-        while problems := list(_unfinished(cluster, volumes)):
-            if now_s() > healed_s + SETTLE_S:
-                cluster.fail("volumes do not settle: " + "; ".join(problems))
-            await asyncio.sleep(SETTLE_POLL_INTERVAL_S)
-        await settle(cluster, [owner], healed_s + SETTLE_S)
+        await _settle(cluster, volumes, owner)
         result.settled_s = max(result.settled_s, now_s() - healed_s)
         result.storm_s += now_s() - started_s
         result.commands = len(owner.told) + len(operator.told)
+    # During a storm, another fault or a user usually ends a hanging move before its source does.
+    volumes.wedge_chance = 1.0
+    await owner.start(OperationKind.MOVE)
+    await _settle(cluster, volumes, owner)
     if rests:
         result.quiet_s += await _wait_for_clean_up(cluster, volumes)
     for problem in _unfinished(cluster, volumes):
         cluster.fail(problem)
+
+
+async def _settle(cluster: Cluster, volumes: Volumes, owner: Owner) -> None:
+    now_s = asyncio.get_running_loop().time
+    until_s = now_s() + SETTLE_S
+    while problems := list(_unfinished(cluster, volumes)):
+        if now_s() > until_s:
+            cluster.fail("volumes do not settle: " + "; ".join(problems))
+        await asyncio.sleep(SETTLE_POLL_INTERVAL_S)
+    await settle(cluster, [owner], until_s)
 
 
 def _unfinished(cluster: Cluster, volumes: Volumes) -> Iterator[str]:

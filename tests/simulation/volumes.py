@@ -61,6 +61,7 @@ class Volumes:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.is_writing = True
+        self.wedge_chance = WEDGE_CHANCE
         self.acknowledged: dict[str, int] = {}  # the number of writes, by lineage
         self._disks: dict[str, dict[str, Data]] = {}
         cluster.watch.on_operation = self._count
@@ -215,7 +216,7 @@ class Transfer:
             return await self._read(source)
 
         found = await self._ask(read_when_held)
-        if self._target.dice.random() < WEDGE_CHANCE:
+        if self._target.dice.random() < self._volumes.wedge_chance:
             self._volumes.cluster.counts["fault: wedged target"] += 1
             await asyncio.Event().wait()
         await asyncio.sleep(self._target.dice.uniform(0.1, 8.0))

@@ -33,7 +33,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, kw_only=True)
 class TransferSource:
-    """The serving side of a node. `served` has the id of the move of each open connection."""
+    """The serving side of a node. `served` has the id of the move of each request in progress."""
 
     node_id: NodeId
     states: States
@@ -49,8 +49,6 @@ class TransferSource:
             stack.callback(link.close)
             try:
                 request = await self._greet(link, caller)
-                self.served.append(request.id)
-                stack.callback(self.served.remove, request.id)
                 await _first_of(
                     _Session(self, link, request, stack).run(),
                     link.broken(),
@@ -98,18 +96,26 @@ class _Session:
         reply = t.Reply()
         while True:
             self._link.send(reply)
-            match await self._link.receive(t.Request):
-                case t.Measure():
-                    reply = await self._measure()
-                case t.BeginPass(is_final):
-                    reply = await self._begin(tool, is_final=is_final)
-                case t.Send(only_changed):
-                    reply = await self._send(tool, only_changed=only_changed)
-                case t.EndPass() if self._is_holding() and not await self._is_in_use():
-                    reply = t.Reply()
-                case _:
-                    detail = "the volume was in use during the final pass"
-                    raise VolumeFailed(FailureCode.TRANSFER, detail)
+            request = await self._link.receive(t.Request)
+            self._source.served.append(self._request.id)
+            try:
+                reply = await self._answer(tool, request)
+            finally:
+                self._source.served.remove(self._request.id)
+
+    async def _answer(self, tool: AttachedTool, request: t.Request) -> t.Reply:
+        match request:
+            case t.Measure():
+                return await self._measure()
+            case t.BeginPass(is_final):
+                return await self._begin(tool, is_final=is_final)
+            case t.Send(only_changed):
+                return await self._send(tool, only_changed=only_changed)
+            case t.EndPass() if self._is_holding() and not await self._is_in_use():
+                return t.Reply()
+            case _:
+                detail = "the volume was in use during the final pass"
+                raise VolumeFailed(FailureCode.TRANSFER, detail)
 
     async def _measure(self) -> t.Reply:
         usage = {}

@@ -56,7 +56,7 @@ class Transfers:
         )
 
     def is_serving(self, operation_id: str) -> bool:
-        """Return True while the target of this move is connected."""
+        """Return True while this node works on a request of the move's target."""
         return operation_id in self._served
 
     async def admit(self, connection: socket.socket) -> None:

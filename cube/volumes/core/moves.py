@@ -15,7 +15,7 @@ SPARE_BYTES_MIN = 64 << 20
 LIVE_PASSES_MAX = 5
 SMALL_PASS_BYTES = 4 << 20  # starting another pass takes longer than copying this much
 SHRINK_PERCENT = 75  # a pass got shorter if it is at most this share of the previous one
-# How long a source keeps its tasks stopped while no transfer is open. This includes the time in
+# How long a source keeps its tasks stopped while the target asks for nothing. This includes the time in
 # which the target flushes its disk and proposes the last step.
 HOLD_IDLE_MS = 120_000
 

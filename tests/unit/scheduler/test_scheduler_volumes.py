@@ -6,7 +6,15 @@ from typing import Any
 
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
-from cube.model.job import JobSpec, JobType, MountSpec, MountType, Placement, PlacementPolicy
+from cube.model.job import (
+    JobSpec,
+    JobType,
+    MountSpec,
+    MountType,
+    Placement,
+    PlacementPolicy,
+    VolumeOptions,
+)
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import PlanApplied
 from cube.model.resources import Resources
@@ -122,9 +130,9 @@ def test_explanation_reports_that_the_node_with_the_volume_is_cordoned() -> None
     assert f"its volume data is on {volume_node}, which is cordoned" in explanation_text(cluster)
 
 
-def test_drain_keeps_a_task_with_a_volume_until_the_deadline_and_then_leaves_it_pending() -> None:
+def test_drain_stops_a_task_at_the_deadline_when_its_volume_must_not_move() -> None:
     cluster = Cluster("a", "b")
-    cluster.submit(shop())
+    cluster.submit(job("web", one(mounts=data()), volumes={"data": VolumeOptions(move=False)}))
     cluster.settle()
     volume_node = cluster.where("web")[0]
     cluster.do(c.SetDrain(cluster.node(volume_node), 60_000))

@@ -1,0 +1,294 @@
+"""Tests for choosing the target of a move, and for the moves that a drain starts."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from cube.manager.dry_run import dry_run
+from cube.model import commands as c
+from cube.model.diagnostics.dry_run import Move
+from cube.model.diagnostics.explain import Obstacle
+from cube.model.job import (
+    Constraint,
+    GroupSpec,
+    JobType,
+    MountSpec,
+    MountType,
+    Operator,
+    Placement,
+    PortSpec,
+    VolumeOptions,
+)
+from cube.model.outcome import Done, Rejected
+from cube.model.resources import Resources
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    FailureCode,
+    OperationStep,
+    StartVolumeOperation,
+    VolumeFailure,
+)
+from cube.model.volume_sets import VolumeSet, set_of
+from cube.scheduler.move_targets import best_target, move_obstacles
+from cube.scheduler.volume_drains import RECHECK_INTERVAL_MS, RETRY_MS, next_move
+from cube.scheduler.why.explain import explain
+from tests.fakes.scheduler_cluster import Cluster
+from tests.support.builders import GIB, facts, group, job
+
+DEADLINE_MS = 60_000
+ON_A = Placement(constraints=(Constraint("node.name", Operator("=="), "a"),))
+NOT_ON_A = Placement(constraints=(Constraint("node.name", Operator("!="), "a"),))
+
+
+def mounting(name: str, *, shared: bool = False, **changes: Any) -> GroupSpec:
+    return group(mounts=(MountSpec(MountType.VOLUME, "/data", name, shared=shared),), **changes)
+
+
+def with_databases(*names: str, **changes: Any) -> Cluster:
+    """Return the nodes a, b and c, with jobs on a that each have a volume named after them."""
+    cluster = Cluster("a", "b", "c")
+    for name in names or ("db",):
+        cluster.running(job(name, {"g": mounting(name)}, **changes), "a")
+    cluster.settle()
+    return cluster
+
+
+def set_on_a(cluster: Cluster, name: str = "db") -> VolumeSet:
+    found = set_of(cluster.state, cluster.node("a"), name)
+    assert found is not None
+    return found
+
+
+def obstacles_on_b(cluster: Cluster) -> list[str]:
+    node = cluster.state.nodes[cluster.node("b")]
+    reasons = move_obstacles(cluster.state, set_on_a(cluster), node, cluster.now_ms)
+    return [reason.code for reason in reasons]
+
+
+def drain(cluster: Cluster, deadline_ms: int | None = DEADLINE_MS) -> None:
+    cluster.do(c.SetDrain(cluster.node("a"), deadline_ms))
+
+
+def proposed(cluster: Cluster) -> StartVolumeOperation | None:
+    return next_move(cluster.state, cluster.node("a"), cluster.now_ms, str(cluster.state.index))
+
+
+def start(cluster: Cluster) -> StartVolumeOperation:
+    request = proposed(cluster)
+    assert request is not None
+    assert cluster.do(request) == Done()
+    return request
+
+
+def finish(cluster: Cluster, request: StartVolumeOperation) -> None:
+    for step in (OperationStep.HOLDING, OperationStep.DONE):
+        cluster.do(AdvanceVolumeOperation(request.id, step))
+    cluster.settle()
+
+
+def fail(cluster: Cluster, request: StartVolumeOperation) -> None:
+    failure = VolumeFailure(FailureCode.TRANSFER)
+    cluster.do(AdvanceVolumeOperation(request.id, OperationStep.FAILED, failure))
+
+
+def pass_deadline(cluster: Cluster) -> None:
+    cluster.now_ms += DEADLINE_MS
+    cluster.settle()
+
+
+@pytest.mark.parametrize(
+    ("database", "neighbour", "expected"),
+    [
+        (mounting("db"), group(), []),
+        (mounting("db", placement=ON_A), group(), [Obstacle.CONSTRAINT]),
+        (mounting("db"), group(resources=Resources(0, 8 * GIB)), [Obstacle.MEMORY]),
+        (mounting("db"), mounting("db"), [Obstacle.IN_USE]),
+        (
+            mounting("db", ports={"p": PortSpec(host=80)}),
+            group(ports={"p": PortSpec(host=80)}),
+            [Obstacle.PORT],
+        ),
+    ],
+)
+def test_target_is_refused_for_what_would_keep_the_task_from_being_placed(
+    database: GroupSpec, neighbour: GroupSpec, expected: list[Obstacle]
+) -> None:
+    cluster = Cluster("a", "b")
+    cluster.running(job("db", {"g": database}), "a")
+    cluster.running(job("other", {"g": neighbour}), "b")
+    assert obstacles_on_b(cluster) == expected
+
+
+def test_target_is_refused_when_the_tasks_fit_singly_but_not_together() -> None:
+    cluster = Cluster("a", facts("b", capacity=Resources(4000, 3 * GIB, GIB)))
+    sharing = mounting("db", shared=True, resources=Resources(100, 2 * GIB))
+    cluster.running(job("db", {"g": sharing, "h": sharing}), "a")
+    assert obstacles_on_b(cluster) == [Obstacle.MEMORY]
+
+
+def test_port_of_the_moving_task_counts_as_free_when_the_nodes_share_an_address() -> None:
+    cluster = Cluster("a", facts("b", advertise="host-a"))
+    cluster.running(job("db", {"g": mounting("db", ports={"p": PortSpec(host=80)})}), "a")
+    assert obstacles_on_b(cluster) == []
+
+
+def test_capacity_that_another_move_needs_does_not_count_as_free() -> None:
+    cluster = Cluster("a", facts("b", capacity=Resources(4000, 3 * GIB, GIB)))
+    for name in ("cache", "db"):
+        cluster.running(job(name, {"g": mounting(name, resources=Resources(100, 2 * GIB))}), "a")
+    assert obstacles_on_b(cluster) == []
+    drain(cluster)
+    assert start(cluster).names == ("cache",)
+    assert obstacles_on_b(cluster) == [Obstacle.MEMORY]
+
+
+def test_best_target_is_the_least_utilised_node() -> None:
+    cluster = with_databases()
+    cluster.running(job("other"), "b")
+    target = best_target(cluster.state, set_on_a(cluster), cluster.now_ms)
+    assert target is not None and target.name == "c"
+
+
+def test_drain_moves_one_set_at_a_time_and_keeps_all_tasks_past_the_deadline() -> None:
+    cluster = with_databases("db", "wiki")
+    drain(cluster)
+    first = start(cluster)
+    assert proposed(cluster) is None
+    pass_deadline(cluster)
+    assert cluster.where("db") == cluster.where("wiki") == {0: "a"}
+    assert cluster.plan().wake_at_ms == cluster.now_ms + RECHECK_INTERVAL_MS
+    finish(cluster, first)
+    finish(cluster, start(cluster))
+    assert (cluster.where("db"), cluster.where("wiki")) == ({0: "b"}, {0: "c"})
+    assert proposed(cluster) is None
+
+
+def test_drain_moves_the_volume_of_a_stopped_job_after_those_in_use() -> None:
+    cluster = with_databases("db", "wiki")
+    cluster.do(c.StopJob("db"))
+    cluster.settle()
+    drain(cluster)
+    finish(cluster, first := start(cluster))
+    assert (first.names, start(cluster).names) == (("wiki",), ("db",))
+
+
+def test_drain_waits_and_tries_another_target_after_a_failure() -> None:
+    cluster = with_databases()
+    drain(cluster)
+    targets = []
+    for delay_ms in (RETRY_MS, 2 * RETRY_MS, 4 * RETRY_MS):
+        fail(cluster, request := start(cluster))
+        targets.append(cluster.state.name_of_node(request.target))
+        cluster.now_ms += delay_ms - 1
+        assert proposed(cluster) is None
+        cluster.now_ms += 1
+    assert targets == ["b", "c", "b"]
+
+
+def test_deadline_stops_the_task_when_its_move_fails_and_a_later_move_brings_it_back() -> None:
+    cluster = with_databases()
+    drain(cluster)
+    request = start(cluster)
+    pass_deadline(cluster)
+    fail(cluster, request)
+    cluster.now_ms += RETRY_MS
+    cluster.settle()
+    assert cluster.where("db") == {}
+    finish(cluster, start(cluster))
+    assert cluster.where("db") == {0: "c"}
+
+
+def _with_host_directory() -> Cluster:
+    cluster = Cluster("a", "b")
+    directory = MountSpec(MountType.BIND, "/more", "/srv/more", create=True)
+    cluster.running(job("db", {"g": group(mounts=(*mounting("db").mounts, directory))}), "a")
+    return cluster
+
+
+def _below_level_4() -> Cluster:
+    cluster = with_databases()
+    cluster.state = msgspec.structs.replace(cluster.state, level=3)
+    return cluster
+
+
+def _without_target() -> Cluster:
+    cluster = Cluster("a", "b")
+    cluster.running(job("db", {"g": mounting("db", placement=ON_A)}), "a")
+    return cluster
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: with_databases(volumes={"db": VolumeOptions(move=False)}),
+        _with_host_directory,
+        _below_level_4,
+        _without_target,
+    ],
+)
+def test_drain_stops_the_task_at_the_deadline_when_its_set_cannot_move(make: Any) -> None:
+    cluster = make()
+    drain(cluster)
+    assert proposed(cluster) is None
+    pass_deadline(cluster)
+    assert cluster.where("db") == {}
+
+
+def test_drain_moves_the_volume_of_a_batch_task_only_after_it_has_ended() -> None:
+    cluster = with_databases(type=JobType.BATCH)
+    drain(cluster)
+    assert proposed(cluster) is None
+    cluster.report(cluster.live("db")[0], "completed", exit_code=0, released=True)
+    assert start(cluster).names == ("db",)
+
+
+@pytest.mark.parametrize(
+    ("step", "for_drain", "expected"),
+    [
+        (OperationStep.COPYING, True, OperationStep.FAILED),
+        (OperationStep.HOLDING, True, OperationStep.HOLDING),
+        (OperationStep.COPYING, False, OperationStep.COPYING),
+    ],
+)
+def test_undrain_cancels_only_its_own_move_that_has_not_stopped_tasks(
+    step: OperationStep, for_drain: bool, expected: OperationStep
+) -> None:
+    cluster = with_databases()
+    drain(cluster)
+    request = proposed(cluster)
+    assert request is not None
+    cluster.do(msgspec.structs.replace(request, for_drain=for_drain))
+    cluster.do(AdvanceVolumeOperation(request.id, step))
+    drain(cluster, None)
+    assert [operation.step for operation in cluster.state.storage.operations] == [expected]
+
+
+def test_move_of_a_drain_is_refused_when_it_arrives_after_the_undrain() -> None:
+    cluster = with_databases()
+    drain(cluster)
+    request = proposed(cluster)
+    assert request is not None
+    drain(cluster, None)
+    assert isinstance(cluster.do(request), Rejected)
+
+
+@pytest.mark.parametrize("deadline_ms", [0, DEADLINE_MS])
+def test_dry_run_of_a_drain_shows_tasks_with_volumes_as_moving(deadline_ms: int) -> None:
+    cluster = with_databases("db", "wiki")
+    result = dry_run(cluster.state, cluster.now_ms, c.SetDrain(cluster.node("a"), deadline_ms))
+    assert [effect.moves for effect in result.jobs] == [
+        (Move("g", 0, "a", "b"),),
+        (Move("g", 0, "a", "c"),),
+    ]
+    assert not result.cut
+
+
+def test_why_offers_the_move_when_a_constraint_no_longer_fits() -> None:
+    cluster = with_databases()
+    cluster.submit(job("db", {"g": mounting("db", placement=NOT_ON_A)}))
+    cluster.settle()
+    (explanation,) = explain(cluster.state, cluster.now_ms, "db")
+    assert explanation.suggestions == ("cube volume move db b",)
