@@ -22,7 +22,7 @@ from cube.volumes.adapters.toolbox import (
     ToolMount,
 )
 from cube.volumes.core import restic_output as output
-from cube.volumes.core.restic_output import StoredBackup
+from cube.ports.volume_backups import StoredBackup
 
 OPEN_TIMEOUT_S = 25.0  # restic itself retries an unreachable repository for up to 15 minutes
 LIST_TIMEOUT_S = 120.0
@@ -58,7 +58,7 @@ class _ResticFailed(VolumeFailed):
 
 
 class Restic:
-    """One repository. All methods have a timeout and raise only VolumeFailed.
+    """The implementation of cube.ports.volume_backups.BackupRepository.
 
     `variables` comes from cube.model.storage.repository.restic_environment. `claim` returns True if
     this node may initialise the repository now (see ClaimRepository). Without it, it never does.
@@ -91,7 +91,6 @@ class Restic:
         return True
 
     async def ensure(self) -> None:
-        """Open the repository, and initialise it if it does not exist."""
         deadline_s = asyncio.get_running_loop().time() + 2 * CLAIM_MS / 1000
         while not await self.exists():
             if self._claim is None or asyncio.get_running_loop().time() > deadline_s:
@@ -111,7 +110,6 @@ class Restic:
                 raise
 
     async def backups(self, snapshot: str = "") -> list[StoredBackup]:
-        """Return all volume backups, oldest first, or only the one whose id is `snapshot`."""
         if not await self.exists():  # fails sooner than a listing may take
             return []
         return await self._list(snapshot)
@@ -138,7 +136,6 @@ class Restic:
         at_ms: int,
         on_progress: OnProgress,
     ) -> str:
-        """Store `volumes`, which maps names to engine volumes, and return the snapshot's id."""
         last, snapshot = None, ""
         loop, stall_s = asyncio.get_running_loop(), STALL_S + LOCK_WAIT_S
         if self._bandwidth_bytes_per_s:
@@ -198,7 +195,6 @@ class Restic:
             raise VolumeFailed(FailureCode.ENGINE, result.message)
 
     async def try_restore(self, snapshot: str, *, has_room: bool) -> None:
-        """Restore a snapshot into a temporary volume, or only read all of it if there is no room."""
         if has_room:
             await self._restore(snapshot, Tool(argv=(), has_scratch=True), f"--target={SCRATCH}")
         else:
@@ -215,7 +211,6 @@ class Restic:
             raise
 
     async def forget(self, tags: Sequence[str], options: VolumeOptions) -> None:
-        """Apply the retention in `options` to the snapshots that have all of these tags."""
         assert tags, "without a tag, restic would forget the backups of every volume"
         await self.run(
             "forget",
@@ -228,11 +223,9 @@ class Restic:
         )
 
     async def prune(self) -> None:
-        """Delete the data that only forgotten snapshots used."""
         await self.run("prune", access=Tool(argv=(), has_scratch=True))
 
     async def check(self) -> None:
-        """Check that the repository has every piece of data that a snapshot refers to."""
         await self.run("check", access=Tool(argv=(), has_scratch=True))
 
     async def run(

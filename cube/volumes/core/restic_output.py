@@ -10,6 +10,7 @@ import msgspec
 
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure
 from cube.model.units import whole_number
+from cube.ports.volume_backups import StoredBackup
 from cube.ports.volumes import VolumeSnapshot
 
 HIDDEN = "***"
@@ -55,13 +56,6 @@ class _Snapshot(msgspec.Struct, frozen=True):
     id: str
     time: str
     tags: tuple[str, ...] | None = None
-
-
-class StoredBackup(msgspec.Struct, frozen=True):
-    """A snapshot, and the space that each of its volumes needs when it is restored."""
-
-    snapshot: VolumeSnapshot
-    sizes: dict[str, int]
 
 
 def volume_tags(series: Mapping[str, str]) -> list[str]:

@@ -1,0 +1,138 @@
+"""Set up the services that back up and restore this node's volumes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from cube.agent.base import Base
+from cube.agent.dependencies import Outside
+from cube.agent.node import Node
+from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
+from cube.model.launch import ExecResult
+from cube.model.outcome import Done
+from cube.model.storage.operations import ClaimRepository, FailureCode, OperationKind
+from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET, restic_environment
+from cube.model.task import Task
+from cube.ports.volume_backups import Staging
+from cube.ports.volumes import VolumeDisk, VolumeSnapshot
+from cube.volumes import backup_runners
+from cube.volumes.backup_schedule_loop import BackupScheduleLoop
+from cube.volumes.operation_loop import Runner
+
+if TYPE_CHECKING:
+    from cube.volumes.adapters.restic import Restic
+    from cube.volumes.adapters.toolbox import Toolbox
+
+FROZEN_FILE = "frozen-containers"  # in the data directory; see Freezer
+RECOVERY_INTERVAL_S = 3600.0
+RECOVERY_RETRY_S = 15.0
+
+
+class NodeBackups:
+    """The backup services of one node. `toolbox`, `disk` and all methods may raise VolumeFailed."""
+
+    def __init__(
+        self, base: Base, toolbox: Callable[[], Toolbox], disk: Callable[[], VolumeDisk]
+    ) -> None:
+        self._base = base
+        self._toolbox = toolbox
+        self._disk = disk
+        self._creating = asyncio.Lock()
+
+    def repository(self, address: str = "") -> Restic:
+        """Return the repository at `address`, by default the cluster's, with the cluster's secrets."""
+        base, toolbox = self._base, self._toolbox()
+        from cube.volumes.adapters.restic import Restic
+
+        settings = base.feed.state.settings.volumes
+        address = address or settings.repository
+        if not address:
+            raise VolumeFailed(FailureCode.REPOSITORY, "volume_repository is not set")
+        if (password := base.values.kept(PASSWORD_SECRET)) is None:
+            raise VolumeFailed(FailureCode.NO_PASSWORD)
+        try:
+            credentials = base.values.kept(CREDENTIALS_SECRET) or b""
+            variables = restic_environment(address, password, credentials)
+        except ValueError as error:
+            raise VolumeFailed(FailureCode.REPOSITORY, f"a secret is invalid: {error}") from None
+        return Restic(
+            toolbox,
+            variables,
+            bandwidth_bytes_per_s=settings.bandwidth_bytes_per_s,
+            claim=lambda: self._claim(address),
+            creating=self._creating,
+        )
+
+    async def snapshots(self) -> list[VolumeSnapshot]:
+        return [backup.snapshot for backup in await self.repository().backups()]
+
+    async def check_repository(self, address: str) -> None:
+        await self.repository(address).ensure()
+
+    def runners(self, outside: Outside) -> dict[OperationKind, Runner]:
+        async def execute(task: Task, argv: tuple[str, ...], timeout_ms: int) -> ExecResult:
+            return await outside.drivers["docker"].execute(task.id, task.attempt, argv, timeout_ms)
+
+        return {
+            OperationKind.BACKUP: lambda operation: backup_runners.back_up(
+                operation, self.repository(), self._staging, execute
+            ),
+            OperationKind.RESTORE: lambda operation: backup_runners.restore(
+                operation, self.repository(), self._disk()
+            ),
+        }
+
+    def loops(
+        self, node: Node, outside: Outside
+    ) -> dict[str, Callable[[], Coroutine[Any, Any, None]]]:
+        schedule = BackupScheduleLoop(
+            node_id=node.id,
+            states=outside.feed,
+            caught_up=outside.feed.caught_up,
+            propose=node.proposer.propose,
+            clock=outside.time,
+            new_id=outside.new_id,
+            repository=self.repository,
+            disk=self._disk,
+        )
+        return {
+            "volume backups": schedule.run_backups,
+            "repository checks": schedule.run_checks,
+            "backup leftovers": self._recover,
+        }
+
+    @cached_property
+    def _staging(self) -> Staging:
+        base, toolbox = self._base, self._toolbox()
+        from cube.volumes.adapters.freezer import Freezer
+        from cube.volumes.adapters.staging import EngineStaging
+
+        return EngineStaging(
+            toolbox=toolbox,
+            disk=self._disk(),
+            freezer=Freezer(toolbox, base.data_dir / FROZEN_FILE),
+            clock=base.time,
+            node_id=base.node_id,
+        )
+
+    async def _recover(self) -> None:
+        while True:
+            try:
+                await self._staging.recover()
+            except VolumeFailed:
+                await asyncio.sleep(RECOVERY_RETRY_S)
+            else:
+                await asyncio.sleep(RECOVERY_INTERVAL_S)
+
+    async def _claim(self, address: str) -> bool:
+        node_id = self._base.node_id
+        try:
+            proposed = await self._base.cluster.propose(
+                ClaimRepository(address, node_id), actor=f"node:{node_id}"
+            )
+        except (Unavailable, OutcomeUnknown):
+            return False
+        return isinstance(proposed.outcome, Done)

@@ -1,0 +1,150 @@
+"""Freeze the containers that use a volume set, through a guard process (see freeze_guard)."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+from asyncio.subprocess import PIPE, Process
+from collections.abc import AsyncIterator, Collection
+from functools import partial
+from pathlib import Path
+
+import docker.errors
+import msgspec
+
+from cube.asyncutil.timeouts import within
+from cube.drivers.docker.engine.engine import Client
+from cube.drivers.docker.labels import LABEL_CLUSTER, LABEL_TASK
+from cube.model.errors import VolumeFailed
+from cube.model.ids import TaskId
+from cube.model.storage.operations import FailureCode
+from cube.volumes.adapters import freeze_guard
+from cube.volumes.adapters.toolbox import LABEL_TOOL, Toolbox
+
+GUARD_TIMEOUT_S = 60.0  # how long the guard may take to start, and to thaw
+
+Users = dict[str, tuple[str, str]]  # the status and start time of each container, by id
+
+
+class Freezer:
+    """The freezer of one node's containers, which freezes one set at a time.
+
+    The file `journal` lists the containers while they are frozen, so that the next agent can thaw
+    them if the guard dies too. Containers that somebody else has paused are left paused.
+    """
+
+    def __init__(self, toolbox: Toolbox, journal: Path) -> None:
+        self._toolbox = toolbox
+        self._journal = journal
+        self._lock = asyncio.Lock()
+
+    async def thaw_leftovers(self) -> None:
+        async with self._lock:
+            await self._thaw_listed()
+
+    @contextlib.asynccontextmanager
+    async def frozen(
+        self, volumes: Collection[str], tasks: Collection[TaskId], limit_ms: int
+    ) -> AsyncIterator[None]:
+        """Keep the tasks, and all containers that can write to the engine volumes, frozen.
+
+        Raise VolumeFailed FREEZE_TOO_LONG, and cancel the block, if they were thawed at `limit_ms`.
+        Raise UNSTEADY if one of them started, stopped or was thawed during the block.
+        """
+        find = partial(self._users, volumes, tasks)
+        async with self._lock, contextlib.AsyncExitStack() as stack:
+            await self._thaw_listed()
+            users = await self._toolbox.call(find)
+            running = tuple(id_ for id_, (status, _) in users.items() if status == "running")
+            guard = await self._start_guard(stack, running, limit_ms) if running else None
+            too_long = VolumeFailed(FailureCode.FREEZE_TOO_LONG, str(limit_ms))
+            if guard is not None:
+                _check(await _exchange(guard, b"\n", limit_ms), freeze_guard.FROZEN, too_long)
+            try:
+                async with asyncio.timeout(None if guard is None else limit_ms / 1000):
+                    yield
+                    after = await self._toolbox.call(find)
+            except TimeoutError:
+                raise too_long from None
+            if guard is not None:
+                _check(await _exchange(guard, b"\n"), freeze_guard.IN_TIME, too_long)
+                self._journal.unlink(missing_ok=True)
+            if after != {id_: ("paused", started) for id_, (_, started) in users.items()}:
+                raise VolumeFailed(FailureCode.UNSTEADY)
+
+    async def _start_guard(
+        self, stack: contextlib.AsyncExitStack, containers: tuple[str, ...], limit_ms: int
+    ) -> Process:
+        try:
+            # It need not be flushed, because no container is frozen after a reboot.
+            self._journal.write_text("\n".join(containers))
+            guard = await asyncio.create_subprocess_exec(
+                *(sys.executable, "-P", "-m", freeze_guard.__name__),
+                stdin=PIPE,
+                stdout=PIPE,
+                env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+                start_new_session=True,
+            )
+        except OSError as error:
+            detail = f"cannot start the guard of the freeze: {error.strerror}"
+            raise VolumeFailed(FailureCode.ENGINE, detail) from None
+        stack.push_async_callback(self._end_guard, guard)
+        where = self._toolbox.engine.where
+        host = "" if where.get("tls") else str(where.get("base_url") or "")
+        order = msgspec.json.encode(freeze_guard.Order(host, containers, limit_ms))
+        if await _exchange(guard, order + b"\n") != freeze_guard.READY:
+            raise VolumeFailed(FailureCode.ENGINE, "the guard of the freeze did not start")
+        return guard
+
+    async def _end_guard(self, guard: Process) -> None:
+        assert guard.stdin is not None
+        guard.stdin.close()
+        await within(GUARD_TIMEOUT_S, guard.wait())
+        await self._thaw_listed()
+
+    async def _thaw_listed(self) -> None:
+        try:
+            containers = self._journal.read_text(errors="replace").split()
+        except OSError:
+            return
+        for container in filter(str.isalnum, containers):
+            await self._toolbox.call(partial(freeze_guard.thaw, container=container))
+        self._journal.unlink(missing_ok=True)
+
+    def _users(self, volumes: Collection[str], tasks: Collection[TaskId], client: Client) -> Users:
+        users = {}
+        for listed in client.containers():
+            labels = listed.get("Labels") or {}
+            is_ours = labels.get(LABEL_CLUSTER) == self._toolbox.cluster_id
+            mounts = listed.get("Mounts") or ()
+            writes = any(mount.get("Name") in volumes and mount.get("RW") for mount in mounts)
+            # A task's image can carry any label, so only a container without a task is a tool.
+            is_tool = LABEL_TOOL in labels and LABEL_TASK not in labels
+            if (writes and not is_tool) or (is_ours and labels.get(LABEL_TASK) in tasks):
+                with contextlib.suppress(docker.errors.NotFound):
+                    state = client.inspect_container(listed["Id"])["State"]
+                    users[listed["Id"]] = (state["Status"], state["StartedAt"])
+        return users
+
+
+async def _exchange(guard: Process, line: bytes, extra_ms: int = 0) -> bytes:
+    """Send a line to the guard, and return its next line, or b"" if it has died or hangs."""
+    assert guard.stdin is not None
+    assert guard.stdout is not None
+    if not guard.stdin.is_closing():
+        guard.stdin.write(line)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(GUARD_TIMEOUT_S + extra_ms / 1000):
+            return await guard.stdout.readline()
+    return b""
+
+
+def _check(answer: bytes, expected: bytes, too_long: VolumeFailed) -> None:
+    if answer == freeze_guard.TOO_LONG:
+        raise too_long
+    if answer == freeze_guard.NOT_FROZEN:
+        raise VolumeFailed(FailureCode.UNSTEADY)
+    if answer != expected:
+        raise VolumeFailed(FailureCode.ENGINE, "the guard of the freeze failed")

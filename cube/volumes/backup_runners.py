@@ -1,0 +1,94 @@
+"""The runners of backups and restores, for cube.volumes.operation_loop."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from cube.model.cluster import ClusterState
+from cube.model.errors import DriverFailed, VolumeFailed
+from cube.model.launch import ExecResult
+from cube.model.lifecycle import TaskState
+from cube.model.storage.operations import BackupRecord, FailureCode, engine_name, written_names
+from cube.model.task import Task
+from cube.model.volume_options import before_commands, options_of_set
+from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
+from cube.ports.volume_backups import BackupRepository, Staging
+from cube.ports.volumes import VolumeDisk
+from cube.volumes.core.backup_schedule import series_of
+from cube.volumes.core.moves import app_of_volume, space_needed_bytes
+from cube.volumes.core.restic_output import size_tags, volume_tags
+from cube.volumes.operation_loop import RunningOperation
+
+BEFORE_TIMEOUT_MS = 3_600_000
+
+Execute = Callable[[Task, tuple[str, ...], int], Awaitable[ExecResult]]
+
+
+async def back_up(
+    operation: RunningOperation, repository: BackupRepository, staging: Staging, execute: Execute
+) -> BackupRecord:
+    """Store one instant of the operation's volumes in the repository."""
+    await repository.ensure()  # nothing is frozen for a repository that does not work
+    for task, command in before_commands(operation.state, _set_of(operation)):
+        if task.state is TaskState.RUNNING:
+            await _run_before(execute, task, command)
+    state, volume_set = operation.state, _set_of(operation)
+    tasks = [task.id for task in tasks_of_set(state, volume_set)]
+    pause_max_ms = options_of_set(state, volume_set).pause_max_ms
+    async with staging.copy(_current_copies(state, volume_set), tasks, pause_max_ms) as copy:
+        tags = volume_tags(series_of(state, volume_set)) + size_tags(copy.sizes)
+        snapshot = await repository.back_up(copy.volumes, tags, copy.at_ms, operation.report)
+    return BackupRecord(
+        snapshot=snapshot,
+        at_ms=copy.at_ms,
+        size_bytes=sum(copy.sizes.values()),
+        freeze_ms=copy.freeze_ms,
+    )
+
+
+async def restore(
+    operation: RunningOperation, repository: BackupRepository, disk: VolumeDisk
+) -> BackupRecord:
+    """Fill new copies of the operation's volumes from its snapshot, and return that backup."""
+    request = operation.request
+    found = await repository.backups(request.snapshot)
+    sizes = found[0].sizes if found else {}
+    if missing := [name for name in request.names if name not in sizes]:
+        raise VolumeFailed(FailureCode.NO_DATA, missing[0])
+    size_bytes = sum(sizes[name] for name in request.names)
+    needed_bytes, free_bytes = space_needed_bytes(size_bytes), await disk.free_bytes()
+    if needed_bytes > free_bytes:
+        raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
+    copies = {}
+    for name, written in zip(request.names, written_names(request), strict=True):
+        copies[name] = engine_name(written, request.id)
+        await disk.create(copies[name], app_of_volume(operation.state, written))
+    snapshot = found[0].snapshot
+    await repository.restore(snapshot.id, copies)
+    return BackupRecord(snapshot=snapshot.id, at_ms=snapshot.at_ms, size_bytes=snapshot.size_bytes)
+
+
+def _set_of(operation: RunningOperation) -> VolumeSet:
+    request = operation.request
+    volume_set = set_of(operation.state, request.source, request.names[0])
+    if volume_set is None or volume_set.named_volumes != request.names:
+        raise VolumeFailed(FailureCode.JOB_CHANGED)
+    return volume_set
+
+
+def _current_copies(state: ClusterState, volume_set: VolumeSet) -> dict[str, str]:
+    data_of = state.storage.data_of
+    return {
+        name: data_of(volume_set.node_id, name).engine_name for name in volume_set.named_volumes
+    }
+
+
+async def _run_before(execute: Execute, task: Task, command: tuple[str, ...]) -> None:
+    """Run a `before` command. Its output may contain secrets, so it is not recorded."""
+    try:
+        result = await execute(task, command, BEFORE_TIMEOUT_MS)
+    except DriverFailed as failure:
+        raise VolumeFailed(FailureCode.BEFORE_FAILED, failure.code) from None
+    if result.exit_code != 0:
+        detail = "timed out" if result.exit_code is None else str(result.exit_code)
+        raise VolumeFailed(FailureCode.BEFORE_FAILED, detail)

@@ -1,0 +1,130 @@
+"""Start this node's backups when they are due, and check the repository every week."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from cube.cluster.proposer import Propose
+from cube.cluster.state_feed import States
+from cube.model.commands import Body
+from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
+from cube.model.ids import NodeId
+from cube.model.storage.operations import (
+    CheckStage,
+    FailureCode,
+    OperationKind,
+    RecordRepositoryCheck,
+    StartVolumeOperation,
+    VolumeFailure,
+)
+from cube.ports.clock import Clock
+from cube.ports.volume_backups import BackupRepository
+from cube.ports.volumes import VolumeDisk
+from cube.volumes.core import backup_schedule as schedule
+from cube.volumes.core.moves import space_needed_bytes
+
+POLL_S = 5.0
+# A check starts after it has been due for this long, so that it does not lock the repository right
+# after the first backup, or after each restart of the agent.
+CHECK_DELAY_S = 600.0
+TRIAL_ROOM_FACTOR = 2  # a trial restore leaves at least half of the free space to the tasks
+
+_log = logging.getLogger(__name__)
+
+
+class BackupScheduleLoop:
+    """The loops that act on cube.volumes.core.backup_schedule.
+
+    `repository` and `disk` may raise VolumeFailed. `clock` shows cluster time.
+    """
+
+    def __init__(
+        self,
+        *,
+        node_id: NodeId,
+        states: States,
+        caught_up: asyncio.Event,
+        propose: Propose,
+        clock: Clock,
+        new_id: Callable[[], str],
+        repository: Callable[[], BackupRepository],
+        disk: Callable[[], VolumeDisk],
+    ) -> None:
+        self._node_id = node_id
+        self._states = states
+        self._caught_up = caught_up
+        self._propose = propose
+        self._clock = clock
+        self._new_id = new_id
+        self._repository = repository
+        self._disk = disk
+
+    async def run_backups(self) -> None:
+        while True:
+            await self._wait_for_repository()
+            due = schedule.next_backup(self._states.state, self._node_id, self._clock.now_ms())
+            if due is not None:
+                request = StartVolumeOperation(
+                    id=self._new_id(),
+                    kind=OperationKind.BACKUP,
+                    names=due.named_volumes,
+                    source=self._node_id,
+                    target=self._node_id,
+                )
+                await self._try_to_propose(request)
+
+    async def run_checks(self) -> None:
+        while True:
+            await self._wait_for_repository()
+            if self._is_check_due():
+                await asyncio.sleep(CHECK_DELAY_S)
+                if self._is_check_due():
+                    await self._try_to_propose(await self.check())
+
+    async def check(self) -> RecordRepositoryCheck:
+        """Forget and prune old backups, check the repository, and restore one backup as a trial."""
+        state = self._states.state
+        stage, volume, failure = CheckStage.PRUNE, "", None
+        try:
+            repository = self._repository()
+            backups = await repository.backups()
+            for tags, options in schedule.retention(state):
+                await repository.forget(tags, options)
+            await repository.prune()
+            stage = CheckStage.CHECK
+            await repository.check()
+            stage = CheckStage.RESTORE
+            trial = schedule.trial_backup(state, await repository.backups())
+            if trial is not None:
+                volume = min(trial.snapshot.series)
+                needed_bytes = TRIAL_ROOM_FACTOR * space_needed_bytes(trial.snapshot.size_bytes)
+                has_room = needed_bytes <= await self._disk().free_bytes()
+                await repository.try_restore(trial.snapshot.id, has_room=has_room)
+            if missing := schedule.missing_backup(state, backups):
+                failure = VolumeFailure(FailureCode.NO_DATA, missing)
+        except VolumeFailed as error:
+            failure = error.failure
+        return RecordRepositoryCheck(
+            repository=state.settings.volumes.repository,
+            stage=stage,
+            volume=volume,
+            failure=failure,
+        )
+
+    def _is_check_due(self) -> bool:
+        return schedule.is_check_due(self._states.state, self._node_id, self._clock.now_ms())
+
+    async def _wait_for_repository(self) -> None:
+        """Wait until a repository is set, and then for POLL_S."""
+        await self._caught_up.wait()
+        while not (state := self._states.state).settings.volumes.repository:
+            await self._states.changed(state.index)
+        await asyncio.sleep(POLL_S)
+
+    async def _try_to_propose(self, body: Body) -> None:
+        try:
+            await self._propose(body, actor=f"node:{self._node_id}")
+        except (Unavailable, OutcomeUnknown) as error:  # it stays due
+            _log.info("backup_command_delayed command=%s cause=%s", type(body).__name__, error)

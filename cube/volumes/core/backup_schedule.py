@@ -1,0 +1,121 @@
+"""Decide when a node backs up its volume sets, and which node checks the repository."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cube.model.cluster import ClusterState
+from cube.model.ids import NodeId
+from cube.model.job import VolumeOptions
+from cube.model.lifecycle import NodeStatus
+from cube.model.storage.operations import OperationKind
+from cube.model.volume_options import options_of_set
+from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on
+from cube.ports.volume_backups import StoredBackup
+from cube.volumes.core.restic_output import volume_tags
+
+MINUTE_MS = 60_000
+NEW_VOLUME_MS = 5 * MINUTE_MS  # a new volume gets this long to be filled before its first backup
+RETRY_MS_MIN = MINUTE_MS  # doubles with each further failure
+RETRY_MS_MAX = 60 * MINUTE_MS
+CHECK_INTERVAL_MS = 7 * 24 * 60 * MINUTE_MS
+CHECK_RETRY_MS = 6 * 60 * MINUTE_MS
+
+
+def due_at_ms(state: ClusterState, volume_set: VolumeSet) -> int | None:
+    """Return when the set's next backup is due, or None if it is not backed up."""
+    interval_ms = options_of_set(state, volume_set).backup_ms
+    if not (state.settings.volumes.repository and interval_ms and volume_set.named_volumes):
+        return None
+    volumes = [state.storage.data_of(volume_set.node_id, name) for name in volume_set.named_volumes]
+    created_at_ms = max(record.created_at_ms for record in volume_set.records)
+    first_ms = created_at_ms + min(interval_ms, NEW_VOLUME_MS)
+    due_ms = min(
+        first_ms if data.backup is None else data.backup.at_ms + interval_ms for data in volumes
+    )
+    failed = max(volumes, key=lambda data: data.backup_failures)
+    if not failed.backup_failures:
+        return due_ms
+    doublings = min(failed.backup_failures - 1, RETRY_MS_MAX.bit_length())
+    return max(due_ms, failed.backup_tried_at_ms + min(RETRY_MS_MIN << doublings, RETRY_MS_MAX))
+
+
+def next_backup(state: ClusterState, node_id: NodeId, now_ms: int) -> VolumeSet | None:
+    """Return the set that has been due the longest, unless the node is already backing one up."""
+    active = state.storage.active()
+    if not state.settings.volumes.repository or any(
+        one.request.kind is OperationKind.BACKUP and one.request.target == node_id for one in active
+    ):
+        return None
+    due = [
+        (at_ms, volume_set)
+        for volume_set in sets_on(state, node_id)
+        if (at_ms := due_at_ms(state, volume_set)) is not None
+        and at_ms <= now_ms
+        and not any(one.uses(node_id, name) for one in active for name in volume_set.names)
+    ]
+    return min(due, key=lambda pair: pair[0])[1] if due else None
+
+
+def is_check_due(state: ClusterState, node_id: NodeId, now_ms: int) -> bool:
+    """Return True if the repository's check is due, and this node is the one to run it.
+
+    That is the ready node with the lowest id among those that have backed up a volume.
+    """
+    storage, last = state.storage, state.storage.check
+    if last is not None:
+        wait_ms = CHECK_INTERVAL_MS if last.failure is None else CHECK_RETRY_MS
+        if now_ms < last.at_ms + wait_ms:
+            return False
+    able = [
+        node.id
+        for data in storage.data.values()
+        if data.backup is not None
+        and (node := state.nodes.get(data.node_id)) is not None
+        and node.status is NodeStatus.READY
+    ]
+    return bool(state.settings.volumes.repository) and node_id == min(able, default=None)
+
+
+def series_of(state: ClusterState, volume_set: VolumeSet) -> dict[str, str]:
+    """Return the series of each of the set's named volumes."""
+    data_of = state.storage.data_of
+    return {name: data_of(volume_set.node_id, name).series for name in volume_set.named_volumes}
+
+
+def retention(state: ClusterState) -> list[tuple[list[str], VolumeOptions]]:
+    """Return the tags of each set whose old backups may be forgotten, and the options for it.
+
+    Nothing is forgotten if the set's node or job is gone, because its backups may then be the only
+    data, and the options are unknown.
+    """
+    return [
+        (volume_tags(series_of(state, volume_set)), options_of_set(state, volume_set))
+        for node_id, node in sorted(state.nodes.items())
+        if node.status is NodeStatus.READY
+        for volume_set in sets_on(state, node_id)
+        if jobs_of_set(state, volume_set)
+        and any(state.storage.data_of(node_id, name).backup for name in volume_set.named_volumes)
+    ]
+
+
+def trial_backup(state: ClusterState, backups: Sequence[StoredBackup]) -> StoredBackup | None:
+    """Choose the backup for the trial restore: the last one of the next volume in turn.
+
+    `backups` is sorted oldest first.
+    """
+    newest = {pair: backup for backup in backups for pair in backup.snapshot.series.items()}
+    known = sorted(
+        (data.name, data.series) for data in state.storage.data.values() if data.backup is not None
+    )
+    chosen = {min(newest[pair].snapshot.series): newest[pair] for pair in known if pair in newest}
+    last = "" if state.storage.check is None else state.storage.check.volume
+    later = [name for name in chosen if name > last]
+    return chosen[min(later or chosen)] if chosen else None
+
+
+def missing_backup(state: ClusterState, backups: Sequence[StoredBackup]) -> str:
+    """Return a volume that has a recorded backup but none in the repository, or ""."""
+    stored = {pair for backup in backups for pair in backup.snapshot.series.items()}
+    recorded = (data for data in state.storage.data.values() if data.backup is not None)
+    return next((data.name for data in recorded if (data.name, data.series) not in stored), "")
