@@ -9,12 +9,13 @@ from typing import TYPE_CHECKING
 from cube.agent.base import Base
 from cube.agent.dependencies import Outside
 from cube.agent.node import Loops, Node
+from cube.agent.volume_backups import NodeBackups
 from cube.config import Switch
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.model.errors import VolumeFailed
 from cube.model.ids import ClusterId
 from cube.model.storage.operations import FailureCode, OperationKind
-from cube.ports.volumes import CopyProgress, VolumeDisk, VolumeUsage
+from cube.ports.volumes import CopyProgress, VolumeDisk, VolumeSnapshot, VolumeUsage
 from cube.volumes.adapters.transfer_sockets import TransferTls
 from cube.volumes.adapters.transfers import Transfers
 from cube.volumes.moves import MoveRunner
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class NodeVolumes:
-    """The volume services of one node.
+    """The volume services of one node, and the implementation of ports.volumes.LocalVolumes.
 
     Adapters are imported at first use, because they import the Docker SDK, which is slow to load.
     """
@@ -36,6 +37,7 @@ class NodeVolumes:
         self._base = base
         self._toolbox: Toolbox | None = None
         self.operations: OperationLoop | None = None  # None until the loops have started
+        self.backups = NodeBackups(base, lambda: self.toolbox, lambda: self.disk)
         self.transfers = Transfers(
             node_id=base.node_id,
             states=base.feed,
@@ -78,6 +80,12 @@ class NodeVolumes:
     def progress(self, operation_id: str) -> CopyProgress | None:
         return None if self.operations is None else self.operations.progress().get(operation_id)
 
+    async def snapshots(self) -> list[VolumeSnapshot]:
+        return await self.backups.snapshots()
+
+    async def check_repository(self, address: str) -> None:
+        await self.backups.check_repository(address)
+
     def loops(self, node: Node, outside: Outside) -> Loops:
         """Return the background loops, of which a node without Docker has none."""
         if not self.has_docker:
@@ -95,10 +103,11 @@ class NodeVolumes:
         )
         self.transfers.wait_until_held = node.wait_until_held
         self.operations = loops.operations
+        by_name = {**loops.by_name(), **self.backups.loops(node, outside)}
         keep_running = node.supervisor.keep_running
         return {
             "volume tools": self._remove_leftovers(),
-            **{name: keep_running(name, run) for name, run in loops.by_name().items()},
+            **{name: keep_running(name, run) for name, run in by_name.items()},
         }
 
     def _runners(self, node: Node, outside: Outside) -> dict[OperationKind, Runner]:
@@ -107,7 +116,7 @@ class NodeVolumes:
             transfer=self.transfers.receive,
             pull_image=functools.partial(prefetch_image, node.id, outside.drivers, outside.values),
         )
-        return {OperationKind.MOVE: move}
+        return {OperationKind.MOVE: move, **self.backups.runners(outside)}
 
     async def close(self) -> None:
         await self.transfers.close()

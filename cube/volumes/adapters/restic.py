@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from cube.model.errors import VolumeFailed
 from cube.model.job import VolumeOptions
 from cube.model.storage.operations import CLAIM_MS, FailureCode
+from cube.ports.volume_backups import StoredBackup
 from cube.ports.volumes import CopyProgress, OnProgress
 from cube.volumes.adapters.toolbox import (
     SCRATCH,
@@ -22,7 +23,6 @@ from cube.volumes.adapters.toolbox import (
     ToolMount,
 )
 from cube.volumes.core import restic_output as output
-from cube.ports.volume_backups import StoredBackup
 
 OPEN_TIMEOUT_S = 25.0  # restic itself retries an unreachable repository for up to 15 minutes
 LIST_TIMEOUT_S = 120.0
