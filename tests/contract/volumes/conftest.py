@@ -1,0 +1,24 @@
+"""Fixtures for the tests of backups, which use a real engine and the real tools."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from cube.drivers.docker.engine.engine import Engine
+from tests.contract.docker_rig import DockerRig
+from tests.contract.volumes.backup_rig import BackupRig
+
+
+@pytest.fixture
+async def node(rig: DockerRig, tmp_path: Path) -> AsyncIterator[BackupRig]:
+    engine = Engine(rig.settings)
+    node = BackupRig(rig, engine, tmp_path)
+    yield node
+    for container in rig.containers():
+        rig.client.remove_container(container["Id"], force=True)
+    for name in await node.disk.names():
+        await node.disk.remove(name)
+    await engine.close()

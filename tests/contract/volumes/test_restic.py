@@ -1,0 +1,126 @@
+"""Tests of the restic adapter against a real engine and a real S3 server."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cube.model.errors import VolumeFailed
+from cube.model.job import VolumeOptions
+from cube.model.storage.operations import FailureCode
+from cube.model.storage.repository import restic_environment
+from cube.volumes.adapters import restic as restic_module
+from cube.volumes.adapters.restic import Restic
+from cube.volumes.core.restic_output import format_time, size_tags, volume_tags
+from tests.contract.volumes.backup_rig import BackupRig, describe, plant_odd_files
+from tests.support.s3 import CREDENTIALS, PASSWORD, S3Server, s3_server
+
+pytestmark = pytest.mark.docker
+
+AT_MS = 1_700_000_000_123
+DAY_MS = 24 * 3_600_000
+
+
+@pytest.fixture
+def s3(tmp_path: Path) -> Iterator[S3Server]:
+    with s3_server(tmp_path) as server:
+        yield server
+
+
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(restic_module, "OPEN_TIMEOUT_S", 120.0)
+
+
+async def granted() -> bool:
+    return True
+
+
+def opened(
+    node: BackupRig, address: str, password: str = PASSWORD, credentials: str = CREDENTIALS
+) -> Restic:
+    variables = restic_environment(address, password.encode(), credentials.encode())
+    return Restic(node.toolbox, variables, bandwidth_bytes_per_s=1 << 30, claim=granted)
+
+
+async def test_restore_reproduces_one_volume_of_a_set_with_all_metadata(
+    node: BackupRig, s3: S3Server
+) -> None:
+    restic = opened(node, s3.address())
+    volumes = {"db": await node.new_volume(), "db2": await node.new_volume()}
+    plant_odd_files(node.path(volumes["db"]))
+    (node.path(volumes["db2"]) / "other").write_text("other")
+    series = {"db": "s1", "db2": "s2"}
+    await asyncio.gather(restic.ensure(), restic.ensure())
+    assert len(list((s3.root / "backups/keys").iterdir())) == 1
+
+    tags = volume_tags(series) + size_tags({"db": 30, "db2": 4})
+    snapshot = await restic.back_up(volumes, tags, AT_MS, lambda _: None)
+    [stored] = await restic.backups(snapshot)
+    assert (stored.snapshot.id, stored.snapshot.at_ms) == (snapshot, AT_MS)
+    assert (stored.snapshot.series, stored.sizes) == (series, {"db": 30, "db2": 4})
+
+    copy = await node.new_volume()
+    await restic.restore(snapshot, {"db": copy})
+    assert describe(node.path(copy)) == describe(node.path(volumes["db"]))
+    assert s3.restic("dump", snapshot, "/volumes/db2/other") == "other"
+
+
+async def test_ensure_reports_wrong_password_and_wrong_credentials(
+    node: BackupRig, s3: S3Server
+) -> None:
+    assert await opened(node, s3.address()).backups() == []
+    s3.restic("init")
+    with pytest.raises(VolumeFailed) as raised:
+        await opened(node, s3.address(), password="another").ensure()
+    assert raised.value.failure.code is FailureCode.WRONG_PASSWORD
+    wrong = "AWS_ACCESS_KEY_ID=canary-id\nAWS_SECRET_ACCESS_KEY=canary-key"
+    with pytest.raises(VolumeFailed) as raised:
+        await opened(node, s3.address(), credentials=wrong).backups()
+    assert raised.value.failure.code is FailureCode.REPOSITORY
+    assert "canary" not in str(raised.value)
+
+
+async def test_ensure_gives_up_when_server_never_answers(
+    node: BackupRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(restic_module, "OPEN_TIMEOUT_S", 0.5)
+    with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(VolumeFailed) as raised:
+        await opened(node, f"s3:http://127.0.0.1:{silent.getsockname()[1]}/backups").ensure()
+    assert raised.value.failure.code is FailureCode.UNREACHABLE
+    assert node.rig.containers() == []
+
+
+async def test_forget_thins_only_its_own_series_and_trial_finds_damage(
+    node: BackupRig, s3: S3Server
+) -> None:
+    restic, volume = opened(node, s3.address()), await node.new_volume()
+    s3.restic("init")
+    for days, series in ((0, "mine"), (1, "other")):
+        time = format_time(AT_MS + days * DAY_MS)[:19]
+        s3.restic("backup", f"--tag=volume:db@{series}", f"--time={time}", __file__)
+    (node.path(volume) / "data").write_bytes(secrets.token_bytes(200_000))
+    tags = volume_tags({"db": "mine"})
+    for days in (2, 9):
+        last = await restic.back_up({"db": volume}, tags, AT_MS + days * DAY_MS, lambda _: None)
+
+    await restic.forget(tags, VolumeOptions(keep_daily=1, keep_weekly=0, keep_monthly=0))
+    await restic.prune()
+    kept = [one["time"][:10] for one in json.loads(s3.restic("snapshots", "--json"))]
+    assert kept == ["2023-11-14", "2023-11-15", "2023-11-23"]  # other paths, other series, newest
+    await restic.try_restore(last, has_room=True)
+
+    pack = max((s3.root / "backups/data").glob("*/*"), key=lambda path: path.stat().st_size)
+    with pack.open("r+b") as file:
+        file.seek(1000)
+        file.write(bytes(64))
+    await restic.check()  # it reads no file contents
+    for has_room in (True, False):
+        with pytest.raises(VolumeFailed):
+            await restic.try_restore(last, has_room=has_room)

@@ -1,0 +1,193 @@
+"""Tests of the freeze, its guard and the staging copy, against a real engine."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import mmap
+import os
+import signal
+import sys
+import time
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cube.model.errors import VolumeFailed
+from cube.model.ids import TaskId
+from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.volumes.adapters import staging
+from tests.contract.volumes.backup_rig import PATIENCE_MS, BackupRig, describe, plant_odd_files
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.docker
+
+TASKS = [TaskId("task")]
+# At every instant, `a` is equal to `z` or one ahead. Copying the files between them takes a while.
+COUNTER = """
+cd /data; for i in $(seq 300); do echo $i >m$i; done; n=0
+while :; do n=$((n + 1)); echo $n 1<>a; echo $n 1<>z; done
+"""
+AGENT = """
+import asyncio, pathlib, sys
+from cube.drivers.docker.engine.engine import Engine
+from cube.drivers.docker.engine.settings import DockerSettings
+from cube.volumes.adapters.freezer import Freezer
+from cube.volumes.adapters.toolbox import Toolbox
+
+async def main(host, cluster_id, journal, limit_ms):
+    toolbox = Toolbox(Engine(DockerSettings(host=host)), cluster_id, "killed")
+    async with Freezer(toolbox, pathlib.Path(journal)).frozen((), ["task"], int(limit_ms)):
+        print("frozen", flush=True)
+        sys.stdin.readline()  # blocks the event loop
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+@contextlib.asynccontextmanager
+async def freezing_agent(
+    node: BackupRig, limit_ms: int
+) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Yield a process that has frozen the task, and then hangs."""
+    arguments = (node.rig.host, node.rig.cluster_id, str(node.journal), str(limit_ms))
+    pipe = asyncio.subprocess.PIPE
+    agent = await asyncio.create_subprocess_exec(
+        sys.executable, "-c", AGENT, *arguments, stdin=pipe, stdout=pipe
+    )
+    try:
+        assert agent.stdout is not None
+        await agent.stdout.readline()
+        yield agent
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            agent.kill()
+        await agent.communicate()
+
+
+def around_freeze(
+    node: BackupRig, monkeypatch: pytest.MonkeyPatch, before: Callable[[], object]
+) -> None:
+    """Call `before` between the live copy and each freeze."""
+    frozen = node.freezer.frozen
+
+    def hooked(*arguments: Any) -> Any:
+        before()
+        return frozen(*arguments)
+
+    monkeypatch.setattr(node.freezer, "frozen", hooked)
+
+
+async def test_copy_is_of_one_instant_while_task_writes(node: BackupRig) -> None:
+    volume = await node.new_volume()
+    writer = node.start(COUNTER, volume=volume)
+    await until((node.path(volume) / "z").exists)
+    async with node.staging.copy({"db": volume}, TASKS, PATIENCE_MS) as copy:
+        assert node.status(writer) == "running"
+        a, z = (int((node.path(copy.volumes["db"]) / name).read_text()) for name in "az")
+        assert a - z in (0, 1)
+    assert await node.disk.names() == [volume]
+
+
+async def test_copy_has_changes_that_keep_size_and_modification_time(
+    node: BackupRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volumes = {"db": await node.new_volume(), "empty": await node.new_volume()}
+    root = node.path(volumes["db"])
+    plant_odd_files(root)
+    with (root / "a b*").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+        mapped[:3] = b"old"
+        await until(lambda: time.time() > (root / "a b*").stat().st_ctime + 1.1)  # it is trusted
+
+        def change() -> None:
+            mapped[:3] = b"new"
+            times = (root / "new\nline").stat()
+            (root / "new\nline").write_bytes(bytes(times.st_size))
+            os.utime(root / "new\nline", ns=(times.st_atime_ns, times.st_mtime_ns))
+            (root / "-rf").unlink()
+            (root / "twin").unlink()
+            (root / "twin").write_text("no longer a link")
+
+        around_freeze(node, monkeypatch, change)
+        async with node.staging.copy(volumes, TASKS, PATIENCE_MS) as copy:
+            for name, volume in volumes.items():
+                assert describe(node.path(copy.volumes[name])) == describe(node.path(volume))
+            assert copy.sizes["db"] > 20_000 > copy.sizes["empty"]
+
+
+async def test_copy_is_discarded_when_unfrozen_process_writes(
+    node: BackupRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(staging, "ROUNDS_MAX", 1)
+    volume = await node.new_volume()
+    # The copying waits for a write to happen, and then continues.
+    wait = "touch /notes/all/began; until [ -e db/written ]; do sleep 0.01; done;"
+    monkeypatch.setattr(staging, "_COPY_CHANGES", wait + "true")
+    monkeypatch.setattr(staging, "_CLONE", wait + "true")
+
+    async def write() -> None:
+        await until(lambda: list(node.path(volume).parents[1].glob("cube-staging-*/*/began")))
+        (node.path(volume) / "written").touch()
+
+    writing = asyncio.create_task(write())
+    with pytest.raises(VolumeFailed, match="unsteady"):
+        async with node.staging.copy({"db": volume}, TASKS, PATIENCE_MS):
+            pass
+    await writing
+    assert await node.disk.names() == [volume]
+
+
+async def test_freeze_covers_tasks_and_writers_but_keeps_a_manual_pause(node: BackupRig) -> None:
+    volume = await node.new_volume()
+    containers = [node.start(), node.start(volume=volume, task="x"), node.start(task="y")]
+    containers.append(node.start())
+    node.client.pause(containers[-1])
+    async with node.freezer.frozen([volume], TASKS, PATIENCE_MS):
+        assert list(map(node.status, containers)) == ["paused", "paused", "running", "paused"]
+    assert list(map(node.status, containers)) == ["running", "running", "running", "paused"]
+
+
+@pytest.mark.parametrize("event", ["start", "kill", "unpause"])
+async def test_freeze_fails_when_a_container_changes(node: BackupRig, event: str) -> None:
+    container = node.start()
+    with pytest.raises(VolumeFailed, match="unsteady"):
+        async with node.freezer.frozen((), TASKS, PATIENCE_MS):
+            _ = node.start() if event == "start" else getattr(node.client, event)(container)
+    assert node.status(container) != "paused"
+
+
+async def test_freeze_fails_and_thaws_at_its_limit(node: BackupRig) -> None:
+    container = node.start()
+    with pytest.raises(VolumeFailed) as raised:
+        async with node.freezer.frozen((), TASKS, 200):
+            await asyncio.Event().wait()
+    assert raised.value.failure == VolumeFailure(FailureCode.FREEZE_TOO_LONG, "200")
+    assert node.status(container) == "running"
+
+
+async def test_guard_thaws_at_the_limit_when_agent_hangs(node: BackupRig) -> None:
+    container = node.start()
+    async with freezing_agent(node, 1000):
+        await until(lambda: node.status(container) == "running")
+
+
+async def test_guard_thaws_when_agent_is_killed(node: BackupRig) -> None:
+    container = node.start()
+    async with freezing_agent(node, 10 * PATIENCE_MS) as agent:
+        assert node.status(container) == "paused"
+        agent.kill()
+        await until(lambda: node.status(container) == "running")
+
+
+async def test_next_agent_cleans_up_when_agent_and_guard_are_killed(node: BackupRig) -> None:
+    container, volume = node.start(), await node.new_volume()
+    await node.disk.create(f"cube-staging-{node.rig.node_id}-left")
+    async with freezing_agent(node, 10 * PATIENCE_MS) as agent:
+        children = Path(f"/proc/{agent.pid}/task/{agent.pid}/children")
+        os.kill(int(await asyncio.to_thread(children.read_text)), signal.SIGKILL)
+    assert node.status(container) == "paused"
+    await node.staging.recover()
+    assert node.status(container) == "running"
+    assert await node.disk.names() == [volume]
