@@ -144,7 +144,7 @@ class _Session:
     async def _until_stopped(self) -> None:
         await until(self._source.states, lambda _: self._is_holding())
         await self._source.wait_until_held(self._request.id)
-        while await self._is_in_use():  # by a container that the worker does not know
+        while await self._is_in_use():  # noqa: ASYNC110 - the worker knows only its own containers
             await asyncio.sleep(IN_USE_POLL_S)
 
     def _is_holding(self) -> bool:

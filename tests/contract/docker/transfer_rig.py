@@ -15,7 +15,7 @@ from cube.agent.listening import ApiServer
 from cube.config.settings import BindSection
 from cube.drivers.docker.engine.engine import Engine
 from cube.model import commands as c
-from cube.model.ids import ClusterId, NodeId
+from cube.model.ids import NodeId
 from cube.model.job import DriverName, MountSpec, MountType
 from cube.model.outcome import Done
 from cube.model.storage.operations import (
@@ -26,7 +26,7 @@ from cube.model.storage.operations import (
     engine_name,
 )
 from cube.ports.volumes import CopyProgress
-from cube.trust.adapters.tls import NodeTls
+from cube.trust.adapters.tls import CA, NodeTls
 from cube.volumes.adapters.toolbox import Toolbox
 from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
 from cube.volumes.adapters.transfer_sockets import TransferTls
@@ -38,6 +38,18 @@ from tests.support.raft_tls import Authority
 
 HOST = "127.0.0.1"
 SOURCE, TARGET, OTHER = NodeId("id-n1"), NodeId("id-n2"), NodeId("id-n3")
+
+
+def transfer_tls(
+    directory: Path, authority: Authority, node_id: NodeId, issuer: Authority | None = None
+) -> TransferTls:
+    """Return TLS for a node that trusts `authority`, which by default also issues its certificate."""
+    (issuer or authority).node(directory, node_id)
+    (directory / CA).write_text(authority.pem)
+    tls = NodeTls(directory, authority.cluster)
+    return TransferTls(
+        lambda: tls.server.now, lambda: tls.client.now, lambda peer: tls.peer(peer).node_id
+    )
 
 
 class Wire:
@@ -83,18 +95,12 @@ class Move:
         self.serving.wait_until_held = self._wait_until_held
         self.transfer = self.node(TARGET).receive(self.request)
 
-    def node(self, node_id: NodeId, authority: Authority | None = None) -> Transfers:
-        """Return a node's transfers. Its certificate is from `authority`, or the cluster's CA."""
+    def node(self, node_id: NodeId, issuer: Authority | None = None) -> Transfers:
+        """Return a node's transfers. Its certificate is from `issuer`, or the cluster's CA."""
         tls = None
         if self.authority is not None:
-            files = (authority or self.authority).node(
-                self._directory / str(len(self.nodes)), node_id
-            )
-            (files / "ca.crt").write_text(self.authority.pem)
-            own = NodeTls(files, ClusterId(self.authority.cluster))
-            tls = TransferTls(
-                lambda: own.server.now, lambda: own.client.now, lambda peer: own.peer(peer).node_id
-            )
+            directory = self._directory / str(len(self.nodes))
+            tls = transfer_tls(directory, self.authority, node_id, issuer)
         toolbox = Toolbox(self.engine, self.rig.cluster_id, NodeId(f"tools-{len(self.nodes)}"))
         self.nodes.append(
             Transfers(node_id=node_id, states=self.machine, tls=tls, toolbox=lambda: toolbox)

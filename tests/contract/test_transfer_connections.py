@@ -1,0 +1,114 @@
+"""Tests of a transfer's connection to the API's port, without an engine."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+from aiohttp import web
+
+from cube.agent import listening
+from cube.agent.listening import ApiServer
+from cube.api.limits import connection_guard
+from cube.api.limits.connection_limits import Bounds
+from cube.config.settings import BindSection
+from cube.model.errors import VolumeFailed
+from cube.model.ids import NodeId
+from cube.volumes.adapters import transfer_link
+from cube.volumes.adapters.transfer_link import Link
+from cube.volumes.adapters.transfer_sockets import accept, connect
+from cube.volumes.core.transfer import FIRST_BYTE, Reply
+from tests.contract.docker.transfer_rig import HOST, OTHER, SOURCE, TARGET, transfer_tls
+from tests.support.raft_tls import Authority
+
+DEADLINE_S = 60.0
+STRANGERS_MAX = 3
+
+
+@contextlib.asynccontextmanager
+async def source(
+    directory: Path, authority: Authority
+) -> AsyncIterator[tuple[int, asyncio.Queue[NodeId | None]]]:
+    """Yield the port of a source node, and a queue of the callers that it has authenticated."""
+    tls = transfer_tls(directory / SOURCE, authority, SOURCE)
+    callers: asyncio.Queue[NodeId | None] = asyncio.Queue()
+
+    async def admit(connection: socket.socket) -> None:
+        connection, caller = await accept(connection, tls)
+        connection.close()
+        callers.put_nowait(caller)
+
+    bind = BindSection(address=HOST, http=0)
+    server = ApiServer(web.Application(), bind, None, other_protocols={FIRST_BYTE: admit})
+    await server.open()
+    try:
+        async with asyncio.timeout(DEADLINE_S):
+            yield server.port, callers
+    finally:
+        await server.close()
+
+
+async def until_disconnected(stream: tuple[asyncio.StreamReader, asyncio.StreamWriter]) -> None:
+    with contextlib.closing(stream[1]), contextlib.suppress(ConnectionError):
+        await stream[0].read()
+
+
+async def test_unfinished_handshakes_are_evicted_when_there_are_too_many(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection_guard, "HEADER_TIMEOUT_S", 10 * DEADLINE_S)
+    monkeypatch.setattr(listening, "bounds_of", lambda _: Bounds(99, STRANGERS_MAX, 99, 99))
+    authority = Authority()
+    async with source(tmp_path, authority) as (port, callers):
+        strangers = []
+        for _ in range(3 * STRANGERS_MAX):
+            strangers.append(await asyncio.open_connection(HOST, port))
+            strangers[-1][1].write(FIRST_BYTE)
+        for evicted in strangers[:-STRANGERS_MAX]:
+            await until_disconnected(evicted)
+        tls = transfer_tls(tmp_path / TARGET, authority, TARGET)
+        with await connect(f"{HOST}:{port}", SOURCE, tls):
+            assert await callers.get() == TARGET
+    for remaining in strangers[-STRANGERS_MAX:]:
+        await until_disconnected(remaining)
+
+
+@pytest.mark.parametrize("sent", [b"", FIRST_BYTE, FIRST_BYTE + b"no TLS\r\n\r\n"])
+async def test_connection_is_closed_when_client_completes_no_handshake(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sent: bytes
+) -> None:
+    monkeypatch.setattr(connection_guard, "HEADER_TIMEOUT_S", 0.1)
+    async with source(tmp_path, Authority()) as (port, callers):
+        stream = await asyncio.open_connection(HOST, port)
+        stream[1].write(sent)
+        await until_disconnected(stream)
+        assert callers.empty()
+
+
+async def test_target_disconnects_when_another_node_has_the_address_of_the_source(
+    tmp_path: Path,
+) -> None:
+    authority = Authority()
+    tls = transfer_tls(tmp_path / TARGET, authority, TARGET)
+    async with source(tmp_path, authority) as (port, _):
+        with pytest.raises(VolumeFailed, match="another node answers"):
+            await connect(f"{HOST}:{port}", OTHER, tls)
+
+
+async def test_idle_link_sends_pings_and_fails_when_peer_sends_none(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(transfer_link, "PING_INTERVAL_S", 0.01)
+    near, far = socket.socketpair()
+    near.setblocking(False)
+    far.setblocking(False)
+    with far, contextlib.closing(Link(near)) as link:
+        async with asyncio.timeout(DEADLINE_S):
+            assert await asyncio.get_running_loop().sock_recv(far, 1) == b"\0"
+            monkeypatch.setattr(transfer_link, "SILENCE_MAX_S", 0.01)
+            with pytest.raises(VolumeFailed, match="sent nothing"):
+                await link.receive(Reply)

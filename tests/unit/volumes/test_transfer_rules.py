@@ -1,0 +1,104 @@
+"""Tests of what a source serves, and of how rsync's results are judged."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from cube.model.cluster import ClusterState
+from cube.model.ids import NodeId
+from cube.model.job import DriverName, MountSpec, MountType
+from cube.model.storage.operations import (
+    OperationKind,
+    OperationStep,
+    StartVolumeOperation,
+    Storage,
+    VolumeOperation,
+)
+from cube.volumes.core.transfer import STOP_MARGIN_MS, served_move, stop_limit_ms
+from cube.volumes.core.transfer_scripts import ScriptResult, has_copied, result_of
+from tests.support.builders import Machine, group, job
+
+N1, N2, N3 = NodeId("id-n1"), NodeId("id-n2"), NodeId("id-n3")
+MOVE = StartVolumeOperation(
+    id="move01", kind=OperationKind.MOVE, names=("data",), source=N1, target=N2
+)
+RESTORE = msgspec.structs.replace(MOVE, kind=OperationKind.RESTORE)
+TRUNCATED = 'rsync: [sender] read errors mapping "/volumes/data/wal": No data available (61)'
+UNREADABLE = 'rsync: [sender] read errors mapping "/volumes/data/wal": Input/output error (5)'
+UNWRITABLE = 'rsync: [receiver] lsetxattr("/volumes/data/f","user.a") failed: Invalid argument (22)'
+SUMMARY = "rsync error: some files/attrs were not transferred (see previous errors) (code 23)"
+
+
+@pytest.mark.parametrize(
+    ("request_", "step", "source", "caller", "is_served"),
+    [
+        (MOVE, OperationStep.COPYING, N1, N2, True),
+        (MOVE, OperationStep.HOLDING, N1, N2, True),
+        (MOVE, OperationStep.DONE, N1, N2, False),
+        (MOVE, OperationStep.FAILED, N1, N2, False),
+        (MOVE, OperationStep.COPYING, N1, N3, False),
+        (MOVE, OperationStep.COPYING, N3, N2, False),
+        (RESTORE, OperationStep.COPYING, N1, N2, False),
+    ],
+)
+def test_operation_is_served_only_if_it_is_an_active_move_from_this_node_to_the_caller(
+    request_: StartVolumeOperation,
+    step: OperationStep,
+    source: NodeId,
+    caller: NodeId,
+    is_served: bool,
+) -> None:
+    state = ClusterState(
+        storage=Storage(operations=(VolumeOperation(request=request_, step=step),))
+    )
+    assert served_move(state, MOVE.id, source, caller) == (request_ if is_served else None)
+    assert served_move(state, "other1", source, caller) is None
+
+
+def test_stop_limit_covers_slowest_task_that_mounts_the_volumes() -> None:
+    machine = Machine("n1", "n2")
+    for name, stop_timeout_ms in (("data", 120_000), ("other", 900_000)):
+        writer = group(
+            driver=DriverName.DOCKER,
+            image="postgres",
+            mounts=(MountSpec(MountType.VOLUME, "/data", name),),
+            stop_timeout_ms=stop_timeout_ms,
+            shutdown_delay_ms=5_000,
+        )
+        machine.running(job(name, {"db": writer}), "n1")
+    assert stop_limit_ms(machine.state, MOVE) == 125_000 + STOP_MARGIN_MS
+
+
+@pytest.mark.parametrize(
+    ("stderr", "suffices_live", "suffices_finally"),
+    [
+        ("\nexit 0\n", True, True),
+        ("", False, False),
+        ("\nexit 0\nand more", False, False),
+        ('file has vanished: "/volumes/data/f"\n\nexit 24\n', True, False),
+        (f"{TRUNCATED}\n{SUMMARY}\n\nexit 23\n", True, False),
+        (f"{TRUNCATED}\n{UNREADABLE}\n{SUMMARY}\n\nexit 23\n", False, False),
+        (f"{UNWRITABLE}\n{SUMMARY}\n\nexit 23\n", False, False),
+        (f"{TRUNCATED}\n\nexit 12\n", False, False),
+    ],
+)
+def test_pass_tolerates_only_races_with_a_task_and_only_while_it_runs(
+    stderr: str, suffices_live: bool, suffices_finally: bool
+) -> None:
+    result = result_of(stderr.encode())
+    assert has_copied(result, is_final=False) is suffices_live
+    assert has_copied(result, is_final=True) is suffices_finally
+
+
+@pytest.mark.parametrize(
+    ("result", "message"),
+    [
+        (ScriptResult(23, f"{TRUNCATED}\n{UNREADABLE}\n{SUMMARY}"), UNREADABLE),
+        (ScriptResult(23, TRUNCATED), TRUNCATED),
+        (ScriptResult(137, ""), "exit code 137"),
+        (ScriptResult(None, ""), "it was interrupted"),
+    ],
+)
+def test_message_names_the_cause_of_a_failure(result: ScriptResult, message: str) -> None:
+    assert result.message == message
