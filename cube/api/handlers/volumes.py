@@ -190,7 +190,7 @@ async def _remove_if_known(call: Call, node: Node, name: str) -> Reply[VolumeRem
     A copy that the state knows counts as removed even if it had already disappeared.
     """
     storage = call.state.storage
-    known = (*storage.data.values(), *storage.set_aside)
+    known = storage.copies()
     copy = next((one for one in known if (one.node_id, one.engine_name) == (node.id, name)), None)
     reply: Reply[VolumeRemoved] | None = None
     try:

@@ -258,6 +258,10 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
         stored = self.data.get(data_key(node_id, name))
         return stored or VolumeData(node_id=node_id, name=name, series=node_id)
 
+    def copies(self) -> list[VolumeData | SetAsideCopy]:
+        """Return the stored records of current copies, followed by the copies that were set aside."""
+        return [*self.data.values(), *self.set_aside]
+
     def operation(self, id_: str) -> VolumeOperation | None:
         return next((operation for operation in self.operations if operation.id == id_), None)
 

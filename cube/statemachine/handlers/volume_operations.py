@@ -112,7 +112,7 @@ def _malformed(request: StartVolumeOperation) -> str:
 
 def _conflict(state: ClusterState, request: StartVolumeOperation) -> str:
     """Describe the operation that has the same id or is using one of the volumes, if any."""
-    copies = (*state.storage.data.values(), *state.storage.set_aside)
+    copies = state.storage.copies()
     if state.storage.operation(request.id) or any(one.copy_id == request.id for one in copies):
         return f"operation {request.id} already exists"
     wanted = [(request.source, name) for name in request.names]

@@ -131,7 +131,11 @@ def test_move_leaves_the_task_and_its_data_on_the_source_when_something_changes_
     advance(cluster, "done")
     storage = cluster.state.storage
     assert failure(cluster) is code
-    assert (storage.data, storage.set_aside, storage.held_names(old.node_id)) == ({}, (), set())
+    assert (storage.data, storage.set_aside, storage.held_names(old.node_id)) == (
+        {},
+        (),
+        frozenset(),
+    )
     assert cluster.state.tasks[old.id].desired is Desired.RUN
 
 

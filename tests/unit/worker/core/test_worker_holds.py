@@ -54,9 +54,8 @@ def stopped_for_hold() -> Holding:
     bench = Holding(RUNNING, seen(RunState.RUNNING))
     [stop] = bench.hold(RUNNING)
     assert (type(stop), stop.timeout_ms) == (do.Stop, bench.group.stop_timeout_ms)
-    assert not bench.is_settled
-    assert bench.done(stop, STOPPED) == []
-    assert bench.is_settled
+    assert bench.worker.settled_holds == frozenset()
+    assert (bench.done(stop, STOPPED), bench.is_settled) == ([], True)
     return bench
 
 
@@ -121,7 +120,7 @@ def test_hold_is_not_settled_after_a_failed_stop() -> None:
 def test_hold_is_not_settled_while_an_unknown_container_runs() -> None:
     stray = msgspec.structs.replace(seen(RunState.RUNNING), task_id="stray")
     bench = Holding(make_task(), stray, held="data")
-    assert not bench.is_settled
+    assert bench.worker.settled_holds == frozenset()
     bench.done(bench.first[0], STOPPED)
     assert bench.is_settled
 
