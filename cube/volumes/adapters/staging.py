@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from cube.host import entropy
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId, TaskId
-from cube.model.storage.operations import FailureCode
+from cube.model.storage.operations import STAGING_PREFIX, FailureCode
 from cube.ports.clock import Clock
 from cube.ports.volume_backups import StagedCopy
 from cube.ports.volumes import VolumeDisk
@@ -90,7 +90,7 @@ class EngineStaging:
         self._disk = disk
         self._freezer = freezer
         self._clock = clock
-        self._prefix = f"cube-staging-{node_id}-"
+        self._prefix = f"{STAGING_PREFIX}{node_id}-"
         self._in_use: set[str] = set()
         self._turn = asyncio.Lock()  # concurrent copies would count on the same free space
 
