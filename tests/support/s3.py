@@ -41,7 +41,7 @@ class S3Server:
     def start(self) -> None:
         self.root.mkdir(parents=True, exist_ok=True)
         options = [f"--addr={self.host}:{self.port}", f"--auth-key={ACCESS_KEY},{SECRET_KEY}"]
-        options += ["--config=", "--dir-cache-time=0s"]  # tests also change the files directly
+        options += ["--config=", "--dir-cache-time=1s"]  # tests also change the files directly
         with self.log.open("wb") as log:
             self._process = subprocess.Popen(
                 [*self._prefix, str(_rclone()), "serve", "s3", *options, str(self.root)],
