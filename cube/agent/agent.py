@@ -14,6 +14,7 @@ from contextlib import AsyncExitStack
 
 import cube
 from cube.agent.base import Base
+from cube.agent.cluster_backups import cluster_backup_loops
 from cube.agent.drivers import make_drivers, own_registry, permit
 from cube.agent.host import NodeHost
 from cube.agent.images import NodeImages
@@ -262,6 +263,9 @@ class Agent:
         return {
             **self._networking.loops(node),
             **self._volumes.loops(node, outside),
+            **cluster_backup_loops(
+                base, node, self._images.blobs, self._volumes.backups.repository
+            ),
             "keys": self._keys.run(node, outside.seal.set_keys),
             "images": self._images.upkeep.run(),
             "states": _run_state_repair(self._states, base, node, outside.log, self._remote),

@@ -108,6 +108,8 @@ class Node:
         self.gossip = self._make_gossip()
         self._member_list = MemberList(self.gossip, self._measure)
         self._backups = self._make_backup_loop()
+        # returns why this node cannot save the cluster in the backup repository
+        self.repository_fault: Callable[[], str] = str
         self.leader_loop = self._make_leader_loop()
         self.voter_loop = self._make_voter_loop()
         self._follower = self._make_follower()
@@ -296,7 +298,7 @@ class Node:
             clock_off_ms=self._outside.time.off_ms(),
             failing=self.supervisor.failing,
             backup_at_ms=self._backups.saved_at_ms,
-            backup_fault=self._backups.fault,
+            backup_fault=self._backups.fault or self.repository_fault(),
         )
 
     def _is_unfit(self, node_id: NodeId) -> bool:

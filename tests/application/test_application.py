@@ -22,7 +22,9 @@ import pytest
 
 from tests.application.base_images import DJANGO, HERE, NGINX, POSTGRES, REDIS, import_image
 from tests.e2e.harness import ROOT, wait_for
-from tests.faults.networked import Networked, networked
+from tests.faults.networked import Networked, empty_hosts, networked
+from tests.faults.networks import CLIENTS
+from tests.support.s3 import CREDENTIALS, PASSWORD, S3Server, s3_server
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
 
@@ -74,6 +76,13 @@ class Team:
             response = connection.getresponse()
             return response.status, response.read().decode()
 
+    def responds(self) -> bool:
+        """Return True if the production application can read its database."""
+        try:
+            return self.request(PRODUCTION_PORT, "GET", "/notes")[0] == 200
+        except (OSError, http.client.HTTPException):
+            return False
+
     def get_json(self, port: int, path: str) -> Any:
         status, body = self.request(port, "GET", path)
         assert status == 200, body
@@ -112,10 +121,14 @@ def team(tmp_path: Path) -> Iterator[Team]:
     with networked(len(HOSTS)) as cluster:
         # The other hosts receive this base image as part of the built images.
         import_image(cluster.network.engine(1), DJANGO)
-        for host in HOSTS:
-            for name in (POSTGRES, REDIS, NGINX):
-                import_image(cluster.network.engine(host), name)
+        import_public_images(cluster)
         yield Team(cluster, shutil.copytree(HERE / "notes", tmp_path / "notes"))
+
+
+def import_public_images(cluster: Networked) -> None:
+    for host in HOSTS:
+        for name in (POSTGRES, REDIS, NGINX):
+            import_image(cluster.network.engine(host), name)
 
 
 def test_application_loses_no_writes_during_rollout_rollback_or_deployment_to_staging(
@@ -133,6 +146,92 @@ def test_application_loses_no_writes_during_rollout_rollback_or_deployment_to_st
     assert report["releases"].keys() == {"1", "2"}
     query = ("psql", "-U", "notes", "-Atc", "SELECT count(*) FROM notes_note")
     assert int(team.cube("exec", "notes.db.0", "--", *query)) == report["acknowledged"] + 1
+
+
+def test_application_keeps_its_data_through_a_drain_and_the_loss_of_all_hosts(
+    team: Team, tmp_path: Path
+) -> None:
+    start_the_unchanged_file(team)
+    with contextlib.ExitStack() as stack:
+        with team.cluster.network.outside():
+            s3 = stack.enter_context(s3_server(tmp_path, CLIENTS))
+        team.cube("secret", "set", "backup/password", stdin=PASSWORD)
+        team.cube("secret", "set", "backup/credentials", stdin=CREDENTIALS)
+        team.cube("cluster", "settings", f"volume_repository={s3.address()}")
+        drain_the_database_under_load(team)
+        notes = team.get_json(PRODUCTION_PORT, "/notes")
+        back_up_and_read_with_plain_restic(team, s3)
+        team.cluster.check_logs()
+        team.cluster.stop()
+        for host in HOSTS:
+            team.cluster.network.crash(host)
+        s3.stop()
+
+        new = Team(stack.enter_context(empty_hosts(len(HOSTS))), tmp_path)
+        import_public_images(new.cluster)
+        with new.cluster.network.outside():
+            s3.start()
+        restore_from_the_repository(new, s3)
+        assert new.get_json(PRODUCTION_PORT, "/notes") == notes
+        assert new.request(PRODUCTION_PORT, "GET", "/media/first.txt")[0] == 200
+        assert new.request(PRODUCTION_PORT, "GET", "/static/notes.css")[0] == 200
+        assert new.request(PRODUCTION_PORT, "POST", "/notes/restored")[0] == 200
+        new.cluster.check_logs()
+
+
+def drain_the_database_under_load(team: Team) -> None:
+    [before] = team.cluster.tasks("db")
+    with team.load() as report:
+        wait_for("the load has begun", lambda: len(team.get_json(PRODUCTION_PORT, "/notes")) > 5)
+        team.cube("node", "drain", before["node_name"], "--yes")
+        wait_for("the application responds", team.responds, COMMAND_TIMEOUT_S)
+    [after] = team.cluster.tasks("db")
+    assert after["node_id"] != before["node_id"]
+    assert report["missing"] == 0
+
+
+def back_up_and_read_with_plain_restic(team: Team, s3: S3Server) -> None:
+    def is_idle() -> bool:
+        operations = team.cluster.agents[0].try_get("/v1/volume-operations", 30)
+        return operations is not None and all(
+            item["step"] in ("done", "failed") for item in operations["items"]
+        )
+
+    def restic(*arguments: str) -> str:
+        with team.cluster.network.outside():
+            return s3.restic("--no-lock", *arguments)
+
+    for volume in ("notes_pgdata", "notes_media"):
+        wait_for("the scheduled backups have ended", is_idle, COMMAND_TIMEOUT_S)
+        team.cube("volume", "backup", volume)
+    wait_for(
+        "the cluster has saved itself",
+        lambda: all(f"cluster-{part}:" in restic("snapshots") for part in ("state", "images")),
+        COMMAND_TIMEOUT_S,
+    )
+    directory = "/volumes/notes_pgdata"
+    assert restic("dump", "--path", directory, "latest", f"{directory}/PG_VERSION").strip() == "15"
+
+
+def restore_from_the_repository(team: Team, s3: S3Server) -> None:
+    """Restore the cluster on the first host, join the others, and run the printed commands."""
+    cluster = team.cluster
+    first = cluster.add()
+    restore = ("cluster", "restore", "--repository", s3.address(), "--bind", first.host)
+    restore += ("--data-dir", str(first.directory))
+    credentials = dict(line.split("=") for line in CREDENTIALS.split())
+    output = team.cube(*restore, code=1, stdin="", RESTIC_PASSWORD="wrong", **credentials)
+    assert "the password does not open the repository" in output
+    assert not first.directory.exists()
+    output = team.cube(*restore, code=0, stdin="", RESTIC_PASSWORD=PASSWORD, **credentials)
+    cluster.wait_ready(cluster.start(first))
+    cluster.grow(len(HOSTS))
+    assert not cluster.tasks("db")
+    commands = [line.split() for line in output.splitlines() if "  cube volume restore " in line]
+    assert len(commands) == 2
+    for command in commands:
+        team.cube(*command[1:], "--yes")
+    wait_for("the application responds", team.responds, COMMAND_TIMEOUT_S)
 
 
 def start_the_unchanged_file(team: Team) -> None:

@@ -283,8 +283,12 @@ class AgentCluster(abc.ABC, Generic[N]):
 
     def form(self, count: int) -> None:
         """Form a cluster of `count` ready nodes. The first node creates the cluster and the others join."""
-        first = self.start(self.add("n1"))
-        self.wait_ready(first)
+        self.wait_ready(self.start(self.add("n1")))
+        self.grow(count)
+
+    def grow(self, count: int) -> None:
+        """Join new nodes to a cluster of one node, until it has `count` ready nodes."""
+        first = self.nodes[-1]
         if self.is_secure:
             self.token = self._create_join_token(first)
         for number in range(2, count + 1):

@@ -69,9 +69,14 @@ _PGBENCH_BALANCED = "".join(
 _PSQL = "psql -h 127.0.0.1 -U bank -qAt -v ON_ERROR_STOP=1"
 _SQLITE = "sqlite3 -bail -cmd '.timeout 60000' /data/bank.db"
 _MARIADB = "mariadb --socket=/tmp/socket --unbuffered --skip-column-names"
+_MARIADBD = (
+    "mariadbd --no-defaults --user=mysql --datadir=/data --socket=/tmp/socket"
+    " --skip-grant-tables --innodb-log-file-size=8M"
+)
+# InnoDB cannot recover from a crash until its new files have had one clean shutdown.
 _MARIADB_START = (
-    "chown mysql /data && exec mariadbd --no-defaults --user=mysql --datadir=/data"
-    " --socket=/tmp/socket --skip-grant-tables --innodb-log-file-size=8M"
+    f"chown mysql /data; [ -e /data/ibdata1 ] || {_MARIADBD} --bootstrap </dev/null;"
+    f" exec {_MARIADBD}"
 )
 _REDIS_TRANSFER = (
     "redis.call('hincrby', 'accounts', $((n % 100)), -$n);"
@@ -92,7 +97,8 @@ DATABASES = {
         },
         directory="/var/lib/postgresql/data",
         client=_PSQL,
-        create=f"pgbench -h 127.0.0.1 -U bank -iq bank && {_PSQL} -c 'CREATE EXTENSION amcheck;{_TABLES}'",
+        create=f"pg_isready -qh 127.0.0.1 && pgbench -h 127.0.0.1 -U bank -iq bank"
+        f" && {_PSQL} -c 'CREATE EXTENSION amcheck;{_TABLES}'",
         transaction=_TRANSFER,
         ledger=f"{_PSQL} -c 'SELECT n FROM ledger'",
         check="pg_amcheck -h 127.0.0.1 -U bank --heapallindexed bank"
@@ -146,7 +152,8 @@ class Server:
             output: Any = client.exec_start(process)
             if client.exec_inspect(process)["ExitCode"] == 0:
                 return str(output.decode())
-            print(f"n{self.host}: {output.decode()[-300:].strip()}")
+            if output:
+                print(f"n{self.host}: {output.decode()[-300:].strip()}")
         return None
 
 

@@ -239,6 +239,14 @@ def networked(count: int, **more: str) -> Iterator[Networked]:
 
     The variables in `more` are added to each agent's environment.
     """
+    with empty_hosts(count, **more) as cluster:
+        cluster.form(count)
+        yield cluster
+
+
+@contextlib.contextmanager
+def empty_hosts(count: int, **more: str) -> Iterator[Networked]:
+    """Yield hosts like those of networked(), on which no agent has run yet."""
     reason = why_no_engines()
     if reason:
         pytest.skip(reason)
@@ -252,7 +260,6 @@ def networked(count: int, **more: str) -> Iterator[Networked]:
         }
         cluster = Networked(directory, HostsWithEngines(count), environment)
         try:
-            cluster.form(count)
             yield cluster
         finally:
             cluster.close()

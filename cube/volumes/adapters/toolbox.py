@@ -96,6 +96,7 @@ class Tool:
     - `has_scratch`: mounts an empty volume at /scratch, which is deleted with the tool. /tmp is
       always writable, but counts as memory.
     - `host_directories`: existing directories of the host, which are writable at the same path.
+    - `readable_directories`: existing directories of the host, by the path at which the tool sees them.
     """
 
     argv: tuple[str, ...]
@@ -105,6 +106,7 @@ class Tool:
     has_network: bool = False
     has_scratch: bool = False
     host_directories: tuple[str, ...] = ()
+    readable_directories: Mapping[str, str] = field(default_factory=dict)
     memory_bytes: int = MEMORY_BYTES
 
 
@@ -433,6 +435,10 @@ def host_config(tool: Tool, *, is_remapped: bool) -> dict[str, Any]:
         for mount in tool.mounts
     ]
     mounts += [{"Type": "bind", "Source": path, "Target": path} for path in tool.host_directories]
+    mounts += [
+        {"Type": "bind", "Source": source, "Target": target, "ReadOnly": True}
+        for target, source in tool.readable_directories.items()
+    ]
     if tool.has_scratch:
         mounts.append({"Type": "volume", "Target": SCRATCH})
     writes = tool.has_scratch or any(mount.is_writable for mount in tool.mounts)

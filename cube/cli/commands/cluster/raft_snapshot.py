@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO
 import click
 import msgspec
 
+from cube.cli.commands.cluster import restore_repository
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import CONFLICT, FAILED, NOT_FOUND, USAGE, CommandError, clean
@@ -27,11 +28,12 @@ from cube.model.encoding.saved_state import (
     head_bytes,
 )
 from cube.model.errors import BadConfig, BadPacket, Unavailable
-from cube.model.parsing.addresses import is_loopback, split_address
+from cube.model.parsing.addresses import is_loopback, join_address, split_address
 from cube.model.units import format_size, listed, plural
 
 if TYPE_CHECKING:
     from cube.agent.offline.restore import Saved
+    from cube.config import Config
     from cube.model.security.trust import NodeKeys
 
 VOLUMES_SHOWN_MAX = 5
@@ -175,7 +177,19 @@ def _time(at_ms: int) -> str:
 
 
 @command("restore")
-@click.argument("file", metavar="FILE|BACKUPS")
+@click.argument("file", metavar="[FILE|BACKUPS]", required=False)
+@click.option("--repository", metavar="ADDRESS", help="Restore from this restic repository.")
+@click.option(
+    "--password-file",
+    metavar="FILE",
+    help="The repository's password (default: RESTIC_PASSWORD_FILE or RESTIC_PASSWORD).",
+)
+@click.option(
+    "--credentials-file",
+    metavar="FILE",
+    help="Lines of KEY=VALUE for the repository (default: variables such as AWS_ACCESS_KEY_ID).",
+)
+@click.option("--snapshot", metavar="ID", help="The repository's snapshot (default: the newest).")
 @click.option(
     "--data-dir",
     metavar="DIR",
@@ -194,47 +208,100 @@ def _time(at_ms: int) -> str:
 @click.option("--raft", type=int, metavar="P", help="As for the agent that will start in DIR.")
 def restore(
     settings: Settings,
-    file: str,
+    file: str | None,
     data_dir: str,
-    keys: str | None,
     force: bool,
     yes: bool,
-    config: str | None,
     insecure: bool,
-    **places: Any,
+    **options: Any,
 ) -> None:
     """Restore a snapshot as a cluster of one node. Works offline.
 
+    --data-dir becomes the data directory of a new node, the only voter of the same cluster: same id, CA
+    and jobs. Its earlier nodes are removed; they join again, with empty data directories.
+
+    --repository is the cluster's volume_repository. It has the state, the keys and the pushed images.
+    This command restores them, and prints the commands that restore the volumes.
+
     BACKUPS is a directory, such as that of [backup]; the newest backup in it that is signed with
     the cluster key is restored. Backups of Cube 0.2.0 are not signed: name the file, and confirm.
-
-    --data-dir becomes the data directory of a new node, the only voter of the same cluster: same id, CA
-    and jobs. Its earlier nodes are removed; they join again, with empty data directories. The secrets
-    of the state are encrypted with the cluster key, which FILE does not have: it is in keys.json of
-    every node, so a copy of one is needed.
+    The secrets of the state are encrypted with the cluster key, which FILE does not have: it is in
+    keys.json of every node, so a copy of one is needed.
     """
-    from cube.model.volume_claims import all_volumes
+    _check_source(file, options)
+    places = {name: options[name] for name in ("bind", "advertise", "raft")}
+    config = _agent_config(
+        options["config"], {**places, "data_dir": data_dir, "insecure": insecure}
+    )
+    given = " --insecure" if insecure else ""
+    given += _spelled(options, *places, "config")
+    again = f"cube cluster restore{f' {file}' if file else _spelled(options, 'repository')}"
+    again += f" --data-dir {data_dir}{given}"
+    again += _spelled(options, "keys", "password_file", "credentials_file", "snapshot")
+    if file:
+        keys = _read_keys(options["keys"], data_dir, again)
+        saved = _read(file, keys, yes=yes)
+        aside = _restore(saved, data_dir, config, keys, again, is_forced=force)
+    else:
+        saved, aside = _restore_from_repository(options, data_dir, config, again, is_forced=force)
+    _report(settings, saved, data_dir, _raft_address(config), aside)
+    if file:
+        _report_lost_volumes(saved)
+    if not insecure:
+        _warn_of_loopback(_raft_address(config), data_dir)
+    note(f"next: {start_command(data_dir, given)}")
+    steps = [] if file else restore_repository.volume_steps(saved.state, options["repository"])
+    if steps:
+        note("tasks with volumes wait for their data; join the other hosts, and then run:")
+        note("\n".join(f"  {clean(step)}" for step in steps))
 
-    raft_address, names = _agent_addresses(
-        config, {**places, "data_dir": data_dir, "insecure": insecure}
+
+def _spelled(options: dict[str, Any], *names: str) -> str:
+    """Return those of the named options that were given, as they are typed."""
+    return "".join(
+        f" --{name.replace('_', '-')} {options[name]}"
+        for name in names
+        if options[name] is not None
     )
-    given = "".join(f" --{name} {value}" for name, value in places.items() if value is not None)
-    given = (" --insecure" if insecure else "") + given
-    given += f" --config {config}" if config else ""
-    retry_command = f"cube cluster restore {file} --data-dir {data_dir}{given}"
-    retry_command += f" --keys {keys}" if keys else ""
-    node_keys = _read_keys(keys, data_dir, retry_command)
-    saved = _read(file, node_keys, yes=yes)
-    aside = _restore(
-        saved,
-        data_dir,
-        raft_address,
-        names,
-        node_keys,
-        retry_command,
-        is_insecure=insecure,
-        is_forced=force,
+
+
+def _check_source(file: str | None, options: dict[str, Any]) -> None:
+    if bool(file) == bool(options["repository"]):
+        raise CommandError(
+            USAGE,
+            "name either a backup or a repository",
+            hint="cube cluster restore --repository ADDRESS --data-dir DIR\n"
+            "cube cluster restore BACKUPS --keys KEYS.JSON --data-dir DIR",
+        )
+    if file and _spelled(options, "password_file", "credentials_file", "snapshot"):
+        raise CommandError(
+            USAGE, "--password-file, --credentials-file and --snapshot need --repository"
+        )
+    if not file and options["keys"]:
+        raise CommandError(USAGE, "the repository has the keys; leave out --keys")
+
+
+def _restore_from_repository(
+    options: dict[str, Any], data_dir: str, config: Config, again: str, *, is_forced: bool
+) -> tuple[Saved, Path | None]:
+    """Restore the state and the images. Return the state, and where old data was moved, if any."""
+    from cube.agent.offline.repository import OfflineRepository
+
+    variables = restore_repository.read_login(
+        options["repository"], options["password_file"], options["credentials_file"]
     )
+    repository = OfflineRepository(variables, config.drivers.docker.host)
+    with restore_repository.explained("cannot read the cluster from the repository", again):
+        chosen = restore_repository.choose_state(repository, options["snapshot"] or "", again)
+        saved, keys = repository.read_state(chosen)
+    aside = _restore(saved, data_dir, config, keys, again, is_forced=is_forced)
+    restore_repository.restore_images(repository, chosen, saved.state, data_dir, again)
+    return saved, aside
+
+
+def _report(
+    settings: Settings, saved: Saved, data_dir: str, raft_address: str, aside: Path | None
+) -> None:
     _print(settings, saved.header)
     if aside is not None:
         note(f"what was in {data_dir}: {aside}")
@@ -253,13 +320,15 @@ def restore(
         "Never start nodes of the old cluster again with their old data: they would be a second"
         " cluster\nwith the same jobs. Delete their data directories first."
     )
+
+
+def _report_lost_volumes(saved: Saved) -> None:
+    from cube.model.volume_claims import all_volumes
+
     if volumes := all_volumes(saved.state):
         shown = listed(sorted({volume.name for volume in volumes}), VOLUMES_SHOWN_MAX)
         note(f"a snapshot has no volumes, so the tasks that use {shown} wait")
         note("once a node has the data: cube volume recover VOLUME --node NODE")
-    if not insecure:
-        _warn_of_loopback(raft_address, data_dir)
-    note(f"next: {start_command(data_dir, given)}")
 
 
 def _warn_of_loopback(raft_address: str, data_dir: str) -> None:
@@ -342,46 +411,39 @@ def _read(file: str, keys: NodeKeys, *, yes: bool) -> Saved:
         raise CommandError(FAILED, f"{file}: {error}") from None
 
 
-def _agent_addresses(config_file: str | None, flags: dict[str, Any]) -> tuple[str, tuple[str, ...]]:
-    """Return the restored agent's Raft address and the host names at which it will be reachable."""
+def _agent_config(config_file: str | None, flags: dict[str, Any]) -> Config:
+    """Return the configuration that the restored agent will have."""
     from cube.agent.addresses import SystemHost, resolve_addresses
-    from cube.agent.trust import host_names
     from cube.config import load
-    from cube.model.parsing.addresses import join_address
 
     try:
-        config = resolve_addresses(load(config_file, os.environ, flags), "", SystemHost())
+        return resolve_addresses(load(config_file, os.environ, flags), "", SystemHost())
     except BadConfig as bad:
         raise CommandError(
             USAGE,
             "invalid agent configuration",
             "\n".join(str(error) for error in bad.errors),
         ) from None
-    bind = config.bind
-    return join_address(bind.advertise or bind.address, bind.raft), host_names(config)
+
+
+def _raft_address(config: Config) -> str:
+    return join_address(config.bind.advertise or config.bind.address, config.bind.raft)
 
 
 def _restore(
-    saved: Saved,
-    data_dir: str,
-    raft_address: str,
-    names: tuple[str, ...],
-    keys: NodeKeys,
-    again: str,
-    *,
-    is_insecure: bool,
-    is_forced: bool,
+    saved: Saved, data_dir: str, config: Config, keys: NodeKeys, again: str, *, is_forced: bool
 ) -> Path | None:
     from cube.agent.offline.restore import NotEmpty, restore
+    from cube.agent.trust import host_names
 
     try:
         return restore(
             saved,
             Path(data_dir),
-            raft_address,
-            names,
+            _raft_address(config),
+            host_names(config),
             keys,
-            is_insecure=is_insecure,
+            is_insecure=config.insecure,
             is_forced=is_forced,
         )
     except NotEmpty:

@@ -1,0 +1,144 @@
+"""The parts of `cube cluster restore --repository` that differ from restoring a file."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError, clean
+from cube.cli.output import note
+from cube.model.errors import BadPacket, VolumeFailed
+from cube.model.storage.repository import (
+    CREDENTIAL_KEYS,
+    address_error,
+    restic_environment,
+)
+from cube.model.units import plural
+
+if TYPE_CHECKING:
+    from cube.agent.offline.repository import OfflineRepository
+    from cube.model.cluster import ClusterState
+    from cube.volumes.core.cluster_backups import ClusterSnapshot
+
+LOGIN_BYTES_MAX = 64 << 10
+SHORT_ID_CHARS = 8  # as restic shows them
+
+
+def read_login(
+    address: str, password_file: str | None, credentials_file: str | None
+) -> dict[str, str]:
+    """Return restic's variables, from the files if they are given, or else from the environment."""
+    if problem := address_error(address):
+        raise CommandError(USAGE, f"--repository {problem}")
+    password_file = password_file or os.environ.get("RESTIC_PASSWORD_FILE")
+    password = _read(password_file) if password_file else os.environb.get(b"RESTIC_PASSWORD", b"")
+    if not password.strip():
+        raise CommandError(
+            USAGE,
+            "the repository's password is needed",
+            "it was the secret backup/password of the cluster",
+            "add --password-file FILE, or set RESTIC_PASSWORD",
+        )
+    credentials = os.fsencode(
+        "".join(f"{key}={os.environ[key]}\n" for key in CREDENTIAL_KEYS if key in os.environ)
+    )
+    credentials += _read(credentials_file) if credentials_file else b""
+    try:
+        return restic_environment(address, password, credentials)
+    except ValueError as error:
+        raise CommandError(USAGE, "invalid password or credentials", str(error)) from None
+
+
+def _read(file: str) -> bytes:
+    try:
+        with open(file, "rb") as opened:
+            return opened.read(LOGIN_BYTES_MAX)
+    except OSError as error:
+        raise CommandError(USAGE, f"cannot read {file}: {error.strerror}") from None
+
+
+@contextlib.contextmanager
+def explained(what: str, again: str) -> Iterator[None]:
+    """Convert a failure to read the repository to a CommandError. `again` is the command to retry."""
+    from cube.model.diagnostics.volume_failures import describe_failure
+    from cube.model.storage.operations import FailureCode, OperationKind
+
+    try:
+        yield
+    except VolumeFailed as error:
+        why = describe_failure(error.failure, OperationKind.RESTORE, "", "this host").why
+        check = "check the address and the credentials"
+        if error.failure.code is FailureCode.WRONG_PASSWORD:
+            why, check = "the password does not open the repository", "check the password"
+        elif error.failure.code in (FailureCode.NO_TOOLS, FailureCode.ENGINE):
+            check = "check that restic is installed and that Docker is running"
+        raise CommandError(FAILED, what, clean(why), f"{check}, then: {again}") from None
+    except BadPacket as error:
+        raise CommandError(
+            FAILED, what, str(error), "choose another with --snapshot; restic snapshots lists them"
+        ) from None
+    except OSError as error:
+        raise CommandError(FAILED, what, str(error), again) from None
+
+
+def choose_state(repository: OfflineRepository, prefix: str, again: str) -> ClusterSnapshot:
+    """Return the newest saved state whose id begins with `prefix`, unless several clusters match."""
+    import datetime
+
+    found = repository.states(prefix)
+    if not found:
+        raise CommandError(
+            NOT_FOUND,
+            "the repository has no saved cluster" + (f" with the id {prefix}" if prefix else ""),
+            hint="check the address; in restic snapshots, a saved cluster has the tag cluster-state",
+        )
+    if len(found) == 1:
+        return found[0]
+    choices = [
+        f"{again} --snapshot {clean(snapshot.id[:SHORT_ID_CHARS])}    (cluster "
+        f"{clean(snapshot.cluster_id)}, saved "
+        f"{datetime.datetime.fromtimestamp(snapshot.at_ms / 1000, datetime.UTC):%Y-%m-%d %H:%M} UTC)"
+        for snapshot in found
+    ]
+    raise CommandError(USAGE, "the repository holds several clusters", hint="\n".join(choices))
+
+
+def restore_images(
+    repository: OfflineRepository,
+    snapshot: ClusterSnapshot,
+    state: ClusterState,
+    data_dir: str,
+    again: str,
+) -> None:
+    """Download the pushed images into the restored data directory, and name any that are missing."""
+    if not state.repositories:
+        return
+    note("downloading the images")
+    with explained("the cluster is restored, but its images are not", f"{again} --force"):
+        missing = repository.download_images(snapshot, state, Path(data_dir))
+    for name, count in sorted(Counter(missing).items()):
+        note(f"warning: the repository lacks {plural(count, 'image')} of {name}; push it again")
+
+
+def volume_steps(state: ClusterState, address: str) -> list[str]:
+    """Return the commands that bring back the volumes of a restored state, one for each set."""
+    from cube.model.volume_claims import all_volumes
+    from cube.model.volume_sets import jobs_of_set, sets_on
+
+    volumes = all_volumes(state)
+    homes = Counter(name for name, _ in {(volume.name, volume.node_id) for volume in volumes})
+    steps = []
+    for node_id in sorted({volume.node_id for volume in volumes}):
+        for volume_set in sets_on(state, node_id):
+            is_used = any(not job.deleted for job in jobs_of_set(state, volume_set))
+            if is_used and volume_set.named_volumes:
+                name = volume_set.named_volumes[0]
+                where = f"@{node_id}" if homes[name] > 1 else ""
+                steps.append(f"cube volume restore {name}{where}")
+    if address != state.settings.volumes.repository:
+        return [f"cube cluster settings volume_repository={address}", *sorted(steps)]
+    return sorted(steps)

@@ -1,0 +1,146 @@
+"""Store the cluster's own state and images in the restic repository, and read them back.
+
+A state snapshot has the directory /cluster/state, and an images snapshot has /cluster/images.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Awaitable, Callable, Iterable
+from pathlib import Path
+
+import msgspec
+
+from cube.host.file_disk import write_atomically
+from cube.model.cluster import ClusterState
+from cube.model.encoding.saved_state import SavedHeader, encode_head, signed
+from cube.model.errors import Unavailable, VolumeFailed
+from cube.model.security.trust import NodeKeys
+from cube.model.storage.operations import FailureCode
+from cube.model.units import plural
+from cube.volumes.adapters.restic import LIST_BYTES_MAX, LIST_TIMEOUT_S, Restic
+from cube.volumes.adapters.toolbox import Tool
+from cube.volumes.core.cluster_backups import KEEP, ClusterSnapshot, Part, parse_snapshots
+from cube.volumes.core.restic_output import format_time
+
+ROOT = "/cluster"
+STATE_FILE, KEYS_FILE = "state.snapshot", "keys.json"
+STATE_TIMEOUT_S = 600.0
+# restic restores the files' previous owner, who may not be the user of this host's agent.
+_RESTORE = (
+    'for target; do :; done; restic "$@" 2>&1; code=$?; '
+    'chown -hR --reference="$target" "$target" && exit $code'
+)
+
+
+async def list_snapshots(restic: Restic) -> list[ClusterSnapshot]:
+    """Return the snapshots of all clusters in the repository. May raise VolumeFailed."""
+    if not await restic.exists():
+        raise VolumeFailed(FailureCode.REPOSITORY, "there is no repository at this address")
+    arguments = ("snapshots", "--json", "--no-lock")
+    listed = await restic.run(*arguments, timeout_s=LIST_TIMEOUT_S, output_bytes_max=LIST_BYTES_MAX)
+    try:
+        return parse_snapshots(listed)
+    except ValueError as error:
+        raise VolumeFailed(FailureCode.REPOSITORY, str(error)) from None
+
+
+async def download(restic: Restic, snapshot: str, part: Part, parent: Path) -> Path:
+    """Restore a snapshot below the directory `parent`, and return the directory of its files.
+
+    May raise VolumeFailed.
+    """
+    target = str(parent.resolve())
+    access = Tool(argv=(), host_directories=(target,), has_scratch=True)
+    arguments = ("restore", snapshot, "--no-lock", "--verify", "--target", target)
+    await restic.run(*arguments, access=access, script=_RESTORE)
+    return Path(f"{target}{ROOT}/{part.value}")
+
+
+class ResticArchive:
+    """A cluster_backup_loop.ClusterArchive for this node.
+
+    `staging` is a directory that exists only while the state is saved. `gather_blobs` fetches the
+    blobs of all images into the directory `blobs`, and returns the digests that it could not get.
+    """
+
+    def __init__(
+        self,
+        *,
+        restic: Callable[[], Restic],
+        staging: Path,
+        blobs: Path,
+        gather_blobs: Callable[[ClusterState], Awaitable[Iterable[str]]],
+        keys: Callable[[], NodeKeys],
+        encode: Callable[[ClusterState, int], tuple[SavedHeader, list[bytes]]],
+        now_ms: Callable[[], int],
+    ) -> None:
+        self._restic = restic
+        self._staging = staging
+        self._blobs = blobs
+        self._gather_blobs = gather_blobs
+        self._keys = keys
+        self._encode = encode
+        self._now_ms = now_ms
+        self._incomplete: object = None  # identifies the last images snapshot that lacked blobs
+
+    async def save(self, part: Part, state: ClusterState) -> None:
+        at_ms, restic = self._now_ms(), self._restic()
+        if part is Part.STATE:
+            await self._save_state(restic, state, at_ms)
+        else:
+            await self._save_images(restic, state, at_ms)
+
+    async def forget_old(self, part: Part, cluster_id: str) -> None:
+        policy = (f"--keep-{period}={count}" for period, count in KEEP.items())
+        await self._restic().run("forget", f"--tag={part.tag(cluster_id)}", *policy)
+
+    async def _save_state(self, restic: Restic, state: ClusterState, at_ms: int) -> None:
+        keys = self._keys()  # before any wait, so that they are the keys of this state
+        await restic.ensure()
+        try:
+            await asyncio.to_thread(self._stage, state, keys, at_ms)
+            async with asyncio.timeout(STATE_TIMEOUT_S):
+                await _back_up(restic, Part.STATE, self._staging, state, at_ms)
+        except TimeoutError:
+            detail = f"no answer within {STATE_TIMEOUT_S:g}s"
+            raise VolumeFailed(FailureCode.UNREACHABLE, detail) from None
+        except OSError as error:
+            raise Unavailable(f"cannot write in {self._staging}: {error.strerror}") from None
+        finally:
+            await asyncio.to_thread(shutil.rmtree, self._staging, ignore_errors=True)
+
+    def _stage(self, state: ClusterState, keys: NodeKeys, at_ms: int) -> None:
+        header, pieces = self._encode(state, at_ms)
+        head = encode_head(signed(header, keys.cluster_key))
+        self._staging.mkdir(mode=0o700, exist_ok=True)
+        write_atomically(self._staging / STATE_FILE, b"".join([head, *pieces]))
+        write_atomically(self._staging / KEYS_FILE, msgspec.json.encode(keys))
+
+    async def _save_images(self, restic: Restic, state: ClusterState, at_ms: int) -> None:
+        """Save the blobs that are available, and raise Unavailable if that is not all of them."""
+        await restic.ensure()
+        missing = set(await self._gather_blobs(state))
+        attempt = (state.settings.volumes.repository, state.repositories, missing)
+        if attempt != self._incomplete:
+            await _back_up(restic, Part.IMAGES, self._blobs, state, at_ms)
+        self._incomplete = attempt if missing else None
+        if missing:
+            raise Unavailable(f"this node could not fetch {plural(len(missing), 'blob')}")
+
+
+async def _back_up(
+    restic: Restic, part: Part, directory: Path, state: ClusterState, at_ms: int
+) -> None:
+    path = f"{ROOT}/{part.value}"
+    await restic.run(
+        "backup",
+        "--quiet",
+        "--host=cube",
+        f"--time={format_time(at_ms)}",
+        f"--tag={part.tag(state.cluster_id)}",
+        f"--exclude={path}/*/*",  # unfinished and damaged blobs
+        path,
+        access=Tool(argv=(), readable_directories={path: str(directory.resolve())}),
+    )

@@ -1,0 +1,144 @@
+"""Decide when the cluster saves its state and images in the repository, and which to restore."""
+
+from __future__ import annotations
+
+import datetime
+import enum
+from collections.abc import Sequence
+
+import msgspec
+
+from cube.model.cluster import ClusterState
+from cube.model.ids import NodeId
+from cube.model.job import DriverName
+from cube.model.lifecycle import NodeStatus
+
+INTERVAL_MS = 86_400_000  # an unchanged cluster is saved this often
+GAP_MS = 30_000  # the shortest time between two backups
+RETRY_MS = 60_000
+OLDER_IMAGES_MAX = 2  # further snapshots that a restore searches for missing blobs
+# restic's retention policy for each part
+KEEP = {"last": 10, "hourly": 24, "daily": 7, "weekly": 4, "monthly": 6}
+
+
+class Part(enum.StrEnum):
+    """The content of a snapshot. Images are separate, because they are large and change less."""
+
+    STATE = "state"
+    IMAGES = "images"
+
+    def tag(self, cluster_id: str) -> str:
+        return f"cluster-{self.value}:{cluster_id}"
+
+
+class ClusterSnapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """A snapshot in the repository that holds one part of a cluster."""
+
+    id: str
+    at_ms: int
+    cluster_id: str
+    part: Part
+
+
+class SavedPart(msgspec.Struct, frozen=True):
+    """What this node last saved of a part, and when, by its monotonic clock."""
+
+    content: object
+    at_ms: int
+
+
+class _Listed(msgspec.Struct, frozen=True):
+    id: str
+    time: str
+    tags: tuple[str, ...] | None = None
+
+
+def parse_snapshots(output: bytes) -> list[ClusterSnapshot]:
+    """Return the clusters' snapshots in the output of `restic snapshots --json`.
+
+    Raise ValueError if the output has no list of snapshots.
+    """
+    lists = [line for line in output.split(b"\n") if line.startswith((b"[", b"null"))]
+    if not lists:
+        raise ValueError("restic printed no list of snapshots")
+    return [
+        ClusterSnapshot(
+            id=listed.id,
+            at_ms=round(datetime.datetime.fromisoformat(listed.time).timestamp() * 1000),
+            cluster_id=tag.removeprefix(part.tag("")),
+            part=part,
+        )
+        for listed in msgspec.json.decode(lists[-1], type=list[_Listed] | None) or ()
+        for tag in listed.tags or ()
+        for part in Part
+        if tag.startswith(part.tag(""))
+    ]
+
+
+def writer(state: ClusterState) -> NodeId | None:
+    """Return the node that saves the cluster: the ready one with Docker that has the lowest id."""
+    return min(
+        (
+            node.id
+            for node in state.nodes.values()
+            if node.status is NodeStatus.READY
+            and (driver := node.facts.drivers.get(DriverName.DOCKER)) is not None
+            and driver.healthy
+        ),
+        default=None,
+    )
+
+
+def essentials(state: ClusterState) -> object:
+    """Return a value that changes whenever a restore would bring back something different.
+
+    It ignores tasks, nodes, cron runs and the results of backups, which change all the time.
+    """
+    return (
+        {job.id: (job.versions, job.stopped) for job in state.jobs.values() if job.listed},
+        {
+            (volume.node_id, volume.name, volume.job_id, volume.key): state.storage.data_of(
+                volume.node_id, volume.name
+            ).series
+            for volumes in state.volumes.values()
+            for volume in volumes.values()
+        },
+        state.settings,
+        state.trust,
+        state.stored,
+        state.certificates,
+        state.repositories,
+        state.apps,
+    )
+
+
+def is_due(saved: SavedPart | None, content: object, now_ms: int) -> bool:
+    """Return True if a part that now has this content should be saved."""
+    if saved is None:
+        return True
+    age_ms = now_ms - saved.at_ms
+    return age_ms >= INTERVAL_MS or (age_ms >= GAP_MS and content != saved.content)
+
+
+def states_matching(snapshots: Sequence[ClusterSnapshot], prefix: str) -> list[ClusterSnapshot]:
+    """Return each cluster's newest saved state whose id begins with `prefix`, oldest first."""
+    newest: dict[str, ClusterSnapshot] = {}
+    for snapshot in sorted(snapshots, key=lambda snapshot: snapshot.at_ms, reverse=True):
+        if snapshot.part is Part.STATE and snapshot.id.startswith(prefix):
+            newest.setdefault(snapshot.cluster_id, snapshot)
+    return list(reversed(newest.values()))
+
+
+def images_for(snapshots: Sequence[ClusterSnapshot], state: ClusterSnapshot) -> list[str]:
+    """Return the ids of the snapshots that may hold the saved state's images, likeliest first.
+
+    These are the last one before the state, the first one after it, and a few older ones.
+    """
+    images = sorted(
+        (snapshot.at_ms, snapshot.id)
+        for snapshot in snapshots
+        if (snapshot.part, snapshot.cluster_id) == (Part.IMAGES, state.cluster_id)
+    )
+    before = [id_ for at_ms, id_ in reversed(images) if at_ms <= state.at_ms]
+    after = [id_ for at_ms, id_ in images if at_ms > state.at_ms]
+    return before[:1] + after[:1] + before[1 : 1 + OLDER_IMAGES_MAX]

@@ -1,0 +1,160 @@
+"""Tests for saving the cluster in the repository, and for choosing the snapshots to restore."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+
+import msgspec
+import pytest
+
+from cube.model import commands as c
+from cube.model.cluster import ClusterState
+from cube.model.errors import Unavailable, VolumeFailed
+from cube.model.lifecycle import NodeStatus
+from cube.model.storage.operations import FailureCode, VolumeSettings
+from cube.volumes.cluster_backup_loop import ClusterBackupLoop
+from cube.volumes.core.cluster_backups import (
+    GAP_MS,
+    INTERVAL_MS,
+    RETRY_MS,
+    ClusterSnapshot,
+    Part,
+    images_for,
+    parse_snapshots,
+    states_matching,
+)
+from tests.fakes.clock import FakeClock
+from tests.support.builders import Machine, job
+
+
+class Saver:
+    """A node's loop in a cluster of two nodes, with an archive that records what it is given."""
+
+    def __init__(self, node: str = "a", part: Part = Part.STATE) -> None:
+        self.machine, self.clock = Machine("a", "b"), FakeClock()
+        self.saved: list[ClusterState] = []
+        self.forgotten = 0
+        self.failure: VolumeFailed | None = None
+        self.has_quorum = True
+        self.use("s3:one")
+        self.loop = ClusterBackupLoop(
+            part=part,
+            node_id=self.machine.state.node_names[node],
+            archive=lambda: self,
+            clock=self.clock,
+            state=lambda: self.machine.state,
+            barrier=self._barrier,
+        )
+
+    def use(self, repository: str) -> None:
+        state = self.machine.state
+        settings = msgspec.structs.replace(
+            state.settings, volumes=VolumeSettings(repository=repository)
+        )
+        self.machine.state = msgspec.structs.replace(state, settings=settings)
+
+    async def saves_after(self, ms: int) -> bool:
+        count = len(self.saved)
+        self.clock.advance(ms)
+        await self.loop.step()
+        return len(self.saved) > count
+
+    async def save(self, part: Part, state: ClusterState) -> None:
+        if self.failure is not None:
+            raise self.failure
+        self.saved.append(state)
+
+    async def forget_old(self, part: Part, cluster_id: str) -> None:
+        self.forgotten += 1
+
+    async def _barrier(self, _timeout_ms: int) -> int:
+        if not self.has_quorum:
+            raise Unavailable("no leader")
+        return 0
+
+
+async def test_unchanged_cluster_is_saved_at_once_and_then_daily() -> None:
+    saver = Saver()
+    assert [await saver.saves_after(ms) for ms in (0, INTERVAL_MS - 1, 1)] == [True, False, True]
+
+
+@pytest.mark.parametrize(
+    "change", [lambda saver: saver.machine.submit(job()), lambda saver: saver.use("s3:two")]
+)
+async def test_change_is_saved_after_the_gap_without_locking_the_repository_again(
+    change: Callable[[Saver], object],
+) -> None:
+    saver = Saver()
+    await saver.loop.step()
+    change(saver)
+    assert [await saver.saves_after(ms) for ms in (GAP_MS - 1, 1, GAP_MS)] == [False, True, False]
+    assert (saver.saved[-1], saver.forgotten) == (saver.machine.state, 1)
+
+
+async def test_new_task_does_not_cause_a_backup() -> None:
+    saver = Saver()
+    saver.machine.submit(job())
+    await saver.loop.step()
+    saver.machine.place("web", *job().groups, (0, "a", ()))
+    assert saver.machine.state.tasks
+    assert not await saver.saves_after(GAP_MS)
+
+
+async def test_second_node_saves_only_while_the_first_is_down() -> None:
+    saver = Saver("b")
+    assert not await saver.saves_after(0)
+    machine = saver.machine
+    machine.do(c.SetNodeStatus(machine.term, machine.state.node_names["a"], NodeStatus.DOWN, ""))
+    assert await saver.saves_after(0)
+
+
+async def test_nothing_is_saved_without_a_quorum_a_repository_or_images() -> None:
+    cut_off, unset = Saver(), Saver()
+    cut_off.has_quorum = False
+    unset.use("")
+    for saver in (cut_off, unset, Saver(part=Part.IMAGES)):
+        assert not await saver.saves_after(0)
+
+
+async def test_failed_backup_is_reported_until_a_retry_succeeds() -> None:
+    saver = Saver()
+    saver.failure = VolumeFailed(FailureCode.WRONG_PASSWORD)
+    assert await saver.loop.step() == RETRY_MS
+    assert "backup/password does not open the repository" in saver.loop.fault
+    assert not saver.forgotten
+    saver.failure = None
+    assert await saver.saves_after(RETRY_MS)
+    assert not saver.loop.fault
+
+
+def snapshot(id_: str, at_ms: int, part: Part = Part.STATE, cluster: str = "x") -> ClusterSnapshot:
+    return ClusterSnapshot(id=id_, at_ms=at_ms, cluster_id=cluster, part=part)
+
+
+def test_listing_has_only_snapshots_with_a_cluster_tag() -> None:
+    time = "1970-01-01T01:00:01.500000000+01:00"
+    listed = [
+        {"id": "a", "time": time, "tags": ["mine", "cluster-images:x"]},
+        {"id": "b", "time": time, "tags": ["volume:db@n1"]},
+        {"id": "c", "time": time},
+    ]
+    output = b"a warning\n" + json.dumps(listed).encode()
+    assert parse_snapshots(output) == [snapshot("a", 1500, Part.IMAGES)]
+
+
+@pytest.mark.parametrize(("prefix", "ids"), [("", ["c", "ab"]), ("aa", ["aa"]), ("i", [])])
+def test_newest_matching_state_of_each_cluster_is_offered(prefix: str, ids: list[str]) -> None:
+    snapshots = [
+        snapshot("ab", 3),
+        snapshot("aa", 1),
+        snapshot("c", 2, cluster="y"),
+        snapshot("i", 4, Part.IMAGES),
+    ]
+    assert [found.id for found in states_matching(snapshots, prefix)] == ids
+
+
+def test_images_are_searched_in_the_cluster_s_snapshots_nearest_to_the_state() -> None:
+    snapshots = [snapshot(str(at_ms), at_ms, Part.IMAGES) for at_ms in range(1, 8)]
+    snapshots.append(snapshot("other", 5, Part.IMAGES, "y"))
+    assert images_for(snapshots, snapshot("state", 5)) == ["5", "6", "4", "3"]
