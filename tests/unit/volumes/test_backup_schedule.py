@@ -1,0 +1,190 @@
+"""Tests for the schedule of backups, their runners, and the repository's weekly check."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+from unittest.mock import AsyncMock, MagicMock
+
+import pytest
+
+from cube.model import commands as c
+from cube.model.errors import VolumeFailed
+from cube.model.job import VolumeOptions
+from cube.model.launch import ExecResult
+from cube.model.outcome import Done, Rejected
+from cube.model.storage.operations import (
+    CLAIM_MS,
+    AdvanceVolumeOperation,
+    BackupRecord,
+    CheckStage,
+    ClaimRepository,
+    FailureCode,
+    OperationKind,
+    OperationStep,
+    RecordRepositoryCheck,
+    VolumeFailure,
+    VolumeSettings,
+)
+from cube.ports.volume_backups import StoredBackup
+from cube.ports.volumes import VolumeSnapshot
+from cube.volumes import backup_runners
+from cube.volumes.backup_schedule_loop import BackupScheduleLoop
+from cube.volumes.core import backup_schedule as schedule
+from cube.volumes.core.backup_schedule import MINUTE_MS
+from tests.fakes.scheduler_cluster import Cluster
+from tests.unit.volumes.test_backup_status import (
+    ADDRESS,
+    HOUR_MS,
+    OFF,
+    A,
+    B,
+    back_up,
+    only_set,
+    running,
+    spec,
+    start,
+)
+
+FAILURE = VolumeFailure(FailureCode.UNREACHABLE)
+STORED = StoredBackup(VolumeSnapshot(id="abc", at_ms=5, series={"data": A}), {"data": 1 << 30})
+
+
+def due_in_ms(cluster: Cluster) -> int | None:
+    due_ms = schedule.due_at_ms(cluster.state, only_set(cluster))
+    return None if due_ms is None else due_ms - cluster.state.now_ms
+
+
+def operation(cluster: Cluster, kind: OperationKind) -> Any:
+    id_ = start(cluster, kind)
+    found = cluster.state.storage.operation(id_)
+    assert found is not None
+    return MagicMock(request=found.request, state=cluster.state)
+
+
+def test_backup_is_never_due_when_it_is_off_or_has_no_repository() -> None:
+    assert due_in_ms(running(spec("data", data=OFF))) is None
+    assert due_in_ms(running(spec("data"), repository="")) is None
+
+
+def test_backup_is_due_after_its_interval_and_again_in_a_new_repository() -> None:
+    cluster = running(spec("data", data=VolumeOptions(backup_ms=HOUR_MS)))
+    back_up(cluster)
+    assert due_in_ms(cluster) == pytest.approx(HOUR_MS, abs=1000)
+    id_ = start(cluster, OperationKind.BACKUP)
+    cluster.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/other")))
+    assert (due_in_ms(cluster) or HOUR_MS) <= schedule.NEW_VOLUME_MS
+    assert id_ not in [one.id for one in cluster.state.storage.active()]
+
+
+def test_retry_delay_doubles_up_to_its_limit() -> None:
+    cluster = running(spec("data", data=VolumeOptions(backup_ms=1)))
+    minutes = []
+    for _ in range(8):
+        back_up(cluster, FAILURE)
+        minutes.append((due_in_ms(cluster) or 0) // MINUTE_MS)
+    assert minutes == [1, 2, 4, 8, 16, 32, 60, 60]
+
+
+@pytest.mark.parametrize("kind", list(OperationKind))
+def test_node_starts_its_own_due_backup_unless_an_operation_runs(kind: OperationKind) -> None:
+    cluster = running(spec("data"))
+    later_ms = cluster.now_ms + HOUR_MS
+    assert schedule.next_backup(cluster.state, A, cluster.now_ms) is None
+    assert schedule.next_backup(cluster.state, B, later_ms) is None
+    assert schedule.next_backup(cluster.state, A, later_ms) == only_set(cluster)
+    start(cluster, kind, B if kind is OperationKind.MOVE else A)
+    assert schedule.next_backup(cluster.state, A, later_ms) is None
+
+
+@pytest.mark.parametrize(
+    ("failure", "wait_ms"), [(None, schedule.CHECK_INTERVAL_MS), (FAILURE, schedule.CHECK_RETRY_MS)]
+)
+def test_one_node_checks_the_repository_once_it_has_a_backup(
+    failure: VolumeFailure | None, wait_ms: int
+) -> None:
+    cluster = running(spec("data"))
+
+    def checkers(after_ms: int) -> list[str]:
+        now_ms = cluster.state.now_ms + after_ms
+        return [node for node in (A, B) if schedule.is_check_due(cluster.state, node, now_ms)]
+
+    assert checkers(0) == []
+    back_up(cluster)
+    assert checkers(0) == [A]
+    cluster.do(RecordRepositoryCheck(repository=ADDRESS, failure=failure))
+    assert (checkers(wait_ms - 1), checkers(wait_ms)) == ([], [A])
+
+
+def test_only_one_node_may_initialise_a_repository_until_its_claim_expires() -> None:
+    cluster = running(spec("data"))
+    assert isinstance(cluster.do(ClaimRepository(ADDRESS, A)), Done)
+    assert isinstance(cluster.do(ClaimRepository(ADDRESS, B)), Rejected)
+    cluster.now_ms += CLAIM_MS
+    assert isinstance(cluster.do(ClaimRepository(ADDRESS, B)), Done)
+
+
+def test_restore_records_the_backup_that_it_read() -> None:
+    cluster = running(spec("data"))
+    back_up(cluster, FAILURE)
+    record = BackupRecord(snapshot="abc", at_ms=5)
+    id_ = start(cluster, OperationKind.RESTORE, B)
+    cluster.do(AdvanceVolumeOperation(id_, OperationStep.DONE, backup=record))
+    data = cluster.state.storage.data_of(B, "data")
+    assert (data.copy_id, data.backup, data.backup_failure) == (id_, record, None)
+
+
+@pytest.mark.parametrize(
+    ("stored", "broken", "stage", "code"),
+    [
+        ([STORED], "", CheckStage.RESTORE, None),
+        ([], "", CheckStage.RESTORE, FailureCode.NO_DATA),
+        ([STORED], "prune", CheckStage.PRUNE, FailureCode.REPOSITORY),
+        ([STORED], "check", CheckStage.CHECK, FailureCode.REPOSITORY),
+        ([STORED], "try_restore", CheckStage.RESTORE, FailureCode.REPOSITORY),
+    ],
+)
+async def test_check_reports_the_stage_that_failed(
+    stored: list[StoredBackup], broken: str, stage: CheckStage, code: FailureCode | None
+) -> None:
+    cluster = running(spec("data", data=VolumeOptions(keep_daily=30)))
+    back_up(cluster)
+    repository = AsyncMock(**{"backups.return_value": stored})
+    if broken:
+        getattr(repository, broken).side_effect = VolumeFailed(FailureCode.REPOSITORY)
+    loop = BackupScheduleLoop(
+        node_id=A,
+        states=MagicMock(state=cluster.state),
+        caught_up=asyncio.Event(),
+        propose=AsyncMock(),
+        clock=MagicMock(),
+        new_id=str,
+        repository=lambda: repository,
+        disk=lambda: AsyncMock(**{"free_bytes.return_value": 1 << 40}),
+    )
+    result = await loop.check()
+    assert (result.stage, result.failure and result.failure.code) == (stage, code)
+    repository.forget.assert_awaited_once_with([f"volume:data@{A}"], VolumeOptions(keep_daily=30))
+
+
+async def test_backup_freezes_nothing_when_before_command_fails() -> None:
+    cluster = running(spec("data", data=VolumeOptions(before=("dump",))))
+    staging, execute = MagicMock(), AsyncMock(return_value=ExecResult(3, b"secret"))
+    with pytest.raises(VolumeFailed, match=r"^before_failed: 3$"):
+        await backup_runners.back_up(
+            operation(cluster, OperationKind.BACKUP), AsyncMock(), staging, execute
+        )
+    staging.copy.assert_not_called()
+
+
+@pytest.mark.parametrize(("stored", "code"), [([STORED], "no_space"), ([], "no_data")])
+async def test_restore_creates_nothing_when_room_or_backup_is_missing(
+    stored: list[StoredBackup], code: str
+) -> None:
+    running_restore = operation(running(spec("data")), OperationKind.RESTORE)
+    disk = AsyncMock(**{"free_bytes.return_value": 1 << 30})
+    with pytest.raises(VolumeFailed, match=code):
+        await backup_runners.restore(
+            running_restore, AsyncMock(**{"backups.return_value": stored}), disk
+        )
+    disk.create.assert_not_called()

@@ -1,0 +1,77 @@
+"""Tests for reading restic's output. The messages are those of restic 0.14 and 0.18."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode
+from cube.volumes.core import restic_output as output
+
+ADVICE = "\nIs there a repository at the following location?\ns3:http://quota.example/404"
+CONFIG = "Fatal: unable to open config file: Stat: "
+RETRY = "Save(<data/ab>) returned error, retrying after 1s: client.PutObject: "
+
+
+@pytest.mark.parametrize(
+    ("text", "code", "is_missing"),
+    [
+        ("Fatal: wrong password or no key found", FailureCode.WRONG_PASSWORD, False),
+        (f"{CONFIG}The specified key does not exist.{ADVICE}", FailureCode.REPOSITORY, True),
+        (f"{CONFIG}The specified bucket does not exist{ADVICE}", FailureCode.REPOSITORY, True),
+        (f"Fatal: repository does not exist: <config/>{ADVICE}", FailureCode.REPOSITORY, True),
+        (f"{CONFIG}Access Denied.{ADVICE}", FailureCode.REPOSITORY, False),
+        (
+            f"{CONFIG}The Access Key Id you provided does not exist in our records.{ADVICE}",
+            FailureCode.REPOSITORY,
+            False,
+        ),
+        (f"{CONFIG}dial tcp [::1]:404: connection refused{ADVICE}", FailureCode.UNREACHABLE, False),
+        (f"{RETRY}Bucket quota exceeded", FailureCode.REPOSITORY_FULL, False),
+        ("write x: no space left on device\nFatal: 2 errors", FailureCode.REPOSITORY_FULL, False),
+    ],
+)
+def test_error_is_classified(text: str, code: FailureCode, is_missing: bool) -> None:
+    assert (output.failure_of(text, ()).code, output.is_missing(text)) == (code, is_missing)
+
+
+def test_retry_is_hopeless_only_when_repository_is_full() -> None:
+    assert output.is_hopeless(
+        f"{RETRY}Storage backend has reached its minimum free drive threshold"
+    )
+    assert not output.is_hopeless(f"{RETRY}connection reset by peer")
+
+
+def test_detail_has_no_login_and_no_signature() -> None:
+    text = 'Fatal: Head "https://me:p%40ss@host/x?sig=abc": key-1234 was refused\x1b'
+    detail = output.failure_of(text, ["key-1234"]).detail
+    assert detail == 'Head "https://host/x": *** was refused'
+
+
+@given(st.text(), st.text())
+def test_detail_is_short_and_hides_the_secret_anywhere(before: str, after: str) -> None:
+    detail = output.failure_of(f"{before}s3cr3t value{after}", ["s3cr3t value"]).detail
+    assert "s3cr3t" not in detail
+    assert len(detail) <= DETAIL_CHARS_MAX
+
+
+def test_listing_has_only_volume_backups_oldest_first() -> None:
+    tags = output.volume_tags({"db": "n1.x"}) + output.size_tags({"db": 7})
+    listed = [
+        {"id": "b", "time": "1970-01-01T01:00:02.123456789+01:00", "tags": tags},
+        {"id": "a", "time": "1970-01-01T00:00:01Z", "tags": ["volume:db@s", "volume:../x@s"]},
+        {"id": "c", "time": "1970-01-01T00:00:00Z"},
+    ]
+    backups = output.parse_backups(b"a warning\n" + json.dumps(listed).encode() + b"\n")
+    assert [(one.snapshot.at_ms, one.snapshot.series, one.sizes) for one in backups] == [
+        (1000, {"db": "s"}, {"db": 0}),
+        (2123, {"db": "n1.x"}, {"db": 7}),
+    ]
+
+
+def test_truncated_listing_is_an_error() -> None:
+    with pytest.raises(ValueError, match="no list"):
+        output.parse_backups(b'"id": "a"}]')
