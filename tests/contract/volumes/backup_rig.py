@@ -41,12 +41,20 @@ class BackupRig:
     def path(self, volume: str) -> Path:
         return Path(self.client.inspect_volume(volume)["Mountpoint"])
 
-    def start(self, script: str = "sleep 1000", *, volume: str = "", task: str = "task") -> str:
+    def start(
+        self,
+        script: str = "sleep 1000",
+        *,
+        volume: str = "",
+        task: str = "task",
+        image: str = IMAGE,
+    ) -> str:
         """Start a task's container, with the volume at /data, and return its id."""
         binds = [f"{volume}:/data"] if volume else []
         created = self.client.create_container(
-            IMAGE,
+            image,
             ["sh", "-c", script],
+            environment=["LD_LIBRARY_PATH=/lib"],
             labels={"cube.cluster": self.rig.cluster_id, "cube.task": task},
             host_config=self.client.create_host_config(binds=binds, network_mode="none"),
         )

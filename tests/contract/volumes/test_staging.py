@@ -6,7 +6,9 @@ import asyncio
 import contextlib
 import mmap
 import os
+import shutil
 import signal
+import sqlite3
 import sys
 import time
 from collections.abc import AsyncIterator, Callable
@@ -25,10 +27,15 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.docker
 
 TASKS = [TaskId("task")]
-# At every instant, `a` is equal to `z` or one ahead. Copying the files between them takes a while.
-COUNTER = """
-cd /data; for i in $(seq 300); do echo $i >m$i; done; n=0
-while :; do n=$((n + 1)); echo $n 1<>a; echo $n 1<>z; done
+# Move money between accounts on distant pages, so that the balances always add up to 0.
+BANK = """
+cd /data
+sqlite3 bank 'CREATE TABLE account AS SELECT 0 AS balance, randomblob(2000) FROM generate_series(1, 5000)'
+while :; do
+    echo 'PRAGMA synchronous = OFF; UPDATE account SET balance = balance + (rowid > 2500) * 2 - 1
+          WHERE rowid % 50 = 0;'
+    touch busy
+done | sqlite3 bank
 """
 AGENT = """
 import asyncio, pathlib, sys
@@ -80,14 +87,18 @@ def around_freeze(
     monkeypatch.setattr(node.freezer, "frozen", hooked)
 
 
-async def test_copy_is_of_one_instant_while_task_writes(node: BackupRig) -> None:
+async def test_copy_is_consistent_while_sqlite_commits(node: BackupRig) -> None:
+    if shutil.which("sqlite3") is None:
+        pytest.skip("try: sudo apt-get install -y sqlite3")
     volume = await node.new_volume()
-    writer = node.start(COUNTER, volume=volume)
-    await until((node.path(volume) / "z").exists)
+    writer = node.start(BANK, volume=volume, image=await node.toolbox.image("sqlite3"))
+    await until((node.path(volume) / "busy").exists)
     async with node.staging.copy({"db": volume}, TASKS, PATIENCE_MS) as copy:
         assert node.status(writer) == "running"
-        a, z = (int((node.path(copy.volumes["db"]) / name).read_text()) for name in "az")
-        assert a - z in (0, 1)
+        with contextlib.closing(sqlite3.connect(node.path(copy.volumes["db"]) / "bank")) as bank:
+            assert bank.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
+            sums = bank.execute("SELECT sum(balance), max(balance) > 0 FROM account").fetchall()
+            assert sums == [(0, 1)]
     assert await node.disk.names() == [volume]
 
 
