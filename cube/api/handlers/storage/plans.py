@@ -31,6 +31,7 @@ from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on
 from cube.scheduler.move_targets import best_target, move_obstacles, running_batch_task
 from cube.scheduler.volume_drains import possible_moves
+from cube.volumes.core.moves import space_needed_bytes
 from cube.statemachine.handlers.volume_operations import refusal
 
 # The time that the last pass of a move may take. `scripts/bench volumes` checks these limits.
@@ -197,7 +198,8 @@ def _check_fit(state: ClusterState, volume_set: VolumeSet, target: Node, command
         )
 
 
-def _check_room(room: VolumeSpace, needed_bytes: int) -> None:
+def _check_room(room: VolumeSpace, size_bytes: int) -> None:
+    needed_bytes = space_needed_bytes(size_bytes)
     if room.free_bytes is not None and needed_bytes > room.free_bytes:
         free, needed = format_size(room.free_bytes), format_size(needed_bytes)
         raise Problem(
