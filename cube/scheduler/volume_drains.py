@@ -13,7 +13,7 @@ import msgspec
 from cube.model.backoff import doubling_ms
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId, TaskId
-from cube.model.job import VolumeOptions
+from cube.model.job import DriverName, VolumeOptions
 from cube.model.levels import usable
 from cube.model.reasons import StopReason
 from cube.model.storage.operations import (
@@ -100,6 +100,9 @@ def _move_of(
     options = [job.spec.volumes.get(n, VolumeOptions()) for job in jobs for n in volume_set.names]
     if not jobs or not all(option.move for option in options):
         return None
+    source = state.nodes.get(volume_set.node_id)
+    if source is None or DriverName.DOCKER not in source.facts.drivers:
+        return None  # the node has no loop that would start the move
     failed_on = [failed.request.target for failed in _failures(state, volume_set, now_ms)]
     target = best_target(state, volume_set, now_ms, avoid=failed_on)
     if target is None:

@@ -40,9 +40,12 @@ from cube.model.launch import DriverInfo
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
 from cube.model.outcome import Done, JobAccepted, PlanApplied
 from cube.model.resources import Resources
+from cube.model.storage.operations import AdvanceVolumeOperation, OperationStep
 from cube.model.task import Task
 from cube.scheduler.plan import Scheduler
+from cube.scheduler.precheck import draining_nodes
 from cube.scheduler.restart import completed_by_itself
+from cube.scheduler.volume_drains import next_move
 from cube.scheduler.why.explain import explain
 from tests.support.builders import Machine, facts, group, job
 from tests.support.examples import examples
@@ -107,6 +110,16 @@ class World(Machine):
             elif task.state is not TaskState.RUNNING or task.health is Health.UNKNOWN:
                 self.say(task, "running")
 
+    def move_volumes(self) -> bool:
+        """Carry out a draining node's next move. Return False if there is none."""
+        for node_id in sorted(draining_nodes(self.state)):
+            if request := next_move(self.state, node_id, self.now_ms, str(self.state.index)):
+                self.do(request)
+                for step in (OperationStep.HOLDING, OperationStep.DONE):
+                    self.do(AdvanceVolumeOperation(request.id, step))
+                return True
+        return False
+
     def say(self, task: Task, state: str, **changes: Any) -> None:
         self.report(task.id, state, task.attempt, health=Health.HEALTHY, **changes)
 
@@ -117,7 +130,8 @@ class World(Machine):
             before = self.state
             wake_at_ms = self.plan()
             self.work()
-            if (self.state.tasks, self.state.jobs) != (before.tasks, before.jobs):
+            is_changed = (self.state.tasks, self.state.jobs) != (before.tasks, before.jobs)
+            if is_changed or self.move_volumes():
                 continue
             if wake_at_ms is None or wake_at_ms > ends_at_ms:
                 return

@@ -214,6 +214,12 @@ def _below_level_4() -> Cluster:
     return cluster
 
 
+def _without_docker() -> Cluster:
+    cluster = with_databases()
+    cluster.do(c.RegisterNode(facts("a", drivers={"process": facts("a").drivers["process"]})))
+    return cluster
+
+
 def _without_target() -> Cluster:
     cluster = Cluster("a", "b")
     cluster.running(job("db", {"g": mounting("db", placement=ON_A)}), "a")
@@ -226,6 +232,7 @@ def _without_target() -> Cluster:
         lambda: with_databases(volumes={"db": VolumeOptions(move=False)}),
         _with_host_directory,
         _below_level_4,
+        _without_docker,
         _without_target,
     ],
 )
