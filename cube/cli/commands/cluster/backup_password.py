@@ -15,18 +15,30 @@ from cube.model.storage.repository import PASSWORD_SECRET, address_error
 from cube.model.views.cluster import SettingsChanged
 
 PASSWORD_BYTES = 20
+CHECK_TIMEOUT_S = 300.0  # the agent may have to import restic, and wait for the repository
 _CLIENT_ERRORS = range(400, 500)
 
 
-def change_settings(client: Client, changes: Mapping[str, str | bool | int]) -> SettingsChanged:
-    """Change the cluster's settings, and generate a password if a new repository needs one.
+def change_settings(settings: Settings, changes: Mapping[str, str | bool | int]) -> SettingsChanged:
+    """Change the cluster's settings, and generate a password if a new repository needs one."""
+    address = str(changes.get("volume_repository", OFF))
+    if address == OFF or address_error(address):
+        return settings.client.change_settings(changes)
+    with settings.another_client(CHECK_TIMEOUT_S) as client:
+        note(f"checking the repository {address}")
+        if _has_password(client):
+            return client.change_settings(changes)
+        return _change_with_new_password(client, changes)
+
+
+def _change_with_new_password(
+    client: Client, changes: Mapping[str, str | bool | int]
+) -> SettingsChanged:
+    """Store a random password, change the settings, and show the password.
 
     The password is generated here and not by the agent, because a secret can never be read back: it
     must be shown even if the response is lost. It is discarded if the change is refused.
     """
-    address = str(changes.get("volume_repository", OFF))
-    if address == OFF or address_error(address) or _has_password(client):
-        return client.change_settings(changes)
     previous = client.settings().volume_repository
     password = secrets.token_hex(PASSWORD_BYTES)
     is_stored = is_discarded = False

@@ -66,7 +66,7 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
         raw(settings.client.read_raw("/v1/cluster/settings"))
         return
     if given:
-        changed = change_settings(settings.client, given)
+        changed = change_settings(settings, given)
         print_json_result(settings, changed)
         if settings.output == "json":
             return
