@@ -25,10 +25,13 @@ from cube.model import commands as c
 from cube.model.ids import ClusterId
 from cube.model.lifecycle import NodeStatus
 from cube.model.security.trust import TokenRole
+from cube.model.storage.operations import VolumeSettings
+from cube.ports.volumes import VolumeSnapshot
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.envelope import seal_envelope
 from cube.trust.joining.keyring import first_gossip_key
 from tests.fakes.keys import NODE_KEYS
+from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
 from tests.support.builders import TERM, World, job_spec, node_facts
 from tests.support.command_line import Done, TerminalInput, cube
@@ -210,6 +213,10 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
     Contexts({"XDG_CONFIG_HOME": str(tmp_path)}).save(other, "", "its-token")
     async with served(world) as api:
         api.local_tasks.volumes["unclaimed"] = True
+        world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
+        series = {"posts": str(world.state.node_names["n2"])}
+        backup = VolumeSnapshot(id="a" * 64, at_ms=world.now_ms, series=series)
+        api.shared.volumes = FakeLocalVolumes(backups=[backup])
         for kind in ("secret", "config"):
             await cube(api, kind, "set", "unused", stdin="value")
         await cube(api, "secret", "set", "password", stdin="old")

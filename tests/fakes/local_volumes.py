@@ -1,0 +1,40 @@
+"""A fake of the port through which the API reaches a node's volumes and the backup repository."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+
+from cube.model.errors import VolumeFailed
+from cube.ports.volumes import CopyProgress, VolumeSnapshot, VolumeUsage
+
+
+@dataclass
+class FakeLocalVolumes:
+    """A LocalVolumes that returns its fields. Measuring a volume in `hanging` never finishes."""
+
+    sizes: dict[str, int] = field(default_factory=dict)
+    free: int = 10 << 30
+    copied: CopyProgress | None = None
+    backups: list[VolumeSnapshot] = field(default_factory=list)
+    repository_failure: VolumeFailed | None = None
+    hanging: set[str] = field(default_factory=set)
+
+    async def usage(self, engine_name: str) -> VolumeUsage | None:
+        if engine_name in self.hanging:
+            await asyncio.Event().wait()
+        return VolumeUsage(self.sizes[engine_name], 10) if engine_name in self.sizes else None
+
+    async def free_bytes(self) -> int:
+        return self.free
+
+    def progress(self, operation_id: str) -> CopyProgress | None:
+        return self.copied
+
+    async def snapshots(self) -> list[VolumeSnapshot]:
+        await self.check_repository("")
+        return self.backups
+
+    async def check_repository(self, address: str) -> None:
+        if self.repository_failure is not None:
+            raise self.repository_failure

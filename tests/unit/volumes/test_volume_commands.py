@@ -1,0 +1,311 @@
+"""Tests for the volume commands and their routes, on two API servers that share one state.
+
+The tests play the part of the nodes that do the copying.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import datetime
+import json
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from cube.api.handlers.storage import space
+from cube.cli.backup_time import parse_at
+from cube.cli.exits import CommandError
+from cube.model import commands as c
+from cube.model.diagnostics.volume_failures import describe_failure
+from cube.model.errors import VolumeFailed
+from cube.model.lifecycle import Desired, NodeStatus, TaskState
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    BackupRecord,
+    FailureCode,
+    OperationKind,
+    OperationStep,
+    StartVolumeOperation,
+    VolumeFailure,
+    VolumeSettings,
+)
+from cube.ports.volumes import CopyProgress, VolumeSnapshot
+from cube.scheduler.volume_drains import next_move
+from tests.fakes.local_volumes import FakeLocalVolumes
+from tests.fakes.served import Served, read, served
+from tests.support.builders import TERM, World, job_spec
+from tests.support.command_line import Done, cube
+from tests.support.waiting import until
+
+Json = Any
+GIB, HOUR_MS = 1 << 30, 3_600_000
+OLD, NEW, FOREIGN = "a" * 64, "b" * 64, "c" * 64
+MOUNTS = [
+    {"type": "volume", "source": "data", "target": "/data"},
+    {"type": "volume", "source": "wal", "target": "/wal"},
+    {"type": "bind", "source": "/etc/shop", "target": "/etc/shop", "read_only": True},
+]
+DB: dict[str, object] = {"driver": "docker", "image": "db", "ports": {}, "mounts": MOUNTS}
+
+
+@dataclass
+class Shop:
+    """A cluster whose task shop.db.0 has the volumes data and wal on n2. Commands go to n1."""
+
+    world: World
+    api: Served
+    n1: FakeLocalVolumes
+    n2: FakeLocalVolumes
+
+    async def run(self, line: str) -> Done:
+        return await cube(self.api, f"{line} --timeout 30s")
+
+    async def started(self, line: str) -> tuple[asyncio.Task[Done], StartVolumeOperation]:
+        """Run a command in the background until it has started an operation."""
+        command = asyncio.create_task(self.run(line))
+        await until(lambda: bool(self.world.state.storage.active()) or command.done())
+        assert not command.done(), command.result()
+        return command, self.world.state.storage.active()[0].request
+
+    def finish(self, request: StartVolumeOperation) -> None:
+        """Complete a move or restore, and start the new task."""
+        if request.kind is OperationKind.MOVE:
+            self.world.do(AdvanceVolumeOperation(request.id, OperationStep.HOLDING))
+        self.world.do(AdvanceVolumeOperation(request.id, OperationStep.DONE))
+        if request.as_name:
+            return
+        for task in self.world.state.tasks.values():
+            if task.desired is Desired.STOP and not task.ended:
+                self.world.report(task, TaskState.COMPLETED, released=True)
+        (task,) = self.world.assign(
+            "shop", "db", [0], self.world.state.name_of_node(request.target)
+        )
+        self.world.report(task, TaskState.RUNNING)
+
+    def lose_n2(self) -> None:
+        self.world.do(c.SetNodeStatus(TERM, self.world.state.node_names["n2"], NodeStatus.DOWN))
+
+    async def back_up(self) -> Done:
+        command, request = await self.started("volume backup data")
+        record = BackupRecord(snapshot=NEW, at_ms=self.world.now_ms)
+        self.world.do(AdvanceVolumeOperation(request.id, OperationStep.DONE, backup=record))
+        return await command
+
+
+@pytest.fixture
+async def shop() -> AsyncIterator[Shop]:
+    world = World()
+    world.running(job_spec("shop", db=DB), "n2")
+    world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
+    own = str(world.state.node_names["n2"])
+    backups = [
+        VolumeSnapshot(id=id_, at_ms=world.now_ms - hours * HOUR_MS, series={"data": s, "wal": s})
+        for id_, hours, s in ((OLD, 5, own), (NEW, 3, own), (FOREIGN, 1, "another"))
+    ]
+    n1, n2 = FakeLocalVolumes(backups=backups), FakeLocalVolumes({"data": GIB, "wal": GIB})
+    async with served(world) as first, served(world, "n2") as second:
+        first.shared.volumes, second.shared.volumes = n1, n2
+        yield Shop(world, first, n1, n2)
+
+
+async def test_dry_run_of_move_shows_size_room_and_bind_mounts_and_starts_nothing(
+    shop: Shop,
+) -> None:
+    code, out, err = await shop.run("volume move data n1 --dry-run")
+    assert (code, shop.world.state.storage.operations) == (0, ())
+    assert "volumes data, wal would move from n2 to n1" in out
+    assert "2 GiB" in out and "10 GiB free on n1" in out and "a restart of shop.db.0" in out
+    assert "shop/db mounts the host's /etc/shop, which is not copied" in err
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "text"),
+    [
+        ("move dat n1", 4, "did you mean data?"),
+        ("move data n9", 4, "there is no node n9"),
+        ("move data@n1 n1", 4, "use data@n2"),
+        ("move data n2", 2, "already on that node"),
+        ("move data n1", 5, "why: n1 has 1 GiB free, and the data needs 2 GiB"),
+        ("backup /srv", 5, "host directory"),
+        ("restore data --at 1999-01-01 -y", 4, "no backup that old"),
+        ("restore data --at dddddddd -y", 4, "has no backup dddddddd"),
+        ("restore data --at soon -y", 2, "neither a time nor"),
+        ("restore data --as wal", 5, "already has a volume wal"),
+        ("restore data", 2, "are given up"),
+        ("cancel data", 4, "is not being moved"),
+    ],
+)
+async def test_bad_input_is_explained_and_starts_nothing(
+    shop: Shop, line: str, code: int, text: str
+) -> None:
+    shop.n1.free = GIB
+    done = await shop.run(f"volume {line}")
+    assert (done.code, text in done.err) == (code, True), done.err
+    assert shop.world.state.storage.operations == ()
+
+
+async def test_move_is_refused_when_target_does_not_meet_constraints(shop: Shop) -> None:
+    shop.world.submit(job_spec("shop", db=DB | {"placement": {"constraints": ["node.name == n2"]}}))
+    code, _, err = await shop.run("volume move data n1")
+    assert (code, "why: n1 cannot run its tasks" in err) == (5, True), err
+
+
+async def test_move_waits_for_the_new_task_and_prints_json_lines(shop: Shop) -> None:
+    command, request = await shop.started("volume move data n1 -o json")
+    shop.finish(request)
+    code, out, _ = await command
+    lines = [json.loads(line) for line in out.splitlines()]
+    assert (code, lines[0]["operation"]["volumes"]) == (0, ["data", "wal"])
+    assert (lines[-2]["node"], lines[-2]["state"], lines[-1]["result"]) == ("n1", "running", "done")
+    assert "data (set aside)" in (await shop.run("volume ls")).out
+
+
+async def test_move_exits_with_1_when_it_is_cancelled(shop: Shop) -> None:
+    command, request = await shop.started("volume move data n1")
+    async with shop.api.client.post(f"/v1/volume-operations/{request.id}/cancel") as response:
+        await read(response)
+    code, _, err = await command
+    assert (code, "cannot move volume data to n1\n  why: it was cancelled" in err) == (1, True)
+
+
+async def test_repeated_request_returns_its_operation_and_another_request_is_refused(
+    shop: Shop,
+) -> None:
+    async def post(key: str, node: str, status: int) -> Json:
+        sent = shop.api.client.post(
+            "/v1/volumes/data/move", json={"node": node}, headers={"Idempotency-Key": key}
+        )
+        async with sent as response:
+            return await read(response, status)
+
+    assert (await post("one", "n1", 202))["id"] == (await post("one", "n1", 202))["id"]
+    assert (await post("one", "n2", 409))["code"] == "key_reused"
+    assert "cube volume cancel data" in (await post("two", "n1", 409))["hint"]
+    assert (await shop.run("volume cancel wal")).code == 0
+    assert shop.world.state.storage.active() == []
+
+
+async def test_operation_shows_the_progress_of_another_node(shop: Shop) -> None:
+    shop.n2.copied = CopyProgress(1, 4)
+    async with shop.api.client.post("/v1/volumes/data/backup") as response:
+        started: Json = await read(response, 202)
+    found: Json = await shop.api.get(f"/v1/volume-operations/{started['id']}")
+    assert (found["done_bytes"], found["total_bytes"]) == (1, 4)
+
+
+async def test_ls_shows_sizes_and_loss_when_a_measurement_hangs(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(space, "MEASURE_TIMEOUT_S", 0.05)
+    shop.n2.hanging.add("wal")
+    data, wal = (
+        " ".join(row.split()) for row in (await shop.run("volume ls")).out.splitlines()[1:]
+    )
+    assert "1 GiB none yet lose everything" in data and "– none yet" in wal
+    assert (await shop.back_up()).code == 0
+    assert "lose the last" in (await shop.run("volume ls")).out
+
+
+@pytest.mark.parametrize(("hours", "snapshot"), [(None, NEW), (0, NEW), (3, NEW), (4, OLD)])
+async def test_restore_uses_the_volumes_newest_backup_that_is_not_after_the_time(
+    shop: Shop, hours: int | None, snapshot: str
+) -> None:
+    at_s = (shop.world.now_ms - (hours or 0) * HOUR_MS) / 1000
+    at = datetime.datetime.fromtimestamp(at_s, datetime.UTC).isoformat()
+    command, request = await shop.started(
+        f"volume restore data -y {'' if hours is None else '--at ' + at}"
+    )
+    assert (request.snapshot, request.names, request.target) == (
+        snapshot,
+        ("data", "wal"),
+        request.source,
+    )
+    shop.finish(request)
+    assert (await command).code == 0
+
+
+async def test_restore_under_new_name_asks_nothing_and_accepts_a_foreign_backup(shop: Shop) -> None:
+    command, request = await shop.started("volume restore data --as check --at cccccccc")
+    assert (request.snapshot, request.names, request.as_name) == (FOREIGN, ("data",), "check")
+    shop.finish(request)
+    assert (await command).code == 0
+
+
+async def test_restore_picks_another_node_and_warns_when_the_node_is_down(shop: Shop) -> None:
+    await shop.back_up()
+    shop.lose_n2()
+    assert "cube volume restore data --node n1" in (await shop.run("volume move data n1")).err
+    assert "cube volume restore data@n2" in (await shop.run("node rm n2")).err
+    command, request = await shop.started("volume restore data --yes")
+    assert request.target == shop.world.state.node_names["n1"]
+    shop.finish(request)
+    code, _, err = await command
+    assert (code, "shop.db.0 may still be running on n2" in err) == (0, True)
+
+
+async def test_recover_with_empty_offers_the_backup_of_a_lost_volume(shop: Shop) -> None:
+    await shop.back_up()
+    shop.lose_n2()
+    shop.world.do(c.RemoveNode(shop.world.state.node_names["n2"]))
+    assert "cube volume restore data@n2" in (await shop.run("volume recover data --empty")).err
+    command, request = await shop.started("volume restore data@n2 --yes")
+    shop.finish(request)
+    assert (await command).code == 0
+
+
+async def test_history_shows_operations_and_fails_when_the_password_is_wrong(shop: Shop) -> None:
+    await shop.back_up()
+    code, out, _ = await shop.run("volume history data")
+    assert (code, "aaaaaaaa" in out, out.count("earlier volume")) == (0, True, 1)
+    shop.n1.repository_failure = VolumeFailed(FailureCode.WRONG_PASSWORD)
+    code, out, err = await shop.run("volume history data")
+    assert (code, "OPERATION" in out, "backup/password" in err) == (1, True, True)
+
+
+async def test_drain_reports_a_failed_move_and_finishes_after_the_next_one(shop: Shop) -> None:
+    world, n2 = shop.world, shop.world.state.node_names["n2"]
+    assert "2 volumes would move, which copies 2 GiB" in (await shop.run("plan drain n2")).out
+    command = asyncio.create_task(shop.run("node drain n2 --yes"))
+    await until(lambda: world.state.nodes[n2].drain_deadline_ms is not None or command.done())
+    for attempt in ("first", "second"):
+        request = next_move(world.state, n2, world.now_ms + HOUR_MS // 2, attempt)
+        assert request is not None
+        world.do(request)
+        if attempt == "first":
+            failure = VolumeFailure(FailureCode.TRANSFER, "link lost")
+            world.do(AdvanceVolumeOperation(request.id, OperationStep.FAILED, failure))
+        else:
+            shop.finish(request)
+    code, _, err = await command
+    assert (code, "link lost" in err, "2 volumes moved: data, wal" in err) == (0, True, True), err
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("02:00", "2026-03-10 02:00:59.999"),
+        ("2:00:07", "2026-03-10 02:00:07.999"),
+        ("13:00", "2026-03-09 13:00:59.999"),
+        ("2026-03-01", "2026-03-01 23:59:59.999"),
+        ("2026-03-01 04:05", "2026-03-01 04:05:59.999"),
+        ("2h", "2026-03-10 10:00"),
+    ],
+)
+def test_at_option_is_local_time_and_includes_its_last_unit(text: str, expected: str) -> None:
+    now = datetime.datetime.fromisoformat("2026-03-10 12:00").astimezone()
+    assert parse_at(text, now) == datetime.datetime.fromisoformat(expected).astimezone()
+
+
+@pytest.mark.parametrize("text", ["", "25:00", "2026-13-01", "9999-12-31", "abc", "99999999999d"])
+def test_at_option_rejects_impossible_times(text: str) -> None:
+    with pytest.raises(CommandError):
+        parse_at(text, datetime.datetime.now(datetime.UTC))
+
+
+@pytest.mark.parametrize("code", FailureCode)
+@pytest.mark.parametrize("detail", ["", "{x} 1", "1 2"])
+def test_every_failure_has_a_reason_and_a_hint(code: FailureCode, detail: str) -> None:
+    view = describe_failure(VolumeFailure(code, detail), OperationKind.MOVE, "data", "n2")
+    assert view.what == "cannot move volume data to n2" and view.why and view.hint
