@@ -139,14 +139,16 @@ async def opened(
     data: bytes | None = None,
     parameters: Mapping[str, str] | None = None,
     lasts: bool = False,
+    only_views: bool = False,
 ) -> AsyncIterator[aiohttp.ClientResponse]:
     """Send a request to another node, and yield the response once its headers have arrived.
 
-    `lasts` disables the read timeout. Raise Problem if the node is unreachable, and ClientError if
-    the connection breaks after the request was sent.
+    `lasts` disables the read timeout. `only_views` marks a read that viewers may make, even if `call`
+    is a write. Raise Problem if the node is unreachable, and ClientError if the connection breaks
+    after the request was sent.
     """
     query = dict(parameters or {})
-    if call.route.kind is not Kind.WRITE:
+    if only_views or call.route.kind is not Kind.WRITE:
         query["min_index"] = str(call.state.index)
     read_ms = None if lasts else call.api.settings.stream_write_ms
     target_url = url(call, node, path)
@@ -156,7 +158,7 @@ async def opened(
             target_url,
             params=query,
             data=data,
-            headers=await headers(call, node, method, target_url),
+            headers=await headers(call, node, method, target_url, only_views=only_views),
             timeout=timeout(call, read_ms),
         ) as upstream:
             yield upstream
@@ -170,14 +172,20 @@ def url(call: Call, node: Node, path: str) -> URL:
     return URL(f"{call.api.scheme}://{node.facts.http_address}{path}")
 
 
-async def headers(call: Call, node: Node, method: str, target_url: URL) -> dict[str, str]:
+async def headers(
+    call: Call, node: Node, method: str, target_url: URL, *, only_views: bool = False
+) -> dict[str, str]:
     """Return the headers for a request that is forwarded to another node. May raise Problem."""
     sent: dict[str, str] = {FORWARDED: call.api.cluster.node_id()}
     if (context := REQUEST.get()) is not None:
         sent |= context.headers()
     if (value := call.request.headers.get("Content-Type")) is not None:
         sent["Content-Type"] = value
-    if call.identity.token_id and CallerKind.NODE not in MAY_USE[call.route.role]:
+    if (
+        call.identity.token_id
+        and not only_views
+        and CallerKind.NODE not in MAY_USE[call.route.role]
+    ):
         sent[TICKET] = await _ticket(call, node, method, target_url)
     elif call.identity.token_id:
         sent[ASKED_BY] = call.identity.token_id

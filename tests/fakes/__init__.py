@@ -25,6 +25,7 @@ tests/support/builders.py builds the jobs, groups and nodes that the fakes work 
   To replace                                Use
   ----------                                ---
   the replicated log                        FakeLog                     log.py
+  a node's volumes and backups, for the API FakeLocalVolumes            local_volumes.py
   datagrams                                 MemoryNet                   memory_net.py
   datagram encryption                       PlainSeal                   plain_seal.py
   requests to other nodes                   FakeRemote                  remote.py

@@ -5,6 +5,7 @@ The responses come from the real handlers and the real state machine, and are th
 
 from __future__ import annotations
 
+import contextlib
 import json
 import re
 from pathlib import Path
@@ -24,7 +25,15 @@ from cube.model.images.repository import Blob, PushedImage
 from cube.model.launch import LogChunk
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.security.trust import TokenRole
+from cube.model.storage.operations import (
+    AdvanceVolumeOperation,
+    OperationStep,
+    VolumeSettings,
+    engine_name,
+)
 from cube.ports.log import Progress
+from cube.ports.volumes import CopyProgress, VolumeSnapshot
+from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
 from tests.support.builders import START_MS, TERM, World, job_spec, node_facts
 from tests.unit.api.passing import create_token
@@ -138,6 +147,13 @@ STORY: list[Any] = [
     ("PUT", "/v1/nodes/n1/drain", {"deadline": "10m"}), lambda api: with_volume_on(api, "n3"),
     lambda api: mark_down(api.world, "n3"), ("DELETE", "/v1/nodes/n3"),
     ("POST", "/v1/volumes/recover", {"name": "wiki_db", "node": "n2"}),
+    lambda api: with_backups(api), ("GET", "/v1/nodes/n1/volume-space"),
+    ("POST", "/v1/volumes/blog_db/backup"), ("GET", "/v1/volume-operations/{made}"),
+    ("POST", "/v1/volume-operations/{made}/cancel"), ("GET", "/v1/volume-operations"),
+    ("GET", "/v1/volumes/blog_db/restore?at=2100-01-01T00:00:00Z"),
+    ("POST", "/v1/volumes/blog_db/restore", {"snapshot": "5f1c09ab"}), lambda api: finish_restore(api),
+    ("GET", "/v1/volumes/blog_db/history"), ("GET", "/v1/volumes/set-aside"),
+    ("GET", "/v1/volumes/blog_db/move?node=n2"), ("POST", "/v1/volumes/blog_db/move", {"node": "n2"}),
     ("POST", "/v1/raft/transfer", {"node": "n2"}),
     ("POST", "/tasks", BOOK_TASK), ("GET", "/tasks"), ("GET", "/nodes"), ("GET", "/stats"),
     ("POST", "/v1/cluster/revoke-tokens", {"keep": ["0000000b"]}),
@@ -160,15 +176,34 @@ def replace_canary(api: Served) -> None:
     run(api, "shop", "web", 1)
 
 
-def with_volume_on(api: Served, node: str) -> None:
-    mounts = [{"type": "volume", "source": "wiki_db", "target": "/data"}]
+def with_volume_on(api: Served, node: str, job: str = "wiki") -> None:
+    mounts = [{"type": "volume", "source": f"{job}_db", "target": "/data"}]
     db: dict[str, object] = {
         "driver": "docker",
         "image": "postgres:17",
         "ports": {},
         "mounts": mounts,
     }
-    api.world.running(job_spec("wiki", db=db), node)
+    api.world.running(job_spec(job, db=db), node)
+
+
+def with_backups(api: Served) -> None:
+    """Put n1 back into service, and give it a volume that has a backup."""
+    n1 = api.world.state.node_names["n1"]
+    api.world.do(c.SetDrain(n1, None))
+    api.world.do(c.SetEligibility(n1, True))
+    api.world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:s3.example.com/bucket")))
+    with_volume_on(api, "n1", "blog")
+    backup = VolumeSnapshot(id=8 * "5f1c09ab", at_ms=START_MS, series={"blog_db": n1})
+    copied = CopyProgress(12 << 20, 48 << 20)
+    api.shared.volumes = FakeLocalVolumes({"blog_db": 48 << 20}, copied=copied, backups=[backup])
+
+
+def finish_restore(api: Served) -> None:
+    (operation,) = api.world.state.storage.active()
+    api.world.do(AdvanceVolumeOperation(operation.id, OperationStep.DONE))
+    assert isinstance(api.shared.volumes, FakeLocalVolumes)
+    api.shared.volumes.sizes[engine_name("blog_db", operation.id)] = 48 << 20
 
 
 def with_volumes(api: Served) -> None:
@@ -227,7 +262,11 @@ async def tell(*, is_behind: bool = False) -> dict[str, Any]:
     ]
     examples: dict[str, Any] = {}
     created_id = ""
-    async with served(World(*facts), access=Access(tokens=True)) as api:
+    world = World(*facts)
+    async with (
+        served(world, access=Access(tokens=True)) as api,
+        contextlib.AsyncExitStack() as stack,
+    ):
         init_ca(api)
         for role in TokenRole:
             api.world.do(create_token(role))
@@ -245,8 +284,11 @@ async def tell(*, is_behind: bool = False) -> dict[str, Any]:
             body = [{**one, "code": created_id} if "code" in one else one for one in body]
             reads = method == "GET" or path.endswith("/plan")
             api.cluster.behind = beginning if is_behind and not reads else None
+            if path.endswith("/move?node=n2"):  # a move asks its target for the free space
+                second = await stack.enter_async_context(served(world, "n2"))
+                second.shared.volumes = FakeLocalVolumes()
             example = await ask(api, f"step-{number}", method, path, *body)
-            if path.endswith(("tokens", "codes")):
+            if path.endswith(("tokens", "codes", "/backup")):
                 created_id = example["answer"].get("id") or example["answer"].get("code", "")
             examples.setdefault(operation(method, path), example)
         # the examples for these operations contain random secrets
@@ -254,6 +296,7 @@ async def tell(*, is_behind: bool = False) -> dict[str, Any]:
             text = json.dumps(examples[name])
             examples[name] = json.loads(re.sub(r'("code"|"token"): "[^"]+"', r'\1: "…"', text))
         text = json.dumps(examples).replace(api.address, "10.0.0.1:7700")
+        text = text.replace(second.address, "10.0.0.2:7700")
     return dict(sorted(json.loads(text.replace(f'"{cube.__version__}"', f'"{VERSION}"')).items()))
 
 

@@ -60,7 +60,7 @@ ASKS = {
     "secret rm": "unused",
     "token rm": IDS[TokenRole.VIEWER],
     "volume recover": "lost --empty",
-    "volume restore": "posts",
+    "volume restore": "posts --timeout 1s",
     "volume rm": "unclaimed",
 }
 # Commands that need no confirmation, grouped by the reason why they are safe.

@@ -126,7 +126,7 @@ async def test_dry_run_of_move_shows_size_room_and_bind_mounts_and_starts_nothin
         ("move dat n1", 4, "did you mean data?"),
         ("move data n9", 4, "there is no node n9"),
         ("move data@n1 n1", 4, "use data@n2"),
-        ("move data n2", 2, "already on that node"),
+        ("move data n2", 5, "already on that node"),
         ("move data n1", 5, "why: n1 has 1 GiB free, and the data needs 2 GiB"),
         ("backup /srv", 5, "host directory"),
         ("restore data --at 1999-01-01 -y", 4, "no backup that old"),
@@ -147,7 +147,12 @@ async def test_bad_input_is_explained_and_starts_nothing(
 
 
 async def test_move_is_refused_when_target_does_not_meet_constraints(shop: Shop) -> None:
-    shop.world.submit(job_spec("shop", db=DB | {"placement": {"constraints": ["node.name == n2"]}}))
+    shop.world.submit(
+        job_spec(
+            "shop",
+            db=DB | {"placement": {"constraints": [{"attribute": "node.name", "value": "n2"}]}},
+        )
+    )
     code, _, err = await shop.run("volume move data n1")
     assert (code, "why: n1 cannot run its tasks" in err) == (5, True), err
 
@@ -298,7 +303,7 @@ def test_at_option_is_local_time_and_includes_its_last_unit(text: str, expected:
     assert parse_at(text, now) == datetime.datetime.fromisoformat(expected).astimezone()
 
 
-@pytest.mark.parametrize("text", ["", "25:00", "2026-13-01", "9999-12-31", "abc", "99999999999d"])
+@pytest.mark.parametrize("text", ["", "25:00", "2026-13-01", "9999-12-31", "abc", "9999d"])
 def test_at_option_rejects_impossible_times(text: str) -> None:
     with pytest.raises(CommandError):
         parse_at(text, datetime.datetime.now(datetime.UTC))

@@ -22,6 +22,7 @@ from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.errors import VolumeFailed
 from cube.model.job import DriverName, JobType, MountType
 from cube.model.lifecycle import NodeStatus
+from cube.model.outcome import RejectReason
 from cube.model.storage.operations import OperationKind, StartVolumeOperation
 from cube.model.storage.volumes import is_common_host_path
 from cube.model.units import format_size
@@ -46,6 +47,8 @@ def check_start(state: ClusterState, request: StartVolumeOperation) -> None:
     if rejection is None:
         return
     problem = refused(rejection)
+    if rejection.reason is RejectReason.INVALID:  # a plan has no body that could be invalid
+        raise Problem("refused", problem.detail, hint="cube volume ls")
     for other in state.storage.active():
         if any(other.uses(request.source, name) for name in request.names):
             problem.hint = f"wait for it, or stop it: cube volume cancel {request.names[0]}"

@@ -97,7 +97,7 @@ async def read_from(
     try:
         async with (
             asyncio.timeout(limit_s),
-            forwarding.opened(call, node, path, parameters=parameters) as upstream,
+            forwarding.opened(call, node, path, parameters=parameters, only_views=True) as upstream,
         ):
             status, body = upstream.status, await forwarding.read_short(upstream)
         if status == HTTPStatus.OK:

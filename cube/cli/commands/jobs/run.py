@@ -17,6 +17,7 @@ from cube.cli.commands.jobs.run_directory import run_here
 from cube.cli.commands.jobs.run_submission import Submission, ask, submission_of, submit
 from cube.cli.context import Settings, command
 from cube.cli.exits import INTERRUPTED, USAGE, CommandError
+from cube.cli.explanations import print_explanations
 from cube.cli.files.compose import advice_translator, to_compose_terms
 from cube.cli.files.job_files import (
     FORMATS,
@@ -28,14 +29,14 @@ from cube.cli.files.job_files import (
     read_job,
     resolve_job_files,
 )
-from cube.cli.job_state import from_cluster
+from cube.cli.job_state import from_cluster, spec_of
 from cube.cli.output import note, out, raw
 from cube.cli.waiting.rollout import Watch
 from cube.cli.waiting.watching import display, retry_during_outages
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
 from cube.model.origin import COMMAND
-from cube.model.views.jobs import JobChanged
+from cube.model.views.jobs import JobChanged, JobView
 
 
 @command("run", waits=True, context_settings={"ignore_unknown_options": False})
@@ -300,7 +301,23 @@ def follow(
         state = "running" if any(group.running for group in job.groups.values()) else "done"
         message = f"{job.name} v{job.version} is {state}: {watch.summary} ({elapsed_s:.1f}s)"
     _print_result(settings, client, job.name, message)
+    _offer_volume_moves(client, job)
     note(f"next: cube ps {job.name}   cube logs {job.name}   cube status {job.name}")
+
+
+def _offer_volume_moves(client: Client, job: JobView) -> None:
+    """Print how to move the tasks that a volume keeps on a node that no longer suits them."""
+    specs = [spec_of(job, name) for name in job.groups]
+    has_volumes = any(
+        mount.get("type") == "volume" for one in specs for mount in one.get("mounts", ())
+    )
+    if has_volumes and any(one.get("placement") for one in specs):
+        offers = [
+            explanation
+            for explanation in client.why(job.name).explanations
+            if any(hint.startswith("cube volume move") for hint in explanation.suggestions)
+        ]
+        print_explanations(offers, note)
 
 
 def _print_result(
