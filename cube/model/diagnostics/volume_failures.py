@@ -52,7 +52,10 @@ _TEXTS = {
         "the secret backup/password does not open the repository",
         "cube secret set backup/password    (enter the repository's password)",
     ),
-    FailureCode.UNSTEADY: ("its tasks kept starting or stopping during the backup", "{again}"),
+    FailureCode.UNSTEADY: (
+        "its tasks kept starting or stopping, or a process on the host kept writing to it",
+        "{again}",
+    ),
     FailureCode.NO_PASSWORD: (
         "the secret backup/password is not set",
         "cube secret set backup/password    (enter the repository's password)",

@@ -6,8 +6,10 @@ import asyncio
 import contextlib
 import os
 import sys
+import time
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Collection
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -26,6 +28,13 @@ from cube.volumes.adapters.toolbox import LABEL_TOOL, Toolbox
 GUARD_TIMEOUT_S = 60.0  # how long the guard may take to start, and to thaw
 
 Users = dict[str, tuple[str, str]]  # the status and start time of each container, by id
+
+
+@dataclass
+class Freeze:
+    """A freeze. Once it has ended, `duration_ms` includes the engine's time to freeze and thaw."""
+
+    duration_ms: int = 0
 
 
 class Freezer:
@@ -47,7 +56,7 @@ class Freezer:
     @contextlib.asynccontextmanager
     async def frozen(
         self, volumes: Collection[str], tasks: Collection[TaskId], limit_ms: int
-    ) -> AsyncIterator[None]:
+    ) -> AsyncIterator[Freeze]:
         """Keep the tasks, and all containers that can write to the engine volumes, frozen.
 
         Raise VolumeFailed FREEZE_TOO_LONG, and cancel the block, if they were thawed at `limit_ms`.
@@ -60,16 +69,18 @@ class Freezer:
             running = tuple(id_ for id_, (status, _) in users.items() if status == "running")
             guard = await self._start_guard(stack, running, limit_ms) if running else None
             too_long = VolumeFailed(FailureCode.FREEZE_TOO_LONG, str(limit_ms))
+            freeze, began_s = Freeze(), time.monotonic()
             if guard is not None:
                 _check(await _exchange(guard, b"\n", limit_ms), freeze_guard.FROZEN, too_long)
             try:
                 async with asyncio.timeout(None if guard is None else limit_ms / 1000):
-                    yield
+                    yield freeze
                     after = await self._toolbox.call(find)
             except TimeoutError:
                 raise too_long from None
             if guard is not None:
                 _check(await _exchange(guard, b"\n"), freeze_guard.IN_TIME, too_long)
+                freeze.duration_ms = round((time.monotonic() - began_s) * 1000)
                 self._journal.unlink(missing_ok=True)
             if after != {id_: ("paused", started) for id_, (_, started) in users.items()}:
                 raise VolumeFailed(FailureCode.UNSTEADY)

@@ -152,12 +152,13 @@ class EngineStaging:
             await self._run(_tool(mounts, live))
             try:
                 async with self._toolbox.prepare(_tool(mounts, _UNCHANGED, last)) as prepared:
-                    async with self._freezer.frozen(volumes.values(), tasks, pause_max_ms):
-                        at_ms, began_ms = self._clock.now_ms(), self._clock.monotonic_ms()
+                    async with self._freezer.frozen(
+                        volumes.values(), tasks, pause_max_ms
+                    ) as freeze:
+                        at_ms = self._clock.now_ms()
                         result = await prepared.run(timeout_s=COPY_TIMEOUT_S)
-                        freeze_ms = self._clock.monotonic_ms() - began_ms
                     _check(result)
-                    return at_ms, freeze_ms
+                    return at_ms, freeze.duration_ms
             except VolumeFailed as error:
                 if error.failure.code is not FailureCode.UNSTEADY:
                     raise

@@ -36,8 +36,8 @@ _PATTERNS = {
     ),
 }
 _MISSING = re.compile(
-    r"repository does not exist|unable to open config file.*("
-    r"(key|bucket|blob|container|config/?>?) does not exist|not ?found|doesn't exist|\b404\b)",
+    r"repository does not exist|(unable to open config file|Stat\(<config/).*("
+    r"(key|bucket|blob|container|config/?>?) does not exist|not ?found|doesn't exist|[ (]404\b)",
     re.IGNORECASE,
 )
 
@@ -118,8 +118,8 @@ def is_locked(text: str) -> bool:
 
 
 def is_hopeless(line: str) -> bool:
-    """Return True if restic announces a retry although the repository is full."""
-    return RETRY in line and _code_of(line) is FailureCode.REPOSITORY_FULL
+    """Return True if restic announces a retry although the repository is full or does not exist."""
+    return RETRY in line and (_code_of(line) is FailureCode.REPOSITORY_FULL or is_missing(line))
 
 
 def failure_of(text: str, secrets: Iterable[str]) -> VolumeFailure:

@@ -84,7 +84,7 @@ def plant_odd_files(root: Path) -> None:
 
 def describe(root: Path) -> dict[str, tuple[object, ...]]:
     """Return all that a copy must preserve of each file, including the root directory."""
-    found = {}
+    found: dict[str, tuple[object, ...]] = {}
     for path in (root, *root.rglob("*")):
         info = path.lstat()
         content: object = info.st_rdev

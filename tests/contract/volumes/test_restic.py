@@ -107,8 +107,8 @@ async def test_forget_thins_only_its_own_series_and_trial_finds_damage(
         s3.restic("backup", f"--tag=volume:db@{series}", f"--time={time}", __file__)
     (node.path(volume) / "data").write_bytes(secrets.token_bytes(200_000))
     tags = volume_tags({"db": "mine"})
-    for days in (2, 9):
-        last = await restic.back_up({"db": volume}, tags, AT_MS + days * DAY_MS, lambda _: None)
+    await restic.back_up({"db": volume}, tags, AT_MS + 2 * DAY_MS, lambda _: None)
+    last = await restic.back_up({"db": volume}, tags, AT_MS + 9 * DAY_MS, lambda _: None)
 
     await restic.forget(tags, VolumeOptions(keep_daily=1, keep_weekly=0, keep_monthly=0))
     await restic.prune()

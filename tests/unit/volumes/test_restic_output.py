@@ -1,4 +1,4 @@
-"""Tests for reading restic's output. The messages are those of restic 0.14 and 0.18."""
+"""Tests for reading restic's output."""
 
 from __future__ import annotations
 
@@ -38,7 +38,10 @@ def test_error_is_classified(text: str, code: FailureCode, is_missing: bool) -> 
     assert (output.failure_of(text, ()).code, output.is_missing(text)) == (code, is_missing)
 
 
-def test_retry_is_hopeless_only_when_repository_is_full() -> None:
+def test_retry_is_hopeless_only_when_repository_is_full_or_missing() -> None:
+    stat = "Stat(<config/>) returned error, retrying after 1.404s: Stat: "
+    assert output.is_hopeless(f"{stat}The specified bucket does not exist")
+    assert not output.is_hopeless(f"{stat}Internal Error")
     assert output.is_hopeless(
         f"{RETRY}Storage backend has reached its minimum free drive threshold"
     )
