@@ -30,6 +30,9 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
     request, failure = operation.request, operation.failure
     name = request.names[0]
     target = node_name(state, request.target, name)
+    options = request.snapshot and f" --at {request.snapshot[:8]} --node {target}"
+    options += request.as_name and f" --as {request.as_name}"
+    why = failure and describe_failure(failure, request.kind, name, target, options)
     return OperationView(
         id=request.id,
         kind=request.kind.value,
@@ -41,7 +44,7 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
         step_at=rfc3339(operation.step_at_ms),
         snapshot=request.snapshot,
         as_name=request.as_name,
-        failure=None if failure is None else describe_failure(failure, request.kind, name, target),
+        failure=why,
     )
 
 

@@ -52,6 +52,8 @@ def _until_done(
         shown.set_operations([operation])
         shown.update(())
         if (failure := operation.failure) is not None:
+            shown.pause()
+            note(f"volume {name} is unchanged on {operation.source}")
             raise CommandError(FAILED, failure.what, failure.why, failure.hint)
         if not operation.is_active:
             return operation

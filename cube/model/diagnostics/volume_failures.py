@@ -76,14 +76,15 @@ _TEXTS = {
 
 
 def describe_failure(
-    failure: VolumeFailure, kind: OperationKind, name: str, node: str
+    failure: VolumeFailure, kind: OperationKind, name: str, node: str, options: str = ""
 ) -> FailureView:
     """Return what failed, why, and what to try.
 
-    `name` is the volume, and `node` is the name of the operation's target node.
+    `name` is the volume, and `node` is the name of the operation's target node. `options` is appended
+    to the command that tries again.
     """
     again = f"cube volume {kind.value} {name}" + (f" {node}" if kind is OperationKind.MOVE else "")
-    values = {"name": name, "node": node, "again": again, "detail": _detail(failure)}
+    values = {"name": name, "node": node, "again": again + options, "detail": _detail(failure)}
     why, hint = _TEXTS[failure.code]
     return FailureView(
         code=failure.code.value,

@@ -36,6 +36,7 @@ app ls | app grant shop port=80 | app revoke shop port=81 | app assign shop job=
 token ls | token create | token rm nix
 cluster settings | cluster new-secret
 context ls | context show | context use - | context rm nix
+volume history nix | volume move nix n2 | volume backup nix | volume restore nix | volume cancel nix
 volume ls | image ls | image show nix
 stop shop --detach | rm shop --detach | rm nix
 version | ui

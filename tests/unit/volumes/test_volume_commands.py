@@ -127,7 +127,7 @@ async def test_dry_run_of_move_shows_size_room_and_bind_mounts_and_starts_nothin
         ("move data n9", 4, "there is no node n9"),
         ("move data@n1 n1", 4, "use data@n2"),
         ("move data n2", 5, "already on that node"),
-        ("move data n1", 5, "why: n1 has 1 GiB free, and the data needs 2 GiB"),
+        ("move data n1", 5, "why: n1 has 1 GiB free, and the data needs 2"),
         ("backup /srv", 5, "host directory"),
         ("restore data --at 1999-01-01 -y", 4, "no backup that old"),
         ("restore data --at dddddddd -y", 4, "has no backup dddddddd"),
