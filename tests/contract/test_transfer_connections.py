@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import socket
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -16,6 +17,7 @@ from cube.agent.listening import ApiServer
 from cube.api.limits import connection_guard
 from cube.api.limits.connection_limits import Bounds
 from cube.config.settings import BindSection
+from cube.drivers.docker.engine.frames import HEADER
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
 from cube.volumes.adapters import transfer_link
@@ -112,3 +114,20 @@ async def test_idle_link_sends_pings_and_fails_when_peer_sends_none(
             monkeypatch.setattr(transfer_link, "SILENCE_MAX_S", 0.01)
             with pytest.raises(VolumeFailed, match="sent nothing"):
                 await link.receive(Reply)
+
+
+async def test_relay_ends_when_tool_exits_and_engine_leaves_its_input_unread() -> None:
+    loop = asyncio.get_running_loop()
+    with contextlib.ExitStack() as stack:
+        pairs = [socket.socketpair() for _ in range(3)]
+        for end in itertools.chain(*pairs):
+            end.setblocking(False)
+        near, far = (stack.enter_context(contextlib.closing(Link(end))) for end in pairs[0])
+        receiver, exited, sender, sending = map(stack.enter_context, (*pairs[1], *pairs[2]))
+        exited.shutdown(socket.SHUT_WR)
+        async with asyncio.timeout(DEADLINE_S), asyncio.TaskGroup() as group:
+            _ = group.create_task(near.relay(receiver))
+            _ = group.create_task(far.relay(sender))
+            for _frame in range(256):
+                await loop.sock_sendall(sending, HEADER.pack(1, 1 << 15) + bytes(1 << 15))
+            sending.shutdown(socket.SHUT_WR)

@@ -26,6 +26,7 @@ from cube.asyncutil.timeouts import within
 from cube.drivers.docker.engine.frames import Frames
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.tls import is_cut_off
 
 PING_INTERVAL_S = 2.0
 SILENCE_MAX_S = 15.0  # the link is dead if nothing arrives for this long
@@ -35,6 +36,7 @@ BUFFER_BYTES = 256 << 10  # reading pauses while this much waits to be written
 FRAME_BYTES_MAX = 2 << 20
 STDERR_BYTES_MAX = 16 << 10
 UNREAD_MAX = 4  # messages; the protocol has at most one
+CLOSED = "the other node closed it"
 
 _HEADER = struct.Struct(">BL")  # a frame's kind and size
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -193,7 +195,8 @@ class _Pump:
         except VolumeFailed as error:
             failure = error.failure
         except (OSError, ValueError, msgspec.DecodeError) as error:
-            failure = VolumeFailure(FailureCode.TRANSFER, f"the connection broke: {error}")
+            cause = CLOSED if is_cut_off(error) else getattr(error, "strerror", None) or error
+            failure = VolumeFailure(FailureCode.TRANSFER, f"the connection broke: {cause}")
         finally:
             for owned in filter(None, (self._peer, self._woken, self._relay.tool, *self.tools)):
                 owned.close()
@@ -205,8 +208,8 @@ class _Pump:
             self.orders.popleft()()
         self._read_peer()
         if (tool := self._relay.tool) is not None:
-            self._write_tool(tool)
             self._read_tool(tool)
+            self._write_tool(tool)
             self._finish_relay(tool)
         self._keep_time()
         with contextlib.suppress(*_WOULD_BLOCK):
@@ -236,7 +239,7 @@ class _Pump:
                     self._heard_at = time.monotonic()  # the delay is on this side
                     return
                 if not (data := self._peer.recv(1 << 16)):
-                    raise ConnectionError("the other node closed it")
+                    raise ConnectionError(CLOSED)
                 self._heard_at = time.monotonic()
                 self._incoming += data
                 self._take_frames()
@@ -267,6 +270,9 @@ class _Pump:
 
     def _write_tool(self, tool: socket.socket) -> None:
         relay = self._relay
+        if relay.has_output_ended:  # the engine may neither take more input nor close the socket
+            relay.input.clear()
+            return
         try:
             while relay.input:
                 del relay.input[: tool.send(relay.input)]

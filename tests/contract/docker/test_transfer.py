@@ -13,7 +13,7 @@ import stat
 import struct
 import subprocess
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
@@ -26,12 +26,14 @@ from cube.model.storage.operations import (
     OperationStep,
     VolumeFailure,
     VolumeSettings,
+    engine_name,
 )
 from cube.ports.volumes import CopyProgress
 from cube.volumes.adapters import transfer_link
 from cube.volumes.core import transfer
 from tests.contract.docker.transfer_rig import OTHER, TARGET, Move, started_move
 from tests.contract.docker_rig import IMAGE, DockerRig
+from tests.raft.disks import Disk, why_unavailable
 from tests.support.raft_tls import Authority
 from tests.support.waiting import until
 
@@ -50,6 +52,23 @@ ODD_NAMES = ("line\nbreak", "-x", "#comment", " a  b ", "*[?\\", os.fsdecode(b"\
 async def move(rig: DockerRig, tmp_path: Path) -> AsyncIterator[Move]:
     async with started_move(rig, tmp_path, has_tls=True) as started:
         yield started
+
+
+@pytest.fixture
+def copy_disk(move: Move, tmp_path: Path) -> Iterator[Disk]:
+    """Put the first volume and its copy on disks that nothing else syncs, and yield the copy's."""
+    if reason := why_unavailable(tmp_path):
+        pytest.skip(reason)
+    disks = Disk(tmp_path / "source", 16), Disk(tmp_path / "copy", 8)
+    names = move.names[0], engine_name(move.names[0], move.request.id)
+    for name, disk in zip(names, disks, strict=True):
+        device = subprocess.check_output(["findmnt", "-no", "SOURCE", disk.path], text=True).strip()
+        move.rig.client.remove_volume(name)
+        move.rig.client.create_volume(name, driver_opts={"type": "ext4", "device": device})
+    move.source, move.copy = move.directories[0] = disks[0].path, disks[1].path
+    yield disks[1]
+    for disk in disks:
+        disk.remove()
 
 
 def describe(top: Path) -> dict[str, object]:
@@ -91,7 +110,9 @@ def overwrite(path: Path, content: bytes, mtime_ns: int = TIME_NS) -> None:
     os.utime(path, ns=(mtime_ns, mtime_ns))
 
 
-async def test_no_change_hides_when_size_and_modification_time_stay_the_same(move: Move) -> None:
+async def test_no_change_hides_when_times_mislead_and_target_loses_power_afterwards(
+    move: Move, copy_disk: Disk
+) -> None:
     names = ("mapped", "same second", "time set back", "between live passes")
     for name in (*names, "unchanged"):
         overwrite(move.source / name, b"old")
@@ -105,9 +126,19 @@ async def test_no_change_hides_when_size_and_modification_time_stay_the_same(mov
         overwrite(move.source / "same second", b"new", TIME_NS + 5)
         overwrite(move.source / "time set back", b"new")
         await move.finish()
+    copy_disk.cut_power()
+    copy_disk.restore_power()
     assert [name for name in names if (move.copy / name).read_bytes() != b"new"] == []
     assert move.progress[-1] == CopyProgress(9, 9)
     assert_identical(move)
+
+
+@pytest.mark.usefixtures("copy_disk")
+async def test_live_pass_fails_with_no_space_when_target_fills_up(move: Move) -> None:
+    (move.source / "table").write_bytes(random.Random(0).randbytes(9 * MB))
+    with pytest.raises(VolumeFailed) as raised:
+        await move.copy_live()
+    assert raised.value.failure.code is FailureCode.NO_SPACE
 
 
 async def test_odd_files_arrive_and_links_lead_nowhere(move: Move, tmp_path: Path) -> None:
