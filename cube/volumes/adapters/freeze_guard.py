@@ -96,6 +96,7 @@ def _say(line: bytes) -> None:
 
 
 def guard(order: Order, wait_for_start: Callable[[], bytes]) -> None:
+    """Freeze and thaw the containers, unless `wait_for_start` returns the end of the input."""
     where = {"base_url": order.host} if order.host else dict(docker.utils.kwargs_from_env())
     client = connect(where, REQUEST_TIMEOUT_S)
     _say(READY)
