@@ -241,11 +241,7 @@ class Api:
         )
         self.saves = 0  # number of snapshot downloads in progress
         self.measures = measures or RecordedMetrics()
-        self.note = (
-            # audits a write that bypasses the log; returns False if the write was counted but not
-            # recorded
-            note
-        )
+        self.note = note  # audits a write that bypasses the log; False if it was only counted
         self.sign_ins = SignInCodes()
         self.diagnose = diagnose
         # tasks that serve streams; cancelled at shutdown

@@ -32,10 +32,11 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
     target = node_name(state, request.target, name)
     options = request.snapshot and f" --at {request.snapshot[:8]} --node {target}"
     options += request.as_name and f" --as {request.as_name}"
-    why = failure and describe_failure(failure, request.kind, name, target, options)
+    kind = request.kind
+    why = None if failure is None else describe_failure(failure, kind, name, target, options)
     return OperationView(
         id=request.id,
-        kind=request.kind.value,
+        kind=kind.value,
         volumes=request.names,
         source=node_name(state, request.source, name),
         target=target,

@@ -307,9 +307,9 @@ EXAMPLES: dict[str, str] = {
     "volume backup": "cube volume backup blog_blog-db",
     "volume history": "cube volume history blog_blog-db",
     "volume restore": """
-        cube volume restore blog_blog-db  # from the newest backup
-        cube volume restore blog_blog-db --at 2h  # as it was two hours ago
-        cube volume restore blog_blog-db --at 02:00 --as check  # into a new volume
+        cube volume restore shop_db  # from the newest backup
+        cube volume restore shop_db --at 2h  # as it was two hours ago
+        cube volume restore shop_db --at 02:00 --as check  # into a new volume
     """,
     "volume cancel": "cube volume cancel blog_blog-db",
     "volume ls": "cube volume ls",

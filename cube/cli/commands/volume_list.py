@@ -62,7 +62,8 @@ def _read_some(
     settings: Settings, waiting: collections.deque[NodeView], disks: dict[str, Disk], measure: bool
 ) -> None:
     with settings.another_client() as client, contextlib.suppress(IndexError):
-        while node := waiting.popleft():
+        while waiting:
+            node = waiting.popleft()  # raises IndexError if another thread took the last one
             name = node.name
             if node.status in ("down", "left"):
                 disks[name] = Disk(problem=f"{name} is {node.status}; its volumes are not listed")

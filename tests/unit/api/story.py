@@ -296,7 +296,6 @@ async def tell(*, is_behind: bool = False) -> dict[str, Any]:
             text = json.dumps(examples[name])
             examples[name] = json.loads(re.sub(r'("code"|"token"): "[^"]+"', r'\1: "…"', text))
         text = json.dumps(examples).replace(api.address, "10.0.0.1:7700")
-        text = text.replace(second.address, "10.0.0.2:7700")
     return dict(sorted(json.loads(text.replace(f'"{cube.__version__}"', f'"{VERSION}"')).items()))
 
 
