@@ -86,9 +86,8 @@ class Bench:
 
     def gap_s(self, first: str, last: str, *command: str) -> float:
         """Run a command, and return the time from the task's event `first` to its event `last`."""
-        print("cube", *command, file=sys.stderr)
         since = time.time()
-        self.cluster.cube(*command)
+        self.cluster.cube(*command, timeout_s=TIMEOUT_S)
         self.task()
         times: dict[str, float] = {}
         filters = {"label": f"{TASK_LABEL}={JOB}.db.0", "event": [first, last]}
@@ -96,7 +95,10 @@ class Bench:
             with connect(self.cluster.network.engine(host)) as client:
                 events: Any = client.events(since, time.time(), filters, decode=True)
                 times |= {event["Action"]: event["timeNano"] / 1e9 for event in events}
-        return round(times[last] - times[first], 2)
+        gap_s = round(times[last] - times[first], 2)
+        took = f"{gap_s} s from {first} to {last}, {time.time() - since:.0f} s in all"
+        print(f"cube {' '.join(command)}: {took}", file=sys.stderr)
+        return gap_s
 
     def move(self, restart_s: float, target: int = 0) -> dict[str, float]:
         """Move the volume, by default between the first two hosts."""
@@ -168,9 +170,7 @@ def memory_growth(cluster: Networked) -> Iterator[dict[str, float]]:
 
 
 def measure_moves(bench: Bench, size_mb: int, files: int) -> dict[str, Any]:
-    restart_s = min(
-        bench.gap_s("die", "start", "restart", JOB) for _ in range(RESTARTS)
-    )
+    restart_s = min(bench.gap_s("die", "start", "restart", JOB) for _ in range(RESTARTS))
     moves: dict[str, Any] = {"restart_s": restart_s}
     with memory_growth(bench.cluster) as moves["memory_growth"]:
         moves["empty"] = bench.move(restart_s)
@@ -213,7 +213,6 @@ def main(args: list[str]) -> dict[str, Any]:
         bench = Bench(cluster)
         if options.only != "backups":
             result["moves"] = measure_moves(bench, options.size_mb, options.files)
-            print(json.dumps(result), file=sys.stderr)
         if options.only != "moves":
             with contextlib.ExitStack() as stack:
                 with cluster.network.outside():

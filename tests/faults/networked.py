@@ -40,7 +40,7 @@ PAUSE_S = 0.01  # pause between a client's requests, to leave CPU for the server
 class Networked(FaultCluster):
     network: HostsWithEngines
 
-    def cube(self, *args: str, at: int = 1) -> str:
+    def cube(self, *args: str, at: int = 1, timeout_s: float = 120) -> str:
         """Run a `cube` command on host `at` as the cluster's operator and return its stdout."""
         first = self.agents[0]
         where = self.agents[at - 1].address
@@ -50,7 +50,7 @@ class Networked(FaultCluster):
             cwd=CHECKOUT,
             capture_output=True,
             text=True,
-            timeout=120,
+            timeout=timeout_s,
             check=False,
             env=os.environ | environment,
         )
