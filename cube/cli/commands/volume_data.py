@@ -154,7 +154,7 @@ def volume_restore(
 
 def restore_consequences(plan: RestorePlan) -> list[str]:
     """Return what the user must know before the restored data replaces the present data."""
-    lines = [f"all writes after {local_time(plan.backup.at)} are given up"]
+    lines = [f"all writes after {local_time(plan.backup.at)} are abandoned"]
     tasks = ", ".join(plan.tasks)
     if plan.backup.foreign:
         lines.append("warning: this backup is of another volume with the same name")

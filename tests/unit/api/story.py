@@ -296,6 +296,8 @@ async def tell(*, is_behind: bool = False) -> dict[str, Any]:
             text = json.dumps(examples[name])
             examples[name] = json.loads(re.sub(r'("code"|"token"): "[^"]+"', r'\1: "…"', text))
         text = json.dumps(examples).replace(api.address, "10.0.0.1:7700")
+        n2 = world.state.nodes[world.state.node_names["n2"]]
+        text = text.replace(n2.facts.http_address, "10.0.0.2:7700")
     return dict(sorted(json.loads(text.replace(f'"{cube.__version__}"', f'"{VERSION}"')).items()))
 
 

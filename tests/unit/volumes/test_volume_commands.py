@@ -133,7 +133,7 @@ async def test_dry_run_of_move_shows_size_room_and_bind_mounts_and_starts_nothin
         ("restore data --at dddddddd -y", 4, "has no backup dddddddd"),
         ("restore data --at soon -y", 2, "neither a time nor"),
         ("restore data --as wal", 5, "already has a volume wal"),
-        ("restore data", 2, "are given up"),
+        ("restore data", 2, "are abandoned"),
         ("cancel data", 4, "is not being moved"),
     ],
 )

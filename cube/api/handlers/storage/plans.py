@@ -180,7 +180,7 @@ def _restore_target(state: ClusterState, volume_set: VolumeSet, choice: RestoreC
         raise Problem(
             "refused",
             "its node is gone, and no other node can run its tasks",
-            hint=f"cube volume restore {choice.reference} --node NODE    (says what NODE lacks)",
+            hint=f"cube volume restore {choice.reference} --node NODE    (shows what NODE lacks)",
         )
     return target
 
@@ -271,4 +271,4 @@ def _why_it_stays(state: ClusterState, volume_set: VolumeSet) -> str:
         return "the job sets move = false"
     if best_target(state, volume_set, state.now_ms) is None:
         return "no other node can run the tasks"
-    return f"cube volume move {volume_set.names[0]} NODE --dry-run says why"
+    return f"cube volume move {volume_set.names[0]} NODE --dry-run shows why"
