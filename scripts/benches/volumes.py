@@ -93,7 +93,8 @@ class Bench:
         filters = {"label": f"{TASK_LABEL}={JOB}.db.0", "event": [first, last]}
         for host in HOSTS:
             with connect(self.cluster.network.engine(host)) as client:
-                events: Any = client.events(since, time.time(), filters, decode=True)
+                read_events: Any = client.events  # the type stubs allow only whole seconds
+                events = read_events(since, time.time(), filters, decode=True)
                 times |= {event["Action"]: event["timeNano"] / 1e9 for event in events}
         gap_s = round(times[last] - times[first], 2)
         took = f"{gap_s} s from {first} to {last}, {time.time() - since:.0f} s in all"
