@@ -23,7 +23,7 @@ from tests.faults.networked import TASK_LABEL
 
 JOB, VOLUME = "bank", "bank_data"
 NUMBERS_PER_SESSION = 1_000_000
-POLL_INTERVAL_S = 0.2
+POLL_INTERVAL_S = 0.5
 ENGINE_ERRORS = (OSError, docker.errors.DockerException)
 
 
@@ -229,7 +229,7 @@ class Load:
         database = self.database
         script = (
             f"{database.extra_load} >/dev/null 2>&1 & n={next(self._first_numbers)};"
-            f'while echo "{database.transaction}"; do n=$((n + 1)); sleep 0.03; done'
+            f'while echo "{database.transaction}"; do n=$((n + 1)); sleep 0.05; done'
             f" | {database.client}; kill $!"
         )
         with contextlib.suppress(*ENGINE_ERRORS), connect(server.engine) as client:

@@ -163,6 +163,7 @@ class Bank:
         hosts = self.cluster.network
         time.sleep(fault.delay_s)
         if fault.victim == "link":
+            hosts.heal()  # recreates the firewall chain, which a crash deletes
             hosts.cut(roles["source"], roles["target"])
             hosts.cut(roles["target"], roles["source"])
             time.sleep(fault.duration_s)
