@@ -217,8 +217,8 @@ def restore_from_the_repository(team: Team, s3: S3Server) -> None:
     """Restore the cluster on the first host, join the others, and run the printed commands."""
     cluster = team.cluster
     first = cluster.add()
-    restore = ("cluster", "restore", "--repository", s3.address(), "--bind", first.host)
-    restore += ("--data-dir", str(first.directory))
+    restore = ["cluster", "restore", "--repository", s3.address(), "--bind", first.host]
+    restore += ["--data-dir", str(first.directory)]
     credentials = dict(line.split("=") for line in CREDENTIALS.split())
     output = team.cube(*restore, code=1, stdin="", RESTIC_PASSWORD="wrong", **credentials)
     assert "the password does not open the repository" in output

@@ -149,9 +149,9 @@ class Server:
         """Run a shell script in the container, and return its output, or None if it fails."""
         with contextlib.suppress(*ENGINE_ERRORS), connect(self.engine) as client:
             process = client.exec_create(self.container, ["sh", "-c", script])
-            output: Any = client.exec_start(process)
-            if client.exec_inspect(process)["ExitCode"] == 0:
-                return str(output.decode())
+            output = client.exec_start(process["Id"])
+            if client.exec_inspect(process["Id"])["ExitCode"] == 0:
+                return output.decode()
             if output:
                 print(f"n{self.host}: {output.decode()[-300:].strip()}")
         return None
@@ -235,6 +235,6 @@ class Load:
         with contextlib.suppress(*ENGINE_ERRORS), connect(server.engine) as client:
             process = client.exec_create(server.container, ["sh", "-c", script], stderr=False)
             rest = b""
-            for chunk in client.exec_start(process, stream=True):
+            for chunk in client.exec_start(process["Id"], stream=True):
                 *lines, rest = (rest + chunk).split(b"\n")
                 self.acknowledged.extend(int(line) for line in lines if line.isdigit())

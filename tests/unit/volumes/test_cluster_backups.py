@@ -96,7 +96,7 @@ async def test_new_task_does_not_cause_a_backup() -> None:
     saver = Saver()
     saver.machine.submit(job())
     await saver.loop.step()
-    saver.machine.place("web", *job().groups, (0, "a", ()))
+    saver.machine.place("web", next(iter(job().groups)), (0, "a", ()))
     assert saver.machine.state.tasks
     assert not await saver.saves_after(GAP_MS)
 

@@ -32,6 +32,12 @@ def read_login(
     address: str, password_file: str | None, credentials_file: str | None
 ) -> dict[str, str]:
     """Return restic's variables, from the files if they are given, or else from the environment."""
+    if "@" in address:
+        raise CommandError(
+            USAGE,
+            "--repository must not contain a login",
+            hint="put RESTIC_REST_USERNAME and RESTIC_REST_PASSWORD in a --credentials-file",
+        )
     if problem := address_error(address):
         raise CommandError(USAGE, f"--repository {problem}")
     password_file = password_file or os.environ.get("RESTIC_PASSWORD_FILE")

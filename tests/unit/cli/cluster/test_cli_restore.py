@@ -420,3 +420,23 @@ def test_snapshot_signature_covers_every_header_field() -> None:
         value = getattr(header, name)
         changed = msgspec.structs.replace(header, **{name: value + type(value)(1)})
         assert signed(changed, KEYS.cluster_key).mac != mac, name
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ((), "name either a backup or a repository"),
+        (("file", "--repository", "s3:host/bucket"), "name either a backup or a repository"),
+        (("file", "--snapshot", "abc"), "need --repository"),
+        (("--repository", "s3:host/bucket", "--keys", "keys.json"), "leave out --keys"),
+        (("--repository", "s3:host/bucket"), "the repository's password is needed"),
+        (("--repository", "s3:host/bucket", "--password-file", "none"), "cannot read none"),
+        (("--repository", "rest:https://me:canary@host/"), "--credentials-file"),
+    ],
+)
+def test_restore_rejects_an_unusable_source_before_it_writes(
+    tmp_path: Path, arguments: tuple[str, ...], expected: str
+) -> None:
+    done = cube_alone("cluster", "restore", *arguments, "--data-dir", tmp_path / "data")
+    assert (done.code, expected in done.err, "canary" in done.err) == (2, True, False), done.err
+    assert not (tmp_path / "data").exists()
