@@ -144,12 +144,22 @@ def volume_restore(
                 note(line)
         operation = client.restore_volume(name, plan)
     note(f"restoring {what} from {backup}")
-    wait_for(settings, operation, plan.tasks)
+    # The tasks may not become healthy until their database is restored too.
+    lost = _other_lost_volumes(settings, plan) if plan.source_status == "removed" else []
+    wait_for(settings, operation, () if lost else plan.tasks)
     settings.report.done(f"restored {what}")
     if as_name:
         note(f"restored {what}. next: mount it in a job on {plan.target}")
+    elif lost:
+        note(f"restored {what}; volume {lost[0]} is lost too. next: cube volume restore {lost[0]}")
     else:
         note(f"restored {what}. next: cube volume history {plan.volumes[0]}")
+
+
+def _other_lost_volumes(settings: Settings, plan: RestorePlan) -> list[str]:
+    """Return the sorted names of the lost volumes that the restore does not bring back."""
+    lost = {volume.name for volume in settings.client.volumes() if volume.lost}
+    return sorted(name for name in lost.difference(plan.volumes) if not name.startswith("/"))
 
 
 def restore_consequences(plan: RestorePlan) -> list[str]:

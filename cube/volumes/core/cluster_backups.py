@@ -92,17 +92,16 @@ def writer(state: ClusterState) -> NodeId | None:
 def essentials(state: ClusterState) -> object:
     """Return a value that changes whenever a restore would bring back something different.
 
-    It ignores tasks, nodes, cron runs and the results of backups, which change all the time.
+    It ignores tasks, nodes, cron runs and all but a volume's first backup, which change often.
     """
+    data = {
+        (volume.job_id, volume.key): state.storage.data_of(volume.node_id, volume.name)
+        for volumes in state.volumes.values()
+        for volume in volumes.values()
+    }
     return (
         {job.id: (job.versions, job.stopped) for job in state.jobs.values() if job.listed},
-        {
-            (volume.node_id, volume.name, volume.job_id, volume.key): state.storage.data_of(
-                volume.node_id, volume.name
-            ).series
-            for volumes in state.volumes.values()
-            for volume in volumes.values()
-        },
+        {key: (one.node_id, one.series, one.backup is None) for key, one in data.items()},
         state.settings,
         state.trust,
         state.stored,

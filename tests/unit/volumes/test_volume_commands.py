@@ -260,6 +260,17 @@ async def test_recover_with_empty_offers_the_backup_of_a_lost_volume(shop: Shop)
     assert (await command).code == 0
 
 
+async def test_restore_does_not_wait_for_tasks_while_another_volume_is_lost(shop: Shop) -> None:
+    mounts = [{"type": "volume", "source": "posts", "target": "/posts"}]
+    shop.world.running(job_spec("blog", db={**DB, "mounts": mounts}), "n2")
+    shop.lose_n2()
+    shop.world.do(c.RemoveNode(shop.world.state.node_names["n2"]))
+    command, request = await shop.started("volume restore data --yes")
+    shop.world.do(AdvanceVolumeOperation(request.id, OperationStep.DONE))
+    code, _, err = await command
+    assert (code, "next: cube volume restore posts" in err) == (0, True), err
+
+
 async def test_history_shows_operations_and_fails_when_the_password_is_wrong(shop: Shop) -> None:
     await shop.back_up()
     code, out, _ = await shop.run("volume history data")
