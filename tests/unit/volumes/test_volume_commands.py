@@ -217,8 +217,8 @@ async def test_ls_shows_sizes_and_loss_when_a_measurement_hangs(
 async def test_restore_uses_the_volumes_newest_backup_that_is_not_after_the_time(
     shop: Shop, hours: int | None, snapshot: str
 ) -> None:
-    at_s = (shop.world.now_ms - (hours or 0) * HOUR_MS) / 1000
-    at = datetime.datetime.fromtimestamp(at_s, datetime.UTC).isoformat()
+    at_s = (shop.n1.backups[0].at_ms + (5 - (hours or 0)) * HOUR_MS) / 1000
+    at = datetime.datetime.fromtimestamp(at_s, datetime.UTC).isoformat(timespec="milliseconds")
     command, request = await shop.started(
         f"volume restore data -y {'' if hours is None else '--at ' + at}"
     )
