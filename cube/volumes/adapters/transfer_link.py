@@ -94,11 +94,11 @@ class Link:
         `tool` is from Toolbox.execute. Return the last lines of its error output.
         """
         await self._until(lambda: True)
-        self._stderr = None
         self._pump.tools.append(tool.dup())
         self._order(self._pump.attach)
         await self._until(lambda: self._stderr is not None)
-        return self._stderr or b""
+        stderr, self._stderr = self._stderr, None
+        return stderr or b""
 
     async def broken(self) -> None:
         """Wait until the link fails, and raise VolumeFailed."""

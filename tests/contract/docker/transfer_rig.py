@@ -27,7 +27,7 @@ from cube.model.storage.operations import (
 )
 from cube.ports.volumes import CopyProgress
 from cube.trust.adapters.tls import CA, NodeTls
-from cube.volumes.adapters.toolbox import Toolbox
+from cube.volumes.adapters.toolbox import LABEL_TOOL, Toolbox
 from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
 from cube.volumes.adapters.transfer_sockets import TransferTls
 from cube.volumes.adapters.transfers import Transfers
@@ -35,6 +35,7 @@ from cube.volumes.core.transfer import FIRST_BYTE
 from tests.contract.docker_rig import IMAGE, DockerRig
 from tests.support.builders import Machine, facts, group, job
 from tests.support.raft_tls import Authority
+from tests.support.waiting import until
 
 HOST = "127.0.0.1"
 SOURCE, TARGET, OTHER = NodeId("id-n1"), NodeId("id-n2"), NodeId("id-n3")
@@ -164,3 +165,4 @@ async def started_move(rig: DockerRig, directory: Path, *, has_tls: bool) -> Asy
             yield move
         finally:
             await asyncio.gather(*(node.close() for node in move.nodes))
+            await until(lambda: all(LABEL_TOOL not in one["Labels"] for one in rig.containers()))
