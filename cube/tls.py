@@ -70,6 +70,14 @@ def tls_handshake(context: ssl.SSLContext, connection: socket.socket, host: str)
         raise
 
 
+def wrap_nonblocking(
+    context: ssl.SSLContext, connection: socket.socket, *, is_server: bool
+) -> ssl.SSLSocket:
+    """Return the wrapped socket, whose handshake is left to the caller. Close it on failure."""
+    with connection:  # wrapping detaches it
+        return context.wrap_socket(connection, is_server, do_handshake_on_connect=False)
+
+
 def explain_date_error(error: BaseException | None) -> str:
     """Explain an error about an expired or not yet valid certificate. Return "" for other errors.
 

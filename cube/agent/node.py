@@ -129,7 +129,6 @@ class Node:
             outside.drivers, outside.clock, measuring.execs.note, outside.values.login
         )
         self._worker_loop = self._make_worker_loop()
-        self.wait_until_held = self._worker_loop.wait_until_held
         self._leases = LeaseKeeper(outside.write_lease, self._worker_loop.on_leased)
         self._heartbeats = self._make_heartbeats()
         self.registration = Registration(
@@ -141,6 +140,10 @@ class Node:
         )
         for watcher in (measuring, self.proposer, self.leader_loop, self.voter_loop):
             self.log.watch(watcher.on_log_status)
+
+    async def wait_until_held(self, operation_id: str) -> None:
+        """Wait until the worker has stopped a move's tasks. See WorkerLoop.wait_until_held."""
+        await self._worker_loop.wait_until_held(operation_id)
 
     def _make_gossip(self) -> GossipLoop:
         me, outside = self._me, self._outside

@@ -16,6 +16,7 @@ from cube.model.errors import BadPacket, VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.parsing.addresses import split_address
 from cube.model.storage.operations import FailureCode
+from cube.tls import wrap_nonblocking
 from cube.volumes.core.transfer import FIRST_BYTE
 
 CONNECT_TIMEOUT_S = 15.0
@@ -82,8 +83,7 @@ async def _secure(
 ) -> tuple[ssl.SSLSocket, NodeId]:
     """Perform the handshake and identify the peer. Close the socket on failure."""
     context = tls.server() if is_server else tls.client()
-    with connection:  # wrapping detaches it
-        secured = context.wrap_socket(connection, is_server, do_handshake_on_connect=False)
+    secured = wrap_nonblocking(context, connection, is_server=is_server)
     try:
         while True:
             try:
