@@ -70,6 +70,9 @@ async def _noop() -> None: ...
 class Node:
     """A running member of a cluster. The API accesses it through cube.agent.cluster_view."""
 
+    # returns why this node cannot save the cluster in the backup repository; the agent sets it
+    repository_fault: Callable[[], str] = str
+
     def __init__(
         self,
         *,
@@ -108,8 +111,6 @@ class Node:
         self.gossip = self._make_gossip()
         self._member_list = MemberList(self.gossip, self._measure)
         self._backups = self._make_backup_loop()
-        # returns why this node cannot save the cluster in the backup repository
-        self.repository_fault: Callable[[], str] = str
         self.leader_loop = self._make_leader_loop()
         self.voter_loop = self._make_voter_loop()
         self._follower = self._make_follower()
