@@ -26,6 +26,7 @@ def wait_for(settings: Settings, operation: OperationView, tasks: Sequence[str] 
     Only --timeout limits the wait for the operation, because its node ends it if it stalls. Raise
     CommandError if it fails or the time runs out.
     """
+    _ = settings.report  # the JSON report measures the time from its first use
     shown = display(settings)
     retry_during_outages(settings, settings.client, shown.pause)
     deadline = None if settings.timeout_s is None else time.monotonic() + settings.timeout_s
