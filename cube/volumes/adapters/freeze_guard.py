@@ -15,8 +15,9 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
 
 import docker
 import docker.errors
@@ -37,6 +38,11 @@ REQUEST_TIMEOUT_S = 30.0
 THAW_TRIES_MAX = 120
 THAW_RETRY_S = 0.5
 POLL_S = 0.005
+STUCK_S = 5.0
+CGROUPS = Path("/sys/fs/cgroup")
+CGROUP_DEPTH_MAX = 4
+# The values that thaw and freeze a cgroup, in versions 1 and 2.
+CGROUP_SWITCHES = {"freezer.state": ("THAWED", "FROZEN"), "cgroup.freeze": ("0", "1")}
 
 
 class Order(msgspec.Struct, frozen=True):
@@ -47,14 +53,53 @@ class Order(msgspec.Struct, frozen=True):
     limit_ms: int
 
 
+def _set_cgroup(container: str, *, is_frozen: bool) -> None:
+    """Freeze or thaw a container behind the engine's back, if this process may."""
+    for depth in range(CGROUP_DEPTH_MAX):
+        for name, values in CGROUP_SWITCHES.items():
+            for switch in CGROUPS.glob(f"{'*/' * depth}*{container}*/{name}"):
+                with contextlib.suppress(OSError):
+                    switch.write_text(values[is_frozen])
+
+
+@contextlib.contextmanager
+def _thawing_if_stuck(container: str) -> Iterator[threading.Event]:
+    """Thaw the container's cgroup, and set the event, if the block takes more than STUCK_S.
+
+    If a freeze catches an exec, such as a health check, while it starts, the engine waits for the
+    exec and answers no request about the container, not even one to thaw it.
+    """
+    stuck = threading.Event()
+
+    def rescue() -> None:
+        stuck.set()
+        _set_cgroup(container, is_frozen=False)
+
+    timer = threading.Timer(STUCK_S, rescue)
+    timer.start()
+    try:
+        yield stuck
+    finally:
+        timer.cancel()
+        timer.join()
+
+
 def thaw(client: docker.APIClient, container: str) -> None:
     """Thaw a container, unless it is gone or is not frozen."""
     with contextlib.suppress(docker.errors.NotFound):
+        with _thawing_if_stuck(container):
+            with contextlib.suppress(docker.errors.APIError):
+                client.unpause(container)
+                return
+            if not client.inspect_container(container)["State"]["Paused"]:
+                return
+        # The engine cannot clear its record of the pause unless the cgroup is frozen.
+        _set_cgroup(container, is_frozen=True)
         try:
-            client.unpause(container)
-        except docker.errors.APIError:
-            if client.inspect_container(container)["State"]["Paused"]:
-                raise
+            with _thawing_if_stuck(container):
+                client.unpause(container)
+        finally:
+            _set_cgroup(container, is_frozen=False)
 
 
 def _hold(
@@ -62,11 +107,13 @@ def _hold(
 ) -> bool:
     """Keep one container frozen until `release` is set. Return True if it was thawed."""
     try:
-        client.pause(container)
+        with _thawing_if_stuck(container) as stuck:
+            client.pause(container)
+            client.inspect_container(container)  # shows whether the engine is stuck
     except (docker.errors.APIError, *ENGINE_ERRORS):
         frozen.set_result(False)
     else:
-        frozen.set_result(True)
+        frozen.set_result(not stuck.is_set())
     release.wait()
     for _ in range(THAW_TRIES_MAX):
         with contextlib.suppress(docker.errors.APIError, *ENGINE_ERRORS):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import sys
 import time
 from asyncio.subprocess import PIPE, Process
@@ -26,6 +27,7 @@ from cube.volumes.adapters import freeze_guard
 from cube.volumes.adapters.toolbox import LABEL_TOOL, Toolbox
 
 GUARD_TIMEOUT_S = 60.0  # how long the guard may take to start, and to thaw
+CONTAINER_ID = re.compile("[0-9a-f]{64}")
 
 Users = dict[str, tuple[str, str]]  # the status and start time of each container, by id
 
@@ -120,7 +122,7 @@ class Freezer:
             containers = self._journal.read_text(errors="replace").split()
         except OSError:
             return
-        for container in filter(str.isalnum, containers):
+        for container in filter(CONTAINER_ID.fullmatch, containers):
             await self._toolbox.call(partial(freeze_guard.thaw, container=container))
         self._journal.unlink(missing_ok=True)
 

@@ -10,11 +10,13 @@ import shutil
 import signal
 import sqlite3
 import sys
+import threading
 import time
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
+import docker.errors
 import pytest
 
 from cube.model.errors import VolumeFailed
@@ -167,6 +169,26 @@ async def test_freeze_fails_when_a_container_changes(node: BackupRig, event: str
         async with node.freezer.frozen((), TASKS, PATIENCE_MS):
             _ = node.start() if event == "start" else getattr(node.client, event)(container)
     assert node.status(container) != "paused"
+
+
+async def test_freeze_thaws_when_it_catches_an_exec_that_is_starting(node: BackupRig) -> None:
+    container, finished = node.start(), threading.Event()
+
+    def check_health() -> None:
+        while not finished.wait(0.01):
+            with contextlib.suppress(docker.errors.APIError):  # the container is paused
+                node.client.exec_start(node.client.exec_create(container, ["true"]))
+
+    checking = asyncio.create_task(asyncio.to_thread(check_health))
+    try:
+        for _ in range(4):  # about one freeze in three catches an exec
+            with contextlib.suppress(VolumeFailed):
+                async with node.freezer.frozen((), TASKS, PATIENCE_MS):
+                    pass
+            assert node.status(container) == "running"
+    finally:
+        finished.set()
+        await checking
 
 
 async def test_freeze_fails_and_thaws_at_its_limit(node: BackupRig) -> None:
