@@ -40,22 +40,28 @@ fi
 """
 _RSYNC = "rsync -aHAXS --numeric-ids --delete --whole-file --modify-window=-1 -- * /staging/"
 _STAMPS = r"-printf '%i %C@ %p\0'"
+# Delete the copies of the files whose note in `now` differs from that in `settled`, so that rsync
+# copies them whatever their times.
+_DROP_CHANGED = """
+comm -z -23 /notes/all/now /notes/all/settled >/notes/all/changed &&
+(cd /staging && cut -z -d ' ' -f 3- /notes/all/changed | xargs -0 -r rm -rf --) || exit
+"""
 # Note the inode and ctime, which a task cannot set, of each file that has not just changed. After
-# the sync, the next write to a mapped page changes its file's ctime. rsync exits with 23 or 24 if
-# files change under it.
+# the sync, the next write to a mapped page changes its file's ctime. A discarded round leaves
+# copies that may be outdated. rsync exits with 23 or 24 if files change under it.
 _PRECOPY = f"""
 cd /volumes || exit
-find . -type f ! -newerct '1 second ago' {_STAMPS} 2>/dev/null | sort -z >/notes/all/settled &&
+find . -type f ! -newerct '1 second ago' {_STAMPS} 2>/dev/null | sort -z >/notes/all/now &&
     sync -f -- * || exit
+if [ -e /notes/all/settled ]; then {_DROP_CHANGED} fi
+cp /notes/all/now /notes/all/settled || exit
 {_RSYNC}
 code=$?
 [ $code = 23 ] || [ $code = 24 ] || exit $code
 """
-# Delete the copies of the files whose note differs, so that rsync copies them whatever their times.
 _COPY_CHANGES = f"""
-find . -type f {_STAMPS} >/notes/all/now && sort -z -o /notes/all/now /notes/all/now &&
-comm -z -23 /notes/all/now /notes/all/settled >/notes/all/changed &&
-(cd /staging && cut -z -d ' ' -f 3- /notes/all/changed | xargs -0 -r rm -rf --) &&
+find . -type f {_STAMPS} >/notes/all/now && sort -z -o /notes/all/now /notes/all/now || exit
+{_DROP_CHANGED}
 {_RSYNC}
 """
 _BEFORE_CLONE = "find /staging -mindepth 2 -delete && sync -f /volumes/*"

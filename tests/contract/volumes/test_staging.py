@@ -130,6 +130,25 @@ async def test_copy_has_changes_that_keep_size_and_modification_time(
             assert copy.sizes["db"] > 20_000 > copy.sizes["empty"]
 
 
+async def test_copy_has_a_change_from_a_discarded_round_that_kept_the_modification_time(
+    node: BackupRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volume = await node.new_volume()
+    file = node.path(volume) / "table"
+    file.write_text("old")
+
+    def change_and_discard_once() -> None:
+        if file.read_text() == "old":
+            times = file.stat()
+            file.write_text("new")
+            os.utime(file, ns=(times.st_atime_ns, times.st_mtime_ns))
+            raise VolumeFailed(FailureCode.UNSTEADY)
+
+    around_freeze(node, monkeypatch, change_and_discard_once)
+    async with node.staging.copy({"db": volume}, TASKS, PATIENCE_MS) as copy:
+        assert (node.path(copy.volumes["db"]) / "table").read_text() == "new"
+
+
 async def test_copy_is_discarded_when_unfrozen_process_writes(
     node: BackupRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
