@@ -17,7 +17,6 @@ from cube.model.storage.operations import (
     OperationKind,
     RecordRepositoryCheck,
     StartVolumeOperation,
-    VolumeFailure,
 )
 from cube.ports.clock import Clock
 from cube.ports.volume_backups import BackupRepository
@@ -84,26 +83,30 @@ class BackupScheduleLoop:
                     await self._try_to_propose(await self.check())
 
     async def check(self) -> RecordRepositoryCheck:
-        """Forget and prune old backups, check the repository, and restore one backup as a trial."""
+        """Check the repository, restore one backup as a trial, and then delete old backups.
+
+        Nothing is deleted after a failure, because the old backups may be the only readable ones.
+        """
         state = self._states.state
-        stage, volume, failure = CheckStage.PRUNE, "", None
+        stage, failure = CheckStage.CHECK, None
+        volume = "" if state.storage.check is None else state.storage.check.volume
         try:
             repository = self._repository()
             backups = await repository.backups()
-            for tags, options in schedule.retention(state):
-                await repository.forget(tags, options)
-            await repository.prune()
-            stage = CheckStage.CHECK
             await repository.check()
             stage = CheckStage.RESTORE
-            trial = schedule.trial_backup(state, await repository.backups())
+            trial = schedule.trial_backup(state, backups)
             if trial is not None:
                 volume = min(trial.snapshot.series)
                 needed_bytes = TRIAL_ROOM_FACTOR * space_needed_bytes(trial.snapshot.size_bytes)
                 has_room = needed_bytes <= await self._disk().free_bytes()
                 await repository.try_restore(trial.snapshot.id, has_room=has_room)
             if missing := schedule.missing_backup(state, backups):
-                failure = VolumeFailure(FailureCode.NO_DATA, missing)
+                raise VolumeFailed(FailureCode.NO_DATA, missing)
+            stage = CheckStage.PRUNE
+            for tags, options in schedule.retention(self._states.state):
+                await repository.forget(tags, options)
+            await repository.prune()
         except VolumeFailed as error:
             failure = error.failure
         return RecordRepositoryCheck(

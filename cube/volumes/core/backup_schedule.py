@@ -102,14 +102,18 @@ def retention(state: ClusterState) -> list[tuple[list[str], VolumeOptions]]:
 def trial_backup(state: ClusterState, backups: Sequence[StoredBackup]) -> StoredBackup | None:
     """Choose the backup for the trial restore: the last one of the next volume in turn.
 
-    `backups` is sorted oldest first.
+    `backups` is sorted oldest first. After a failed check, the same volume is tried again, so that
+    another volume's trial cannot hide the failure.
     """
     newest = {pair: backup for backup in backups for pair in backup.snapshot.series.items()}
     known = sorted(
         (data.name, data.series) for data in state.storage.data.values() if data.backup is not None
     )
     chosen = {min(newest[pair].snapshot.series): newest[pair] for pair in known if pair in newest}
-    last = "" if state.storage.check is None else state.storage.check.volume
+    check = state.storage.check
+    last = "" if check is None else check.volume
+    if check is not None and check.failure is not None and last in chosen:
+        return chosen[last]
     later = [name for name in chosen if name > last]
     return chosen[min(later or chosen)] if chosen else None
 

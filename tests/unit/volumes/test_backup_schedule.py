@@ -33,6 +33,7 @@ from cube.volumes.backup_schedule_loop import BackupScheduleLoop
 from cube.volumes.core import backup_schedule as schedule
 from cube.volumes.core.backup_schedule import MINUTE_MS
 from tests.fakes.scheduler_cluster import Cluster
+from tests.support.volume_operations import start as start_operation
 from tests.unit.volumes.test_backup_status import (
     ADDRESS,
     HOUR_MS,
@@ -137,14 +138,14 @@ def test_restore_records_the_backup_that_it_read() -> None:
 @pytest.mark.parametrize(
     ("stored", "broken", "stage", "code"),
     [
-        ([STORED], "", CheckStage.RESTORE, None),
+        ([STORED], "", CheckStage.PRUNE, None),
         ([], "", CheckStage.RESTORE, FailureCode.NO_DATA),
         ([STORED], "prune", CheckStage.PRUNE, FailureCode.REPOSITORY),
         ([STORED], "check", CheckStage.CHECK, FailureCode.REPOSITORY),
         ([STORED], "try_restore", CheckStage.RESTORE, FailureCode.REPOSITORY),
     ],
 )
-async def test_check_reports_the_stage_that_failed(
+async def test_check_reports_the_stage_that_failed_and_forgets_only_after_a_trial_has_passed(
     stored: list[StoredBackup], broken: str, stage: CheckStage, code: FailureCode | None
 ) -> None:
     cluster = running(spec("data", data=VolumeOptions(keep_daily=30)))
@@ -164,7 +165,27 @@ async def test_check_reports_the_stage_that_failed(
     )
     result = await loop.check()
     assert (result.stage, result.failure and result.failure.code) == (stage, code)
-    repository.forget.assert_awaited_once_with([f"volume:data@{A}"], VolumeOptions(keep_daily=30))
+    forgotten = [([f"volume:data@{A}"], VolumeOptions(keep_daily=30))]
+    calls = [call.args for call in repository.forget.await_args_list]
+    assert calls == (forgotten if stage is CheckStage.PRUNE else [])
+
+
+@pytest.mark.parametrize(("failure", "chosen"), [(None, "logs"), (FAILURE, "data")])
+def test_trial_restore_takes_the_next_volume_unless_the_last_trial_failed(
+    failure: VolumeFailure | None, chosen: str
+) -> None:
+    cluster = running(spec("data", "logs"))
+    start_operation(cluster, "backup", "a", "a", ("data", "logs"))
+    record = BackupRecord(snapshot="abc", at_ms=5)
+    cluster.do(AdvanceVolumeOperation("first1", OperationStep.DONE, backup=record))
+    cluster.do(RecordRepositoryCheck(repository=ADDRESS, volume="data", failure=failure))
+    stored = [
+        StoredBackup(VolumeSnapshot(id=name, at_ms=5, series={name: A}), {})
+        for name in ("data", "logs")
+    ]
+    trial = schedule.trial_backup(cluster.state, stored)
+    assert trial is not None
+    assert trial.snapshot.id == chosen
 
 
 async def test_backup_freezes_nothing_when_before_command_fails() -> None:
