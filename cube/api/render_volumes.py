@@ -74,7 +74,7 @@ def snapshot_view(snapshot: VolumeSnapshot, data: VolumeData) -> BackupView:
 
 
 def set_aside_view(state: ClusterState, copy: SetAsideCopy) -> SetAsideView:
-    expires = copy.replaced_by is OperationKind.MOVE
+    expires = copy.expires
     return SetAsideView(
         name=copy.engine_name,
         volume=copy.name,

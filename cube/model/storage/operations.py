@@ -119,7 +119,8 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     """A copy that the operation of kind `replaced_by` replaced.
 
     A node deletes the copy that a move left behind after MOVED_COPY_KEEP_MS. A copy that a restore
-    replaced may hold newer writes than the backup, so it is deleted only on request.
+    replaced may hold newer writes than the backup, so it is deleted only on request. The same goes
+    for a copy with `is_kept`, whose volume was restored or given up after the move.
     """
 
     node_id: NodeId
@@ -127,6 +128,11 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     copy_id: str
     replaced_by: OperationKind
     at_ms: int
+    is_kept: bool = False
+
+    @property
+    def expires(self) -> bool:
+        return self.replaced_by is OperationKind.MOVE and not self.is_kept
 
     @property
     def engine_name(self) -> str:
@@ -201,9 +207,9 @@ class ForgetVolumeCopy(msgspec.Struct, frozen=True, tag="volume_forget"):
 class CheckStage(enum.StrEnum):
     """The stages of the repository's weekly check, in order."""
 
-    PRUNE = "prune"  # delete the backups that are no longer kept
     CHECK = "check"  # check the repository's structure
     RESTORE = "restore"  # restore one backup as a trial
+    PRUNE = "prune"  # delete the backups that are no longer kept
 
 
 class RepositoryCheck(msgspec.Struct, frozen=True, kw_only=True):

@@ -40,6 +40,16 @@ def hand_over(draft: Draft, name: str, source: NodeId, target: NodeId) -> None:
     draft.storage = msgspec.structs.replace(draft.storage, set_aside=kept)
 
 
+def keep_moved_copies(draft: Draft, name: str) -> None:
+    """Stop the copies that moves of the volume left from expiring. They may be its newest data."""
+    copies = tuple(
+        msgspec.structs.replace(copy, is_kept=True) if copy.name == name and copy.expires else copy
+        for copy in draft.storage.set_aside
+    )
+    if copies != draft.storage.set_aside:
+        draft.storage = msgspec.structs.replace(draft.storage, set_aside=copies)
+
+
 def prune(draft: Draft, volumes: Iterable[Volume]) -> None:
     """Drop the records of copies that nothing needs. `volumes` holds all records of volumes.
 

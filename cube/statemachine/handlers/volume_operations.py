@@ -39,7 +39,7 @@ from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.tasks import set_desired
-from cube.statemachine.handlers.volume_copies import put_data, put_placeholder
+from cube.statemachine.handlers.volume_copies import keep_moved_copies, put_data, put_placeholder
 from cube.statemachine.handlers.volumes import prune_copies
 
 _ID = re.compile(r"[a-z0-9]{6,32}")
@@ -300,6 +300,8 @@ def _switch(draft: Draft, request: StartVolumeOperation) -> None:
 
 def _replace_copy(draft: Draft, request: StartVolumeOperation, name: str) -> None:
     old = draft.storage.data_of(request.source, name)
+    if request.kind is OperationKind.RESTORE:
+        keep_moved_copies(draft, name)
     if _relocates(request):
         # A later task that mounts this name on the source must not find the outdated data.
         put_placeholder(draft, request.source, name, request.id)

@@ -214,6 +214,8 @@ def relocate(draft: Draft, body: RelocateVolume) -> Outcome:
         # storing the job emits an event, which wakes the scheduler
         for owner in filter(None, (job, *runs)):
             draft.put_job(owner, "volume_recovered" if body.to else "volume_emptied")
+    if not body.to and any(volume.lost_with for volume in matches):
+        volume_copies.keep_moved_copies(draft, body.name)
     if not body.to and _is_unused_copy(draft, body):
         volume_copies.put_placeholder(draft, body.node_id, body.name, f"{draft.base.index}")
     prune_copies(draft)

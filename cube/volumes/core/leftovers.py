@@ -9,7 +9,6 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import (
     MOVED_COPY_KEEP_MS,
-    OperationKind,
     OperationStep,
     SetAsideCopy,
     engine_name,
@@ -38,7 +37,7 @@ def leftovers(state: ClusterState, node_id: NodeId, now_ms: int) -> list[Leftove
         Leftover(copy.engine_name)
         for copy in state.storage.set_aside
         if copy.node_id == node_id
-        and copy.replaced_by is OperationKind.MOVE
+        and copy.expires
         and copy.at_ms + MOVED_COPY_KEEP_MS <= now_ms
         and not _is_needed(state, copy)
     ]

@@ -22,6 +22,7 @@ from cube.model.outcome import Done, Outcome, Rejected
 from cube.model.resources import Resources
 from cube.model.storage.operations import (
     FINISHED_OPERATIONS_MAX,
+    MOVED_COPY_KEEP_MS,
     AdvanceVolumeOperation,
     BackupRecord,
     FailureCode,
@@ -32,6 +33,7 @@ from cube.model.storage.operations import (
 from cube.model.storage.volumes import RelocateVolume
 from cube.model.volume_claims import claims_of
 from cube.statemachine.snapshot import dump, load
+from cube.volumes.core.leftovers import leftovers
 from tests.fakes.scheduler_cluster import Cluster, web
 from tests.support.builders import facts, group, job
 from tests.support.volume_operations import advance, complete, data_on, node_id, start, volumes
@@ -192,6 +194,22 @@ def test_last_good_backup_survives_a_failed_backup_and_a_move() -> None:
     complete(cluster, "move", "a", "b", id_="third3")
     moved = data_on(cluster, "b")
     assert (moved.backup, moved.backup_failure) == (BACKUP, CANCEL.failure)
+
+
+@pytest.mark.parametrize("remedy", ["restore", "empty"])
+def test_copy_that_a_move_left_is_kept_when_the_moved_data_is_lost(remedy: str) -> None:
+    cluster = running()
+    complete(cluster, "move", "a", "b")
+    cluster.settle()
+    if remedy == "restore":
+        cluster.down("b")
+        complete(cluster, "restore", "b", "c", id_="second")
+    else:
+        lost_with = cluster.node("b")
+        remove_node(cluster, "b")
+        cluster.do(RelocateVolume("data", lost_with))
+    later_ms = cluster.state.now_ms + MOVED_COPY_KEEP_MS
+    assert leftovers(cluster.state, cluster.node("a"), later_ms) == []
 
 
 def test_completed_one_shot_does_not_run_again_after_a_move_and_a_follower_comes_along() -> None:
