@@ -237,8 +237,8 @@ async def test_container_exit_is_not_reported_if_task_is_removed_during_inspecti
     is_held, resume = threading.Event(), threading.Event()
     real_look = containers.observe
 
-    def slow_observe(client: Any, marks: Any, task_id: TaskId, attempt: int) -> Observation:
-        result = real_look(client, marks, task_id, attempt)
+    def slow_observe(client: Any, node_labels: Any, task_id: TaskId, attempt: int) -> Observation:
+        result = real_look(client, node_labels, task_id, attempt)
         if task_id == launch.task_id:
             is_held.set()
             resume.wait(rig.patience_s)
