@@ -33,6 +33,11 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
     )
 
 
+def has_options(state: ClusterState, volume_set: VolumeSet) -> bool:
+    """Return True if the newest version of a job mounts one of the set's named volumes."""
+    return any(_options_in(job, volume_set) for job in jobs_of_set(state, volume_set))
+
+
 def before_commands(
     state: ClusterState, volume_set: VolumeSet
 ) -> list[tuple[Task, tuple[str, ...]]]:

@@ -190,11 +190,7 @@ def _unfinished(cluster: Cluster, volumes: Volumes) -> Iterator[str]:
 
 async def _wait_for_clean_up(cluster: Cluster, volumes: Volumes) -> float:
     """Wait until the copies that moves left behind have expired, and check that they are gone."""
-    moved = [
-        copy
-        for copy in cluster.watch.state.storage.set_aside
-        if copy.replaced_by is OperationKind.MOVE
-    ]
+    moved = [copy for copy in cluster.watch.state.storage.set_aside if copy.expires]
     nodes = [agent.node for agent in cluster.agents.values()]
     quiet_s = MOVED_COPY_KEEP_MS / 1000 + 3_600
     volumes.is_writing = False

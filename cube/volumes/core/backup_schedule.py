@@ -9,8 +9,8 @@ from cube.model.ids import NodeId
 from cube.model.job import VolumeOptions
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import OperationKind
-from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on
+from cube.model.volume_options import has_options, options_of_set
+from cube.model.volume_sets import VolumeSet, sets_on
 from cube.ports.volume_backups import StoredBackup
 from cube.volumes.core.restic_output import volume_tags
 
@@ -86,15 +86,15 @@ def series_of(state: ClusterState, volume_set: VolumeSet) -> dict[str, str]:
 def retention(state: ClusterState) -> list[tuple[list[str], VolumeOptions]]:
     """Return the tags of each set whose old backups may be forgotten, and the options for it.
 
-    Nothing is forgotten if the set's node or job is gone, because its backups may then be the only
-    data, and the options are unknown.
+    Nothing is forgotten if the set's node is gone or no job mounts it, because its backups may then
+    be the only data, and the options are unknown.
     """
     return [
         (volume_tags(series_of(state, volume_set)), options_of_set(state, volume_set))
         for node_id, node in sorted(state.nodes.items())
         if node.status is NodeStatus.READY
         for volume_set in sets_on(state, node_id)
-        if jobs_of_set(state, volume_set)
+        if has_options(state, volume_set)
         and any(state.storage.data_of(node_id, name).backup for name in volume_set.named_volumes)
     ]
 

@@ -188,6 +188,13 @@ def test_trial_restore_takes_the_next_volume_unless_the_last_trial_failed(
     assert trial.snapshot.id == chosen
 
 
+def test_no_backup_is_forgotten_once_the_job_stops_mounting_the_volume() -> None:
+    cluster = running(spec("data", data=VolumeOptions(keep_monthly=120)))
+    back_up(cluster)
+    cluster.submit(spec())
+    assert schedule.retention(cluster.state) == []
+
+
 async def test_backup_freezes_nothing_when_before_command_fails() -> None:
     cluster = running(spec("data", data=VolumeOptions(before=("dump",))))
     staging, execute = MagicMock(), AsyncMock(return_value=ExecResult(3, b"secret"))
