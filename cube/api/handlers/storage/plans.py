@@ -32,8 +32,8 @@ from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on
 from cube.scheduler.move_targets import best_target, move_obstacles, running_batch_task
 from cube.scheduler.volume_drains import possible_moves
-from cube.volumes.core.moves import space_needed_bytes
 from cube.statemachine.handlers.volume_operations import refusal
+from cube.volumes.core.moves import space_needed_bytes
 
 # The time that the last pass of a move may take. `scripts/bench volumes` checks these limits.
 LAST_PASS_S = 2.0
