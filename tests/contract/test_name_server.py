@@ -50,6 +50,17 @@ async def query_udp(port: int, packet: bytes) -> bytes:
             return await loop.sock_recv(sock, 4096)
 
 
+@pytest.mark.root
+async def test_privileged_server_sets_the_option_by_which_the_rules_recognise_it(
+    server: AsyncNameServer,
+) -> None:
+    await server.listen(LOOPBACK, echo)
+    assert server._datagrams is not None
+    assert server._streams is not None
+    for sock in (server._datagrams.get_extra_info("socket"), *server._streams.sockets):
+        assert sock.getsockopt(socket.SOL_IP, socket.IP_TRANSPARENT) == 1
+
+
 async def test_dns_handler_receives_query_with_client_address(server: AsyncNameServer) -> None:
     await server.listen(LOOPBACK, echo)
     assert await query_udp(server.port, b"q1") == b"q1127.0.0.1 udp"

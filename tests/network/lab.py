@@ -402,6 +402,18 @@ class Lab(Hosts):
             for sock in made:
                 self.talk.remove(sock)
 
+    @contextlib.contextmanager
+    def resolving(self, host: int, name: str, address: str) -> Iterator[None]:
+        """Listen on port 53 with sockets that the rules recognise as an agent's resolver."""
+        made = self._listen(host, name, address, 53)
+        try:
+            for sock in made:
+                sock.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
+            yield
+        finally:
+            for sock in made:
+                self.talk.remove(sock)
+
     def _listen(self, where: int | str, name: str, address: str, port: int) -> list[socket.socket]:
         """Start TCP and UDP listeners that reply with `name` and the peer's address."""
         sockets = []

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import select
 import socket
 import struct
 from collections.abc import Iterator
@@ -137,7 +138,7 @@ def test_external_client_cannot_reach_any_address_in_the_task_network(
     targets += [(gate, port) for gate in (GATE1, GATE2) for port in (53, PROCESS_PORT)]
     with contextlib.ExitStack() as stack:
         for host, gate in ((1, GATE1), (2, GATE2)):
-            stack.enter_context(lab.listening(host, "resolver", gate, 53))
+            stack.enter_context(lab.resolving(host, "resolver", gate))
             stack.enter_context(lab.listening(host, "process", "", PROCESS_PORT))
         udp = stack.enter_context(open_socket(lab, source))
         streams = []
@@ -341,7 +342,7 @@ def test_local_user_cannot_query_resolver_from_loopback_addresses(lab: Lab) -> N
     """The resolver's limits apply per source address. Any local user could evade them by sending
     from different addresses in 127.0.0.0/8.
     """
-    with lab.listening(1, "resolver", GATE1, 53), open_socket(lab, 1) as udp:
+    with lab.resolving(1, "resolver", GATE1), open_socket(lab, 1) as udp:
         udp.bind(("127.0.0.9", 0))
         with nothing_arrives(lab):
             udp.sendto(b"?", (GATE1, 53))
@@ -478,6 +479,32 @@ def test_container_started_during_a_downgrade_keeps_its_network(lab: Lab) -> Non
     lab.nodes[2].send("unbound")
     adopted = sorted(task.task_id for task in lab.cluster.plan(2).local_tasks)
     assert lab.nodes[2].answer() == adopted != []
+
+
+def test_program_that_binds_the_port_of_a_stopped_resolver_receives_no_queries(lab: Lab) -> None:
+    """A container in the host's network can bind port 53 while the agent restarts."""
+    with lab.listening(1, "impostor", GATE1, 53), lab.resolving(2, "resolver", GATE2):
+        assert lab.ask_udp("1t2", GATE1, 53) == f"resolver saw {WEB}"
+        assert set(lab.ask("1t2", GATE1, 53)) == {f"resolver saw {WEB}"}
+        assert lab.ask_udp(1, GATE1, 53, timeout_s=SILENCE_S) == "TimeoutError"
+
+
+@pytest.mark.parametrize(
+    ("source", "node", "address"), [("127.0.0.2", 1, WEB), ("172.17.0.1", 2, DB2)]
+)
+def test_program_on_the_host_cannot_divert_queries_by_sending_from_the_resolvers_port(
+    lab: Lab, source: str, node: int, address: str
+) -> None:
+    """NAT gives the packet the gateway's address, so a later query would count as its reply."""
+    client_port = 20_053
+    with lab.resolving(1, "resolver", GATE1), open_socket(lab, 1) as impostor:
+        impostor.bind((source, 53))
+        with contextlib.suppress(PermissionError):  # the kernel reports a dropped packet
+            impostor.sendto(b"?", (address, client_port))
+        # Node 2 has no resolver, so it forwards its tasks' queries to node 1.
+        reply = lab.ask_udp(f"{node}t2", gateway(RANGE, node), 53, client_port)
+        assert select.select([impostor], [], [], 0)[0] == []
+        assert reply == f"resolver saw {address}"
 
 
 @pytest.mark.parametrize("other_peer", ["none", "without key", "with key"])

@@ -126,13 +126,13 @@ def test_outbound_task_traffic_uses_the_address_of_the_host(lab: Lab) -> None:
 def test_lan_client_cannot_reach_tasks_or_the_resolver(lab: Lab) -> None:
     route = ("ip", "route", "replace", node_network(RANGE, 1), "via", lab.address(1))
     lab.run("clients", *route)
-    with lab.listening(1, "resolver", GATES[1], 53):
+    with lab.resolving(1, "resolver", GATES[1]):
         assert set(lab.ask("clients", DB1, timeout_s=SILENCE_S)) == {"TimeoutError"}
         assert lab.ask_udp("clients", GATES[1], 53, timeout_s=SILENCE_S) == "TimeoutError"
 
 
 def test_tasks_still_reach_resolver_when_a_job_publishes_port_53(lab: Lab) -> None:
-    with lab.listening(1, "resolver", GATES[1], 53):
+    with lab.resolving(1, "resolver", GATES[1]):
         assert lab.ask_udp("1t2", GATES[1], 53).startswith("resolver ")
         assert all(reply.startswith("resolver ") for reply in lab.ask("1t2", GATES[1], 53))
         assert lab.ask_udp("clients", lab.address(1), 53).startswith("1t3 ")

@@ -76,7 +76,7 @@ def test_overlay_network_without_wireguard_works_with_two_nodes_on_one_host(tmp_
             assert echoes_large_payload(one)
 
         # this is the only resolver that is running
-        with lab.listening(1, "resolver 2", gateway(RANGE, 2), 53):
+        with lab.resolving(1, "resolver 2", gateway(RANGE, 2)):
             for node, task in zip((1, 2, 3), tasks, strict=True):
                 answer = lab.ask_udp(f"{node}t2", gateway(RANGE, node), 53)
                 assert answer == f"resolver 2 saw {task}"

@@ -76,10 +76,10 @@ def test_dns_queries_fall_back_to_other_hosts_when_local_resolver_is_down(lab: L
     is asking.
     """
     with (
-        lab.listening(2, "resolver 2", gateway(RANGE, 2), 53),
-        lab.listening(3, "resolver 3", gateway(RANGE, 3), 53),
+        lab.resolving(2, "resolver 2", gateway(RANGE, 2)),
+        lab.resolving(3, "resolver 3", gateway(RANGE, 3)),
     ):
-        with lab.listening(1, "resolver 1", GATE, 53):
+        with lab.resolving(1, "resolver 1", GATE):
             assert lab.ask_udp("1t2", GATE, 53) == f"resolver 1 saw {WEB}"
         replies = {lab.ask_udp("1t2", GATE, 53) for _ in range(12)}
         assert replies <= {f"resolver 2 saw {WEB}", f"resolver 3 saw {WEB}"}
@@ -91,7 +91,7 @@ def test_one_running_resolver_serves_tasks_on_all_hosts(lab: Lab) -> None:
     """A query must never be forwarded to a node whose agent is also down, because the query would
     be lost.
     """
-    with lab.listening(3, "resolver 3", gateway(RANGE, 3), 53):
+    with lab.resolving(3, "resolver 3", gateway(RANGE, 3)):
         for task, node, address in (("1t2", 1, WEB), ("2t2", 2, DB2)):
             replies = {lab.ask_udp(task, gateway(RANGE, node), 53) for _ in range(12)}
             assert replies == {f"resolver 3 saw {address}"}

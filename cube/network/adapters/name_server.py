@@ -7,6 +7,7 @@ import contextlib
 import ipaddress
 import logging
 import os
+import socket
 from collections import Counter
 from collections.abc import Mapping
 from pathlib import Path
@@ -65,6 +66,11 @@ class AsyncNameServer:
             )
             self._port = self._datagrams.get_extra_info("sockname")[1]
             self._streams = await asyncio.start_server(self._serve, address, self._port)
+            # The firewall rules deliver queries only to sockets with this privileged option. An
+            # agent that may not set it cannot write those rules either.
+            with contextlib.suppress(PermissionError):
+                for sock in (self._datagrams.get_extra_info("socket"), *self._streams.sockets):
+                    sock.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
         except OSError as error:
             await self.close()
             raise Unavailable(

@@ -12,6 +12,9 @@ from cube.network.adapters.linux.names import Names
 from cube.network.core.values import NodeNetwork
 
 NAMES_PORT = 53  # the resolver's port on the gateway address
+# Matches the agent's resolver, which sets IP_TRANSPARENT. A container in the host's network can
+# bind the port while the agent is stopped, but cannot set that option without NET_RAW or NET_ADMIN.
+IS_RESOLVER = "socket wildcard 0 socket transparent 1"
 QUERY_COPIES_MAX = 3  # maximum number of nodes that receive a copy of each DNS query
 
 
@@ -37,7 +40,7 @@ def fallback_table(wanted: NodeNetwork, names: Names) -> str:
     iifname {names.gateway} ip daddr {gate} udp dport {NAMES_PORT} goto elsewhere
   }}
   chain elsewhere {{
-    socket wildcard 0 accept
+    {IS_RESOLVER} accept
     notrack
     {copied}
   }}

@@ -13,7 +13,7 @@ from cube.model.network.addressing import (
     services_network,
     tasks_network,
 )
-from cube.network.adapters.linux.dns_fallback import NAMES_PORT, fallback_table
+from cube.network.adapters.linux.dns_fallback import IS_RESOLVER, NAMES_PORT, fallback_table
 from cube.network.adapters.linux.links import INBOUND_PORT, UNRESOLVED, remote
 from cube.network.adapters.linux.names import ACCEPTED, NODE_MASK, Names
 from cube.network.adapters.linux.sets import NftSet, filled, ipv4
@@ -87,6 +87,7 @@ def table(
         _reply_routing(names),
         _destination_nat(wanted, names.inbound, processes_at),
         _dns(wanted, names),
+        _resolver_impostors(wanted, names),
         _to_node(wanted, names, inside),
         _input(wanted, names, port, all_interfaces, tunnels),
         _forward(wanted, names, all_interfaces),
@@ -234,9 +235,30 @@ def _dns(wanted: NodeNetwork, names: Names) -> str:
     target = f"dnat ip to numgen random mod {len(live)} map {{ {choice} }}" if live else "drop"
     return f"""
   chain names {{
-    socket wildcard 0 accept
+    {IS_RESOLVER} accept
     iifname {names.gateway} meta l4proto tcp {target}
     meta l4proto udp drop
+  }}
+"""
+
+
+def _resolver_impostors(wanted: NodeNetwork, names: Names) -> str:
+    """Return the rules that keep other programs on the host from receiving DNS queries.
+
+    Source NAT gives the host's packets the gateway's address. If such a packet opened a connection
+    from the resolver's port, a task's next query would count as a reply and go to the sender. The
+    check runs after NAT, which may also change the port, and before dns_fallback.py rewrites other
+    nodes' replies.
+    """
+    gate = gateway(wanted.range, wanted.number)
+    dns = "meta l4proto { tcp, udp } th"
+    to_tasks = f"oifname {{ {names.gateway}, {names.tunnel} }}"
+    return f"""
+  chain to_resolver {{ type filter hook input priority filter - 10;
+    iifname != {names.inbound} ip daddr {gate} {dns} dport {NAMES_PORT} socket transparent 0 drop
+  }}
+  chain from_resolver {{ type filter hook postrouting priority srcnat + 1;
+    {to_tasks} ip saddr {gate} {dns} sport {NAMES_PORT} ct direction original drop
   }}
 """
 
