@@ -307,6 +307,8 @@ def test_process_task_cannot_disguise_tunnel_packets_as_replies(lab: Lab) -> Non
     through another node, and the client controls the port that the replies are sent to.
     """
     lab.cluster.published[Protocol.UDP, 8082] = (Endpoint(GATE2, PROCESS_PORT),)
+    # Masquerading keeps this source port only for the port's owner.
+    lab.cluster.host_ports[2] = (HostPort(Protocol.UDP, INBOUND_PORT, Endpoint(DB2, PORT)),)
     lab.apply()
     with open_socket(lab, 2) as process, open_socket(lab, "2t2") as client:
         process.bind(("", PROCESS_PORT))
@@ -314,6 +316,8 @@ def test_process_task_cannot_disguise_tunnel_packets_as_replies(lab: Lab) -> Non
         client.bind(("", INBOUND_PORT))
         client.sendto(b"?", (lab.address(1), 8082))
         assert process.recvfrom(1)[1] == (GATE1, INBOUND_PORT)
+        del lab.cluster.host_ports[2]
+        lab.apply(2)
         # simulates the conntrack entry expiring after 30 s
         lab.run(1, "conntrack", "-D", "-p", "udp", "--dport", "8082")
         process.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, lab.names(2).tunnel.encode())
@@ -505,6 +509,89 @@ def test_program_on_the_host_cannot_divert_queries_by_sending_from_the_resolvers
         reply = lab.ask_udp(f"{node}t2", gateway(RANGE, node), 53, client_port)
         assert select.select([impostor], [], [], 0)[0] == []
         assert reply == f"resolver saw {address}"
+
+
+@contextlib.contextmanager
+def extra_ports(lab: Lab, published: int, host_port: int) -> Iterator[None]:
+    """Give DB2 a published port, and DB1 a `host` port on node 1."""
+    before = lab.cluster.published, lab.cluster.host_ports
+    lab.cluster.published = before[0] | {(k, published): (Endpoint(DB2, PORT),) for k in Protocol}
+    lab.cluster.host_ports = {
+        1: tuple(HostPort(kind, host_port, Endpoint(DB1, PORT)) for kind in Protocol)
+    }
+    lab.apply(1)
+    try:
+        yield
+    finally:
+        lab.cluster.published, lab.cluster.host_ports = before
+        lab.apply(1)
+
+
+def send_to_client(lab: Lab, sender: socket.socket, client_port: int) -> int:
+    """Send a datagram to the external client and return the source port that the client sees."""
+    with open_socket(lab, "clients") as client:
+        client.bind(("", client_port))
+        client.settimeout(REPLY_TIMEOUT_S)
+        sender.sendto(b"?", (CLIENT, client_port))
+        port: int = client.recvfrom(100)[1][1]
+        return port
+
+
+def test_container_cannot_divert_clients_by_sending_from_a_port_of_the_host(lab: Lab) -> None:
+    """If masquerading kept the source port, the client's datagram would count as a reply."""
+    cases = [("1t4", port, "2t2") for port in (8080, 40_000)]
+    cases += [("1t4", 40_001, "1t3"), ("1t4", 7000, "program")]
+    cases += [("bridge", 8080, "2t2"), ("bridge", 40_001, "1t3")]
+    with extra_ports(lab, 40_000, 40_001), lab.listening(1, "program", "", 7000):
+        for client_port, (source, port, owner) in enumerate(cases, 20_100):
+            with open_socket(lab, source) as thief:
+                thief.bind(("", port))
+                thief.sendto(b"?", (CLIENT, client_port))
+                # This query follows the thief's datagram through the host.
+                assert lab.ask_udp(source, lab.address(1), 8080).startswith("2t2 ")
+                reply = lab.ask_udp("clients", lab.address(1), port, client_port)
+                assert reply == f"{owner} saw {CLIENT}", (source, port)
+
+
+@pytest.mark.parametrize("port", [22, 8080, 40_000, 40_001])
+def test_outbound_connection_of_a_task_does_not_use_a_port_of_the_host(lab: Lab, port: int) -> None:
+    with (
+        extra_ports(lab, 40_000, 40_001),
+        open_socket(lab, "clients", socket.AF_INET, socket.SOCK_STREAM) as server,
+        open_socket(lab, "1t4", socket.AF_INET, socket.SOCK_STREAM) as task,
+    ):
+        server.listen()
+        task.bind(("", port))
+        task.settimeout(REPLY_TIMEOUT_S)
+        task.connect((CLIENT, server.getsockname()[1]))
+        accepted, (_, seen) = server.accept()
+        accepted.close()
+        assert seen != port
+
+
+def test_task_keeps_its_source_port_if_it_owns_the_port_or_the_port_is_ephemeral(lab: Lab) -> None:
+    """Protocols such as SIP and STUN depend on the source port."""
+    with extra_ports(lab, 40_000, 5060):
+        for port in (5060, 40_002):
+            with open_socket(lab, "1t3") as task:
+                task.bind(("", port))
+                assert send_to_client(lab, task, 20_110) == port
+                with open_socket(lab, "clients") as client:
+                    client.bind(("", 20_110))
+                    client.sendto(b"reply", (lab.address(1), port))
+                task.settimeout(REPLY_TIMEOUT_S)
+                assert task.recv(100) == b"reply"
+
+
+def test_flow_opened_before_a_port_is_published_does_not_receive_its_clients(lab: Lab) -> None:
+    with open_socket(lab, "1t4") as thief, open_socket(lab, "clients") as client:
+        thief.bind(("", 40_003))
+        assert send_to_client(lab, thief, 20_111) == 40_003
+        with extra_ports(lab, 40_003, 40_001):
+            client.bind(("", 20_111))
+            client.sendto(b"secret", (lab.address(1), 40_003))
+            assert lab.ask_udp("clients", lab.address(1), 40_001) == f"1t3 saw {CLIENT}"
+            assert select.select([thief], [], [], 0)[0] == []
 
 
 @pytest.mark.parametrize("other_peer", ["none", "without key", "with key"])

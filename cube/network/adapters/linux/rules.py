@@ -26,6 +26,9 @@ BEFORE_REASSEMBLY = -450
 # The names of the bridges that Docker, Podman and Cube's Docker driver create. Matching by prefix
 # also covers networks that are created after the rules were written.
 ENGINE_BRIDGES = ("docker*", "br-*", "cbr-*", "podman*", "cni-podman*")
+# The source ports of tasks' outbound traffic. This is Linux's default ephemeral range, which
+# servers avoid.
+OUTBOUND_PORTS = "32768-60999"
 
 
 @dataclass(frozen=True)
@@ -94,6 +97,7 @@ def table(
         _engine_bridges(all_interfaces, lan_bridges),
         _task_access(wanted, inside, names),
         _postrouting(wanted, names, all_interfaces),
+        _port_impostors(wanted),
     )
     sets = tuple(filled(wanted, names, processes_at, macs))
     return Table(names.gateway, sets, "".join(chains), fallback_table(wanted, names))
@@ -399,6 +403,9 @@ def _postrouting(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
     Traffic from host processes appears to come from the gateway's address. Tasks keep their own
     addresses within the cluster and use the host's address externally. Each node on a host handles
     only its own tasks.
+
+    A task keeps its external source port only if it owns that port of the host, or if the port is
+    in OUTBOUND_PORTS and has no owner. See `_port_impostors`.
     """
     tasks, net = tasks_network(wanted.range), node_network(wanted.range, wanted.number)
     gate = gateway(wanted.range, wanted.number)
@@ -410,6 +417,45 @@ def _postrouting(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
     oifname {names.tunnel} ip saddr != {tasks} snat ip to {gate}
     ip saddr {net} ip daddr {tasks} snat ip to ip saddr
     oifname {names.gateway} ip saddr {tasks} snat ip to ip saddr
-    ip saddr {net} oifname != {{ {all_interfaces} }} masquerade
+    ip saddr {net} oifname != {{ {all_interfaces} }} goto outbound
+  }}
+  chain outbound {{
+    ip saddr . meta l4proto . th sport @port_owners masquerade
+    meta l4proto {{ tcp, udp }} meta l4proto . th sport @claimed masquerade to :{OUTBOUND_PORTS} random
+    meta l4proto {{ tcp, udp }} masquerade to :{OUTBOUND_PORTS}
+    masquerade
+  }}
+"""
+
+
+def _port_impostors(wanted: NodeNetwork) -> str:
+    """Return the rules that keep masqueraded connections off the host's ports.
+
+    If a container sent to a client from such a port, the client's packets for the port would count
+    as replies and go to the container. The first chain runs after NAT, because the kernel may
+    choose another port, and because the engine masquerades its own bridges. The second chain covers
+    connections that were opened before the port was claimed. Each node on a host checks only its
+    own tasks.
+    """
+    net = node_network(wanted.range, wanted.number)
+    translated = "meta l4proto { tcp, udp } ct status & snat == snat"
+    return f"""
+  chain from_host_port {{ type filter hook postrouting priority srcnat + 1;
+    ct state new {translated} ip saddr != {wanted.range} jump check_source_port
+  }}
+  chain check_source_port {{
+    ct original ip saddr . meta l4proto . th sport @port_owners accept
+    ct original ip saddr {net} th sport != {OUTBOUND_PORTS} drop
+    ct original ip saddr {net} meta l4proto . th sport @claimed drop
+    ct original ip saddr != {wanted.range} meta l4proto . th sport @claimed drop
+  }}
+  chain to_host_port {{ type filter hook prerouting priority mangle;
+    ct direction reply {translated} ip daddr != {wanted.range} jump check_receiver
+  }}
+  chain check_receiver {{
+    meta l4proto . th dport != @claimed accept
+    ct original ip saddr . meta l4proto . th dport @port_owners accept
+    ct original ip saddr {net} drop
+    ct original ip saddr != {wanted.range} drop
   }}
 """

@@ -77,6 +77,7 @@ def filled(
     yield NftSet("set", "served", "type ipv4_addr", served)
     processes = [f"{protocol} . {number}" for protocol, number in wanted.process_ports]
     yield NftSet("set", "processes", f"typeof {port}", processes)
+    yield from _port_claims(wanted)
 
     peers = remote(wanted)
     by_mac = [f"{mac(peer.number)} : {names.mark(peer.number):#x}" for peer in peers]
@@ -109,6 +110,23 @@ def filled(
     yield NftSet("set", "allow", "type ipv4_addr . mark", allowed)
     itself = [f"{task.address} . {task.address}" for task in wanted.local_tasks]
     yield NftSet("set", "itself", "typeof ip saddr . ip daddr", itself)
+
+
+def _port_claims(wanted: NodeNetwork) -> Iterator[NftSet]:
+    """Yield the set of the host's ports that lead to tasks, and the set of these ports' tasks."""
+    claims = [(entry.protocol, entry.port, entry.endpoints) for entry in wanted.published]
+    claims += [(entry.protocol, entry.port, (entry.endpoint,)) for entry in wanted.host_ports]
+    claims += [(protocol, port, ()) for protocol, port in wanted.process_ports]
+    claimed = {f"{protocol} . {port}" for protocol, port, _ in claims}
+    yield NftSet("set", "claimed", "type inet_proto . inet_service", sorted(claimed))
+    local = {task.address for task in wanted.local_tasks}
+    owners = {
+        f"{endpoint.address} . {protocol} . {port}"
+        for protocol, port, endpoints in claims
+        for endpoint in endpoints
+        if endpoint.address in local
+    }
+    yield NftSet("set", "port_owners", "type ipv4_addr . inet_proto . inet_service", sorted(owners))
 
 
 def _vips(wanted: NodeNetwork) -> Iterator[tuple[str, tuple[Endpoint, ...]]]:
