@@ -13,7 +13,7 @@ from cube.model.network.addressing import (
     services_network,
     tasks_network,
 )
-from cube.network.adapters.linux.dns_fallback import NAMES_PORT, fallback_table
+from cube.network.adapters.linux.dns_fallback import IS_RESOLVER, NAMES_PORT, fallback_table
 from cube.network.adapters.linux.links import INBOUND_PORT, UNRESOLVED, remote
 from cube.network.adapters.linux.names import ACCEPTED, NODE_MASK, Names
 from cube.network.adapters.linux.sets import NftSet, filled, ipv4
@@ -26,6 +26,9 @@ BEFORE_REASSEMBLY = -450
 # The names of the bridges that Docker, Podman and Cube's Docker driver create. Matching by prefix
 # also covers networks that are created after the rules were written.
 ENGINE_BRIDGES = ("docker*", "br-*", "cbr-*", "podman*", "cni-podman*")
+# The source ports of tasks' outbound traffic. This is Linux's default ephemeral range, which
+# servers avoid.
+OUTBOUND_PORTS = "32768-60999"
 
 
 @dataclass(frozen=True)
@@ -87,12 +90,14 @@ def table(
         _reply_routing(names),
         _destination_nat(wanted, names.inbound, processes_at),
         _dns(wanted, names),
+        _resolver_impostors(wanted, names),
         _to_node(wanted, names, inside),
         _input(wanted, names, port, all_interfaces, tunnels),
         _forward(wanted, names, all_interfaces),
         _engine_bridges(all_interfaces, lan_bridges),
         _task_access(wanted, inside, names),
         _postrouting(wanted, names, all_interfaces),
+        _port_impostors(wanted),
     )
     sets = tuple(filled(wanted, names, processes_at, macs))
     return Table(names.gateway, sets, "".join(chains), fallback_table(wanted, names))
@@ -234,9 +239,30 @@ def _dns(wanted: NodeNetwork, names: Names) -> str:
     target = f"dnat ip to numgen random mod {len(live)} map {{ {choice} }}" if live else "drop"
     return f"""
   chain names {{
-    socket wildcard 0 accept
+    {IS_RESOLVER} accept
     iifname {names.gateway} meta l4proto tcp {target}
     meta l4proto udp drop
+  }}
+"""
+
+
+def _resolver_impostors(wanted: NodeNetwork, names: Names) -> str:
+    """Return the rules that keep other programs on the host from receiving DNS queries.
+
+    Source NAT gives the host's packets the gateway's address. If such a packet opened a connection
+    from the resolver's port, a task's next query would count as a reply and go to the sender. The
+    check runs after NAT, which may also change the port, and before dns_fallback.py rewrites other
+    nodes' replies.
+    """
+    gate = gateway(wanted.range, wanted.number)
+    dns = "meta l4proto { tcp, udp } th"
+    to_tasks = f"oifname {{ {names.gateway}, {names.tunnel} }}"
+    return f"""
+  chain to_resolver {{ type filter hook input priority filter - 10;
+    iifname != {names.inbound} ip daddr {gate} {dns} dport {NAMES_PORT} socket transparent 0 drop
+  }}
+  chain from_resolver {{ type filter hook postrouting priority srcnat + 1;
+    {to_tasks} ip saddr {gate} {dns} sport {NAMES_PORT} ct direction original drop
   }}
 """
 
@@ -377,6 +403,9 @@ def _postrouting(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
     Traffic from host processes appears to come from the gateway's address. Tasks keep their own
     addresses within the cluster and use the host's address externally. Each node on a host handles
     only its own tasks.
+
+    A task keeps its external source port only if it owns that port of the host, or if the port is
+    in OUTBOUND_PORTS and has no owner. See `_port_impostors`.
     """
     tasks, net = tasks_network(wanted.range), node_network(wanted.range, wanted.number)
     gate = gateway(wanted.range, wanted.number)
@@ -388,6 +417,45 @@ def _postrouting(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
     oifname {names.tunnel} ip saddr != {tasks} snat ip to {gate}
     ip saddr {net} ip daddr {tasks} snat ip to ip saddr
     oifname {names.gateway} ip saddr {tasks} snat ip to ip saddr
-    ip saddr {net} oifname != {{ {all_interfaces} }} masquerade
+    ip saddr {net} oifname != {{ {all_interfaces} }} goto outbound
+  }}
+  chain outbound {{
+    ip saddr . meta l4proto . th sport @port_owners masquerade
+    meta l4proto {{ tcp, udp }} meta l4proto . th sport @claimed masquerade to :{OUTBOUND_PORTS} random
+    meta l4proto {{ tcp, udp }} masquerade to :{OUTBOUND_PORTS}
+    masquerade
+  }}
+"""
+
+
+def _port_impostors(wanted: NodeNetwork) -> str:
+    """Return the rules that keep masqueraded connections off the host's ports.
+
+    If a container sent to a client from such a port, the client's packets for the port would count
+    as replies and go to the container. The first chain runs after NAT, because the kernel may
+    choose another port, and because the engine masquerades its own bridges. The second chain covers
+    connections that were opened before the port was claimed. Each node on a host checks only its
+    own tasks.
+    """
+    net = node_network(wanted.range, wanted.number)
+    translated = "meta l4proto { tcp, udp } ct status & snat == snat"
+    return f"""
+  chain from_host_port {{ type filter hook postrouting priority srcnat + 1;
+    ct state new {translated} ip saddr != {wanted.range} jump check_source_port
+  }}
+  chain check_source_port {{
+    ct original ip saddr . meta l4proto . th sport @port_owners accept
+    ct original ip saddr {net} th sport != {OUTBOUND_PORTS} drop
+    ct original ip saddr {net} meta l4proto . th sport @claimed drop
+    ct original ip saddr != {wanted.range} meta l4proto . th sport @claimed drop
+  }}
+  chain to_host_port {{ type filter hook prerouting priority mangle;
+    ct direction reply {translated} ip daddr != {wanted.range} jump check_receiver
+  }}
+  chain check_receiver {{
+    meta l4proto . th dport != @claimed accept
+    ct original ip saddr . meta l4proto . th dport @port_owners accept
+    ct original ip saddr {net} drop
+    ct original ip saddr != {wanted.range} drop
   }}
 """
