@@ -169,8 +169,9 @@ class PreparedTool:
         self.is_running = True
         # Write while reading, because the tool may produce output before it has read its input.
         writing = asyncio.create_task(self._write(b"%d\n%b" % (len(stdin), stdin)))
+        limit = asyncio.timeout(timeout_s)
         try:
-            async with asyncio.timeout(timeout_s) as limit:
+            async with limit:
                 stdout, stderr, is_truncated = await self._read(on_line, stdout_bytes_max)
                 exit_code = await _exit_code(self._waiting)
         except TimeoutError:
@@ -279,7 +280,9 @@ class Toolbox:
         key = frozenset(programs)
         async with self._setup:
             with _engine_failures():
-                image = self._images.pop(key, None) or await asyncio.to_thread(plan_image, key)
+                image = self._images.pop(key, None)
+                if image is None:
+                    image = await asyncio.to_thread(plan_image, key)
             await self.call(partial(ensure_image, image=image), IMPORT_TIMEOUT_MS)
             self._images[key] = image
         return image.name
@@ -468,7 +471,7 @@ def _create(
             client.inspect_volume(mount.engine_name)
         except docker.errors.NotFound:
             raise VolumeFailed(FailureCode.NO_DATA, mount.name) from None
-    client.create_container_from_config(request, name)
+    client.create_container_from_config(request, name)  # type: ignore[no-untyped-call]
 
 
 def _remove(name: str, client: Client) -> None:
@@ -479,7 +482,7 @@ def _remove(name: str, client: Client) -> None:
             if error.status_code != 409:
                 raise
             # The engine is already removing it.
-            client.wait(name, timeout=REQUEST_TIMEOUT_S, condition="removed")
+            client.wait(name, timeout=int(REQUEST_TIMEOUT_S), condition="removed")
 
 
 async def _attach_socket(
@@ -487,7 +490,8 @@ async def _attach_socket(
 ) -> socket.socket:
     """Request a command's streams from the engine, and return a socket that `stack` closes."""
     loop, client = asyncio.get_running_loop(), await engine.connected_client()
-    url = docker.utils.parse_host(engine.where.get("base_url"), tls=bool(engine.where.get("tls")))
+    base_url = str(engine.where.get("base_url") or "")
+    url = str(docker.utils.parse_host(base_url, tls=bool(engine.where.get("tls"))))
     parts = urllib.parse.urlsplit(url)
     address: Any
     if parts.scheme == "http+unix":

@@ -116,7 +116,7 @@ def _libraries(programs: list[Path]) -> dict[str, Path]:
 def ensure_image(client: Client, image: ToolsImage) -> None:
     """Import the image unless the engine has it, and remove its unused earlier versions."""
     with contextlib.suppress(docker.errors.NotFound):
-        client.inspect_image(image.name)
+        client.inspect_image(image.name)  # type: ignore[no-untyped-call]
         return
     with tempfile.TemporaryFile() as archive:
         _write_archive(archive, image.files)
@@ -124,7 +124,7 @@ def ensure_image(client: Client, image: ToolsImage) -> None:
         client.import_image_from_data(
             archive, image.repository, image.tag, changes=[f"LABEL {LABEL_TOOLS_IMAGE}=1"]
         )
-    client.inspect_image(image.name)  # a failed import can still have the status 200
+    client.inspect_image(image.name)  # a failed import can still have the status 200  # type: ignore[no-untyped-call]
     for listed in client.images(image.repository, filters={"label": LABEL_TOOLS_IMAGE}):
         for name in listed.get("RepoTags") or ():
             if name != image.name and name.startswith(f"{image.repository}:"):
