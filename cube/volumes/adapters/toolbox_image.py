@@ -124,7 +124,8 @@ def ensure_image(client: Client, image: ToolsImage) -> None:
         client.import_image_from_data(
             archive, image.repository, image.tag, changes=[f"LABEL {LABEL_TOOLS_IMAGE}=1"]
         )
-    client.inspect_image(image.name)  # a failed import can still have the status 200  # type: ignore[no-untyped-call]
+    # A failed import can still have the status 200.
+    client.inspect_image(image.name)  # type: ignore[no-untyped-call]
     for listed in client.images(image.repository, filters={"label": LABEL_TOOLS_IMAGE}):
         for name in listed.get("RepoTags") or ():
             if name != image.name and name.startswith(f"{image.repository}:"):
