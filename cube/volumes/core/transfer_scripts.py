@@ -112,7 +112,8 @@ def note_script(*, is_final: bool) -> Argv:
 
 def send_script(names: tuple[str, ...], *, only_changed: bool, limit_bytes_per_s: int) -> Argv:
     """Return the source's counterpart of receive_script. A limit of 0 means no limit."""
-    options = ["-@-1", "--numeric-ids"]
+    # With --inplace, the sender does not refer to blocks that the receiver has already overwritten.
+    options = ["-@-1", "--numeric-ids", "--inplace"]
     if limit_bytes_per_s:
         options.append(f"--bwlimit={max(1, limit_bytes_per_s // 1024)}")
     if only_changed:

@@ -133,6 +133,18 @@ async def test_no_change_hides_when_times_mislead_and_target_loses_power_afterwa
     assert_identical(move)
 
 
+async def test_final_pass_succeeds_when_blocks_of_a_file_have_changed_places(move: Move) -> None:
+    generator = random.Random(0)
+    # rsync retries a file once. With repeated blocks, the retry is as difficult as the first try.
+    pages = [generator.randbytes(8192) for _ in range(20)] * 20
+    (move.source / "table").write_bytes(b"".join(pages))
+    await move.copy_live()
+    generator.shuffle(pages)
+    (move.source / "table").write_bytes(b"".join(pages))
+    await move.finish()
+    assert_identical(move)
+
+
 @pytest.mark.usefixtures("copy_disk")
 async def test_live_pass_fails_with_no_space_when_target_fills_up(move: Move) -> None:
     (move.source / "table").write_bytes(random.Random(0).randbytes(9 * MB))
