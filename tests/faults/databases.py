@@ -235,6 +235,9 @@ class Load:
         with contextlib.suppress(*ENGINE_ERRORS), connect(server.engine) as client:
             process = client.exec_create(server.container, ["sh", "-c", script], stderr=False)
             rest = b""
-            for chunk in client.exec_start(process["Id"], stream=True):
-                *lines, rest = (rest + chunk).split(b"\n")
-                self.acknowledged.extend(int(line) for line in lines if line.isdigit())
+            output = client.exec_start(process["Id"], stream=True)
+            # The library leaves the response's socket open when the stream ends.
+            with contextlib.closing(output._response):  # type: ignore[attr-defined]
+                for chunk in output:
+                    *lines, rest = (rest + chunk).split(b"\n")
+                    self.acknowledged.extend(int(line) for line in lines if line.isdigit())

@@ -60,7 +60,8 @@ ENVIRONMENT = ("PATH=/bin", "LD_LIBRARY_PATH=/lib", "HOME=/tmp", "LC_ALL=C", "TZ
 UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 ATTACH_QUERY = {"stream": 1, "stdin": 1, "stdout": 1, "stderr": 1}
 # Wait for a line with the input's size, run the tool on that input, and interrupt the tool when the
-# agent's connection closes.
+# agent's connection closes. Discard unread input before exiting, because the engine can hang for
+# minutes if a container exits while it is writing to it.
 SUPERVISOR = f"""
 mkfifo /tmp/.input && read -r size || exit 125
 exec 3<&0
@@ -68,8 +69,8 @@ exec 3<&0
     head -c "$size" >/tmp/.input; cat >/dev/null
     kill -INT -1; sleep {STOP_GRACE_S}; kill -KILL -1
 }} <&3 >/dev/null 2>&1 &
-"$@" </tmp/.input 3<&-
-exit $?
+{{ "$@"; code=$?; cat >/dev/null; }} </tmp/.input 3<&-
+exit $code
 """
 
 OnLine = Callable[[bytes], None]
