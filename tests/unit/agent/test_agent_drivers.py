@@ -110,6 +110,7 @@ async def test_process_driver_permissions_can_change_while_the_agent_runs(
         ("on", 0, False, True, False),
     ],
 )
+@pytest.mark.root
 async def test_root_agent_with_both_drivers_rejects_process_tasks_when_landlock_is_unavailable(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -156,6 +157,7 @@ async def test_root_agent_with_both_drivers_rejects_process_tasks_when_landlock_
     ],
 )
 @pytest.mark.parametrize("privilege", ["host_network", "host_namespaces"])
+@pytest.mark.root
 async def test_root_agent_that_shares_host_sockets_with_containers_takes_no_process_tasks(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
