@@ -9,12 +9,12 @@ from collections.abc import Iterator
 import click
 
 from cube.cli.backup_time import SNAPSHOT_CHARS, local_time, parse_at
+from cube.cli.commands.volume_progress import wait_for
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.errors import to_command_error
 from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError
 from cube.cli.output import age, note, out, print_json_result, table, until
-from cube.cli.waiting.volume_operation import wait_for
 from cube.client.clustertime import now
 from cube.client.errors import ApiProblem
 from cube.model.units import format_duration, format_size
