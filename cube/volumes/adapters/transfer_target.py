@@ -100,7 +100,7 @@ class RsyncTransfer:
             async with asyncio.timeout(limit_s):
                 reply: t.Reply = await link.receive(t.Reply)
         except TimeoutError:
-            raise VolumeFailed(FailureCode.TRANSFER, "the source did not answer") from None
+            raise VolumeFailed(FailureCode.TRANSFER, "the source is not responding") from None
         return reply
 
     async def _copy(self, link: Link, on_progress: OnProgress, *, is_final: bool) -> int:
