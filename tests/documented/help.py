@@ -32,6 +32,11 @@ NOT_RUN = {
     "cube cluster join-token rm": "needs an id",
     "cube ui": "opens a browser",
     "cube debug": "takes long, and has tests of its own",
+    "cube volume backup": "needs a repository",
+    "cube volume cancel": "needs a running operation",
+    "cube volume history": "needs a repository",
+    "cube volume move": "the volume has another name here: see world.py",
+    "cube volume restore": "needs a repository",
     "cube volume recover": "needs a node that is lost",
     "cube volume rm": "the volume has another name here: see world.py",
 }

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import gc
+
 import pytest
 
 from tests.faults.databases import DATABASES
@@ -10,8 +12,11 @@ from tests.faults.moves import Fault, bank
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
 
 
+# The Docker library leaks a socket whenever it cannot connect, as here after a host has crashed.
+@pytest.mark.filterwarnings("ignore:unclosed <socket.socket:ResourceWarning")
 def test_postgres_loses_no_commit_when_a_host_fails_during_a_move() -> None:
     with bank(DATABASES["postgres"]) as running:
         assert running.move()
         running.move(Fault("target", "holding"))
         running.move(Fault("source", "holding", is_crash=True))
+    gc.collect()  # collect the leaked sockets now, so that no later test reports them
