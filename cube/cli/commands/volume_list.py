@@ -33,7 +33,7 @@ _HEADER = (
 
 
 class Disk(msgspec.Struct):
-    """What a node has reported so far. `problem` says why its volumes are not listed."""
+    """A node's volumes and their sizes. `problem` is the reason if they could not be listed."""
 
     items: tuple[NodeVolumeView, ...] = ()
     sizes: dict[str, int] = {}

@@ -1,4 +1,4 @@
-"""Record who may initialise the backup repository, and the results of its weekly check."""
+"""Record which node may initialise the backup repository, and the results of its weekly check."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ _LIBRARY = re.compile(r"^\s+(?:(\S+) => )?(/.*) \(0x[0-9a-f]+\)$", re.MULTILINE)
 
 @dataclass(frozen=True)
 class ToolsImage:
-    """An image's name, and the host file for each path in it."""
+    """A tools image. `files` maps each path in the image to the host file that is copied there."""
 
     repository: str
     tag: str

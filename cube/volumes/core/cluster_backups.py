@@ -41,7 +41,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SavedPart(msgspec.Struct, frozen=True):
-    """What this node last saved of a part, and when, by its monotonic clock."""
+    """The content of this node's last backup of a part of the cluster, and its monotonic time."""
 
     content: object
     at_ms: int

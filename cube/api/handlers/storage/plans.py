@@ -99,7 +99,7 @@ async def plan_move(
 
 
 class RestoreChoice(msgspec.Struct, frozen=True, kw_only=True):
-    """What a user asked to restore. Empty fields are chosen automatically."""
+    """The parameters of a restore request. Empty fields are chosen automatically."""
 
     reference: str
     snapshot: str = ""
