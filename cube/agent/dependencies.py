@@ -13,7 +13,7 @@ from cube.cluster.state_feed import StateFeed
 from cube.gossip.randomness import RandomSource
 from cube.gossip.seal import Seal
 from cube.model.cluster import NodeFacts
-from cube.model.diagnostics.node_gc import DiskRoom
+from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.launch import DriverInfo
 from cube.ports.backups import Backups
 from cube.ports.clock import Clock
@@ -45,7 +45,7 @@ class Host(Protocol):
         """
         ...
 
-    def judge(self, driver: DriverInfo) -> DriverInfo:
+    def mark_low_disk(self, driver: DriverInfo) -> DriverInfo:
         """Return the driver's status, adjusted for any problem that the host has detected."""
         ...
 
@@ -53,7 +53,7 @@ class Host(Protocol):
         """Return the host's current load. Raise Unavailable if it cannot be measured."""
         ...
 
-    def disk_room(self, path: str) -> DiskRoom | None:
+    def disk_space(self, path: str) -> DiskSpace | None:
         """Return the free space of the file system that holds `path`, or None if the path is missing."""
         ...
 

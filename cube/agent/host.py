@@ -12,7 +12,7 @@ from cube.cluster.state_repair import StateRepair
 from cube.config import Config
 from cube.host import machine
 from cube.model.cluster import NodeFacts
-from cube.model.diagnostics.node_gc import DiskRoom
+from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.launch import DriverInfo
 from cube.model.levels import LEVEL
 from cube.model.resources import Resources
@@ -34,12 +34,12 @@ class NodeHost:
         self._states = states
         free_min = base.config.gc.disk_free_min_bytes
         self._disk_watch = DiskPressure(str(base.data_dir), free_min, machine.disk_free_bytes)
-        self.judge = self._disk_watch.judge
+        self.mark_low_disk = self._disk_watch.mark_low_disk
         self.detect_capabilities = networking.detect_capabilities
         self._capacity = detect_capacity(base)
 
     def adopt(self, config: Config) -> None:
-        self._disk_watch.set_floor(config.gc.disk_free_min_bytes)
+        self._disk_watch.set_free_min_bytes(config.gc.disk_free_min_bytes)
 
     def facts(self, drivers: Mapping[str, DriverInfo]) -> NodeFacts:
         base, me, bind = self._base, self._base.me, self._base.config.bind
@@ -67,7 +67,7 @@ class NodeHost:
     def measure(self) -> MemberStats:
         return machine.stats(self._base.data_dir)
 
-    def disk_room(self, path: str) -> DiskRoom | None:
+    def disk_space(self, path: str) -> DiskSpace | None:
         return machine.disk_space(path)
 
 

@@ -145,7 +145,7 @@ class Joining:
         """
         if record.cluster_id is not None:
             state = self._saved_state()
-            if record.created or _knows(state, record.node_id):
+            if record.created or _is_known_node(state, record.node_id):
                 await self._reject_copied_data_dir(record, state)
                 _log.info("moved from=%s to=%s", record.raft_address, self._base.me.raft_address)
                 return self._records.put(record.at(self._base.me.raft_address))
@@ -198,7 +198,7 @@ class Joining:
             )
 
 
-def _knows(state: ClusterState, node_id: NodeId) -> bool:
+def _is_known_node(state: ClusterState, node_id: NodeId) -> bool:
     return node_id in state.nodes or state.trust.is_removed(node_id)
 
 

@@ -77,7 +77,7 @@ class ApiServer:
         self._guards: dict[int, ConnectionGuard] = {}
         self._handshakes: set[asyncio.Task[None]] = set()
         self._rejection_throttle = LogThrottle()
-        self._peak_connections = 0  # peak number of connections since memory was last released
+        self._peak_connections = 0  # reset whenever unused memory is returned to the OS
 
     async def open(self) -> None:
         """Start listening. Raise Unavailable if the port is in use."""

@@ -115,7 +115,7 @@ class Node:
         self.voter_loop = self._make_voter_loop()
         self._follower = self._make_follower()
         # Local task services
-        self._driver_facts = DriverFacts(outside.drivers, outside.host.judge)
+        self._driver_facts = DriverFacts(outside.drivers, outside.host.mark_low_disk)
         self.node_gc = make_node_gc(
             config=config.gc,
             node_id=self.id,
@@ -124,7 +124,7 @@ class Node:
             feed=self._feed,
             drivers=outside.drivers,
             facts=self._driver_facts,
-            disk_room=outside.host.disk_room,
+            disk_space=outside.host.disk_space,
         )
         self.local_tasks = DriverTasks(
             outside.drivers, outside.clock, measuring.execs.note, outside.values.login
@@ -323,7 +323,7 @@ class Node:
         return None if leader == self._me.http_address else leader
 
     def _on_lease_wanted(self) -> None:
-        self._heartbeats.hurry()
+        self._heartbeats.send_now()
 
     def _voters_http(self) -> tuple[str, ...]:
         """Return the HTTP addresses of the nodes that may be able to serve the log."""

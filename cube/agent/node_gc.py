@@ -9,7 +9,7 @@ from cube.config.settings import GcSection
 from cube.images.core.image_gc import ImageSettings
 from cube.images.image_gc_loop import ImageGc
 from cube.model.cluster import ClusterState
-from cube.model.diagnostics.node_gc import DiskRoom
+from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.ids import NodeId
 from cube.model.launch import ROOT_FACT
 from cube.ports.clock import Clock
@@ -29,7 +29,7 @@ def make_node_gc(
     feed: StateFeed,
     drivers: Mapping[str, Driver],
     facts: DriverFacts,
-    disk_room: Callable[[str], DiskRoom | None],
+    disk_space: Callable[[str], DiskSpace | None],
 ) -> GarbageCollector:
     """Create the node's garbage collector. Call this before the drivers are opened."""
     is_caught_up = feed.caught_up.is_set
@@ -53,7 +53,7 @@ def make_node_gc(
         is_caught_up=is_caught_up,
         drivers=drivers,
         path_of=engine_root,
-        disk_space=disk_room,
+        disk_space=disk_space,
         settings=image_settings(config),
     )
     return GarbageCollector(images, OutputGc(state, is_caught_up, drivers), state, is_caught_up)

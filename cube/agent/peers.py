@@ -139,7 +139,7 @@ class PeerRequestHandler:
     def clock_off_ms(self, node_id: NodeId, clock_ms: int) -> int | None:
         return self._cluster.node.leader_loop.clock.record_clock(node_id, clock_ms)
 
-    def judge_state(self, node_id: NodeId, digest: StateDigest | None) -> Judged | None:
+    def check_state_digest(self, node_id: NodeId, digest: StateDigest | None) -> Judged | None:
         return self._digests.record_digest(node_id, digest)
 
     async def lease(self, node_id: NodeId) -> int | None:

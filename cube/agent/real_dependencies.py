@@ -52,7 +52,7 @@ def make_access(base: Base) -> Access:
 def make_log(base: Base, record: NodeRecord) -> tuple[PySyncObjLog, LeaderClock, MemberAddresses]:
     """Create the Raft log, the clock that timestamps its entries, and its member address lookup."""
     config, raft, time = base.config, base.config.raft, base.time
-    leader_clock = LeaderClock(time, lambda: base.state().now_ms, lambda: time.is_sure)
+    leader_clock = LeaderClock(time, lambda: base.state().now_ms, lambda: time.is_synced)
     member_addresses = MemberAddresses(base.feed)
     log = PySyncObjLog(
         record.member,

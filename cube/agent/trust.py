@@ -217,7 +217,7 @@ class NodeTrust:
             present=self.certificate,
             renew=self.certify,
             fits=lambda: covers_hosts(self._own_certificate(), self.names),
-            is_sure=lambda: self._clock.is_sure,
+            is_synced=lambda: self._clock.is_synced,
         )
 
     def certify(self) -> None:

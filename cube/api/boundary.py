@@ -201,7 +201,7 @@ def make_handler(route: Route) -> Answer:
             _check_caught_up(api, request, problem)
             raise
         guard = guard_of(request)
-        if guard is not None and identity.kind is not CallerKind.NOBODY:
+        if guard is not None and identity.kind is not CallerKind.ANONYMOUS:
             guard.on_authenticated(identity.actor)
         request[audit.ACTOR] = identity.actor
         # Trust the forwarding header only if a node sent it. Otherwise a user could set it to evade

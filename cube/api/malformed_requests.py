@@ -24,12 +24,12 @@ ERROR_CHARS_MAX = 100  # the text includes client input, so it is quoted and tru
 class MalformedRequestFilter(logging.Filter):
     """A filter for aiohttp's server log that condenses errors about malformed requests.
 
-    If `is_told` is False, those errors are dropped entirely.
+    If `is_logged` is False, those errors are dropped entirely.
     """
 
-    def __init__(self, *, is_told: bool = True) -> None:
+    def __init__(self, *, is_logged: bool = True) -> None:
         super().__init__()
-        self._is_logged = is_told
+        self._is_logged = is_logged
         self._throttle = LogThrottle()
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -49,4 +49,4 @@ log.addFilter(MalformedRequestFilter())
 # Docker engines always try TLS first, even on the plain HTTP registry port, so do not log the
 # resulting errors.
 engines = logging.getLogger("cube.api.engines")
-engines.addFilter(MalformedRequestFilter(is_told=False))
+engines.addFilter(MalformedRequestFilter(is_logged=False))

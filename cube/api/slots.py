@@ -348,10 +348,10 @@ def _slots_everywhere(
     for slot, tasks in sorted(by_slot.items()):
         by_node[tasks[-1].node_id] = (slot, tasks)
     wanted: list[tuple[int | None, list[Task]]] = []
-    suiting = 0
+    suitable_count = 0
     for node in sorted(state.nodes.values(), key=lambda node: (node.name, node.id)):
-        is_suitable = filters.suits(spec, node)
-        suiting += is_suitable
+        is_suitable = filters.is_suitable_for(spec, node)
+        suitable_count += is_suitable
         here = by_node.get(node.id)
         if (
             is_suitable
@@ -361,7 +361,7 @@ def _slots_everywhere(
             wanted.append(here)
         elif is_suitable and here is None and node.accepts_tasks:
             wanted.append((None, []))
-    return wanted if suiting else [(max(by_slot, default=-1) + 1, [])]
+    return wanted if suitable_count else [(max(by_slot, default=-1) + 1, [])]
 
 
 def count_everywhere(state: ClusterState, spec: GroupSpec, tasks: list[Task]) -> int:

@@ -48,7 +48,7 @@ class MetricSpec(msgspec.Struct, frozen=True):
     counts: bool = False
 
     @property
-    def told(self) -> str:
+    def full_help(self) -> str:
         return f"{self.help} Only the leader reports it." if self.of_cluster else self.help
 
 

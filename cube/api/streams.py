@@ -132,17 +132,17 @@ async def relay(
 
 
 class _Chunks:
-    """A read-ahead buffer that drains an iterator in its own task and batches the results.
+    """A buffer that reads ahead from an iterator in a background task and yields batches.
 
-    Without batching, the task and the write for each line cost a hundred times as much as producing
-    the line.
+    Handling lines one at a time would need an asyncio task and a write per line, which cost about
+    100 times as much as producing the line.
     """
 
     def __init__(self, source: AsyncIterator[bytes]) -> None:
         self._source = source
         self._pieces: list[bytes] = []
         self._ahead_bytes = 0
-        self._is_ready, self._has_room = asyncio.Event(), asyncio.Event()
+        self._is_ready, self._has_capacity = asyncio.Event(), asyncio.Event()
         self._reading = asyncio.get_running_loop().create_task(self._read())
         self._reading.add_done_callback(lambda _: self._is_ready.set())
 
@@ -154,8 +154,8 @@ class _Chunks:
             self._ahead_bytes += len(piece) + PIECE_COST_BYTES
             self._is_ready.set()
             if self._ahead_bytes >= AHEAD_BYTES_MAX:
-                self._has_room.clear()
-                await self._has_room.wait()
+                self._has_capacity.clear()
+                await self._has_capacity.wait()
 
     async def wait(self, timeout_s: float | None) -> bool:
         """Wait for data, the end of the source or an error. Return False on timeout."""
@@ -176,7 +176,7 @@ class _Chunks:
         """
         self.raise_if_failed()
         data, self._pieces, self._ahead_bytes = b"".join(self._pieces), [], 0
-        self._has_room.set()
+        self._has_capacity.set()
         if not self._reading.done():
             self._is_ready.clear()
         return data

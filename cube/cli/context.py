@@ -86,13 +86,13 @@ class Settings(Options):
 
         try:
             addresses = self._contexts.order(self.target.addresses)
-            if not self.target.said_by and self.credentials.has_any:
+            if not self.target.origin and self.credentials.has_any:
                 # These http:// addresses were cached from an insecure cluster rather than chosen by
                 # the user, so they must not receive credentials.
                 addresses = [address for address in addresses if not address.startswith("http://")]
             return Client(addresses, self.credentials, timeout_s or TIMEOUT_S)
         except ValueError as error:
-            raise CommandError(USAGE, f"{self.target.said_by or 'CA'}: {error}") from None
+            raise CommandError(USAGE, f"{self.target.origin or 'CA'}: {error}") from None
 
     @functools.cached_property
     def _contexts(self) -> Contexts:
@@ -115,7 +115,7 @@ class Settings(Options):
     def has_address(self) -> bool:
         """Return True if an option, variable or context specifies which cluster to use."""
         try:
-            return bool(self.target.said_by)
+            return bool(self.target.origin)
         except CommandError:
             return True
 
@@ -124,7 +124,7 @@ class Settings(Options):
         """Return the reporter that prints `-o json` output while a command waits for a result."""
         from cube.cli.waiting.json_lines import JsonReport
 
-        return JsonReport(is_told=self.output == "json")
+        return JsonReport(is_enabled=self.output == "json")
 
     @property
     def at_cluster(self) -> str:

@@ -109,7 +109,7 @@ def has_checks(job: JobView, group: str) -> bool:
 
 
 def update_s(job: JobView, key: str) -> float:
-    """Return the largest `update.KEY` duration among the job's groups, in seconds."""
+    """Return the maximum of the `update` setting `key` over all groups, in seconds."""
     updates = [spec_of(job, group).get("update") for group in job.groups]
     return max(
         (_time_s(update, key) for update in updates if isinstance(update, dict)), default=0.0

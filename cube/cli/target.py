@@ -33,12 +33,12 @@ REFRESH_INTERVAL_MS = 3_600_000
 class Target(msgspec.Struct, frozen=True):
     """The addresses of the chosen cluster.
 
-    `said_by` describes where the addresses came from, and is empty for the default. `context`
+    `origin` describes where the addresses came from, and is empty for the default. `context`
     supplies the CA and token.
     """
 
     addresses: tuple[str, ...]
-    said_by: str
+    origin: str
     context: Context | None = None
 
 
@@ -118,7 +118,7 @@ def remember(contexts: Contexts, target: Target, client: Client) -> None:
     if not client.has_answered:
         return
     answered = client.address.host, client.address.port
-    if not target.said_by:
+    if not target.origin:
         if answered != _host_and_port(target.addresses[0]):
             note(f"this machine's agent is not available; {join_address(*answered)} answered")
         context = contexts.here() or LOCAL_CONTEXT

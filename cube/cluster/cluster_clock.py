@@ -23,7 +23,7 @@ class ClusterClock:
         self.led_ms = 0
         # True once other nodes have confirmed the time, or waiting for their confirmation has timed
         # out (see LeaderLoop)
-        self.is_sure = False
+        self.is_synced = False
 
     def now_ms(self) -> int:
         """Return the cluster time in milliseconds. This method is thread-safe."""
@@ -45,7 +45,7 @@ class ClusterClock:
         """Apply the clock offset from the leader's heartbeat response."""
         self._epoch_ms = self._own.now_ms() - off_ms - self._own.monotonic_ms()
         self.led_ms = self.now_ms()
-        self.is_sure = True
+        self.is_synced = True
 
     # Methods used on the leader
 
@@ -74,7 +74,7 @@ class ClusterClock:
         if self._clocks is None:
             return None
         self._clocks.record(node_id, wall_ms, self._own.monotonic_ms())
-        return self._clocks.off_ms(node_id) if self.is_sure else None
+        return self._clocks.off_ms(node_id) if self.is_synced else None
 
     def offset_of(self, node_id: NodeId) -> int:
         return 0 if self._clocks is None else self._clocks.off_ms(node_id)

@@ -24,7 +24,7 @@ class Leases:
 
     clock: Clock
     wanted: Callable[[], bool]
-    # requests a lease locally (LeaderLoop.lease) when this node is the leader
+    # Called instead of a remote request when this node is the leader. See LeaderLoop.lease.
     ask_here: Callable[[], Awaitable[int | None]]
     # Called with the heartbeat's send time and the leader's log index when a lease is granted. See
     # WorkerLoop.on_leased.
@@ -54,7 +54,7 @@ class Heartbeats:
         self._failing = False
         self._send_now = asyncio.Event()
 
-    def hurry(self) -> None:
+    def send_now(self) -> None:
         """Send the next heartbeat immediately, without waiting for the interval, to obtain a lease."""
         self._send_now.set()
 

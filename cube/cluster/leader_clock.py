@@ -33,14 +33,14 @@ class LeaderClock:
         self,
         clock: Clock,
         last_applied_ms: Callable[[], int],
-        is_sure: Callable[[], bool] = lambda: True,
+        is_synced: Callable[[], bool] = lambda: True,
     ) -> None:
         """Create the clock.
 
-        `is_sure` reports whether the ClusterClock can be trusted yet. Until it can be trusted, this
-        clock continues from the last timestamp and never jumps forward.
+        `is_synced` reports whether the ClusterClock can be trusted yet. Until it can be trusted,
+        this clock continues from the last timestamp and never jumps forward.
         """
-        self._is_sure = is_sure
+        self._is_synced = is_synced
         self._clock = clock
         self._last_applied_ms = last_applied_ms
         self._base = (0, clock.monotonic_ms())
@@ -52,7 +52,7 @@ class LeaderClock:
         slewed_ms = stamp_ms + passed_ms - passed_ms // SLOWDOWN_DIVISOR
         applied_ms, wall_ms = self._last_applied_ms(), self._clock.now_ms()
         last_ms = max(slewed_ms, applied_ms)
-        if not self._is_sure() and applied_ms and wall_ms - last_ms > SUSPICIOUS_GAP_MS:
+        if not self._is_synced() and applied_ms and wall_ms - last_ms > SUSPICIOUS_GAP_MS:
             wall_ms = last_ms
         if not wall_ms < last_ms <= wall_ms + TIME_OFF_MS:
             self._base = (wall_ms, monotonic_ms)

@@ -15,7 +15,7 @@ from cube.cluster.state_feed import StateFeed
 from cube.model.ids import NodeId
 from cube.ports.clock import Clock
 from cube.statemachine.content import content_digest
-from cube.statemachine.divergence import Judged, StateDigest, Verdict, judge
+from cube.statemachine.divergence import Judged, StateDigest, Verdict, compare_digests
 
 # Pause between slices so that the Raft thread and the event loop can get the GIL.
 PAUSE_S = 0.0005
@@ -32,7 +32,7 @@ def pause() -> None:
 class StateDigests:
     """A tracker of state digests that detects diverged replicas (ports.remote.ComparedState).
 
-    `judged` is the leader's verdict on whether this node's state matches that of most voters.
+    `finding` is the leader's verdict on whether this node's state matches that of most voters.
     `leader` is the leader's HTTP address, or empty if this node is the leader.
     """
 
@@ -43,7 +43,7 @@ class StateDigests:
         self._own: StateDigest | None = None
         self._next_ms = 0  # earliest time at which the next digest computation may start
         self._restored = 0  # value of StateFeed.restored when `_own` was computed
-        self._judged = Judged()
+        self._finding = Judged()
         self.leader = ""
         # The following attributes are used only while this node is the leader.
         self._reported: dict[NodeId, StateDigest] | None = None
@@ -72,13 +72,13 @@ class StateDigests:
         """Return the digest of this node's current state, or None if it is not computed yet."""
         return self._own if self._restored == self._feed.restored else None
 
-    def record_verdict(self, leader: str, judged: Judged) -> None:
-        self.leader, self._judged = leader, judged
+    def record_verdict(self, leader: str, finding: Judged) -> None:
+        self.leader, self._finding = leader, finding
 
     @property
-    def judged(self) -> Judged:
+    def finding(self) -> Judged:
         own = self.own_digest()
-        return self._judged if own is not None and own.index == self._judged.index else Judged()
+        return self._finding if own is not None and own.index == self._finding.index else Judged()
 
     # Methods used on the leader
 
@@ -98,7 +98,7 @@ class StateDigests:
         self._reported[self._node_id] = own
         ids = [id_ for id_, node in nodes.items() if node.facts.member in voters]
         waited_ms = self._clock.monotonic_ms() - self._since_ms
-        verdicts = judge(self._node_id, ids, self._reported, waited_ms)
+        verdicts = compare_digests(self._node_id, ids, self._reported, waited_ms)
         # a single node cannot diverge, and any node with a different state has left the cluster
         if len(nodes) == 1:
             verdicts = {self._node_id: Verdict.SAME}
@@ -108,7 +108,7 @@ class StateDigests:
     def record_digest(self, node_id: NodeId, digest: StateDigest | None) -> Judged | None:
         """Record a node's digest and return the latest verdict on whether its state has diverged.
 
-        Return None if this node is not the leader. See ports.cluster.Peers.judge_state.
+        Return None if this node is not the leader. See ports.cluster.Peers.check_state_digest.
         """
         if self._reported is None:
             return None

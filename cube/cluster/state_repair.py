@@ -129,35 +129,35 @@ class StateRepair:
             self.digests.compare({voter.address for voter in status.voters})
         else:
             self.digests.end()
-        judged = self.digests.judged
-        if judged.verdict == Verdict.ODD and self._clock.monotonic_ms() >= self._retry_at_ms:
+        finding = self.digests.finding
+        if finding.verdict == Verdict.ODD and self._clock.monotonic_ms() >= self._retry_at_ms:
             if status.leads:
-                is_done = await self._hand_over(judged, deps)
+                is_done = await self._hand_over(finding, deps)
             elif self._is_recent or not self.digests.leader:
                 # the state was replaced too recently, or there is no leader to copy it from
                 is_done = True
             else:
-                is_done = await self._replace(judged, deps)
+                is_done = await self._replace(finding, deps)
             self._retry_at_ms = 0 if is_done else self._clock.monotonic_ms() + RETRY_MS
-        self._record_verdict(self.digests.judged)
+        self._record_verdict(self.digests.finding)
         previous, self._reported = self._reported, self._status_text()
         if self._reported != previous:
             deps.on_divergence_changed()
 
-    def _record_verdict(self, judged: Judged) -> None:
-        match judged.verdict:
+    def _record_verdict(self, finding: Judged) -> None:
+        match finding.verdict:
             case Verdict.SPLIT:
-                self._divergence = f"{Verdict.SPLIT} {judged.index}"
+                self._divergence = f"{Verdict.SPLIT} {finding.index}"
             case Verdict.ODD if self._is_recent and self._last.differed:
-                self._divergence = f"{Verdict.ODD} {judged.index}"
+                self._divergence = f"{Verdict.ODD} {finding.index}"
             case Verdict.SAME:
                 self._divergence = ""
-            # the leader has not judged this state yet, or its verdict is from a newer release
+            # the leader has not checked this state yet, or its verdict is from a newer release
             case _:
                 pass
 
-    async def _hand_over(self, judged: Judged, deps: RepairDependencies) -> bool:
-        _log.error("state_differs index=%d next=hand_over", judged.index)
+    async def _hand_over(self, finding: Judged, deps: RepairDependencies) -> bool:
+        _log.error("state_differs index=%d next=hand_over", finding.index)
         try:
             await deps.hand_over()
         except (Unavailable, OutcomeUnknown) as error:
@@ -165,13 +165,13 @@ class StateRepair:
             return False
         return True
 
-    async def _replace(self, judged: Judged, deps: RepairDependencies) -> bool:
+    async def _replace(self, finding: Judged, deps: RepairDependencies) -> bool:
         """Replace this node's state with the leader's. Return True on success."""
         leader, last = self.digests.leader, self._last
-        _log.error("state_differs index=%d next=replace leader=%s", judged.index, leader)
+        _log.error("state_differs index=%d next=replace leader=%s", finding.index, leader)
         try:
             # Record the attempt first, so that an agent that crashes here does not retry forever.
-            await self._save_record(Record(judged.index, self._clock.now_ms()))
+            await self._save_record(Record(finding.index, self._clock.now_ms()))
             replaced = await self._fetch(deps.remote, leader)
         except (Unavailable, BadPacket, Redirected) as error:
             _log.warning("state_not_replaced leader=%s cause=%s", leader, error)

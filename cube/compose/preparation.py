@@ -13,13 +13,13 @@ from cube.model.storage.stored_values import StoredRef
 class ValueToStore(msgspec.Struct, frozen=True):
     """A secret or config to store before the job is submitted.
 
-    `said` describes the value's source, for use in messages.
+    `origin` describes the value's source, for use in messages.
     """
 
     ref: StoredRef
     data: bytes
-    said: str
-    # True if the value's source (`said`) is a path relative to the compose file
+    origin: str
+    # True if the value's source (`origin`) is a path relative to the compose file
     is_file: bool = False
 
     def __repr__(self) -> str:

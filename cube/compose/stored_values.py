@@ -95,16 +95,18 @@ def add_value(reading: Reading, path: str, value: ValueToStore) -> bool:
     if len(value.data) > bytes_max:
         reading.errors.add(
             path,
-            f"{shown(value.said)} is larger than {format_size(bytes_max)}, the most that a "
+            f"{shown(value.origin)} is larger than {format_size(bytes_max)}, the most that a "
             f"{value.ref.kind} has",
             "put it into the image, or into a volume",
         )
         return False
     if not value.data and value.ref.kind is StoredKind.SECRET:
-        reading.errors.add(path, f"{shown(value.said)} is empty, and a secret is not")
+        reading.errors.add(path, f"{shown(value.origin)} is empty, and a secret is not")
         return False
     known = reading.to_store.setdefault(value.ref, value)
     if known.data != value.data:
-        reading.errors.add(path, f"would be {value.ref}, as {shown(known.said)} is", "name: OTHER")
+        reading.errors.add(
+            path, f"would be {value.ref}, as {shown(known.origin)} is", "name: OTHER"
+        )
         return False
     return True

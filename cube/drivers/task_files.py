@@ -142,10 +142,9 @@ class TaskFiles:
                 TaskFiles(node_id, self._path_parts[-1], self._roots).sweep(lambda _: False)
 
     def _owns_path_below(self, root: str) -> bool:
-        """Return True if the agent's user owns every directory from `root` to the node's files.
+        """Return True if the agent's user owns each directory between `root` and the task files.
 
-        In a world-writable directory, another user could plant a symlink that points to other files
-        owned by the agent.
+        This guards against symlink attacks when `root` is world-writable.
         """
         return all(
             _is_agent_owned(Path(root, *self._path_parts[:depth]))

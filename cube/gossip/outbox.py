@@ -7,7 +7,7 @@ import msgspec
 from cube.gossip.effects import Effect, Exchange, Send
 from cube.gossip.member import MemberState, liveness_of
 from cube.gossip.packets import (
-    NOBODY,
+    NO_NODE,
     PACKET_BYTES_MAX,
     Carrier,
     Gossip,
@@ -59,7 +59,7 @@ class Outbox:
         if known is not None and known.state in (MemberState.SUSPECT, MemberState.DEAD):
             # Lifeguard's buddy system: tell a suspected member about the suspicion first, so that
             # it can refute the suspicion quickly.
-            accusation = Rumour(liveness_of(known), NOBODY)
+            accusation = Rumour(liveness_of(known), NO_NODE)
             free_bytes -= rumour_bytes(accusation)
             rumours = (accusation,)
         rumours += self._rumours.take(free_bytes, self._roster.live_count(), recipient)

@@ -26,7 +26,7 @@ RUMOURS_MAX = 64
 Sequence = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
-NOBODY = NodeId("")
+NO_NODE = NodeId("")
 
 
 class Rumour(msgspec.Struct, frozen=True, array_like=True):
@@ -36,7 +36,7 @@ class Rumour(msgspec.Struct, frozen=True, array_like=True):
     """
 
     member: Member
-    accuser: NameOrNone = NOBODY
+    accuser: NameOrNone = NO_NODE
 
 
 Rumours = Annotated[tuple[Rumour, ...], msgspec.Meta(max_length=RUMOURS_MAX)]

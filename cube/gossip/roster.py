@@ -20,7 +20,7 @@ from cube.gossip.member import (
     merge,
     without_stats,
 )
-from cube.gossip.packets import MEMBERS_MAX, NOBODY, Rumour
+from cube.gossip.packets import MEMBERS_MAX, NO_NODE, Rumour
 from cube.gossip.rumours import RumourQueue
 from cube.gossip.settings import GossipSettings
 from cube.gossip.suspicion import Suspicion
@@ -87,7 +87,7 @@ class Roster:
         marked as suspect. After a partition, each side wrongly considers the other side dead.
         """
         for claim in theirs:
-            accuser = NOBODY
+            accuser = NO_NODE
             known = self.members.get(claim.node_id)
             is_live_locally = known is not None and known.is_live and known is not self.me
             if claim.state is MemberState.DEAD and is_live_locally:
@@ -107,7 +107,7 @@ class Roster:
         expired = [i for i, s in self._suspicions.items() if s.deadline_ms <= now_ms]
         for node_id in expired:
             dead = msgspec.structs.replace(self.members[node_id], state=MemberState.DEAD)
-            self._apply_update(now_ms, self.members[node_id], dead, NOBODY)
+            self._apply_update(now_ms, self.members[node_id], dead, NO_NODE)
         until_ms = now_ms - self._settings.reap_ms
         for node_id in [i for i, at_ms in self._gone_ms.items() if at_ms <= until_ms]:
             self._forget(node_id)
@@ -215,7 +215,7 @@ class Roster:
                     self.accused.append(node_id)
         if has_new_life or has_new_meta:
             with_meta = has_new_meta or after.state is MemberState.ALIVE
-            reporter = accuser if after.state is MemberState.SUSPECT else NOBODY
+            reporter = accuser if after.state is MemberState.SUSPECT else NO_NODE
             self._rumours.add_life(after, reporter, with_meta=with_meta)
         if has_new_stats and after.stats_version > 0:
             self._rumours.add_stats(after)

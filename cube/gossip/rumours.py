@@ -9,7 +9,7 @@ import enum
 import math
 
 from cube.gossip.member import Member, liveness_of, stats_of, without_stats
-from cube.gossip.packets import NOBODY, RUMOURS_MAX, Rumour, rumour_bytes
+from cube.gossip.packets import NO_NODE, RUMOURS_MAX, Rumour, rumour_bytes
 from cube.gossip.settings import GossipSettings
 from cube.model.ids import NodeId
 
@@ -52,7 +52,7 @@ class RumourQueue:
     def __len__(self) -> int:
         return len(self._entries)
 
-    def add_life(self, member: Member, accuser: NodeId = NOBODY, *, with_meta: bool) -> None:
+    def add_life(self, member: Member, accuser: NodeId = NO_NODE, *, with_meta: bool) -> None:
         """Queue a rumour about the member's address and liveness, replacing earlier ones."""
         self._drop(Topic.LIFE, member.node_id)
         update = without_stats(member) if with_meta else liveness_of(member)
@@ -74,7 +74,7 @@ class RumourQueue:
     def clear(self) -> None:
         self._entries.clear()
 
-    def take(self, room_bytes: int, live_count: int, recipient: NodeId) -> tuple[Rumour, ...]:
+    def take(self, available_bytes: int, live_count: int, recipient: NodeId) -> tuple[Rumour, ...]:
         """Return the most urgent rumours that fit, and increment their send counts.
 
         Rumours about the recipient itself are skipped. At most RUMOURS_MAX are returned.
@@ -89,9 +89,9 @@ class RumourQueue:
                 # Count the rumour as sent, or it would never expire in a two-node cluster.
                 entry.sent += 1
                 continue
-            if entry.size_bytes > room_bytes:
+            if entry.size_bytes > available_bytes:
                 continue
-            room_bytes -= entry.size_bytes
+            available_bytes -= entry.size_bytes
             taken.append(entry.rumour)
             entry.sent += 1
         self._retire(live_count)

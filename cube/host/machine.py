@@ -9,7 +9,7 @@ from pathlib import Path
 
 import psutil
 
-from cube.model.diagnostics.node_gc import DiskRoom
+from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.errors import Unavailable
 from cube.model.parsing.addresses import is_loopback
 from cube.model.resources import Resources
@@ -35,13 +35,13 @@ def disk_free_bytes(path: str) -> int | None:
         return None
 
 
-def disk_space(path: str) -> DiskRoom | None:
+def disk_space(path: str) -> DiskSpace | None:
     """Return the total and free disk space available to users at `path`, or None on error."""
     try:
         usage = psutil.disk_usage(path)
     except OSError:
         return None
-    return DiskRoom(total_bytes=usage.used + usage.free, free_bytes=usage.free)
+    return DiskSpace(total_bytes=usage.used + usage.free, free_bytes=usage.free)
 
 
 def attributes() -> dict[str, str]:

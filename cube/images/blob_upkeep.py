@@ -21,7 +21,7 @@ from cube.images.core.blob_placement import (
     share_of,
     upkeep,
 )
-from cube.model.diagnostics.node_gc import DiskRoom
+from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.images.repository import Blob
@@ -52,7 +52,7 @@ class BlobUpkeep:
         keeper: BlobKeeper,
         members: BlobMembers,
         gauge: DiskSpaceGauge,
-        room: Callable[[], DiskRoom | None],
+        disk_space: Callable[[], DiskSpace | None],
         is_caught_up: Callable[[], bool],
         monotonic_ms: Callable[[], int],
         on_full: Callable[[], None] = lambda: None,
@@ -61,7 +61,7 @@ class BlobUpkeep:
         self._keeper = keeper
         self._members = members
         self._gauge = gauge
-        self._disk_space = room
+        self._disk_space = disk_space
         self._is_caught_up = is_caught_up
         self._monotonic_ms = monotonic_ms
         self._share: tuple[Mapping[str, int], tuple[NodeId, ...], frozenset[str]] | None = None

@@ -19,7 +19,7 @@ from cube.images.core.image_gc import (
     free_space_target_bytes,
 )
 from cube.model.cluster import ClusterState
-from cube.model.diagnostics.node_gc import DiskRoom, ImageVerdict
+from cube.model.diagnostics.node_gc import DiskSpace, ImageVerdict
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import NodeId
 from cube.model.images.references import ImagePulled, canonical
@@ -56,7 +56,7 @@ class ImageGc:
         is_caught_up: Callable[[], bool],
         drivers: Mapping[str, Driver],
         path_of: Callable[[str], str],
-        disk_space: Callable[[str], DiskRoom | None],
+        disk_space: Callable[[str], DiskSpace | None],
         settings: ImageSettings,
     ) -> None:
         """Load the saved records and subscribe to the drivers' pull notifications.
@@ -183,18 +183,18 @@ class ImageGc:
         """Return True if the driver's engine is or once was present on this host."""
         return bool(self._memories[driver].records or self._path_of(driver))
 
-    def room(self, driver: str) -> tuple[str, DiskRoom | None, int]:
+    def space(self, driver: str) -> tuple[str, DiskSpace | None, int]:
         """Return the driver's image directory, its disk space and the cleanup threshold.
 
         Unused images are removed while the free space is below the threshold.
         """
         path = self._path_of(driver)
-        room = self._disk_space(path) if path else None
-        return path, room, 0 if room is None else free_space_target_bytes(room, self._settings)
+        space = self._disk_space(path) if path else None
+        return path, space, 0 if space is None else free_space_target_bytes(space, self._settings)
 
     def _is_low_on_space(self, driver: str) -> bool:
-        _, room, wanted_bytes = self.room(driver)
-        return room is not None and room.free_bytes < wanted_bytes
+        _, space, wanted_bytes = self.space(driver)
+        return space is not None and space.free_bytes < wanted_bytes
 
     # Image removal
 

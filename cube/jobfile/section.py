@@ -72,10 +72,11 @@ class Key:
 
 
 class Section:
-    """One table of a job file. `defaults` is an instance of its model with the default values.
+    """The schema of one TOML table in a job file.
 
-    The reference documentation lists the keys in the given order. They are read and rendered in the
-    order of the model's fields, unless `in_model_order` is false.
+    `defaults` is a model instance that supplies the default values. Keys are documented in the
+    order of `keys`. They are parsed and rendered in the order of the model's fields, or in the
+    order of `keys` if `in_model_order` is false.
     """
 
     def __init__(

@@ -239,19 +239,19 @@ class LeaderLoop:
             # Applying this entry makes every node record a leader change event; see
             # statemachine.actors.
             await self._try_propose(Noop())
-        next_look_ms = 0
+        next_check_ms = 0
         while self._leads(term):
             now_ms = self._clock.monotonic_ms()
-            if now_ms >= next_look_ms:
+            if now_ms >= next_check_ms:
                 took_ms = await self._check_nodes(self._liveness, term)
-                next_look_ms = now_ms + max(
+                next_check_ms = now_ms + max(
                     TICK_MS, min(NODE_CHECK_RATIO * took_ms, NODE_CHECK_MS_MAX)
                 )
             if await self._correct_time(term):
                 # the old scheduler's cached results are based on the time before the correction
                 scheduler = Scheduler()
                 continue
-            planner = _Planner(scheduler, tracker, term, next_look_ms)
+            planner = _Planner(scheduler, tracker, term, next_check_ms)
             more, wake_at_ms = await self._plan(planner)
             if not more:
                 await self._wait_for_change(planner.index, wake_at_ms)
@@ -268,7 +268,7 @@ class LeaderLoop:
         events = self._feed.events_kept()
         last_ms = events[-1].at_ms if events else self._feed.state.now_ms
         led_ms = max(last_ms, self.clock.led_ms)
-        unknown_since_ms = None if self.clock.is_sure else last_ms
+        unknown_since_ms = None if self.clock.is_synced else last_ms
         until_ms = self._clock.monotonic_ms() + CLOCK_CONFIRM_TIMEOUT_MS
         while self._leads(term):
             is_near = -TIME_OFF_MS <= self.clock.now_ms() - last_ms <= SUSPICIOUS_GAP_MS
@@ -284,7 +284,7 @@ class LeaderLoop:
             await asyncio.sleep(CLOCK_POLL_INTERVAL_S)
         else:  # leadership was lost before the time was confirmed
             return
-        self.clock.is_sure = True
+        self.clock.is_synced = True
         self._last_clock_check = (led_ms, self._clock.monotonic_ms())
 
     async def _correct_time(self, term: int) -> bool:
@@ -400,7 +400,7 @@ class LeaderLoop:
         return (
             not preempts
             and self._confirming is None
-            and self._clock.monotonic_ms() < planner.next_look_ms
+            and self._clock.monotonic_ms() < planner.next_check_ms
         )
 
     async def _was_fully_applied(self, proposed: Proposed | None) -> bool:
@@ -443,12 +443,12 @@ class _Planner:
     """
 
     def __init__(
-        self, scheduler: Scheduler, tracker: ChangeTracker, term: int, next_look_ms: int
+        self, scheduler: Scheduler, tracker: ChangeTracker, term: int, next_check_ms: int
     ) -> None:
         self.scheduler = scheduler
         self.tracker = tracker
         self.term = term
-        self.next_look_ms = next_look_ms
+        self.next_check_ms = next_check_ms
         self.index = 0
         self.has_proposed = False
 

@@ -27,7 +27,7 @@ SUGGESTIONS_MAX = 5  # maximum number of suggestions shown per explanation; more
 PER_KIND_MAX = 2
 TRIES_MAX = 24  # maximum number of simulations per explanation
 EXPLAINED_MAX = 8  # maximum number of explanations per job for which suggestions are generated
-# maximum number of plans per simulation; a useful change places a task within a few plans
+# Maximum number of scheduler runs per simulation. A change that helps needs only a few.
 STEPS_MAX = 200
 
 
@@ -174,14 +174,14 @@ def _fits_again(before: ClusterState, after: ClusterState, task: Task) -> bool:
     def fits(state: ClusterState) -> bool:
         group = state.jobs[task.job_id].spec.groups.get(task.group)
         node = state.nodes.get(task.node_id)
-        return bool(group and node and filters.suits(group, node))
+        return bool(group and node and filters.is_suitable_for(group, node))
 
     return fits(after) and not fits(before)
 
 
 def _format_suggestions(found: Sequence[Tried], count: int) -> list[str]:
     return [
-        explanation.remedy.told
+        explanation.remedy.description
         + (f" (places {explanation.placed} of {count})" if explanation.placed < count else "")
         for explanation in found
     ]

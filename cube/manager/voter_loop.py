@@ -203,7 +203,7 @@ class VoterLoop:
             return
         if not node.may_be_removed:
             raise Unavailable(
-                f"{node.name} is {node.standing}; only a node that is down can lose its vote"
+                f"{node.name} is {node.display_status}; only a node that is down can lose its vote"
             )
         refusal = may_remove(self._membership_view(self._feed.state), node.facts.member)
         if refusal is not None:
@@ -248,18 +248,18 @@ class VoterLoop:
                 name=node.name,
                 is_registered=node.status is not NodeStatus.LEFT,
                 joined_at_ms=node.joined_at_ms,
-                is_resting=node.drain_deadline_ms is not None
+                is_unfit_to_lead=node.drain_deadline_ms is not None
                 or not node.eligible
                 or is_off(self._clock_off_ms(node.id))
                 or (address in voters and self._is_unfit(node.id)),
             )
         for address, one in progress.items():
             if address in members:
-                is_heard = one.match_index > 0
+                has_responded = one.match_index > 0
                 members[address] = msgspec.structs.replace(
                     members[address],
                     silent_ms=one.silent_ms,
-                    lag=one.lag if is_heard else None,
+                    lag=one.lag if has_responded else None,
                 )
         return LeaderView(
             leader=self._raft_address,

@@ -139,7 +139,7 @@ class Node(msgspec.Struct, frozen=True, kw_only=True):
         return {**self.facts.labels, **self.labels}
 
     @property
-    def standing(self) -> str:
+    def display_status(self) -> str:
         return "restarting" if self.restarting_until_ms else self.status.value
 
     @property

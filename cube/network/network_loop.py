@@ -216,9 +216,8 @@ class NetworkLoop:
         ports |= {(entry.protocol, entry.port) for entry in wanted.host_ports}
         # ports on which a local process task is listening
         shared = ports.intersection(wanted.process_ports)
-        awaited = ports.intersection(
-            wanted.awaited_ports
-        )  # reserving these ports would keep the task from starting
+        # ports that must stay free so that a process task can bind them when it starts
+        awaited = ports.intersection(wanted.awaited_ports)
         ports -= shared | awaited
         loopback: dict[Port, frozenset[str]] = {}
         for entry in wanted.loopback_ports:

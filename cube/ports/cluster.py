@@ -471,7 +471,7 @@ class Peers(Protocol):
         """
         ...
 
-    def judge_state(self, node_id: NodeId, digest: StateDigest | None) -> Judged | None:
+    def check_state_digest(self, node_id: NodeId, digest: StateDigest | None) -> Judged | None:
         """Report whether a node's state digest matches the digest held by a majority of the voters.
 
         Return None if this node is not the leader.

@@ -86,7 +86,7 @@ class ComparedState(Protocol):
 
     def own_digest(self) -> StateDigest | None: ...
 
-    def record_verdict(self, leader: str, judged: Judged) -> None:
+    def record_verdict(self, leader: str, finding: Judged) -> None:
         """Record whether the leader found this node's state to differ from the other nodes' states.
 
         `leader` is the HTTP host:port of the leader that compared the digests.

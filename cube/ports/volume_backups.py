@@ -67,7 +67,7 @@ class BackupRepository(Protocol):
         """Fill empty engine volumes from a snapshot, verify their contents, and flush them."""
         ...
 
-    async def try_restore(self, snapshot: str, *, has_room: bool) -> None:
+    async def try_restore(self, snapshot: str, *, has_free_space: bool) -> None:
         """Restore a snapshot into a temporary volume, or only read all of it if there is no room."""
         ...
 

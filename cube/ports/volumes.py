@@ -49,7 +49,7 @@ OnProgress = Callable[[CopyProgress], None]
 
 
 class VolumeDisk(Protocol):
-    """The volumes in this node's engine, by their names in the engine.
+    """The interface to this node's Docker volumes, which are identified by their Docker names.
 
     Every method has a timeout and raises only VolumeFailed.
     """

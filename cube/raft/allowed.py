@@ -46,10 +46,10 @@ _ALLOWED_SENDERS: dict[str, int] = {
 _CLAIMS = frozenset(("append_entries", "request_vote", "pre_vote"))
 
 
-def accepts_message(kind: str, roles: int, *, heard_a_leader: bool) -> bool:
+def accepts_message(kind: str, roles: int, *, heard_from_leader: bool) -> bool:
     """Return True if a message of this kind is accepted from a peer with these roles.
 
-    `heard_a_leader` means that there was a leader recently, possibly this member. In that case,
+    `heard_from_leader` means that there was a leader recently, possibly this member. In that case,
     messages from an unknown leader or candidate are rejected. This delays a legitimate peer by a
     few seconds, but prevents an illegitimate peer from disrupting the cluster.
     """
@@ -57,4 +57,4 @@ def accepts_message(kind: str, roles: int, *, heard_a_leader: bool) -> bool:
     if not roles & _ALLOWED_SENDERS[kind]:
         return False
     is_known = bool(roles & (Roles.VOTER | Roles.LEADER))
-    return is_known or kind not in _CLAIMS or not heard_a_leader
+    return is_known or kind not in _CLAIMS or not heard_from_leader

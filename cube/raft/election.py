@@ -106,14 +106,14 @@ class Election:
 
     # -- contact with the leader -------------------------------------------------------------------
 
-    def hears_a_leader(self) -> bool:
+    def has_leader_contact(self) -> bool:
         """Return True if this member is the leader or has just heard from a leader."""
         return self._member.is_leader or (
             self._member.leader is not None
             and self._silence_s() < self._member.settings.election_min_ms / 1000
         )
 
-    def heard_a_leader_lately(self) -> bool:
+    def heard_from_leader_recently(self) -> bool:
         """Return True if a leader has been heard from recently.
 
         The result is False once the leader has been silent long enough for the voters to replace
@@ -166,7 +166,7 @@ class Election:
         )
         if message["term"] <= member.term:
             self._transport.send(peer, {"type": "term_hint", "term": member.term})
-        elif is_up_to_date and not self.hears_a_leader():
+        elif is_up_to_date and not self.has_leader_contact():
             self._transport.send(peer, {"type": "pre_vote_ok", "term": message["term"]})
 
     def on_pre_vote_ok(self, peer: Peer, message: Message) -> None:
@@ -178,7 +178,7 @@ class Election:
     def on_request_vote(self, peer: Peer, message: Message, *, is_voter: bool) -> None:
         """Handle a vote request. `is_voter` is True if this member knows `peer` as a voter."""
         is_transferee = is_voter and message.get("transfer", False)
-        if is_transferee or not self.hears_a_leader():
+        if is_transferee or not self.has_leader_contact():
             self.end_pre_vote()
             self._member.step(peer, message)
 

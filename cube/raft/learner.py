@@ -64,7 +64,7 @@ class Learner:
         member, office = self._member, answer.office
         if office.cluster != self._transport.cluster:
             raise BadPacket("it is of another cluster, or of the history before a recovery")
-        if member.is_leader or (member.is_voter and self._election.hears_a_leader()):
+        if member.is_leader or (member.is_voter and self._election.has_leader_contact()):
             return Taken(self.position(), is_current=office.is_current, is_more=False)
         if isinstance(answer, Piece):
             resumed = self._take_piece(source, answer)
@@ -139,7 +139,7 @@ class Learner:
             return
         has_leader = office.leader not in ("", member.address)
         leader = Peer(office.leader) if has_leader else None
-        member.set_leader(leader, is_heard=has_leader and office.is_current)
+        member.set_leader(leader, is_in_contact=has_leader and office.is_current)
 
     def step(self) -> None:
         """Keep a learner connected to the leader.

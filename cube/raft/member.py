@@ -202,7 +202,7 @@ class Member:
             self._raft._SyncObj__setCurrentTerm(term, None)
         if not self.is_transferee:
             self.campaign_at(monotonic() + self._raft._SyncObj__generateRaftTimeout())
-        self.set_leader(leader, is_heard=leader is not None)
+        self.set_leader(leader, is_in_contact=leader is not None)
         self._raft._SyncObj__setState(_RAFT_STATE.FOLLOWER)
 
     def observe_term(self, term: int) -> None:
@@ -210,11 +210,11 @@ class Member:
         if term > self.term:
             self.become_follower(term, None)
 
-    def set_leader(self, leader: Peer | None, *, is_heard: bool = False) -> None:
+    def set_leader(self, leader: Peer | None, *, is_in_contact: bool = False) -> None:
         if self.leader != leader:
             self.leader = leader
             self._raft._SyncObj__onLeaderChanged()
-        if is_heard:
+        if is_in_contact:
             self.heard_at = monotonic()
 
     def campaign_at(self, deadline: float) -> None:
@@ -266,8 +266,8 @@ class Member:
         self.newcomers.add(peer)
         self._track(peer)
 
-    def keep_newcomers(self, addresses: frozenset[str]) -> None:
-        """Stop tracking all prospective voters except those with the given addresses."""
+    def prune_newcomers(self, addresses: frozenset[str]) -> None:
+        """Forget the nodes that are waiting to become voters, unless they are in `addresses`."""
         for peer in [peer for peer in self.newcomers if peer.id not in addresses]:
             self.newcomers.discard(peer)
             self._forget(peer)

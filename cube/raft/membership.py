@@ -83,7 +83,7 @@ class Membership:
                 break
             changes.popleft()
         if member.newcomers:
-            member.keep_newcomers(frozenset(c.address for c in changes if c.is_addition))
+            member.prune_newcomers(frozenset(c.address for c in changes if c.is_addition))
 
     def _step_change(self, change: Change) -> None:
         member = self._member

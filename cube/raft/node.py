@@ -276,7 +276,9 @@ class RaftNode:
             roles |= Roles.LEARNER
         if peer == member.leader:
             roles |= Roles.LEADER
-        if not accepts_message(kind, roles, heard_a_leader=election.heard_a_leader_lately()):
+        if not accepts_message(
+            kind, roles, heard_from_leader=election.heard_from_leader_recently()
+        ):
             return
         match kind:
             case "append_entries":
@@ -315,8 +317,8 @@ class RaftNode:
         if not member.is_leader:
             window = window if member.is_voter else LEADER_CONFIRMATION_TIMEOUT_S
             return member.leader is not None and now - member.heard_at < window
-        heard = sum(now - member.answered_at[peer] < window for peer in member.peers)
-        return heard + 1 >= member.quorum_size
+        responding = sum(now - member.answered_at[peer] < window for peer in member.peers)
+        return responding + 1 >= member.quorum_size
 
     def status(self) -> LogStatus:
         member = self.member

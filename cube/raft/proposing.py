@@ -182,7 +182,7 @@ class Proposals:
             # The command came from a peer, which must find the new leader itself.
             submission.settle(None, Reason.NOT_LEADER)
             return
-        if not member.is_voter and not self._transport.is_heard(leader):
+        if not member.is_voter and not self._transport.is_in_contact(leader):
             # The leader replies over its own outgoing connection, which it opens only after this
             # member has connected to it.
             submission.settle(None, Reason.MISSING_LEADER)

@@ -25,7 +25,7 @@ from cube.scheduler.work import JobWork
 # the placement limits in plan_draft, these limits exist because planning blocks the event loop.
 REQUESTS_MAX = 400
 PLAN_COST_MAX = 10_000
-JOB_COST = 30  # fixed cost per job, whether or not its tasks are checked
+JOB_COST = 30  # base cost of examining a job, in addition to the cost of its tasks
 RECONCILE_COST = 5  # cost of reconciling one task
 SLOTS_PER_COST_UNIT = 10  # this many requested slots cost one unit, whether or not they are placed
 COMPARE_COST = 2  # cost of matching one node against a condition whose results are not cached yet
@@ -124,7 +124,8 @@ class Agenda:
         for key in queue:
             job = state.jobs[key[-1]]
             if full_at is not None and job.spec.priority < full_at:
-                # keep the free capacity for the remaining tasks of a higher-priority job
+                # A higher-priority job still has tasks to place. Stop here so that lower-priority
+                # jobs do not take the capacity that it needs.
                 is_cut = True
                 break
             if job.id in self._examined or job.id in busy or self._is_sleeping(job, draft, now_ms):

@@ -153,7 +153,9 @@ def _everywhere_problem(
             return "none of its tasks runs yet"
         return _shortfall("healthy", sum(task.serving for task in live), len(live))
     wanted = {
-        node.id for node in state.nodes.values() if node.accepts_tasks and filters.suits(spec, node)
+        node.id
+        for node in state.nodes.values()
+        if node.accepts_tasks and filters.is_suitable_for(spec, node)
     }
     done = {task.node_id for task in tasks if completed_by_itself(task) and up_to_date(job, task)}
     if not wanted:

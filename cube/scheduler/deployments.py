@@ -30,7 +30,7 @@ NO_END_MS = 1 << 62  # a far-future time, used to suspend a deployment's progres
 PULL_MS_MAX = 3_600_000
 
 
-def judge(draft: WorkDraft, passes: Sequence[GroupPass], has_leftovers: bool) -> None:
+def evaluate_deployment(draft: WorkDraft, passes: Sequence[GroupPass], has_leftovers: bool) -> None:
     """Record in `draft` whether the deployment has succeeded or failed.
 
     If that cannot be decided yet, record when to check again. `has_leftovers` is True if tasks
@@ -110,7 +110,7 @@ def _stays_unhealthy(group_pass: GroupPass) -> str:
     such a task would block the rollout until the deadline.
     """
     deployment = group_pass.draft.job.deployment
-    if deployment is None or not (deployment.may_go_back and group_pass.phase.is_judged):
+    if deployment is None or not (deployment.may_go_back and group_pass.phase.is_changed):
         return ""
     if any(check.on_failure is OnCheckFailure.RESTART for check in group_pass.group.checks):
         return ""
@@ -133,7 +133,7 @@ def _failed_tasks(group_pass: GroupPass) -> list[Task]:
     deployment = group_pass.draft.job.deployment
     if deployment is None or not group_pass.phase.is_open:
         return []
-    if deployment.may_go_back and not group_pass.phase.is_judged:
+    if deployment.may_go_back and not group_pass.phase.is_changed:
         return []
     return [
         task

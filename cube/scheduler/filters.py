@@ -1,7 +1,7 @@
 """Filters that decide whether a node can take one more task of a group.
 
 A filter returns None to accept the node, or a Reason to reject it. The scan over all nodes
-(mirror.py) calls the `STANDING` filters once for each distinct set of group requirements. The scan
+(mirror.py) calls `STATIC_FILTERS` once for each distinct set of group requirements. The scan
 has its own vectorised versions of the other filters (Mirror.checks, candidates.py).
 tests/property/test_scheduler_walks.py checks that both versions agree.
 
@@ -52,7 +52,7 @@ class Context(msgspec.Struct, frozen=True):
 class NodeSelector(msgspec.Struct, frozen=True):
     """The requirements that a node must meet to run a group's tasks.
 
-    The `STANDING` filters depend only on these requirements, so groups with equal requirements can
+    `STATIC_FILTERS` depend only on these requirements, so groups with equal requirements can
     share filter results.
     """
 
@@ -71,7 +71,7 @@ def selector_of(group: GroupSpec) -> NodeSelector:
 
 
 Filter = Callable[[Context, Node], Reason | None]
-StandingFilter = Callable[[NodeSelector, Node], Reason | None]
+StaticFilter = Callable[[NodeSelector, Node], Reason | None]
 
 
 def status(context: Context, node: Node) -> Reason | None:
@@ -172,7 +172,7 @@ def unsuited(group: GroupSpec, node: Node) -> Reason | None:
     )
 
 
-def suits(group: GroupSpec, node: Node) -> bool:
+def is_suitable_for(group: GroupSpec, node: Node) -> bool:
     """Return True if this node is suitable for a group that runs on every node."""
     return unsuited(group, node) is None
 
@@ -196,7 +196,7 @@ def may_ever_take(group: GroupSpec, node: Node, since_ms: int) -> bool:
     """
     has_capacity = group.resources.fits_in(node.facts.capacity)
     is_away = node.status in (NodeStatus.SUSPECT, NodeStatus.DOWN) and node.status_at_ms > since_ms
-    return (node.accepts_tasks or is_away) and has_capacity and suits(group, node)
+    return (node.accepts_tasks or is_away) and has_capacity and is_suitable_for(group, node)
 
 
 def max_per_node(context: Context, node: Node) -> Reason | None:
@@ -281,7 +281,7 @@ def dynamic_ports(context: Context, node: Node) -> Reason | None:
 # Filters that check whether the node accepts tasks at all.
 ACCEPTING: tuple[Filter, ...] = (status, eligibility, draining)
 # Filters for node properties that change only when the node is reconfigured.
-STANDING: tuple[StandingFilter, ...] = (driver, allowed, constraints)
+STATIC_FILTERS: tuple[StaticFilter, ...] = (driver, allowed, constraints)
 # Filters for the node's remaining capacity.
 CAPACITY_FILTERS: tuple[Filter, ...] = (
     rejected_here,
@@ -298,14 +298,14 @@ def reasons(
     context: Context,
     node: Node,
     accepting: tuple[Filter, ...] = ACCEPTING,
-    room: tuple[Filter, ...] = CAPACITY_FILTERS,
+    capacity_filters: tuple[Filter, ...] = CAPACITY_FILTERS,
 ) -> Iterator[Reason]:
     """Yield every reason why the node cannot take one more task, in filter order."""
     selector = selector_of(context.group)
     results = itertools.chain(
         (check(context, node) for check in accepting),
-        (check(selector, node) for check in STANDING),
-        (check(context, node) for check in room),
+        (check(selector, node) for check in STATIC_FILTERS),
+        (check(context, node) for check in capacity_filters),
     )
     return (reason for reason in results if reason is not None)
 

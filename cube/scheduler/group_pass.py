@@ -101,10 +101,11 @@ class GroupPass:
     # Slots with a live task
 
     def _stop_duplicates(self, slot: Slot) -> Task:
-        """Choose and return the live task that keeps the slot.
+        """Pick one of the slot's live tasks to keep, stop the duplicates, and return that task.
 
-        The other tasks are stopped once the chosen task has been healthy long enough. Every task is
-        stopped at its node's drain deadline, even if its replacement is an unpromoted canary.
+        A duplicate is stopped only after the kept task has been healthy for long enough. However, a
+        task whose node has reached its drain deadline is always stopped, even if its replacement is
+        a canary that has not been promoted.
         """
         draft, staying = self.draft, []
         for task in slot.live:
@@ -188,7 +189,7 @@ class GroupPass:
         is_current = up_to_date(draft.job, task)
         is_settled = self._record_progress(task)
         if not (is_settled if is_current else task.serving):
-            backlog.shaky.add(task.id)
+            backlog.unreliable.add(task.id)
         if rollout.is_draining(node):
             assert node is not None
             draft.wake(node.drain_deadline_ms)
@@ -222,7 +223,7 @@ class GroupPass:
         if not is_settled:
             # The task is being updated in place, so count it as in transition rather than as
             # unreliable.
-            backlog.shaky.discard(task.id)
+            backlog.unreliable.discard(task.id)
             self._in_transit += 1
             self._moving += self.phase.base is not None
 
@@ -263,7 +264,7 @@ class GroupPass:
             if number < len(movable) or is_caused_by_version:
                 self.progress.unsettled += self.is_settled(task)
             if number >= len(movable):
-                backlog.shaky.discard(task.id)
+                backlog.unreliable.discard(task.id)
         backlog.misplaced = movable
 
     def _failed_before(self, task: Task) -> bool:

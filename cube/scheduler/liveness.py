@@ -164,7 +164,7 @@ class Liveness:
         changes: list[tuple[NodeId, NodeStatus, str]] = []
         heard_ms, gap_ms = self._last_ms.get, self._gap_ms
         for node_id, node in nodes.items():
-            if (  # fast path for healthy nodes, which `_judge` would leave unchanged
+            if (  # fast path for healthy nodes, which `_evaluate` would leave unchanged
                 node.status is NodeStatus.READY
                 and not node.is_braked
                 and gossip.get(node_id) is GossipStatus.ALIVE
@@ -173,7 +173,7 @@ class Liveness:
                 continue
             if time_ms < node.restarting_until_ms:
                 continue
-            status, reason = self._judge(node, gossip.get(node_id), mono_ms)
+            status, reason = self._evaluate(node, gossip.get(node_id), mono_ms)
             # A new leader keeps the node status that its predecessor set until it has evidence of
             # its own.
             has_evidence = node_id in self._last_ms or mono_ms - self._since_ms >= self._grace_ms
@@ -196,7 +196,7 @@ class Liveness:
             self._known_ms.setdefault(node_id, known_ms)
         self._expected = nodes
 
-    def _judge(
+    def _evaluate(
         self, node: Node, gossip_status: GossipStatus | None, mono_ms: int
     ) -> tuple[NodeStatus, str]:
         if node.id == self._leader:

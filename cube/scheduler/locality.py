@@ -157,9 +157,9 @@ def describe_location(state: ClusterState, volumes: Sequence[Volume]) -> str:
     node = state.nodes.get(volumes[0].node_id)
     names = ", ".join(volume.name for volume in volumes)
     subject = f"its volume {names} is" if len(volumes) == 1 else f"its volumes {names} are"
-    trouble = "" if node is None else _unavailable_reason(node)
+    problem = "" if node is None else _unavailable_reason(node)
     return f"{subject} on {state.name_of_node(volumes[0].node_id)}" + (
-        f", which {trouble}" if trouble else ""
+        f", which {problem}" if problem else ""
     )
 
 

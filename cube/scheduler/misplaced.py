@@ -241,7 +241,7 @@ class WellPlaced:
         }
         if not groups:
             return True
-        suits = {name: self._eligibility_of(group) for name, group in groups.items()}
+        eligibility = {name: self._eligibility_of(group) for name, group in groups.items()}
         limits = {name: group.placement.max_per_node for name, group in groups.items()}
         limited = any(limits.values())
         counts: dict[tuple[str, NodeId], int] = {}
@@ -249,13 +249,15 @@ class WellPlaced:
         for task_id in ids:
             task = tasks[task_id]
             name, node_id = task.group, task.node_id
-            known = suits.get(name)
+            known = eligibility.get(name)
             if known is None:
                 continue
             is_good = known.get(node_id)
             if is_good is None:
                 node = state.nodes.get(node_id)
-                is_good = known[node_id] = node is None or filters.suits(groups[name], node)
+                is_good = known[node_id] = node is None or filters.is_suitable_for(
+                    groups[name], node
+                )
             if not is_good and task.live:
                 return False
             if limited and limits[name] and task.live:
@@ -306,6 +308,6 @@ class WellPlaced:
 
 
 def _node_properties(node: Node) -> tuple[object, ...]:
-    """Return all node properties that `filters.suits` depends on."""
+    """Return all node properties that `filters.is_suitable_for` depends on."""
     facts = node.facts
     return node.name, node.labels, facts.labels, facts.attributes, facts.drivers

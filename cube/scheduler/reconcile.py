@@ -17,7 +17,7 @@ from cube.model.job import GroupSpec, JobType
 from cube.model.reasons import StopReason
 from cube.model.task import Task
 from cube.scheduler import cron, filters, removed_groups
-from cube.scheduler.deployments import judge
+from cube.scheduler.deployments import evaluate_deployment
 from cube.scheduler.failures import failing_nodes
 from cube.scheduler.group_pass import NEW, GroupPass, Vacancy, count_by_node, placed_reason
 from cube.scheduler.locality import pin_to_partners, pin_to_volumes
@@ -77,7 +77,9 @@ def reconcile(
     pin_to_volumes(draft)
     pin_to_partners(draft, groups, by_group)
     removed_groups.free_capacity(draft)
-    judge(draft, passes, any(task.live for task in tasks_of_job if task.group not in groups))
+    evaluate_deployment(
+        draft, passes, any(task.live for task in tasks_of_job if task.group not in groups)
+    )
     if job.parent:
         run_end = cron.end_of(state, job, tasks_of_job, now_ms)
         if run_end is not None:
@@ -183,7 +185,7 @@ def _reconcile_everywhere(
 ) -> GroupPass:
     """Reconcile a group that runs one task on every suitable node, as in a system job."""
     slots = slots_of(tasks)
-    nodes = [node for node in draft.state.nodes.values() if filters.suits(group, node)]
+    nodes = [node for node in draft.state.nodes.values() if filters.is_suitable_for(group, node)]
     nodes.sort(key=lambda node: (node.name, node.id))
     numbers = _slots_of_nodes(tasks, nodes)
     group_pass = GroupPass(draft, name, group, slots, tasks)

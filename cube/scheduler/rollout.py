@@ -33,7 +33,7 @@ class RolloutPhase(msgspec.Struct, frozen=True):
 
     - `base`, `base_version`: the rollback target. Until the deployment succeeds or fails, this
       version also fills the slots that the rollout has not reached.
-    - `is_judged`: the group has changed, so its failures count against the new version.
+    - `is_changed`: the group has changed, so its failures count against the new version.
     - `is_held`: no tasks may be replaced.
     - `is_gated`: only canaries may be started.
     - `is_open`: the deployment has not yet succeeded or failed.
@@ -44,7 +44,7 @@ class RolloutPhase(msgspec.Struct, frozen=True):
     is_gated: bool = False
     base_version: int = 0
     base: GroupSpec | None = None
-    is_judged: bool = False
+    is_changed: bool = False
 
 
 _UNRESTRICTED = RolloutPhase()
@@ -63,7 +63,7 @@ def phase_of(job: Job, name: str) -> RolloutPhase:
     spec = job.spec_of(deployment.from_version)
     base = None if spec is None else spec.groups.get(name)
     is_renamed = spec is not None and bool(spec.groups.keys() - job.spec.groups.keys())
-    is_judged = base is not None or is_renamed
+    is_changed = base is not None or is_renamed
     if base is not None and base.everywhere != job.spec.groups[name].everywhere:
         # the group switched between `count` and `everywhere`, so its old slot numbers do not apply
         base = None
@@ -73,7 +73,7 @@ def phase_of(job: Job, name: str) -> RolloutPhase:
         is_gated=job.is_gated(name),
         base_version=0 if base is None else deployment.from_version,
         base=base,
-        is_judged=is_judged,
+        is_changed=is_changed,
     )
 
 
@@ -126,7 +126,7 @@ class Backlog(msgspec.Struct):
     """The live tasks that are waiting to be replaced.
 
     Each task is in exactly one list. Tasks in `rechecked` are up to date, except that their health
-    checks have changed and may now fail. `shaky` holds the ids of tasks that are already
+    checks have changed and may now fail. `unreliable` holds the ids of tasks that are already
     unreliable. Their slots are treated as if a replacement were already in progress.
     """
 
@@ -134,7 +134,7 @@ class Backlog(msgspec.Struct):
     drained: list[Task] = []
     misplaced: list[Task] = []
     rechecked: list[Task] = []
-    shaky: set[TaskId] = set()
+    unreliable: set[TaskId] = set()
 
     def __bool__(self) -> bool:
         return bool(self.outdated or self.drained or self.misplaced or self.rechecked)
@@ -194,12 +194,12 @@ def next_steps(
         )
     )
     moving = in_transit + len(chosen)
-    unavailable = moving + len(backlog.shaky - {step.task.id for step in chosen})
+    unavailable = moving + len(backlog.unreliable - {step.task.id for step in chosen})
     for task, reason, is_recheck in pending:
         is_drain = reason is StopReason.DRAIN
         allowed = max(1, DRAIN_PARALLELISM if is_drain else group.update.parallelism)
-        is_shaky = task.id in backlog.shaky
-        if (moving if is_shaky else unavailable) >= allowed:
+        is_unreliable = task.id in backlog.unreliable
+        if (moving if is_unreliable else unavailable) >= allowed:
             continue
         if is_recheck:
             chosen.append(RolloutStep(task, reason, StepAction.UPDATE))
@@ -207,7 +207,7 @@ def next_steps(
             runs_alongside = is_start_first and not binds_published_port(task, group)
             chosen.append(_step(task, reason, runs_alongside))
         moving += 1
-        unavailable += not is_shaky
+        unavailable += not is_unreliable
     return chosen
 
 

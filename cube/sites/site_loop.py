@@ -70,7 +70,8 @@ class SiteLoop:
         self._cached_document = b""  # the last configuration built
         # the proxy's identity and the configuration sent to it
         self._sent: tuple[object, bytes] = (None, b"")
-        # None as long as the proxy may still be serving challenges from a previous agent
+        # The ACME challenges last given to the proxy. Starts as None so that the first update always
+        # replaces any that a previous agent process left behind.
         self._served_challenges: dict[str, str] | None = None
         self._last_error = ""
 

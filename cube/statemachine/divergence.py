@@ -63,7 +63,7 @@ class Judged(msgspec.Struct, frozen=True):
     verdict: str = ""
 
 
-def judge(
+def compare_digests(
     own: NodeId, voters: Collection[NodeId], digests: Mapping[NodeId, StateDigest], waited_ms: int
 ) -> dict[NodeId, Verdict]:
     """Decide, for each node with a digest at the leader's index, whether its state has diverged.

@@ -201,7 +201,7 @@ class CaRotations:
                 continue
             last_trust = state.trust
 
-    # Steps on the leader
+    # The following methods run only on the leader.
 
     async def lead(
         self,

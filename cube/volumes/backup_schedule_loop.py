@@ -28,7 +28,7 @@ POLL_S = 5.0
 # A check starts after it has been due for this long, so that it does not lock the repository right
 # after the first backup, or after each restart of the agent.
 CHECK_DELAY_S = 600.0
-TRIAL_ROOM_FACTOR = 2  # a trial restore leaves at least half of the free space to the tasks
+TRIAL_SPACE_FACTOR = 2  # a trial restore leaves at least half of the free space to the tasks
 
 _log = logging.getLogger(__name__)
 
@@ -98,9 +98,9 @@ class BackupScheduleLoop:
             trial = schedule.trial_backup(state, backups)
             if trial is not None:
                 volume = min(trial.snapshot.series)
-                needed_bytes = TRIAL_ROOM_FACTOR * space_needed_bytes(trial.snapshot.size_bytes)
-                has_room = needed_bytes <= await self._disk().free_bytes()
-                await repository.try_restore(trial.snapshot.id, has_room=has_room)
+                needed_bytes = TRIAL_SPACE_FACTOR * space_needed_bytes(trial.snapshot.size_bytes)
+                has_free_space = needed_bytes <= await self._disk().free_bytes()
+                await repository.try_restore(trial.snapshot.id, has_free_space=has_free_space)
             if missing := schedule.missing_backup(state, backups):
                 raise VolumeFailed(FailureCode.NO_DATA, missing)
             stage = CheckStage.PRUNE

@@ -25,14 +25,14 @@ class DiskPressure:
         self._data_dir = data_dir
         self._free_min_bytes = free_min_bytes
         self._free_bytes = free_bytes
-        self._floors: dict[str, LowSpaceDetector] = {}
+        self._detectors: dict[str, LowSpaceDetector] = {}
 
-    def set_floor(self, free_min_bytes: int) -> None:
+    def set_free_min_bytes(self, free_min_bytes: int) -> None:
         if free_min_bytes != self._free_min_bytes:
             self._free_min_bytes = free_min_bytes
-            self._floors.clear()
+            self._detectors.clear()
 
-    def judge(self, info: DriverInfo) -> DriverInfo:
+    def mark_low_disk(self, info: DriverInfo) -> DriverInfo:
         """Return the driver's info, marked as unhealthy if a disk that it needs is low on space."""
         paths = (self._data_dir, info.attributes.get(ROOT_FACT, ""))
         low_paths = [path for path in dict.fromkeys(paths) if path and self._is_low(path)]
@@ -50,5 +50,5 @@ class DiskPressure:
         free_bytes = self._free_bytes(path)
         if free_bytes is None:
             return False
-        floor = self._floors.setdefault(path, LowSpaceDetector(self._free_min_bytes))
-        return floor.step(free_bytes)
+        detector = self._detectors.setdefault(path, LowSpaceDetector(self._free_min_bytes))
+        return detector.step(free_bytes)

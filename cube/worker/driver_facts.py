@@ -25,11 +25,11 @@ class DriverFacts:
     def __init__(
         self,
         drivers: Mapping[str, Driver],
-        judge: Callable[[DriverInfo], DriverInfo] = lambda info: info,
+        adjust: Callable[[DriverInfo], DriverInfo] = lambda info: info,
     ) -> None:
-        """Create the view. `judge` may adjust the status that a driver reports."""
+        """Create the view. `adjust` may adjust the status that a driver reports."""
         self._drivers = drivers
-        self._judge = judge
+        self._adjust = adjust
         self.infos: dict[str, DriverInfo] = {}
         self.known = asyncio.Event()
 
@@ -37,7 +37,7 @@ class DriverFacts:
         """Query all drivers concurrently, and return True if any status has changed."""
         names = sorted(self._drivers)
         answers = await asyncio.gather(*(self._drivers[name].fingerprint() for name in names))
-        infos = dict(zip(names, map(self._judge, answers), strict=True))
+        infos = dict(zip(names, map(self._adjust, answers), strict=True))
         for name, info in infos.items():
             before = self.infos.get(name)
             if before is None or before.healthy != info.healthy:

@@ -70,7 +70,7 @@ class ExecTally:
         self._since_ms = 0
         self._written = 0
 
-    def take(self, note: ExecNote, now_ms: int, *, has_room: bool) -> ExecNote | None:
+    def take(self, note: ExecNote, now_ms: int, *, has_capacity: bool) -> ExecNote | None:
         """Return the audit record to write now, or None if the exec command was only counted."""
         self._roll_window(now_ms)
         body = note.body
@@ -83,7 +83,7 @@ class ExecTally:
         if now_ms - window.since_ms >= WINDOW_MS:
             window.since_ms, window.written = now_ms, 0
         window.about, window.actor = body, note.actor
-        if window.written >= NOTES_PER_TASK_MAX or self._written >= NOTES_MAX or not has_room:
+        if window.written >= NOTES_PER_TASK_MAX or self._written >= NOTES_MAX or not has_capacity:
             window.counted += 1
             return None
         window.written += 1
@@ -92,10 +92,10 @@ class ExecTally:
         return ExecNote(msgspec.structs.replace(body, more=more), note.actor)
 
     def due(self, now_ms: int) -> list[ExecNote]:
-        """Return an audit record for each task whose rate-limit window has expired.
+        """Close expired rate-limit windows, and return audit records for the suppressed commands.
 
-        The record holds the number of the task's unrecorded exec commands. This number is normally
-        attached to the task's next audit record, but there may never be another one.
+        Each record counts the exec commands that were not logged for one task. Without it, the
+        count would be lost if the task never ran another command.
         """
         self._roll_window(now_ms)
         notes: list[ExecNote] = []
@@ -177,9 +177,9 @@ class ExecAudit:
             tty=order.tty,
             begun_at_ms=self._clock.now_ms(),
         )
-        has_room = len(self._waiting) < WAITING_MAX
+        has_capacity = len(self._waiting) < WAITING_MAX
         note = self._tally.take(
-            ExecNote(body, caller.actor), self._clock.monotonic_ms(), has_room=has_room
+            ExecNote(body, caller.actor), self._clock.monotonic_ms(), has_capacity=has_capacity
         )
         if note is not None:
             self._waiting.append(note)

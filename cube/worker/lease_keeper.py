@@ -38,8 +38,8 @@ class LeaseKeeper:
             try:
                 await asyncio.to_thread(self._write, sent_ms)
             except OSError as error:
-                # Without the lease file, supervisors will stop the tasks that need a lease. The
-                # worker itself does not need the file.
+                # Log the error and continue. Only the task supervisors read the file, and they
+                # stop their tasks when the lease in it expires.
                 if not self._is_failing:
                     _log.error("lease_not_written cause=%s", error)
                 self._is_failing = True

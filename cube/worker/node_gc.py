@@ -63,14 +63,14 @@ class GarbageCollector:
             for name in self.images.drivers
             for verdict in await self._images(name, problems)
         ]
-        path, room, wanted_bytes = "", None, 0
+        path, space, wanted_bytes = "", None, 0
         for name in self.images.drivers:
-            path, room, wanted_bytes = self.images.room(name)
+            path, space, wanted_bytes = self.images.space(name)
         return Waste(
             images=tuple(image_verdicts),
             outputs=tuple(await self._outputs(problems)),
             path=path,
-            room=room,
+            room=space,
             room_wanted_bytes=wanted_bytes,
             problems=tuple(problems),
         )
@@ -101,8 +101,8 @@ class GarbageCollector:
         )
 
     def _measure(self) -> dict[str, int]:
-        rooms = [self.images.room(name) for name in self.images.drivers]
-        return {path: room.free_bytes for path, room, _ in rooms if room is not None}
+        spaces = [self.images.space(name) for name in self.images.drivers]
+        return {path: space.free_bytes for path, space, _ in spaces if space is not None}
 
     async def _clean(self) -> None:
         for name in self.images.drivers:

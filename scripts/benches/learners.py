@@ -82,19 +82,19 @@ def make(address: str, directory: Path, founder: str, *, fsync: bool) -> PySyncO
     )
 
 
-class Desk(FakePeers):
+class RecordingPeers(FakePeers):
     """A voter's peer API, which serves its log and records the learners' heartbeats."""
 
     def __init__(self, log: PySyncObjLog) -> None:
         super().__init__()
         self.log_here = log
-        self.told: dict[str, int] = {}  # maps each learner to the last log index that it reported
+        self.log_indexes: dict[str, int] = {}  # the last log index that each learner reported
 
     async def log(self, request: LogRequest) -> bytes:
         return await self.log_here.feed(request.position, request.wait_ms)
 
     def heartbeat(self, node_id: NodeId, log_index: int | None) -> bool:
-        self.told[node_id] = log_index or 0
+        self.log_indexes[node_id] = log_index or 0
         return True
 
 
@@ -104,13 +104,13 @@ def http_of(raft_address: str) -> str:
     return f"{host}:{int(port) + HTTP_PORTS_ABOVE}"
 
 
-async def serve(log: PySyncObjLog, address: str) -> tuple[Desk, web.AppRunner]:
+async def serve(log: PySyncObjLog, address: str) -> tuple[RecordingPeers, web.AppRunner]:
     """Serve the real API for a voter."""
-    desk = Desk(log)
+    peers = RecordingPeers(log)
     world = World()
     api = Api(
         cluster=FakeCluster(world, "n1"),
-        peers=desk,
+        peers=peers,
         tokens=token_issuer(world),
         seal=stored_values(lambda: world.state).seal,
         clock=FakeClock(),
@@ -120,7 +120,7 @@ async def serve(log: PySyncObjLog, address: str) -> tuple[Desk, web.AppRunner]:
     await runner.setup()
     host, port = http_of(address).rsplit(":", 1)
     await web.TCPSite(runner, host, int(port)).start()
-    return desk, runner
+    return peers, runner
 
 
 async def run_learner(log: PySyncObjLog, address: str, voters: Sequence[str]) -> None:
@@ -225,7 +225,7 @@ async def run(learners: int, *, fsync: bool) -> dict[str, Any]:
         founder, second, third, *rest = sorted(addresses)
         log = make(founder, Path(name), founder, fsync=fsync)
         await log.start()
-        desk, runner = await serve(log, founder)
+        peers, runner = await serve(log, founder)
         hosts = []
         voters = ",".join((founder, second, third))
         for kind, group in (("", [second]), ("", [third]), (voters, rest)):
@@ -240,13 +240,13 @@ async def run(learners: int, *, fsync: bool) -> dict[str, Any]:
             hosts.append(process)
             if not kind:
                 await log.add_voter(group[0], TIMEOUT_MS)
-        while len(desk.told) < learners or min(desk.told.values(), default=9) < 3:  # noqa: ASYNC110
+        while len(peers.log_indexes) < learners or min(peers.log_indexes.values(), default=9) < 3:  # noqa: ASYNC110
             await asyncio.sleep(0.05)
         results = await measure(log)
         # The lag is computed from the latest heartbeats, which are up to a second old. By now the
         # log has been idle for three seconds.
         last = log.status().commit_index
-        results["learner_lag_max_after_3_s"] = last - min(desk.told.values(), default=last)
+        results["learner_lag_max_after_3_s"] = last - min(peers.log_indexes.values(), default=last)
         await runner.cleanup()
         await log.stop()
         for process in hosts:

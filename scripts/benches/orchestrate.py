@@ -113,7 +113,7 @@ class Watch:
         self.plan_ms: list[float] = []
         self.plan_cpu_ms: list[float] = []
         self.note_ms: list[float] = []
-        self.look_ms: list[float] = []
+        self.check_ms: list[float] = []
         self.apply_plan_ms: list[float] = []
         self.apply_other_ms: list[float] = []
         self.late_ms: list[float] = []
@@ -155,7 +155,7 @@ class Watch:
     def liveness(watch) -> Liveness:  # noqa: N805
         class Timed(Liveness):
             def decide(self, *given: Any) -> Verdict:
-                with watch.timing(watch.look_ms):
+                with watch.timing(watch.check_ms):
                     return super().decide(*given)
 
         return Timed()

@@ -49,7 +49,7 @@ async def test_saved_backup_is_listed_and_readable_only_by_owner(tmp_path: Path)
 
 
 @pytest.mark.parametrize(
-    ("number", "told"),
+    ("number", "expected"),
     [
         (errno.ENOSPC, "is full; free some space"),
         (errno.EACCES, "the agent's user cannot read and write .*; change its owner"),
@@ -58,7 +58,7 @@ async def test_saved_backup_is_listed_and_readable_only_by_owner(tmp_path: Path)
     ],
 )
 async def test_failed_backup_write_leaves_no_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int | None, told: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int | None, expected: str
 ) -> None:
     def sync(fd: int) -> None:
         if number is not None:
@@ -66,7 +66,7 @@ async def test_failed_backup_write_leaves_no_file(
         os.pwrite(fd, b"x", 2_000)
 
     monkeypatch.setattr(os, "fsync", sync)
-    with pytest.raises(Unavailable, match=told):
+    with pytest.raises(Unavailable, match=expected):
         await files_in(tmp_path).save("n1", sample_state)
     assert list(tmp_path.iterdir()) == []
 

@@ -168,7 +168,7 @@ async def test_certificate_order_resumes_under_new_leader(rig: Rig, dies_at: str
     assert "account" not in second.steps and "order" not in second.steps
 
 
-async def test_certificate_is_ordered_again_if_acme_server_does_not_know_saved_order(
+async def test_new_order_is_placed_if_the_saved_acme_order_is_not_found(
     rig: Rig,
 ) -> None:
     first = FakeOrderHost(rig)

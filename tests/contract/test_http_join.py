@@ -21,7 +21,7 @@ from cube.trust.adapters.tls import NodeTls
 from cube.trust.joining.certificates import CERTIFICATE, Enrolment
 from cube.trust.joining.keyring import Keyring
 from tests.fakes.disk import FakeDisk
-from tests.unit.trust.test_enrolment import Desk
+from tests.unit.trust.test_enrolment import EnrolmentRig
 from tests.unit.trust.test_node_tls import CLUSTER, Authority
 
 KEYS = NodeKeys(cluster_key=b"c" * 32, gossip_keys=(b"g" * 32,))
@@ -131,15 +131,15 @@ async def test_fetching_ca_from_unreachable_address_raises_unavailable(address: 
 
 
 async def test_node_joins_with_valid_token_but_not_with_wrong_secret(tmp_path: Path) -> None:
-    desk = Desk()
+    rig = EnrolmentRig()
     authority = Authority("cluster")
-    authority.pem = desk.ca
-    authority.key = desk.ca_key
+    authority.pem = rig.ca
+    authority.key = rig.ca_key
     tls = NodeTls(authority.node(tmp_path / "a", "a"), ClusterId("cluster"))
 
     async def enrol(request: web.Request) -> web.StreamResponse:
         enrol_request = msgspec.json.decode(await request.read(), type=EnrolRequest)
-        answer = await desk.desk.enrol(request.remote or "", enrol_request)
+        answer = await rig.service.enrol(request.remote or "", enrol_request)
         status = 403 if isinstance(answer, EnrolRefusal) else 200
         return web.Response(body=msgspec.json.encode(answer), status=status)
 
@@ -151,11 +151,11 @@ async def test_node_joins_with_valid_token_but_not_with_wrong_secret(tmp_path: P
         certificates=X509Certificates(),
         on_obstacle=lambda _: None,
     )
-    async with served(tls.api_server, responding_with(desk.ca), enrol) as address:
-        wrong = JoinToken(desk.token.fingerprint, b"x" * 16)
+    async with served(tls.api_server, responding_with(rig.ca), enrol) as address:
+        wrong = JoinToken(rig.token.fingerprint, b"x" * 16)
         refusal = await enrolment.run([address], wrong, NodeId("n3"), ["127.0.0.1"])
         assert refusal is not None and refusal.code is RefusalCode.WRONG_SECRET
-        assert await enrolment.run([address], desk.token, NodeId("n3"), ["127.0.0.1"]) is None
+        assert await enrolment.run([address], rig.token, NodeId("n3"), ["127.0.0.1"]) is None
     for name, data in disk.files.items():
         (tmp_path / "a" / name).write_bytes(data)
     joined = NodeTls(tmp_path / "a", ClusterId("cluster"))

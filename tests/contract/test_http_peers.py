@@ -60,7 +60,7 @@ class Server:
         self.seen.append((request.method, request.path, await request.read()))
         return await self.answer(request)
 
-    def says(self, status: int, body: object = b"", **headers: str) -> None:
+    def respond_with(self, status: int, body: object = b"", **headers: str) -> None:
         data = body if isinstance(body, bytes) else msgspec.json.encode(body)
 
         async def answer(_request: web.Request) -> web.StreamResponse:
@@ -101,14 +101,14 @@ def calls(peers: HttpPeers, address: str) -> list[Callable[[], Awaitable[Any]]]:
 async def test_peer_calls_send_expected_requests_and_parse_responses(
     peers: HttpPeers, server: Server
 ) -> None:
-    server.says(200, GRANT)
+    server.respond_with(200, GRANT)
     assert await peers.join(server.address, REQUEST) == GRANT
     await peers.remove_vote(server.address, NodeId("n"))
     assert await peers.heartbeat(server.address, NodeId("n"), 7) is None
     for lease in (41, None):
-        server.says(200, {"noted": True, "index": 1, "lease_index": lease})
+        server.respond_with(200, {"noted": True, "index": 1, "lease_index": lease})
         assert await peers.heartbeat(server.address, NodeId("n"), 7, wants_lease=True) == lease
-    server.says(200, VIEW)
+    server.respond_with(200, VIEW)
     assert await peers.bootstrap(server.address) == VIEW
     request = msgspec.json.encode(REQUEST)
     leased = b'{"node_id":"n","log_index":7,"wants_lease":true}'
@@ -125,13 +125,13 @@ class FakeComparedState:
     """A fake ports.remote.ComparedState that records the leader's state digest comparisons."""
 
     def __init__(self) -> None:
-        self.heard: list[tuple[str, Judged]] = []
+        self.findings: list[tuple[str, Judged]] = []
 
     def own_digest(self) -> StateDigest:
         return StateDigest(20, "d16e57")
 
-    def record_verdict(self, leader: str, judged: Judged) -> None:
-        self.heard.append((leader, judged))
+    def record_verdict(self, leader: str, finding: Judged) -> None:
+        self.findings.append((leader, finding))
 
 
 async def test_heartbeat_sends_state_digest_and_response_says_whether_it_matches_the_digest_of_the_leader(
@@ -146,9 +146,9 @@ async def test_heartbeat_sends_state_digest_and_response_says_whether_it_matches
     ]
     try:
         for answer in answers:
-            server.says(200, answer)
+            server.respond_with(200, answer)
             await peers.heartbeat(server.address, NodeId("n"), 7)
-        server.says(200, b"state")
+        server.respond_with(200, b"state")
         assert await peers.state(server.address) == b"state"
     finally:
         await peers.close()
@@ -156,7 +156,7 @@ async def test_heartbeat_sends_state_digest_and_response_says_whether_it_matches
     digest = {"index": 20, "digest": "d16e57"}
     assert sent_digests == [digest] * 3
     here = server.address
-    assert compared.heard == [(here, Judged()), (here, Judged(20, "differs"))]
+    assert compared.findings == [(here, Judged()), (here, Judged(20, "differs"))]
     assert server.seen[-1] == ("GET", "/v1/internal/state", b"")
 
 
@@ -164,7 +164,7 @@ async def test_peer_is_reachable_over_ipv6(peers: HttpPeers) -> None:
     if not socket.has_ipv6:
         pytest.skip("no IPv6 here")
     async for server in serve("::1"):
-        server.says(200, VIEW)
+        server.respond_with(200, VIEW)
         assert await peers.bootstrap(server.address) == VIEW
 
 
@@ -172,7 +172,7 @@ async def test_peer_is_reachable_over_ipv6(peers: HttpPeers) -> None:
 async def test_response_that_points_to_leader_raises_redirected_error(
     peers: HttpPeers, server: Server, number: int
 ) -> None:
-    server.says(409, {"status": 409, "leader": "10.0.0.9:7700", "detail": "not me"})
+    server.respond_with(409, {"status": 409, "leader": "10.0.0.9:7700", "detail": "not me"})
     with pytest.raises(Redirected) as caught:
         await calls(peers, server.address)[number]()
     assert caught.value.leader == "10.0.0.9:7700"
@@ -195,7 +195,7 @@ async def test_response_that_points_to_leader_raises_redirected_error(
 async def test_error_response_from_peer_raises_unavailable(
     peers: HttpPeers, server: Server, number: int, status: int, body: bytes
 ) -> None:
-    server.says(status, body, Location=f"http://{server.address}/elsewhere")
+    server.respond_with(status, body, Location=f"http://{server.address}/elsewhere")
     with pytest.raises(Unavailable, match=str(status)):
         await calls(peers, server.address)[number]()
     assert len(server.seen) == 1  # HTTP redirects are not followed.
@@ -204,7 +204,7 @@ async def test_error_response_from_peer_raises_unavailable(
 async def test_error_detail_from_peer_is_included_in_exception(
     peers: HttpPeers, server: Server
 ) -> None:
-    server.says(503, {"detail": "the moon is in the wrong place"})
+    server.respond_with(503, {"detail": "the moon is in the wrong place"})
     with pytest.raises(Unavailable, match="moon"):
         await peers.join(server.address, REQUEST)
 
@@ -213,7 +213,7 @@ async def test_http_504_from_peer_raises_outcome_unknown_only_when_removing_a_vo
     peers: HttpPeers, server: Server
 ) -> None:
     """All other calls leave the peer unchanged, so their callers do not expect OutcomeUnknown."""
-    server.says(504, {"detail": "on the way"})
+    server.respond_with(504, {"detail": "on the way"})
     join, remove_vote, heartbeat, bootstrap, log = calls(peers, server.address)
     for call in (join, heartbeat, bootstrap, log):
         with pytest.raises(Unavailable):
@@ -227,7 +227,7 @@ async def test_http_504_from_peer_raises_outcome_unknown_only_when_removing_a_vo
 async def test_malformed_peer_response_raises_unavailable(
     peers: HttpPeers, server: Server, body: bytes
 ) -> None:
-    server.says(200, body)
+    server.respond_with(200, body)
     with pytest.raises(Unavailable, match="not a Cube agent"):
         await peers.join(server.address, REQUEST)
     with pytest.raises(Unavailable, match="not a Cube agent"):
@@ -347,21 +347,21 @@ async def test_heartbeat_sends_local_time_and_receives_clock_offset(
     server: Server,
 ) -> None:
     class Own:
-        told: list[int] = []
+        clock_offsets: list[int] = []
 
         def own_ms(self) -> int:
             return 5
 
         def set_offset(self, off_ms: int) -> None:
-            self.told.append(off_ms)
+            self.clock_offsets.append(off_ms)
 
     peers = HttpPeers(clock=Own())
-    server.says(200, {"noted": True, "index": 1, "clock_off_ms": -7})
+    server.respond_with(200, {"noted": True, "index": 1, "clock_off_ms": -7})
     assert await peers.heartbeat(server.address, NodeId("n"), 7) is None
     # This is the response that an older release sends.
-    server.says(200, {"noted": True, "index": 1})
+    server.respond_with(200, {"noted": True, "index": 1})
     await peers.heartbeat(server.address, NodeId("n"), 7)
     await peers.close()
-    assert Own.told == [-7]
+    assert Own.clock_offsets == [-7]
     beat = b'{"node_id":"n","log_index":7,"clock_ms":5}'
     assert server.seen == [("POST", "/v1/internal/heartbeat", beat)] * 2

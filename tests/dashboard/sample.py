@@ -61,13 +61,13 @@ class Sample(Cluster):
             self.now_ms += 60_000
             super().settle()
 
-    def obey_one(self, task: Task) -> None:
+    def advance_task(self, task: Task) -> None:
         group = self.state.group_of(task)
         command = () if group is None else group.command
         if task.ended or self.state.nodes[task.node_id].status is NodeStatus.DOWN:
             return
         if task.desired is not Desired.RUN or command not in ((FAILS,), (SLOW,)):
-            super().obey_one(task)
+            super().advance_task(task)
         elif command == (SLOW,):
             if task.health is not Health.UNHEALTHY:
                 message = "GET :80/ answered 503"
@@ -84,13 +84,13 @@ class Sample(Cluster):
 class ExplainingCluster(FakeCluster):
     """A fake cluster that answers `cube why` queries as a real agent does.
 
-    If the `weather` attribute is set to an error to simulate a failure, dry runs also raise that
-    error.
+    If the `injected_error` attribute is set to an error to simulate a failure, dry runs also raise
+    that error.
     """
 
     async def dry_run(self, state: ClusterState, body: Foreseeable) -> DryRun:
-        if self.weather is not None:
-            raise self.weather
+        if self.injected_error is not None:
+            raise self.injected_error
         return await super().dry_run(state, body)
 
     def explain(self, state: ClusterState, job: str) -> list[Explanation]:

@@ -130,10 +130,10 @@ async def test_drain_dialog_shows_a_preview_of_what_the_drain_will_do(tmp_path: 
     world = sample.calm()
     async with open_dashboard(world, tmp_path) as (api, browser):
         page = await browser.open(f"http://{api.address}/ui/nodes/off-2")
-        api.cluster.weather = Unavailable("this node is busy")
+        api.cluster.injected_error = Unavailable("this node is busy")
         await page.get_by_role("button", name="Drain…").click()
         await expect(page.get_by_role("status")).to_contain_text("this node is busy")
-        api.cluster.weather = None
+        api.cluster.injected_error = None
         await page.get_by_role("button", name="Drain…").click()
         await expect(page.locator("dialog")).to_contain_text("will move to other nodes")
         await page.get_by_role("button", name="Drain off-2", exact=True).click()
@@ -175,7 +175,7 @@ async def test_markup_in_cluster_data_is_rendered_as_text(tmp_path: Path) -> Non
     [task, *_] = [t for t in world.state.tasks.values() if t.name == "shop.web.0"]
     world.report(task, TaskState.RUNNING, health=Health.UNHEALTHY, message=MARKUP)
     async with open_dashboard(world, tmp_path) as (api, browser):
-        api.cluster.told = (MARKUP,)
+        api.cluster.warning_messages = (MARKUP,)
         api.local_tasks.chunks = [LogChunk("stdout", f"{MARKUP}\n".encode(), START_MS)]
         for path in ("", "jobs/shop", "tasks/shop.web.0", "nodes/off-1", "events", "cluster"):
             page = await browser.open(f"http://{api.address}/ui/{path}")

@@ -93,7 +93,7 @@ async def _check_finished_task_logs_are_fetched_once(browser: DashboardBrowser) 
         tasks = api.local_tasks
         tasks.chunks = [LogChunk("stdout", b"out of cheese\n", START_MS)]
         for _ in range(5):
-            tasks.say(None)
+            tasks.emit(None)
         page = await browser.open(f"http://{api.address}/v1/livez")
         await page.clock.install()
         await page.goto(f"http://{api.address}/ui/tasks/{task.id}")

@@ -63,7 +63,9 @@ def shop() -> sample.Sample:
     return world
 
 
-async def test_volumes_page_backs_up_moves_and_restores_a_volume(tmp_path: Path) -> None:
+async def test_user_can_back_up_move_and_restore_a_volume_from_the_dashboard(
+    tmp_path: Path,
+) -> None:
     world = shop()
     async with (
         open_dashboard(world, tmp_path) as (api, browser),

@@ -72,15 +72,15 @@ class Campaign:
     recovery_s: list[float] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.dice = random.Random(self.seed)
+        self.rng = random.Random(self.seed)
         self._number = 0
 
     def run(self, rounds: int) -> None:
         for number in range(rounds):
             self.story.append(f"round {number}")
-            fault = self.dice.choice(self.faults())
+            fault = self.rng.choice(self.faults())
             with fault():
-                for _ in range(self.dice.randrange(1, 4)):
+                for _ in range(self.rng.randrange(1, 4)):
                     self.change()
             started = time.monotonic()
             self.converge()
@@ -96,10 +96,10 @@ class Campaign:
         return self._down([self.cluster.leader()], "kill")
 
     def kill_one(self) -> contextlib.AbstractContextManager[None]:
-        return self._down([self.dice.choice(self.cluster.nodes)], "kill")
+        return self._down([self.rng.choice(self.cluster.nodes)], "kill")
 
     def kill_two(self) -> contextlib.AbstractContextManager[None]:
-        return self._down(self.dice.sample(self.cluster.nodes, 2), "kill")
+        return self._down(self.rng.sample(self.cluster.nodes, 2), "kill")
 
     def kill_all(self) -> contextlib.AbstractContextManager[None]:
         return self._down(list(self.cluster.nodes), "kill")
@@ -111,11 +111,11 @@ class Campaign:
         return self._paused(self.cluster.leader())
 
     def pause_one(self) -> contextlib.AbstractContextManager[None]:
-        return self._paused(self.dice.choice(self.cluster.nodes))
+        return self._paused(self.rng.choice(self.cluster.nodes))
 
     @contextlib.contextmanager
     def _down(self, nodes: list[Node], how: str) -> Iterator[None]:
-        downtime_s = self.dice.choice([0.0, 1.0, 8.0])
+        downtime_s = self.rng.choice([0.0, 1.0, 8.0])
         self.story.append(f"{how} {' '.join(node.name for node in nodes)} for {downtime_s} s")
         for node in nodes:
             if how == "kill":
@@ -131,7 +131,7 @@ class Campaign:
 
     @contextlib.contextmanager
     def _paused(self, node: Node) -> Iterator[None]:
-        downtime_s = self.dice.choice([1.0, 8.0])
+        downtime_s = self.rng.choice([1.0, 8.0])
         self.story.append(f"pause {node.name} for {downtime_s} s")
         os.kill(node.pid, signal.SIGSTOP)
         try:
@@ -151,16 +151,16 @@ class Campaign:
         nodes = self.cluster.running()
         if not nodes:
             return
-        node = self.dice.choice(nodes)
-        kind = self.dice.choice(["new", "scale", "scale", "stop", "start", "rm"])
-        name = self.dice.choice(sorted(self.wanted)) if self.wanted else ""
+        node = self.rng.choice(nodes)
+        kind = self.rng.choice(["new", "scale", "scale", "stop", "start", "rm"])
+        name = self.rng.choice(sorted(self.wanted)) if self.wanted else ""
         if kind == "new" or not name:
             if len(self.wanted) >= JOBS_MAX:
                 return
             kind, self._number = "new", self._number + 1
             name = f"c{self.seed}-{self._number}"
             self.ever.add(name)
-        count = self.dice.randrange(COUNT_MAX + 1)
+        count = self.rng.randrange(COUNT_MAX + 1)
         client = Client([node.address], timeout_s=12)
         try:
             match kind:

@@ -61,9 +61,9 @@ CASES = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("what", "method", "path", "body", "status", "told"), CASES)
+@pytest.mark.parametrize(("what", "method", "path", "body", "status", "expected"), CASES)
 def test_invalid_request_returns_clear_error_and_changes_nothing(
-    one: TestCluster, what: str, method: str, path: str, body: bytes, status: int, told: str
+    one: TestCluster, what: str, method: str, path: str, body: bytes, status: int, expected: str
 ) -> None:
     node = one.nodes[0]
     before = node.get("/v1/jobs"), node.get("/v1/tasks")["items"]
@@ -81,7 +81,7 @@ def test_invalid_request_returns_clear_error_and_changes_nothing(
     assert problem["status"] == status
     assert problem["title"]
     assert problem["detail"]
-    assert told in json.dumps(problem)
+    assert expected in json.dumps(problem)
     after = node.get("/v1/jobs"), node.get("/v1/tasks")["items"]
     assert after[1] == before[1]
     assert after[0]["items"] == before[0]["items"]

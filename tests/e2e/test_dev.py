@@ -47,12 +47,12 @@ class Dev:
             )
 
     @property
-    def told(self) -> str:
+    def output(self) -> str:
         return self._out.read_text()
 
     def wait(self) -> None:
-        wait_for("dev is up", lambda: "Ctrl-C stops everything" in self.told or self._has_ended())
-        assert self.process.poll() is None, self.told
+        wait_for("dev is up", lambda: "Ctrl-C stops everything" in self.output or self._has_ended())
+        assert self.process.poll() is None, self.output
 
     def _has_ended(self) -> bool:
         return self.process.poll() is not None
@@ -60,12 +60,14 @@ class Dev:
     @property
     def agents(self) -> dict[str, int]:
         """Return a mapping from each node name to the agent pid that `cube dev` printed."""
-        return {name: int(pid) for name, pid in re.findall(r"^  (n\d)  pid (\d+)", self.told, re.M)}
+        return {
+            name: int(pid) for name, pid in re.findall(r"^  (n\d)  pid (\d+)", self.output, re.M)
+        }
 
     @property
     def urls(self) -> list[str]:
         """Return the task URLs that `cube dev` printed."""
-        return re.findall(r"^  hello\S+ on n\d  (http://\S+)", self.told, re.M)
+        return re.findall(r"^  hello\S+ on n\d  (http://\S+)", self.output, re.M)
 
     @property
     def survivor(self) -> list[str]:
@@ -73,14 +75,14 @@ class Dev:
 
         The list is empty if the CLI can find the other nodes automatically.
         """
-        found = re.search(r"cube (?:(--addr) (\S+) )?node ls", self.told)
-        assert found is not None, self.told
+        found = re.search(r"cube (?:(--addr) (\S+) )?node ls", self.output)
+        assert found is not None, self.output
         return [word for word in found.groups() if word]
 
     @property
     def leader_pid(self) -> int:
-        found = re.search(r"kill -9 (\d+) ", self.told)
-        assert found is not None, self.told
+        found = re.search(r"kill -9 (\d+) ", self.output)
+        assert found is not None, self.output
         return int(found[1])
 
     def end(self) -> None:
@@ -126,7 +128,7 @@ def test_dev_cluster_serves_the_example_then_survives_a_leader_crash_and_cleans_
     dev = Dev(folder, 1)
     try:
         dev.wait()
-        assert "no Docker Engine" in dev.told
+        assert "no Docker Engine" in dev.output
         assert len(dev.agents) == 3
         assert len(dev.urls) == 3
         for url in dev.urls:
@@ -134,7 +136,7 @@ def test_dev_cluster_serves_the_example_then_survives_a_leader_crash_and_cleans_
                 assert answer.read().startswith(b"hello from hello.web.")
         assert dev.leader_pid in dev.agents.values()
         os.kill(dev.leader_pid, signal.SIGKILL)
-        again = wait_for("it says how", lambda: re.findall(RESTART, dev.told, re.M))
+        again = wait_for("it says how", lambda: re.findall(RESTART, dev.output, re.M))
         scaled = subprocess.run(
             [*CUBE, *dev.survivor, "scale", "hello/web=4"],
             cwd=ROOT,
@@ -164,14 +166,14 @@ def test_dev_command_removes_leftovers_of_previous_run_that_was_killed(folder: P
     try:
         first.wait()
         # The printed command must also work for a user who has another cluster configured.
-        [ps] = re.findall(r"^  \S*cube (--addr http://\S+ ps)$", first.told, re.M)
+        [ps] = re.findall(r"^  \S*cube (--addr http://\S+ ps)$", first.output, re.M)
         subprocess.run([*CUBE, *ps.split()], cwd=ROOT, env=first.env, timeout=120, check=True)
         first.process.kill()
         first.process.wait(10)
         assert leftover_processes(folder)
         second = Dev(folder, 2)
         second.wait()
-        assert "was killed; removing its leftovers" in second.told
+        assert "was killed; removing its leftovers" in second.output
         assert set(first.agents.values()).isdisjoint(second.agents.values())
         for pid in first.agents.values():
             assert not Path(f"/proc/{pid}/cwd").exists()

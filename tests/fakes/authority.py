@@ -46,7 +46,7 @@ class FakeAuthority:
         self._check_reachable()
         self.revoked.add(revocation.pem)
 
-    async def order(self, order: CertificateOrder, desk: OrderStore) -> Issued:
+    async def order(self, order: CertificateOrder, store: OrderStore) -> Issued:
         if order.stolen_account_key:
             self._check_reachable()
             self.deactivated.add(order.stolen_account_key)
@@ -55,7 +55,7 @@ class FakeAuthority:
             raise OrderRefused("the account is deactivated")
         if not account:
             account = f"account key {len(self.accounts) + 1}"
-            await desk.keep_account(account)
+            await store.keep_account(account)
         self._check_reachable()
         if account not in self.accounts:
             self.accounts.append(account)
@@ -64,11 +64,11 @@ class FakeAuthority:
             number = len(self.orders) + 1
             url = f"{order.directory}/order/{number}"
             self.orders[url] = _Order(order.name, account, f"key {number}\n", f"token-{number}")
-            await desk.keep_order(url, self.orders[url].key)
+            await store.keep_order(url, self.orders[url].key)
         found = self.orders[url]
         if found.stage == "pending":
             answer = f"{found.token}.{account}"
-            await desk.answer(found.token, answer)
+            await store.answer(found.token, answer)
             self._check_reachable()
             found.stage = (
                 "valid" if self._fetch_challenge(found.name, found.token) == answer else "invalid"

@@ -19,7 +19,7 @@ from cube.images.blob_members import BlobMembers
 from cube.images.blob_upkeep import BlobUpkeep
 from cube.images.core.blob_placement import DiskSpaceGauge
 from cube.model import commands as c
-from cube.model.diagnostics.node_gc import DiskRoom
+from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.images.repository import Blob, PushedImage
 from cube.model.lifecycle import NodeStatus
 from tests.contract.blob_cases import digest_of, pieces, read
@@ -31,15 +31,15 @@ GIB = 1 << 30
 
 
 class BlobNode:
-    """A node with a real blob store. Tests set `room` to fake its free disk space."""
+    """A node with a real blob store. Tests set `disk_space` to fake its free disk space."""
 
     def __init__(self, name: str, world: World, directory: Path) -> None:
         self.name = name
         self.id = world.state.node_names[name]
         self.directory = directory
-        self.room = DiskRoom(total_bytes=100 * GIB, free_bytes=90 * GIB)
+        self.disk_space = DiskSpace(total_bytes=100 * GIB, free_bytes=90 * GIB)
         self.clock = FakeClock()
-        self.store = FileBlobs(directory, GIB, lambda _path: self.room.free_bytes)
+        self.store = FileBlobs(directory, GIB, lambda _path: self.disk_space.free_bytes)
         self.peers = HttpBlobs()
         members = BlobMembers(self.id, lambda: world.state)
         self.blobs = BlobKeeper(self.store, self.peers, members, self.clock, entropy.new_id)
@@ -47,7 +47,7 @@ class BlobNode:
             self.blobs,
             members,
             DiskSpaceGauge(80),
-            lambda: self.room,
+            lambda: self.disk_space,
             lambda: True,
             self.clock.monotonic_ms,
         )

@@ -14,7 +14,7 @@ ONE_NODE = Secured(1, "the cluster has one node")
 class FakeBlobs:
     """A fake blob store that keeps its blobs in the dict `kept`, keyed by digest.
 
-    For blobs stored on disk, `paths` maps each digest to a file. If `trouble` is set to an
+    For blobs stored on disk, `paths` maps each digest to a file. If `injected_error` is set to an
     exception, store operations raise it. The real secure() copies blobs to a second node. The fake
     only records the blobs in `asked_to_secure` and returns `secured`.
     """
@@ -25,13 +25,13 @@ class FakeBlobs:
         self.uploads: dict[str, bytearray] = {}
         self.secured = ONE_NODE
         self.asked_to_secure: list[tuple[Blob, ...]] = []
-        self.trouble: Unavailable | None = None
+        self.injected_error: Unavailable | None = None
         self.largest_piece = 0
         self._number = 0
 
     def _check(self) -> None:
-        if self.trouble is not None:
-            raise self.trouble
+        if self.injected_error is not None:
+            raise self.injected_error
 
     async def find(self, digest: str) -> FoundBlob | None:
         self._check()

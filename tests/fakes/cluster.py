@@ -65,10 +65,10 @@ class FakeNodeGc:
 class FakeCluster:
     """A fake of one node's access to the cluster state. Tests control it through these attributes:
 
-    - `weather` is an error that proposals raise. Unavailable is raised before the command is
+    - `injected_error` is an error that proposals raise. Unavailable is raised before the command is
       applied, and OutcomeUnknown afterwards. Barriers also raise Unavailable.
     - `behind` is a stale state that the node sees until it contacts the leader.
-    - `heard` holds nodes that are marked down but that gossip considers alive.
+    - `responding` holds nodes that are marked down but that gossip considers alive.
     - `forgotten_index` is the index up to which events have been discarded.
     - `not_joined` is the return value of joined().
     """
@@ -78,10 +78,10 @@ class FakeCluster:
         self.node = node
         self.id = world.state.node_names[node]
         self.leader = leader
-        self.weather: CubeError | None = None
+        self.injected_error: CubeError | None = None
         self.behind: ClusterState | None = None
         self.forgotten_index = 0
-        self.heard: set[NodeId] = set()
+        self.responding: set[NodeId] = set()
         self.not_joined: str | None = None
         self.not_joined_hint = ""
         self.ready = True
@@ -93,7 +93,7 @@ class FakeCluster:
         # names of the voters, or None if every node is a voter
         self.voters: tuple[str, ...] | None = None
         self.votes_removed: list[NodeId] = []
-        self.told: tuple[str, ...] = ()  # the messages that warnings() returns
+        self.warning_messages: tuple[str, ...] = ()  # the messages that warnings() returns
         # the crashing agent components that this node reports (MemberStats.failing)
         self.failing = ""
         self.local_tasks = FakeLocalTasks()
@@ -114,11 +114,11 @@ class FakeCluster:
     ) -> Proposed:
         await asyncio.sleep(0)
         self.proposed.append(body)
-        if isinstance(self.weather, Unavailable):
-            raise self.weather
+        if isinstance(self.injected_error, Unavailable):
+            raise self.injected_error
         outcome = self.world.do(body, command_id or "", digest, actor, notes)
-        if self.weather is not None:
-            raise self.weather
+        if self.injected_error is not None:
+            raise self.injected_error
         self.behind = None
         return Proposed(outcome, self.world.steps[-1].index)
 
@@ -132,8 +132,8 @@ class FakeCluster:
 
     async def barrier(self, timeout_ms: int) -> int:
         self.barriers += 1
-        if isinstance(self.weather, Unavailable):
-            raise self.weather
+        if isinstance(self.injected_error, Unavailable):
+            raise self.injected_error
         self.behind = None
         return self.world.state.index
 
@@ -157,8 +157,8 @@ class FakeCluster:
         )
 
     async def transfer_leadership(self, to: NodeId | None) -> None:
-        if self.weather is not None:
-            raise self.weather
+        if self.injected_error is not None:
+            raise self.injected_error
         self.transfers.append(to)
         if to is not None:
             self.leader = self.world.state.nodes[to].name
@@ -169,12 +169,12 @@ class FakeCluster:
         return self.seen
 
     async def remove_vote(self, node_id: NodeId) -> None:
-        if self.weather is not None:
-            raise self.weather
+        if self.injected_error is not None:
+            raise self.injected_error
         self.votes_removed.append(node_id)
 
     def warnings(self) -> tuple[str, ...]:
-        return self.told
+        return self.warning_messages
 
     def node_id(self) -> NodeId:
         return self.id
@@ -185,7 +185,7 @@ class FakeCluster:
                 node_id=node.id,
                 name=node.name,
                 state="alive"
-                if node.id in self.heard or node.status is not NodeStatus.DOWN
+                if node.id in self.responding or node.status is not NodeStatus.DOWN
                 else "dead",
                 incarnation=1,
                 gossip_address=node.facts.gossip_address,
@@ -237,14 +237,14 @@ class FakeCluster:
 class FakeLocalTasks:
     """A fake of a node's local tasks, with scripted output.
 
-    A task's existing output is its entry in `said_by`, or `chunks` if it has no entry. After that
-    output, a client that follows the logs receives each chunk passed to say(). Passing None ends
-    the stream.
+    A task's existing output is its entry in `chunks_by_task`, or `chunks` if it has no entry. After
+    that output, a client that follows the logs receives each chunk passed to emit(). Passing None
+    ends the stream.
     """
 
     def __init__(self) -> None:
         self.chunks: list[LogChunk] = []
-        self.said_by: dict[str, list[LogChunk]] = {}
+        self.chunks_by_task: dict[str, list[LogChunk]] = {}
         self.asked: list[tuple[str, tuple[str, ...], int | None, int, bool]] = []
         self.failure: CubeError | None = None
         self.followers = 0
@@ -277,7 +277,7 @@ class FakeLocalTasks:
             raise self.failure
         return self.volumes.pop(name, False)
 
-    def say(self, chunk: LogChunk | None) -> None:
+    def emit(self, chunk: LogChunk | None) -> None:
         self._more.put_nowait(chunk)
 
     async def logs(
@@ -286,7 +286,7 @@ class FakeLocalTasks:
         self.asked.append((task.id, streams, tail, since_ms, follow))
         if self.failure is not None:
             raise self.failure
-        for chunk in self.said_by.get(task.id, self.chunks):
+        for chunk in self.chunks_by_task.get(task.id, self.chunks):
             if chunk.stream in streams and (chunk.at_ms >= since_ms or not chunk.at_ms):
                 yield chunk
         if not follow:
@@ -386,8 +386,8 @@ class FakePeers:
     def clock_off_ms(self, node_id: NodeId, clock_ms: int) -> int | None:
         return clock_ms - START_MS if self.leads else None
 
-    def judge_state(self, node_id: NodeId, told: StateDigest | None) -> Judged | None:
-        self.digests.append((node_id, told))
+    def check_state_digest(self, node_id: NodeId, digest: StateDigest | None) -> Judged | None:
+        self.digests.append((node_id, digest))
         return Judged(7, "same") if self.leads else None
 
     async def lease(self, node_id: NodeId) -> int | None:

@@ -25,7 +25,7 @@ def nightly(
 
 
 class Crontab(Cluster):
-    """A cluster for cron tests whose clock starts on the hour."""
+    """A fake cluster for testing cron jobs. Its clock starts at a whole hour."""
 
     def __init__(self, *nodes: str) -> None:
         super().__init__(*(nodes or ("a",)))
@@ -55,5 +55,5 @@ class Crontab(Cluster):
                 self.report(task.id, state, exit_code=exit_code, reason="exited", released=True)
         self.plan()
 
-    def told(self) -> list[tuple[int, str, int]]:
+    def run_summaries(self) -> list[tuple[int, str, int]]:
         return [(run.run, run.status.value, run.count) for run in self.runs]

@@ -10,7 +10,7 @@ A test selects the behavior through environment variables in the job that it sub
     FAKE_IGNORE_SIGTERM   stop only on SIGKILL
     FAKE_PREPARE_ERROR, FAKE_START_ERROR    fail with "code" (permanent) or "code:transient"
     FAKE_PREPARE_BLOCK_MS, FAKE_START_BLOCK_MS    block this long first
-    FAKE_HEALTHCHECK      if "1", the image has its own health check; see FakeHost.judge
+    FAKE_HEALTHCHECK      if "1", the image has its own health check; see FakeHost.set_health
     FAKE_START_ANSWER_MS  start the task at once, but delay the return of start() this long
     FAKE_EXEC_EXIT_CODE   exit code of execute() for commands other than `say` and `hang`
 
@@ -127,10 +127,12 @@ class FakeHost:
         if listener is not None:
             asyncio.get_running_loop().call_soon(listener, attempt.seen)
 
-    def judge(self, node_id: NodeId, task_id: TaskId, health: Health, said: str = "") -> None:
+    def set_health(
+        self, node_id: NodeId, task_id: TaskId, health: Health, message: str = ""
+    ) -> None:
         """Set the result of the image's own health check for the running attempt."""
         attempt = self.attempts[node_id, task_id]
-        attempt.seen = msgspec.structs.replace(attempt.seen, health=health, health_message=said)
+        attempt.seen = msgspec.structs.replace(attempt.seen, health=health, health_message=message)
         listener = self.listeners.get(node_id)
         if listener is not None:
             asyncio.get_running_loop().call_soon(listener, attempt.seen)

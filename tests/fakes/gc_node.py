@@ -6,7 +6,7 @@ from typing import Any
 
 from cube.images.core.image_gc import ImageSettings
 from cube.images.image_gc_loop import ImageGc
-from cube.model.diagnostics.node_gc import DiskRoom
+from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.ids import ClusterId, TaskId
 from cube.model.launch import Launch
 from cube.ports.clock import Clock
@@ -58,17 +58,17 @@ class GcNode:
             is_caught_up=is_caught_up,
             drivers=drivers,
             path_of=lambda _: self.path,
-            disk_space=self.room,
+            disk_space=self.free_space,
             settings=self.settings,
         )
         output = OutputGc(state, is_caught_up, drivers)
         self.node_gc = GarbageCollector(self.images, output, state, is_caught_up)
 
-    def room(self, path: str) -> DiskRoom | None:
+    def free_space(self, path: str) -> DiskSpace | None:
         if path != "/engine":
             return None
         used = self.others_bytes + SIZE_BYTES * len(self.host.images.names)
-        return DiskRoom(total_bytes=FULL_BYTES, free_bytes=max(0, FULL_BYTES - used))
+        return DiskSpace(total_bytes=FULL_BYTES, free_bytes=max(0, FULL_BYTES - used))
 
     def launch(self, task_id: str, image: str = "") -> Launch:
         return Launch(

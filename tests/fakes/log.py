@@ -78,7 +78,7 @@ class FakeLogCluster:
     def is_reachable(self, address: str) -> bool:
         return address in self.running and address not in self.cut_off
 
-    def hears_leader(self, address: str) -> bool:
+    def has_leader_contact(self, address: str) -> bool:
         """Return True if the member is in contact with the leader.
 
         Voters hear from the leader directly. A learner discovers the leader through the node that
@@ -86,7 +86,7 @@ class FakeLogCluster:
         """
         if self.leader is None or not self.is_reachable(address):
             return False
-        return address in self.voters or self.running[address].told_leader == self.leader
+        return address in self.voters or self.running[address].reported_leader == self.leader
 
     def has_quorum(self) -> bool:
         return len(self.reachable()) > len(self.voters) // 2
@@ -117,7 +117,7 @@ class FakeLogCluster:
 
     def spread(self) -> None:
         for address, log in list(self.running.items()):
-            log.catch_up(is_heard=address not in self.cut_off)
+            log.catch_up(is_reachable=address not in self.cut_off)
 
 
 class FakeLog:
@@ -144,7 +144,7 @@ class FakeLog:
         self._watchers: list[Callable[[LogStatus], None]] = []
         self._watched: tuple[object, ...] = ()
         # If this member is a learner, this is the leader reported by the node that it follows.
-        self.told_leader: str | None = None
+        self.reported_leader: str | None = None
         self._waiting = 0
 
     # -- Log interface -----------------------------------------------------------------------------
@@ -193,8 +193,8 @@ class FakeLog:
 
     def status(self) -> LogStatus:
         cluster = self.cluster
-        hears = cluster.hears_leader(self.address)
-        if hears and cluster.leader == self.address:
+        has_contact = cluster.has_leader_contact(self.address)
+        if has_contact and cluster.leader == self.address:
             role = RaftRole.LEADER
         else:
             is_voter = self.address in cluster.voters and self.address not in cluster.joining
@@ -202,11 +202,11 @@ class FakeLog:
         return LogStatus(
             role=role,
             term=cluster.term,
-            leader=cluster.leader if hears else None,
+            leader=cluster.leader if has_contact else None,
             commit_index=self._applied_index,
             applied_index=self._applied_index,
             voters=tuple(Voter(address) for address in sorted(cluster.voters)),
-            quorum=hears,
+            quorum=has_contact,
             ready=self.address in cluster.running,
         )
 
@@ -225,7 +225,7 @@ class FakeLog:
         for poll in range(1 + wait_ms // FEED_POLL_INTERVAL_MS):
             if not cluster.is_reachable(self.address):
                 raise Unavailable("nobody hears it")
-            leader = cluster.leader if cluster.hears_leader(self.address) else None
+            leader = cluster.leader if cluster.has_leader_contact(self.address) else None
             entries = cluster.entries[position.index : self._applied_index]
             is_late = (poll + 1) * FEED_POLL_INTERVAL_MS > wait_ms
             if entries or is_late or position.office != (leader or "nobody"):
@@ -242,7 +242,7 @@ class FakeLog:
         if not cluster.is_reachable(self.address):
             raise Unavailable("nobody hears it")
         if self.address not in cluster.voters:
-            self.told_leader = response.leader
+            self.reported_leader = response.leader
             for entry in response.entries:
                 if entry.index == self._applied_index + 1:
                     self._apply(entry)
@@ -265,7 +265,7 @@ class FakeLog:
                 cluster.last_index - cluster.running[address].applied_index,
                 0,
             )
-            if cluster.hears_leader(address)
+            if cluster.has_leader_contact(address)
             else Progress(address, 0, cluster.last_index, 60_000)
             for address in sorted(others)
         )
@@ -307,8 +307,8 @@ class FakeLog:
     def applied_index(self) -> int:
         return self._applied_index
 
-    def catch_up(self, *, is_heard: bool) -> None:
-        if is_heard and self.address in self.cluster.voters:
+    def catch_up(self, *, is_reachable: bool) -> None:
+        if is_reachable and self.address in self.cluster.voters:
             for entry in self.cluster.entries[self._applied_index :]:
                 self._apply(entry)
         self._notify_watchers()
@@ -347,7 +347,7 @@ class FakeLog:
         await asyncio.sleep(0)
         if self.cluster.running.get(self.address) is not self or timeout_ms <= 0:
             raise LogStopped("the log is not running")
-        if not self.cluster.hears_leader(self.address):
+        if not self.cluster.has_leader_contact(self.address):
             raise Unavailable("no leader")
 
     async def _expect_leadership(self, timeout_ms: int) -> None:

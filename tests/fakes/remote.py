@@ -26,7 +26,7 @@ class FakeRemote:
         # Maps each node address to the log index that the node returns when it grants a lease.
         self.leases: dict[str, int] = {}
         # the log index that was sent with the last heartbeat
-        self.log_index_told: int | None = None
+        self.reported_log_index: int | None = None
         self.logs: dict[str, Callable[[LogRequest], Awaitable[bytes]]] = {}
         self.states: dict[str, Callable[[], bytes]] = {}
         self.views: dict[str, Callable[[], BootstrapView]] = {}
@@ -55,7 +55,7 @@ class FakeRemote:
     async def heartbeat(
         self, address: str, node_id: NodeId, log_index: int, *, wants_lease: bool = False
     ) -> int | None:
-        self.log_index_told = log_index
+        self.reported_log_index = log_index
         self._handler_for("heartbeat", address, self.beats)(node_id)
         return self.leases.get(address) if wants_lease else None
 

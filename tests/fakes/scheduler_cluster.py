@@ -54,7 +54,7 @@ class Cluster(Machine):
         for _ in range(50):
             before = self.state.index
             self.plan()
-            self.obey()
+            self.advance_tasks()
             if self.state.index == before:
                 return
         raise AssertionError("the scheduler does not come to rest")
@@ -68,7 +68,7 @@ class Cluster(Machine):
         for _ in range(500):
             before = self.state.index
             plan = self.plan()
-            self.obey()
+            self.advance_tasks()
             if self.state.index != before:
                 continue
             if plan.wake_at_ms is None or plan.wake_at_ms > end_ms:
@@ -76,15 +76,15 @@ class Cluster(Machine):
             self.now_ms = plan.wake_at_ms
         raise AssertionError("the scheduler does not come to rest")
 
-    def obey(self) -> None:
+    def advance_tasks(self) -> None:
         """Simulate the nodes starting and stopping tasks to match the desired state.
 
         A task whose command is `broken` fails instead of running.
         """
         for task in list(self.state.tasks.values()):
-            self.obey_one(task)
+            self.advance_task(task)
 
-    def obey_one(self, task: Task) -> None:
+    def advance_task(self, task: Task) -> None:
         if task.ended:
             return
         if task.desired is not Desired.RUN:

@@ -160,7 +160,7 @@ def check_key(key: str, operations: list[Operation], steps_max: int = STEPS_MAX)
         is_good = search.run(steps_max)
     except TimeoutError:
         return Finding(key, Verdict.UNDECIDED, search.steps)
-    why = "" if is_good else _tell(operations, search.stuck)
+    why = "" if is_good else _describe_failure(operations, search.stuck)
     return Finding(key, Verdict.GOOD if is_good else Verdict.BAD, search.steps, why)
 
 
@@ -278,9 +278,9 @@ class _Facts:
                 other = self._made_by.setdefault(action.version, operation)
                 if other is not operation:
                     self._contradict("two writes made one version", other, operation)
-                self._tell(action.version, action.value, operation)
+                self._record_version(action.version, action.value, operation)
             elif isinstance(action, Read):
-                self._tell(action.seen.version, action.seen.value, operation)
+                self._record_version(action.seen.version, action.seen.value, operation)
         values = {value for value, _ in self._observed.values()}
         # A bit set of the interchangeable writes. Such a write has an unknown outcome, is
         # unconditional, and has a value that was never read. It can take effect at any time after
@@ -293,7 +293,7 @@ class _Facts:
             and operation.action.value not in values
         )
 
-    def _tell(self, version: int, value: str, operation: Operation) -> None:
+    def _record_version(self, version: int, value: str, operation: Operation) -> None:
         observed, other = self._observed.setdefault(version, (value, operation))
         if observed != value:
             self._contradict("one version had two values", other, operation)
@@ -335,7 +335,7 @@ def _events(operations: list[Operation]) -> _Event:
     return head
 
 
-def _tell(operations: list[Operation], stuck: int) -> str:
+def _describe_failure(operations: list[Operation], stuck: int) -> str:
     first = operations[stuck]
     near = sorted(operations, key=lambda op: abs(op.end - first.end))[:SHOWN_MAX]
     lines = [f"no order explains {first}; around it:"]

@@ -98,7 +98,7 @@ class Bank:
         return has_moved
 
     def server(self) -> Server:
-        """Wait until the database runs, and return its container."""
+        """Wait for the database to start, and return the server that is running."""
         hosts = self.cluster.network
         return wait_for(
             "the database runs",

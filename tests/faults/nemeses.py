@@ -34,20 +34,20 @@ class Nemesis:
     """A fault injector that records its actions in `story` for failure messages."""
 
     cluster: FaultCluster
-    dice: random.Random
+    rng: random.Random
     lasts_s: float
     story: list[str] = field(default_factory=list)
 
     def one(self) -> Agent:
-        return self.dice.choice(self.cluster.agents)
+        return self.rng.choice(self.cluster.agents)
 
     def minority(self, first: Agent) -> list[Agent]:
         """Return the largest possible minority of the agents, including the agent `first`."""
         others = [agent for agent in self.cluster.agents if agent is not first]
         count = (len(self.cluster.agents) - 1) // 2
-        return [first, *self.dice.sample(others, count - 1)]
+        return [first, *self.rng.sample(others, count - 1)]
 
-    def tell(self, what: str, agents: list[Agent]) -> None:
+    def record(self, what: str, agents: list[Agent]) -> None:
         self.story.append(f"{what} {' '.join(agent.name for agent in agents)}")
 
     def last(self) -> None:
@@ -57,8 +57,8 @@ class Nemesis:
 
     @contextlib.contextmanager
     def kill(self, agents: list[Agent]) -> Iterator[None]:
-        away_s = self.dice.choice([0.0, self.lasts_s])
-        self.tell(f"kill for {away_s:g} s", agents)
+        away_s = self.rng.choice([0.0, self.lasts_s])
+        self.record(f"kill for {away_s:g} s", agents)
         for agent in agents:
             agent.kill()
         try:
@@ -70,7 +70,7 @@ class Nemesis:
 
     @contextlib.contextmanager
     def pause(self, agents: list[Agent]) -> Iterator[None]:
-        self.tell(f"pause for {PAUSE_S:g} s", agents)
+        self.record(f"pause for {PAUSE_S:g} s", agents)
         for agent in agents:
             agent.signal(signal.SIGSTOP)
         try:
@@ -131,8 +131,8 @@ class Nemesis:
         try:
             for _ in range(3):
                 for agent, clock in zip(agents, clocks, strict=True):
-                    error_ms = self.dice.randint(-CLOCK_STEP_MS_MAX, CLOCK_STEP_MS_MAX)
-                    self.tell(f"clock wrong by {error_ms} ms:", [agent])
+                    error_ms = self.rng.randint(-CLOCK_STEP_MS_MAX, CLOCK_STEP_MS_MAX)
+                    self.record(f"clock wrong by {error_ms} ms:", [agent])
                     clock.step(error_ms)
                 time.sleep(self.lasts_s / 3)
             yield
@@ -142,7 +142,7 @@ class Nemesis:
 
     @contextlib.contextmanager
     def fill_disk(self, agents: list[Agent]) -> Iterator[None]:
-        self.tell("disk full:", agents)
+        self.record("disk full:", agents)
         disks = [agent.disk for agent in agents if agent.disk is not None]
         assert disks
         try:
@@ -170,7 +170,7 @@ class Nemesis:
             body = job(LARGE_JOB, str(next(numbers)), padding=_LARGE_BYTES)
             with (
                 contextlib.suppress(OSError, http.client.HTTPException),
-                contextlib.closing(self.dice.choice(others).connection(ATTEMPT_S)) as to,
+                contextlib.closing(self.rng.choice(others).connection(ATTEMPT_S)) as to,
             ):
                 to.ask("POST", "/v1/jobs", body, {"Content-Type": "application/json"})
             return False
@@ -179,7 +179,7 @@ class Nemesis:
 
     @contextlib.contextmanager
     def cut_power(self, agents: list[Agent]) -> Iterator[None]:
-        self.tell("power cut:", agents)
+        self.record("power cut:", agents)
         disks = [agent.disk for agent in agents if agent.disk is not None]
         assert disks
         for disk in disks:
@@ -187,7 +187,7 @@ class Nemesis:
         for agent in agents:
             agent.kill()
         try:
-            time.sleep(self.dice.choice([0.0, self.lasts_s]))
+            time.sleep(self.rng.choice([0.0, self.lasts_s]))
             yield
         finally:
             for disk in disks:
@@ -219,7 +219,7 @@ def _partial(nemesis: Nemesis) -> contextlib.AbstractContextManager[None]:
     The remaining nodes can still reach both of them.
     """
     leader = _leader(nemesis)
-    other = nemesis.dice.choice([a for a in nemesis.cluster.agents if a is not leader])
+    other = nemesis.rng.choice([a for a in nemesis.cluster.agents if a is not leader])
     return nemesis.cut("partial", [(leader, other), (other, leader)])
 
 

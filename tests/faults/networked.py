@@ -158,13 +158,13 @@ class Clients:
     """A context manager that runs external clients against a published port on each host.
 
     Each host gets two clients. One opens a new connection for every request, and the other reuses
-    its connection. `failures` lists the unanswered requests, and `said` counts the responses per
-    task.
+    its connection. `failures` lists the unanswered requests, and `responses` counts the responses
+    per task.
     """
 
     def __init__(self, network: HostsWithEngines, port: int, hosts: tuple[int, ...]) -> None:
         self.failures: list[str] = []
-        self.said: Counter[str] = Counter()
+        self.responses: Counter[str] = Counter()
         self._network = network
         self._port = port
         self._over = threading.Event()
@@ -205,7 +205,7 @@ class Clients:
                 if failure:
                     self.failures.append(failure)
                 else:
-                    self.said[output.rpartition(" ")[0]] += 1
+                    self.responses[output.rpartition(" ")[0]] += 1
         if one is not None:
             one.close()
 

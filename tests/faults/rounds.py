@@ -84,7 +84,7 @@ class Watch:
         self.leaders: dict[int, set[str]] = {}
         self._stopped = threading.Event()
         self._threads = [
-            threading.Thread(target=self._look, args=(agent,), daemon=True) for agent in agents
+            threading.Thread(target=self._poll, args=(agent,), daemon=True) for agent in agents
         ]
 
     def start(self) -> None:
@@ -96,7 +96,7 @@ class Watch:
         for thread in self._threads:
             thread.join()
 
-    def _look(self, agent: Agent) -> None:
+    def _poll(self, agent: Agent) -> None:
         while not self._stopped.wait(POLL_INTERVAL_S):
             status = agent.try_get("/v1/status")
             if status is not None and status["role"] == "leader":

@@ -77,9 +77,7 @@ def returned(hosts: Hosts, source: int, target: int) -> int:
 
 
 def test_network_cut_affects_only_the_given_link_until_healed(hosts: Hosts) -> None:
-    """An echo needs a link to work in both directions, so a third host is used to show which links
-    still work.
-    """
+    """Cutting either direction of a link stops the echo. Host 3 serves as the control."""
     with echoing(hosts, 1):
         assert returned(hosts, 2, 1) == SENT
         hosts.cut(2, 1)

@@ -306,7 +306,7 @@ def test_no_request_to_published_port_fails_during_rolling_update(
             lambda: len(shop.tasks("web")) == 3 and len(set(shop.homes("web"))) == 3,
         )
     assert clients.failures == []
-    assert {response.split()[0] for response in clients.said} == {"v1", "v2"}
+    assert {response.split()[0] for response in clients.responses} == {"v1", "v2"}
 
 
 def test_killing_docker_engine_does_not_interrupt_task_traffic(shop: Networked) -> None:

@@ -48,18 +48,18 @@ class Witness:
 
     inbox: socket.socket
     where: str
-    heard: list[tuple[float, int]] = field(default_factory=list)
+    received: list[tuple[float, int]] = field(default_factory=list)
 
     def listen(self) -> None:
         while True:
             data = self.inbox.recv(64)
             if not data:
                 return
-            self.heard.append((time.monotonic(), int(data)))
+            self.received.append((time.monotonic(), int(data)))
 
     def fences(self) -> list[int]:
         """Return the fencing tokens in order of arrival, with consecutive repeats collapsed."""
-        return [fence for fence, _ in itertools.groupby(fence for _, fence in list(self.heard))]
+        return [fence for fence, _ in itertools.groupby(fence for _, fence in list(self.received))]
 
     def gap_s(self, before: int, after: int) -> float:
         """Return the gap in seconds between the messages that carry two fencing tokens.
@@ -67,9 +67,9 @@ class Witness:
         The gap runs from the last message with token `before` to the first message with token
         `after`.
         """
-        heard = list(self.heard)
-        first_s = next(at_s for at_s, fence in heard if fence == after)
-        return first_s - max(at_s for at_s, fence in heard if fence == before)
+        received = list(self.received)
+        first_s = next(at_s for at_s, fence in received if fence == after)
+        return first_s - max(at_s for at_s, fence in received if fence == before)
 
 
 @pytest.fixture(scope="module")
@@ -160,7 +160,7 @@ def test_singleton_task_never_runs_at_the_same_time_as_its_replacement_during_a_
     job = f"one-{list(CASES).index(case)}"
     leader = cluster.leader()
     submit(cluster, job, witness, not_on=leader)
-    cluster.wait_for("the task is heard", lambda: witness.heard)
+    cluster.wait_for("the task is heard", lambda: witness.received)
     cluster.wait_for("it is known to run", lambda: task_of(leader, job).get("state") == "running")
     task = task_of(leader, job)
     [node] = [agent for agent in cluster.agents if agent.name == task["node_name"]]
@@ -180,8 +180,8 @@ def test_singleton_task_never_runs_at_the_same_time_as_its_replacement_during_a_
     if not node.runs:
         cluster.start(node)
     cluster.wait_for("all are ready again", lambda: all_ready(cluster))
-    heard = len(witness.heard)
-    cluster.wait_for("one remains", lambda: len(witness.heard) > heard + 20)
+    received = len(witness.received)
+    cluster.wait_for("one remains", lambda: len(witness.received) > received + 20)
     fences = witness.fences()
     assert fences == sorted(set(fences)), "two at once, or an old one after a new one"
     assert fences[-1] == task_of(observer, job)["fence"]

@@ -73,7 +73,7 @@ class EchoServer:
     def __init__(self) -> None:
         self._selector = selectors.DefaultSelector()
         self._names: dict[socket.socket, str] = {}
-        self.heard: list[str] = []  # source addresses of received datagrams
+        self.received: list[str] = []  # source addresses of received datagrams
         self._wake, self._woken = socket.socketpair()
         self._selector.register(self._woken, selectors.EVENT_READ)
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -126,7 +126,7 @@ class EchoServer:
             one.close()
         elif one.type == socket.SOCK_DGRAM:
             _, peer = one.recvfrom(100)
-            self.heard.append(peer[0])
+            self.received.append(peer[0])
             one.sendto(f"{name} saw {peer[0]}".encode(), peer)
         else:
             made, peer = one.accept()
@@ -302,7 +302,7 @@ class Lab(Hosts):
             for number in nodes:
                 self.start(number)
             for number in nodes:
-                self.cluster.keys[number] = self.look(number).public_key
+                self.cluster.keys[number] = self.mesh_of(number).public_key
         except BaseException:
             self.close()
             raise
@@ -343,7 +343,7 @@ class Lab(Hosts):
         self.nodes[number] = Node(self.wrap(self.where[number], [*argv, str(TUNNEL_PORT)]))
         return self.nodes[number]
 
-    def look(self, number: int) -> Mesh:
+    def mesh_of(self, number: int) -> Mesh:
         return msgspec.convert(self.nodes[number].do("look"), Mesh)
 
     def apply(self, *numbers: int) -> None:

@@ -86,14 +86,14 @@ def open_socket(lab: Lab, where: int | str, *kind: int) -> socket.socket:
 @contextlib.contextmanager
 def nothing_arrives(lab: Lab) -> Iterator[None]:
     """Assert that no datagram sent inside the `with` block reaches a listener."""
-    before = len(lab.talk.heard)
+    before = len(lab.talk.received)
     yield
     # These probes take the same network paths as the attack packets, so they arrive after those
     # packets.
     for address in (DB1, DB2):
         assert lab.ask_udp(1, address).endswith(GATE1)
     assert lab.ask_udp("clients", lab.address(1), 8080).endswith(CLIENT)
-    assert lab.talk.heard[before:] == [GATE1, GATE1, CLIENT]
+    assert lab.talk.received[before:] == [GATE1, GATE1, CLIENT]
 
 
 def datagram(source: str, target: str, port: int = PORT, data: bytes = b"?") -> bytes:
@@ -181,10 +181,10 @@ def test_packet_socket_on_the_host_can_read_and_forge_the_traffic_of_tasks(lab: 
         assert lab.ask_udp("1t2", DB1).endswith(WEB)
         while f"1t3 saw {WEB}".encode() not in raw.recv(2000):
             pass
-        before = len(lab.talk.heard)
+        before = len(lab.talk.received)
         forged = frame(mac(1), mac_of(lab, "1t3"), datagram(WEB, DB1))
         raw.sendto(forged, (lab.names(1).gateway, 0))
-        until(lambda: WEB in lab.talk.heard[before:])
+        until(lambda: WEB in lab.talk.received[before:])
 
 
 @contextlib.contextmanager
@@ -607,10 +607,10 @@ def test_removed_node_cannot_reach_tasks_even_if_it_keeps_running(
     lab.cluster.keys = {**keys, 3: "B" * 42 + "A=" if other_peer == "with key" else ""}
     try:
         lab.apply(1)  # node 2 ignores its removal
-        before = len(lab.talk.heard)
+        before = len(lab.talk.received)
         assert not is_reached()
         assert lab.ask_udp(1, DB1).endswith(GATE1)
-        assert lab.talk.heard[before:] == [GATE1]
+        assert lab.talk.received[before:] == [GATE1]
         assert f"via {GATE2} " not in lab.run(1, "ip", "route", "show", "table", "all")
         assert f"{mac(2)} dev" not in lab.run(1, "bridge", "fdb", "show")
         if other_peer == "none":

@@ -152,9 +152,9 @@ def test_lan_client_cannot_pose_as_another_node(lab: Lab) -> None:
         lab.run("clients", "ip", "neigh", "add", *neighbour.split())
         route = f"{DB1} via {GATES[1]} dev forged onlink src 10.99.7.1"
         lab.run("clients", "ip", "route", "add", *route.split())
-        received_before = len(lab.talk.heard)
+        received_before = len(lab.talk.received)
         assert lab.ask_udp("clients", DB1, timeout_s=SILENCE_S) == "TimeoutError"
-        assert "10.99.7.1" not in lab.talk.heard[received_before:]
+        assert "10.99.7.1" not in lab.talk.received[received_before:]
     finally:
         lab.run("clients", "ip", "link", "del", "forged")
         lab.run(1, "iptables", "-D", "INPUT", "-j", "ACCEPT")
@@ -166,7 +166,7 @@ def test_task_cannot_spoof_the_address_of_another_host(lab: Lab, forged: str) ->
     the same access. rp_filter would prevent the spoofing, but not every host enables it.
     """
     lab.run(1, "sysctl", "-qw", "net.ipv4.conf.all.rp_filter=0")
-    received_before = len(lab.talk.heard)
+    received_before = len(lab.talk.received)
     lab.run("1t4", "ip", "address", "add", f"{forged}/32", "dev", "eth0")
     with inside(lab.space("1t4")):
         sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -178,7 +178,7 @@ def test_task_cannot_spoof_the_address_of_another_host(lab: Lab, forged: str) ->
     # Once this reply arrives, any forged packets that got through have arrived too.
     assert lab.ask_udp("1t2", DB1) == f"1t3 saw {WEB}"
     lab.run(1, "sysctl", "-qw", "net.ipv4.conf.all.rp_filter=1")
-    assert forged not in lab.talk.heard[received_before:]
+    assert forged not in lab.talk.received[received_before:]
 
 
 def test_task_cannot_reach_unpublished_ports_of_another_host(lab: Lab) -> None:

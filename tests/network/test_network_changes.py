@@ -154,7 +154,7 @@ def test_traffic_continues_while_agent_is_down_and_after_it_restarts(lab: Lab) -
         for number in lab.where:
             lab.start(number)
         for number in lab.where:
-            assert lab.look(number).public_key == lab.cluster.keys[number]
+            assert lab.mesh_of(number).public_key == lab.cluster.keys[number]
         set_endpoints(lab, Endpoint(DB2))
         assert echoes(across)
         assert echoes(near)

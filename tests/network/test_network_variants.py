@@ -119,7 +119,7 @@ def test_tasks_on_one_host_reach_each_other_without_wireguard_tools(tmp_path: Pa
         pytest.skip(reason)
     lab = Lab(tmp_path, {1: 1, 2: 1, 3: 2}, path="/nonexistent")  # Debian installs wg in /usr/bin
     try:
-        mesh = lab.look(1)
+        mesh = lab.mesh_of(1)
         assert (mesh.kind, mesh.public_key) == (MeshKind.KERNEL, "")
         assert mesh.reason == "no way to other hosts: install wireguard-tools"
         lab.apply()
@@ -132,7 +132,7 @@ def test_tasks_on_one_host_reach_each_other_without_wireguard_tools(tmp_path: Pa
 
 
 def test_network_status_includes_a_reason_only_if_wireguard_runs_in_userspace(lab: Lab) -> None:
-    mesh = lab.look(1)
+    mesh = lab.mesh_of(1)
     assert mesh.kind in (MeshKind.KERNEL, MeshKind.USERSPACE)
     assert mesh.mtu == MTU
     assert bool(mesh.reason) == (mesh.kind is MeshKind.USERSPACE)
@@ -167,7 +167,7 @@ def test_node_with_emptied_data_directory_removes_its_old_interfaces(lab: Lab) -
     del lab.nodes[3]
     lab.start(4, "n3")
     try:
-        lab.cluster.keys[4] = lab.look(4).public_key
+        lab.cluster.keys[4] = lab.mesh_of(4).public_key
         until(lambda: lab.tries(4))
         lab.apply()
         assert lab.names(3).gateway not in lab.run(3, "ip", "-o", "link")
@@ -177,7 +177,7 @@ def test_node_with_emptied_data_directory_removes_its_old_interfaces(lab: Lab) -
         shutil.rmtree(lab.directory / "n3")
         lab.cluster.hosts, lab.where = hosts, {1: 1, 2: 2, 3: 3}
         lab.start(3)
-        lab.cluster.keys[3] = lab.look(3).public_key
+        lab.cluster.keys[3] = lab.mesh_of(3).public_key
         until(lambda: lab.tries(3))
         lab.apply()
 

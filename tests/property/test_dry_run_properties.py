@@ -99,16 +99,16 @@ class World(Machine):
             if task.released or status in (NodeStatus.DOWN, NodeStatus.LEFT):
                 continue
             if task.state is TaskState.LOST and task.desired is Desired.RUN:
-                self.say(task, "running")
+                self.report_state(task, "running")
             elif task.ended:
-                self.say(task, task.state.value, released=True, exit_code=task.exit_code)
+                self.report_state(task, task.state.value, released=True, exit_code=task.exit_code)
             elif task.desired is not Desired.RUN:
-                self.say(task, "stopping")
-                self.say(task, "completed", released=True, exit_code=143)
+                self.report_state(task, "stopping")
+                self.report_state(task, "completed", released=True, exit_code=143)
             elif task.state is TaskState.PENDING and task.attempt > 1:
                 pass  # a crash-looping task is not expected to recover
             elif task.state is not TaskState.RUNNING or task.health is Health.UNKNOWN:
-                self.say(task, "running")
+                self.report_state(task, "running")
 
     def move_volumes(self) -> bool:
         """Carry out a draining node's next move. Return False if there is none."""
@@ -120,7 +120,7 @@ class World(Machine):
                 return True
         return False
 
-    def say(self, task: Task, state: str, **changes: Any) -> None:
+    def report_state(self, task: Task, state: str, **changes: Any) -> None:
         self.report(task.id, state, task.attempt, health=Health.HEALTHY, **changes)
 
     def settle(self, ms: int = 0) -> None:
@@ -348,7 +348,7 @@ def test_submitted_job_is_placed_as_its_dry_run_predicted(seed: int) -> None:
     while spec.type is JobType.BATCH and waits_only_for_itself(run, spec.name):
         for task in sorted(run.state.tasks.values(), key=lambda task: task.id):
             if task.job == spec.name and task.live and task.serving:
-                run.say(task, "completed", released=True, exit_code=0)
+                run.report_state(task, "completed", released=True, exit_code=0)
         run.settle(DAY_MS)
     check(prediction, spec.name, before, run)
 

@@ -45,7 +45,7 @@ event_lists = st.lists(
             st.dictionaries(st.sampled_from(GROUPS), specs, min_size=1),
         ),
         st.tuples(st.sampled_from(("rm", "stop", "start", "rollback")), st.sampled_from(JOBS)),
-        st.tuples(st.just("obey"), st.integers(0, 9)),
+        st.tuples(st.just("advance_tasks"), st.integers(0, 9)),
         st.tuples(st.just("leader")),
     ),
     max_size=30,
@@ -86,10 +86,12 @@ class World(Cluster):
                 self.do(c.StartJob(name))
             case ("rollback", name):
                 self.do(c.RollBackJob(name))
-            case ("obey", number):
+            case ("advance_tasks", number):
                 unended = [task for task in self.state.tasks.values() if not task.ended]
                 if unended:
-                    self.obey_one(sorted(unended, key=lambda task: task.id)[number % len(unended)])
+                    self.advance_task(
+                        sorted(unended, key=lambda task: task.id)[number % len(unended)]
+                    )
             case ("leader",):
                 self.change_leader()
             case _:

@@ -92,8 +92,8 @@ class World:
             case "heal":
                 self.cut.discard((number, other))
             case "read" if node.is_up:
-                is_heard = peer.is_up and (number == other or (number, other) not in self.cut)
-                node.read[other] = peer.joiner.bootstrap_view(node.expect) if is_heard else None
+                is_reachable = peer.is_up and (number == other or (number, other) not in self.cut)
+                node.read[other] = peer.joiner.bootstrap_view(node.expect) if is_reachable else None
             case "act" if node.is_up and len(node.read) == len(self.nodes):
                 self._act(node)
 

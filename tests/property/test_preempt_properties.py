@@ -197,7 +197,7 @@ def test_repeated_preemption_respects_availability_limits_and_terminates(
             victim = before.jobs[task.job_id].spec.priority
             assert victim <= preemptor.spec.priority - PRIORITY_GAP_MIN
             taken[task.name] += 1
-        happened = obey(machine)
+        happened = advance_tasks(machine)
         machine.now_ms += 1000
         if plan.command is None and not happened:
             break
@@ -205,7 +205,7 @@ def test_repeated_preemption_respects_availability_limits_and_terminates(
         raise AssertionError(f"no rest: {taken}")
 
 
-def obey(machine: Machine) -> bool:
+def advance_tasks(machine: Machine) -> bool:
     """Move one task to its desired state. Return False if there was nothing to do."""
     for task in sorted(machine.state.tasks.values(), key=lambda task: task.id):
         if task.ended:

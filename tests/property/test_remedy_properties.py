@@ -32,7 +32,7 @@ def check(state: ClusterState, now_ms: int, name: str) -> int:
             continue
         ideas = candidates(state, now_ms, request)
         for found in try_remedies(Simulation(state, now_ms), job_, explanation, ideas):
-            world = World(f"seed-{found.remedy.told}", state, now_ms)
+            world = World(f"seed-{found.remedy.description}", state, now_ms)
             world.do(found.remedy.body)
             # Track the peak number of placed tasks, because an ongoing rollout may stop some of
             # them later.
@@ -44,7 +44,7 @@ def check(state: ClusterState, now_ms: int, name: str) -> int:
                 if world.state.tasks is before and wake_at_ms is not None:
                     # advance the clock while a rollout waits out its min_healthy period
                     world.now_ms = wake_at_ms
-            assert best >= found.placed, found.remedy.told
+            assert best >= found.placed, found.remedy.description
             count += 1
     return count
 

@@ -26,7 +26,7 @@ event_lists = st.lists(
     st.one_of(
         st.tuples(st.just("submit"), st.sampled_from(("web", "front", "api")), st.booleans()),
         st.tuples(st.just("leader")),
-        st.tuples(st.just("obey")),
+        st.tuples(st.just("advance_tasks")),
         st.tuples(st.just("crash"), st.integers(0, 9)),
         st.tuples(st.just("time"), st.sampled_from((1_000, 10_000, 60_000, 400_000))),
     ),
@@ -74,8 +74,8 @@ class World(Cluster):
                 self.submit(job("shop", {name: self.its("true" if is_good else "broken")}))
             case ("leader",):
                 self.change_leader()
-            case ("obey",):
-                self.obey()
+            case ("advance_tasks",):
+                self.advance_tasks()
             case ("crash", number):
                 running = [task for task in self.tasks() if task.state is TaskState.RUNNING]
                 if running and running[number % len(running)].desired is Desired.RUN:

@@ -53,7 +53,7 @@ event_lists = st.lists(
         st.tuples(st.just("submit"), st.sampled_from(COMMANDS)),
         st.tuples(st.sampled_from(("restart", "back", "promote", "pause", "resume", "fail"))),
         st.tuples(st.just("leader")),
-        st.tuples(st.just("obey"), st.integers(0, 3)),
+        st.tuples(st.just("advance_tasks"), st.integers(0, 3)),
         st.tuples(st.just("crash"), st.integers(0, 9)),
         st.tuples(st.just("sick"), st.integers(0, 9)),
         st.tuples(st.just("refuse"), st.sampled_from(("device_missing", "port_taken"))),
@@ -197,8 +197,8 @@ class World(Cluster):
                 self.do(c.SteerDeployment("web", self.web.version, DeploymentAction(what[0])))
             case ("leader",):
                 self.change_leader()
-            case ("obey", only):
-                self.obey_some(only)
+            case ("advance_tasks", only):
+                self.advance_some_tasks(only)
             # "crash" means that the task has run out of restarts; "sick" means that its health
             # checks fail
             case ("crash" | "sick", number):
@@ -231,7 +231,7 @@ class World(Cluster):
             case _:
                 raise AssertionError(what)
 
-    def obey_some(self, only: int) -> None:
+    def advance_some_tasks(self, only: int) -> None:
         """Move tasks towards their desired state, on one node or on all nodes.
 
         `only` is the number of the node, or 0 for all nodes.
@@ -239,22 +239,22 @@ class World(Cluster):
         for task in self.state.tasks_of_job(self.web.id):
             if only and not task.node_id.endswith(NODES[only]):
                 continue
-            self.obey_one(task)
+            self.advance_task(task)
 
-    def obey_one(self, task: Task) -> None:
+    def advance_task(self, task: Task) -> None:
         made_from = self.state.group_of(task)
         is_slow = made_from is not None and made_from.command == ("slow",)
         if not is_slow or task.desired is not Desired.RUN:
-            super().obey_one(task)
+            super().advance_task(task)
 
 
 @given(st.none() | st.integers(1, 5), updates, event_lists)
 @example(
     1,
     UpdatePolicy(min_healthy_ms=0, canaries=1),
-    [("restart",), ("obey", 0), ("crash", 0), ("submit", "two")],
+    [("restart",), ("advance_tasks", 0), ("crash", 0), ("submit", "two")],
 )
-@example(1, UpdatePolicy(min_healthy_ms=0, canaries=1), [("submit", "two"), ("obey", 0)])
+@example(1, UpdatePolicy(min_healthy_ms=0, canaries=1), [("submit", "two"), ("advance_tasks", 0)])
 @settings(max_examples=examples(200), deadline=None, suppress_health_check=list(HealthCheck))
 def test_rollout_respects_availability_limit_and_eventually_succeeds(
     count: int | None, update: UpdatePolicy, steps: list[tuple[Any, ...]]

@@ -58,8 +58,8 @@ class Node:
     view: ClusterState  # the state that this node has applied
     worker: Worker | None = None
     leased_from_ms: int | None = None  # contents of the lease file
-    heard: bool = True  # whether the node's outgoing messages are delivered
-    hears: bool = True  # whether the node's incoming messages are delivered
+    can_send: bool = True  # whether the node's outgoing messages are delivered
+    can_receive: bool = True  # whether the node's incoming messages are delivered
     beat_at_ms: int = 0
     tasks: dict[TaskId, Running] = field(default_factory=dict)
     ended: dict[TaskId, Observation] = field(default_factory=dict)
@@ -71,7 +71,7 @@ class Node:
 
     @property
     def is_connected(self) -> bool:
-        return self.heard and self.hears
+        return self.can_send and self.can_receive
 
 
 class World:
@@ -178,11 +178,11 @@ class World:
             )
         if local_ms >= node.beat_at_ms:
             node.beat_at_ms = local_ms + 1_000
-            is_heard = node is self.leader or (node.heard and self.leader.hears)
-            if is_heard:
+            is_reachable = node is self.leader or (node.can_send and self.leader.can_receive)
+            if is_reachable:
                 self.liveness.on_heartbeat(node.id, self.clock_ms(self.leader))
             # the node receives both the heartbeat reply and the log entries
-            if is_heard and self.reaches(node):
+            if is_reachable and self.reaches(node):
                 node.leased_from_ms = local_ms
                 node.inputs.append(i.Leased(local_ms))
         inputs, node.inputs = node.inputs, []
@@ -206,12 +206,12 @@ class World:
                 node.ended.pop(launch.task_id, None)
                 done(i.InstructionDone(token, self.seen(launch.task_id, task)))
             case do.Inspect(token, _, task_id, attempt):
-                done(i.InstructionDone(token, self.look(node, task_id, attempt)))
+                done(i.InstructionDone(token, self.observe(node, task_id, attempt)))
             case do.Stop() | do.Kill():
                 timeout_ms = instruction.timeout_ms if isinstance(instruction, do.Stop) else 0
                 found = node.tasks.get(instruction.task_id)
                 if found is None:
-                    seen = self.look(node, instruction.task_id, instruction.attempt)
+                    seen = self.observe(node, instruction.task_id, instruction.attempt)
                     done(i.InstructionDone(instruction.token, seen))
                 else:
                     found.ends_at_ms = self.clock_ms(node) + timeout_ms
@@ -231,7 +231,7 @@ class World:
     def seen(self, task_id: TaskId, one: Running) -> Observation:
         return Observation(task_id=task_id, attempt=one.attempt, state=RunState.RUNNING, handle="1")
 
-    def look(self, node: Node, task_id: TaskId, attempt: int) -> Observation:
+    def observe(self, node: Node, task_id: TaskId, attempt: int) -> Observation:
         running = node.tasks.get(task_id)
         if running is not None and running.attempt == attempt:
             return self.seen(task_id, running)
@@ -269,13 +269,13 @@ class World:
         node = self.nodes[number % len(self.nodes)]
         match kind:
             case "cut":
-                node.heard = node.hears = False
+                node.can_send = node.can_receive = False
             case "deaf":
-                node.hears = False
+                node.can_receive = False
             case "dumb":
-                node.heard = False
+                node.can_send = False
             case "heal":
-                node.heard = node.hears = True
+                node.can_send = node.can_receive = True
             case "elect":
                 self.elect(node)
             case "kill":
@@ -296,7 +296,7 @@ class World:
 
     def settle(self) -> None:
         for node in self.nodes:
-            node.heard = node.hears = True
+            node.can_send = node.can_receive = True
             self.boot(node)
         limit_ms = self.now_ms + 3 * 600_000
         while not self.is_settled():
@@ -351,7 +351,7 @@ def test_singleton_tasks_never_overlap_under_maximum_clock_drift(leader_changes:
     assert len(isolated.tasks) == 1
     for name in ("a", "c"):
         world.machine.do(c.SetEligibility(NodeId(f"id-{name}"), True))
-    isolated.heard = isolated.hears = False
+    isolated.can_send = isolated.can_receive = False
     if leader_changes:
         world.elect(world.nodes[2])
     while len(set(world.fences)) == 1:

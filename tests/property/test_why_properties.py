@@ -30,8 +30,8 @@ BAD = frozenset({ExplanationKind.FAILING, ExplanationKind.FLAPPING})
 
 # These actions are taken by users and the scheduler, so none of them counts as a failure.
 PLANNED = (
-    "plan", "obey", "begin", "wait", "update", "canaries", "promote", "scale", "stop_task", "restart_task",
-    "restart_job", "stop", "start", "drain", "undrain", "lose", "return", "pause", "resume",
+    "plan", "advance_tasks", "begin", "wait", "update", "canaries", "promote", "scale", "stop_task",
+    "restart_task", "restart_job", "stop", "start", "drain", "undrain", "lose", "return", "pause", "resume",
 )  # fmt: skip
 
 
@@ -43,8 +43,8 @@ def apply_step(cluster: Cluster, step: str, number: int) -> None:
     match step:
         case "plan":
             cluster.plan()
-        case "obey":
-            cluster.obey()
+        case "advance_tasks":
+            cluster.advance_tasks()
         case "begin" if task is not None and task.live and task.state is S.SCHEDULED:
             cluster.report(task.id, "starting", health=task.health)
         case "wait":

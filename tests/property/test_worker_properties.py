@@ -92,8 +92,8 @@ class World:
         self.jobs = 0
         self.moves = 0  # while this number is odd, a move with that id holds all tasks
         self.tag = 0  # all image tags currently resolve to the digest that this number selects
-        self.told: dict[TaskId, Task] = {}  # the tasks last sent to the worker
-        self.is_told = False  # whether the worker has received the latest state
+        self.sent_tasks: dict[TaskId, Task] = {}  # the tasks last sent to the worker
+        self.has_latest_state = False  # whether the worker has received the latest state
         self.old_answers: list[i.Input]
         self.boot()
 
@@ -108,8 +108,8 @@ class World:
         )
         self.under_way: list[do.Instruction] = []
         self.old_answers = []
-        self.told = {}
-        self.is_told = self.is_any_told = False
+        self.sent_tasks = {}
+        self.has_latest_state = self.has_any_state = False
         self.made_at = (
             -1
         )  # state index on which the pending report is based; -1 if the worker's state was stale
@@ -132,20 +132,22 @@ class World:
     def check(self, instruction: do.Instruction) -> None:
         match instruction:
             case do.Start() | do.Prepare():
-                task = self.told.get(instruction.launch.task_id)
+                task = self.sent_tasks.get(instruction.launch.task_id)
                 assert task is not None, "never told of it"
                 assert task.desired is Desired.RUN, "it is not wanted"
                 if isinstance(instruction, do.Start):
                     self.check_lease(task)
                     self.check_image(instruction)
-            case do.Stop() if self.lease_end_ms(self.told.get(instruction.task_id)) is not None:
-                end_ms = self.lease_end_ms(self.told[instruction.task_id]) or 0
+            case do.Stop() if (
+                self.lease_end_ms(self.sent_tasks.get(instruction.task_id)) is not None
+            ):
+                end_ms = self.lease_end_ms(self.sent_tasks[instruction.task_id]) or 0
                 kill_ms = self.now_ms + instruction.timeout_ms
                 assert kill_ms <= max(self.now_ms, end_ms + STOP_TIMEOUT_MS), "killed too late"
             case do.Report(_, reports):
                 assert reports
                 assert len({report.task_id for report in reports}) == len(reports)
-                self.made_at = self.leader.state.index if self.is_told else -1
+                self.made_at = self.leader.state.index if self.has_latest_state else -1
             case _:
                 pass
         if isinstance(instruction, do.DriverInstruction):
@@ -155,7 +157,7 @@ class World:
                 if isinstance(other, do.DriverInstruction) and id_of(other) == id_of(instruction)
             ]
             assert not same_task, "two things are done to one task at a time"
-            assert self.is_any_told, "before the state was known"
+            assert self.has_any_state, "before the state was known"
 
     def lease_end_ms(self, task: Task | None) -> int | None:
         group = None if task is None else self.leader.state.group_of(task)
@@ -171,7 +173,7 @@ class World:
     def check_image(self, start: do.Start) -> None:
         """Assert that the task starts with the image digest recorded for its job version."""
         task = self.leader.state.tasks.get(start.launch.task_id)
-        known_task = self.told.get(start.launch.task_id)
+        known_task = self.sent_tasks.get(start.launch.task_id)
         is_unheard = known_task is not None and known_task.state is TaskState.LOST
         if task is not None and start.launch.image and not is_unheard:
             assert start.launch.image_digest, "nobody knows yet what the others will run"
@@ -184,7 +186,7 @@ class World:
             for instruction in self.under_way
             if isinstance(instruction, do.DriverInstruction)
         }
-        for task in self.told.values():
+        for task in self.sent_tasks.values():
             end_ms = self.lease_end_ms(task)
             local = self.worker.tasks.get(task.id)
             if local is None or end_ms is None or self.now_ms < end_ms or local.due_ms is not None:
@@ -193,7 +195,7 @@ class World:
 
     def lease(self, age_ms: int) -> None:
         """Send the worker the current state and acknowledge a heartbeat sent `age_ms` ago."""
-        self.tell()
+        self.send_state()
         sent_ms = self.now_ms - age_ms
         self.leased_from_ms = max(sent_ms, self.leased_from_ms or sent_ms)
         self.step(i.Leased(sent_ms))
@@ -218,7 +220,7 @@ class World:
         )
         self.leader.submit(builders.job(name, {"g": group}, type=job_type))
         self.leader.place(name, "g", (0, "a", ()), (1, "b", ()))
-        self.is_told = False
+        self.has_latest_state = False
 
     def lead(self, what: str, pick: int) -> None:
         tasks = sorted(self.leader.state.tasks.values(), key=lambda task: task.id)
@@ -243,14 +245,14 @@ class World:
                 self.leader.do(c.DeleteJob(tasks[pick % len(tasks)].job))
             case "reap" if tasks:
                 self.leader.do(c.ApplyPlan(1, "", reaps=tuple(task.id for task in tasks)))
-        self.is_told = False
+        self.has_latest_state = False
 
-    def tell(self, *, complete: bool = True) -> None:
+    def send_state(self, *, complete: bool = True) -> None:
         state = self.leader.state
         tasks = state.tasks_of_node(NODE)
         if complete:
-            self.told = {task.id: task for task in tasks}
-            self.is_told = self.is_any_told = True
+            self.sent_tasks = {task.id: task for task in tasks}
+            self.has_latest_state = self.has_any_state = True
         holds = {str(self.moves): ("data",)} if self.moves % 2 else {}
         self.step(
             msgspec.structs.replace(assignments_of(state, tasks, NODE, complete), holds=holds)
@@ -324,7 +326,7 @@ class World:
             if is_up_to_date and before is not None and after is not None:
                 shown = (after.state, after.attempt) == (item.state, item.attempt)
                 assert shown or before.released, f"{item} is no move from {before}"
-        self.is_told = False
+        self.has_latest_state = False
 
     def end_one(self, pick: int, exit_code: int, hint: str) -> None:
         ids = sorted(self.host.attempts)
@@ -345,8 +347,8 @@ class World:
         self.moves = 0
         self.lead("ready", 0)
         for _ in range(400):
-            if not self.is_told:
-                self.tell()
+            if not self.has_latest_state:
+                self.send_state()
             if self.under_way:
                 self.answer(0, "done")
                 continue
@@ -421,7 +423,7 @@ def act(world: World, action: tuple) -> None:  # type: ignore[type-arg]
         case ("lead", kind, pick):
             world.lead(kind, pick)
         case ("tell", complete):
-            world.tell(complete=complete)
+            world.send_state(complete=complete)
         case ("answer", pick, outcome):
             world.answer(pick, outcome)
         case ("end", pick, exit_code, hint):
@@ -437,8 +439,8 @@ def act(world: World, action: tuple) -> None:  # type: ignore[type-arg]
         case ("calm",):
             world.lease(0)
             for _ in range(30):
-                if not world.is_told:
-                    world.tell()
+                if not world.has_latest_state:
+                    world.send_state()
                 if world.under_way:
                     world.answer(0, "done")
                 else:

@@ -51,8 +51,8 @@ class Attack:
         files = stranger.node(directory / "stranger", "node-1")
         self.stranger = NodeTls(files, ClusterId(stranger.cluster)).raft_client
         self.stranger.verify_mode = ssl.CERT_NONE
-        self.nobody = ca_only_context(stranger.pem)
-        self.nobody.verify_mode = ssl.CERT_NONE
+        self.anonymous = ca_only_context(stranger.pem)
+        self.anonymous.verify_mode = ssl.CERT_NONE
         self.member: ssl.SSLContext | None = None
         self.recorded = self.hello("127.0.0.1:9", cluster="another") + self.takeover()
         if authority is not None:
@@ -217,7 +217,7 @@ class Attack:
             oldest.transport.abort()
 
     async def _no_certificate(self, address: str) -> None:
-        await self._send(address, self.hello("127.0.0.1:9", address), context=self.nobody)
+        await self._send(address, self.hello("127.0.0.1:9", address), context=self.anonymous)
 
     # -- Sockets -----------------------------------------------------------------------------------
 

@@ -23,7 +23,7 @@ from cube.network.adapters.linux.network import Made
 from cube.raft.directory import MemberFile
 from cube.raft.offline import Order
 from cube.raft.storage.snapshots import SnapshotHeader
-from cube.trust.adapters.gossip_seal import Heard
+from cube.trust.adapters.gossip_seal import ReplayState
 from cube.trust.joining.record import NodeRecord
 from tests.releases.schema import IN_LOG, Schema, Struct, changes, describe
 from tests.releases.supported import RELEASES, Release
@@ -80,7 +80,7 @@ def test_schema_version_table_lists_only_existing_fields_and_no_future_versions(
 
 @pytest.mark.parametrize(
     "kind",
-    [NodeRecord, NodeKeys, MemberFile, SnapshotHeader, SavedHeader, Order, ImageRecord, Heard, Record,
+    [NodeRecord, NodeKeys, MemberFile, SnapshotHeader, SavedHeader, Order, ImageRecord, ReplayState, Record,
      Claim, Run, Exit, Verdict, Made],
     ids=lambda kind: kind.__name__,
 )  # fmt: skip

@@ -202,7 +202,7 @@ class Impostor:
 
     def __init__(self) -> None:
         self.port = free_port()
-        self.heard = b""
+        self.received = b""
         self._listening = socket.create_server(("127.0.0.1", self.port))
         threading.Thread(target=self._serve, daemon=True).start()
 
@@ -212,7 +212,7 @@ class Impostor:
                 connection, _ = self._listening.accept()
                 with connection, contextlib.suppress(OSError):
                     connection.settimeout(1)
-                    self.heard += connection.recv(65_536)
+                    self.received += connection.recv(65_536)
                     connection.sendall(b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n")
 
     def close(self) -> None:
@@ -242,9 +242,9 @@ def impostor_on_loopback(target: Target) -> str:
                     check=False,
                 )
                 tried += 1
-                assert token.encode() not in impostor.heard, words
-                assert b"the-secret" not in impostor.heard, words
-                assert b"HTTP/1.1" not in impostor.heard, impostor.heard[:200]
+                assert token.encode() not in impostor.received, words
+                assert b"the-secret" not in impostor.received, words
+                assert b"HTTP/1.1" not in impostor.received, impostor.received[:200]
     return f"{tried} commands: it received only TLS handshakes and no plaintext"
 
 

@@ -83,7 +83,7 @@ class Target:
             response = connection.getresponse()
             return response.status, response.read()
 
-    def tell(self, who: str, method: str, path: str, body: object = None) -> Any:
+    def request_json(self, who: str, method: str, path: str, body: object = None) -> Any:
         """Send a request, assert that it succeeds, and return the decoded JSON response."""
         status, content = self.ask(who, method, path, body)
         assert status < 300, f"{method} {path} as {who or 'nobody'}: {status} {content[:500]!r}"
@@ -108,9 +108,9 @@ class Target:
                 }
             },
         }
-        self.tell("deployer", "POST", "/v1/jobs", spec)
+        self.request_json("deployer", "POST", "/v1/jobs", spec)
 
-    def said(self, name: str) -> str:
+    def task_output(self, name: str) -> str:
         """Return the output that the job's task has produced so far."""
         status, output = self.ask("viewer", "GET", f"/v1/tasks/{name}.a.0/logs")
         return output.decode(errors="replace") if status == 200 else ""
@@ -122,18 +122,18 @@ class Target:
         """
 
         def ended() -> Any:
-            tasks = self.tell("viewer", "GET", f"/v1/tasks?job={name}")["items"]
+            tasks = self.request_json("viewer", "GET", f"/v1/tasks?job={name}")["items"]
             return [t for t in tasks if t["state"] in ("completed", "failed", "rejected")]
 
         task = wait_for(f"{name} ends", ended)[0]
-        return task["state"], self.said(name) or f"{task['reason']}: {task['message']}"
+        return task["state"], self.task_output(name) or f"{task['reason']}: {task['message']}"
 
     def remove(self, name: str) -> None:
         """Delete the job and wait until its tasks and their files are gone."""
-        self.tell("deployer", "DELETE", f"/v1/jobs/{name}")
+        self.request_json("deployer", "DELETE", f"/v1/jobs/{name}")
         wait_for(
             f"{name} is gone",
-            lambda: not self.tell("viewer", "GET", f"/v1/tasks?job={name}")["items"],
+            lambda: not self.request_json("viewer", "GET", f"/v1/tasks?job={name}")["items"],
         )
 
     # Cluster health during and after an attack
@@ -244,12 +244,14 @@ def make_target(directory: Path) -> Target:
         ("deployer", "deployer"),
         ("removed", "operator"),
     ):
-        created = target.tell("operator", "POST", "/v1/tokens", {"role": role})
+        created = target.request_json("operator", "POST", "/v1/tokens", {"role": role})
         target.tokens[name] = created["token"]
-    expiring = target.tell("operator", "POST", "/v1/tokens", {"role": "operator", "lifetime": "1s"})
+    expiring = target.request_json(
+        "operator", "POST", "/v1/tokens", {"role": "operator", "lifetime": "1s"}
+    )
     target.tokens["expired"] = expiring["token"]
     removed = parse_api_token(target.tokens["removed"])
-    target.tell("operator", "DELETE", f"/v1/tokens/{removed.id}")
+    target.request_json("operator", "DELETE", f"/v1/tokens/{removed.id}")
     id_ = parse_api_token(operator).id
     other = parse_api_token(target.tokens["viewer"]).secret
     target.tokens["wrong secret"] = format_api_token(ApiToken(id_, b"x" * 32))

@@ -89,13 +89,15 @@ def symlink_race_during_cleanup(target: Target) -> str:
         (victim / "x" / str(n)).write_text("of the host")
     victim.chmod(0o755)
     target.run("many", MANY_FILES, user="nobody")
-    wait_for("its files are there", lambda: "made" in target.said("many"))
+    wait_for("its files are there", lambda: "made" in target.task_output("many"))
     target.run("linker", LINK_MAKER, str(victim), user="nobody")
-    first_output = wait_for("the other looks for them", lambda: target.said("linker"))
+    first_output = wait_for("the other looks for them", lambda: target.task_output("linker"))
     target.remove("many")
     result = "it was kept out"
-    if "inside" in first_output or "inside" in target.said("linker"):
-        output = wait_for("it has tried", lambda: target.said("linker").partition("inside\n")[2])
+    if "inside" in first_output or "inside" in target.task_output("linker"):
+        output = wait_for(
+            "it has tried", lambda: target.task_output("linker").partition("inside\n")[2]
+        )
         result = (
             "it had put a link there" if "linked" in output else "it could not create its symlink"
         )
@@ -107,15 +109,16 @@ def symlink_race_during_cleanup(target: Target) -> str:
 
 @attack("a process task", "read other tasks' secrets and keys, or kill their processes")
 def snooping_on_other_tasks(target: Target) -> str:
-    target.tell("deployer", "PUT", "/v1/secrets/owls", {"value": "eleven-owls-at-noon"})
+    target.request_json("deployer", "PUT", "/v1/secrets/owls", {"value": "eleven-owls-at-noon"})
     holder: dict[str, object] = {
         "env": {"OWLS": {"secret": "owls"}},
         "mounts": [{"type": "secret", "source": "owls"}],
     }
     target.run("holder", SECRET_HOLDER, **holder)
-    wait_for("it runs", lambda: "up" in target.said("holder"))
+    wait_for("it runs", lambda: "up" in target.task_output("holder"))
     pid = wait_for(
-        "its pid is known", lambda: target.tell("viewer", "GET", "/v1/tasks/holder.a.0")["handle"]
+        "its pid is known",
+        lambda: target.request_json("viewer", "GET", "/v1/tasks/holder.a.0")["handle"],
     )
     target.run("thief", SNOOPER, str(target.directory), pid)
     state, output = target.outcome("thief")
@@ -154,8 +157,8 @@ def root_by_default(target: Target) -> str:
             assert "uid 0 " not in output, output
             result.append(output.strip())
         else:  # no node allows tasks to run as root, so the task cannot be placed
-            why = str(target.tell("viewer", "GET", f"/v1/jobs/{name}/why"))
-            assert not target.said(name), target.said(name)
+            why = str(target.request_json("viewer", "GET", f"/v1/jobs/{name}/why"))
+            assert not target.task_output(name), target.task_output(name)
             assert "root" in why, why
         target.remove(name)
     return f"{result[0]}; never as root"

@@ -84,7 +84,7 @@ def slow_regex_in_job(target: Target) -> str:
         status, content = target.ask("deployer", "POST", "/v1/jobs", job_with_slow_regex("picky"))
         assert status in (201, 422), content
         if status == 201:
-            target.tell("viewer", "GET", "/v1/jobs/picky/why")
+            target.request_json("viewer", "GET", "/v1/jobs/picky/why")
             target.remove("picky")
     assert target.cluster.leader() is leader
     return f"answered {status}; the leader did not change, others waited {observed.slowest_ms} ms at most"
@@ -137,7 +137,7 @@ def exhaust_event_streams(target: Target) -> str:
 @attack("a viewer", "learn the value of a secret")
 def read_secret_value(target: Target) -> str:
     secret = "eleven-owls-at-noon"
-    target.tell("deployer", "PUT", "/v1/secrets/owls", {"value": secret})
+    target.request_json("deployer", "PUT", "/v1/secrets/owls", {"value": secret})
     checked = 0
     for path in (
         "/v1/secrets",

@@ -25,7 +25,7 @@ from cube.cluster.state_repair import RepairDependencies, StateRepair
 from cube.config import Config
 from cube.model.cluster import NodeFacts
 from cube.model.commands import InitCluster
-from cube.model.diagnostics.node_gc import DiskRoom
+from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import CommandId
 from cube.model.launch import DriverInfo
@@ -87,13 +87,13 @@ class SimulatedHost:
     async def detect_capabilities(self) -> None:
         pass
 
-    def judge(self, driver: DriverInfo) -> DriverInfo:
+    def mark_low_disk(self, driver: DriverInfo) -> DriverInfo:
         return driver
 
     def measure(self) -> MemberStats:
         return MemberStats()
 
-    def disk_room(self, path: str) -> DiskRoom | None:
+    def disk_space(self, path: str) -> DiskSpace | None:
         return None
 
 
@@ -193,13 +193,13 @@ class Agent:
         def hand_over() -> Any:
             return node.voter_loop.transfer(None)
 
-        surroundings = RepairDependencies(
+        repair_dependencies = RepairDependencies(
             log, self.remote, hand_over, log.compact, self._simulated_host.changed.set
         )
 
         def extra_loops() -> Loops:
             loops = {} if self.volumes is None else self.volumes.loops(self, dependencies)
-            return {"states": self.keeper.run(surroundings), **loops}
+            return {"states": self.keeper.run(repair_dependencies), **loops}
 
         node_task = asyncio.create_task(node.run(found, extra_loops))
         removal = asyncio.create_task(until_removed(node, cast("Any", NoNetworking)))
@@ -218,18 +218,18 @@ class Agent:
             await self.node.log.stop()
 
     def new_id(self) -> str:
-        return f"{self.host.dice.getrandbits(64):016x}"
+        return f"{self.host.rng.getrandbits(64):016x}"
 
     def _make_dependencies(self, record: NodeRecord) -> Outside:
         host, feed, time = self.host, self.feed, self.time
-        leader_clock = LeaderClock(time, lambda: feed.state.now_ms, lambda: time.is_sure)
+        leader_clock = LeaderClock(time, lambda: feed.state.now_ms, lambda: time.is_synced)
         log = RaftLog(
             record.member,
             host.raft,
             self.network.raft,
             feed,
             leader_clock.now_ms,
-            host.dice,
+            host.rng,
             members=tuple(voter for voter in record.voters if voter != record.member),
             joining=not record.created,
         )
@@ -260,6 +260,6 @@ class Agent:
             leased_from_ms=host.lease_ms,
             write_lease=host.write_lease,
             new_id=self.new_id,
-            rng=host.dice,
+            rng=host.rng,
             load_scheduler=load_scheduler,
         )

@@ -56,7 +56,7 @@ class Cluster:
 
     def __init__(self, seed: int, size: int) -> None:
         self.seed = seed
-        self.dice = random.Random(f"cluster/{seed}")
+        self.rng = random.Random(f"cluster/{seed}")
         self.failures: list[str] = []
         self.time = Time(self._on_error)
         self.pace = Pace()

@@ -34,7 +34,7 @@ def _nodes(cluster: Cluster) -> Iterator[str]:
         yield f"{len(state.nodes)} of {len(cluster.hosts)} nodes are registered"
     for node in state.nodes.values():
         if node.status is not NodeStatus.READY:
-            yield f"{node.name} is {node.standing}: {node.status_reason}"
+            yield f"{node.name} is {node.display_status}: {node.status_reason}"
         if not all(driver.healthy for driver in node.facts.drivers.values()):
             yield f"{node.name} has not said that its engine answers again"
     leaders = set()
@@ -143,6 +143,6 @@ def _acknowledged(cluster: Cluster, users: Iterable[User]) -> Iterator[str]:
     """Yield a problem for each acknowledged request that is missing from the state."""
     outcomes = cluster.watch.state.outcomes
     for user in users:
-        for request in user.told:
+        for request in user.acknowledged:
             if request.id not in outcomes:
                 yield f"{request.what} was acknowledged, and never happened"

@@ -23,7 +23,7 @@ class Faults:
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
         self.network = cluster.network
-        self.dice = random.Random(f"faults/{cluster.seed}")
+        self.rng = random.Random(f"faults/{cluster.seed}")
         self._ending: set[str] = set()  # agents that are shutting down and no longer respond
 
     async def run(self, pause_s: float) -> None:
@@ -33,8 +33,8 @@ class Faults:
         """
         async with asyncio.TaskGroup() as group:
             while True:
-                await asyncio.sleep(self.dice.expovariate(1 / pause_s))
-                fault = self.dice.choice(FAULTS)
+                await asyncio.sleep(self.rng.expovariate(1 / pause_s))
+                fault = self.rng.choice(FAULTS)
                 group.create_task(self._begin(fault))
 
     async def _begin(self, fault: Fault) -> None:
@@ -48,7 +48,7 @@ class Faults:
 
     def _pick(self) -> str | None:
         free = self._healthy_hosts()
-        return self.dice.choice(free) if free else None
+        return self.rng.choice(free) if free else None
 
     def _leader(self) -> str | None:
         """Return the leader's name, or None if there is no leader or the leader has an active fault."""
@@ -61,18 +61,18 @@ class Faults:
 
     def _host(self) -> Host:
         """Return a random host."""
-        return self.cluster.hosts[self.dice.choice(sorted(self.cluster.hosts))]
+        return self.cluster.hosts[self.rng.choice(sorted(self.cluster.hosts))]
 
     def _random_subset(self) -> set[str]:
         names = sorted(self.cluster.hosts)
-        return set(self.dice.sample(names, self.dice.randint(1, len(names) - 1)))
+        return set(self.rng.sample(names, self.rng.randint(1, len(names) - 1)))
 
     async def _sleep_for_duration(self, longest_s: float = 60.0) -> None:
         """Sleep for a random time while a fault is active.
 
         Most of the sleeps are short, so that some faults end before the cluster detects them.
         """
-        await asyncio.sleep(longest_s * self.dice.random() ** 3 + 0.05)
+        await asyncio.sleep(longest_s * self.rng.random() ** 3 + 0.05)
 
     async def kill(self) -> None:
         await self._kill(self._pick())
@@ -114,10 +114,10 @@ class Faults:
         ]
         if not running:
             return
-        host, launch = self.dice.choice(running)
+        host, launch = self.rng.choice(running)
         is_batch = "FAKE_RUN_FOR_MS" in launch.env
-        by = "somebody stopped it" if is_batch or self.dice.random() < 0.5 else ""
-        code = self.dice.choice((0, 143)) if by else 1
+        by = "somebody stopped it" if is_batch or self.rng.random() < 0.5 else ""
+        code = self.rng.choice((0, 143)) if by else 1
         self.cluster.note(f"{launch.task_name} ends on {host.name} with {code} {by}")
         host.tasks.end(host.node_id, launch.task_id, code, host.clock.now_ms(), interrupted=by)
 
@@ -135,7 +135,7 @@ class Faults:
 
     async def blackout(self) -> None:
         """Kill all agents at once and restart them later."""
-        if self.dice.random() < 0.7:
+        if self.rng.random() < 0.7:
             return
         names = self._healthy_hosts()
         self.cluster.busy |= set(names)
@@ -144,7 +144,7 @@ class Faults:
         await self._sleep_for_duration(20.0)
         for name in names:
             self.cluster.start(name)
-            await asyncio.sleep(self.dice.random())
+            await asyncio.sleep(self.rng.random())
         self.cluster.busy -= set(names)
 
     async def pause(self) -> None:
@@ -167,13 +167,13 @@ class Faults:
         side = self._random_subset()
         others = self.cluster.hosts.keys() - side
         links = {(a, b) for a in side for b in others}
-        if self.dice.random() < 0.7:
+        if self.rng.random() < 0.7:
             links |= {(b, a) for a, b in links}
         await self._cut(links, f"cut off {sorted(side)}{'' if len(links) % 2 == 0 else ' one way'}")
 
     async def link(self) -> None:
         """Cut the link between two hosts, leaving both reachable from all other hosts."""
-        a, b = self.dice.sample(sorted(self.cluster.hosts), 2)
+        a, b = self.rng.sample(sorted(self.cluster.hosts), 2)
         await self._cut({(a, b), (b, a)}, f"cut {a} from {b}")
 
     async def _cut(self, links: set[tuple[str, str]], what: str) -> None:
@@ -189,7 +189,7 @@ class Faults:
     async def lag(self) -> None:
         name = self._host().name
         self.cluster.note(f"slow {name}")
-        self.network.late[name] = self.dice.choice((0.05, 0.5, 2.0))
+        self.network.late[name] = self.rng.choice((0.05, 0.5, 2.0))
         self.network.changed()
         await self._sleep_for_duration()
         self.network.late.pop(name, None)
@@ -197,7 +197,7 @@ class Faults:
 
     async def loss(self) -> None:
         """Drop a fraction of all datagrams for a while."""
-        self.network.loss = self.dice.uniform(0.05, 0.4)
+        self.network.loss = self.rng.uniform(0.05, 0.4)
         await self._sleep_for_duration()
         self.network.loss = 0.0
 
@@ -212,10 +212,10 @@ class Faults:
         host = self._host()
         if host.clock.off_ms or 2 * (wrong + 1) >= len(hosts):
             return
-        off_ms = self.dice.choice((-3_600_000, -5_000, -500, 500, 5_000, 3_600_000))
+        off_ms = self.rng.choice((-3_600_000, -5_000, -500, 500, 5_000, 3_600_000))
         self.cluster.note(f"clock of {host.name} off by {off_ms} ms")
         host.clock.off_ms = off_ms
-        if self.dice.random() < 0.5:
+        if self.rng.random() < 0.5:
             await self._kill(self._leader())
         await self._sleep_for_duration(500.0)
         self.cluster.note(f"clock of {host.name} is right")

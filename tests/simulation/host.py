@@ -48,7 +48,7 @@ class Host:
     def __init__(self, name: str, time: Time, seed: str, join: tuple[str, ...]) -> None:
         self.name = name
         self.node_id = NodeId(f"id-{name}")
-        self.dice = random.Random(f"{seed}/{name}")
+        self.rng = random.Random(f"{seed}/{name}")
         self.clock = HostClock(time)
         self.engine = ProcessLoop(time, f"{name}/engine")
         self.disk = FakeDisk()
@@ -57,7 +57,7 @@ class Host:
         self.lease_ms: int | None = None
         self.join = join
         self.full_since_s = math.inf
-        self.room_since_s = 0.0
+        self.has_space_since_s = 0.0
 
     def fill_disk(self, *, is_full: bool) -> None:
         """Make the disk full, or free its space again.
@@ -67,7 +67,7 @@ class Host:
         if is_full != self.disk.is_broken:
             self.disk.is_broken = self.raft.is_full = is_full
             self.full_since_s = self.engine.time() if is_full else math.inf
-            self.room_since_s = self.room_since_s if is_full else self.engine.time()
+            self.has_space_since_s = self.has_space_since_s if is_full else self.engine.time()
 
     def running(self) -> dict[TaskId, FakeAttempt]:
         """Return the task attempts that are actually running on this host."""
@@ -91,7 +91,7 @@ class Host:
     def lose_power(self) -> None:
         """Terminate all tasks, as a power cut would. Some tasks report exit code 0."""
         for node_id, task_id in list(self.tasks.attempts):
-            code = self.dice.choice((None, 0, 137))
+            code = self.rng.choice((None, 0, 137))
             self.tasks.end(
                 node_id, task_id, code, self.clock.now_ms(), interrupted="the host was restarted"
             )

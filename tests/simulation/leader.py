@@ -28,7 +28,7 @@ def confirm(member: Member, reply: Callable[[int, int], None]) -> None:
     index = max(member.disk.committed, member.first_own)
     confirmations = {me}
 
-    def heard(voter: str) -> Callable[[Member], None]:
+    def on_confirmed(voter: str) -> Callable[[Member], None]:
         def act(leader: Member) -> None:
             if leader.leads and leader.disk.term == term and voter not in confirmations:
                 confirmations.add(voter)
@@ -38,7 +38,7 @@ def confirm(member: Member, reply: Callable[[int, int], None]) -> None:
 
     def ask(voter: Member) -> None:
         if voter.disk.term == term:
-            voter.wire.send(voter.address, me, heard(voter.address))
+            voter.wire.send(voter.address, me, on_confirmed(voter.address))
 
     def reply_if_confirmed() -> None:
         if len(confirmations) == len(member.voters) // 2 + 1:

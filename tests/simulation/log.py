@@ -56,14 +56,14 @@ class RaftLog:
         wire: Wire,
         replica: Replica,
         stamp: Callable[[], int],
-        dice: random.Random,
+        rng: random.Random,
         *,
         members: tuple[str, ...] = (),
         joining: bool = False,
     ) -> None:
         if not disk.voters and not disk.last:
             disk.voters = members if joining else tuple(sorted({address, *members}))
-        self.member = Member(address, disk, wire, replica, stamp, dice, self._on_change)
+        self.member = Member(address, disk, wire, replica, stamp, rng, self._on_change)
         self.member.on_applied = self._on_applied
         self._wire = wire
         self._address = address
@@ -340,7 +340,7 @@ class RaftLog:
                 return
             member.adding = address
             try:
-                member.look()
+                member.reevaluate()
                 while member.leads and member.match.get(address, -1) < member.disk.committed:
                     await self._sleep_or_time_out(deadline_s, "the new voter did not catch up")
             finally:

@@ -33,8 +33,8 @@ class Network:
     to the maximum extra delay of their messages, in seconds.
     """
 
-    def __init__(self, dice: random.Random) -> None:
-        self.dice = dice
+    def __init__(self, rng: random.Random) -> None:
+        self.rng = rng
         self.cut: set[tuple[str, str]] = set()
         self.late: dict[str, float] = {}
         self.loss = 0.0  # probability that a datagram is dropped
@@ -58,10 +58,10 @@ class Network:
         )
 
     def delay_s(self, source: str, target: str) -> float:
-        delay_s = self.dice.uniform(*DELAY_S)
+        delay_s = self.rng.uniform(*DELAY_S)
         if self.late:
             extra_s = max(self.late.get(source, 0.0), self.late.get(target, 0.0))
-            delay_s += self.dice.uniform(0.0, extra_s)
+            delay_s += self.rng.uniform(0.0, extra_s)
         return delay_s
 
     def carry(self, source: str, target: str, act: Callable[[], None]) -> None:
@@ -193,9 +193,7 @@ class Datagrams:
 
     def send(self, address: str, data: bytes) -> None:
         network = self._network
-        if len(data) > DATAGRAM_BYTES_MAX or (
-            network.loss and network.dice.random() < network.loss
-        ):
+        if len(data) > DATAGRAM_BYTES_MAX or (network.loss and network.rng.random() < network.loss):
             return
 
         def arrive() -> None:

@@ -16,7 +16,7 @@ DRAIN_POLLS_MAX = 50  # after this many polls, a draining host is removed even i
 
 class Operator(User):
     async def act(self) -> None:
-        work = self.dice.choice((self.cordon, self.drain, self.drain, self.add, self.remove))
+        work = self.rng.choice((self.cordon, self.drain, self.drain, self.add, self.remove))
         await work()
 
     def _nodes(self) -> list[str]:
@@ -26,17 +26,17 @@ class Operator(User):
 
     async def cordon(self) -> None:
         self.cluster.counts["node: cordon"] += 1
-        name = self.dice.choice(self._nodes())
+        name = self.rng.choice(self._nodes())
         await self._cordon(name, is_open=False)
-        await asyncio.sleep(self.dice.uniform(5, 120))
+        await asyncio.sleep(self.rng.uniform(5, 120))
         await self._cordon(name, is_open=True)
 
     async def drain(self) -> None:
         """Drain a node, then cancel the drain either partway through or long after it finishes."""
         self.cluster.counts["node: drain"] += 1
-        name = self.dice.choice(self._nodes())
-        await self._drain(name, {"deadline": self.dice.choice(("10s", "10m"))})
-        await asyncio.sleep(self.dice.uniform(0.1, 120))
+        name = self.rng.choice(self._nodes())
+        await self._drain(name, {"deadline": self.rng.choice(("10s", "10m"))})
+        await asyncio.sleep(self.rng.uniform(0.1, 120))
         await self._drain(name, None)
 
     async def add(self) -> None:
@@ -56,8 +56,8 @@ class Operator(User):
         cluster, names = self.cluster, self._removable_hosts()
         if not names:
             return
-        name = self.dice.choice(names)
-        how = self.dice.choice(("drained", "lost", "unaware"))
+        name = self.rng.choice(names)
+        how = self.rng.choice(("drained", "lost", "unaware"))
         # In this case the host's tasks keep running, so choose the host with the most singleton
         # tasks, for which this is most dangerous.
         if how == "unaware":

@@ -107,12 +107,12 @@ class Peers:
             if not handler.heartbeat(node_id, log_index):
                 raise Unavailable("this node is not the leader")
             off_ms = handler.clock_off_ms(node_id, clock_ms)
-            judged = handler.judge_state(node_id, digest)
-            return off_ms, judged, await handler.lease(node_id) if wants_lease else None
+            finding = handler.check_state_digest(node_id, digest)
+            return off_ms, finding, await handler.lease(node_id) if wants_lease else None
 
-        off_ms, judged, lease = await self._ask(address, answer, HEARTBEAT_TIMEOUT_S)
-        if judged is not None:
-            self._digests.record_verdict(address, judged)  # type: ignore[arg-type]
+        off_ms, finding, lease = await self._ask(address, answer, HEARTBEAT_TIMEOUT_S)
+        if finding is not None:
+            self._digests.record_verdict(address, finding)  # type: ignore[arg-type]
         if off_ms is not None:
             self._clock.set_offset(off_ms)
         return lease

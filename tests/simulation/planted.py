@@ -43,10 +43,10 @@ def interrupted_is_done(patch: pytest.MonkeyPatch) -> None:
     """
     cause_of = endings.cause_of
 
-    def judge(observation: Any, memory_max_bytes: int = 0) -> Any:
+    def planted_cause_of(observation: Any, memory_max_bytes: int = 0) -> Any:
         return cause_of(msgspec.structs.replace(observation, interrupted=""), memory_max_bytes)
 
-    patch.setattr(answers, "cause_of", judge)
+    patch.setattr(answers, "cause_of", planted_cause_of)
 
 
 def removed_voter_waits(patch: pytest.MonkeyPatch) -> None:
@@ -99,7 +99,7 @@ def old_state_is_obeyed(patch: pytest.MonkeyPatch) -> None:
     )
 
 
-def nobody_wakes_the_parked(patch: pytest.MonkeyPatch) -> None:
+def parked_jobs_are_never_woken(patch: pytest.MonkeyPatch) -> None:
     """Do not retry unplaced tasks when a node comes back up."""
     patch.setattr(Agenda, "_wake_for_nodes", lambda *_: None)
 
@@ -109,7 +109,7 @@ def all_replaced_at_once(patch: pytest.MonkeyPatch) -> None:
     next_steps = rollout.next_steps
 
     def count_none(job: Any, name: str, stance: Any, candidates: Any, _: int, *rest: Any) -> Any:
-        candidates.shaky = set()
+        candidates.unreliable = set()
         return next_steps(job, name, stance, candidates, 0, *rest)
 
     patch.setattr(rollout, "next_steps", count_none)
@@ -149,8 +149,8 @@ def results_go_with_their_node(patch: pytest.MonkeyPatch) -> None:
 
 def removal_ends_a_lease(patch: pytest.MonkeyPatch) -> None:
     """Allow removing a node that runs a singleton task, so that a second copy starts at once."""
-    for judge in (node_handlers, nodes):
-        patch.setattr(judge, "removal_blocker", lambda *_: "")
+    for module in (node_handlers, nodes):
+        patch.setattr(module, "removal_blocker", lambda *_: "")
 
 
 def each_version_starts_the_clock(patch: pytest.MonkeyPatch) -> None:
@@ -195,7 +195,7 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 PLANTED: tuple[Plant, ...] = (
     lease_not_waited_for, interrupted_is_done, removed_voter_waits, own_clock_counts_alone,
     new_leader_knows_too_much, stale_plan_applies,
-    old_state_is_obeyed, nobody_wakes_the_parked, all_replaced_at_once, retried_as_another,
+    old_state_is_obeyed, parked_jobs_are_never_woken, all_replaced_at_once, retried_as_another,
     results_go_with_their_node, removal_ends_a_lease, each_version_starts_the_clock,
 )  # fmt: skip
 # These bugs need the scenario with volumes.

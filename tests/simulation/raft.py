@@ -47,7 +47,7 @@ class Wire:
     def changed(self) -> None:
         """Notify all members that membership, leadership or connectivity has changed."""
         for member in list(self.members.values()):
-            member.loop.call_soon(member.look)
+            member.loop.call_soon(member.reevaluate)
 
 
 class Member:
@@ -60,7 +60,7 @@ class Member:
         wire: Wire,
         replica: Replica,
         stamp: Callable[[], int],
-        dice: random.Random,
+        rng: random.Random,
         on_change: Callable[[], None],
     ) -> None:
         self.address = address
@@ -68,7 +68,7 @@ class Member:
         self.wire = wire
         self.replica = replica
         self.stamp = stamp
-        self.dice = dice
+        self.rng = rng
         self.on_change = on_change
         self.on_applied: Callable[[int, int, object], None] = lambda *_: None
         self.loop = asyncio.get_running_loop()
@@ -105,7 +105,7 @@ class Member:
         """Return True if this member and `other` can reach each other in both directions."""
         return self.wire.joins(self.address, other) and self.wire.joins(other, self.address)
 
-    def hears_leader(self) -> bool:
+    def has_leader_contact(self) -> bool:
         if self.leader is None or self.leads:
             return self.leads
         leader = self.wire.members.get(self.leader)
@@ -118,8 +118,8 @@ class Member:
         )
 
     def has_majority(self) -> bool:
-        heard = sum(node == self.address or self.is_joined(node) for node in self.voters)
-        return heard > len(self.voters) // 2
+        reachable = sum(node == self.address or self.is_joined(node) for node in self.voters)
+        return reachable > len(self.voters) // 2
 
     def followers(self) -> list[str]:
         others = [node for node in self.voters if node != self.address]
@@ -144,7 +144,7 @@ class Member:
             del self.wire.members[self.address]
             self.wire.changed()
 
-    def look(self) -> None:
+    def reevaluate(self) -> None:
         """Re-evaluate timers and replication after a change in connectivity or leadership."""
         if self.wire.members.get(self.address) is not self:
             return
@@ -153,7 +153,7 @@ class Member:
                 self.step_down()
             self.on_change()
             return
-        is_healthy = self.has_majority() if self.leads else self.hears_leader()
+        is_healthy = self.has_majority() if self.leads else self.has_leader_contact()
         if self.leads:
             now_s = self.loop.time()
             for node in filter(self.is_joined, self.followers()):
@@ -168,10 +168,10 @@ class Member:
             self._timer.cancel()
             self._timer = None
         elif not is_healthy and self._timer is None and self.address in self.voters:
-            wait_s = FALLBACK_S if self.leads else self.dice.uniform(*ELECTION_S)
+            wait_s = FALLBACK_S if self.leads else self.rng.uniform(*ELECTION_S)
             if self.leader is not None and not self.wire.speaks(self.leader):
                 # the leader's connection was closed, so the failure is noticed quickly
-                wait_s = self.dice.uniform(0.02, 0.15)
+                wait_s = self.rng.uniform(0.02, 0.15)
             self._timer = self.loop.call_later(wait_s, self._on_timeout)
         self.on_change()
 
@@ -182,11 +182,11 @@ class Member:
         if self.leads:
             if not self.has_majority():
                 self.step_down()
-        elif not self.hears_leader():
+        elif not self.has_leader_contact():
             self.leader = None
             if self._may_win():
                 self.stand(is_asked=False)
-        self.look()
+        self.reevaluate()
 
     def step_down(self) -> None:
         self.leader = None
@@ -198,7 +198,9 @@ class Member:
         """Return True if this member would win a pre-vote."""
         others = (self.wire.members[node] for node in self.voters if self.is_joined(node))
         grants = [
-            node for node in others if not node.hears_leader() and node.grants_log(self._log_end())
+            node
+            for node in others
+            if not node.has_leader_contact() and node.grants_log(self._log_end())
         ]
         return len({self.address, *[node.address for node in grants]}) > len(self.voters) // 2
 
@@ -225,7 +227,7 @@ class Member:
         self._count(term)
 
     def on_vote(self, term: int, candidate: str, end: tuple[int, int], is_asked: bool) -> None:
-        if term < self.disk.term or (self.hears_leader() and not is_asked):
+        if term < self.disk.term or (self.has_leader_contact() and not is_asked):
             return
         self._observe_term(term)
         if self.disk.voted_for in (None, candidate) and self.grants_log(end):

@@ -105,7 +105,7 @@ async def _run_scenario(
         await settle(cluster, users, healed_s + SETTLE_S)
         result.settled_s = max(result.settled_s, now_s() - healed_s)
         result.storm_s += now_s() - started_s
-        result.commands = sum(len(user.told) for user in (*users, operator))
+        result.commands = sum(len(user.acknowledged) for user in (*users, operator))
         if rests:
             quiet_s = rng.choice(QUIET_S)
             if quiet_s > QUIET_S[0]:

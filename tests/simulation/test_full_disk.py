@@ -58,10 +58,10 @@ async def fill(cluster: Cluster, host: Host) -> None:
 
 
 async def new_tasks_with_full_disk(cluster: Cluster) -> tuple[bool, list[bool]]:
-    """Submit a new job while one node's disk is full.
+    """Fill one node's disk, then submit a new job.
 
-    Return whether that node kept its old tasks and, for each new task, whether the task was placed
-    on that node.
+    Return a pair: whether the node still runs its old tasks, and a list with one flag per new task
+    that is True if the task was placed on the full node.
     """
     await form(cluster)
     leader = cluster.agents["n1"].status().leader
@@ -90,5 +90,5 @@ async def singleton_on_full_disk(cluster: Cluster) -> list[str]:
     return [name for name, host in cluster.hosts.items() if host.running()]
 
 
-def test_singleton_task_is_started_on_another_node_when_its_disk_stays_full() -> None:
+def test_singleton_is_rescheduled_when_its_node_runs_out_of_disk_space() -> None:
     assert len(run_in_subprocess(singleton_on_full_disk)) == 1

@@ -35,17 +35,17 @@ class User:
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.cluster = cluster
         self.name = name
-        self.dice = random.Random(f"{name}/{cluster.seed}")
+        self.rng = random.Random(f"{name}/{cluster.seed}")
         self.wanted: dict[str, JobSpec | None] = {}
         self.specs: dict[str, JobSpec] = {}
-        self.told: list[Acknowledged] = []
+        self.acknowledged: list[Acknowledged] = []
         self.is_leaving = False
         self._number = 0
 
     async def run(self, pause_s: float) -> None:
         """Perform random actions until `is_leaving` is set, always finishing the current action."""
         while not self.is_leaving:
-            await asyncio.sleep(min(self.dice.expovariate(1 / pause_s), 2 * pause_s))
+            await asyncio.sleep(min(self.rng.expovariate(1 / pause_s), 2 * pause_s))
             await self.act()
 
     async def ask(self, method: str, path: str, body: object = NO_BODY) -> bool:
@@ -57,28 +57,28 @@ class User:
         key, what = f"{self.name}-{self._number}", f"{method} {path}"
         while True:
             names = sorted(self.cluster.agents)
-            name = self.dice.choice(names) if names else ""
+            name = self.rng.choice(names) if names else ""
             try:
                 status, response_body = await self.cluster.ask(
                     name, lambda agent: agent.served.ask(method, path, body, key), REQUEST_TIMEOUT_S
                 )
             except (Unavailable, OutcomeUnknown):
-                await asyncio.sleep(self.dice.uniform(0.1, 2.0))
+                await asyncio.sleep(self.rng.uniform(0.1, 2.0))
                 continue
             self.cluster.note(f"{self.name} {what}: {status}")
             if status in (400, 404, 422, 500):
                 self.cluster.fail(f"{what} is answered with {status}: {response_body.decode()}")
             if status < 300:
-                self.told.append(Acknowledged(command_id(method, path, key), what))
+                self.acknowledged.append(Acknowledged(command_id(method, path, key), what))
             return status < 300
 
     async def act(self) -> None:
         running = sorted(name for name, spec in self.wanted.items() if spec is not None)
-        if len(self.wanted) < JOBS_MAX and (not running or self.dice.random() < 0.4):
+        if len(self.wanted) < JOBS_MAX and (not running or self.rng.random() < 0.4):
             self._number += 1
-            await self.submit(jobs.make(self.dice, f"{self.name}-{self._number}"))
+            await self.submit(jobs.make(self.rng, f"{self.name}-{self._number}"))
             return
-        name = self.dice.choice(sorted(self.wanted))
+        name = self.rng.choice(sorted(self.wanted))
         spec = self.wanted[name]
         if spec is not None:
             await self._change(name, spec)
@@ -97,11 +97,11 @@ class User:
 
     async def _change(self, name: str, spec: JobSpec) -> None:
         path = f"/v1/jobs/{name}"
-        match self.dice.choice(("scale", "scale", "update", "update", "again", "stop", "delete")):
+        match self.rng.choice(("scale", "scale", "update", "update", "again", "stop", "delete")):
             case "scale" if spec.type is JobType.SERVICE:
                 await self._scale(path, spec)
             case "update":
-                await self.submit(jobs.change(self.dice, spec))
+                await self.submit(jobs.change(self.rng, spec))
             case "again":
                 action = "run" if spec.type is JobType.CRON else "restart"
                 await self.ask("POST", f"{path}/{action}")
@@ -115,11 +115,11 @@ class User:
                 pass
 
     async def _scale(self, path: str, spec: JobSpec) -> None:
-        name = self.dice.choice(sorted(spec.groups))
+        name = self.rng.choice(sorted(spec.groups))
         if spec.groups[name].everywhere:
             return
         max_count = 1 if spec.groups[name].forbids_overlap else jobs.TASKS_MAX
-        count = self.dice.randint(0, max_count)
+        count = self.rng.randint(0, max_count)
         if await self.ask("POST", f"{path}/scale", {"group": name, "count": count}):
             self._want(jobs.scaled(spec, name, count))
 

@@ -55,18 +55,18 @@ class Owner(User):
             await self.submit(self._database(f"db{number}"))
 
     def _database(self, name: str) -> JobSpec:
-        names = [f"{name}-data", f"{name}-log"][: self.dice.randint(1, 2)]
+        names = [f"{name}-data", f"{name}-log"][: self.rng.randint(1, 2)]
         database = group(
             driver=DriverName.DOCKER,
             image="database",
             mounts=tuple(MountSpec(MountType.VOLUME, f"/{one}", one) for one in names),
-            env={"FAKE_IGNORE_SIGTERM": self.dice.choice("01")},
+            env={"FAKE_IGNORE_SIGTERM": self.rng.choice("01")},
             update=UpdatePolicy(order=UpdateOrder.STOP_FIRST, min_healthy_ms=0),
         )
         return job(name, {"g": database})
 
     async def act(self) -> None:
-        match self.dice.choice(("move", "move", "move", "move", "restore", "cancel", "change")):
+        match self.rng.choice(("move", "move", "move", "move", "restore", "cancel", "change")):
             case "move":
                 await self.start(OperationKind.MOVE)
             case "restore":
@@ -78,41 +78,41 @@ class Owner(User):
                         AdvanceVolumeOperation(operation.id, OperationStep.FAILED, failure)
                     )
             case _:
-                await self._change_job(self.dice.choice(sorted(self.specs)))
+                await self._change_job(self.rng.choice(sorted(self.specs)))
 
     async def _change_job(self, name: str) -> None:
         spec = self.wanted[name]
         if spec is None:
             if await self.ask("POST", f"/v1/jobs/{name}/start"):
                 self.wanted[name] = self.specs[name]
-        elif self.dice.random() < 0.3:
+        elif self.rng.random() < 0.3:
             if await self.ask("POST", f"/v1/jobs/{name}/stop"):
                 self.wanted[name] = None
         else:
-            env = {**spec.groups["g"].env, "VERSION": str(self.dice.random())}
+            env = {**spec.groups["g"].env, "VERSION": str(self.rng.random())}
             groups = {"g": msgspec.structs.replace(spec.groups["g"], env=env)}
             await self.submit(msgspec.structs.replace(spec, groups=groups))
 
     async def start(self, kind: OperationKind) -> None:
         state = self.cluster.watch.state
         nodes = sorted(state.nodes)
-        volume_set = self.dice.choice([one for id_ in nodes for one in sets_on(state, id_)])
+        volume_set = self.rng.choice([one for id_ in nodes for one in sets_on(state, id_)])
         if kind is OperationKind.MOVE:
             nodes.remove(volume_set.node_id)
         await self._propose(
             StartVolumeOperation(
-                id=f"{self.dice.getrandbits(48):012x}",
+                id=f"{self.rng.getrandbits(48):012x}",
                 kind=kind,
                 names=volume_set.names,
                 source=volume_set.node_id,
-                target=self.dice.choice(nodes),
+                target=self.rng.choice(nodes),
                 snapshot="backup" if kind is OperationKind.RESTORE else "",
             )
         )
 
     async def _propose(self, body: Body) -> None:
         """Propose the command through a random node, without waiting for a certain outcome."""
-        name = self.dice.choice(sorted(self.cluster.hosts))
+        name = self.rng.choice(sorted(self.cluster.hosts))
         if name in self.cluster.agents:
             with contextlib.suppress(Unavailable, OutcomeUnknown):
                 await self.cluster.ask(
@@ -124,7 +124,7 @@ class Drainer(Operator):
     """An operator who removes no hosts, because their volumes would be lost."""
 
     async def act(self) -> None:
-        await self.dice.choice((self.cordon, self.drain, self.drain, self.drain))()
+        await self.rng.choice((self.cordon, self.drain, self.drain, self.drain))()
 
 
 async def run_volume_scenario(
@@ -143,7 +143,7 @@ async def run_volume_scenario(
         await _settle(cluster, volumes, owner)
         result.settled_s = max(result.settled_s, now_s() - healed_s)
         result.storm_s += now_s() - started_s
-        result.commands = len(owner.told) + len(operator.told)
+        result.commands = len(owner.acknowledged) + len(operator.acknowledged)
     # During a storm, another fault or a user usually ends a hanging move before its source does.
     volumes.wedge_chance = 1.0
     await owner.start(OperationKind.MOVE)

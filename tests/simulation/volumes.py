@@ -153,7 +153,7 @@ class Disk:
         self._host = host
 
     async def _engine(self) -> dict[str, Data]:
-        await asyncio.sleep(self._host.dice.uniform(0.01, 0.3))
+        await asyncio.sleep(self._host.rng.uniform(0.01, 0.3))
         if self._host.tasks.engine_down:
             raise VolumeFailed(FailureCode.ENGINE, "the fake engine is down")
         return self._volumes.on(self._host)
@@ -187,7 +187,7 @@ class Disk:
         names = [engine_name(name, operation.request.id) for name in operation.request.names]
         for name in names:
             await self.create(name)
-        await asyncio.sleep(self._host.dice.uniform(0.1, 10.0))
+        await asyncio.sleep(self._host.rng.uniform(0.1, 10.0))
         for name in names:
             self._volumes.on(self._host)[name] = Data(name, is_whole=True)
             self._volumes.acknowledged[name] = 0
@@ -207,7 +207,7 @@ class Transfer:
 
     async def copy_live(self, on_progress: OnProgress) -> int:
         found = await self._ask(self._read)
-        await asyncio.sleep(self._target.dice.uniform(0.1, 8.0))
+        await asyncio.sleep(self._target.rng.uniform(0.1, 8.0))
         return self._store(found, is_whole=False)
 
     async def copy_final(self, on_progress: OnProgress) -> None:
@@ -216,10 +216,10 @@ class Transfer:
             return await self._read(source)
 
         found = await self._ask(read_when_held)
-        if self._target.dice.random() < self._volumes.wedge_chance:
+        if self._target.rng.random() < self._volumes.wedge_chance:
             self._volumes.cluster.counts["fault: wedged target"] += 1
             await asyncio.Event().wait()
-        await asyncio.sleep(self._target.dice.uniform(0.1, 8.0))
+        await asyncio.sleep(self._target.rng.uniform(0.1, 8.0))
         self._store(found, is_whole=True)
 
     async def _ask(self, ask: Callable[[Agent], Awaitable[T]]) -> T:

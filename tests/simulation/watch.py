@@ -153,7 +153,9 @@ class Watch:
         if host is not None:
             # A node with a full disk does not count as healthy here. Gossip is the only evidence
             # that such a node is alive, so packet loss may cause it to be marked as suspect.
-            healthy_s = 0.0 if host.disk.is_broken else min(healthy_s, now_s - host.room_since_s)
+            healthy_s = (
+                0.0 if host.disk.is_broken else min(healthy_s, now_s - host.has_space_since_s)
+            )
         if healthy_s > CONNECTED_GRACE_S:
             self._fail(
                 f"{leader} takes {name} for down, though they were joined for {healthy_s:.1f} s"

@@ -86,7 +86,7 @@ class NaiveCluster:
     def fits(self, request: PlacementRequest, node: Node, on_node: Mapping[NodeId, int]) -> bool:
         group = request.spec
         context = filters.Context(self.state, group, 0)
-        if next(filters.reasons(context, node, room=()), None):
+        if next(filters.reasons(context, node, capacity_filters=()), None):
             return False
         if node.id in request.avoid:
             return False

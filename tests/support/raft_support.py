@@ -234,7 +234,7 @@ class RealCluster(Cluster):
         # original
         self.lineages: dict[int, str] = {}
         self.places: dict[int, str] = {}  # current addresses of members that have moved
-        # addresses at which each member can be looked up
+        # maps a member's original address to the addresses that a lookup returns for it
         self.known_places: dict[str, tuple[str, ...]] = {}
 
     def replica(self, number: int) -> Replica:

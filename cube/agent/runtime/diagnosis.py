@@ -65,15 +65,15 @@ def _host() -> dict[str, str]:
         "user": str(os.geteuid()),
         "cpus": str(os.cpu_count() or ""),
         "load": " ".join(f"{load:.2f}" for load in os.getloadavg()),
-        "uptime_s": _first_word("/proc/uptime"),
-        "agent_memory_pages": _first_word("/proc/self/statm", 1),
+        "uptime_s": _read_word("/proc/uptime"),
+        "agent_memory_pages": _read_word("/proc/self/statm", 1),
         "agent_threads": str(threading.active_count()),
         "agent_files_max": str(files_max),
     }
 
 
-def _first_word(path: str, number: int = 0) -> str:
-    """Return the word at index `number` in a file, or "" if the file or word does not exist."""
+def _read_word(path: str, number: int = 0) -> str:
+    """Return the file's whitespace-separated word at index `number`, or "" if there is none."""
     try:
         return Path(path).read_text().split()[number]
     except (OSError, IndexError):

@@ -113,9 +113,9 @@ async def heartbeat(call: Call) -> web.Response:
     off_ms = None
     if body.clock_ms is not None:
         off_ms = call.api.peers.clock_off_ms(NodeId(body.node_id), body.clock_ms)
-    judged = call.api.peers.judge_state(NodeId(body.node_id), body.state)
+    finding = call.api.peers.check_state_digest(NodeId(body.node_id), body.state)
     lease_index = await call.api.peers.lease(NodeId(body.node_id)) if body.wants_lease else None
-    return call.json(Noted(True, call.api.cluster.state().index, lease_index, off_ms, judged))
+    return call.json(Noted(True, call.api.cluster.state().index, lease_index, off_ms, finding))
 
 
 async def log(call: Call) -> web.Response:

@@ -51,7 +51,7 @@ class _ResponseCollector(Collector):
             if samples is None:
                 continue
             kind = CounterMetricFamily if metric.counts else GaugeMetricFamily
-            family = kind(metric.name, metric.told, labels=metric.labels)
+            family = kind(metric.name, metric.full_help, labels=metric.labels)
             for values, value in samples.items():
                 family.add_metric(values, value)
             yield family

@@ -196,7 +196,7 @@ class _Output:
         except Problem as problem:
             newest.limit_to(SMALL_TAIL_BYTES)
             here = self._cluster.state().name_of_node(self._here)
-            self._sources.tell(here, f"older lines are left out: {problem}")
+            self._sources.add_notice(here, f"older lines are left out: {problem}")
 
     async def _watch_for_new_tasks(self) -> None:
         """Read the full output of each new task.
@@ -268,7 +268,7 @@ class _Output:
         left_out = fresh[free_slots:]
         if left_out and not self._has_warned:
             self._has_warned = True
-            sources.tell(
+            sources.add_notice(
                 here,
                 f"{len(left_out)} older tasks are left out: at most {TASKS_MAX} of a node are read at "
                 "once; choose a group or a version",

@@ -22,8 +22,8 @@ from cube.model.errors import CubeError
 from cube.model.views.tasks import LogLine
 
 BATCHES_WAITING_MAX = 16  # when the queue is full, all sources pause
-# A batch larger than this pauses its source until the batch is consumed. The limit on the number of
-# readers therefore also limits the queue's memory use.
+# After queuing a batch larger than this, a source waits until the batch has been consumed. This
+# bounds memory use to one large batch per source.
 SMALL_BATCH_BYTES = 8 * 1024
 LINES_PER_CHUNK = 500  # small batches are combined into chunks of up to this many lines
 # Maximum number of lines with the same timestamp that are remembered. Any further lines are sent
@@ -39,12 +39,12 @@ _Entry = tuple[str, Batch, asyncio.Event | None]
 class MergedLines:
     """A merger that reads each source in its own asyncio task and feeds one short queue.
 
-    Because the queue is short, a slow consumer slows down all sources. `tell` builds a notice line
-    from a node's name and a message.
+    Because the queue is short, a slow consumer slows down all sources. `make_notice` builds a
+    notice line from a node's name and a message.
     """
 
-    def __init__(self, tell: Callable[[str, str], LogLine]) -> None:
-        self._make_notice = tell
+    def __init__(self, make_notice: Callable[[str, str], LogLine]) -> None:
+        self._make_notice = make_notice
         self._queue: asyncio.Queue[_Entry] = asyncio.Queue(BATCHES_WAITING_MAX)
         self._reading: dict[str, asyncio.Task[None]] = {}
         # maps each source that has not delivered all its past lines to its node's name
@@ -77,7 +77,7 @@ class MergedLines:
     def is_reading(self, name: str) -> bool:
         return name in self._reading
 
-    def tell(self, node: str, text: str) -> None:
+    def add_notice(self, node: str, text: str) -> None:
         self._notices.append(self._make_notice(node, text))
         self._wake()
 
@@ -211,7 +211,7 @@ class MergedLines:
         if name in self._failing:
             return
         if (node, text) not in self._failing.values():
-            self.tell(node, text)
+            self.add_notice(node, text)
         self._failing[name] = (node, text)
 
 

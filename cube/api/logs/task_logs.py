@@ -148,7 +148,7 @@ async def _text(call: Call, task: Task, wanted: LogQuery) -> AsyncIterator[bytes
     with reserve(call, Lane.READERS):
         async with contextlib.aclosing(_chunks(call, task, wanted)) as chunks:
             async for chunk in chunks:
-                for piece in () if chunk is None else gaps.told(chunk):
+                for piece in () if chunk is None else gaps.with_gap_notice(chunk):
                     # Timestamps can make a chunk of empty lines 26 times as large, so split the
                     # chunk before adding them.
                     for data in map(stamp.of, split_chunk(piece)) if stamp else [piece.data]:
@@ -276,7 +276,7 @@ class Gaps:
     def __init__(self) -> None:
         self._ends_open = False  # True if the last chunk did not end with a newline
 
-    def told(self, chunk: LogChunk) -> Iterator[LogChunk]:
+    def with_gap_notice(self, chunk: LogChunk) -> Iterator[LogChunk]:
         if chunk.dropped_bytes:
             start = "\n" if self._ends_open else ""
             text = f"{start}-- cube: {gap_text(chunk)} --\n"

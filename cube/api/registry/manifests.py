@@ -1,9 +1,10 @@
-"""The read side of the distribution API (opencontainers/distribution-spec v1.1).
+"""Registry endpoints for pulling images (OCI Distribution Specification v1.1).
 
-Names, tags and digests are stored in the state, and blobs are read through ports.blobs, so any node
-can serve any image. If a name is not found, the node catches up with the log and tries again,
-because the image may have just been pushed to another node. The drawback is that without a quorum,
-a request for an unknown name takes five seconds to fail.
+Any node can serve any image: names, tags and digests are in the cluster state, and blobs are read
+through ports.blobs.
+
+An unknown name may have just been pushed to another node, so the node catches up with the log and
+retries the lookup. Without a quorum, such a request takes five seconds to fail.
 """
 
 from __future__ import annotations

@@ -57,7 +57,7 @@ class Role(enum.StrEnum):
 class CallerKind(enum.StrEnum):
     """The kind of caller that a request has authenticated as."""
 
-    NOBODY = "nobody"
+    ANONYMOUS = "nobody"
     VIEWER = "viewer"
     DEPLOYER = "deployer"
     OPERATOR = "operator"
@@ -103,7 +103,7 @@ class Identity(msgspec.Struct, frozen=True):
     app: str = ""  # the application that the token is limited to
 
 
-NOBODY = Identity(CallerKind.NOBODY, "anonymous")
+ANONYMOUS = Identity(CallerKind.ANONYMOUS, "anonymous")
 TRUSTED = Identity(CallerKind.TRUSTED, "anonymous")
 # the local Docker Engine, which pulls images on behalf of this node's agent
 ENGINE = Identity(CallerKind.VIEWER, "engine")
@@ -144,7 +144,7 @@ def identify(
         _check_not_removed(node.node_id, trust)
         return Identity(CallerKind.NODE, f"node:{node.node_id}", node_id=node.node_id)
     if authorization is None:
-        return NOBODY
+        return ANONYMOUS
     token = token_of(authorization)
     record = _record(token.id, trust, now_ms)
     if not secret_matches(token.secret, record.hash):
@@ -267,7 +267,7 @@ def authorise(identity: Identity, role: Role, app_role: Role | None = None) -> N
         role = app_role
     if identity.kind in MAY_USE[role]:
         return
-    if identity.kind is CallerKind.NOBODY:
+    if identity.kind is CallerKind.ANONYMOUS:
         raise _unauthenticated("this cluster requires an API token")
     raise Problem(
         "forbidden",
@@ -309,7 +309,7 @@ def identity_of(
     if not access.tokens:
         return TRUSTED
     if role is Role.OPEN:
-        return NOBODY  # a stale token must not cause a load balancer's health check to fail
+        return ANONYMOUS  # a stale token must not cause a load balancer's health check to fail
     node = check_node(access, request)
     ticket = request.headers.get(TICKET)
     if node is not None and ticket is not None:
@@ -334,7 +334,7 @@ def share_of(identity: Identity, headers: Mapping[str, str], trust: TrustState) 
     no authentication.
     """
     token_id = identity.token_id
-    if identity.kind is CallerKind.NOBODY:
+    if identity.kind is CallerKind.ANONYMOUS:
         return "", False
     if identity.kind is CallerKind.NODE:
         token_id = headers.get(ASKED_BY, "")

@@ -64,11 +64,11 @@ class ShownTicket(msgspec.Struct, frozen=True):
     """A received ticket, whose contents must not be trusted until is_signed() succeeds."""
 
     ticket: Ticket
-    told: bytes
+    payload: bytes
     signature: bytes
 
     def is_signed(self, signer: TicketSigner, key: bytes) -> bool:
-        return signer.is_signed(key, _PURPOSE + self.told, self.signature)
+        return signer.is_signed(key, _PURPOSE + self.payload, self.signature)
 
 
 def read_ticket(text: str) -> ShownTicket:
@@ -76,9 +76,9 @@ def read_ticket(text: str) -> ShownTicket:
     if len(text) > TICKET_CHARS_MAX:
         raise ValueError("the ticket is too long")
     try:
-        told, signature = (
+        payload, signature = (
             base64.b64decode(part, altchars=b"-_", validate=True) for part in text.split(".")
         )
-        return ShownTicket(_TICKET.decode(told), told, signature)
+        return ShownTicket(_TICKET.decode(payload), payload, signature)
     except (ValueError, binascii.Error, msgspec.MsgspecError, RecursionError):
         raise ValueError("invalid ticket") from None

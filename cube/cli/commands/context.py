@@ -112,20 +112,20 @@ def context_show(settings: Settings) -> None:
             digits = fingerprint(Path(ca_file).read_text(encoding="ascii"))
         except (OSError, ValueError) as error:
             raise CommandError(FAILED, f"cannot read the CA {ca_file}: {error}") from None
-    said_by = target.said_by or "nothing says otherwise"
+    origin = target.origin or "nothing says otherwise"
     used = target.context.name if target.context is not None else ""
     if settings.output == "json":
         fields = {
             "context": used,
             "addresses": target.addresses,
-            "said_by": said_by,
+            "said_by": origin,
             "ca_file": ca_file,
         }
         more = {"ca_fingerprint": digits, "has_token": bool(credentials.token)}
         out(json.dumps(fields | more))
         return
     out(f"context      {used or '–'}")
-    out(f"addresses    {', '.join(target.addresses)}    ({said_by})")
+    out(f"addresses    {', '.join(target.addresses)}    ({origin})")
     out(f"CA           {ca_file or '–'}")
     if digits:
         out(f"fingerprint  {format_fingerprint(digits)}")

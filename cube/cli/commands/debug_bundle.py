@@ -53,14 +53,14 @@ class Bundle:
         self._make_client = make_client
         self._redactor = Redactor()
 
-    def collect(self, tell: Callable[[str], None]) -> None:
+    def collect(self, on_progress: Callable[[str], None]) -> None:
         """Fetch all diagnostic data from the cluster into `files`.
 
         Raise ClientError if no agent responds.
         """
         with self._make_client() as client:
             _ = client.status()
-            tell("asking for jobs")
+            on_progress("asking for jobs")
             jobs = self._try("jobs", lambda client: client.read_list("/v1/jobs")) or []
             chosen = sorted(
                 jobs, key=lambda job: job["status"] in ("running", "completed", "stopped")
@@ -73,11 +73,11 @@ class Bundle:
             names = [job["name"] for job in chosen[:JOBS_MAX]]
             for name, data in zip(names, pool.map(self._job, names), strict=True):
                 files[f"jobs/{_safe_path_component(name)}.json"] = data
-            tell("asking for the state of the cluster")
+            on_progress("asking for the state of the cluster")
             for name, data in zip(_LISTS, pool.map(self._fetch_list, _LISTS), strict=True):
                 files[f"cluster/{name}.json"] = data
             files["cluster/events.json"] = self._try("events", self._events)
-            tell(f"asking {len(nodes)} nodes")
+            on_progress(f"asking {len(nodes)} nodes")
             for node, data in zip(nodes, pool.map(self._node, nodes), strict=True):
                 self._add_node(_safe_path_component(node["name"]), data)
         for name, data in files.items():

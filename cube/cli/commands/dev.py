@@ -95,7 +95,7 @@ class DevCluster:
     agents: list[DevAgent] = field(default_factory=list)
     claim: socket.socket | None = None  # socket that reserves the cluster's port block
     is_complete: bool = False
-    is_known_here: bool = False  # whether commands reach this cluster when no address is given
+    is_default_target: bool = False  # whether CLI commands use this cluster without --addr
     is_ending: bool = False
 
     def interrupt(self, _signal: int, _frame: FrameType | None) -> None:
@@ -364,11 +364,13 @@ def _print_cluster(settings: Settings, cluster: DevCluster) -> None:
             out(f"  {task.name} on {task.node_name}  http://{address}/")
     survivor = next((a for a in cluster.agents if leader is None or a.name != leader.name), None)
     victim = next((a for a in cluster.agents if leader and a.name == leader.name), None)
-    cluster.is_known_here = cluster.agents[0].http == PORT_FIRST and uses_default_address(settings)
+    cluster.is_default_target = cluster.agents[0].http == PORT_FIRST and uses_default_address(
+        settings
+    )
     # Save all addresses, so that commands fail over when the first node is killed.
-    if cluster.is_known_here:
+    if cluster.is_default_target:
         learn(Contexts(os.environ), LOCAL_CONTEXT, client)
-    here = "" if cluster.is_known_here else f"--addr {cluster.agents[0].url} "
+    here = "" if cluster.is_default_target else f"--addr {cluster.agents[0].url} "
     out("\nTry, in another terminal:")
     out(f"  {_program_name()} {here}ps")
     out(f"  {_program_name()} {here}" + _suggested_command(tasks))
@@ -382,7 +384,7 @@ def _print_cluster(settings: Settings, cluster: DevCluster) -> None:
 def uses_default_address(settings: Settings) -> bool:
     """Return True if commands run without --addr connect to the default local port over HTTP."""
     try:
-        return not settings.target.said_by and not settings.credentials.has_any
+        return not settings.target.origin and not settings.credentials.has_any
     # An unknown context or an invalid token is not a reason to stop the cluster.
     except CommandError:
         return False
@@ -438,7 +440,7 @@ def _stop(cluster: DevCluster) -> None:
         except subprocess.TimeoutExpired:
             agent.process.kill()
             agent.process.wait()
-    if cluster.is_known_here:
+    if cluster.is_default_target:
         Contexts(os.environ).forget_local()
     stop_agents(cluster.directory)  # stop any agents that the user restarted manually
     end_tasks(cluster.directory)

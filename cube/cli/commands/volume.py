@@ -108,7 +108,8 @@ def _node_with_volume(client: Client, name: str) -> str:
         what = f"volume {name} was lost with node {owned[0].node_name}"
         raise CommandError(NOT_FOUND, what, hint=f"cube volume recover {name} --empty")
     if owned:
-        return owned[0].node_name  # the node will explain why the volume cannot be removed
+        # Send the request anyway, because the node's error says why the volume cannot be removed.
+        return owned[0].node_name
     raise CommandError(NOT_FOUND, f"there is no volume {name}", hint="cube volume ls")
 
 

@@ -83,10 +83,10 @@ def _print_move_plan(plan: MovePlan, apply_command: str) -> None:
     if plan.tasks and plan.interruption_max is not None:
         copying = format_duration(math.ceil(plan.interruption_max) * 1000)
         interruption += f", plus up to about {copying} of copying"
-    room = unknown if plan.free_bytes is None else f"{format_size(plan.free_bytes)} free"
+    free_text = unknown if plan.free_bytes is None else f"{format_size(plan.free_bytes)} free"
     out(f"{_volumes(plan.volumes)} would move from {plan.source} to {plan.target}")
     out(f"  size:          {unknown if plan.size_bytes is None else format_size(plan.size_bytes)}")
-    out(f"  room:          {room} on {plan.target}")
+    out(f"  room:          {free_text} on {plan.target}")
     out(f"  interruption:  {interruption}")
     out(f"next: {apply_command}")
 

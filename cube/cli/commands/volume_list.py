@@ -122,7 +122,10 @@ def volume_ls(settings: Settings) -> None:
 def _other_volumes(
     nodes: Sequence[NodeView], disks: Mapping[str, Disk], set_aside: Sequence[SetAsideView]
 ) -> list[tuple[str, NodeVolumeView]]:
-    """Return the volumes that belong to no slot and were not set aside, once per host."""
+    """Return (node name, volume) pairs for the volumes that no individual slot claims.
+
+    Set-aside copies are excluded. If several nodes share a host, each volume is listed only once.
+    """
     hosts = {node.name: node.http_address.rpartition(":")[0] for node in nodes}
     skipped = {(copy.name, hosts.get(copy.node_name)) for copy in set_aside}
     found: dict[tuple[str, str], tuple[str, NodeVolumeView]] = {}

@@ -25,13 +25,13 @@ def read_compose(
     profiles: tuple[str, ...] = (),
     project: str = "",
     *,
-    tell_all: bool = False,
+    show_all_notes: bool = False,
 ) -> Composed:
     """Convert compose files to a job, merging each file over the previous ones.
 
-    Warnings about unsupported features go to stderr, abbreviated unless `tell_all` is True. Paths
-    in all files are relative to the first file's directory. Raise CommandError if the files are
-    invalid.
+    Warnings about unsupported features go to stderr, abbreviated unless `show_all_notes` is True.
+    Paths in all files are relative to the first file's directory. Raise CommandError if the files
+    are invalid.
     """
     from cube.cli.files.mounted_files import files_at
     from cube.compose.assemble import ComposeFile
@@ -69,7 +69,7 @@ def read_compose(
             )
             parsed = parse_project(composed, surroundings)
             if isinstance(parsed, Composed):
-                for sentence in parsed.notes if tell_all else parsed.warnings:
+                for sentence in parsed.notes if show_all_notes else parsed.warnings:
                     note(f"warning: {sentence}")
                 return parsed
             for path in parsed.paths:

@@ -246,7 +246,7 @@ def read_spec(files: JobFiles) -> JobSpec:
         from cube.cli.files.compose import read_compose
         from cube.cli.files.stored_values import print_store_commands
 
-        composed = read_compose(found, files.profiles, files.project, tell_all=True)
+        composed = read_compose(found, files.profiles, files.project, show_all_notes=True)
         for name, former in composed.former_volumes.items():
             note(
                 f"note: Cube 0.2.0 called volume {name} {former}; cube run keeps that name if it exists"

@@ -71,7 +71,7 @@ def overwritten(job: str, values: Sequence[PendingValue]) -> list[str]:
         else:
             continue
         changed.append(
-            f"{value.ref} v{stored.version} {why}, and would be replaced by {value.said}"
+            f"{value.ref} v{stored.version} {why}, and would be replaced by {value.origin}"
         )
     return changed
 
@@ -120,5 +120,5 @@ def print_store_commands(to_store: Sequence[ValueToStore], words: str) -> None:
         f"cube run {words} stores {plural(len(to_store), 'value')} first; to use the job file, store them:"
     )
     for item in to_store:
-        source = shlex.quote(item.said) if item.is_file else f"-  # {item.said}"
+        source = shlex.quote(item.origin) if item.is_file else f"-  # {item.origin}"
         note(f"  cube {item.ref.kind} set {item.ref.name} {source}")

@@ -68,7 +68,7 @@ def copy_conflicts(
             readers = {}
         if (mounts or volume in retired) and not readers:
             conflicts += [
-                f"{item.value.said} has changed here, and may have changed in volume {volume} too: "
+                f"{item.value.origin} has changed here, and may have changed in volume {volume} too: "
                 "checking that takes a running task, an operator's token and a file of at most 4 MiB"
                 for item in files.values()
                 if item.stored is not None and item.is_changed
@@ -107,6 +107,6 @@ def _conflicts_in(
             and copies.copy_step(base.get(name), present, wanted) is copies.CopyStep.CONFLICT
         ):
             yield (
-                f"{item.value.said} has changed both here and in {task.name}; the task's version would be "
-                f"moved to {directory}/{copies.backup_name(name, present)}"
+                f"{item.value.origin} has changed both here and in {task.name}; the task's version would "
+                f"be moved to {directory}/{copies.backup_name(name, present)}"
             )

@@ -172,8 +172,8 @@ def _start(before: systemd.Service, *, has_changed: bool) -> str:
     while True:
         service = systemd.service_status()
         has_started = not is_new or service.run not in ("", before.run)
-        if has_started and service.state == "active" and is_ready(service.told):
-            return service.told
+        if has_started and service.state == "active" and is_ready(service.status_text):
+            return service.status_text
         if has_started and (
             service.state == "failed" or (is_new and service.restarts not in (0, before.restarts))
         ):
@@ -184,8 +184,8 @@ def _start(before: systemd.Service, *, has_changed: bool) -> str:
                 systemd.log_since(end),
                 f"journalctl -u {NAME}    shows all of its log",
             )
-        if has_started and service.told != shown:
-            shown = service.told
+        if has_started and service.status_text != shown:
+            shown = service.status_text
             note(shown)
         if time.monotonic() > deadline:
             raise CommandError(

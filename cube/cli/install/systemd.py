@@ -28,12 +28,12 @@ _ROUTINE_MESSAGES = re.compile(
 class Service(msgspec.Struct, frozen=True):
     """The status of the service as reported by systemd.
 
-    `told` is the agent's own status text. `run` is the invocation id, which changes with each
-    start.
+    `status_text` is the agent's own status text. `run` is the invocation id, which changes with
+    each start.
     """
 
     state: str
-    told: str = ""
+    status_text: str = ""
     exit_code: int = 0
     restarts: int = 0
     run: str = ""

@@ -114,10 +114,10 @@ class TaskLines(Display):
 
 
 class JsonReport:
-    """The JSON report of one command. It prints nothing unless `is_told` is True (`-o json`)."""
+    """The JSON report of one command. It prints nothing unless `is_enabled` is True (`-o json`)."""
 
-    def __init__(self, *, is_told: bool) -> None:
-        self._is_enabled = is_told
+    def __init__(self, *, is_enabled: bool) -> None:
+        self._is_enabled = is_enabled
         self._began = time.monotonic()
         self._change = _Change(at="", changed=False)
 

@@ -65,15 +65,15 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     lag: int | None = None
     # True if the node should not be the leader, because it is draining or cordoned and may go away
     # soon, its clock is wrong, or part of its agent keeps failing.
-    is_resting: bool = False
+    is_unfit_to_lead: bool = False
 
 
 class LeaderView(msgspec.Struct, frozen=True, kw_only=True):
     """The leader's view of the cluster.
 
     `members` is keyed by address and contains every voter, including the leader.
-    `has_tried_handover` is True if this node should give up leadership (see `Member.is_resting`)
-    and has already tried to transfer it in the current term.
+    `has_tried_handover` is True if this node should give up leadership (see
+    `Member.is_unfit_to_lead`) and has already tried to transfer it in the current term.
     """
 
     leader: str
@@ -209,8 +209,8 @@ def may_transfer(view: LeaderView, address: str | None) -> str | None:
 def choose_successor(view: LeaderView) -> str | None:
     """Return the voter that should succeed this leader, or None if no voter is caught up.
 
-    Prefer voters that are fit to lead (see `Member.is_resting`), and among those, the voter with
-    the least replication lag.
+    Prefer voters that are fit to lead (see `Member.is_unfit_to_lead`), and among those, the voter
+    with the least replication lag.
     """
     successors = _successors(view)
     return successors[0].address if successors else None
@@ -223,7 +223,7 @@ def _successors(view: LeaderView) -> list[Member]:
         if view.members[address].is_registered and may_transfer(view, address) is None
     ]
     return sorted(
-        candidates, key=lambda member: (member.is_resting, member.lag or 0, member.address)
+        candidates, key=lambda member: (member.is_unfit_to_lead, member.lag or 0, member.address)
     )
 
 
@@ -262,12 +262,12 @@ def _replace_departed_leader(view: LeaderView, ready: list[Member]) -> Step | No
 def _replace_resting_leader(view: LeaderView) -> Step | None:
     """Return a step that transfers leadership away from a node that should no longer lead.
 
-    See `Member.is_resting` for the criteria. The successor must be fit to lead, which prevents
-    endless transfers. A transfer is tried only once per term, because it blocks commands.
+    See `Member.is_unfit_to_lead` for the criteria. The successor must be fit to lead, which
+    prevents endless transfers. A transfer is tried only once per term, because it blocks commands.
     """
-    if not view.members[view.leader].is_resting or view.has_tried_handover:
+    if not view.members[view.leader].is_unfit_to_lead or view.has_tried_handover:
         return None
-    successors = [member.address for member in _successors(view) if not member.is_resting]
+    successors = [member.address for member in _successors(view) if not member.is_unfit_to_lead]
     why = f"{view.members[view.leader].name} is draining or cordoned, has a wrong clock, or keeps failing"
     return TransferLeadership(successors[0], why) if successors else None
 

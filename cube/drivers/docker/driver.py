@@ -22,7 +22,7 @@ from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
 from cube.drivers.docker.events import EventStream, report_if_crashed
 from cube.drivers.docker.exec import Prepared, execute, kill_exec, left_over
 from cube.drivers.docker.exit_causes import ExitTracker
-from cube.drivers.docker.health import Standing, standing_of
+from cube.drivers.docker.health import ContainerStatus, container_status
 from cube.drivers.docker.images import Images
 from cube.drivers.docker.labels import Found, NodeLabels, Raw, gone, network_names
 from cube.drivers.docker.output import LogRequest, read_output
@@ -115,7 +115,7 @@ class DockerDriver:
         self._on_change: Callable[[Observation], None] = lambda _: None
         # The last reported state of each attempt, whether it came from start(), recover() or
         # on_change. Removed attempts are dropped.
-        self._reported: dict[Identity, Standing] = {}
+        self._reported: dict[Identity, ContainerStatus] = {}
         # The highest attempt number that has a container, for each task. The map is complete once
         # `_is_listed` is set, because only this driver creates the containers.
         self._attempts: dict[TaskId, int] = {}
@@ -189,7 +189,7 @@ class DockerDriver:
         self._record_listing(found)
         seen = await self._inspect_all([item for item in found if not item.is_kept])
         for item in seen:
-            self._reported[item.task_id, item.attempt] = standing_of(item)
+            self._reported[item.task_id, item.attempt] = container_status(item)
         self._networks.sweep_soon()
         tasks = {item.task_id for item in seen}
         self._ends.keep(self._attempts.keys())
@@ -221,7 +221,9 @@ class DockerDriver:
                     # the attempt is still starting, and start() will report its state
                     return gone(item.task_id, item.attempt)
                 if not item.is_unstarted:
-                    return await self._ends.judge(await self._engine.call(partial(act, item=item)))
+                    return await self._ends.with_exit_cause(
+                        await self._engine.call(partial(act, item=item))
+                    )
                 async with self._lock(item.task_id):
                     return await self._engine.call(partial(act, item=item))
 
@@ -281,7 +283,7 @@ class DockerDriver:
                 self._starting.discard(identity)
                 self._parent_group.update_soon()
             self._forget_reported(launch.task_id)
-            self._reported[identity] = standing_of(seen)
+            self._reported[identity] = container_status(seen)
             self._attempts[launch.task_id] = launch.attempt
         return seen
 
@@ -326,7 +328,7 @@ class DockerDriver:
                 mesh.confine(identities, inspected)
             return seen
 
-        return await self._ends.judge(await self._engine.call(start))
+        return await self._ends.with_exit_cause(await self._engine.call(start))
 
     async def _restore_missing(self, launch: Launch, code: str) -> bool:
         """Restore an image or network that was removed after prepare() ran.
@@ -360,7 +362,7 @@ class DockerDriver:
         observe = partial(
             containers.observe, node_labels=self._labels, task_id=task_id, attempt=attempt
         )
-        return await self._ends.judge(await self._ends.ask(task_id, attempt, observe))
+        return await self._ends.with_exit_cause(await self._ends.ask(task_id, attempt, observe))
 
     async def stop(
         self, task_id: TaskId, attempt: int, stop_signal: str, timeout_ms: int
@@ -413,7 +415,7 @@ class DockerDriver:
         self._files.reap(others)
         return ended
 
-    def _forget_reported(self, task_id: TaskId) -> dict[Identity, Standing]:
+    def _forget_reported(self, task_id: TaskId) -> dict[Identity, ContainerStatus]:
         """Stop reporting on the task's attempts, and return their last reported states."""
         reported = {key: state for key, state in self._reported.items() if key[0] == task_id}
         for identity in reported:
@@ -541,9 +543,9 @@ class DockerDriver:
             for container in found
             if not container.is_kept
         }
-        for identity, standing in before.items():
+        for identity, run_status in before.items():
             container = now.get(identity)
-            if container is None or container.standing != standing:
+            if container is None or container.run_status != run_status:
                 self._report(await self.inspect(*identity))
 
     def _record_listing(self, found: list[Found]) -> None:
@@ -568,7 +570,7 @@ class DockerDriver:
             if self._reported.pop(identity, None) is None:
                 return  # the container was created, failed to start and was removed
         else:
-            self._reported[identity] = standing_of(observation)
+            self._reported[identity] = container_status(observation)
         self._on_change(observation)
 
     # -- helpers -----------------------------------------------------------------------------------

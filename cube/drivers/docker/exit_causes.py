@@ -181,7 +181,7 @@ class ExitTracker:
                 finished_at_ms=end.ended_ns // 10**6,
             )
 
-    async def judge(self, seen: Observation) -> Observation:
+    async def with_exit_cause(self, seen: Observation) -> Observation:
         """Return the observation, updated with the cause of any external interruption.
 
         In the observation that is passed in, `interrupted` is set only if the host has been

@@ -14,7 +14,7 @@ COMMAND_CHARS_MAX = 80
 OUTPUT_CHARS_MAX = 200  # how much of the health check's output to include in the message
 RETRIES_DEFAULT = 3  # the engine's default for the failed checks that make a container unhealthy
 
-Standing = tuple[bool, Health]  # a container's (is_running, health) pair
+ContainerStatus = tuple[bool, Health]  # a container's (is_running, health) pair
 
 _HEALTH_BY_STATUS = {
     "starting": Health.UNKNOWN,
@@ -25,7 +25,7 @@ _HEALTH_BY_STATUS = {
 _LISTED = re.compile(r"\((?:health: )?(healthy|unhealthy|starting)\)")
 
 
-def standing_of(seen: Observation) -> Standing:
+def container_status(seen: Observation) -> ContainerStatus:
     return seen.state is RunState.RUNNING, seen.health
 
 

@@ -283,11 +283,11 @@ class Images:
         return await self._engine.call(ask)
 
     def _login_for(self, launch: Launch, source: str) -> str:
-        """Return the registry credentials to use for a pull from `source`.
+        """Return the registry credentials for pulling the image.
 
-        If `source` is empty, the pull uses the image's own registry. A job that belongs to no
-        application may use every image in the cluster, so it may also refer to this node's registry
-        by address.
+        Use the credentials of the cluster's registry if `source` is set, or if the image name
+        starts with that registry's address and the job is not restricted to an application.
+        Otherwise, use the job's own credentials.
         """
         is_own_address = launch.image.startswith(f"{self._registry.address()}/")
         if source or (is_own_address and not launch.app):

@@ -13,7 +13,7 @@ from typing import Any
 
 import msgspec
 
-from cube.drivers.docker.health import Standing, health_of, listed_health
+from cube.drivers.docker.health import ContainerStatus, health_of, listed_health
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import PAUSED, Launch, Observation, RunState
 from cube.model.lifecycle import Health
@@ -98,7 +98,7 @@ class Found(msgspec.Struct, frozen=True):
         return self.status == "created"
 
     @property
-    def standing(self) -> Standing:
+    def run_status(self) -> ContainerStatus:
         return self.is_running, self.health
 
 

@@ -118,13 +118,13 @@ class ProcessDriver:
         self._locks: WeakValueDictionary[TaskId, asyncio.Lock] = WeakValueDictionary()
         self.disk_watch = DiskWatch(
             clock,
-            self._settings.disk_look_ms,
+            self._settings.disk_check_ms,
             lambda: self._watches,
             self._quota_of,
             self._end_for_disk,
         )
         memory_watch = MemoryWatch(
-            self._settings.memory_look_ms,
+            self._settings.memory_check_ms,
             lambda: self._watches,
             lambda identity: self.cgroup_directories(*identity),
             self._notify_change,

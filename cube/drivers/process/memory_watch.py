@@ -13,7 +13,7 @@ class MemoryWatch:
     """A loop that watches the OOM kill counts of running task attempts.
 
     The `running` callback returns the running attempts, and the `directories` callback returns an
-    attempt's cgroups. The `tell` callback is called once for each attempt whose count has grown
+    attempt's cgroups. The `notify` callback is called once for each attempt whose count has grown
     since the last check.
     """
 
@@ -22,10 +22,10 @@ class MemoryWatch:
         interval_ms: int,
         running: Callable[[], Iterable[Identity]],
         directories: Callable[[Identity], list[str]],
-        tell: Callable[[Identity], None],
+        notify: Callable[[Identity], None],
     ) -> None:
         self._interval_ms = interval_ms
-        self._running, self._directories, self._notify = running, directories, tell
+        self._running, self._directories, self._notify = running, directories, notify
         self._counts: dict[Identity, int] = {}
 
     async def run(self) -> None:

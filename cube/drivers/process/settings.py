@@ -43,9 +43,9 @@ class ProcessSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     closed_unless_root: str = ""
     # default soft limit on open files; 0 means that tasks inherit the agent's limit
     files_max: int = 0
-    disk_look_ms: int = 10_000  # minimum interval between checks of a task's disk usage
+    disk_check_ms: int = 10_000  # minimum interval between checks of a task's disk usage
     # Interval between checks for OOM-killed processes.
-    memory_look_ms: int = 5_000
+    memory_check_ms: int = 5_000
 
     @property
     def why_closed(self) -> str:

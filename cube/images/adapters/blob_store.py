@@ -157,7 +157,7 @@ class FileBlobs:
                 self.lose(digest, failure)
                 return ""
             is_right = found_digest == digest
-            await self.judge(digest, fingerprint, is_right=is_right)
+            await self.record_hash_result(digest, fingerprint, is_right=is_right)
             return str(self._path(digest)) if digest in self._verified else ""
         finally:
             os.close(fd)
@@ -199,13 +199,15 @@ class FileBlobs:
             return None
         return fd, _fingerprint(fd)
 
-    async def judge(self, digest: str, look: FileFingerprint, *, is_right: bool) -> None:
+    async def record_hash_result(
+        self, digest: str, fingerprint: FileFingerprint, *, is_right: bool
+    ) -> None:
         """Record the result of hashing a blob's file, and quarantine the file if it is corrupt.
 
         Only the most recent corrupt file is kept, for diagnosis.
         """
         if is_right:
-            self._verified[digest] = look
+            self._verified[digest] = fingerprint
             return
         quarantine = self._directory / DAMAGED
 
@@ -214,7 +216,8 @@ class FileBlobs:
             if opened is None:
                 return False
             os.close(opened[0])
-            if opened[1].inode != look.inode:  # a valid copy has already replaced the corrupt file
+            if opened[1].inode != fingerprint.inode:
+                # a valid copy has already replaced the corrupt file
                 return False
             for former in os.scandir(quarantine):
                 with contextlib.suppress(FileNotFoundError):
@@ -252,12 +255,12 @@ class FileBlobs:
         if not self._is_open:
             raise DiskFailed("this node's images are not ready yet; try again")
         path = self._directory / ARRIVING / entropy.new_id()
-        self.check_room(0)
+        self.check_free_space(0)
         flags = os.O_RDWR | os.O_CREAT | os.O_EXCL | _FILE
         fd = await self.run(lambda: os.open(path, flags, 0o600), os.close)
         return FileArriving(self, path, fd)
 
-    def check_room(self, wanted_bytes: int) -> None:
+    def check_free_space(self, wanted_bytes: int) -> None:
         """Raise DiskFailed if there is not enough free space. This does no disk I/O."""
         free_bytes = self._free_bytes(str(self._directory))
         if free_bytes is not None and free_bytes - wanted_bytes < self.free_min_bytes:
@@ -325,7 +328,9 @@ class FileReader:
                 self._store.lose(self._digest, failure)
             raise
         if is_right is not None and self._stat_fingerprint is not None:
-            await self._store.judge(self._digest, self._stat_fingerprint, is_right=is_right)
+            await self._store.record_hash_result(
+                self._digest, self._stat_fingerprint, is_right=is_right
+            )
             if not is_right:
                 raise DiskFailed(f"{self._digest} was damaged on this node's disk; try again")
         return piece
@@ -373,7 +378,7 @@ class FileArriving:
 
     async def append(self, data: bytes | bytearray) -> None:
         assert self._fd >= 0, "it is neither finished nor discarded"
-        self._store.check_room(len(data))
+        self._store.check_free_space(len(data))
         await self._store.run(lambda: self._append(data))
         self._unsynced_bytes += len(data)
         if self._unsynced_bytes >= UNSYNCED_BYTES:

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 import msgspec
 
 from cube.model.cluster import ClusterState, Node
-from cube.model.diagnostics.node_gc import DiskRoom
+from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.ids import NodeId
 from cube.model.images.repository import Blob, Repository
 from cube.model.lifecycle import NodeStatus
@@ -52,7 +52,7 @@ class DiskSpaceGauge:
         self._percent = percent
         self._is_full = False
 
-    def step(self, room: DiskRoom | None, coming_bytes: int = 0) -> str:
+    def step(self, space: DiskSpace | None, coming_bytes: int = 0) -> str:
         """Return the reason why the disk cannot accept images, or "" if it can.
 
         `coming_bytes` is the size of the blobs that this node should store but does not have yet. A
@@ -60,12 +60,14 @@ class DiskSpaceGauge:
         hand off the blobs it had just fetched.
         """
         reason = ""
-        if room is not None and self._percent < NEVER_PERCENT and room.total_bytes:
+        if space is not None and self._percent < NEVER_PERCENT and space.total_bytes:
             least = self._percent - CLEAR_PERCENT if self._is_full else self._percent
-            room_bytes = room.total_bytes * least // 100 - room.total_bytes + room.free_bytes
-            if room_bytes < 0:
+            available_bytes = (
+                space.total_bytes * least // 100 - space.total_bytes + space.free_bytes
+            )
+            if available_bytes < 0:
                 reason = f"its disk is more than {self._percent}% full ([images] disk_percent)"
-            elif self._is_full and room_bytes < coming_bytes:
+            elif self._is_full and available_bytes < coming_bytes:
                 reason = f"its disk would be more than {self._percent}% full again ([images] disk_percent)"
         self._is_full = bool(reason)
         return reason

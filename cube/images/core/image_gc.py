@@ -15,7 +15,7 @@ from collections.abc import Sequence, Set
 import msgspec
 
 from cube.images.core.disk import CLEAR_PERCENT
-from cube.model.diagnostics.node_gc import DiskRoom, ImageVerdict
+from cube.model.diagnostics.node_gc import DiskSpace, ImageVerdict
 from cube.model.images.references import ImagePulled, ImageSeen, canonical, digest_in, repository
 from cube.model.units import format_duration
 
@@ -91,10 +91,10 @@ class ImageMemory:
         for record in self.records:
             if record.id not in here and record.pulled_at_ms < asked_at_ms:
                 del self._records[record.id]
-        verdicts = [self._judge(one, wanted, now_ms) for one in seen]
+        verdicts = [self._evaluate(one, wanted, now_ms) for one in seen]
         return sorted(verdicts, key=lambda one: (bool(one.keep), one.used_at_ms, one.id))
 
-    def _judge(self, image: ImageSeen, wanted: Set[str], now_ms: int) -> ImageVerdict:
+    def _evaluate(self, image: ImageSeen, wanted: Set[str], now_ms: int) -> ImageVerdict:
         record = self._records.get(image.id)
         names = _references(image.names)
         users = image.users or sorted(names & wanted)
@@ -182,7 +182,7 @@ def _normalized_repository(name: str) -> str:
     return f"127.0.0.1/{path}" if registry.startswith("127.") else f"{registry}/{path}"
 
 
-def free_space_target_bytes(room: DiskRoom, settings: ImageSettings) -> int:
+def free_space_target_bytes(space: DiskSpace, settings: ImageSettings) -> int:
     """Return the free space below which images are removed, or 0 if cleanup is disabled.
 
     The threshold is high enough that unused images are removed before the node has to reject tasks
@@ -190,5 +190,5 @@ def free_space_target_bytes(room: DiskRoom, settings: ImageSettings) -> int:
     """
     if settings.disk_percent >= NEVER_PERCENT:
         return 0
-    by_percent = room.total_bytes * (100 - settings.disk_percent) // 100
-    return min(room.total_bytes, max(by_percent, settings.free_min_bytes * CLEAR_PERCENT // 100))
+    by_percent = space.total_bytes * (100 - settings.disk_percent) // 100
+    return min(space.total_bytes, max(by_percent, settings.free_min_bytes * CLEAR_PERCENT // 100))

@@ -13,7 +13,7 @@ _SHELLS = frozenset({"sh", "/bin/sh", "bash", "/bin/bash"})
 
 
 def target_of(port: TaskPort, driver: str) -> int:
-    """Return the port that the task's program listens on, which is the port users recognise."""
+    """Return the port that the task listens on: its container port if any, else its host port."""
     return port.target if port.target and driver != DriverName.PROCESS else port.host
 
 

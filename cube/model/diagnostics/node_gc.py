@@ -34,7 +34,7 @@ class OutputVerdict(msgspec.Struct, frozen=True, kw_only=True):
     keep: str = ""
 
 
-class DiskRoom(msgspec.Struct, frozen=True, kw_only=True):
+class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):
     """The size and free space of a file system, as available to unprivileged users."""
 
     total_bytes: int
@@ -52,7 +52,7 @@ class Waste(msgspec.Struct, frozen=True, kw_only=True):
     images: tuple[ImageVerdict, ...] = ()
     outputs: tuple[OutputVerdict, ...] = ()
     path: str = ""
-    room: DiskRoom | None = None
+    room: DiskSpace | None = None
     room_wanted_bytes: int = 0  # free space to maintain; 0 disables automatic image removal
     problems: tuple[str, ...] = ()
 

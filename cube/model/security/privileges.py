@@ -35,7 +35,7 @@ ANY_USER = "*"  # in `users`, matches any account except root
 # No accounts are allowed by default. Even `nobody` is excluded, because many containers use its
 # uid.
 USERS_DEFAULT: tuple[str, ...] = ()
-NOBODY = 65_534  # uid of `nobody` on nearly all hosts
+NOBODY_UID = 65_534  # uid of `nobody` on nearly all hosts
 # The uids that a root agent assigns to tasks without a `user`. The range avoids human accounts (up
 # to 60000 on Debian, Ubuntu and Fedora), systemd's accounts (DynamicUser ends at 65519, containers
 # start at 524288), and the ids that useradd reserves for containers (from 100000).
@@ -155,7 +155,10 @@ def _is_partner_network(mode: str) -> bool:
 
 
 def may_share_host_network(mode: str) -> bool:
-    """Return True for the host's network, and for another container's, which may be the host's."""
+    """Return True if a container with this network mode may be using the host's network.
+
+    This includes `container:NAME`, because the named container may itself use the host's network.
+    """
     return mode == "host" or mode.startswith("container:")
 
 
@@ -200,8 +203,8 @@ def account_range(text: str) -> tuple[int, int]:
         raise ValueError("is not a range of accounts")
     if not ACCOUNT_MIN <= low <= high <= ID_MAX:
         raise ValueError(f"must be within {ACCOUNT_MIN}-{ID_MAX}")
-    if low <= NOBODY <= high:
-        raise ValueError(f"must not have {NOBODY} in it, which is nobody")
+    if low <= NOBODY_UID <= high:
+        raise ValueError(f"must not have {NOBODY_UID} in it, which is nobody")
     return low, high
 
 

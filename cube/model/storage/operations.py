@@ -21,7 +21,7 @@ SET_ASIDE_MAX = 10_000  # beyond this, the oldest records are dropped, but their
 UNASSIGNED_MAX = 1_000  # volumes that were restored under a new name, and that no job has mounted
 DETAIL_CHARS_MAX = 300
 MOVED_COPY_KEEP_MS = 24 * 3_600_000  # how long a node keeps the copy that a move left behind
-CLAIM_MS = 120_000  # how long one node has the sole right to initialise a repository
+CLAIM_MS = 120_000  # lifetime of the lock for initialising a backup repository
 
 
 class OperationKind(enum.StrEnum):

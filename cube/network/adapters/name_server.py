@@ -66,8 +66,8 @@ class AsyncNameServer:
             )
             self._port = self._datagrams.get_extra_info("sockname")[1]
             self._streams = await asyncio.start_server(self._serve, address, self._port)
-            # The firewall rules deliver queries only to sockets with this privileged option. An
-            # agent that may not set it cannot write those rules either.
+            # The firewall rules redirect queries only to IP_TRANSPARENT sockets. A permission error
+            # is harmless, because an unprivileged agent cannot install those rules anyway.
             with contextlib.suppress(PermissionError):
                 for sock in (self._datagrams.get_extra_info("socket"), *self._streams.sockets):
                     sock.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
@@ -130,7 +130,7 @@ class AsyncNameServer:
         host = str((writer.get_extra_info("peername") or ("",))[0])
         task = asyncio.current_task()
         assert task is not None
-        if not self._make_room_for_connection(host):
+        if not self._free_connection_slot(host):
             writer.close()
             return
         self._connections[task] = host
@@ -155,7 +155,7 @@ class AsyncNameServer:
             self._connections.pop(task, None)
             writer.close()
 
-    def _make_room_for_connection(self, host: str) -> bool:
+    def _free_connection_slot(self, host: str) -> bool:
         """Return True if the client may open another connection, evicting one if necessary."""
         counts = Counter(self._connections.values())
         if counts[host] >= CONNECTIONS_PER_CLIENT_MAX:

@@ -277,7 +277,7 @@ class PeerTransport:
         link = self._links.get(peer.id)
         return link is not None and link.is_up
 
-    def is_heard(self, peer: Peer) -> bool:
+    def is_in_contact(self, peer: Peer) -> bool:
         """Return True if `peer` has an incoming connection to this member."""
         return peer.id in self._inbound
 

@@ -74,12 +74,12 @@ def _best_of(
     rows, keys = rows[order], keys[order]
     if len(rows) == wanted and _one_each_is_best(keys, scores.step):
         return rows, keys
-    room = task_capacity(mirror, scores, rows, wanted)
+    row_capacity = task_capacity(mirror, scores, rows, wanted)
     if scores.demand.policy is PlacementPolicy.BINPACK:
-        used = int(np.searchsorted(np.cumsum(room), wanted)) + 1
-        filled = np.repeat(np.arange(len(rows))[:used], room[:used])[:wanted]
+        used = int(np.searchsorted(np.cumsum(row_capacity), wanted)) + 1
+        filled = np.repeat(np.arange(len(rows))[:used], row_capacity[:used])[:wanted]
         return rows[filled], keys[filled]
-    return _by_levels(mirror, scores, rows, keys, room, wanted)
+    return _by_levels(mirror, scores, rows, keys, row_capacity, wanted)
 
 
 def by_zones(mirror: Mirror, scores: NodeScores, wanted: int) -> list[int] | None:
@@ -111,13 +111,13 @@ def by_zones(mirror: Mirror, scores: NodeScores, wanted: int) -> list[int] | Non
 
 
 def _by_levels(
-    mirror: Mirror, scores: NodeScores, rows: Ints, keys: Ints, room: Ints, wanted: int
+    mirror: Mirror, scores: NodeScores, rows: Ints, keys: Ints, row_capacity: Ints, wanted: int
 ) -> tuple[Ints, Ints] | None:
-    levels = min(int(room.max()), -(-wanted // len(rows)) + 1)
+    levels = min(int(row_capacity.max()), -(-wanted // len(rows)) + 1)
     while True:
         if len(rows) * levels > LEVEL_CELLS_MAX:
             return None
-        table = _level_keys(mirror, scores, rows, keys, room, levels)
+        table = _level_keys(mirror, scores, rows, keys, row_capacity, levels)
         if levels > 1 and bool((table[:, 1:] < table[:, :-1]).any()):
             return None
         flat = table.ravel()
@@ -128,18 +128,18 @@ def _by_levels(
         chosen = chosen[flat[chosen] != _NO_KEY]
         at = chosen // levels
         taken = np.bincount(at, minlength=len(rows))
-        if not bool(((taken == levels) & (room > levels)).any()):
+        if not bool(((taken == levels) & (row_capacity > levels)).any()):
             order = np.argsort(flat[chosen], kind="stable")
             return rows[at[order]], flat[chosen[order]]
         # if a node was not chosen for its first task, it cannot be chosen for later tasks
         if len(chosen) == wanted:
             keep = taken > 0
-            rows, keys, room = rows[keep], keys[keep], room[keep]
-        levels = min(int(room.max()), levels * 4)
+            rows, keys, row_capacity = rows[keep], keys[keep], row_capacity[keep]
+        levels = min(int(row_capacity.max()), levels * 4)
 
 
 def _level_keys(
-    mirror: Mirror, scores: NodeScores, rows: Ints, keys: Ints, room: Ints, levels: int
+    mirror: Mirror, scores: NodeScores, rows: Ints, keys: Ints, row_capacity: Ints, levels: int
 ) -> Ints:
     """Return a table of sort keys, with one row per node and one column per new task.
 
@@ -178,7 +178,7 @@ def _level_keys(
     rank = keys & (score.NODES_MAX - 1)
     points = first[:, None] + (level * scores.step << score.COST_BITS)
     table: Ints = np.where(
-        level < room[:, None],
+        level < row_capacity[:, None],
         ((points + cost) << score.RANK_BITS) + rank[:, None],
         _NO_KEY,
     )

@@ -71,16 +71,16 @@ class Rescore:
         if row not in self._first:
             at = np.array([row])
             base = int(scores.combined[row]) - int(scores.scan.cost[row])
-            room = int(task_capacity(mirror, scores, at, _UNBOUNDED)[0])
+            capacity = int(task_capacity(mirror, scores, at, _UNBOUNDED)[0])
             if scores.demand.policy is PlacementPolicy.ROUNDROBIN:
                 rank = int(mirror.name_rank[row])
             else:
                 rank = score.rank(
                     row, *score.permutation(scores.request.job.name, scores.request.group)
                 )
-            self._first[row] = (base, room, rank)
-        base, room, rank = self._first[row]
-        if taken >= room:
+            self._first[row] = (base, capacity, rank)
+        base, capacity, rank = self._first[row]
+        if taken >= capacity:
             return None
         node, need = mirror.nodes[row], scores.demand.need
         used = mirror.used[:, row].tolist()

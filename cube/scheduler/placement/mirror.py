@@ -142,10 +142,10 @@ class Mirror:
         self._refresh_scans(rows)
 
     def note(self, before: ClusterState, after: ClusterState, events: Sequence[Event]) -> None:
-        """Record a state change to speed up the next sync. See Scheduler.note.
+        """Record which nodes' reservations have changed, so that the next sync can skip the rest.
 
-        If there is no node event, `before` and `after` have the same nodes, even if the state
-        machine built a new map. Reservations change only on nodes that had task events.
+        This relies on two invariants: nodes change only with a NodeEvent, and a node's reservations
+        change only with a TaskEvent for that node. See Scheduler.note.
         """
         if self._nodes_seen is before.nodes and not any(isinstance(e, NodeEvent) for e in events):
             self._nodes_seen = after.nodes
@@ -323,7 +323,7 @@ class Mirror:
         else:
             mask = np.array(
                 [
-                    not any([check(selector, node) for check in filters.STANDING])
+                    not any([check(selector, node) for check in filters.STATIC_FILTERS])
                     for node in self.nodes
                 ],
                 dtype=np.bool_,

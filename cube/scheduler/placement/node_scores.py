@@ -19,11 +19,11 @@ from cube.scheduler.work import PlacementRequest
 
 
 class NodeScores(msgspec.Struct, frozen=True):
-    """The node scores for one placement request.
+    """The score of every node for one placement request.
 
-    `combined` packs each node's points and cost into one integer, which is NO_PLACE if the task
-    does not fit. `limit` is the number of further tasks that max_per_node allows on each node, or
-    None if there is no limit.
+    `combined` holds one integer per node, which encodes both its points and its cost, or NO_PLACE
+    if the task does not fit. `limit` holds how many more tasks each node may take under
+    max_per_node. It is None if max_per_node is not set.
     """
 
     request: PlacementRequest

@@ -151,34 +151,37 @@ class Preemption:
         self._added = {}
         for number in range(slots):
             at = (request.only_on[number],) if request.only_on else self._order
-            room = min(
+            eviction = min(
                 (
-                    room
+                    eviction
                     for node_id in at
-                    if (room := self._eviction_on(request, node_id)) is not None
+                    if (eviction := self._eviction_on(request, node_id)) is not None
                 ),
-                key=lambda room: (*self._cost(room.victims), self._state.nodes[room.node_id].name),
+                key=lambda eviction: (
+                    *self._cost(eviction.victims),
+                    self._state.nodes[eviction.node_id].name,
+                ),
                 default=None,
             )
-            if room is None and request.only_on and not self.incomplete:
+            if eviction is None and request.only_on and not self.incomplete:
                 continue
-            if room is None or len(self._chosen) + len(room.victims) > PER_PLAN_MAX:
+            if eviction is None or len(self._chosen) + len(eviction.victims) > PER_PLAN_MAX:
                 break
-            self._take(request, room)
-            victims.extend(room.victims)
+            self._take(request, eviction)
+            victims.extend(eviction.victims)
         return victims
 
-    def _take(self, request: PlacementRequest, room: Eviction) -> None:
-        spare = self._spare.get(room.node_id, NOTHING) - request.spec.resources
-        for task in room.victims:
+    def _take(self, request: PlacementRequest, eviction: Eviction) -> None:
+        spare = self._spare.get(eviction.node_id, NOTHING) - request.spec.resources
+        for task in eviction.victims:
             self._chosen.add(task.id)
             spare = spare + task.resources
             allowed = self._allowance(task)
             if allowed is not None:
                 self._allowed[task.job_id, task.group] = allowed - 1
-        self._spare[room.node_id] = spare
-        self._added[room.node_id] = self._added.get(room.node_id, 0) + 1
-        self.reserved[room.node_id] = Reservation(
+        self._spare[eviction.node_id] = spare
+        self._added[eviction.node_id] = self._added.get(eviction.node_id, 0) + 1
+        self.reserved[eviction.node_id] = Reservation(
             request.job.id, request.group, request.job.spec.priority
         )
 
@@ -213,8 +216,8 @@ class Preemption:
         context = filters.Context(
             self._state, request.spec, self._now_ms, on_node, dict(request.avoid)
         )
-        room = (filters.rejected_here, filters.max_per_node, filters.dynamic_ports)
-        return next(filters.reasons(context, node, room=room), None) is None
+        checks = (filters.rejected_here, filters.max_per_node, filters.dynamic_ports)
+        return next(filters.reasons(context, node, capacity_filters=checks), None) is None
 
     def _port_holders(self, request: PlacementRequest, node: Node) -> set[TaskId] | None:
         """Return the tasks that hold the request's static host ports.

@@ -262,7 +262,9 @@ class Balance:
         if not group.spec.resources.fits_in(node.facts.capacity - self._used[node.id]):
             return False
         context = filters.Context(self._state, group.spec, self._now_ms)
-        found = filters.reasons(context, node, accepting=(), room=(filters.dynamic_ports,))
+        found = filters.reasons(
+            context, node, accepting=(), capacity_filters=(filters.dynamic_ports,)
+        )
         return next(found, None) is None
 
 

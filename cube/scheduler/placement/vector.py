@@ -54,8 +54,8 @@ def policy_cost(
 ) -> Ints:
     """Compute score.cost for an array of nodes.
 
-    `powers` returns the result of score.power for the current utilisation. `growth` is the result
-    of score.power for the utilisation that the task would add.
+    `powers()` and `growth` are (CPU, memory) pairs of precomputed score.power values. `powers()` is
+    for the nodes' current utilisation, and `growth` is for the utilisation that the task adds.
     """
     shape = used[0].shape
 

@@ -152,7 +152,7 @@ def no_suitable_node(view: GroupView) -> Iterator[Explanation]:
     """Yield an explanation if a group should run on every node but no node is suitable."""
     if not view.job.spec.is_everywhere(view.group):
         return
-    if any(filters.suits(view.group, node) for node in view.state.nodes.values()):
+    if any(filters.is_suitable_for(view.group, node) for node in view.state.nodes.values()):
         return
     explained = on_each_node(view)
     slots = (max(view.slots, default=-1) + 1,)

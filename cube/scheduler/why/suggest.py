@@ -46,12 +46,12 @@ UNDO, JOB, LABEL, OTHERS, REPAIR, ADD = range(6)
 class Remedy(msgspec.Struct, frozen=True):
     """A candidate change that may allow the tasks to be placed.
 
-    `told` describes the change as a command or a line of the job file. Remedies are sorted by
-    `size`, smallest first. The first element of `size` is the kind of change.
+    `description` describes the change as a command or a line of the job file. Remedies are sorted
+    by `size`, smallest first. The first element of `size` is the kind of change.
     """
 
     body: c.Body
-    told: str
+    description: str
     size: tuple[int, int]
 
 
@@ -78,7 +78,7 @@ def candidates(state: ClusterState, now_ms: int, request: PlacementRequest) -> l
     ]
     search = _Search(context, request, node_obstacles)
     found = [remedy for kind in search.kinds() for remedy in kind()]
-    return sorted(found, key=lambda remedy: (remedy.size, remedy.told))
+    return sorted(found, key=lambda remedy: (remedy.size, remedy.description))
 
 
 def _is_rejected_everywhere(state: ClusterState, request: PlacementRequest) -> bool:

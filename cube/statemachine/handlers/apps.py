@@ -79,8 +79,8 @@ def admit(draft: Draft, body: c.Body) -> Rejected | None:
             return _forbidden(why)
     rejection = _own(draft, token.app, free)
     if rejection is None and isinstance(body, c.SubmitJob):
-        # Check the spec before the command runs as well, because the command's own errors could
-        # reveal other applications' secrets and sites.
+        # Check permissions before the handler validates the spec. Otherwise, its error messages
+        # could reveal which secrets and sites other applications have.
         return _check_spec(draft, body.spec)
     return rejection
 

@@ -219,7 +219,7 @@ def remove(draft: Draft, body: c.RemoveNode) -> Outcome:
     if not node.may_be_removed and not body.compromised:
         return Rejected(
             RejectReason.REFUSED,
-            f"node {node.name} is {node.standing}; only a node that is down can be removed",
+            f"node {node.name} is {node.display_status}; only a node that is down can be removed",
         )
     tasks, is_careful = draft.tasks_of_node(node.id), draft.level >= CAREFUL_REMOVAL
     why = "" if body.compromised else removal_blocker(node, tasks, draft.job, draft.now_ms)

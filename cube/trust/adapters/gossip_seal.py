@@ -41,7 +41,7 @@ CIPHERS_MAX = 8_192
 log = logging.getLogger(__name__)
 
 
-class Heard(msgspec.Struct, frozen=True):
+class ReplayState(msgspec.Struct, frozen=True):
     """The replay protection state that is saved across restarts.
 
     `epoch` is the epoch that this node was sending in its packets when the state was saved.
@@ -51,7 +51,7 @@ class Heard(msgspec.Struct, frozen=True):
     bounds: dict[str, Bound]
 
 
-_REPLAY_STATE_DECODER = msgspec.msgpack.Decoder(Heard)
+_REPLAY_STATE_DECODER = msgspec.msgpack.Decoder(ReplayState)
 
 
 class AesSeal:
@@ -156,7 +156,9 @@ class AesSeal:
                 log.warning("gossip_heard_not_kept cause=%s", error)
 
     def _write(self, bounds: dict[str, Bound]) -> None:
-        self._disk.replace(REPLAY_STATE_FILE, codec.encode(Heard(self._numbering.epoch, bounds)))
+        self._disk.replace(
+            REPLAY_STATE_FILE, codec.encode(ReplayState(self._numbering.epoch, bounds))
+        )
 
     def _header(self, key: bytes, sender: bytes) -> bytes:
         return bytes((SEALED_VERSION,)) + key + bytes((len(sender),)) + sender
@@ -186,14 +188,14 @@ def _text(sender: bytes) -> str:
         raise BadPacket("a sender with an invalid id") from error
 
 
-def _read(disk: Disk) -> Heard:
+def _read(disk: Disk) -> ReplayState:
     data = disk.read(REPLAY_STATE_FILE)
     if data is None:
-        return Heard(0, {})
+        return ReplayState(0, {})
     try:
         return codec.decode(data, _REPLAY_STATE_DECODER)
     # Ignore a damaged file. At worst, old packets can be replayed once, which is not serious enough
     # to prevent startup.
     except BadPacket as error:
         log.warning("gossip_heard_damaged file=%s cause=%s", REPLAY_STATE_FILE, error)
-        return Heard(0, {})
+        return ReplayState(0, {})

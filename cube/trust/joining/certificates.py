@@ -299,14 +299,14 @@ class Renewal:
         present: Callable[[], NodeCertificate],
         renew: Callable[[], None],
         fits: Callable[[], bool] = lambda: True,
-        is_sure: Callable[[], bool] = lambda: True,
+        is_synced: Callable[[], bool] = lambda: True,
     ) -> None:
-        """Create the loop. `is_sure` returns True once the cluster clock can be trusted."""
+        """Create the loop. `is_synced` returns True once the cluster clock can be trusted."""
         self._clock = clock
         self._present = present
         self._renew = renew
         self._fits = fits
-        self._is_sure = is_sure
+        self._is_synced = is_synced
 
     async def run(self) -> None:
         """Check and renew the certificate until cancelled."""
@@ -345,4 +345,4 @@ class Renewal:
         nodes for the time.
         """
         is_accepted = certificate.not_before_ms <= now_ms
-        return certificate.is_issued_in_future(now_ms) and (self._is_sure() or not is_accepted)
+        return certificate.is_issued_in_future(now_ms) and (self._is_synced() or not is_accepted)

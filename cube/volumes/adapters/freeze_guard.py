@@ -130,14 +130,14 @@ def _watch(frozen: list[Future[bool]], deadline_s: float) -> bytes:
         if not is_announced and all(one.done() for one in frozen):
             if not all(one.result() for one in frozen):
                 return NOT_FROZEN
-            _say(FROZEN)
+            _write_line(FROZEN)
             is_announced = True
         if select.select([0], [], [], left_s if is_announced else POLL_S)[0]:
             return IN_TIME if is_announced else NOT_FROZEN
     return TOO_LONG
 
 
-def _say(line: bytes) -> None:
+def _write_line(line: bytes) -> None:
     with contextlib.suppress(OSError):  # the agent has died
         os.write(1, line)
 
@@ -146,7 +146,7 @@ def guard(order: Order, wait_for_start: Callable[[], bytes]) -> None:
     """Freeze and thaw the containers, unless `wait_for_start` returns the end of the input."""
     where = {"base_url": order.host} if order.host else dict(docker.utils.kwargs_from_env())
     client = connect(where, REQUEST_TIMEOUT_S)
-    _say(READY)
+    _write_line(READY)
     if not wait_for_start():
         return
     deadline_s = time.monotonic() + order.limit_ms / 1000
@@ -159,12 +159,12 @@ def guard(order: Order, wait_for_start: Callable[[], bytes]) -> None:
             verdict = _watch(list(frozen.values()), deadline_s)
         finally:
             release.set()
-    _say(verdict if all(one.result() for one in thawed) else NOT_THAWED)
+    _write_line(verdict if all(one.result() for one in thawed) else NOT_THAWED)
 
 
 def main() -> None:
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, signal.SIG_IGN)  # it exits by itself, after the thaw
+        signal.signal(number, signal.SIG_IGN)  # never exit while containers are still paused
     with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as lines:
         if line := lines.readline():
             guard(msgspec.json.decode(line, type=Order), lines.readline)

@@ -194,8 +194,8 @@ class Restic:
         if result.exit_code:
             raise VolumeFailed(FailureCode.ENGINE, result.message)
 
-    async def try_restore(self, snapshot: str, *, has_room: bool) -> None:
-        if has_room:
+    async def try_restore(self, snapshot: str, *, has_free_space: bool) -> None:
+        if has_free_space:
             await self._restore(snapshot, Tool(argv=(), has_scratch=True), f"--target={SCRATCH}")
         else:
             await self.run("dump", "--no-lock", "--", snapshot, VOLUMES, script=RUN_SILENTLY)
@@ -283,7 +283,7 @@ class Restic:
         def watch(line: bytes) -> None:
             if len(line) <= ERROR_LINE_BYTES_MAX and (text := output.plain_text(line)):
                 lines.append(text)
-                if output.is_hopeless(text):
+                if output.is_permanent_error(text):
                     raise _ResticFailed(text, secrets)
             if on_line is not None:
                 on_line(line)

@@ -117,7 +117,7 @@ def is_locked(text: str) -> bool:
     return "repository is already locked" in text
 
 
-def is_hopeless(line: str) -> bool:
+def is_permanent_error(line: str) -> bool:
     """Return True if restic announces a retry although the repository is full or does not exist."""
     return RETRY in line and (_code_of(line) is FailureCode.REPOSITORY_FULL or is_missing(line))
 

@@ -46,7 +46,7 @@ def local_of(wanted: AssignedTask) -> LocalTask:
         digest=wanted.digest,
         attempt=wanted.task.attempt,
         view=view,
-        told=view,
+        acknowledged=view,
     )
 
 
@@ -66,7 +66,7 @@ def stray_of(driver: str, found: Sequence[Observation]) -> LocalTask:
         job_type=JobType.SERVICE,
         attempt=first.attempt,
         view=view,
-        told=view,
+        acknowledged=view,
     )
     stray.is_touched = True
     clear(stray, found)

@@ -97,7 +97,7 @@ def on_running(local: LocalTask, observation: Observation, checks: dict[str, Che
     reason, message = "", ""
     if local.view.reason in NO_FAILURES:
         reason, message = local.view.reason, local.view.message
-    elif local.failure is not None and local.told.attempt < local.attempt:
+    elif local.failure is not None and local.acknowledged.attempt < local.attempt:
         reason, message = local.failure.reason, restarted(local.failure.message)
     local.failure = None
     local.set_status(

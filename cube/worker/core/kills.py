@@ -26,7 +26,7 @@ class OomKills(msgspec.Struct):
     before: int = 0
     last_ms: int = 0  # time at which the OOM kill count last increased
     next_ms: int = 0  # earliest time to report a new count
-    told: int = 0  # number of reports since the last long period without OOM kills
+    report_count: int = 0  # number of reports since the last long period without OOM kills
 
     def record(self, count: int, now_ms: int) -> None:
         """Record the driver's count of OOM kills since the attempt started."""
@@ -39,13 +39,15 @@ class OomKills(msgspec.Struct):
         `reported` is the number that was last reported.
         """
         if self.seen > self.before and now_ms >= self.last_ms + QUIET_PERIOD_MS:
-            self.before, self.told = self.seen, 0
+            self.before, self.report_count = self.seen, 0
         count = self.seen - self.before
         if count == reported or (count and now_ms < self.next_ms):
             return reported
         if count:
-            self.told += 1
-            self.next_ms = now_ms + doubling_ms(self.told, REPORT_DELAY_MS, REPORT_DELAY_MAX_MS)
+            self.report_count += 1
+            self.next_ms = now_ms + doubling_ms(
+                self.report_count, REPORT_DELAY_MS, REPORT_DELAY_MAX_MS
+            )
         return count
 
     def due_ms(self, reported: int) -> int | None:

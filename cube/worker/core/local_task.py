@@ -63,8 +63,8 @@ class LocalTask:
     """The worker's mutable record of one task. Only Worker.step may change it.
 
     Apart from probes, at most one instruction is in progress. `operation` is that instruction's
-    token, or 0. `may_run` is False only if `attempt` is certainly not running. `told` is the last
-    acknowledged report; initially, it reflects the task's record in the cluster state.
+    token, or 0. `may_run` is False only if `attempt` is certainly not running. `acknowledged` is
+    the last acknowledged report; initially, it reflects the task's record in the cluster state.
     """
 
     id: TaskId
@@ -78,7 +78,7 @@ class LocalTask:
     copies: dict[str, LaunchCopy] = field(default_factory=dict)
     attempt: int
     view: TaskReport  # the task's status as it should appear in the state
-    told: TaskReport
+    acknowledged: TaskReport
     phase: Phase = Phase.HELD
     operation: int = 0
     is_cancelling: bool = False
@@ -118,8 +118,8 @@ class LocalTask:
     armed_ms: int | None = None  # due time of the task's earliest timer
     # times of the reports sent in the last minute
     reports_ms: list[int] = field(default_factory=list)
-    # first log index at which the cluster state reflects the last acknowledged report (`told`)
-    told_index: int = 0
+    # first log index at which the cluster state reflects the `acknowledged` report
+    acknowledged_index: int = 0
     again_ms: int = 0
     again_tries: int = 0
 

@@ -125,8 +125,8 @@ class ReportQueue:
             local = locals_.get(report.task_id)
             if local is None:
                 continue
-            local.told = report
-            local.told_index = index
+            local.acknowledged = report
+            local.acknowledged_index = index
             local.again_tries += 1
             local.again_ms = now_ms + doubling_ms(
                 local.again_tries,
@@ -155,7 +155,7 @@ def _needs_report(local: LocalTask, state_index: int) -> bool:
     _shorten(local)
     if is_reflected(task, local.view):
         local.again_tries = 0
-        if local.view == local.told:
+        if local.view == local.acknowledged:
             return False
     return _is_valid_transition(task, local, state_index)
 
@@ -191,8 +191,8 @@ def _is_valid_transition(task: Task, local: LocalTask, state_index: int) -> bool
     failure.
     """
     state, attempt = task.state, task.attempt
-    last_report = local.told
-    is_ahead = state_index < local.told_index
+    last_report = local.acknowledged
+    is_ahead = state_index < local.acknowledged_index
     if is_ahead and may_move(state, attempt, last_report.state, last_report.attempt):
         state, attempt = last_report.state, last_report.attempt
     view = local.view
@@ -241,7 +241,7 @@ def _earliest_send_ms(local: LocalTask, settings: WorkerSettings, now_ms: int) -
     A report may be sent immediately, unless it repeats the previous report or the task has reached
     its rate limit.
     """
-    if local.view == local.told:
+    if local.view == local.acknowledged:
         return local.again_ms
     if local.view.state in ENDED or len(local.reports_ms) < settings.reports_per_minute_max:
         return now_ms

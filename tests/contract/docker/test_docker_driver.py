@@ -235,10 +235,10 @@ async def test_container_exit_is_not_reported_if_task_is_removed_during_inspecti
     launch = rig.launch(new_task_id())
     observation = await run(rig, launch)
     is_held, resume = threading.Event(), threading.Event()
-    real_look = containers.observe
+    real_observe = containers.observe
 
     def slow_observe(client: Any, node_labels: Any, task_id: TaskId, attempt: int) -> Observation:
-        result = real_look(client, node_labels, task_id, attempt)
+        result = real_observe(client, node_labels, task_id, attempt)
         if task_id == launch.task_id:
             is_held.set()
             resume.wait(rig.patience_s)

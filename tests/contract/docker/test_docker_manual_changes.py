@@ -42,7 +42,7 @@ async def test_restarted_agent_learns_of_manual_stop_from_engine(rig: DockerRig)
     assert (found[done.task_id].exit_code, found[done.task_id].interrupted) == (0, "")
 
 
-async def test_old_container_is_stopped_again_when_started_manually(
+async def test_driver_stops_an_old_container_that_a_user_restarts(
     rig: DockerRig, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The container was kept only for its logs, and a newer attempt may be using its volume."""

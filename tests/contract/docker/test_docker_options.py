@@ -174,7 +174,6 @@ async def test_container_is_created_below_the_parent_cgroup(
 
 
 async def test_container_capabilities_match_documented_set(rig: DockerRig) -> None:
-    """The test reads the capability bits that the kernel reports inside the container."""
     numbers = {"CHOWN": 0, "DAC_OVERRIDE": 1, "FOWNER": 3, "FSETID": 4, "KILL": 5, "SETGID": 6,
                "SETUID": 7, "SETPCAP": 8, "NET_BIND_SERVICE": 10, "NET_RAW": 13, "SYS_CHROOT": 18,
                "MKNOD": 27, "AUDIT_WRITE": 29, "SETFCAP": 31}  # fmt: skip

@@ -76,7 +76,7 @@ class OwnRig(DockerRig):
             launch, image=JOB_IMAGE, image_digest=digest, docker=DockerOptions(pull=pull), **changes
         )
 
-    async def said(self, launch: Launch) -> str:
+    async def printed_version(self, launch: Launch) -> str:
         """Run a task from the launch spec, and return the version that its image prints."""
         assert await self.driver.prepare(launch) == launch.image_digest
         await self.driver.start(launch)
@@ -129,7 +129,7 @@ async def test_image_is_pulled_from_built_in_registry_without_changing_local_tag
     digest = push(rig, store, "the cluster's")
     # These credentials are meant for a different registry.
     launch = rig.asking(digest, login="user:password")
-    assert await rig.said(launch) == "the cluster's"
+    assert await rig.printed_version(launch) == "the cluster's"
     assert rig.client.inspect_image(JOB_IMAGE)["Id"] == local_image_id
     source = f"127.0.0.1:{store.port}/shop/web@{digest}"
     assert rig.inspected(launch.task_id)["Config"]["Image"] == source
@@ -140,7 +140,7 @@ async def test_cached_image_is_not_pulled_again_from_built_in_registry(
     rig: OwnRig, store: Distribution
 ) -> None:
     digest = push(rig, store, "one")
-    assert await rig.said(rig.asking(digest)) == "one"
+    assert await rig.printed_version(rig.asking(digest)) == "one"
     request_count = len(store.asked())
     for pull in ("missing", "always", "never"):
         await rig.driver.prepare(rig.asking(digest, pull))
@@ -152,16 +152,16 @@ async def test_cached_image_is_not_pulled_again_from_built_in_registry(
     rig.digests.clear()
     rig.port = 0
     await rig.restart()
-    assert await rig.said(rig.asking(digest)) == "one"
+    assert await rig.printed_version(rig.asking(digest)) == "one"
     assert len(store.asked()) == request_count
 
 
 async def test_layer_shared_by_two_images_is_pulled_once(rig: OwnRig, store: Distribution) -> None:
     first, second = push(rig, store, "one"), push(rig, store, "one", user="1000")
     assert first != second
-    await rig.said(rig.asking(first))
+    await rig.printed_version(rig.asking(first))
     assert store.blobs_sent() == 2, "a layer and a configuration"
-    await rig.said(rig.asking(second))
+    await rig.printed_version(rig.asking(second))
     assert store.blobs_sent() == 3, "another configuration"
 
 

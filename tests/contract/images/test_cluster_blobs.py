@@ -13,7 +13,7 @@ from cube.images.blob_keeper import UPLOAD_IDLE_DISK_FULL_MS, UPLOAD_IDLE_MS
 from cube.images.blob_upkeep import FETCH_BUDGET_MS
 from cube.images.core.blob_placement import CACHED_DISK_FULL_MS, CACHED_MS, UNNEEDED_MS
 from cube.model import commands as c
-from cube.model.diagnostics.node_gc import DiskRoom
+from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.model.images.repository import Blob, PushedImage
@@ -99,7 +99,7 @@ async def test_full_node_rejects_uploads_and_moves_its_blobs_to_other_nodes(
     digests = [await push_blob(three, first, noise(count)) for count in range(1, 9)]
     reports = []
     first.upkeep.on_full = lambda: reports.append(first.blobs.full)
-    first.room = DiskRoom(total_bytes=100 * GIB, free_bytes=19 * GIB)
+    first.disk_space = DiskSpace(total_bytes=100 * GIB, free_bytes=19 * GIB)
     first.upkeep.measure()
     assert reports == ["its disk is more than 80% full ([images] disk_percent)"]
     with pytest.raises(Unavailable, match="takes no more images: its disk is more than 80% full"):
@@ -127,7 +127,7 @@ async def test_node_reports_full_disk_until_it_has_room_for_all_blobs_assigned_t
     first.upkeep.on_full = lambda: reports.append(first.blobs.full)
     # The node is expected to store 20 GiB of blobs.
     for free_gib, is_full in ((19, True), (44, True), (46, False), (44, False)):
-        first.room = DiskRoom(total_bytes=100 * GIB, free_bytes=free_gib * GIB)
+        first.disk_space = DiskSpace(total_bytes=100 * GIB, free_bytes=free_gib * GIB)
         first.upkeep.measure()
         assert bool(first.blobs.full) == is_full, free_gib
     assert reports == [
@@ -257,7 +257,7 @@ async def test_upload_that_fills_disk_is_discarded(three: BlobWorld) -> None:
     first = three.nodes[0]
     upload = await first.blobs.begin()
     await first.blobs.append(upload, pieces(noise(PIECE_BYTES)))
-    first.room = DiskRoom(total_bytes=100 * GIB, free_bytes=GIB)
+    first.disk_space = DiskSpace(total_bytes=100 * GIB, free_bytes=GIB)
     with pytest.raises(Unavailable, match="no room for images"):
         await first.blobs.append(upload, pieces(noise(PIECE_BYTES)))
     assert first.blobs.uploaded(upload) is None
@@ -329,7 +329,7 @@ async def test_blob_lookup_after_restart_does_not_wait_for_digest_verification(
     assert await first.blobs.find(digest) == FoundBlob(len(data), str(first.path(digest)))
 
 
-async def test_replicating_blob_does_not_wait_for_other_node_to_hash_its_copy(
+async def test_blob_replication_does_not_rehash_an_existing_replica(
     tmp_path: Path,
 ) -> None:
     async with blob_world(tmp_path, 2) as two:

@@ -43,7 +43,7 @@ class RegistryUnderTest:
     home: Path
     env: dict[str, str] = field(default_factory=dict)
 
-    async def run(self, *argv: str, code: int = 0, said: bytes = b"") -> str:
+    async def run(self, *argv: str, code: int = 0, stdin: bytes = b"") -> str:
         """Run the program, assert that it exits with `code`, and return its output."""
         process = await asyncio.create_subprocess_exec(
             *argv,
@@ -53,7 +53,7 @@ class RegistryUnderTest:
             env={**os.environ, **self.env},
         )
         async with asyncio.timeout(TOOL_TIMEOUT_S):
-            out, _ = await process.communicate(said)
+            out, _ = await process.communicate(stdin)
         assert process.returncode == code, out.decode()
         return out.decode()
 
@@ -162,15 +162,15 @@ async def test_docker_cli_can_log_in_push_and_pull(
     if shutil.which("docker") is None:
         pytest.skip("docker's command line is missing: apt-get install -y docker.io")
 
-    async def docker(*argv: str, code: int = 0, said: bytes = b"") -> str:
-        return await shop.run("docker", "-H", docker_host, *argv, code=code, said=said)
+    async def docker(*argv: str, code: int = 0, stdin: bytes = b"") -> str:
+        return await shop.run("docker", "-H", docker_host, *argv, code=code, stdin=stdin)
 
     async def log_in(role: TokenRole, code: int = 0) -> str:
         argv = ("login", "-u", "me", "--password-stdin", shop.address)
-        return await docker(*argv, code=code, said=token(role).encode())
+        return await docker(*argv, code=code, stdin=token(role).encode())
 
     name = f"{shop.address}/shop/web:1"
-    await docker("import", "-", name, said=layer("file", os.urandom(3 << 20)))
+    await docker("import", "-", name, stdin=layer("file", os.urandom(3 << 20)))
     assert "credentials" in await docker("push", name, code=1)
     await log_in(TokenRole.VIEWER)
     assert "requires a deployer's token" in await docker("push", name, code=1)
@@ -185,7 +185,7 @@ async def test_docker_cli_can_log_in_push_and_pull(
     secret = secret_hash(limited.secret)
     shop.api.world.do(c.CreateToken(limited.id, secret, TokenRole.DEPLOYER, app="bank"))
     password = format_api_token(limited).encode()
-    await docker("login", "-u", "me", "--password-stdin", shop.address, said=password)
+    await docker("login", "-u", "me", "--password-stdin", shop.address, stdin=password)
     await docker("tag", name, f"{shop.address}/bank/web:1")
     assert "Layer already exists" not in await docker("push", f"{shop.address}/bank/web:1")
     await docker("rmi", f"{shop.address}/bank/web:1")

@@ -39,7 +39,7 @@ async def rig(tmp_path: Path) -> AsyncIterator[ProcessRig]:
 
 
 @pytest.fixture
-def everybodys() -> Iterator[Path]:
+def public_dir() -> Iterator[Path]:
     with open_directory() as directory:
         yield directory
 
@@ -225,14 +225,14 @@ async def test_exec_of_missing_command_exits_with_code_127(rig: ProcessRig) -> N
 
 
 async def test_each_invalid_launch_spec_fails_with_its_own_error_code(
-    rig: ProcessRig, everybodys: Path
+    rig: ProcessRig, public_dir: Path
 ) -> None:
-    plain = everybodys / "plain"
+    plain = public_dir / "plain"
     plain.write_text("#!/bin/sh\n")
-    script = everybodys / "script"
+    script = public_dir / "script"
     script.write_text("#!/no/such/interpreter\n")
     script.chmod(0o755)
-    noise = everybodys / "noise"
+    noise = public_dir / "noise"
     noise.write_bytes(b"\x00\x01\x02")
     noise.chmod(0o755)
     good = rig.launch(new_task_id())
@@ -242,7 +242,7 @@ async def test_each_invalid_launch_spec_fails_with_its_own_error_code(
         (changed(good, command=("nosuchword",)), "command_not_found", "PATH"),
         (changed(good, command=(str(script),)), "command_not_found", "interpreter"),
         (changed(good, command=(str(plain),)), "command_not_executable", "permissions"),
-        (changed(good, command=(str(everybodys),)), "command_not_executable", str(everybodys)),
+        (changed(good, command=(str(public_dir),)), "command_not_executable", str(public_dir)),
         (changed(good, command=(str(noise),)), "command_not_executable", "format"),
         (changed(good, command=()), "command_missing", "command"),
         (changed(good, command=("a\0b",)), "bad_launch", "NUL"),

@@ -68,7 +68,7 @@ async def test_task_over_memory_limit_is_reported_as_oom_killed(limited: Process
 async def test_oom_kills_of_child_processes_are_reported_while_task_keeps_running(
     tmp_path: Path,
 ) -> None:
-    async with process_rig(tmp_path / "tasks", ProcessSettings(memory_look_ms=50)) as rig:
+    async with process_rig(tmp_path / "tasks", ProcessSettings(memory_check_ms=50)) as rig:
         if "memory" not in (await rig.driver.fingerprint()).attributes.get(
             "cgroup_controllers", ""
         ):
@@ -292,7 +292,7 @@ async def test_task_has_higher_oom_score_than_its_supervisor(rig: ProcessRig) ->
 
 # -- disk -------------------------------------------------------------------------------------------
 
-FAST_DISK_POLL = ProcessSettings(disk_look_ms=50)
+FAST_DISK_POLL = ProcessSettings(disk_check_ms=50)
 
 
 async def test_task_over_disk_limit_is_killed_and_restarted_with_empty_directory(

@@ -48,7 +48,7 @@ async def rig(tmp_path: Path) -> AsyncIterator[ProcessRig]:
 
 
 @pytest.fixture
-def everybodys() -> Iterator[Path]:
+def public_dir() -> Iterator[Path]:
     with open_directory() as directory:
         yield directory
 
@@ -105,13 +105,13 @@ async def test_task_keeps_uid_and_files_across_attempts_and_agent_restarts(rig: 
 
 
 async def test_files_of_task_created_by_older_agent_get_new_owner_on_next_attempt(
-    rig: ProcessRig, everybodys: Path
+    rig: ProcessRig, public_dir: Path
 ) -> None:
     """Older releases ran tasks under the agent's own user.
 
     Files that are also linked from outside the task's directory must keep their owner.
     """
-    elsewhere = everybodys / "elsewhere"
+    elsewhere = public_dir / "elsewhere"
     elsewhere.write_text("root's")
     elsewhere.chmod(0o600)
     work = rig.work(new_task_id())
@@ -326,14 +326,14 @@ async def test_task_can_link_its_files_into_another_directory(rig: ProcessRig) -
 
 
 async def test_task_fails_to_start_if_its_user_cannot_access_working_directory(
-    rig: ProcessRig, everybodys: Path
+    rig: ProcessRig, public_dir: Path
 ) -> None:
     """Entering the working directory as root would expose world-readable files inside a private
     directory.
 
     The error must not reveal whether a path inside a private directory exists.
     """
-    closed = everybodys / "closed"
+    closed = public_dir / "closed"
     (closed / "below").mkdir(parents=True)
     closed.chmod(0o700)
     (closed / "below/readable").write_text("root's own")
@@ -383,21 +383,21 @@ print("swapped", flush=True)
 
 
 async def test_task_removal_does_not_follow_symlink_planted_by_process_with_same_uid(
-    rig: ProcessRig, everybodys: Path
+    rig: ProcessRig, public_dir: Path
 ) -> None:
     """While root is removing a directory, an attacker running inside it replaces part of the tree
     with a symlink.
     """
-    (everybodys / "victim/x").mkdir(parents=True)
-    (everybodys / "victim/x/precious").write_text("root's own")
-    (everybodys / "victim/x").chmod(0o755)
+    (public_dir / "victim/x").mkdir(parents=True)
+    (public_dir / "victim/x/precious").write_text("root's own")
+    (public_dir / "victim/x").chmod(0o755)
     script = "mkdir -p p/x; seq -f p/x/%g 20000 | xargs touch; echo made; exec sleep 1000"
     launch = rig.shell(rig.launch(new_task_id()), script)
     await rig.driver.start(changed(launch, user="nobody"))
     await wait_for_output(rig, launch.task_id, "made")
     work = rig.work(launch.task_id)
     thief = subprocess.Popen(
-        ["/usr/bin/python3", "-c", SWAP, str(everybodys / "victim")],
+        ["/usr/bin/python3", "-c", SWAP, str(public_dir / "victim")],
         stdout=subprocess.PIPE,
         cwd=work,
         user=65534,
@@ -413,20 +413,20 @@ async def test_task_removal_does_not_follow_symlink_planted_by_process_with_same
         thief.kill()
         _ = thief.communicate()
     assert not work.parent.exists()
-    assert (everybodys / "victim/x/precious").read_text() == "root's own"
-    assert (everybodys / "victim").stat().st_mode & 0o777 == 0o755
+    assert (public_dir / "victim/x/precious").read_text() == "root's own"
+    assert (public_dir / "victim").stat().st_mode & 0o777 == 0o755
 
 
 def test_recursive_delete_does_not_follow_symlinks_that_replace_directories_during_deletion(
-    everybodys: Path,
+    public_dir: Path,
 ) -> None:
     """The test replaces directories with symlinks that point outside the tree, and with FIFOs that
     block when opened.
     """
-    victim = everybodys / "victim"
+    victim = public_dir / "victim"
     (victim / "below").mkdir(parents=True)
     (victim / "below/precious").write_text("root's own")
-    tree, stop = everybodys / "tree", threading.Event()
+    tree, stop = public_dir / "tree", threading.Event()
 
     def swap(top: int) -> None:
         while not stop.is_set():
@@ -457,4 +457,4 @@ def test_recursive_delete_does_not_follow_symlinks_that_replace_directories_duri
             stop.clear()
         assert (victim / "below/precious").read_text() == "root's own"
     remove_tree(tree)
-    assert sorted(path.name for path in everybodys.iterdir()) == ["victim"]
+    assert sorted(path.name for path in public_dir.iterdir()) == ["victim"]

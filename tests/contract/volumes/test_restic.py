@@ -114,13 +114,13 @@ async def test_forget_thins_only_its_own_series_and_trial_finds_damage(
     await restic.prune()
     kept = [one["time"][:10] for one in json.loads(s3.restic("snapshots", "--json"))]
     assert kept == ["2023-11-14", "2023-11-15", "2023-11-23"]  # other paths, other series, newest
-    await restic.try_restore(last, has_room=True)
+    await restic.try_restore(last, has_free_space=True)
 
     pack = max((s3.root / "backups/data").glob("*/*"), key=lambda path: path.stat().st_size)
     with pack.open("r+b") as file:
         file.seek(1000)
         file.write(bytes(64))
     await restic.check()  # it reads no file contents
-    for has_room in (True, False):
+    for has_free_space in (True, False):
         with pytest.raises(VolumeFailed):
-            await restic.try_restore(last, has_room=has_room)
+            await restic.try_restore(last, has_free_space=has_free_space)

@@ -171,7 +171,9 @@ async def test_copy_is_discarded_when_unfrozen_process_writes(
     assert await node.disk.names() == [volume]
 
 
-async def test_freeze_covers_tasks_and_writers_but_keeps_a_manual_pause(node: BackupRig) -> None:
+async def test_freeze_pauses_affected_containers_and_thaw_skips_already_paused_ones(
+    node: BackupRig,
+) -> None:
     volume = await node.new_volume()
     containers = [node.start(), node.start(volume=volume, task="x"), node.start(task="y")]
     containers.append(node.start())

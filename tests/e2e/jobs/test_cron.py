@@ -31,7 +31,7 @@ placement.constraints = [{{ attribute = "node.name", operator = "!=", value = "{
 
 
 @pytest.fixture
-def everybodys() -> Iterator[Path]:
+def public_dir() -> Iterator[Path]:
     """Yield a world-writable directory, since tasks cannot access pytest's temporary directories."""
     with open_directory() as directory:
         directory.chmod(0o777)
@@ -39,12 +39,12 @@ def everybodys() -> Iterator[Path]:
 
 
 def test_running_cron_job_continues_when_the_leader_dies(
-    cluster: TestCluster, everybodys: Path
+    cluster: TestCluster, public_dir: Path
 ) -> None:
     cluster.form(3)
     victim = cluster.leader()
     at = next(node for node in cluster.nodes if node is not victim)
-    flag = everybodys / "flag"
+    flag = public_dir / "flag"
     text = JOB.format(flag=flag, leader=victim.name)
     done = cluster.cube("run", "-", stdin=text.encode(), at=at)
     assert "the next run of nightly is due in" in done.stderr
@@ -87,7 +87,7 @@ BEFORE_MS = 100
 
 
 def test_cron_job_starts_exactly_once_when_it_is_due_during_a_leader_election(
-    cluster: TestCluster, everybodys: Path
+    cluster: TestCluster, public_dir: Path
 ) -> None:
     """The agents' wall clock is moved to just before a full minute, and later to just before the
     next minute.
@@ -98,7 +98,7 @@ def test_cron_job_starts_exactly_once_when_it_is_due_during_a_leader_election(
     clock = Clock(cluster.directory, "all")
     cluster.environment |= clock.environment
     cluster.form(3)
-    witness = everybodys / "witness"
+    witness = public_dir / "witness"
     error_ms = 0
 
     def move_to_before_the_minute() -> int:

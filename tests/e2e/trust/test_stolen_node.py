@@ -203,13 +203,13 @@ def test_ca_rotation_immediately_locks_out_stolen_node_credentials_without_disru
     secure: TestCluster, tmp_path: Path
 ) -> None:
     secure.form(4)
-    first, second, shaky, stolen = secure.nodes
-    for node in (shaky, stolen):
+    first, second, suspect, stolen = secure.nodes
+    for node in (suspect, stolen):
         secure.cube("node", "cordon", node.name)
     secure.cube("secret", "set", "password", "-", stdin=b"first")
     secure.run("-", stdin=JOB.encode())
     before = {task_identity(task) for task in secure.serving("keeps", 4)}
-    secure.cube("raft", "transfer", shaky.name, code=None)
+    secure.cube("raft", "transfer", suspect.name, code=None)
     stolen.kill()
     wait_for("it is declared down", lambda: "down" in secure.cube("node", "ls").stdout)
     thief = Thief(stolen, tmp_path / "thief")
@@ -228,7 +228,7 @@ def test_ca_rotation_immediately_locks_out_stolen_node_credentials_without_disru
         secure.cube(
             "cluster", "rotate-ca", "--yes", "--detach", "--reason", "n4 was stolen", at=second
         )
-        shaky.kill()
+        suspect.kill()
         # The CA rotation cannot finish while a node is dead, but the attacker is already locked
         # out.
         wait_for("n1 has applied it", lambda: phase(first))
@@ -244,10 +244,10 @@ def test_ca_rotation_immediately_locks_out_stolen_node_credentials_without_disru
             "n4 was stolen" in secure.cube("cluster", "rotate-ca", "--timeout", "1s", code=8).stderr
         )
         assert "being replaced" in secure.cube("cluster", "join-token", "--rotate", code=7).stderr
-        secure.start(shaky)
+        secure.start(suspect)
         wait_for("all know the new CA", lambda: phase(first) in ("certify", ""), 120)
-        shaky.kill()
-        secure.start(shaky)
+        suspect.kill()
+        secure.start(suspect)
         secure.cube("cluster", "rotate-ca", "--timeout", "3m", timeout_s=200)
     finally:
         load.stop()
@@ -263,7 +263,7 @@ def test_ca_rotation_immediately_locks_out_stolen_node_credentials_without_disru
     secure.cube("run", "-", stdin=ONCE.encode())
 
     # The attacker can neither connect to a node nor decrypt any stored value.
-    for node in (first, second, shaky):
+    for node in (first, second, suspect):
         assert [thief.gets(node, id_) for id_ in ("another", living, gone)] == [0] * 3
         assert thief.is_hung_up_on(node, living)
         keys = json.loads((node.directory / "keys.json").read_bytes())

@@ -111,7 +111,7 @@ async def test_process_driver_permissions_can_change_while_the_agent_runs(
     ],
 )
 @pytest.mark.root
-async def test_root_agent_with_both_drivers_rejects_process_tasks_when_landlock_is_unavailable(
+async def test_root_agent_with_docker_rejects_process_tasks_without_landlock(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     *,

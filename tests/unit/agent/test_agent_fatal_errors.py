@@ -20,7 +20,7 @@ from tests.support.raft_support import RealCluster
 
 
 @pytest.mark.parametrize(
-    ("error", "code", "told"),
+    ("error", "code", "expected"),
     [(EntriesLost(), EXIT_REMOVED, "cube cluster recover --data-dir /data\n"),
      (AssertionError("a bug"), EXIT_CODE_BUG, "")],
 )  # fmt: skip
@@ -29,7 +29,7 @@ def test_agent_exits_with_recovery_advice_when_majority_has_lost_committed_entri
     capsys: pytest.CaptureFixture[str],
     error: BaseException,
     code: int,
-    told: str,
+    expected: str,
 ) -> None:
     def leave(code: int) -> None:
         raise SystemExit(code)
@@ -39,7 +39,7 @@ def test_agent_exits_with_recovery_advice_when_majority_has_lost_committed_entri
     with pytest.raises(SystemExit) as ended:
         exit_on_log_failure("/data", error)
     assert ended.value.code == code
-    assert capsys.readouterr().err.endswith(told)
+    assert capsys.readouterr().err.endswith(expected)
 
 
 async def test_full_disk_at_startup_gives_a_readable_error(
@@ -54,12 +54,13 @@ async def test_full_disk_at_startup_gives_a_readable_error(
 
 
 @pytest.mark.parametrize(
-    ("number", "told"), [(10, "has expired, or this host's clock"), (9, "not valid yet"), (20, "")]
+    ("number", "expected"),
+    [(10, "has expired, or this host's clock"), (9, "not valid yet"), (20, "")],
 )
 def test_error_about_certificate_validity_dates_suggests_checking_the_clock(
-    number: int, told: str
+    number: int, expected: str
 ) -> None:
     error = ssl.SSLCertVerificationError()
     error.verify_code = number
-    assert told in explain_date_error(error)
-    assert bool(told) == bool(explain_date_error(error))
+    assert expected in explain_date_error(error)
+    assert bool(expected) == bool(explain_date_error(error))

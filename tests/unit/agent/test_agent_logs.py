@@ -44,8 +44,8 @@ def logged_lines(*args: str) -> list[str]:
 
 
 def record(level: int, text: str, error: BaseException | None = None) -> logging.LogRecord:
-    told = None if error is None else (type(error), error, None)
-    return logging.LogRecord("cube.x", level, "x.py", 1, text, (), told)
+    exc_info = None if error is None else (type(error), error, None)
+    return logging.LogRecord("cube.x", level, "x.py", 1, text, (), exc_info)
 
 
 @pytest.mark.parametrize(

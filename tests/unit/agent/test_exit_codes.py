@@ -22,7 +22,7 @@ def test_applying_a_raft_command_from_a_newer_release_reports_that_the_node_is_t
 
 
 @pytest.mark.parametrize(
-    ("error", "code", "told"),
+    ("error", "code", "expected"),
     [
         (
             TooOld("this release is too old"),
@@ -35,7 +35,7 @@ def test_applying_a_raft_command_from_a_newer_release_reports_that_the_node_is_t
 def test_agent_exits_when_a_log_entry_cannot_be_applied(
     error: Exception,
     code: int,
-    told: str,
+    expected: str,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -46,7 +46,7 @@ def test_agent_exits_when_a_log_entry_cannot_be_applied(
     with pytest.raises(SystemExit) as left:
         fatal_errors.exit_on_log_failure("data", error)
     assert left.value.code == code
-    assert capsys.readouterr().err.startswith(told)
+    assert capsys.readouterr().err.startswith(expected)
 
 
 def test_agent_exits_with_non_retryable_code_when_data_is_from_another_cluster() -> None:

@@ -52,12 +52,12 @@ class FakePropose:
 
     def __init__(self, *answers: Outcome | Exception) -> None:
         self.answers = list(answers)
-        self.told: list[NodeFacts] = []
+        self.registered_facts: list[NodeFacts] = []
 
     async def __call__(self, body: c.Body, *, actor: str = "") -> Proposed:
         assert isinstance(body, c.RegisterNode)
         assert actor == "node"
-        self.told.append(body.facts)
+        self.registered_facts.append(body.facts)
         answer = self.answers.pop(0) if self.answers else NodeRegistered(ME, "n1-2")
         if isinstance(answer, Exception):
             raise answer
@@ -81,7 +81,7 @@ def registering(
         )
         running = asyncio.create_task(registration.run())
         await asyncio.sleep(60)
-        assert propose.told == [], "before all facts are known"
+        assert propose.registered_facts == [], "before all facts are known"
         may_begin.set()
         await test(registration, now)
         assert not running.done()
@@ -98,11 +98,14 @@ def test_node_registers_at_startup_and_again_when_its_attributes_change() -> Non
         registration.changed.set()
         await asyncio.sleep(60)
         # a change was signalled, but the node's attributes are unchanged
-        assert len(propose.told) == 1
+        assert len(propose.registered_facts) == 1
         now[0] = facts("n1", version="2")
         registration.changed.set()
         await asyncio.sleep(1)
-        assert [told.version for told in propose.told] == ["0", "2"]
+        assert [registered_facts.version for registered_facts in propose.registered_facts] == [
+            "0",
+            "2",
+        ]
 
     registering(propose, test)
 
@@ -112,10 +115,10 @@ def test_node_registers_again_when_the_cluster_enables_features_of_a_newer_relea
 
     async def test(_registration: Registration, _now: list[NodeFacts]) -> None:
         await asyncio.sleep(5 * POLL_INTERVAL_S)
-        assert len(propose.told) == 1
+        assert len(propose.registered_facts) == 1
         level[0] = 2
         await asyncio.sleep(5 * POLL_INTERVAL_S)
-        assert len(propose.told) == 2
+        assert len(propose.registered_facts) == 2
 
     registering(propose, test, lambda: level[0])
 
@@ -131,8 +134,8 @@ def test_node_retries_registration_until_it_succeeds() -> None:
         now[0] = facts("n1", version="newer")
         async with asyncio.timeout(30 * RETRY_MAX_S):
             assert await registration.name() == "n1-2"
-        assert len(propose.told) == 24
-        assert propose.told[-1].version == "newer"
+        assert len(propose.registered_facts) == 24
+        assert propose.registered_facts[-1].version == "newer"
 
     registering(propose, test)
 
@@ -162,7 +165,7 @@ def test_heartbeats_continue_through_errors_and_leader_changes(
         leader[0] = "one"
         await asyncio.sleep(3 * HEARTBEAT_S)
         assert remote.asked == [("heartbeat", "one")] * 3
-        assert remote.log_index_told == 42
+        assert remote.reported_log_index == 42
 
         def elsewhere(_node_id: NodeId) -> None:
             raise Redirected("two")
@@ -270,7 +273,7 @@ def test_waiting_for_a_lease_triggers_an_immediate_heartbeat() -> None:
         running = asyncio.create_task(beats.run())
         await asyncio.sleep(0.25)
         wanted[0] = True
-        beats.hurry()
+        beats.send_now()
         await asyncio.sleep(0.01)
         assert [index for _, index in given] == [7]
         running.cancel()
@@ -390,12 +393,12 @@ def test_extra_gossip_metadata_fields_from_a_newer_release_are_ignored() -> None
 
 
 @pytest.mark.parametrize(
-    ("state", "lineage", "name", "is_told"),
+    ("state", "lineage", "name", "is_logged"),
     [("alive", "", "n2", True), ("alive", "b", "n2", True), ("alive", "a", "n2", False),
      ("dead", "", "n2", False), ("alive", "", "", False)],
 )  # fmt: skip
 def test_split_brain_warning_lists_the_live_nodes_of_a_separately_recovered_cluster(
-    state: str, lineage: str, name: str, is_told: bool
+    state: str, lineage: str, name: str, is_logged: bool
 ) -> None:
     member = MemberView(
         node_id=ME,
@@ -410,5 +413,5 @@ def test_split_brain_warning_lists_the_live_nodes_of_a_separately_recovered_clus
         lineage=lineage,
     )
     warnings = lineage_warnings("a", [member])
-    assert len(warnings) == is_told
+    assert len(warnings) == is_logged
     assert all("n2 at h:7700" in sentence for sentence in warnings)

@@ -21,9 +21,9 @@ from tests.unit.api.security.test_api_auth import IDS, SECRET
 OnHeaders = Callable[[CIMultiDictProxy[str]], None]
 
 
-def forwarding_access(heard: OnHeaders = lambda _: None) -> Access:
+def forwarding_access(on_headers: OnHeaders = lambda _: None) -> Access:
     def node_of(request: web.BaseRequest) -> CertificateIdentity | None:
-        heard(request.headers)
+        on_headers(request.headers)
         forwarder = request.headers.get(FORWARDED)
         if forwarder is None:
             return None

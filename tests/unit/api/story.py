@@ -19,7 +19,7 @@ from cube.api.routes import ROUTES
 from cube.api.security.auth import Access
 from cube.model import commands as c
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, NodeExplanation, Reason
-from cube.model.diagnostics.node_gc import Cleaned, DiskRoom, ImageVerdict, OutputVerdict, Waste
+from cube.model.diagnostics.node_gc import Cleaned, DiskSpace, ImageVerdict, OutputVerdict, Waste
 from cube.model.ids import TaskId
 from cube.model.images.repository import Blob, PushedImage
 from cube.model.launch import LogChunk
@@ -213,7 +213,7 @@ def with_volumes(api: Served) -> None:
     placement = c.GroupPlacement(child.id, child.version, "dump", (0,), (0,), ((),))
     api.world.do(c.ApplyPlan(TERM, "run", (state.node_names["n1"],), (placement,)))
     api.local_tasks.volumes |= {"backup": True, "old": True}
-    room = DiskRoom(total_bytes=100 << 30, free_bytes=12 << 30)
+    room = DiskSpace(total_bytes=100 << 30, free_bytes=12 << 30)
     waste = Waste(
         images=(IMAGE,),
         outputs=(OUTPUT,),
@@ -243,7 +243,7 @@ def operation(method: str, path: str) -> str:
     raise AssertionError(f"no route for {method} {path}")
 
 
-async def tell(*, is_behind: bool = False) -> dict[str, Any]:
+async def run_steps(*, is_behind: bool = False) -> dict[str, Any]:
     """Run all steps and return each operation's request body, status and response.
 
     The result has the same format as examples.json. If `is_behind` is True, the node handles every

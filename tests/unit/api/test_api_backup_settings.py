@@ -101,7 +101,7 @@ async def test_failed_check_changes_no_setting_and_leaves_no_password(
     assert (api.world.state.settings, api.world.state.stored) == (before.settings, before.stored)
 
 
-async def test_generated_password_is_kept_and_shown_if_the_outcome_is_unknown(api: Served) -> None:
+async def test_generated_password_is_stored_and_printed_after_a_leader_change(api: Served) -> None:
     check_with(api, OutcomeUnknown("the leader changed"))
     done = await cube(api, SET_REPOSITORY)
     assert done.code != 0 and GENERATED.search(done.err)
@@ -164,7 +164,7 @@ async def test_backup_secret_is_refused_until_all_nodes_know_it(api: Served) -> 
     assert isinstance(api.world.do(store(api, PASSWORD_SECRET)), Rejected)
 
 
-async def test_removing_a_compromised_node_lists_the_backup_secrets(api: Served) -> None:
+async def test_backup_password_is_reported_as_exposed_by_a_compromised_node(api: Served) -> None:
     await cube(api, SET_REPOSITORY)
     with Client([f"http://{api.address}"]) as client:
         lines = await asyncio.to_thread(exposed, client, api.cluster.node_id())

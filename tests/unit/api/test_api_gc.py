@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from cube.model import commands as c
-from cube.model.diagnostics.node_gc import Cleaned, DiskRoom, ImageVerdict, OutputVerdict, Waste
+from cube.model.diagnostics.node_gc import Cleaned, DiskSpace, ImageVerdict, OutputVerdict, Waste
 from cube.model.ids import TaskId
 from cube.model.launch import DISK_FACT, DISK_SHORT, DriverInfo
 from cube.model.lifecycle import NodeStatus
@@ -44,7 +44,7 @@ WASTE = Waste(
     images=(OLD, FOREIGN_IMAGE, NAMELESS),
     outputs=(ORPHANED_OUTPUT, KEPT),
     path="/var/lib/docker",
-    room=DiskRoom(total_bytes=100 << 30, free_bytes=30 << 30),
+    room=DiskSpace(total_bytes=100 << 30, free_bytes=30 << 30),
     room_wanted_bytes=20 << 30,
 )
 

@@ -259,7 +259,7 @@ async def test_unchanged_job_is_redeployed_when_its_tag_points_to_a_new_image() 
         assert (await submit(one, spec))["changed"] is False
 
 
-async def test_tag_lookup_uses_the_host_login_only_if_the_application_has_permission() -> None:
+async def test_tag_lookup_is_anonymous_unless_the_app_may_use_node_credentials() -> None:
     world = World()
     world.submit(job_spec("shop", web=FOLLOWED | {"image": "web:1", "docker": {"pull": "always"}}))
     [task] = world.assign("shop", "web", (0,), "n1")

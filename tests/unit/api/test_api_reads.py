@@ -383,7 +383,7 @@ async def test_leadership_can_be_transferred_to_any_voter_or_to_a_specific_voter
         await api.problem("POST", "/v1/raft/transfer", 404, json={"node": "n9"})
         await api.problem("POST", "/v1/raft/transfer", 422, json={"nod": "n1"})
         await api.problem("POST", "/v1/raft/transfer", 415, data="n1")
-        api.cluster.weather = Unavailable("n1 does not answer")
+        api.cluster.injected_error = Unavailable("n1 does not answer")
         await api.problem("POST", "/v1/raft/transfer", 503, json={"node": "n1"})
         assert api.cluster.transfers == [None, n2]
 

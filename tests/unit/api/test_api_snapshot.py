@@ -48,7 +48,7 @@ async def test_snapshot_download_contains_the_full_state_and_its_digest() -> Non
 
 async def test_snapshot_download_fails_without_a_leader() -> None:
     async with served() as api:
-        api.cluster.weather = Unavailable("no leader")
+        api.cluster.injected_error = Unavailable("no leader")
         await api.problem("POST", "/v1/raft/snapshot", 503)
         assert api.shared.saves == 0
 

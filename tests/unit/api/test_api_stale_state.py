@@ -17,7 +17,7 @@ MAY_DIFFER = {"transfer_leadership"}
 
 
 async def test_lagging_node_answers_every_write_like_an_up_to_date_node() -> None:
-    current, behind = await story.tell(), await story.tell(is_behind=True)
+    current, behind = await story.run_steps(), await story.run_steps(is_behind=True)
     reads = {name_of(route) for route in described(ROUTES) if route.method == "GET"}
     differ = {name for name in current if current[name] != behind[name]}
     assert differ <= MAY_DIFFER | reads

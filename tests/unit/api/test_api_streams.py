@@ -247,11 +247,11 @@ async def test_following_logs_stops_when_the_task_exits_or_the_client_disconnect
         path = f"/v1/tasks/{task.id}/logs?follow=1"
         async with api.client.get(path) as response:
             assert await response.content.readline() == b"first\n"
-            api.local_tasks.say(LogChunk("stdout", b"second\n"))
+            api.local_tasks.emit(LogChunk("stdout", b"second\n"))
             assert await response.content.readline() == b"second\n"
             api.world.report(task, TaskState.FAILED)
-            api.local_tasks.say(None)
-            api.local_tasks.say(None)  # the handler reads once more after the task has exited
+            api.local_tasks.emit(None)
+            api.local_tasks.emit(None)  # the handler reads once more after the task has exited
             assert await response.content.read() == b""
         async with api.client.get(path) as response:
             await response.content.readline()
@@ -270,12 +270,12 @@ async def test_following_logs_continues_after_a_task_restart_without_duplicate_l
             assert await response.content.readline() == b"first\n"
             api.local_tasks.chunks = [LogChunk("stdout", b"second\n", START_MS + 5_000)]
             api.world.report(task, TaskState.PENDING, attempt=2, reason="exited")
-            api.local_tasks.say(None)  # the driver signals the end of an attempt with None
+            api.local_tasks.emit(None)  # the driver signals the end of an attempt with None
             assert await response.content.readline() == b"second\n"
             api.world.report(task, TaskState.FAILED, attempt=2)
             api.local_tasks.chunks = []
-            api.local_tasks.say(None)
-            api.local_tasks.say(None)
+            api.local_tasks.emit(None)
+            api.local_tasks.emit(None)
             assert await response.content.read() == b""
         both = ("stdout", "stderr")
         asked = api.local_tasks.asked
@@ -333,7 +333,7 @@ async def test_client_disconnect_stops_following_logs_on_the_remote_node() -> No
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec(), "n2")
         async with first.client.get(f"/v1/tasks/{task.id}/logs?follow=1") as response:
-            second.local_tasks.say(LogChunk("stdout", b"hello\n"))
+            second.local_tasks.emit(LogChunk("stdout", b"hello\n"))
             assert await response.content.readline() == b"hello\n"
             response.close()
         await until(lambda: second.local_tasks.followers == 0)
@@ -361,7 +361,7 @@ async def test_forwarded_log_stream_aborts_with_an_error_when_the_node_goes_down
     async with two_nodes() as (first, second):
         [task] = first.world.running(job_spec(), "n2")
         async with first.client.get(f"/v1/tasks/{task.id}/logs?follow=1") as response:
-            second.local_tasks.say(LogChunk("stdout", b"hello\n"))
+            second.local_tasks.emit(LogChunk("stdout", b"hello\n"))
             await response.content.readline()
             node_id = first.world.state.node_names["n2"]
             first.world.do(c.SetNodeStatus(TERM, node_id, NodeStatus.DOWN))

@@ -109,7 +109,7 @@ async def test_volume_request_is_sent_to_a_node_marked_down_only_if_gossip_repor
             found = await read(response, 503)
         assert "n2 is down" in str(found)
         # the node may be down because its disk is full, and removing volumes would free up space
-        api.cluster.heard.add(down)
+        api.cluster.responding.add(down)
         async with api.client.get("/v1/nodes/n2/volumes") as response:
             assert "127.0.0.1:7702" in str(await read(response, 503))
         headers = {"X-Cube-Forwarded": api.cluster.id}

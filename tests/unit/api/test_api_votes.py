@@ -27,11 +27,11 @@ def down(api: Served, name: str) -> NodeId:
 async def test_voter_is_demoted_before_its_node_is_removed() -> None:
     async with served() as api:
         node_id = down(api, "n2")
-        api.cluster.weather = Unavailable("without the vote of n2 no majority would answer")
+        api.cluster.injected_error = Unavailable("without the vote of n2 no majority would answer")
         problem = await api.problem("DELETE", "/v1/nodes/n2", 503)
         assert "no majority" in str(problem["detail"])
         assert api.cluster.proposed == []  # the quorum needs this voter, so it stays a member
-        api.cluster.weather = None
+        api.cluster.injected_error = None
         async with api.client.delete("/v1/nodes/n2") as response:
             changed: Json = await read(response)  # type: ignore[assignment]
         assert changed["changed"]
@@ -75,7 +75,7 @@ async def test_peer_can_request_a_leadership_transfer_and_query_replication_prog
 
 async def test_cluster_status_includes_warnings() -> None:
     async with served() as api:
-        api.cluster.told = ("one voter",)
+        api.cluster.warning_messages = ("one voter",)
         status: Json = await api.get("/v1/status")  # type: ignore[assignment]
         assert status["warnings"] == ["one voter"]
         raft: Json = await api.get("/v1/raft")  # type: ignore[assignment]

@@ -221,13 +221,13 @@ async def test_node_can_be_drained_cordoned_and_labelled() -> None:
 
 async def test_transient_cluster_errors_return_503_or_504() -> None:
     async with served() as api:
-        api.cluster.weather = Unavailable("no leader")
+        api.cluster.injected_error = Unavailable("no leader")
         problem = await submit(api, 503)
         assert problem["code"] == "unavailable" and problem["detail"] == "no leader"
         async with api.client.post("/v1/jobs", data=HELLO, headers=TOML) as response:
             assert response.headers["Retry-After"] == "1"
         await api.problem("GET", "/v1/jobs?consistent=1", 503)
-        api.cluster.weather = OutcomeUnknown("the leader went away")
+        api.cluster.injected_error = OutcomeUnknown("the leader went away")
         problem = await submit(api, 504)
         assert problem["code"] == "outcome_unknown" and "Idempotency-Key" in problem["hint"]
 

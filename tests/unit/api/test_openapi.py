@@ -43,7 +43,11 @@ OPERATIONS_WITHOUT_EXAMPLES = {
 
 def operations() -> list[tuple[str, str, dict[str, Any]]]:
     paths = api_document()["paths"].items()
-    return [(path, method, told) for path, methods in paths for method, told in methods.items()]
+    return [
+        (path, method, operation)
+        for path, methods in paths
+        for method, operation in methods.items()
+    ]
 
 
 def test_openapi_document_is_valid() -> None:
@@ -157,7 +161,7 @@ def test_every_openapi_example_matches_its_schema(
 
 async def test_openapi_examples_match_real_api_responses() -> None:
     """Run `scripts/tools/api-examples` to regenerate the examples."""
-    actual = await story.tell()
+    actual = await story.run_steps()
     recorded = msgspec.json.decode(EXAMPLES.read_bytes())
     assert actual == recorded, "scripts/tools/api-examples writes them anew"
 

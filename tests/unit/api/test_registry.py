@@ -122,7 +122,7 @@ async def test_push_fails_when_image_cannot_be_replicated(api: Served, blobs: Fa
     pushed = image(LAYER_1)
     for blob in pushed.blobs:
         await push_blob(api.client, "web", blob)
-    blobs.trouble = Unavailable("n2 and n3 are not responding")
+    blobs.injected_error = Unavailable("n2 and n3 are not responding")
     answer = await put_manifest(api.client, "web", "1", pushed)
     assert answer.status == 503
     assert not api.world.state.repositories
@@ -149,7 +149,7 @@ async def test_push_to_full_disk_returns_non_retryable_507(api: Served, blobs: F
     pushed = image(LAYER_1)
     for blob in pushed.blobs:
         await push_blob(api.client, "web", blob)
-    blobs.trouble = DiskFailed("no room for images")
+    blobs.injected_error = DiskFailed("no room for images")
     answer = await put_manifest(api.client, "web", "1", pushed)
     assert (answer.status, is_retryable(answer.status)) == (507, False)
     [error] = (await answer.json())["errors"]
@@ -294,7 +294,7 @@ async def test_node_catches_up_with_leader_before_reporting_unknown_image(api: S
     before = api.cluster.barriers
     await expect_error(api.client, "GET", "/v2/web/manifests/1", 404, "NAME_UNKNOWN")
     assert api.cluster.barriers == before + 1
-    api.cluster.weather = Unavailable("no leader")
+    api.cluster.injected_error = Unavailable("no leader")
     await expect_error(api.client, "GET", "/v2/web/manifests/1", 404, "NAME_UNKNOWN")
 
 

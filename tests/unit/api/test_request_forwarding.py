@@ -111,7 +111,7 @@ def ticket(first: Served, second: Served, request_path: str, **changes: object) 
 
 
 @pytest.mark.parametrize(
-    ("changes", "status", "said"),
+    ("changes", "status", "expected"),
     [
         ({}, 200, ""),
         ({"made_at_ms": -TICKET_LIFETIME_MS}, 200, ""),
@@ -128,7 +128,7 @@ def ticket(first: Served, second: Served, request_path: str, **changes: object) 
     ],
 )
 async def test_credential_for_a_forwarded_request_is_valid_for_only_one_request_sender_and_recipient(
-    changes: dict[str, object], status: int, said: str
+    changes: dict[str, object], status: int, expected: str
 ) -> None:
     async with two_guarded() as (first, second, _):
         [task] = first.world.running(job_spec(), "n2")
@@ -138,7 +138,7 @@ async def test_credential_for_a_forwarded_request_is_valid_for_only_one_request_
         headers = ticket(first, second, path, **changes)
         async with second.client.post(path, data=b'{"signal":"HUP"}', headers=headers) as response:
             body = await response.text()
-            assert (response.status, said in body) == (status, True), body
+            assert (response.status, expected in body) == (status, True), body
         assert len(second.local_tasks.signals) == (status == 200)
 
 
@@ -178,7 +178,7 @@ async def test_forwarding_a_request_stores_the_missing_signing_key_of_an_older_a
         assert first.world.state.trust.tokens["0000000f"].key == token_key(SECRET)
         assert len(second.local_tasks.signals) == 2
         first.world.do(c.CreateToken("0000001f", secret_hash(SECRET), TokenRole.OPERATOR))
-        first.cluster.weather = Unavailable("no leader")
+        first.cluster.injected_error = Unavailable("no leader")
         sent = {"json": body, "headers": bearer("0000001f")}
         found = await first.problem("POST", path, 503, **sent)
         assert found["code"] == "unavailable"

@@ -119,14 +119,14 @@ async def test_following_logs_picks_up_new_tasks_and_ends_when_job_stops() -> No
             [second] = api.world.assign("shop", "web", [0])
             api.world.report(second, TaskState.RUNNING)
             for _ in range(2):
-                api.local_tasks.say(None)
+                api.local_tasks.emit(None)
             assert await process.stdout.readline() == b"shop.web.0@n1 hello\n"
             await until(lambda: any(ask[0] == second.id for ask in api.local_tasks.asked))
             assert (second.id, None) in {(ask[0], ask[2]) for ask in api.local_tasks.asked}
             api.world.do(c.StopJob("shop"))
             api.world.report(second, TaskState.COMPLETED, released=True)
             for _ in range(2):
-                api.local_tasks.say(None)
+                api.local_tasks.emit(None)
             assert await process.stdout.read() == b""
             assert await process.wait() == 0
 

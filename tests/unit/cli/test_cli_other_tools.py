@@ -15,7 +15,7 @@ TREE = tree(root.make_root())
 
 
 @pytest.mark.parametrize(
-    ("typed", "told"),
+    ("typed", "expected"),
     [
         ("inspect web", "cube status web"),
         ("delete web", "cube rm web"),
@@ -61,14 +61,14 @@ TREE = tree(root.make_root())
 )
 def test_command_from_another_tool_suggests_the_cube_equivalent(
     typed: str,
-    told: str,
+    expected: str,
     capsys: pytest.CaptureFixture[str],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert root.run(typed.split()) == 2
-    assert capsys.readouterr().err.splitlines()[-1] == f"  try: {told}"
+    assert capsys.readouterr().err.splitlines()[-1] == f"  try: {expected}"
 
 
 def test_cube_up_suggests_running_the_local_compose_file(

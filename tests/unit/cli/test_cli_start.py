@@ -108,7 +108,7 @@ def test_every_registered_command_exists_and_has_help_text() -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "code", "told"),
+    ("arguments", "code", "expected"),
     [
         (["stauts"], 2, "try: cube status"),
         (["node", "lss"], 2, "try: cube node ls"),
@@ -150,11 +150,11 @@ def test_every_registered_command_exists_and_has_help_text() -> None:
     ],
 )
 def test_invalid_command_line_prints_an_error_and_exits_with_the_appropriate_code(
-    arguments: list[str], code: int, told: str
+    arguments: list[str], code: int, expected: str
 ) -> None:
     done = run(*arguments)
     assert done.code == code, done.err
-    assert told.lower() in done.err.lower()
+    assert expected.lower() in done.err.lower()
     assert "Traceback" not in done.err
     if code:
         assert done.err.startswith("error: ")

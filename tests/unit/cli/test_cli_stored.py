@@ -64,7 +64,7 @@ async def test_config_show_returns_the_stored_value_unchanged(api: Served, tmp_p
 
 
 @pytest.mark.parametrize(
-    ("words", "stdin", "says"),
+    ("words", "stdin", "expected"),
     [
         (("secret", "set", "db"), b"", "the value of db is empty"),
         (("secret", "set", "db"), bytes(SECRET_BYTES_MAX + 1), "more than 65536 bytes"),
@@ -74,11 +74,11 @@ async def test_config_show_returns_the_stored_value_unchanged(api: Served, tmp_p
     ],
 )
 async def test_common_mistakes_when_setting_a_value_get_helpful_errors(
-    api: Served, words: tuple[str, ...], stdin: bytes, says: str
+    api: Served, words: tuple[str, ...], stdin: bytes, expected: str
 ) -> None:
     code, out, err = await cube(api, *words, stdin=stdin)
     assert (code, out) == (2, "")
-    assert says in err
+    assert expected in err
     assert not api.world.state.stored
 
 

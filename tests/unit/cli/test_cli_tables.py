@@ -66,7 +66,7 @@ def test_piped_table_keeps_empty_columns(capsys: pytest.CaptureFixture[str]) -> 
 
 
 @pytest.mark.parametrize(
-    ("state", "desired", "reason", "message", "told"),
+    ("state", "desired", "reason", "message", "expected"),
     [
         ("completed", "stop", "scale_down", "killed by signal 15", "stopped (scale down)"),
         ("completed", "stop", "", "stopped", "stopped"),
@@ -78,9 +78,9 @@ def test_piped_table_keeps_empty_columns(capsys: pytest.CaptureFixture[str]) -> 
     ],
 )  # fmt: skip
 def test_clean_task_stop_is_not_described_as_a_failure(
-    state: str, desired: str, reason: str, message: str, told: str
+    state: str, desired: str, reason: str, message: str, expected: str
 ) -> None:
     task = msgspec.structs.replace(
         TASK, state=state, desired=desired, reason=reason, message=message
     )
-    assert message_of(task) == told
+    assert message_of(task) == expected

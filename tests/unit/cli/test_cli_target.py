@@ -46,8 +46,8 @@ def contexts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Contexts:
         (None, None, {"CUBE_ADDR": "10.0.0.2"}, "10.0.0.2", "shop"),
         (None, "lab", {"CUBE_ADDR": "10.0.0.2"}, "https://10.1.0.1:7700", "lab"),
         (None, None, {"CUBE_ADDR": "10.0.0.2", "CUBE_CONTEXT": "gone"}, "10.0.0.2", None),
-        # A server at an unknown remote address is verified with the CA of the current context. No
-        # context is used for the address of `cube dev`.
+        # An unknown remote address uses the current context, for its CA. The address of `cube dev`
+        # uses a context only if one is given explicitly.
         ("10.0.0.9", None, {}, "10.0.0.9", "shop"),
         ("127.0.0.1:7710", None, {}, "127.0.0.1:7710", None),
         ("127.0.0.1:7710", "shop", {}, "127.0.0.1:7710", "shop"),
@@ -75,7 +75,7 @@ def test_flags_and_environment_take_precedence_over_current_context(
 def test_local_agent_is_used_when_there_is_no_context(contexts: Contexts) -> None:
     contexts.use("")
     target = choose(contexts, addr=None, context_name=None)
-    assert (target.addresses, target.said_by) == (("127.0.0.1:7700",), "")
+    assert (target.addresses, target.origin) == (("127.0.0.1:7700",), "")
 
 
 async def test_commands_fall_back_to_other_nodes_when_local_agent_is_down(tmp_path: Path) -> None:

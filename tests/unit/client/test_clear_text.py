@@ -35,7 +35,7 @@ class Impostor:
         self._answer = answer
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
-        self.told: list[bytes] = []  # the received bytes, one entry per connection
+        self.received: list[bytes] = []  # the received bytes, one entry per connection
         self._thread = threading.Thread(target=self._listen)
         self._thread.start()
 
@@ -48,11 +48,11 @@ class Impostor:
                     data = connection.recv(65_536)
                     if not data:
                         return  # the server was woken up by a call to close()
-                    self.told.append(data)
+                    self.received.append(data)
                     connection.sendall(self._answer)
                     connection.shutdown(socket.SHUT_WR)
                     while more := connection.recv(65_536):
-                        self.told[-1] += more
+                        self.received[-1] += more
 
     def close(self) -> None:
         socket.create_connection(self._listener.getsockname()).close()
@@ -111,10 +111,10 @@ def test_client_with_credentials_sends_nothing_in_clear_text(
                     f"https://{server.address}",
                     f"https://{other.address}",
                 ]
-        told = server.told + other.told
-    assert len(told) >= 2 * len(protected)
-    assert all(data.startswith(CLIENT_HELLO) for data in told)
-    assert not any(word in data for data in told for word in (b"/v1/", TOKEN.encode(), SECRET))
+        received = server.received + other.received
+    assert len(received) >= 2 * len(protected)
+    assert all(data.startswith(CLIENT_HELLO) for data in received)
+    assert not any(word in data for data in received for word in (b"/v1/", TOKEN.encode(), SECRET))
 
 
 def test_token_read_from_the_data_directory_is_not_sent_to_an_explicit_http_address(
@@ -127,7 +127,7 @@ def test_token_read_from_the_data_directory_is_not_sent_to_an_explicit_http_addr
                 pytest.raises(BadAnswer),
             ):
                 client.status()
-    shown = [b"Authorization" in data for data in server.told]
+    shown = [b"Authorization" in data for data in server.received]
     assert shown == [True, False, True, False, False]
 
 
@@ -149,7 +149,7 @@ def test_client_does_not_follow_redirects() -> None:
         pytest.raises(BadAnswer),
     ):
         client.store("secret", "db", SECRET)
-    assert elsewhere.told == []
+    assert elsewhere.received == []
 
 
 # Tests through the command line
@@ -176,7 +176,7 @@ def test_cli_suggests_explicit_http_address_when_server_has_no_tls(tmp_path: Pat
         done = cube("secret", "set", "db", "-", CUBE_DATA_DIR=directory, CUBE_ADDR=server.address)
     assert done.returncode == 7, done
     assert f"cube --addr http://{server.address} " in done.stderr
-    assert all(data.startswith(CLIENT_HELLO) for data in server.told)
+    assert all(data.startswith(CLIENT_HELLO) for data in server.received)
 
 
 def test_data_directory_of_insecure_agent_provides_no_credentials(tmp_path: Path) -> None:

@@ -131,7 +131,7 @@ async def test_client_tries_next_address_when_connection_is_refused() -> None:
 async def test_client_skips_an_unavailable_node_and_raises_a_503_error_if_all_nodes_fail() -> None:
     world = World()
     async with two(world) as (first, second, client):
-        first.cluster.weather = Unavailable("no leader")
+        first.cluster.injected_error = Unavailable("no leader")
         assert (await in_thread(lambda: client.submit(HELLO))).changed
         second.cluster.not_joined = "joining"
         with pytest.raises(ApiProblem) as caught:

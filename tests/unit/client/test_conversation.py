@@ -205,7 +205,7 @@ class _Head:
         self.sock.close()
 
 
-def heard(wire: bytes, piece_bytes: int, tmp_path: Path) -> tuple[bytes, bytes, ExecResult]:
+def read_output(wire: bytes, piece_bytes: int, tmp_path: Path) -> tuple[bytes, bytes, ExecResult]:
     """Feed the `wire` bytes to a client in chunks and return its stdout, stderr and exit status."""
     client_socket, server_socket = socket.socketpair()
     head: Any = _Head(client_socket)
@@ -245,7 +245,7 @@ def test_websocket_messages_are_parsed_regardless_of_fragmentation(
     wire += plain(BINARY, b"\x02a", final=False) + plain(PING, b"p") + plain(0, b"bc")
     wire += plain(BINARY, b"") + plain(BINARY, b"\x09of no output") + plain(PONG, b"")
     wire += plain(TEXT, END[:9], final=False) + plain(0, END[9:])
-    assert heard(wire, piece_bytes, tmp_path) == (b"".join(pieces), b"abc", ExecResult(7, ""))
+    assert read_output(wire, piece_bytes, tmp_path) == (b"".join(pieces), b"abc", ExecResult(7, ""))
 
 
 HALF = b"x" * (MESSAGE_BYTES_MAX // 2 + 1)
@@ -269,7 +269,7 @@ HALF = b"x" * (MESSAGE_BYTES_MAX // 2 + 1)
 )
 def test_invalid_websocket_frames_are_rejected(wire: bytes, tmp_path: Path) -> None:
     with pytest.raises(BadAnswer):
-        heard(wire + plain(TEXT, END), len(wire), tmp_path)
+        read_output(wire + plain(TEXT, END), len(wire), tmp_path)
 
 
 def test_websocket_that_closes_before_sending_the_exit_status_raises_a_broken_stream_error(
@@ -277,7 +277,7 @@ def test_websocket_that_closes_before_sending_the_exit_status_raises_a_broken_st
 ) -> None:
     for wire in (b"", plain(CLOSE, b""), plain(CLOSE, b"\x03\xe8bye"), plain(TEXT, END)[:-1]):
         with pytest.raises(StreamBroken):
-            heard(wire, 99, tmp_path)
+            read_output(wire, 99, tmp_path)
 
 
 def test_flood_of_pings_does_not_grow_the_send_buffer_of_the_client() -> None:

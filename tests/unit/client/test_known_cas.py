@@ -44,11 +44,13 @@ def test_ca_file_holds_both_cas_during_rotation_and_only_the_new_one_afterwards(
     assert [path.name for path in tmp_path.iterdir()] == ["ca.crt"]
 
 
-@pytest.mark.parametrize("told", [(), BOTH, BOTH[:1]])
-def test_ca_file_of_another_cluster_is_not_modified(tmp_path: Path, told: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("advertised", [(), BOTH, BOTH[:1]])
+def test_ca_file_of_another_cluster_is_not_modified(
+    tmp_path: Path, advertised: tuple[str, ...]
+) -> None:
     file = tmp_path / "ca.crt"
     file.write_text(OTHER)
-    assert sync_ca_file(file, told, never) == ""
+    assert sync_ca_file(file, advertised, never) == ""
     assert file.read_text() == OTHER
 
 

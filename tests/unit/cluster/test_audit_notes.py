@@ -118,13 +118,13 @@ async def test_audit_record_is_retried_after_a_failure_and_stored_only_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with running_notes(monkeypatch, FakeClock()) as (notes, cluster):
-        cluster.weather = Unavailable("no leader")
+        cluster.injected_error = Unavailable("no leader")
         notes.note(AuditNote(actor="a"))
         await until(lambda: cluster.proposed)
         assert audit_events(cluster) == []
-        cluster.weather = OutcomeUnknown("lost")
+        cluster.injected_error = OutcomeUnknown("lost")
         await until(lambda: audit_events(cluster))
-        cluster.weather = None
+        cluster.injected_error = None
         tried = len(cluster.proposed)
         await until(lambda: len(cluster.proposed) > tried)
         assert len(audit_events(cluster)) == 1

@@ -33,12 +33,12 @@ class FakeBackupDirectory:
     def __init__(self) -> None:
         self.kept: list[Backup] = []
         self.made = 0
-        self.weather = ""
+        self.error_message = ""
         self.forgets = False  # if true, saved backups are silently lost
 
     async def found(self, cluster_id: str) -> list[Backup]:
-        if self.weather:
-            raise Unavailable(self.weather)
+        if self.error_message:
+            raise Unavailable(self.error_message)
         return [one for one in self.kept if one.header.cluster_id == cluster_id]
 
     async def save(self, node: str, encode: Encode) -> Backup:
@@ -132,10 +132,10 @@ def test_old_backups_are_kept_until_a_new_backup_succeeds() -> None:
         node = Node(0, directory, make_state(), keep=1)
         _runs = node.start()
         await asyncio.sleep(60)
-        directory.weather = "/b is full; free some space"
+        directory.error_message = "/b is full; free some space"
         await asyncio.sleep(2 * HOUR_S)
-        assert (backup_names(directory), node.loop.fault) == (["1-n1"], directory.weather)
-        directory.weather, node.has_quorum = "", False
+        assert (backup_names(directory), node.loop.fault) == (["1-n1"], directory.error_message)
+        directory.error_message, node.has_quorum = "", False
         # Without a quorum the state may be stale, so no backup is made. This is not reported as a
         # problem with the directory.
         await asyncio.sleep(HOUR_S)

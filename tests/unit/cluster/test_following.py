@@ -121,7 +121,7 @@ def test_learner_stops_fetching_the_log_from_a_node_that_has_had_no_leader_for_t
     assert address(sources, VOTERS, 2 * STALE_MS) == second
 
 
-def test_log_fetches_are_rate_limited_unless_a_local_write_is_waiting() -> None:
+def test_pending_local_write_bypasses_the_log_fetch_rate_limit() -> None:
     candidates = [Source("v")]
     sources = Sources("me")
     sources.on_result("v", FINE, 100)

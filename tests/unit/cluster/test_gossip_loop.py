@@ -225,8 +225,7 @@ async def test_gossip_loop_start_fails_when_its_port_is_in_use() -> None:
 async def test_members_on_real_sockets_detect_a_dead_member() -> None:
     sockets = {name: UdpDatagrams("127.0.0.1", 0) for name in "abc"}
     loops: dict[str, GossipLoop] = {}
-    # The state machine needs its port in advance, so bind a socket to find a free port, then close
-    # the socket.
+    # Each member must know its port before it starts. Open and close the socket to get a free one.
     for name, sock in sockets.items():
         await sock.open(lambda _sender, _data: None, _refuse)
         await sock.close()

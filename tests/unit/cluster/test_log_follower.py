@@ -37,7 +37,7 @@ class World:
         self.logs: dict[str, FakeLog] = {}
         self.remote = FakeRemote()
         self.states: dict[NodeId, GossipStatus] = {}
-        self.told: list[str] = []
+        self.known_addresses: list[str] = []
         self.obstacles: list[str] = []
         self.requests: list[LogRequest] = []
 
@@ -61,7 +61,7 @@ class World:
             clock=self.me.clock,
             remote=self.remote,
             gossip_states=lambda: self.states,
-            known_addresses=lambda: self.told,
+            known_addresses=lambda: self.known_addresses,
             on_obstacle=self.obstacles.append,
         )
 
@@ -88,7 +88,7 @@ def run_with_follower(test: Callable[[World], Coroutine[Any, Any, None]]) -> Non
     async def main() -> None:
         world = World()
         await world.begin()
-        world.told = ["n1:7700"]
+        world.known_addresses = ["n1:7700"]
         running = asyncio.create_task(world.follower.run())
         await test(world)
         assert not running.done()
@@ -129,7 +129,7 @@ def test_learner_switches_voter_on_failure_and_back_on_recovery() -> None:
     run_with_follower(test)
 
 
-def test_learner_avoids_a_voter_that_gossip_reports_dead() -> None:
+def test_learner_switches_source_when_gossip_marks_its_voter_dead() -> None:
     async def test(world: World) -> None:
         first, second = world.ranked()
         await until(lambda: world.follower.source == first)
@@ -176,7 +176,7 @@ def test_learner_follows_a_redirect_to_the_leader() -> None:
         async def elsewhere(_request: LogRequest) -> bytes:
             raise Redirected("n1:7700")
 
-        world.told = ["n7:7700"]
+        world.known_addresses = ["n7:7700"]
         world.remote.logs["n7:7700"] = elsewhere
         await until(world.has_all, 5)
         assert world.asked[:2] == ["n7:7700", "n1:7700"]

@@ -207,7 +207,7 @@ def test_restart_is_not_announced_when_node_cannot_keep_its_tasks() -> None:
 def test_restart_announcement_does_not_block_shutdown_without_a_leader() -> None:
     async def main() -> None:
         cluster = FakeCluster(World())
-        cluster.weather = Unavailable("no leader")
+        cluster.injected_error = Unavailable("no leader")
         await announce_restart(cluster, MINUTE_MS, never)
         cluster.propose = lambda *_, **__: asyncio.sleep(1_000)  # type: ignore[method-assign, assignment]
         async with asyncio.timeout(2 * ANNOUNCE_TIMEOUT_S):

@@ -66,23 +66,23 @@ class Node:
         self.feed.state = msgspec.structs.replace(self.feed.state, cluster_name=name)
 
     @property
-    def told(self) -> str:
+    def reported_state(self) -> str:
         return self.keeper.attributes().get(STATE_FACT, "")
 
-    async def look(self) -> None:
+    async def tick(self) -> None:
         """Simulate one second by sending a heartbeat to the leader and running one repair check."""
         world, digests = self.world, self.keeper.digests
         if world.leader is not self:
-            judged = world.leader.keeper.digests.record_digest(self.id, digests.own_digest())
-            if judged is not None:
-                digests.record_verdict(world.leader.address, judged)
+            finding = world.leader.keeper.digests.record_digest(self.id, digests.own_digest())
+            if finding is not None:
+                digests.record_verdict(world.leader.address, finding)
         await self.keeper.check(
             RepairDependencies(
                 cast("Log", self),
                 world.remote,
                 world.hand_over,
                 self.compact,
-                lambda: self.registered.append(self.told),
+                lambda: self.registered.append(self.reported_state),
             )
         )
 
@@ -127,14 +127,14 @@ class World:
     async def hand_over(self) -> None:
         self.leader = self.nodes[1]
 
-    async def look(self, times: int = 4) -> None:
+    async def tick(self, times: int = 4) -> None:
         for _ in range(times):
             for node in self.nodes:
-                await node.look()
+                await node.tick()
 
     @property
-    def told(self) -> list[str]:
-        return [node.told for node in self.nodes]
+    def reported_state(self) -> list[str]:
+        return [node.reported_state for node in self.nodes]
 
     @property
     def digests(self) -> set[str]:
@@ -145,19 +145,19 @@ async def test_node_whose_state_diverged_replaces_it_with_the_state_of_the_leade
     world = World(3, 3)
     diverged = world.nodes[2]
     world.work()
-    await world.look()
-    assert world.told == ["", "", ""]
+    await world.tick()
+    assert world.reported_state == ["", "", ""]
     diverged.plant()
     world.work()
-    await world.look()
+    await world.tick()
     assert world.digests == {digest(world.leader.feed.state)}
     assert [state.cluster_name for state in diverged.kept] == ["planted"]
     assert diverged.compacted == 1  # otherwise a restart would reload the diverged state
-    assert world.told == ["", "", "replaced 20"]
+    assert world.reported_state == ["", "", "replaced 20"]
     diverged.begin()
-    assert diverged.told == "replaced 20"
+    assert diverged.reported_state == "replaced 20"
     world.clock.advance(REPLACE_INTERVAL_MS)
-    await world.look()
+    await world.tick()
     assert diverged.registered == ["replaced 20", ""]
 
 
@@ -167,11 +167,11 @@ async def test_diverged_state_is_replaced_at_most_once_a_day() -> None:
     for _ in range(3):
         diverged.plant()
         world.work()
-        await world.look()
-    assert (len(diverged.kept), diverged.told) == (1, "differs 30")
+        await world.tick()
+    assert (len(diverged.kept), diverged.reported_state) == (1, "differs 30")
     world.clock.advance(REPLACE_INTERVAL_MS)
-    await world.look()
-    assert (len(diverged.kept), diverged.told) == (2, "replaced 30")
+    await world.tick()
+    assert (len(diverged.kept), diverged.reported_state) == (2, "replaced 30")
     assert len(world.digests) == 1
 
 
@@ -180,12 +180,12 @@ async def test_leader_with_diverged_state_transfers_leadership_before_repair() -
     first = world.leader
     first.plant()
     world.work()
-    await world.look(1)
+    await world.tick(1)
     assert first.kept == []
-    await world.look()
+    await world.tick()
     assert world.leader is world.nodes[1]
     assert [state.cluster_name for state in first.kept] == ["planted"]
-    assert world.told == ["replaced 10", "", ""]
+    assert world.reported_state == ["replaced 10", "", ""]
     assert len(world.digests) == 1
 
 
@@ -193,17 +193,17 @@ async def test_diverged_state_is_not_repaired_unless_a_majority_agrees_on_a_stat
     world = World(2, 1)
     world.nodes[1].plant()
     world.work()
-    await world.look()
-    assert world.told == ["", ""]
+    await world.tick()
+    assert world.reported_state == ["", ""]
     world.clock.advance(SPLIT_AFTER_MS)
-    await world.look()
-    assert world.told == ["disputed 10", "disputed 10"]
+    await world.tick()
+    assert world.reported_state == ["disputed 10", "disputed 10"]
     assert len(world.digests) == 2
     # simulate a manual repair
     world.nodes[1].feed.load(snapshot.dump(world.leader.feed.state), 1 << 40)
     world.work()
-    await world.look()
-    assert world.told == ["", ""]
+    await world.tick()
+    assert world.reported_state == ["", ""]
 
 
 async def test_new_leader_waits_for_the_state_digests_of_all_nodes_before_reporting_a_mismatch() -> (
@@ -220,10 +220,10 @@ async def test_new_leader_waits_for_the_state_digests_of_all_nodes_before_report
     first.compare(voters)
     first.record_digest(world.nodes[1].id, second.own_digest())
     first.compare(voters)
-    assert first.judged == Judged()
+    assert first.finding == Judged()
     first.record_digest(world.nodes[2].id, third.own_digest())
     first.compare(voters)
-    assert first.judged == Judged(10, "same")
+    assert first.finding == Judged(10, "same")
     assert first.record_digest(world.nodes[1].id, None) == Judged(10, "differs")
 
 
@@ -233,14 +233,14 @@ async def test_state_repair_is_retried_when_the_leader_is_unreachable() -> None:
     diverged.plant()
     state_source = world.remote.states.pop(world.leader.address)
     world.work()
-    await world.look()
+    await world.tick()
     world.remote.states[world.leader.address] = state_source
-    await world.look()
-    assert (diverged.kept, diverged.told) == ([], "")
+    await world.tick()
+    assert (diverged.kept, diverged.reported_state) == ([], "")
     assert world.remote.asked == [("state", world.leader.address)]
     world.clock.advance(RETRY_MS)
-    await world.look()
-    assert diverged.told == "replaced 10"
+    await world.tick()
+    assert diverged.reported_state == "replaced 10"
 
 
 async def test_entries_applied_during_state_repair_are_not_lost() -> None:
@@ -255,8 +255,8 @@ async def test_entries_applied_during_state_repair_are_not_lost() -> None:
         return data
 
     world.remote.states[world.leader.address] = late
-    await world.look()
-    assert diverged.told == "replaced 10"
+    await world.tick()
+    assert diverged.reported_state == "replaced 10"
     assert len(world.digests) == 1
     assert diverged.feed.state.index == world.leader.feed.state.index
 
@@ -282,11 +282,11 @@ async def test_replacement_state_is_rejected_if_later_entries_cannot_be_replayed
     world.remote.states[world.leader.address] = late
     if not is_old:
         monkeypatch.setattr(state_feed, "REPLACEMENT_BYTES_MAX", 500)
-    await world.look()
-    assert (diverged.kept, diverged.told) == ([], "")
+    await world.tick()
+    assert (diverged.kept, diverged.reported_state) == ([], "")
     assert diverged.feed.state.cluster_name == "planted"
     diverged.begin()
-    assert diverged.told == ""  # the repair may be retried
+    assert diverged.reported_state == ""  # the repair may be retried
 
 
 async def test_digest_mismatch_is_not_reported_when_the_node_states_are_actually_equal(
@@ -304,8 +304,8 @@ async def test_digest_mismatch_is_not_reported_when_the_node_states_are_actually
     )
     for _ in range(2):
         world.work()
-        await world.look()
-    assert (diverged.kept, diverged.told, diverged.compacted) == ([], "", 1)
+        await world.tick()
+    assert (diverged.kept, diverged.reported_state, diverged.compacted) == ([], "", 1)
 
 
 async def test_state_repair_succeeds_when_old_state_cannot_be_saved() -> None:
@@ -319,5 +319,5 @@ async def test_state_repair_succeeds_when_old_state_cannot_be_saved() -> None:
     diverged.begin()
     diverged.plant()
     world.work()
-    await world.look()
-    assert diverged.told == "replaced 10"
+    await world.tick()
+    assert diverged.reported_state == "replaced 10"

@@ -160,18 +160,19 @@ def handed_to(view: LeaderView) -> str | None:
     [
         # every node is fit to lead (none is draining, cordoned, failing or using a wrong clock)
         ({}, False, None),
-        ({"A": {"is_resting": True}}, False, "B"),
+        ({"A": {"is_unfit_to_lead": True}}, False, "B"),
         # the leader tries to transfer leadership only once per term
-        ({"A": {"is_resting": True}}, True, None),
+        ({"A": {"is_unfit_to_lead": True}}, True, None),
         # leadership is not transferred if only a follower is unfit to lead
-        ({"B": {"is_resting": True}}, False, None),
-        ({"A": {"is_resting": True}, "B": {"is_resting": True}}, False, "C"),
-        ({"A": {"is_resting": True}, "B": {"is_resting": True}, "C": {"is_resting": True}},
+        ({"B": {"is_unfit_to_lead": True}}, False, None),
+        ({"A": {"is_unfit_to_lead": True}, "B": {"is_unfit_to_lead": True}}, False, "C"),
+        ({"A": {"is_unfit_to_lead": True}, "B": {"is_unfit_to_lead": True},
+          "C": {"is_unfit_to_lead": True}},
          False, None),  # all voters are unfit, so a new leader would hand leadership straight back
-        ({"A": {"is_resting": True}, "B": {"lag": 5}}, False, "C"),
-        ({"A": {"is_resting": True}, "B": {"lag": None}, "C": {"lag": LAG_ENTRIES_MAX + 1}},
+        ({"A": {"is_unfit_to_lead": True}, "B": {"lag": 5}}, False, "C"),
+        ({"A": {"is_unfit_to_lead": True}, "B": {"lag": None}, "C": {"lag": LAG_ENTRIES_MAX + 1}},
          False, None),
-        ({"A": {"is_resting": True}, "B": {"silent_ms": 2_000}}, False, "C"),
+        ({"A": {"is_unfit_to_lead": True}, "B": {"silent_ms": 2_000}}, False, "C"),
     ],
 )  # fmt: skip
 def test_leader_that_should_step_down_tries_only_once_to_transfer_leadership(
@@ -184,10 +185,10 @@ def test_leader_that_should_step_down_tries_only_once_to_transfer_leadership(
 
 
 def test_leader_that_should_step_down_removes_a_dead_voter_before_transferring_leadership() -> None:
-    view = with_member(make_view("ABc", "D"), "A", is_resting=True)
+    view = with_member(make_view("ABc", "D"), "A", is_unfit_to_lead=True)
     assert removed(view) == "C"
     # a learner cannot become leader
-    assert handed_to(with_member(make_view("A", "B"), "A", is_resting=True)) is None
+    assert handed_to(with_member(make_view("A", "B"), "A", is_unfit_to_lead=True)) is None
 
 
 @pytest.mark.parametrize(
@@ -210,7 +211,7 @@ def test_requested_leadership_transfer_requires_a_voter_that_is_alive_and_up_to_
 
 
 def test_requested_leadership_transfer_prefers_a_voter_that_is_fit_to_remain_the_leader() -> None:
-    view = with_member(make_view("ABC"), "B", is_resting=True)
+    view = with_member(make_view("ABC"), "B", is_unfit_to_lead=True)
     assert choose_successor(view) == "C"
     assert choose_successor(with_member(view, "C", lag=None)) == "B"
     assert choose_successor(make_view("Abc")) is None

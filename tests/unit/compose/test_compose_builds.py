@@ -48,7 +48,9 @@ def built(tree: object, **service: Any) -> Build:
         ({"additional_contexts": ["lib=../lib"]}, ["--build-context", "lib=../lib"]),
     ],
 )  # fmt: skip
-def test_build_keys_become_docker_build_flags(tree: object, flags: list[str]) -> None:
+def test_compose_build_options_are_converted_to_docker_build_flags(
+    tree: object, flags: list[str]
+) -> None:
     assert list(built(tree).flags) == flags
 
 

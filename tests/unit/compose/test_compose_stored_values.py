@@ -63,7 +63,7 @@ def test_included_project_resolves_file_paths_from_its_own_directory() -> None:
         {"compose.yaml": json.dumps({"include": ["sub/compose.yaml"]})},
         {"sub/compose.yaml": json.dumps(inner), "sub/c.conf": "c", "sub/s": "s"},
     )
-    assert [value.said for value in result.to_store] == ["sub/c.conf", "sub/s"]
+    assert [value.origin for value in result.to_store] == ["sub/c.conf", "sub/s"]
     extending = {"services": {"web": {"extends": {"file": "sub/compose.yaml", "service": "web"}}}}
     assert "secrets" in str(
         read_errors(

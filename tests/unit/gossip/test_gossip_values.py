@@ -17,7 +17,7 @@ from cube.gossip.member import (
     merge,
 )
 from cube.gossip.packets import (
-    NOBODY,
+    NO_NODE,
     PACKET_BYTES_MAX,
     Gossip,
     Ping,
@@ -77,7 +77,7 @@ def test_largest_possible_member_record_fits_in_one_datagram() -> None:
     queue = RumourQueue(S)
     queue.add_life(largest, with_meta=True)
     available_bytes = PACKET_BYTES_MAX - len(encode(Gossip(node_id))) - 2
-    assert len(queue.take(available_bytes, 3, NOBODY)) == 1
+    assert len(queue.take(available_bytes, 3, NO_NODE)) == 1
 
 
 def test_gossip_queue_sends_membership_changes_first_and_then_the_stats_sent_least_often() -> None:
@@ -85,8 +85,8 @@ def test_gossip_queue_sends_membership_changes_first_and_then_the_stats_sent_lea
     for name in "abc":
         queue.add_stats(Member(NodeId(name), stats_version=1, stats=b"s" * 100))
     queue.add_life(Member(NodeId("d"), "d:1", 1, meta=b"m" * 100), with_meta=True)
-    first = [r.member.node_id for r in queue.take(300, 3, NOBODY)]
-    second = [r.member.node_id for r in queue.take(300, 3, NOBODY)]
+    first = [r.member.node_id for r in queue.take(300, 3, NO_NODE)]
+    second = [r.member.node_id for r in queue.take(300, 3, NO_NODE)]
     assert first == ["d", "c"]
     assert second == ["d", "b"]
 
@@ -104,10 +104,10 @@ def test_rumour_that_a_member_is_alive_replaces_queued_rumours_that_it_is_suspec
     suspect = Member(A, "a:1", 1, SUSPECT)
     queue.add_life(suspect, NodeId("x"), with_meta=False)
     queue.add_accuser(suspect, NodeId("y"))
-    assert {r.accuser for r in queue.take(1_000, 5, NOBODY)} == {"x", "y"}
+    assert {r.accuser for r in queue.take(1_000, 5, NO_NODE)} == {"x", "y"}
     alive = Member(A, "a:1", 2, ALIVE)
     queue.add_life(alive, with_meta=True)
-    assert queue.take(1_000, 5, NOBODY) == (Rumour(alive),)
+    assert queue.take(1_000, 5, NO_NODE) == (Rumour(alive),)
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,7 @@ class SwimHarness:
                         self.ack(ping)
         self.now_ms = end_ms
 
-    def hear(self, *rumours: Rumour, source: str = "a") -> None:
+    def receive_rumours(self, *rumours: Rumour, source: str = "a") -> None:
         self.did += self.swim.on_packet(self.now_ms, f"{source}:1", Gossip(nid(source), rumours))
 
     def until_ping(self) -> tuple[str, Ping]:
@@ -96,7 +96,7 @@ class SwimHarness:
             if isinstance(c, MemberChanged)
         ]
 
-    def told(self) -> list[Rumour]:
+    def sent_rumours(self) -> list[Rumour]:
         # a Sync packet has no `rumours` field, but a Send effect never contains a Sync packet
         return [r for e in self.did if isinstance(e, Send) for r in e.packet.rumours]  # type: ignore[union-attr]
 
@@ -149,7 +149,7 @@ def test_probe_is_postponed_for_a_member_that_recently_sent_a_packet() -> None:
         node.ack(ping)
         first.append(ping.target)
     node.go(100)
-    node.hear(source=first[0])
+    node.receive_rumours(source=first[0])
     assert node.until_ping()[1].target == first[1]
 
 
@@ -183,7 +183,7 @@ def test_failed_probe_marks_the_member_as_suspect_and_gossips_which_node_suspect
     node.did.clear()
     node.go(S.probe_ms + S.gossip_ms)
     assert node.changed() == [(ping.target, SUSPECT)]
-    assert claim(ping.target, SUSPECT, accuser="me") in node.told()
+    assert claim(ping.target, SUSPECT, accuser="me") in node.sent_rumours()
 
 
 @pytest.mark.parametrize("way", ["direct", "helper", "tcp"])
@@ -261,7 +261,7 @@ def test_poor_local_health_score_slows_probing_and_an_ack_improves_the_score() -
     node.until_ping()  # No other member can confirm the failed probe, so the fault may be local.
     assert node.swim.health_score == 1
     started_ms = node.now_ms
-    node.hear(claim("a", ALIVE, BOOT + 1))
+    node.receive_rumours(claim("a", ALIVE, BOOT + 1))
     _, ping = node.until_ping()
     assert node.now_ms - started_ms == 2 * S.probe_ms
     assert node.swim.health_score == 2
@@ -271,7 +271,7 @@ def test_poor_local_health_score_slows_probing_and_an_ack_improves_the_score() -
 
 def test_member_that_does_not_refute_a_suspicion_is_declared_dead_after_the_timeout() -> None:
     node = SwimHarness("a", "b")
-    node.hear(claim("b", SUSPECT, accuser="a"))
+    node.receive_rumours(claim("b", SUSPECT, accuser="a"))
     node.go(round(S.suspicion_mult * S.probe_ms) - 1)
     assert node.state("b") is SUSPECT
     node.go(S.tick_ms)
@@ -280,10 +280,10 @@ def test_member_that_does_not_refute_a_suspicion_is_declared_dead_after_the_time
 
 def test_suspicion_is_refuted_only_by_a_higher_incarnation() -> None:
     node = SwimHarness("a", "b")
-    node.hear(claim("b", SUSPECT, accuser="a"))
-    node.hear(claim("b", ALIVE))
+    node.receive_rumours(claim("b", SUSPECT, accuser="a"))
+    node.receive_rumours(claim("b", ALIVE))
     assert node.state("b") is SUSPECT
-    node.hear(claim("b", ALIVE, BOOT + 1))
+    node.receive_rumours(claim("b", ALIVE, BOOT + 1))
     assert node.state("b") is ALIVE
     node.go(60_000 - S.probe_ms)
     assert (nid("b"), DEAD) not in node.changed()[:2]
@@ -294,17 +294,17 @@ def test_only_confirmations_from_distinct_nodes_shorten_the_suspicion_timeout() 
     for accusers, is_dead in ((("a", "a", "a"), False), (("a", "b", "c"), True)):
         node = SwimHarness("a", "b", "c", "d", "e")
         for accuser in accusers:
-            node.hear(claim("e", SUSPECT, accuser=accuser))
+            node.receive_rumours(claim("e", SUSPECT, accuser=accuser))
         node.go(shortest_ms + S.tick_ms, silent="e")
         assert (node.state("e") is DEAD) is is_dead
 
 
 def test_suspicion_raised_by_a_second_node_about_the_same_member_is_also_gossiped() -> None:
     node = SwimHarness("a", "b", "c", "d", "e")
-    node.hear(claim("e", SUSPECT, accuser="a"))
-    node.hear(claim("e", SUSPECT, accuser="b"))
+    node.receive_rumours(claim("e", SUSPECT, accuser="a"))
+    node.receive_rumours(claim("e", SUSPECT, accuser="b"))
     node.go(S.gossip_ms)
-    assert {r.accuser for r in node.told() if r.member.node_id == "e"} >= {"a", "b"}
+    assert {r.accuser for r in node.sent_rumours() if r.member.node_id == "e"} >= {"a", "b"}
 
 
 @pytest.mark.parametrize("state", [SUSPECT, DEAD, LEFT])
@@ -312,11 +312,11 @@ def test_accused_node_announces_it_is_alive_with_a_new_incarnation(
     state: MemberState,
 ) -> None:
     node = SwimHarness("a")
-    node.hear(claim("me", state, BOOT))
+    node.receive_rumours(claim("me", state, BOOT))
     assert node.swim.me.incarnation == BOOT + 1
     node.did.clear()
     node.did = node.swim.on_packet(node.now_ms, "a:1", Ping(nid("a"), nid("me"), 1))
-    own_records = [r.member for r in node.told() if r.member.node_id == "me"]
+    own_records = [r.member for r in node.sent_rumours() if r.member.node_id == "me"]
     assert [(m.state, m.incarnation, m.meta) for m in own_records] == [(ALIVE, BOOT + 1, b"mine")]
 
 
@@ -326,7 +326,7 @@ def test_restarted_node_raises_its_version_numbers_above_those_of_its_previous_r
 ) -> None:
     node = SwimHarness("a")
     old = Member(nid("me"), "old:1", BOOT + 50, state, BOOT + 60, b"old", BOOT + 70, b"old")
-    node.hear(Rumour(old))
+    node.receive_rumours(Rumour(old))
     me = node.swim.me
     assert (me.incarnation, me.address) == (BOOT + 51, "me:1")
     assert (me.meta_version, me.meta) == (BOOT + 61, b"mine")
@@ -340,13 +340,13 @@ def test_rumour_about_an_old_incarnation_is_answered_with_the_current_incarnatio
     node.did.clear()
     ping = Ping(nid("a"), nid("me"), 1, (claim("me", DEAD, BOOT - 10),))
     node.did = node.swim.on_packet(node.now_ms, "a:1", ping)
-    own_records = [r.member for r in node.told() if r.member.node_id == "me"]
+    own_records = [r.member for r in node.sent_rumours() if r.member.node_id == "me"]
     assert [(m.state, m.incarnation) for m in own_records] == [(ALIVE, BOOT)]
 
 
 def test_ping_tells_a_suspected_member_that_it_is_suspected() -> None:
     node = SwimHarness("a")
-    node.hear(claim("a", SUSPECT, accuser="x"))
+    node.receive_rumours(claim("a", SUSPECT, accuser="x"))
     address, ping = node.until_ping()
     assert address == "a:1"
     assert claim("a", SUSPECT) in ping.rumours
@@ -354,21 +354,21 @@ def test_ping_tells_a_suspected_member_that_it_is_suspected() -> None:
 
 def test_dead_member_is_revived_only_by_a_higher_incarnation() -> None:
     node = SwimHarness("a", "b")
-    node.hear(claim("b", DEAD))
+    node.receive_rumours(claim("b", DEAD))
     for incarnation, state in ((BOOT, DEAD), (BOOT + 1, ALIVE)):
-        node.hear(claim("b", ALIVE, incarnation))
+        node.receive_rumours(claim("b", ALIVE, incarnation))
         assert node.state("b") is state
 
 
 def test_unknown_dead_or_departed_members_are_not_added_to_the_table() -> None:
     node = SwimHarness("a")
-    node.hear(claim("x", DEAD), claim("y", LEFT))
+    node.receive_rumours(claim("x", DEAD), claim("y", LEFT))
     assert [m.node_id for m in node.swim.members()] == ["a", "me"]
 
 
 def test_stats_of_an_unknown_member_are_ignored() -> None:
     node = SwimHarness("a")
-    node.hear(Rumour(Member(nid("x"), stats_version=5, stats=b"s")))
+    node.receive_rumours(Rumour(Member(nid("x"), stats_version=5, stats=b"s")))
     assert node.state("x") is None
 
 
@@ -401,26 +401,26 @@ def test_leaving_node_announces_departure_immediately_and_stops_probing() -> Non
     node = SwimHarness("a", "b")
     node.did = node.swim.leave(node.now_ms)
     assert {e.address for e in node.did if isinstance(e, Send)} == {"a:1", "b:1"}
-    assert all(r.member.state is LEFT for r in node.told() if r.member.node_id == "me")
+    assert all(r.member.state is LEFT for r in node.sent_rumours() if r.member.node_id == "me")
     node.did.clear()
     node.go(10_000)
     assert node.sent(Ping) == []
     assert not node.swim.has_pending_rumours
-    node.hear(claim("me", DEAD, BOOT))
+    node.receive_rumours(claim("me", DEAD, BOOT))
     assert node.swim.me.state is LEFT
 
 
 def test_stale_rumours_do_not_change_the_state_of_a_departed_member() -> None:
     node = SwimHarness("a", "b")
-    node.hear(claim("b", LEFT))
-    node.hear(claim("b", ALIVE), claim("b", SUSPECT, accuser="a"), claim("b", DEAD))
+    node.receive_rumours(claim("b", LEFT))
+    node.receive_rumours(claim("b", ALIVE), claim("b", SUSPECT, accuser="a"), claim("b", DEAD))
     assert node.state("b") is LEFT
 
 
 def test_node_keeps_trying_to_reconnect_to_a_dead_member_until_that_member_is_forgotten() -> None:
     settings = GossipSettings(sync_ms=1_000, reap_ms=60_000)
     node = SwimHarness("a", settings=settings)
-    node.hear(claim("a", DEAD))
+    node.receive_rumours(claim("a", DEAD))
     node.did.clear()
     node.go(59_000)
     tries = [e for e in node.did if isinstance(e, Exchange)]
@@ -436,7 +436,7 @@ def test_node_keeps_trying_to_reconnect_to_a_dead_member_until_that_member_is_fo
 
 def test_recently_dead_member_still_receives_gossip_about_its_own_death() -> None:
     node = SwimHarness("a", "b")
-    node.hear(claim("a", DEAD))
+    node.receive_rumours(claim("a", DEAD))
 
     def receives_gossip(news: bytes) -> bool:
         node.did = node.swim.set_meta(node.now_ms, news)
@@ -455,7 +455,7 @@ def test_only_a_few_nodes_probe_a_suspect_right_after_hearing_the_rumour() -> No
     for seed in range(100):
         node = SwimHarness(*others, seed=seed)
         node.until_ping()
-        node.hear(claim("o20", SUSPECT, accuser="o01"), source="o01")
+        node.receive_rumours(claim("o20", SUSPECT, accuser="o01"), source="o01")
         probed += node.until_ping()[1].target == "o20"
     # About 100 × 4/39 probes are expected, because 4 of the 39 other members should confirm the
     # suspicion. Another 100/40 occur by chance.
@@ -488,7 +488,7 @@ def test_long_local_pause_does_not_make_other_members_suspect_or_dead() -> None:
     node = SwimHarness("a", "b")
     _, ping = node.until_ping()
     other = "a" if ping.target == "b" else "b"
-    node.hear(claim(other, SUSPECT, accuser=ping.target), source=ping.target)
+    node.receive_rumours(claim(other, SUSPECT, accuser=ping.target), source=ping.target)
     node.now_ms += 60_000
     node.tick()
     assert node.state(ping.target) is ALIVE
@@ -502,7 +502,7 @@ def test_rumour_is_retransmitted_a_bounded_number_of_times() -> None:
     node.did.clear()
     node.did += node.swim.set_meta(node.now_ms, b"news")
     node.go(900)
-    rumours = [r for r in node.told() if r.member.meta == b"news"]
+    rumours = [r for r in node.sent_rumours() if r.member.meta == b"news"]
     # A rumour is retransmitted up to ceil(3 ln 10) times. The last gossip round may exceed that
     # limit by up to the number of nodes that it contacts.
     assert len(rumours) == 7
@@ -511,7 +511,7 @@ def test_rumour_is_retransmitted_a_bounded_number_of_times() -> None:
 def test_member_stats_are_replaced_only_by_a_newer_version() -> None:
     node = SwimHarness("a")
     for version, stats in ((5, b"new"), (4, b"old")):
-        node.hear(Rumour(Member(nid("a"), stats_version=version, stats=stats)))
+        node.receive_rumours(Rumour(Member(nid("a"), stats_version=version, stats=stats)))
     member = node.swim.member(nid("a"))
     assert member is not None
     assert member.stats == b"new"
@@ -520,12 +520,12 @@ def test_member_stats_are_replaced_only_by_a_newer_version() -> None:
 
 def test_new_metadata_of_a_suspected_member_is_stored_and_gossiped() -> None:
     node = SwimHarness("a", "b", "c")
-    node.hear(claim("c", SUSPECT, accuser="a"))
+    node.receive_rumours(claim("c", SUSPECT, accuser="a"))
     news = Member(nid("c"), "c:1", BOOT, ALIVE, 9, b"news")
-    node.hear(Rumour(news))
+    node.receive_rumours(Rumour(news))
     assert node.state("c") is SUSPECT
     node.go(S.gossip_ms)
-    assert b"news" in {r.member.meta for r in node.told()}
+    assert b"news" in {r.member.meta for r in node.sent_rumours()}
 
 
 def test_unchanged_stats_and_metadata_are_not_gossiped() -> None:
@@ -533,7 +533,7 @@ def test_unchanged_stats_and_metadata_are_not_gossiped() -> None:
     node.go(60_000)
     node.swim.set_stats(node.now_ms, b"")
     node.swim.set_meta(node.now_ms, b"mine")
-    assert not [r for r in node.told() if r.member.node_id == "me" and node.now_ms > 61_000]
+    assert not [r for r in node.sent_rumours() if r.member.node_id == "me" and node.now_ms > 61_000]
 
 
 def test_node_without_peers_schedules_its_next_tick_far_ahead() -> None:
@@ -546,8 +546,8 @@ def test_full_member_table_admits_a_new_member_only_by_evicting_a_dead_one(
 ) -> None:
     monkeypatch.setattr(roster, "MEMBERS_MAX", 4)
     node = SwimHarness("a", "b", "c")
-    node.hear(claim("x", ALIVE))
+    node.receive_rumours(claim("x", ALIVE))
     assert node.state("x") is None
-    node.hear(claim("b", DEAD))
-    node.hear(claim("x", ALIVE))
+    node.receive_rumours(claim("b", DEAD))
+    node.receive_rumours(claim("x", ALIVE))
     assert [m.node_id for m in node.swim.members()] == ["a", "c", "me", "x"]

@@ -25,25 +25,29 @@ class Agent:
 
 
 @pytest.fixture
-def heard(tmp_path: Path) -> Iterator[socket.socket]:
+def notify_socket(tmp_path: Path) -> Iterator[socket.socket]:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.bind(str(tmp_path / "notify"))
         listener.settimeout(10)
         yield listener
 
 
-def manager(heard: socket.socket, **env: str) -> ServiceManager:
-    return ServiceManager({"NOTIFY_SOCKET": heard.getsockname(), **env})
+def manager(notify_socket: socket.socket, **env: str) -> ServiceManager:
+    return ServiceManager({"NOTIFY_SOCKET": notify_socket.getsockname(), **env})
 
 
 def test_systemd_notification_is_sent_as_a_single_datagram(
-    heard: socket.socket,
+    notify_socket: socket.socket,
 ) -> None:
-    env = {"NOTIFY_SOCKET": heard.getsockname(), "WATCHDOG_USEC": "30000000", "PATH": "/bin"}
+    env = {
+        "NOTIFY_SOCKET": notify_socket.getsockname(),
+        "WATCHDOG_USEC": "30000000",
+        "PATH": "/bin",
+    }
     service_manager = ServiceManager(env)
     assert (env, service_manager.watchdog_s) == ({"PATH": "/bin"}, 30.0)
     service_manager.notify(READY="1", STATUS="no quorum:\n2 of 3 voters")
-    assert heard.recv(1_000) == b"READY=1\nSTATUS=no quorum: 2 of 3 voters"
+    assert notify_socket.recv(1_000) == b"READY=1\nSTATUS=no quorum: 2 of 3 voters"
 
 
 def test_systemd_notification_reaches_an_abstract_unix_socket() -> None:
@@ -75,14 +79,16 @@ def test_systemd_watchdog_is_enabled_only_by_valid_environment_variables_for_thi
     assert ServiceManager(env).watchdog_s == watchdog_s
 
 
-async def test_watchdog_pings_stop_while_the_raft_thread_is_stalled(heard: socket.socket) -> None:
+async def test_watchdog_pings_stop_while_the_raft_thread_is_stalled(
+    notify_socket: socket.socket,
+) -> None:
     agent = Agent()
     beating = asyncio.create_task(
-        notify_service_manager(manager(heard, WATCHDOG_USEC="60000"), agent)
+        notify_service_manager(manager(notify_socket, WATCHDOG_USEC="60000"), agent)
     )
 
     async def next_message() -> str:
-        return (await asyncio.to_thread(heard.recv, 1_000)).decode()
+        return (await asyncio.to_thread(notify_socket.recv, 1_000)).decode()
 
     async def beats(count: int) -> None:
         for _ in range(count):
@@ -102,12 +108,12 @@ async def test_watchdog_pings_stop_while_the_raft_thread_is_stalled(heard: socke
     agent.status_line = "the first sentence after it"
     while await next_message() != "STATUS=the first sentence after it":
         pass
-    heard.settimeout(0.3)
+    notify_socket.settimeout(0.3)
     with contextlib.suppress(TimeoutError):
         await next_message()
     with pytest.raises(TimeoutError):
         await next_message()
-    heard.settimeout(10)
+    notify_socket.settimeout(10)
     agent.raft_turns = 8
     await beats(1)
     beating.cancel()

@@ -27,7 +27,7 @@ from cube.images.core.blob_placement import (
 )
 from cube.model import commands as c
 from cube.model.cluster import ClusterState
-from cube.model.diagnostics.node_gc import DiskRoom
+from cube.model.diagnostics.node_gc import DiskSpace
 from cube.model.ids import NodeId
 from cube.model.images.repository import Blob
 from cube.model.lifecycle import NodeStatus
@@ -98,18 +98,18 @@ def test_node_fetches_the_blobs_assigned_to_it_and_evicts_unused_blobs(
 def test_disk_full_state_has_hysteresis() -> None:
     gauge = DiskSpaceGauge(80)
     is_full = [
-        bool(gauge.step(DiskRoom(total_bytes=100, free_bytes=free)))
+        bool(gauge.step(DiskSpace(total_bytes=100, free_bytes=free)))
         for free in (21, 20, 19, 20, 24, 25, 20, 19)
     ]
     assert is_full == [False, False, True, True, True, False, False, True]
-    assert not DiskSpaceGauge(100).step(DiskRoom(total_bytes=100, free_bytes=0))
+    assert not DiskSpaceGauge(100).step(DiskSpace(total_bytes=100, free_bytes=0))
     assert not gauge.step(None)
 
 
 def test_disk_stays_marked_full_if_refetching_blobs_would_fill_it_again() -> None:
     """Otherwise a node would repeatedly evict its blobs and fetch them again."""
-    gauge, clear = DiskSpaceGauge(80), DiskRoom(total_bytes=100, free_bytes=30)
-    assert gauge.step(DiskRoom(total_bytes=100, free_bytes=19))
+    gauge, clear = DiskSpaceGauge(80), DiskSpace(total_bytes=100, free_bytes=30)
+    assert gauge.step(DiskSpace(total_bytes=100, free_bytes=19))
     assert gauge.step(clear, coming_bytes=10)
     assert not gauge.step(clear, coming_bytes=5)
     assert not gauge.step(clear, coming_bytes=10)

@@ -19,7 +19,7 @@ from cube.images.core.image_gc import (
     ImageSettings,
     free_space_target_bytes,
 )
-from cube.model.diagnostics.node_gc import DiskRoom, ImageVerdict
+from cube.model.diagnostics.node_gc import DiskSpace, ImageVerdict
 from cube.model.images.references import ImagePulled, ImageSeen, canonical, repository
 from tests.support.examples import examples
 
@@ -46,7 +46,7 @@ def memory(*pulls: ImagePulled, at_ms: int = NOW_MS - 2 * DAY_MS) -> ImageMemory
     return image_memory
 
 
-def judge(
+def evaluate(
     image_memory: ImageMemory,
     *seen: ImageSeen,
     wanted: frozenset[str] = NONE_WANTED,
@@ -95,41 +95,41 @@ def test_equivalent_image_references_have_one_canonical_form(text: str, full: st
 def test_image_gc_gives_a_reason_for_each_image_that_it_keeps(
     seen: ImageSeen, wanted: set[str], why: str
 ) -> None:
-    [verdict] = judge(memory(pulled()), seen, wanted=frozenset(wanted))
+    [verdict] = evaluate(memory(pulled()), seen, wanted=frozenset(wanted))
     assert (why in verdict.keep) if why else (verdict.keep == "")
 
 
 def test_image_present_before_cube_pulled_it_is_never_removed() -> None:
     image_memory = memory(pulled(was_here=True))
     assert image_memory.records == ()
-    [verdict] = judge(image_memory, image())
+    [verdict] = evaluate(image_memory, image())
     assert verdict.keep == "not pulled by Cube on this node"
 
 
 def test_image_pulled_via_the_registry_ports_of_several_agents_is_removable() -> None:
     first, second = (f"127.0.0.1:{port}/shop/web@{DIGEST}" for port in (7705, 7706))
     image_memory = memory(pulled(name=first))
-    assert judge(image_memory, image("i1", first, second))[0].keep == ""
-    assert judge(image_memory, image("i1", first, "127.0.0.1:7706/shop/web:1"))[0].keep != ""
-    assert judge(image_memory, image("i1", first, f"shop/web@{DIGEST}"))[0].keep != ""
+    assert evaluate(image_memory, image("i1", first, second))[0].keep == ""
+    assert evaluate(image_memory, image("i1", first, "127.0.0.1:7706/shop/web:1"))[0].keep != ""
+    assert evaluate(image_memory, image("i1", first, f"shop/web@{DIGEST}"))[0].keep != ""
 
 
 def test_image_that_cube_pulled_under_two_tags_is_removable() -> None:
     image_memory = memory(pulled(), pulled(name="registry.test/app:2", was_here=True))
-    [verdict] = judge(image_memory, image("i1", APP, "registry.test/app:2"))
+    [verdict] = evaluate(image_memory, image("i1", APP, "registry.test/app:2"))
     assert verdict.keep == ""
 
 
 def test_image_idle_time_is_measured_from_its_last_use() -> None:
     image_memory = memory(pulled())
     start_ms = NOW_MS
-    judge(image_memory, image(users=("web-1",)), now_ms=start_ms)
-    [verdict] = judge(image_memory, image(), now_ms=start_ms + DAY_MS - 1)
+    evaluate(image_memory, image(users=("web-1",)), now_ms=start_ms)
+    [verdict] = evaluate(image_memory, image(), now_ms=start_ms + DAY_MS - 1)
     assert verdict.keep == "last used 23h59m ago, less than 1d"
-    judge(image_memory, image(), wanted=frozenset({APP}), now_ms=start_ms + DAY_MS)
-    [verdict] = judge(image_memory, image(), now_ms=start_ms + 2 * DAY_MS - 1)
+    evaluate(image_memory, image(), wanted=frozenset({APP}), now_ms=start_ms + DAY_MS)
+    [verdict] = evaluate(image_memory, image(), now_ms=start_ms + 2 * DAY_MS - 1)
     assert "last used" in verdict.keep
-    [verdict] = judge(image_memory, image(), now_ms=start_ms + 2 * DAY_MS)
+    [verdict] = evaluate(image_memory, image(), now_ms=start_ms + 2 * DAY_MS)
     assert (verdict.keep, verdict.used_at_ms) == ("", start_ms + DAY_MS)
 
 
@@ -138,15 +138,15 @@ def test_image_gc_lists_removable_images_oldest_first_and_kept_images_last() -> 
     for number, days in ((1, 3), (2, 5), (3, 4), (4, 0)):
         image_memory.pulled(pulled(f"i{number}", f"a:{number}"), NOW_MS - days * DAY_MS)
     seen = [image(f"i{number}", f"a:{number}") for number in (1, 2, 3, 4)]
-    found = judge(image_memory, *seen, image("i5", "theirs:1"))
+    found = evaluate(image_memory, *seen, image("i5", "theirs:1"))
     assert [verdict.id for verdict in found] == ["i2", "i3", "i1", "i5", "i4"]
     assert [bool(verdict.keep) for verdict in found] == [False, False, False, True, True]
 
 
 def test_deleted_image_that_is_pulled_again_manually_is_not_removed() -> None:
     image_memory = memory(pulled())
-    judge(image_memory, now_ms=NOW_MS)
-    [verdict] = judge(image_memory, image(), now_ms=NOW_MS + 1)
+    evaluate(image_memory, now_ms=NOW_MS)
+    [verdict] = evaluate(image_memory, image(), now_ms=NOW_MS + 1)
     assert verdict.keep == "not pulled by Cube on this node"
 
 
@@ -158,15 +158,15 @@ def test_image_gc_does_not_forget_an_image_pulled_while_images_are_being_listed(
 
 def test_image_whose_last_use_is_dated_in_the_future_is_not_kept_forever() -> None:
     image_memory = memory(pulled(), at_ms=NOW_MS + 1000 * DAY_MS)
-    [verdict] = judge(image_memory, image())
+    [verdict] = evaluate(image_memory, image())
     assert verdict.keep.startswith("last used 0ms ago")
-    [verdict] = judge(image_memory, image(), now_ms=NOW_MS + DAY_MS)
+    [verdict] = evaluate(image_memory, image(), now_ms=NOW_MS + DAY_MS)
     assert verdict.keep == ""
 
 
 def test_image_is_kept_if_it_is_needed_again_after_being_selected_for_removal() -> None:
     image_memory = memory(pulled())
-    [verdict] = judge(image_memory, image())
+    [verdict] = evaluate(image_memory, image())
     assert image_memory.may_remove(verdict, NONE_WANTED, NOW_MS)
     assert not image_memory.may_remove(verdict, frozenset({APP}), NOW_MS)
     image_memory.pulled(pulled(was_here=True), NOW_MS)
@@ -199,9 +199,9 @@ def test_number_of_image_records_and_names_is_bounded() -> None:
 def test_free_space_target_depends_on_disk_percent_and_minimum_free_bytes(
     total: int, percent: int, free_min: int, wanted: int
 ) -> None:
-    room = DiskRoom(total_bytes=total, free_bytes=0)
+    space = DiskSpace(total_bytes=total, free_bytes=0)
     chosen = ImageSettings(disk_percent=percent, free_min_bytes=free_min)
-    assert free_space_target_bytes(room, chosen) == wanted
+    assert free_space_target_bytes(space, chosen) == wanted
 
 
 # Model-based test

@@ -48,7 +48,7 @@ class Leader:
         self.time = ClusterClock(ME, self.clock)
         self.cluster = cluster
         self.feed = feed
-        stamps = LeaderClock(self.time, lambda: feed.state.now_ms, lambda: self.time.is_sure)
+        stamps = LeaderClock(self.time, lambda: feed.state.now_ms, lambda: self.time.is_synced)
         self.log = FakeLog("n1:7701", cluster, feed, stamp=stamps.now_ms)
         self.proposer = Proposer(
             log=self.log, clock=self.clock, write_timeout_ms=5_000, new_command_id=self._id
@@ -262,9 +262,9 @@ def test_one_wrong_clock_out_of_three_does_not_shift_cluster_time(off_ms: int) -
 
 
 @pytest.mark.parametrize("off_ms", [2 * HOUR_MS, -2 * HOUR_MS])
-@pytest.mark.parametrize("is_told", [True, False])
+@pytest.mark.parametrize("knows_offset", [True, False])
 def test_new_leader_with_a_wrong_clock_keeps_cluster_time_correct(
-    off_ms: int, is_told: bool
+    off_ms: int, knows_offset: bool
 ) -> None:
     """The new leader either learned its clock offset from the previous leader or has just started
     up on its own.
@@ -274,13 +274,13 @@ def test_new_leader_with_a_wrong_clock_keeps_cluster_time_correct(
         cluster, feed = await cluster_after_previous_leader()
         await asyncio.sleep(5)
         successor = Leader(cluster, feed, off_ms)
-        if is_told:
+        if knows_offset:
             successor.time.set_offset(off_ms)
         await successor.log.start()
         running = [asyncio.create_task(successor.loop.run())]
         for number in range(20):
             await successor.do(c.Noop())
-            assert abs(successor.error_ms()) < (1_000 if is_told else 6_000)
+            assert abs(successor.error_ms()) < (1_000 if knows_offset else 6_000)
             if number == 1:
                 running.append(asyncio.create_task(successor.beats("n2", "n3")))
             await asyncio.sleep(0.5)
@@ -359,7 +359,7 @@ def test_reelected_leader_does_not_reuse_the_wrong_time_from_its_earlier_term() 
         cluster.cut_off.add("n1:7701")
         cluster.settle()
         await asyncio.sleep(1)
-        assert not successor.time.is_sure
+        assert not successor.time.is_synced
         successor.clock.off_ms = 0
         await asyncio.sleep(10)
         cluster.cut_off.clear()

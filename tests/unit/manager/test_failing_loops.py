@@ -54,7 +54,7 @@ def test_import_error_in_the_leader_loop_is_reported_until_the_import_succeeds()
     run_virtual(main())
 
 
-def member(name: str, told: str, state: str = "alive") -> MemberView:
+def member(name: str, failing_loops: str, state: str = "alive") -> MemberView:
     machine = Machine(name)
     [node] = machine.state.nodes.values()
     return MemberView(
@@ -66,7 +66,7 @@ def member(name: str, told: str, state: str = "alive") -> MemberView:
         http_address="",
         raft_address=node.facts.raft_address,
         last_seen_ms=0,
-        stats=MemberStats(failing=told),
+        stats=MemberStats(failing=failing_loops),
     )
 
 

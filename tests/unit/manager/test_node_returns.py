@@ -54,7 +54,7 @@ class Cluster:
     def status(self, status: NodeStatus, node_id: NodeId = NODE) -> None:
         self.do(c.SetNodeStatus(1, node_id, status))
 
-    def room_on_b(self, tasks: int) -> None:
+    def capacity_on_b(self, tasks: int) -> None:
         self.do(c.RegisterNode(facts("b", capacity=Resources(100 * tasks, 8 * GIB, 0))))
 
     async def lead(self, ms: int) -> None:
@@ -63,7 +63,7 @@ class Cluster:
             self.leader.plan()
             for task in self.tasks:
                 if task.node_id == B:
-                    self.leader.obey_one(task)
+                    self.leader.advance_task(task)
             await self.world.pass_ms(50)
 
     def live(self) -> list[Task]:
@@ -130,7 +130,7 @@ def test_returning_node_stops_only_the_tasks_that_were_replaced() -> None:
         await start_all_on_a(cluster)
         before = cluster.on_a()
         await cut_off(cluster)
-        cluster.room_on_b(2)
+        cluster.capacity_on_b(2)
         cluster.do(c.SetEligibility(B, True))
         await cluster.lead(5_000)
         replaced = {task.slot for task in cluster.live()}

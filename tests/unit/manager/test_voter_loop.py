@@ -114,7 +114,7 @@ class World:
     async def kill(self, name: str) -> None:
         await self.members.pop(name).kill()
 
-    async def say(self, name: str, status: NodeStatus) -> None:
+    async def set_status(self, name: str, status: NodeStatus) -> None:
         body = c.SetNodeStatus(self.log.term, NodeId(f"id-{name}"), status)
         await self.leader.proposer.propose(body)
 
@@ -177,7 +177,7 @@ def test_removed_voter_is_replaced_by_a_learner() -> None:
         await world.join("n1", "n2", "n3", "n4")
         await until(lambda: world.voters == {"n1", "n2", "n3"})
         await world.kill("n3")
-        await world.say("n3", NodeStatus.DOWN)
+        await world.set_status("n3", NodeStatus.DOWN)
         await world.leader.loop.remove_vote(NodeId("id-n3"))
         assert world.voters == {"n1", "n2"}
         await world.leader.proposer.propose(c.RemoveNode(NodeId("id-n3")))
@@ -193,7 +193,8 @@ def test_voter_is_not_removed_while_alive_or_needed_for_quorum() -> None:
         with pytest.raises(Unavailable, match="only a node that is down"):
             await world.leader.loop.remove_vote(NodeId("id-n3"))
         await world.kill("n3")
-        await world.say("n2", NodeStatus.DOWN)  # n2 is really alive, and the quorum depends on it
+        # n2 is really alive, and the quorum depends on it
+        await world.set_status("n2", NodeStatus.DOWN)
         with pytest.raises(Unavailable, match="no quorum"):
             await world.leader.loop.remove_vote(NodeId("id-n2"))
 

@@ -76,11 +76,11 @@ def test_external_address_omits_node_name_when_nodes_share_a_host() -> None:
 
 
 @pytest.mark.parametrize(
-    ("port", "told"),
+    ("port", "expected"),
     [
         (PortSpec(target=80), "http://h:9/"), (PortSpec(target=443), "https://h:9/"),
         (PortSpec(target=5432), "h:9"), (PortSpec(target=80, protocol=Protocol.UDP), "h:9/udp"),
     ],
 )  # fmt: skip
-def test_address_of_a_non_http_port_has_no_url_scheme(port: PortSpec, told: str) -> None:
-    assert url("h", 9, port) == told
+def test_address_of_a_non_http_port_has_no_url_scheme(port: PortSpec, expected: str) -> None:
+    assert url("h", 9, port) == expected

@@ -53,9 +53,9 @@ class Names:
             for name, group_ in (("shop", "web"), ("blog", "web"), ("spy", "g"))
         ]
         self.api = cluster.run("shop", "api", "n2")[0]
-        self.look()
+        self.refresh()
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         self.table = NameTable(self.cluster.plan("n1"))
 
     def vip(self, job_: str, group_: str) -> str:
@@ -195,7 +195,7 @@ def test_dns_resolves_jobs_and_groups_whose_names_are_reserved_dns_labels() -> N
     names = Names()
     names.cluster.submit(job("cube", {"cube": container(), "tasks": container(networks=("shop",))}))
     (task,) = names.cluster.run("cube", "cube", "n1")
-    names.look()
+    names.refresh()
     here, vip = address(task, 1), [names.vip("cube", "cube")]
     for name in ("cube", "cube.cube", "cube.cube.cube"):
         assert names.ask(here, name) == vip, name
@@ -251,7 +251,7 @@ def names_with_many_tasks(count: int) -> Names:
     names = Names()
     names.cluster.submit(job("big", {"g": container(networks=("shop",))}))
     names.cluster.run("big", "g", *["n1", "n2"] * (count // 2))
-    names.look()
+    names.refresh()
     return names
 
 

@@ -27,7 +27,7 @@ def test_permission_table_covers_every_raft_message_type() -> None:
 def test_sender_role_determines_accepted_raft_messages_when_there_is_no_leader(
     roles: int, kind: str
 ) -> None:
-    assert accepts_message(kind, roles, heard_a_leader=False) == (kind in ACCEPTED[roles])
+    assert accepts_message(kind, roles, heard_from_leader=False) == (kind in ACCEPTED[roles])
 
 
 @pytest.mark.parametrize("kind", ["append_entries", "request_vote", "pre_vote"])
@@ -35,6 +35,6 @@ def test_election_and_leader_messages_from_non_voters_are_refused_while_a_leader
     kind: str,
 ) -> None:
     for roles in (NO_ROLE, Roles.LEARNER):
-        assert not accepts_message(kind, roles, heard_a_leader=True)
+        assert not accepts_message(kind, roles, heard_from_leader=True)
     for roles in (Roles.VOTER, Roles.LEADER, Roles.VOTER | Roles.LEADER):
-        assert accepts_message(kind, roles, heard_a_leader=True)
+        assert accepts_message(kind, roles, heard_from_leader=True)

@@ -96,8 +96,7 @@ def test_offline_read_omits_entries_covered_by_the_snapshot(tmp_path: Path) -> N
 
 @pytest.mark.parametrize(
     ("name", "at"),
-    # The corrupted byte of the journal is in a batch that is known to be synced, because another
-    # batch marker follows that batch.
+    # Offset 90 is not in the journal's last batch, so the damage cannot pass for a torn write.
     [("journal/0000000001.log", 90), ("snapshot", 30), ("member", 0)],
 )
 def test_offline_read_reports_which_file_is_corrupt_and_changes_nothing(

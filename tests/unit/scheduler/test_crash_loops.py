@@ -135,7 +135,7 @@ def test_task_rejected_by_every_node_is_rescheduled_at_a_bounded_rate() -> None:
 
 
 @pytest.mark.parametrize(
-    ("env", "exit_code", "oom_killed", "said"),
+    ("env", "exit_code", "oom_killed", "expected"),
     [
         ({"FAKE_EXIT_CODE": "3"}, 3, False, "exited with code 3"),
         ({"FAKE_EXIT_CODE": "139"}, 139, False, "killed by signal 11"),
@@ -143,7 +143,7 @@ def test_task_rejected_by_every_node_is_rescheduled_at_a_bounded_rate() -> None:
     ],
 )
 def test_crash_cause_appears_in_the_task_status_and_the_task_history_and_the_job_diagnosis(
-    env: dict[str, str], exit_code: int, oom_killed: bool, said: str
+    env: dict[str, str], exit_code: int, oom_killed: bool, expected: str
 ) -> None:
     async def scenario(world: LedWorld) -> None:
         await world.crash(1, env=env | {"FAKE_RUN_FOR_MS": "10"})
@@ -151,16 +151,16 @@ def test_crash_cause_appears_in_the_task_status_and_the_task_history_and_the_job
         newest = max(state.tasks.values(), key=lambda task: task.created_at_ms)
         for task in state.tasks.values():
             assert (task.exit_code, task.oom_killed) == (exit_code, oom_killed)
-            assert said in task.message
+            assert expected in task.message
             ended = [entry for entry in task.history if entry.state in (S.PENDING, S.FAILED)]
             assert ended
-            assert all(said in entry.message for entry in ended)
+            assert all(expected in entry.message for entry in ended)
         shown = task_view(newest, None, None)
-        assert (shown.exit_code, shown.oom_killed, said in shown.message) == (
+        assert (shown.exit_code, shown.oom_killed, expected in shown.message) == (
             exit_code, oom_killed, True
         )  # fmt: skip
         [explanation] = explain(state, VirtualClock().now_ms(), "crash")
-        assert said in explanation.summary
+        assert expected in explanation.summary
         assert any(reason.have == f"exit code {exit_code}" for reason in explanation.reasons)
 
     in_led_world(scenario)

@@ -58,7 +58,7 @@ def test_replaced_task_still_stops_after_the_drain_is_cancelled() -> None:
     [old] = cluster.live("web").values()
     cluster.do(c.SetDrain(old.node_id, 600_000))
     cluster.plan()
-    cluster.obey()
+    cluster.advance_tasks()
     cluster.do(c.SetDrain(old.node_id, None))
     cluster.settle()
     [new] = cluster.live("web").values()

@@ -44,9 +44,9 @@ def test_full_reconciliation_is_skipped_until_the_rollout_deadline_while_tasks_a
 ):
     machine = machine_with_rollouts(1, 3)
     (only_job,) = machine.state.jobs.values()
-    look = quick_check(machine.state, only_job, machine.now_ms, frozenset())
-    assert look is not None
-    assert look[0].wake_at_ms == machine.now_ms + 60_000
+    checked = quick_check(machine.state, only_job, machine.now_ms, frozenset())
+    assert checked is not None
+    assert checked[0].wake_at_ms == machine.now_ms + 60_000
     machine.now_ms += 60_000
     assert quick_check(machine.state, only_job, machine.now_ms, frozenset()) is None
     assert reconcile(machine.state, only_job, machine.now_ms).verdict is not None

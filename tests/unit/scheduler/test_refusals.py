@@ -109,7 +109,7 @@ def test_task_rejected_by_one_node_stays_pending_until_the_other_node_has_capaci
     _ = simulate(cluster, "work", {other: "device_missing"}, 600_000)
     assert status(cluster, "work") == "pending"
     cluster.do(c.StopJob("big"))
-    cluster.obey()
+    cluster.advance_tasks()
     assert simulate(cluster, "work", {other: "device_missing"}, DAY_MS)[-1] == full
 
 
@@ -232,7 +232,7 @@ def test_update_is_rolled_back_when_its_new_task_is_rejected() -> None:
     cluster.submit(web(1, command=("two",)))
     started_ms = cluster.now_ms
     cluster.plan()
-    cluster.obey()
+    cluster.advance_tasks()
     _ = simulate(cluster, "web", {"a": "mount_missing"}, 30_000)
     assert cluster.deployment().rolls_back == 2
     assert cluster.now_ms - started_ms <= 60_000

@@ -132,7 +132,7 @@ def test_cron_run_starts_when_due_and_its_completion_is_recorded() -> None:
     cluster.settle()
     (task,) = cluster.state.tasks_under(cluster.job)
     assert (task.name, task.job, task.version) == ("nightly.g.0", "nightly", 1)
-    assert cluster.told() == [(1, "running", 1)]
+    assert cluster.run_summaries() == [(1, "running", 1)]
     cluster.now_ms += 5_000
     cluster.finish(1)
     assert cluster.runs == (
@@ -155,12 +155,12 @@ def test_cron_run_fails_and_explains_why_when_its_task_runs_out_of_attempts() ->
     cluster.report(first.id, "completed", exit_code=0, released=True)
     cluster.fail(second, exit_code=3)
     cluster.plan()
-    assert cluster.told() == [(1, "running", 1)]  # the task is retried once after a delay
+    assert cluster.run_summaries() == [(1, "running", 1)]  # the task is retried once after a delay
     cluster.now_ms += 5_000
     cluster.settle()
     cluster.fail(cluster.state.tasks_under(cluster.job)[-1], exit_code=3)
     cluster.plan()
-    assert cluster.told() == [(1, "failed", 1)]
+    assert cluster.run_summaries() == [(1, "failed", 1)]
     run = cluster.runs[0]
     assert (run.completed, run.failed, run.message) == (1, 1, "nightly.g.1: exit code 3")
     cluster.now_ms += 60_000
@@ -176,7 +176,7 @@ def test_cron_run_with_no_tasks_completes_immediately() -> None:
     cluster.submit(nightly(count=0))
     cluster.after(MINUTE_MS)
     cluster.plan()
-    assert cluster.told() == [(1, "completed", 1)]
+    assert cluster.run_summaries() == [(1, "completed", 1)]
 
 
 def test_cron_run_honours_group_dependencies_qualified_with_the_job_name() -> None:
@@ -191,7 +191,7 @@ def test_cron_run_honours_group_dependencies_qualified_with_the_job_name() -> No
     cluster.settle()
     assert [task.group for task in cluster.state.tasks_under(cluster.job)] == ["a", "b"]
     cluster.finish(1)
-    assert cluster.told() == [(1, "completed", 1)]
+    assert cluster.run_summaries() == [(1, "completed", 1)]
 
 
 # Overlapping runs
@@ -203,7 +203,7 @@ def test_cron_runs_skipped_to_avoid_overlap_share_one_history_entry() -> None:
     for _ in range(4):
         cluster.after(MINUTE_MS)
         cluster.settle()
-    assert cluster.told() == [(1, "running", 1), (0, "skipped", 3)]
+    assert cluster.run_summaries() == [(1, "running", 1), (0, "skipped", 3)]
     assert cluster.runs[-1].scheduled_at_ms == cluster.now_ms
     assert cluster.runs[-1].message == "run 1 has not ended, and overlap is forbid"
     (waiting,) = explain(cluster.state, cluster.now_ms, "nightly")
@@ -211,7 +211,7 @@ def test_cron_runs_skipped_to_avoid_overlap_share_one_history_entry() -> None:
     assert waiting.reasons[0].message.startswith("3 due times were skipped")
     cluster.finish(1)
     cluster.after(MINUTE_MS)
-    assert cluster.told() == [(1, "completed", 1), (0, "skipped", 3), (2, "running", 1)]
+    assert cluster.run_summaries() == [(1, "completed", 1), (0, "skipped", 3), (2, "running", 1)]
 
 
 def test_overlap_policy_allow_permits_concurrent_cron_runs_up_to_a_limit() -> None:
@@ -221,10 +221,10 @@ def test_overlap_policy_allow_permits_concurrent_cron_runs_up_to_a_limit() -> No
         cluster.after(MINUTE_MS)
         cluster.settle()
     assert len(cluster.state.tasks) == RUNS_ACTIVE_MAX
-    assert cluster.told()[-1] == (0, "skipped", 2)
+    assert cluster.run_summaries()[-1] == (0, "skipped", 2)
     cluster.finish(4)
     cluster.after(MINUTE_MS)
-    assert cluster.told()[-1] == (RUNS_ACTIVE_MAX + 1, "running", 1)
+    assert cluster.run_summaries()[-1] == (RUNS_ACTIVE_MAX + 1, "running", 1)
 
 
 def test_overlap_policy_replace_starts_new_tasks_only_after_the_old_run_stops() -> None:
@@ -234,7 +234,7 @@ def test_overlap_policy_replace_starts_new_tasks_only_after_the_old_run_stops() 
     cluster.settle()
     cluster.after(MINUTE_MS)
     cluster.plan()
-    assert cluster.told() == [(1, "stopped", 1), (2, "running", 1)]
+    assert cluster.run_summaries() == [(1, "stopped", 1), (2, "running", 1)]
     (old,) = cluster.state.tasks_under(cluster.job)
     assert (old.desired, old.desired_reason) == ("stop", "run_replaced")
     why = [one.summary for one in explain(cluster.state, cluster.now_ms, "nightly")]
@@ -259,7 +259,7 @@ def test_only_the_latest_overdue_cron_run_starts_after_an_outage_and_the_rest_ar
     latest_ms = cluster.now_ms - cluster.now_ms % (10 * MINUTE_MS)
     cluster.plan()
     cluster.settle()
-    assert cluster.told() == [(0, "missed", 17), (1, "running", 1)]
+    assert cluster.run_summaries() == [(0, "missed", 17), (1, "running", 1)]
     missed, run = cluster.runs
     assert (missed.scheduled_at_ms, run.scheduled_at_ms) == (latest_ms - 10 * MINUTE_MS, latest_ms)
     assert missed.message == "nobody led when they were due"
@@ -394,7 +394,7 @@ def test_manual_cron_run_does_not_affect_the_schedule() -> None:
     cluster.settle()
     cluster.finish(1)
     cluster.after(30_000)
-    assert cluster.told() == [(1, "completed", 1), (2, "running", 1)]
+    assert cluster.run_summaries() == [(1, "completed", 1), (2, "running", 1)]
     assert [run.by_hand for run in cluster.runs] == [True, False]
 
 
@@ -411,7 +411,7 @@ def test_overlap_policy_also_applies_to_manual_runs() -> None:
         cluster.do(c.TriggerJob("nightly"))
     assert "the most there may be" in trigger_rejection(cluster, "nightly")
     cluster.settle()
-    assert cluster.told()[-1] == (RUNS_ACTIVE_MAX, "running", 1)
+    assert cluster.run_summaries()[-1] == (RUNS_ACTIVE_MAX, "running", 1)
     assert len([run for run in cluster.runs if run.active]) == 1
 
 

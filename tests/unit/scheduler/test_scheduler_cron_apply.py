@@ -47,7 +47,7 @@ def test_plan_that_starts_a_cron_run_is_applied_only_once_if_proposed_twice() ->
     cluster.now_ms += MINUTE_MS
     step = step_of(cluster)
     assert cluster.do(step) == cluster.do(step) == PlanApplied(0)
-    assert cluster.told() == [(1, "running", 1)]
+    assert cluster.run_summaries() == [(1, "running", 1)]
 
 
 @pytest.mark.parametrize(
@@ -92,7 +92,7 @@ def test_state_machine_skips_a_planned_cron_run_that_would_overlap_an_active_run
     cluster.do(step_of(cluster))
     cluster.now_ms += MINUTE_MS
     cluster.do(step_of(cluster))  # This plan assumes that the first run has finished.
-    assert cluster.told() == [(1, "running", 1), (0, "skipped", 1)]
+    assert cluster.run_summaries() == [(1, "running", 1), (0, "skipped", 1)]
 
 
 def test_plan_to_end_a_cron_run_is_ignored_if_run_is_active_or_already_finished() -> None:
@@ -175,7 +175,7 @@ def test_singleton_cron_run_waits_for_the_previous_runs_task_on_an_unreachable_n
     cluster.now_ms += 1
     cluster.plan()
     cluster.plan()
-    assert cluster.told() == [(1, "stopped", 1), (2, "running", 1)]
+    assert cluster.run_summaries() == [(1, "stopped", 1), (2, "running", 1)]
     assert len(cluster.state.tasks) == 1
     why = [one.summary for one in explain(cluster.state, cluster.now_ms, "nightly")]
     assert "has not said that nightly.g.0" in " ".join(why)
@@ -202,9 +202,9 @@ def test_cron_run_fails_when_remaining_groups_depend_on_a_failed_group() -> None
         cluster.fail(task, exit_code=7)
         cluster.now_ms += 6_000
         cluster.settle()
-    assert cluster.told() == [(1, "running", 1)]  # group d is still running
+    assert cluster.run_summaries() == [(1, "running", 1)]  # group d is still running
     cluster.finish(1)
-    assert cluster.told() == [(1, "failed", 1)]
+    assert cluster.run_summaries() == [(1, "failed", 1)]
     run = cluster.runs[0]
     assert (run.completed, run.failed) == (1, 1)
     assert run.message == "nightly.a.0: exit code 7, b: never started, c: never started"

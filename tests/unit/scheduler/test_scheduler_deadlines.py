@@ -64,7 +64,7 @@ def test_stop_timeout_of_old_task_does_not_count_towards_rollout_deadline() -> N
         cluster.report(old.id, "completed", released=True)
         cluster.plan()
         pass_ms(cluster, DEADLINE_MS - 1_000)
-        cluster.obey_one(starting_task(cluster))
+        cluster.advance_task(starting_task(cluster))
         pass_ms(cluster, 2_000)
     assert cluster.deployment().version == 2
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
@@ -83,7 +83,7 @@ def test_rollout_fails_when_an_old_task_never_stops() -> None:
 def test_rollout_deadline_is_measured_from_the_start_of_the_new_task() -> None:
     cluster = cluster_during_update(stop_timeout_ms=60_000)
     pass_ms(cluster, DEADLINE_MS - 1_000)
-    cluster.obey()
+    cluster.advance_tasks()
     cluster.plan()
     new = starting_task(cluster)
     cluster.report(new.id, "running", health=Health.UNKNOWN)
@@ -94,7 +94,7 @@ def test_rollout_deadline_is_measured_from_the_start_of_the_new_task() -> None:
 def test_restarts_of_a_never_healthy_task_do_not_extend_the_rollout_deadline() -> None:
     check = CheckSpec("c", CheckType.TCP, "http")
     cluster = cluster_during_update(ports={"http": PortSpec(80)}, checks=(check,))
-    cluster.obey()
+    cluster.advance_tasks()
     cluster.plan()
     new = starting_task(cluster)
     for attempt in range(1, 10):
@@ -148,7 +148,7 @@ def test_update_is_not_rolled_back_while_it_waits_for_another_job() -> None:
     cluster.plan()
     cluster.submit(web(1, depends_on=("db/g",), update=UPDATE, command=("two",)))
     for task in stopping_tasks(cluster):
-        cluster.obey_one(task)
+        cluster.advance_task(task)
     cluster.plan()
     pass_ms(cluster, 120_000)
     assert cluster.deployment().version == 2

@@ -259,7 +259,7 @@ def test_snapshot_preserves_the_indexes_of_stopping_tasks_and_removed_jobs() -> 
     assert set(cluster.state.ending) == {"data", "/srv/data"}
     assert set(cluster.state.removed) == {"shop"}
     assert load(dump(cluster.state)) == cluster.state
-    cluster.obey()
+    cluster.advance_tasks()
     assert (len(cluster.state.ending), len(cluster.state.removed)) == (0, 0)
 
 
@@ -288,7 +288,7 @@ def test_old_and_new_tasks_of_a_renamed_stop_first_group_never_share_a_writable_
     for _ in range(10):
         cluster.plan()
         most = max(most, sum(not task.ended for task in cluster.state.tasks.values()))
-        cluster.obey()
+        cluster.advance_tasks()
     assert most == (1 if is_alone else 2)
     cluster.roll()
     assert (len(cluster.live("shop", "db")), len(cluster.live("shop", "store"))) == (0, 1)

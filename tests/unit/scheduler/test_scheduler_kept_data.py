@@ -159,7 +159,7 @@ def test_update_is_rolled_back_if_a_new_task_stays_unhealthy() -> None:
     cluster.roll()
     cluster.submit(web(1, update=UpdatePolicy(), checks=(check,), command=("two",)))
     cluster.plan()
-    cluster.obey()
+    cluster.advance_tasks()
     cluster.plan()
     cluster.report(cluster.live("web")[0].id, "running", health=Health.UNHEALTHY)
     cluster.plan()

@@ -173,7 +173,7 @@ def test_tasks_on_unsuitable_nodes_move_according_to_the_update_policy_of_their_
         plan = cluster.plan()
         assert len({task.slot for task in serving(cluster)}) >= least
         assert sum(not task.ended for task in cluster.state.tasks.values()) <= 6
-        cluster.obey()
+        cluster.advance_tasks()
         if plan.command is None:
             if plan.wake_at_ms is None:
                 break
@@ -392,7 +392,7 @@ def test_task_moved_during_a_paused_rollout_keeps_the_old_version() -> None:
     assert {task.version for task in serving(cluster)} == {1}
 
 
-def test_same_free_capacity_is_not_used_to_plan_task_moves_for_two_different_jobs() -> None:
+def test_moving_tasks_of_several_jobs_does_not_overcommit_the_target_node() -> None:
     """Four tasks need to leave their node at once, but only one fits elsewhere."""
     cluster = Cluster("a", "b")
     label(cluster, "a", zone="east")
@@ -431,7 +431,7 @@ def test_task_is_not_moved_into_capacity_reserved_by_an_uncommitted_plan() -> No
     assert second is None
 
 
-def test_task_does_not_move_to_a_node_where_it_would_have_to_wait() -> None:
+def test_misplaced_task_stays_while_its_directory_is_in_use_on_the_target_node() -> None:
     """On the other node, a task of another job is still writing to the same directory."""
     folder = (MountSpec(MountType.BIND, "/data", "/srv/data"),)
     cluster = zoned_cluster(1, "ab", mounts=folder)

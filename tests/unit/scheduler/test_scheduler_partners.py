@@ -67,7 +67,7 @@ def test_task_follows_the_task_whose_network_it_shares_to_another_node() -> None
 def test_tasks_sharing_a_network_return_to_one_node_even_if_the_leader_was_elected_after_the_move() -> (
     None
 ):
-    """A leader that is elected after the move finds the two tasks running on different nodes."""
+    """A new leader did not see the move, so it must notice that the tasks are on different nodes."""
     cluster = Cluster("a", "b")
     cluster.submit(job("j", groups()))
     # Finish the rollout first, because the scheduler checks converged jobs less thoroughly.

@@ -62,7 +62,7 @@ def test_slot_gets_a_new_task_only_after_its_stopped_task_exits() -> None:
     task = cluster.live("web")[0]
     cluster.do(c.StopTask(task.id))
     assert cluster.plan().command is None
-    cluster.obey()
+    cluster.advance_tasks()
     cluster.settle()
     assert cluster.live("web")[0].id != task.id
 
@@ -230,7 +230,7 @@ def test_rollout_replaces_one_task_at_a_time_while_the_others_keep_serving() -> 
         if plan.command is None:
             break
         assert len(plan.command.stops) <= 1
-        cluster.obey()
+        cluster.advance_tasks()
     assert {task.version for task in cluster.live("web").values()} == {2}
 
 
@@ -282,7 +282,7 @@ def test_update_replaces_tasks_that_never_passed_their_checks() -> None:
     checks = (CheckSpec("up", CheckType.EXEC, command=("true",)),)
     cluster.submit(web(3, checks=checks))
     cluster.plan()
-    cluster.obey()  # The tasks are running, but no health check ever passes.
+    cluster.advance_tasks()  # The tasks are running, but no health check ever passes.
     cluster.submit(web(3, command=("mended",)))
     cluster.settle()
     assert {task.version for task in cluster.live("web").values()} == {2}
@@ -323,7 +323,7 @@ def test_interrupted_batch_job_runs_again_when_started() -> None:
     cluster.submit(job("work", one(), type=JobType.BATCH))
     cluster.settle()
     cluster.do(c.StopJob("work"))
-    cluster.obey()
+    cluster.advance_tasks()
     cluster.do(c.StartJob("work"))
     cluster.plan()
     assert sorted(cluster.live("work")) == [0]
@@ -389,7 +389,7 @@ def test_cordon_keeps_tasks_and_drain_moves_them_one_at_a_time() -> None:
     assert plan.command is not None
     assert [stop.reason for stop in plan.command.stops] == ["drain"]
     assert cluster.plan().command is None  # the first task is still stopping
-    cluster.obey()
+    cluster.advance_tasks()
     cluster.settle()
     assert set(cluster.where("web").values()) == {"b"}
 
@@ -418,7 +418,7 @@ def test_task_waits_for_its_dependency_on_first_start_but_not_when_rescheduled()
     cluster.plan()
     assert len(cluster.live("shop", "db")) == 1
     assert cluster.live("shop", "web") == {}
-    cluster.obey()
+    cluster.advance_tasks()
     cluster.settle()
     assert sorted(cluster.live("shop", "web")) == [0, 1]
     cluster.fail(cluster.live("shop", "db")[0])

@@ -54,7 +54,7 @@ def assert_replaced_one_by_one(cluster: Cluster) -> None:
     least = 3
     for _ in range(200):
         plan = cluster.plan()
-        cluster.obey()
+        cluster.advance_tasks()
         least = min(least, serving(cluster, "web") + serving(cluster, "front"))
         if plan.command is None and plan.wake_at_ms is not None:
             cluster.now_ms = plan.wake_at_ms
@@ -147,7 +147,7 @@ def test_renamed_group_that_is_a_singleton_or_has_a_volume_waits_for_old_tasks_t
         cluster.plan()
         found = unfinished_tasks(cluster)
         assert not (found["web"] and found["front"])
-        cluster.obey()
+        cluster.advance_tasks()
     cluster.roll()
     assert serving(cluster, "front") == 1
 
@@ -211,7 +211,7 @@ def test_volume_taken_over_by_another_group_never_has_two_writers(is_taken_back:
             if not task.ended and (group_spec := cluster.state.group_of(task)) and group_spec.mounts
         ]
         assert len(writers) <= 1
-        cluster.obey()
+        cluster.advance_tasks()
     cluster.roll()
     assert (serving(cluster, "web"), serving(cluster, "beside")) == (int(is_taken_back), 1)
 
@@ -273,7 +273,7 @@ def test_failing_rollout_stops_at_most_one_old_task_to_make_room_for_a_renamed_g
     cluster.submit(shop(front=checked_group(count=3, resources=HALF, command=("broken",))))
     for _ in range(20):
         cluster.plan()
-        cluster.obey()
+        cluster.advance_tasks()
         assert serving(cluster, "web") >= 2
     cluster.roll()
     assert serving(cluster, "web") == 3

@@ -120,7 +120,7 @@ def test_start_first_rollout_keeps_all_replicas_running_and_adds_at_most_one_ext
         plan = cluster.plan()
         assert len(serving(cluster)) >= 3
         assert sum(not task.ended for task in cluster.state.tasks.values()) <= 4
-        cluster.obey()
+        cluster.advance_tasks()
         if plan.command is None:
             if plan.wake_at_ms is None:
                 break

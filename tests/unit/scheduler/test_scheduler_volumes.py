@@ -104,7 +104,7 @@ def test_task_waits_while_the_node_with_its_volume_is_down() -> None:
     assert cluster.where("web") == {0: volume_node}
 
 
-def test_tasks_that_fit_on_the_node_with_their_volume_are_placed_and_the_rest_wait() -> None:
+def test_tasks_stay_pending_when_the_node_with_their_volume_is_full() -> None:
     cluster = Cluster("a")
     cluster.submit(shop(3, resources=Resources(1000, 1, 0)))
     cluster.settle()
@@ -187,7 +187,7 @@ def test_plan_placing_a_task_away_from_its_volume_is_rejected() -> None:
     volume_node = cluster.where("web")[0]
     other = "b" if volume_node == "a" else "a"
     cluster.do(c.StopTask(cluster.live("web")[0].id))
-    cluster.obey()
+    cluster.advance_tasks()
     outcome = cluster.place("web", "g", (0, other, ()))
     assert isinstance(outcome, PlanApplied)
     assert [one.code for one in outcome.refused] == ["volume"]

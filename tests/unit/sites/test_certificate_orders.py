@@ -77,7 +77,7 @@ def valid(name: str, from_ms: int = NOW, days: int = 90) -> SiteCertificate:
 
 
 @pytest.mark.parametrize(
-    ("given_state", "looked", "wanted"),
+    ("given_state", "checked_at", "wanted"),
     [
         (state(), {}, OrderNext(SHOP)),
         (state(acme=OFF), {}, SleepUntil(None)),
@@ -126,9 +126,9 @@ def valid(name: str, from_ms: int = NOW, days: int = 90) -> SiteCertificate:
     ],
 )
 def test_next_certificate_action_is_chosen_from_the_cluster_state(
-    given_state: ClusterState, looked: dict[str, int], wanted: machine.Decision
+    given_state: ClusterState, checked_at: dict[str, int], wanted: machine.Decision
 ) -> None:
-    assert decide(given_state, (SHOP, WWW), NOW, looked) == wanted
+    assert decide(given_state, (SHOP, WWW), NOW, checked_at) == wanted
 
 
 def test_failed_order_backoff_doubles_from_one_hour_up_to_one_day() -> None:
@@ -226,7 +226,7 @@ class _World:
         self.names = names
         self.state = state()
         self.now_ms = NOW
-        self.looked: dict[str, int] = {}
+        self.checked_at: dict[str, int] = {}
         self.orders: list[tuple[str, int]] = []
 
     def put(self, one: SiteCertificate, *, has_secret: bool = False) -> None:
@@ -242,7 +242,7 @@ class _World:
             )
 
     def step(self, answer: str) -> None:
-        decision = decide(self.state, self.names, self.now_ms, self.looked)
+        decision = decide(self.state, self.names, self.now_ms, self.checked_at)
         match decision:
             case ForgetNames():
                 raise AssertionError("all names are wanted")
@@ -260,7 +260,7 @@ class _World:
             if one.stage is CertificateStage.ORDERING
         ]
         assert ongoing == ([name] if goes_on else []), "one order at a time"
-        self.looked[name] = now_ms
+        self.checked_at[name] = now_ms
         if answer == "elsewhere" and not goes_on:
             self.put(machine.waiting(one, name, "elsewhere", now_ms))
             return
@@ -275,7 +275,7 @@ class _World:
                 self.put(machine.after_transient_error(after, "away", self.now_ms))
             case "killed":  # a new leader takes over
                 self.put(after)
-                self.looked.clear()
+                self.checked_at.clear()
             case _:
                 settings = self.state.settings.certificates
                 until_ms = self.now_ms + 90 * DAY

@@ -14,7 +14,7 @@ from cube.statemachine.divergence import (
     SPLIT_AFTER_MS,
     StateDigest,
     Verdict,
-    judge,
+    compare_digests,
     replica_warnings,
 )
 from tests.support.builders import facts
@@ -30,12 +30,12 @@ def verdicts(reported: str, voters: str, waited_ms: int = 0, own: str = "1") -> 
         NodeId(pair[0]): StateDigest(10 if pair[1].isupper() else 20, pair[1])
         for pair in reported.split()
     }
-    found = judge(NodeId(own), [NodeId(voter) for voter in voters], digests, waited_ms)
+    found = compare_digests(NodeId(own), [NodeId(voter) for voter in voters], digests, waited_ms)
     return " ".join(f"{node}:{verdict}" for node, verdict in sorted(found.items()))
 
 
 @pytest.mark.parametrize(
-    ("told", "voters", "waited_ms", "expected"),
+    ("reported", "voters", "waited_ms", "expected"),
     [
         ("1a 2a 3a", "123", 0, "1:same 2:same 3:same"),
         ("1a 2a 3b", "123", 0, "1:same 2:same 3:differs"),
@@ -60,9 +60,9 @@ def verdicts(reported: str, voters: str, waited_ms: int = 0, own: str = "1") -> 
     ],
 )
 def test_majority_of_raft_voters_decides_whether_a_nodes_state_has_diverged(
-    told: str, voters: str, waited_ms: int, expected: str
+    reported: str, voters: str, waited_ms: int, expected: str
 ) -> None:
-    assert verdicts(told, voters, waited_ms) == expected
+    assert verdicts(reported, voters, waited_ms) == expected
 
 
 @given(
@@ -75,7 +75,7 @@ def test_node_is_judged_divergent_only_by_a_majority_of_voters(
 ) -> None:
     reported = {NodeId(str(n)): StateDigest(20, one) for n, one in enumerate(digests) if one}
     voters = [NodeId(str(n)) for n in range(votes)]
-    found = judge(NodeId("0"), voters, reported, SPLIT_AFTER_MS if is_late else 0)
+    found = compare_digests(NodeId("0"), voters, reported, SPLIT_AFTER_MS if is_late else 0)
     for node, verdict in found.items():
         if verdict is Verdict.ODD:
             others = [

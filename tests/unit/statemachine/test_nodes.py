@@ -120,15 +120,15 @@ def test_cordon_and_drain_events_describe_the_effect_on_the_node() -> None:
 
 
 @pytest.mark.parametrize(
-    ("actor", "is_told"), [(f"leader:{N1}", True), ("leader:x", False), (N1, False)]
+    ("actor", "has_event"), [(f"leader:{N1}", True), ("leader:x", False), (N1, False)]
 )
 def test_raft_noop_emits_a_new_leader_event_only_if_proposed_by_a_registered_node(
-    actor: str, is_told: bool
+    actor: str, has_event: bool
 ) -> None:
     machine = Machine("n1")
     before = machine.state
     machine.do(c.Noop(), actor=actor)
-    assert [event.kind for event in machine.steps[-1].events] == ["leader"] * is_told  # type: ignore[union-attr]
+    assert [event.kind for event in machine.steps[-1].events] == ["leader"] * has_event  # type: ignore[union-attr]
     assert machine.state.nodes is before.nodes
 
 
@@ -201,7 +201,7 @@ def test_drain_deadline_uses_the_clock_of_the_leader_and_a_drain_can_be_cancelle
 
 
 @pytest.mark.parametrize(("reason", "later_ms"), [("no heartbeat for 3s", 0), (BRAKED, 1_000)])
-def test_status_timestamp_of_a_suspect_node_is_reset_only_by_a_mass_failure(
+def test_mass_failure_updates_the_status_timestamp_of_a_suspect_node(
     reason: str, later_ms: int
 ) -> None:
     """When most nodes fail at once, the leader keeps them suspect instead of marking them down.

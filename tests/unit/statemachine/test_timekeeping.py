@@ -159,7 +159,7 @@ def test_cron_job_submitted_while_clock_was_ahead_misses_no_run() -> None:
     cluster.submit(nightly("5 * * * *"))
     cluster.correct()
     cluster.after(5 * MINUTE_MS)
-    assert cluster.told() == [(1, "running", 1)]
+    assert cluster.run_summaries() == [(1, "running", 1)]
 
 
 def test_forward_clock_jump_extends_rollout_and_drain_deadlines() -> None:

@@ -122,7 +122,7 @@ def test_move_switches_the_copy_and_replaces_the_task_only_when_it_is_done() -> 
         ),
     ],
 )
-def test_move_leaves_the_task_and_its_data_on_the_source_when_something_changes_during_the_hold(
+def test_interrupted_move_fails_and_leaves_task_and_data_on_the_source_node(
     event: Callable[[Cluster], object], code: FailureCode
 ) -> None:
     cluster = running()

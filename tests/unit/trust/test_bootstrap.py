@@ -90,7 +90,7 @@ def test_bootstrap_tokens_authenticate_the_operator_and_admit_a_node(directory: 
     assert record.key == token_key(new_trust.operator_token.secret)
     token = parse_join_token(format_join_token(new_trust.join_token))
     admission = Admission(FakeCluster(machine), "node:n1", FakeClock())
-    desk = EnrolmentService(
+    service = EnrolmentService(
         state=lambda: machine.state,
         keyring=keyring(KEYS),
         certificates=CERTIFICATES,
@@ -98,13 +98,13 @@ def test_bootstrap_tokens_authenticate_the_operator_and_admit_a_node(directory: 
         clock=FakeClock(),
         admission=admission,
     )
-    assert token.fingerprint == CERTIFICATES.fingerprint(desk.ca())
+    assert token.fingerprint == CERTIFICATES.fingerprint(service.ca())
     request = CERTIFICATES.make_request(CERTIFICATES.make_key())
     enrol_request = EnrolRequest(node_id=NodeId("n2"), secret=token.secret, request_pem=request)
-    assert isinstance(asyncio.run(desk.enrol("h", enrol_request)), EnrolGrant)
+    assert isinstance(asyncio.run(service.enrol("h", enrol_request)), EnrolGrant)
     machine.now_ms += JOIN_LIFETIME_MS
     machine.do(c.Noop())
-    assert isinstance(asyncio.run(desk.enrol("h", enrol_request)), EnrolRefusal)
+    assert isinstance(asyncio.run(service.enrol("h", enrol_request)), EnrolRefusal)
 
 
 def test_shared_join_secret_has_no_expiry_or_usage_limit(directory: Path) -> None:

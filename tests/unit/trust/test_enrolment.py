@@ -58,7 +58,7 @@ NODE_REQUEST = CERTIFICATES.make_request(NODE_KEY)
 HOST = "10.0.0.2"
 
 
-class Desk:
+class EnrolmentRig:
     """The enrolment service of one node.
 
     The cluster has nodes n1 and n2, a CA and a permanent join token.
@@ -75,7 +75,7 @@ class Desk:
         self.init = c.InitTrust(self.ca, sealed, secret_hash(SECRET), gossip_key)
         assert self.machine.do(self.init) == Done()
         self.keyring = keyring(KEYS)
-        self.desk = self.another(self.cluster, "id-n1")
+        self.service = self.another(self.cluster, "id-n1")
 
     def another(self, cluster: FakeCluster, node_id: str) -> EnrolmentService:
         """Return the enrolment service of another node."""
@@ -101,7 +101,7 @@ class Desk:
 
     def ask(self, host: str = HOST, **changes: Any) -> EnrolGrant | EnrolRefusal:
         values: dict[str, Any] = {"node_id": NODE, "secret": SECRET, "request_pem": NODE_REQUEST}
-        return asyncio.run(self.desk.enrol(host, EnrolRequest(**(values | changes))))
+        return asyncio.run(self.service.enrol(host, EnrolRequest(**(values | changes))))
 
     def refusal(self, host: str = HOST, **changes: Any) -> RefusalCode:
         answer = self.ask(host, **changes)
@@ -110,34 +110,34 @@ class Desk:
 
 
 def test_node_with_a_valid_join_token_gets_a_certificate_and_the_cluster_keys() -> None:
-    desk = Desk()
-    grant = desk.ask(names=("10.0.0.2", "n3.internal"))
+    service = EnrolmentRig()
+    grant = service.ask(names=("10.0.0.2", "n3.internal"))
     assert isinstance(grant, EnrolGrant)
-    CERTIFICATES.verify_issued(grant.certificate_pem, desk.ca, NODE_KEY)
+    CERTIFICATES.verify_issued(grant.certificate_pem, service.ca, NODE_KEY)
     found = read_node_certificate(grant.certificate_pem)
     assert (found.cluster_id, found.node_id, found.role) == ("cluster-1", NODE, NodeRole.NODE)
     assert grant.keys == KEYS
-    assert desk.desk.ca() == desk.ca
+    assert service.service.ca() == service.ca
 
 
 def test_rotated_join_token_is_rejected_immediately() -> None:
-    desk = Desk()
-    desk.machine.do(c.RotateJoinToken(secret_hash(NEW_SECRET)))
-    assert desk.refusal() is RefusalCode.WRONG_SECRET
-    assert isinstance(desk.ask(secret=NEW_SECRET), EnrolGrant)
-    desk.machine.do(c.RotateJoinToken(b""))
-    assert desk.refusal(secret=NEW_SECRET) is RefusalCode.WRONG_SECRET
-    assert desk.refusal(secret=b"") is RefusalCode.WRONG_SECRET
+    service = EnrolmentRig()
+    service.machine.do(c.RotateJoinToken(secret_hash(NEW_SECRET)))
+    assert service.refusal() is RefusalCode.WRONG_SECRET
+    assert isinstance(service.ask(secret=NEW_SECRET), EnrolGrant)
+    service.machine.do(c.RotateJoinToken(b""))
+    assert service.refusal(secret=NEW_SECRET) is RefusalCode.WRONG_SECRET
+    assert service.refusal(secret=b"") is RefusalCode.WRONG_SECRET
 
 
 def test_enrolment_rejects_ids_of_removed_and_registered_nodes() -> None:
-    desk = Desk()
-    desk.machine.do(c.SetNodeStatus(1, NodeId("id-n1"), NodeStatus.DOWN))
-    desk.machine.do(c.RemoveNode(NodeId("id-n1")))
-    assert desk.refusal(node_id=NodeId("id-n1")) is RefusalCode.REMOVED
-    assert desk.refusal(node_id=NodeId("id-n2")) is RefusalCode.TAKEN
-    assert isinstance(desk.ask(), EnrolGrant)
-    assert isinstance(desk.ask(), EnrolGrant)  # a retry after a lost response
+    service = EnrolmentRig()
+    service.machine.do(c.SetNodeStatus(1, NodeId("id-n1"), NodeStatus.DOWN))
+    service.machine.do(c.RemoveNode(NodeId("id-n1")))
+    assert service.refusal(node_id=NodeId("id-n1")) is RefusalCode.REMOVED
+    assert service.refusal(node_id=NodeId("id-n2")) is RefusalCode.TAKEN
+    assert isinstance(service.ask(), EnrolGrant)
+    assert isinstance(service.ask(), EnrolGrant)  # a retry after a lost response
 
 
 @pytest.mark.parametrize(
@@ -154,48 +154,48 @@ def test_enrolment_rejects_ids_of_removed_and_registered_nodes() -> None:
     ],
 )
 def test_malformed_enrolment_request_is_rejected_as_invalid(changes: dict[str, Any]) -> None:
-    assert Desk().refusal(**changes) is RefusalCode.INVALID
+    assert EnrolmentRig().refusal(**changes) is RefusalCode.INVALID
 
 
 def test_enrolment_is_unavailable_without_a_ca_or_the_cluster_key() -> None:
-    desk = Desk()
-    desk.cluster.world = Machine()
-    assert desk.refusal() is RefusalCode.NOT_READY
+    service = EnrolmentRig()
+    service.cluster.world = Machine()
+    assert service.refusal() is RefusalCode.NOT_READY
     with pytest.raises(Unavailable):
-        desk.desk.ca()
-    desk = Desk()
-    desk.keyring.take(msgspec.structs.replace(KEYS, cluster_key=b"x" * 32))
-    assert desk.refusal() is RefusalCode.NOT_READY
+        service.service.ca()
+    service = EnrolmentRig()
+    service.keyring.take(msgspec.structs.replace(KEYS, cluster_key=b"x" * 32))
+    assert service.refusal() is RefusalCode.NOT_READY
 
 
 def test_host_that_guesses_secrets_is_rate_limited_but_other_hosts_are_not() -> None:
-    desk = Desk()
+    service = EnrolmentRig()
     for _ in range(WRONG_MAX):
-        assert desk.refusal(secret=b"x" * 16) is RefusalCode.WRONG_SECRET
+        assert service.refusal(secret=b"x" * 16) is RefusalCode.WRONG_SECRET
     # The host is rate limited even though it now sends the correct secret.
-    assert desk.refusal() is RefusalCode.LIMITED
-    assert isinstance(desk.ask("10.0.0.3"), EnrolGrant)
-    desk.clock.advance(WRONG_FORGET_MS)
-    assert isinstance(desk.ask(), EnrolGrant)
+    assert service.refusal() is RefusalCode.LIMITED
+    assert isinstance(service.ask("10.0.0.3"), EnrolGrant)
+    service.clock.advance(WRONG_FORGET_MS)
+    assert isinstance(service.ask(), EnrolGrant)
 
 
 def test_enrolment_rejections_are_logged_at_most_once_a_minute(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """Unauthenticated clients can send unlimited requests and must not flood the log."""
-    desk = Desk()
+    service = EnrolmentRig()
     for minute in range(3):
         for number in range(100):
-            assert isinstance(desk.ask(f"10.{minute}.0.{number}", secret=b"x"), EnrolRefusal)
-        desk.clock.advance(LOG_INTERVAL_MS)
+            assert isinstance(service.ask(f"10.{minute}.0.{number}", secret=b"x"), EnrolRefusal)
+        service.clock.advance(LOG_INTERVAL_MS)
     messages = [record.getMessage() for record in caplog.records]
     assert [line.split()[1] for line in messages] == ["count=1", "count=100", "count=100"]
 
 
 def test_successful_joins_from_one_address_are_not_rate_limited() -> None:
-    desk = Desk()
+    service = EnrolmentRig()
     for number in range(3 * WRONG_MAX):
-        assert isinstance(desk.ask(node_id=NodeId(f"n-{number}")), EnrolGrant)
+        assert isinstance(service.ask(node_id=NodeId(f"n-{number}")), EnrolGrant)
 
 
 def test_rate_limiter_tracks_a_bounded_number_of_hosts() -> None:
@@ -206,15 +206,15 @@ def test_rate_limiter_tracks_a_bounded_number_of_hosts() -> None:
 
 
 def test_node_can_renew_its_certificate_until_it_is_removed() -> None:
-    desk = Desk()
+    service = EnrolmentRig()
     me = CertificateIdentity(ClusterId("cluster-1"), NodeRole.NODE, NodeId("id-n1"))
-    certificate = desk.desk.renew(me, NODE_REQUEST, ["10.0.0.1"])
+    certificate = service.service.renew(me, NODE_REQUEST, ["10.0.0.1"])
     assert isinstance(certificate, str)
     assert read_node_certificate(certificate).node_id == "id-n1"
-    assert isinstance(desk.desk.renew(me, NODE_REQUEST, ["x"] * 9), EnrolRefusal)
-    desk.machine.do(c.SetNodeStatus(1, NodeId("id-n1"), NodeStatus.DOWN))
-    desk.machine.do(c.RemoveNode(NodeId("id-n1")))
-    refusal = desk.desk.renew(me, NODE_REQUEST, [])
+    assert isinstance(service.service.renew(me, NODE_REQUEST, ["x"] * 9), EnrolRefusal)
+    service.machine.do(c.SetNodeStatus(1, NodeId("id-n1"), NodeStatus.DOWN))
+    service.machine.do(c.RemoveNode(NodeId("id-n1")))
+    refusal = service.service.renew(me, NODE_REQUEST, [])
     assert isinstance(refusal, EnrolRefusal) and refusal.code is RefusalCode.REMOVED
 
 
@@ -222,9 +222,9 @@ def test_node_can_renew_its_certificate_until_it_is_removed() -> None:
 
 
 def test_single_use_token_admits_one_node_despite_concurrent_requests() -> None:
-    desk = Desk()
-    desk.make_token(NEW_SECRET, uses=1)
-    second = desk.another(FakeCluster(desk.machine, "n2"), "id-n2")
+    service = EnrolmentRig()
+    service.make_token(NEW_SECRET, uses=1)
+    second = service.another(FakeCluster(service.machine, "n2"), "id-n2")
     requests = [
         EnrolRequest(node_id=NodeId(name), secret=NEW_SECRET, request_pem=NODE_REQUEST)
         for name in ("a", "b")
@@ -232,7 +232,7 @@ def test_single_use_token_admits_one_node_despite_concurrent_requests() -> None:
 
     async def both() -> tuple[EnrolGrant | EnrolRefusal, ...]:
         return await asyncio.gather(
-            desk.desk.enrol(HOST, requests[0]), second.enrol(HOST, requests[1])
+            service.service.enrol(HOST, requests[0]), second.enrol(HOST, requests[1])
         )
 
     answers = asyncio.run(both())
@@ -241,43 +241,43 @@ def test_single_use_token_admits_one_node_despite_concurrent_requests() -> None:
     assert "used by another node" in answers[1].message and answers[1].is_final
     # The admitted node did not receive the response, so it sends the request to another node.
     assert isinstance(asyncio.run(second.enrol(HOST, requests[0])), EnrolGrant)
-    assert len(desk.cluster.proposed) == 1
-    assert desk.machine.published[-1].actor == "node:id-n1"
+    assert len(service.cluster.proposed) == 1
+    assert service.machine.published[-1].actor == "node:id-n1"
 
 
 def test_rejected_enrolment_does_not_use_up_the_token() -> None:
-    desk = Desk()
-    desk.make_token(NEW_SECRET, uses=1)
-    assert desk.refusal(secret=NEW_SECRET, node_id=NodeId("id-n2")) is RefusalCode.TAKEN
-    assert desk.refusal(secret=NEW_SECRET, node_id="a/b") is RefusalCode.INVALID
-    assert isinstance(desk.ask(secret=NEW_SECRET), EnrolGrant)
+    service = EnrolmentRig()
+    service.make_token(NEW_SECRET, uses=1)
+    assert service.refusal(secret=NEW_SECRET, node_id=NodeId("id-n2")) is RefusalCode.TAKEN
+    assert service.refusal(secret=NEW_SECRET, node_id="a/b") is RefusalCode.INVALID
+    assert isinstance(service.ask(secret=NEW_SECRET), EnrolGrant)
 
 
 def test_expired_token_is_reported_as_expired_and_not_counted_as_a_guess() -> None:
-    desk = Desk()
-    desk.make_token(NEW_SECRET, lifetime_ms=1000)
-    desk.machine.now_ms += 1000
+    service = EnrolmentRig()
+    service.make_token(NEW_SECRET, lifetime_ms=1000)
+    service.machine.now_ms += 1000
     for _ in range(2 * WRONG_MAX):
-        answer = desk.ask(secret=NEW_SECRET)
+        answer = service.ask(secret=NEW_SECRET)
         assert isinstance(answer, EnrolRefusal) and answer.code is RefusalCode.WRONG_SECRET
         assert "expired" in answer.message
-    assert isinstance(desk.ask(), EnrolGrant)
+    assert isinstance(service.ask(), EnrolGrant)
 
 
 def test_lagging_node_checks_with_the_leader_before_rejecting_a_token() -> None:
-    desk = Desk()
+    service = EnrolmentRig()
     for number in range(2 * WRONG_MAX):
-        desk.cluster.behind = desk.machine.state
+        service.cluster.behind = service.machine.state
         secret = bytes([number]) * 16
-        desk.make_token(secret, uses=1)
-        answer = desk.ask(secret=secret, node_id=NodeId(f"n-{number}"))
+        service.make_token(secret, uses=1)
+        answer = service.ask(secret=secret, node_id=NodeId(f"n-{number}"))
         # The request does not count as a wrong guess at the secret.
         assert isinstance(answer, EnrolGrant)
     # A token that was removed in the meantime is rejected too.
-    desk.make_token(NEW_SECRET)
-    desk.cluster.behind = desk.machine.state
-    desk.machine.do(c.RotateJoinToken(b""))
-    answer = desk.ask(secret=NEW_SECRET)
+    service.make_token(NEW_SECRET)
+    service.cluster.behind = service.machine.state
+    service.machine.do(c.RotateJoinToken(b""))
+    answer = service.ask(secret=NEW_SECRET)
     assert isinstance(answer, EnrolRefusal) and "removed" in answer.message
 
 
@@ -285,36 +285,36 @@ def test_lagging_node_checks_with_the_leader_before_rejecting_a_token() -> None:
 def test_enrolment_without_a_leader_fails_with_a_retryable_error(
     failure: Unavailable | OutcomeUnknown,
 ) -> None:
-    desk = Desk()
-    desk.make_token(NEW_SECRET, uses=1)
-    desk.cluster.weather = failure
-    answer = desk.ask(secret=NEW_SECRET)
+    service = EnrolmentRig()
+    service.make_token(NEW_SECRET, uses=1)
+    service.cluster.injected_error = failure
+    answer = service.ask(secret=NEW_SECRET)
     assert isinstance(answer, EnrolRefusal) and not answer.is_final
     assert "no leader" in answer.message
-    desk.cluster.weather = None
-    assert isinstance(desk.ask(secret=NEW_SECRET), EnrolGrant)
+    service.cluster.injected_error = None
+    assert isinstance(service.ask(secret=NEW_SECRET), EnrolGrant)
 
 
 def test_wrong_secret_counts_towards_rate_limit_even_without_a_leader() -> None:
-    desk = Desk()
-    desk.cluster.weather = Unavailable("no leader")
+    service = EnrolmentRig()
+    service.cluster.injected_error = Unavailable("no leader")
     for _ in range(WRONG_MAX):
-        assert desk.refusal(secret=b"x" * 16) is RefusalCode.NOT_READY
-    assert desk.refusal(secret=b"x" * 16) is RefusalCode.LIMITED
+        assert service.refusal(secret=b"x" * 16) is RefusalCode.NOT_READY
+    assert service.refusal(secret=b"x" * 16) is RefusalCode.LIMITED
 
 
 def test_insecure_mode_enrols_nodes_without_a_token() -> None:
-    desk = Desk()
-    desk.desk = EnrolmentService(
-        state=desk.state,
-        keyring=desk.keyring,
+    service = EnrolmentRig()
+    service.service = EnrolmentService(
+        state=service.state,
+        keyring=service.keyring,
         certificates=CERTIFICATES,
         open_envelope=open_envelope,
-        clock=desk.clock,
+        clock=service.clock,
         admission=None,
     )
-    assert isinstance(desk.ask(secret=b""), EnrolGrant)
-    assert desk.cluster.proposed == []
+    assert isinstance(service.ask(secret=b""), EnrolGrant)
+    assert service.cluster.proposed == []
 
 
 # Behaviour of the joining node
@@ -324,12 +324,12 @@ Answer = Callable[[EnrolRequest], Awaitable[EnrolGrant | EnrolRefusal]]
 
 
 class FakeJoin:
-    """A fake ports.trust.JoinRemote. `told` lists the addresses that received the secret."""
+    """A fake ports.trust.JoinRemote. `notified` lists the addresses that received the secret."""
 
     def __init__(self) -> None:
         self.cas: dict[str, Callable[[], str]] = {}
         self.desks: dict[str, Answer] = {}
-        self.told: list[str] = []
+        self.notified: list[str] = []
 
     async def ca(self, address: str) -> str:
         if address not in self.cas:
@@ -339,13 +339,13 @@ class FakeJoin:
     async def enrol(
         self, address: str, ca_pem: str, request: EnrolRequest
     ) -> EnrolGrant | EnrolRefusal:
-        self.told.append(address)
+        self.notified.append(address)
         return await self.desks[address](request)
 
 
 class Joiner:
-    def __init__(self, desk: Desk) -> None:
-        self.cluster = desk
+    def __init__(self, service: EnrolmentRig) -> None:
+        self.cluster = service
         self.disk = FakeDisk()
         self.keyring = Keyring(self.disk)
         self.remote = FakeJoin()
@@ -360,21 +360,21 @@ class Joiner:
 
     def at(self, address: str) -> None:
         """Serve the real enrolment service at `address`."""
-        self.remote.cas[address] = self.cluster.desk.ca
-        self.remote.desks[address] = lambda request: self.cluster.desk.enrol(HOST, request)
+        self.remote.cas[address] = self.cluster.service.ca
+        self.remote.desks[address] = lambda request: self.cluster.service.enrol(HOST, request)
 
     def run(self, *addresses: str) -> EnrolRefusal | None:
         return run_virtual(self.enrolment.run(addresses, self.cluster.token, NODE, ["10.0.0.2"]))
 
 
 def test_joining_node_stores_its_keys_certificate_and_ca() -> None:
-    joiner = Joiner(Desk())
+    joiner = Joiner(EnrolmentRig())
     joiner.at("one")
     assert CERTIFICATE not in joiner.disk.files
     assert joiner.run("nowhere", "one") is None
     assert joiner.enrolment.is_done(joiner.cluster.token)
     assert joiner.enrolment.is_done(None)
-    assert not joiner.enrolment.is_done(Desk().token)  # a token of another cluster
+    assert not joiner.enrolment.is_done(EnrolmentRig().token)  # a token of another cluster
     assert joiner.obstacles == ["joining: cannot reach nowhere"]
     assert Keyring(joiner.disk).known == KEYS
     files = {name: joiner.disk.files[name].decode() for name in (CA, CERTIFICATE, KEY)}
@@ -382,18 +382,18 @@ def test_joining_node_stores_its_keys_certificate_and_ca() -> None:
 
 
 def test_join_secret_is_not_sent_to_a_server_with_another_ca() -> None:
-    joiner, other = Joiner(Desk()), Desk()
-    joiner.remote.cas["impostor"] = other.desk.ca
+    joiner, other = Joiner(EnrolmentRig()), EnrolmentRig()
+    joiner.remote.cas["impostor"] = other.service.ca
     joiner.remote.cas["liar"] = lambda: "no certificate"
     joiner.at("one")
     assert joiner.run("impostor", "liar", "one") is None
-    assert joiner.remote.told == ["one"]
+    assert joiner.remote.notified == ["one"]
     assert "the token was not sent" in joiner.obstacles[0]
     assert "invalid certificate" in joiner.obstacles[1]
 
 
 def test_joining_stops_when_the_token_is_wrong() -> None:
-    joiner = Joiner(Desk())
+    joiner = Joiner(EnrolmentRig())
     joiner.at("one")
     joiner.cluster.machine.do(c.RotateJoinToken(secret_hash(NEW_SECRET)))
     refusal = joiner.run("one")
@@ -404,21 +404,21 @@ def test_joining_stops_when_the_token_is_wrong() -> None:
 
 
 def test_joining_retries_after_temporary_rejections() -> None:
-    joiner = Joiner(Desk())
+    joiner = Joiner(EnrolmentRig())
     joiner.at("one")
     answers = [EnrolRefusal(code, "later") for code in (RefusalCode.LIMITED, RefusalCode.NOT_READY)]
     real = joiner.remote.desks["one"]
 
-    async def desk(request: EnrolRequest) -> EnrolGrant | EnrolRefusal:
+    async def service(request: EnrolRequest) -> EnrolGrant | EnrolRefusal:
         return answers.pop() if answers else await real(request)
 
-    joiner.remote.desks["one"] = desk
+    joiner.remote.desks["one"] = service
     assert joiner.run("one") is None
-    assert joiner.remote.told == ["one"] * 3
+    assert joiner.remote.notified == ["one"] * 3
 
 
 def test_joining_node_discards_certificate_for_another_node_or_key() -> None:
-    joiner = Joiner(Desk())
+    joiner = Joiner(EnrolmentRig())
     joiner.at("one")
     real = joiner.remote.desks["one"]
     others: list[dict[str, Any]] = [
@@ -426,17 +426,17 @@ def test_joining_node_discards_certificate_for_another_node_or_key() -> None:
         {"request_pem": NODE_REQUEST},
     ]
 
-    async def desk(request: EnrolRequest) -> EnrolGrant | EnrolRefusal:
+    async def service(request: EnrolRequest) -> EnrolGrant | EnrolRefusal:
         return await real(msgspec.structs.replace(request, **others.pop()) if others else request)
 
-    joiner.remote.desks["one"] = desk
+    joiner.remote.desks["one"] = service
     assert joiner.run("one") is None
-    assert joiner.remote.told == ["one"] * 3
+    assert joiner.remote.notified == ["one"] * 3
     assert read_node_certificate(joiner.disk.files[CERTIFICATE].decode()).node_id == NODE
 
 
 def test_interrupted_join_reuses_the_existing_private_key() -> None:
-    joiner = Joiner(Desk())
+    joiner = Joiner(EnrolmentRig())
     joiner.at("one")
     joiner.disk.files[KEY] = NODE_KEY.encode()
     assert joiner.run("one") is None

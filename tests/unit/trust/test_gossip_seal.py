@@ -137,11 +137,11 @@ def test_replays_are_rejected_after_the_sender_restarts() -> None:
     assert_rejects(b, *old)
 
 
-@pytest.mark.parametrize("heard", [1, 3, RESERVE + 10])
-def test_replays_are_rejected_after_the_receiver_restarts(heard: int) -> None:
+@pytest.mark.parametrize("received_count", [1, 3, RESERVE + 10])
+def test_replays_are_rejected_after_the_receiver_restarts(received_count: int) -> None:
     disk = FakeDisk()
     a, b = make_seal("a"), make_seal("b", disk)
-    packets = [a.seal(b"old") for _ in range(heard)]
+    packets = [a.seal(b"old") for _ in range(received_count)]
     for packet in packets:
         b.open(packet)
     killed = FakeDisk()

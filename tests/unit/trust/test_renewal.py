@@ -18,7 +18,7 @@ DAY_S = 86_400
 
 
 @pytest.fixture
-def _looks_seldom(monkeypatch: pytest.MonkeyPatch) -> None:
+def _long_check_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     """Poll less often, because these tests simulate months."""
     monkeypatch.setattr(certificates, "RENEW_CHECK_INTERVAL_S", 600.0)
 
@@ -62,7 +62,7 @@ async def run_renewal(node: Node, days: float) -> None:
         await task
 
 
-@pytest.mark.usefixtures("_looks_seldom")
+@pytest.mark.usefixtures("_long_check_interval")
 def test_certificate_is_renewed_halfway_through_its_lifetime() -> None:
     async def main() -> None:
         node = Node(VirtualClock())
@@ -101,7 +101,7 @@ def test_good_certificate_is_not_replaced_when_local_clock_is_behind() -> None:
     """The other nodes would consider a newly issued certificate to be expired."""
 
     async def main() -> None:
-        node, is_sure = Node(VirtualClock()), False
+        node, is_synced = Node(VirtualClock()), False
         future_ms = node.clock.now_ms() + 300 * DAY_S * 1000
         good = msgspec.structs.replace(node.issued(), not_after_ms=future_ms + NODE_CERTIFICATE_MS)
         node.certificate = good
@@ -109,20 +109,20 @@ def test_good_certificate_is_not_replaced_when_local_clock_is_behind() -> None:
             clock=node.clock,
             present=lambda: node.certificate,
             renew=node.renew,
-            is_sure=lambda: is_sure,
+            is_synced=lambda: is_synced,
         )
         runs = asyncio.create_task(renewal.run())
         await asyncio.sleep(60)
         assert node.certificate == good and not runs.done()
         # other nodes confirm this node's clock, so the certificate's dates must be wrong
-        is_sure = True
+        is_synced = True
         await asyncio.sleep(60)
         assert len(node.renewed_ms) == 1
 
     run_virtual(main())
 
 
-@pytest.mark.usefixtures("_looks_seldom")
+@pytest.mark.usefixtures("_long_check_interval")
 def test_failed_certificate_renewal_is_retried() -> None:
     async def main() -> None:
         node = Node(VirtualClock())
@@ -133,7 +133,7 @@ def test_failed_certificate_renewal_is_retried() -> None:
     run_virtual(main())
 
 
-@pytest.mark.usefixtures("_looks_seldom")
+@pytest.mark.usefixtures("_long_check_interval")
 def test_renewal_does_not_busy_loop_when_it_fails_to_obtain_a_fresh_certificate() -> None:
     async def main() -> None:
         node = Node(VirtualClock())

@@ -166,9 +166,9 @@ async def test_truncated_response_to_the_cli_raises_an_error(
             await asyncio.to_thread(ask, proxy)
 
 
-@pytest.mark.parametrize("says_goodbye", [True, False])
+@pytest.mark.parametrize("sends_close_notify", [True, False])
 async def test_truncation_without_content_length_is_detected_by_missing_close_notify(
-    files: Path, says_goodbye: bool
+    files: Path, sends_close_notify: bool
 ) -> None:
     """Streams such as Docker exec output have no content length, so the socket itself must detect
     the truncation.
@@ -180,7 +180,7 @@ async def test_truncation_without_content_length_is_detected_by_missing_close_no
         context.load_cert_chain(files / "node.crt", files / "node.key")
         with context.wrap_socket(server_socket, server_side=True) as connection:
             connection.sendall(b"half")
-            if says_goodbye:
+            if sends_close_notify:
                 with contextlib.suppress(OSError):
                     connection.unwrap()
 
@@ -191,7 +191,7 @@ async def test_truncation_without_content_length_is_detected_by_missing_close_no
             return connection.recv(1)
 
     serving = asyncio.create_task(asyncio.to_thread(serve))
-    if says_goodbye:
+    if sends_close_notify:
         assert await asyncio.to_thread(read) == b""
     else:
         with pytest.raises(ssl.SSLError) as caught:

@@ -240,9 +240,9 @@ async def test_move_fails_without_stopping_tasks_when_the_target_loses_its_drive
 @virtual
 async def test_move_completes_when_its_proposals_fail_for_a_while(error: Any) -> None:
     moving = Moving()
-    moving.access.weather = error
+    moving.access.injected_error = error
     await moving.move()
-    moving.access.weather = None
+    moving.access.injected_error = None
     await asyncio.sleep(A_WHILE_S)
     assert (moving.result, moving.volumes) == (OperationStep.DONE, {COPY})
     assert moving.calls.count("final while holding") == 1

@@ -40,12 +40,12 @@ def test_error_is_classified(text: str, code: FailureCode, is_missing: bool) -> 
 
 def test_retry_is_hopeless_only_when_repository_is_full_or_missing() -> None:
     stat = "Stat(<config/>) returned error, retrying after 1.404s: Stat: "
-    assert output.is_hopeless(f"{stat}The specified bucket does not exist")
-    assert not output.is_hopeless(f"{stat}Internal Error")
-    assert output.is_hopeless(
+    assert output.is_permanent_error(f"{stat}The specified bucket does not exist")
+    assert not output.is_permanent_error(f"{stat}Internal Error")
+    assert output.is_permanent_error(
         f"{RETRY}Storage backend has reached its minimum free drive threshold"
     )
-    assert not output.is_hopeless(f"{RETRY}connection reset by peer")
+    assert not output.is_permanent_error(f"{RETRY}connection reset by peer")
 
 
 def test_detail_has_no_login_and_no_signature() -> None:

@@ -74,14 +74,14 @@ CASES: list[tuple[CheckSpec, Any, str]] = [
 ]
 
 
-@pytest.mark.parametrize(("check", "answer", "said"), CASES, ids=[case[2] for case in CASES])
+@pytest.mark.parametrize(("check", "answer", "expected"), CASES, ids=[case[2] for case in CASES])
 def test_failing_check_message_shows_the_request_and_the_result(
-    check: CheckSpec, answer: Any, said: str
+    check: CheckSpec, answer: Any, expected: str
 ) -> None:
     fake = Answer(answer)
     probe = Probe(1, "fake", TaskId("t"), 1, check, "10.0.0.1", 20_001, 8000)
     result = named(probe, asyncio.run(run_check(probe, cast("Driver", fake), fake)))
-    assert (result.is_healthy, result.message) == (False, said)
+    assert (result.is_healthy, result.message) == (False, expected)
 
 
 def test_long_check_command_is_truncated_to_leave_space_for_the_result() -> None:
@@ -103,15 +103,17 @@ MESSAGE_CASES = [
 
 
 @pytest.mark.parametrize(
-    ("kind", "result", "said"), MESSAGE_CASES, ids=[case[2] for case in MESSAGE_CASES]
+    ("kind", "result", "expected"), MESSAGE_CASES, ids=[case[2] for case in MESSAGE_CASES]
 )
-def test_latest_check_result_is_remembered(kind: CheckType, result: ProbeResult, said: str) -> None:
+def test_latest_check_result_is_remembered(
+    kind: CheckType, result: ProbeResult, expected: str
+) -> None:
     clock, [task] = FakeClock(), World().running(job_spec())
     answers = CheckAnswers(clock)
     probe = Probe(1, "fake", task.id, task.attempt, CheckSpec("c", kind), "", 1)
     answers.note(probe, ProbeResult(1, False, "older"), 1)
     answers.note(probe, result, 4)
-    assert answers.of(task, "c") == CheckAnswer(result.is_healthy, said, clock.now_ms())
+    assert answers.of(task, "c") == CheckAnswer(result.is_healthy, expected, clock.now_ms())
     assert answers.of(task, "other") is None
     # Results from an earlier attempt do not apply to the current one.
     assert answers.of(msgspec.structs.replace(task, attempt=2), "c") is None

@@ -17,8 +17,8 @@ GIB = 1 << 30
 
 
 def test_disk_pressure_starts_below_minimum_free_space_and_ends_25_percent_above_it() -> None:
-    floor = LowSpaceDetector(1000)
-    assert [floor.step(free) for free in (5000, 1000, 999, 1000, 1249, 1250, 1000, 999, 0, 9999)] == [
+    detector = LowSpaceDetector(1000)
+    assert [detector.step(free) for free in (5000, 1000, 999, 1000, 1249, 1250, 1000, 999, 0, 9999)] == [
         False, False, True, True, True, False, False, True, True, False,
     ]  # fmt: skip
     assert not LowSpaceDetector(0).step(0)
@@ -39,7 +39,7 @@ def test_driver_is_unhealthy_while_a_disk_it_needs_is_low_on_space(
 ) -> None:
     watch = DiskPressure("/data", GIB, free.get)
     info = DriverInfo("docker", True, "", {"version": "1", ROOT_FACT: "/engine"})
-    found = watch.judge(info)
+    found = watch.mark_low_disk(info)
     if short_on is None:
         assert found is info
         return
@@ -50,20 +50,20 @@ def test_driver_is_unhealthy_while_a_disk_it_needs_is_low_on_space(
         {**info.attributes, DISK_FACT: DISK_SHORT},
     )
     free[short_on] = 2 * GIB
-    assert watch.judge(info) is info
+    assert watch.mark_low_disk(info) is info
 
 
 def test_disk_pressure_does_not_change_the_status_of_drivers_that_are_down_or_unaffected() -> None:
     watch = DiskPressure("/data", GIB, {"/engine": 0, "/data": 9 * GIB}.get)
     down = DriverInfo("docker", False, "no engine", {ROOT_FACT: "/engine"})
-    assert watch.judge(down) is down
+    assert watch.mark_low_disk(down) is down
     process = DriverInfo("process", True)
-    assert watch.judge(process) is process
+    assert watch.mark_low_disk(process) is process
 
 
 def test_why_command_names_the_disk_that_is_full() -> None:
     watch = DiskPressure("/data", GIB, lambda _: 0)
-    drivers = {"process": watch.judge(DriverInfo("process", True))}
+    drivers = {"process": watch.mark_low_disk(DriverInfo("process", True))}
     world = World(node_facts("n1", 1, drivers=drivers))
     world.submit(job_spec("shop"))
     text = str(explain(world.state, world.state.now_ms, "shop"))

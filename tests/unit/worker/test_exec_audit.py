@@ -63,7 +63,7 @@ def note_of(task: str, number: int = 0) -> ExecNote:
 
 
 def take_notes(tally: ExecTally, task: str, count: int, now_ms: int) -> list[ExecNote]:
-    taken = [tally.take(note_of(task, n), now_ms, has_room=True) for n in range(count)]
+    taken = [tally.take(note_of(task, n), now_ms, has_capacity=True) for n in range(count)]
     return [note for note in taken if note is not None]
 
 
@@ -146,14 +146,14 @@ async def test_exec_session_started_without_a_quorum_is_recorded_exactly_once_la
     async with audited(monkeypatch) as (cluster, audit, clock):
         world = cluster.world
         [task] = world.running(job_spec())
-        cluster.weather = Unavailable("no leader")
+        cluster.injected_error = Unavailable("no leader")
         for _ in range(3):
             audit.note(task, ORDER, ALICE)
         clock.advance(WINDOW_MS)
         await until(lambda: cluster.proposed)
-        cluster.weather = OutcomeUnknown("lost")
+        cluster.injected_error = OutcomeUnknown("lost")
         await until(lambda: world.state.tasks[task.id].execs)
-        cluster.weather = None
+        cluster.injected_error = None
         await until(lambda: not audit._waiting)
         assert len(world.state.tasks[task.id].execs) == 3
 
@@ -173,7 +173,7 @@ async def test_exec_session_that_may_have_run_is_recorded_but_a_rejected_session
             raise AssertionError
 
     tasks = DriverTasks(
-        {task.driver: make_driver(Driver)}, FakeClock(), lambda *said: recorded.append(said[2])
+        {task.driver: make_driver(Driver)}, FakeClock(), lambda *args: recorded.append(args[2])
     )
     with pytest.raises(DriverFailed):
         async with tasks.exec(task, ExecOrder(argv=("no",)), ALICE):
@@ -197,7 +197,7 @@ async def test_pending_exec_audit_records_are_limited_and_dropped_records_are_lo
     caplog.set_level(logging.WARNING)
     async with audited(monkeypatch) as (cluster, audit, clock):
         [task] = cluster.world.running(job_spec())
-        cluster.weather = Unavailable("no leader")
+        cluster.injected_error = Unavailable("no leader")
         for _ in range(WAITING_MAX * 2):
             audit.note(task, ORDER, ALICE)
             clock.advance(WINDOW_MS)

@@ -45,7 +45,7 @@ def test_connection_in_time_wait_does_not_block_the_port() -> None:
     assert port_free("127.0.0.1", port, Protocol.TCP)
 
 
-def test_port_on_a_non_local_address_is_checked_on_all_local_addresses() -> None:
+def test_port_check_falls_back_to_all_interfaces_if_the_address_is_not_local() -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as owner:
         owner.bind(("127.0.0.1", 0))
         owner.listen()

@@ -101,7 +101,7 @@ def test_node_that_is_out_of_addresses_still_accepts_tasks() -> None:
 
 
 @pytest.mark.parametrize("name", ["many", "victim"])
-async def test_container_without_an_address_stays_off_the_default_bridge_if_applications_exist(
+async def test_container_without_an_ip_address_fails_to_start_once_apps_are_isolated(
     name: str,
 ) -> None:
     machine = networked("a")

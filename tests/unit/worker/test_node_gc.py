@@ -87,13 +87,13 @@ async def test_gc_removes_nothing_until_the_node_has_caught_up() -> None:
     assert rig.host.images.names and rig.host.output
 
 
-@pytest.mark.parametrize(("path", "is_told"), [("/engine", True), ("", False)])
+@pytest.mark.parametrize(("path", "is_reported"), [("/engine", True), ("", False)])
 async def test_gc_reports_an_unreachable_container_engine_only_if_one_is_installed(
-    path: str, is_told: bool
+    path: str, is_reported: bool
 ) -> None:
     rig = GcNode(path=path)
     rig.host.engine_down = True
-    wanted = ("fake: the fake engine is down",) if is_told else ()
+    wanted = ("fake: the fake engine is down",) if is_reported else ()
     assert (await rig.node_gc.waste()).problems == wanted
     result = await rig.node_gc.clean("alice")
     assert (result.problems, result.is_more) == (wanted, False)

@@ -45,7 +45,7 @@ def ports_of(taken: dict[int, str], publishers: dict[int, str] | None) -> PortTe
 
 
 @pytest.mark.parametrize(
-    ("taken", "publishers", "said"),
+    ("taken", "publishers", "expected"),
     [
         ({53: "dnsmasq (pid 7)"}, {}, "udp port 53 of 10.0.0.1 is in use by dnsmasq (pid 7)"),
         ({8080: "docker-proxy (pid 9)"}, {8080: "container old"},
@@ -56,12 +56,12 @@ def ports_of(taken: dict[int, str], publishers: dict[int, str] | None) -> PortTe
     ],
 )  # fmt: skip
 async def test_port_in_use_error_names_the_process_or_container(
-    taken: dict[int, str], publishers: dict[int, str] | None, said: str
+    taken: dict[int, str], publishers: dict[int, str] | None, expected: str
 ) -> None:
     with pytest.raises(DriverFailed) as caught:
         await ports_of(taken, publishers).check(LAUNCH, "docker")
     failure = caught.value
-    assert (failure.code, failure.transient, failure.message) == ("port_taken", False, said)
+    assert (failure.code, failure.transient, failure.message) == ("port_taken", False, expected)
 
 
 async def test_port_in_use_error_names_container_known_only_to_the_engine() -> None:

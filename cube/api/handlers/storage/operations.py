@@ -238,7 +238,7 @@ async def show_history(call: Call) -> Reply[VolumeHistory]:
         snapshots = await read_snapshots(call, name) if state.settings.volumes.repository else []
     except VolumeFailed as error:
         failure = describe_failure(error.failure, OperationKind.RESTORE, name, node)
-    # Leave out what belongs to the other existing volumes of this name.
+    # Other nodes may have a separate volume with the same name. Exclude their history.
     others = {record.node_id for record in records_named(state, name)} - {data.node_id}
     series = {state.storage.data_of(node_id, name).series for node_id in others}
     history = VolumeHistory(

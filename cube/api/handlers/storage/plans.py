@@ -75,11 +75,11 @@ async def plan_move(
     check_start(state, request)
     _check_fit(state, volume_set, target, f"cube volume move {reference}")
     copies = {state.storage.data_of(source.id, name).engine_name: name for name in names}
-    used, room = await asyncio.gather(
+    used, space = await asyncio.gather(
         space_of(call, source, list(copies)), space_of(call, target, [])
     )
     size_bytes = sum(used.sizes.values())
-    _check_room(room, size_bytes)
+    _check_free_space(space, size_bytes)
     last_pass_s = (
         size_bytes * LAST_PASS_S_PER_BYTE + sum(used.files.values()) * LAST_PASS_S_PER_FILE
     )
@@ -92,7 +92,7 @@ async def plan_move(
         target=target.name,
         tasks=_service_tasks(state, volume_set),
         size_bytes=None if used.unmeasured else size_bytes,
-        free_bytes=room.free_bytes,
+        free_bytes=space.free_bytes,
         interruption_max=None if used.unmeasured else round(max(LAST_PASS_S, last_pass_s), 1),
         warnings=warnings,
     )
@@ -144,7 +144,7 @@ async def plan_restore(
     if relocates:
         _check_fit(state, volume_set, target, f"cube volume restore {choice.reference} --node")
     is_whole = len(request.names) == len(snapshot.series)  # only the total size is known
-    _check_room(await space_of(call, target, []), snapshot.size_bytes if is_whole else 0)
+    _check_free_space(await space_of(call, target, []), snapshot.size_bytes if is_whole else 0)
     return request, RestorePlan(
         volumes=request.names,
         source=node_name(state, data.node_id, data.name),
@@ -201,14 +201,14 @@ def _check_fit(state: ClusterState, volume_set: VolumeSet, target: Node, command
         )
 
 
-def _check_room(room: VolumeSpace, size_bytes: int) -> None:
+def _check_free_space(space: VolumeSpace, size_bytes: int) -> None:
     needed_bytes = space_needed_bytes(size_bytes)
-    if room.free_bytes is not None and needed_bytes > room.free_bytes:
-        free, needed = format_size(room.free_bytes), format_size(needed_bytes)
+    if space.free_bytes is not None and needed_bytes > space.free_bytes:
+        free, needed = format_size(space.free_bytes), format_size(needed_bytes)
         raise Problem(
             "refused",
-            f"{room.node} has {free} free, and the data needs {needed}",
-            hint=f"cube node gc {room.node}    (frees disk space), or choose another node",
+            f"{space.node} has {free} free, and the data needs {needed}",
+            hint=f"cube node gc {space.node}    (frees disk space), or choose another node",
         )
 
 

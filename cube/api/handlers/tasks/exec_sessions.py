@@ -179,8 +179,8 @@ async def _read_order(call: Call, socket: web.WebSocketResponse) -> ExecOrder | 
             f"invalid order: {error}",
             hint="upgrade the task's node, if it runs an older version of Cube" if is_newer else "",
         ) from None
-    if trouble := order.validation_error():
-        raise Problem("invalid", trouble)
+    if problem := order.validation_error():
+        raise Problem("invalid", problem)
     return order
 
 

@@ -280,10 +280,9 @@ def _print_moves(style: Style, moves: Sequence[MoveView], prefix: str) -> None:
 
 
 def _print_rows(style: Style, rows: Sequence[tuple[str, MoveView]]) -> None:
-    """Print a table of the slots whose tasks would move.
+    """Print the current and the planned node of each slot.
 
-    A slot is omitted if it currently has no task and would not be given a task. Such slots are
-    listed later as unplaced, along with the reasons.
+    Skip slots that have neither, because they are listed separately as unplaced.
     """
     rows = [(name, move) for name, move in rows if move.came_from or move.node]
     if not rows:

@@ -72,8 +72,8 @@ def exec_command(
         columns=columns,
         term=os.environ.get("TERM", "")[:64] if with_terminal else "",
     )
-    if trouble := order.validation_error():
-        raise CommandError(USAGE, trouble)
+    if problem := order.validation_error():
+        raise CommandError(USAGE, problem)
     client = settings.client
     task_id = _task_of(client, name)
     conversation = client.exec(task_id, order)

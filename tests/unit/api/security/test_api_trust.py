@@ -110,7 +110,7 @@ async def test_creating_a_token_twice_with_the_same_idempotency_key_returns_the_
 
 
 @pytest.mark.parametrize(
-    ("body", "said"),
+    ("body", "expected"),
     [
         ({}, "role"),
         ({"role": "root"}, "role"),
@@ -124,12 +124,12 @@ async def test_creating_a_token_twice_with_the_same_idempotency_key_returns_the_
     ],
 )
 async def test_invalid_token_request_is_rejected_and_changes_nothing(
-    api: Served, body: Any, said: str
+    api: Served, body: Any, expected: str
 ) -> None:
     before = api.world.state
     status, problem = await post(api, "/v1/tokens", body)
     assert status in (400, 422)
-    assert said in str(problem)
+    assert expected in str(problem)
     assert api.world.state is before or api.world.state.trust is before.trust
 
 
@@ -171,7 +171,7 @@ async def test_join_token_rotation_replaces_all_join_tokens_with_one_new_token(
 
 
 @pytest.mark.parametrize(
-    ("body", "said"),
+    ("body", "expected"),
     [
         ({"lifetime": "soon"}, "lifetime"),
         ({"lifetime": 0}, "lifetime"),
@@ -183,11 +183,11 @@ async def test_join_token_rotation_replaces_all_join_tokens_with_one_new_token(
     ],
 )
 async def test_invalid_join_token_request_is_rejected_and_changes_nothing(
-    api: Served, body: Any, said: str
+    api: Served, body: Any, expected: str
 ) -> None:
     status, problem = await post(api, "/v1/cluster/join-tokens", body)
     assert status in (400, 422)
-    assert said in str(problem)
+    assert expected in str(problem)
     assert api.world.state.trust.join_tokens == ()
 
 

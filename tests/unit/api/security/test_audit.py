@@ -224,17 +224,18 @@ async def test_forged_forwarding_header_does_not_bypass_auditing() -> None:
 
 
 @pytest.mark.parametrize(
-    ("weather", "told"), [(Unavailable("no leader"), []), (OutcomeUnknown("lost"), ["done"])]
+    ("injected_error", "expected"),
+    [(Unavailable("no leader"), []), (OutcomeUnknown("lost"), ["done"])],
 )
 async def test_write_with_transient_error_is_audited_only_if_it_was_committed(
-    weather: Unavailable | OutcomeUnknown, told: list[str]
+    injected_error: Unavailable | OutcomeUnknown, expected: list[str]
 ) -> None:
     async with guarded() as (api, notes):
         api.world.submit(job_spec())
-        api.cluster.weather = weather
+        api.cluster.injected_error = injected_error
         async with api.client.post("/v1/jobs/shop/stop", headers=DEPLOYER) as response:
             assert response.status in (503, 504)
-        assert notes == [] and [event.kind for event in events(api.world)] == told
+        assert notes == [] and [event.kind for event in events(api.world)] == expected
 
 
 def test_committed_audit_records_are_published_as_human_readable_events() -> None:

@@ -91,7 +91,7 @@ async def test_log_stream_is_aborted_when_token_is_removed_or_expires(
 
 async def _emit_output(api: Served) -> None:
     while True:
-        api.local_tasks.say(LogChunk("stdout", b"x\n", START_MS))
+        api.local_tasks.emit(LogChunk("stdout", b"x\n", START_MS))
         await asyncio.sleep(0.001)
 
 

@@ -90,7 +90,7 @@ async def spread_tasks(first: Served, second: Served) -> tuple[Task, Task, Task]
     for number, task in enumerate(tasks):
         first.world.report(task, TaskState.RUNNING)
         chunks = [chunk(10 * turn + number, f"{turn}.{number}\n") for turn in range(3)]
-        (second if number == 2 else first).local_tasks.said_by[task.id] = chunks
+        (second if number == 2 else first).local_tasks.chunks_by_task[task.id] = chunks
     return tasks[0], tasks[1], tasks[2]
 
 
@@ -119,7 +119,7 @@ async def test_job_logs_can_be_filtered_by_group_stream_and_version() -> None:
     async with served() as api:
         tasks = api.world.running(job_spec(web={}, db={}))
         for task in tasks:
-            api.local_tasks.said_by[task.id] = [
+            api.local_tasks.chunks_by_task[task.id] = [
                 chunk(1, f"{task.group}\n"), chunk(2, f"{task.group} failed\n", "stderr"),
             ]  # fmt: skip
         assert [line.text for line in await fetch_logs(api, "?group=db")] == ["db", "db failed"]
@@ -158,7 +158,7 @@ async def test_log_history_longer_than_the_tail_limit_is_streamed_in_order(follo
     async with two_nodes() as (first, second):
         tasks = await spread_tasks(first, second)
         for number, task in enumerate(tasks):
-            (second if number == 2 else first).local_tasks.said_by[task.id] = [
+            (second if number == 2 else first).local_tasks.chunks_by_task[task.id] = [
                 chunk(at, f"{at}\n" * 100) for at in range(number, 120, 3)
             ]
         want = [str(at) for at in range(120) for _ in range(100)]
@@ -167,7 +167,7 @@ async def test_log_history_longer_than_the_tail_limit_is_streamed_in_order(follo
             assert await stream.texts(len(want)) == want
             if follow:
                 await until(lambda: second.local_tasks.followers == 1)
-                second.local_tasks.say(chunk(119, "new\n"))
+                second.local_tasks.emit(chunk(119, "new\n"))
             assert await stream.texts(1) == ["new"] * follow
 
 
@@ -208,7 +208,7 @@ async def test_following_logs_until_job_ends_delivers_the_last_lines_from_other_
         second.local_tasks.chunks = [chunk(1, "last words\n")]
         first.world.do(c.StopJob("shop"))
         first.world.report(task, TaskState.COMPLETED, released=True)
-        second.local_tasks.say(None)
+        second.local_tasks.emit(None)
         lines = await fetch_logs(first, "?follow=1&until_done=1")
         assert [line.text for line in lines] == ["last words"]
 
@@ -230,13 +230,13 @@ async def test_following_logs_yields_past_lines_then_heartbeats_and_new_lines() 
         async with following(api, "?follow=1&tail=1") as stream:
             assert await stream.texts(1) == ["old"]
             await until(lambda: api.local_tasks.followers == 1)
-            api.local_tasks.say(chunk(3, "le\n"))
+            api.local_tasks.emit(chunk(3, "le\n"))
             assert await stream.texts(1) == ["not whole"]
             assert stream.beats >= 1
             next_line = asyncio.create_task(stream.next())
             beats = stream.beats
             await until(lambda: stream.beats >= beats + 2)  # heartbeats keep arriving
-            api.local_tasks.say(chunk(4, "new\n"))
+            api.local_tasks.emit(chunk(4, "new\n"))
             line = await next_line
             assert line is not None and line.text == "new"
         await until(lambda: api.local_tasks.followers == 0)
@@ -257,13 +257,13 @@ async def test_log_stream_includes_new_tasks_and_ends_when_job_is_deleted() -> N
                 "n2",
                 later.id,
             )
-            first.local_tasks.say(chunk(10, "last words\n"))
+            first.local_tasks.emit(chunk(10, "last words\n"))
             assert await stream.texts(1) == ["last words"]
             first.world.do(c.DeleteJob("shop"))
             first.world.report(later, TaskState.COMPLETED)
             for local in (first.local_tasks, second.local_tasks):
-                local.say(None)
-                local.say(None)
+                local.emit(None)
+                local.emit(None)
             assert await stream.next() is None
 
 
@@ -272,12 +272,12 @@ async def test_log_stream_does_not_rescan_tasks_on_status_updates(
 ) -> None:
     """Hundreds of clients may follow a job with thousands of tasks, and each scan takes milliseconds."""
     scans = passes = 0
-    look, is_over = job_logs._Output._update_sources, job_logs._Output._is_over
+    update_sources, is_over = job_logs._Output._update_sources, job_logs._Output._is_over
 
     def counted_scan(output: job_logs._Output, *args: Any, **options: Any) -> bool:
         nonlocal scans
         scans += 1
-        return look(output, *args, **options)
+        return update_sources(output, *args, **options)
 
     def counted_pass(output: job_logs._Output) -> bool:
         nonlocal passes
@@ -401,7 +401,7 @@ async def test_revoking_token_ends_log_stream_on_every_node() -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "answer", "said"),
+    ("status", "answer", "expected"),
     [
         (
             404,
@@ -416,7 +416,7 @@ async def test_revoking_token_ends_log_stream_on_every_node() -> None:
     ids=["older", "busy", "stranger", "nonsense", "endless"],
 )
 async def test_error_from_another_node_is_reported_in_job_logs(
-    status: int, answer: bytes, said: str
+    status: int, answer: bytes, expected: str
 ) -> None:
     async def reply(_: web.Request) -> web.Response:
         return web.Response(status=status, body=answer)
@@ -428,7 +428,7 @@ async def test_error_from_another_node_is_reported_in_job_logs(
         api.world.do(c.RegisterNode(node_facts("n2", 2, http_address=address)))
         api.world.running(job_spec(), "n2")
         [line] = await fetch_logs(api)
-        assert (line.node, line.stream) == ("n2", "cube") and said in line.text
+        assert (line.node, line.stream) == ("n2", "cube") and expected in line.text
 
 
 async def test_unresponsive_node_is_reported_without_delaying_other_logs(
@@ -460,7 +460,7 @@ async def test_unresponsive_node_is_reported_without_delaying_other_logs(
             assert line is not None and line.node == "n2" and "no response within" in line.text
             # the request to the node is retried, but the failure is not reported again
             await until(lambda: request_count >= 3)
-            api.local_tasks.say(chunk(2, "more\n"))
+            api.local_tasks.emit(chunk(2, "more\n"))
             assert await stream.texts(1) == ["more"]
         is_over.set()
 
@@ -490,6 +490,6 @@ async def test_flood_of_short_lines_is_merged_in_small_batches(
     async with two_nodes() as (first, second):
         task, _, _ = await spread_tasks(first, second)
         texts = [str(number) if number % 7 == 0 else "" for number in range(5_000)]
-        first.local_tasks.said_by[task.id] = [chunk(0, "\n".join(texts) + "\n")]
+        first.local_tasks.chunks_by_task[task.id] = [chunk(0, "\n".join(texts) + "\n")]
         assert [line.text for line in await fetch_logs(first, "?slot=0&tail=all")] == texts
     assert max(sizes) <= 1_000

@@ -17,7 +17,7 @@ from cube.model.views.tasks import LogLine
 STREAMS = ("stdout", "stderr")
 
 
-def said(lines: list[LogLine]) -> list[tuple[str, str, str]]:
+def summarize(lines: list[LogLine]) -> list[tuple[str, str, str]]:
     """Return each line's timestamp in seconds, its stream and its text."""
     return [((line.at or "-")[18:19], line.stream, line.text) for line in lines]
 
@@ -27,7 +27,7 @@ def split_lines(*chunks: tuple[str, bytes, int]) -> list[tuple[str, str, str]]:
     found = [
         line for stream, data, at in chunks for line in lines.of(LogChunk(stream, data, at * 1000))
     ]
-    return said([*found, *lines.end()])
+    return summarize([*found, *lines.end()])
 
 
 def test_log_chunks_are_joined_into_lines_separately_for_stdout_and_stderr() -> None:
@@ -56,7 +56,11 @@ def test_cube_inserts_a_notice_line_when_log_output_was_dropped() -> None:
     found = lines.of(LogChunk("stdout", b"half", 1_000))
     found += lines.of(LogChunk("stdout", b"new\n", 2_000, dropped_bytes=12 << 20))
     notice = "about 12 MiB of stdout dropped here: it was written faster than it is read"
-    assert said(found) == [("1", "stdout", "half"), ("2", "cube", notice), ("2", "stdout", "new")]
+    assert summarize(found) == [
+        ("1", "stdout", "half"),
+        ("2", "cube", notice),
+        ("2", "stdout", "new"),
+    ]
 
 
 @given(st.lists(st.tuples(st.sampled_from(STREAMS), st.text("ab\n").map(str.encode))))
@@ -75,17 +79,19 @@ def line(at: int, text: str, task: str = "t") -> LogLine:
 @given(
     st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 9)), max_size=40), st.integers(0, 50)
 )
-def test_newest_log_lines_are_kept_in_time_order(said: list[tuple[str, int]], count: int) -> None:
+def test_newest_log_lines_are_kept_in_time_order(
+    summarize: list[tuple[str, int]], count: int
+) -> None:
     newest, order, latest = Newest(count), TimeOrder(), dict.fromkeys("abc", 0)
     merged: list[LogLine] = []
-    for number, (source, step) in enumerate(said):  # each source's lines are in time order
+    for number, (source, step) in enumerate(summarize):  # each source's lines are in time order
         latest[source] += step
         order.add(source, [line(latest[source], f"{number:02}", source)])
-        merged += order.take({name for name, _ in said[number + 1 :]})
+        merged += order.take({name for name, _ in summarize[number + 1 :]})
     assert [one.at for one in merged] == sorted(one.at or "" for one in merged)
     for source in "abc":
         own = [int(one.text) for one in merged if one.task == source]
-        assert own == [number for number, (name, _) in enumerate(said) if name == source]
+        assert own == [number for number, (name, _) in enumerate(summarize) if name == source]
     newest.add(merged)
     assert newest.take() == merged[max(0, len(merged) - count) :]
 

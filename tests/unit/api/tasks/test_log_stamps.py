@@ -11,7 +11,7 @@ AT = "1970-01-01T00:00:0{}.000Z"
 
 
 @pytest.mark.parametrize(
-    ("chunks", "said"),
+    ("chunks", "expected"),
     [
         ([("stdout", b"a\nb\n", 1)], "1 a\n1 b\n"),
         ([("stdout", b"a", 1), ("stdout", b"b\nc\n", 2)], "1 ab\n2 c\n"),
@@ -21,11 +21,11 @@ AT = "1970-01-01T00:00:0{}.000Z"
     ],
 )
 def test_each_log_line_starts_with_a_timestamp(
-    chunks: list[tuple[str, bytes, int]], said: str
+    chunks: list[tuple[str, bytes, int]], expected: str
 ) -> None:
     """A task must not be able to forge a timestamp by interleaving stdout and stderr."""
     stamps = Stamps()
     out = b"".join(stamps.of(LogChunk(stream, data, at * 1000)) for stream, data, at in chunks)
     for number in range(1, 4):
-        said = said.replace(f"{number} ", f"{AT.format(number)} ")
-    assert out.decode() == said
+        expected = expected.replace(f"{number} ", f"{AT.format(number)} ")
+    assert out.decode() == expected

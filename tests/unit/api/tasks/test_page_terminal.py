@@ -28,7 +28,9 @@ def subprotocols_for(role: str) -> tuple[str, str]:
     return "cube.exec", "cube.token." + urlsafe_b64encode(token.encode()).decode().rstrip("=")
 
 
-async def say(api: Served, task: str, protocols: tuple[str, ...]) -> tuple[str | None, list[Json]]:
+async def run_exec(
+    api: Served, task: str, protocols: tuple[str, ...]
+) -> tuple[str | None, list[Json]]:
     """Run a command through exec and return the negotiated subprotocol and received messages."""
     async with api.client.ws_connect(f"/v1/tasks/{task}/exec", protocols=protocols) as socket:
         await socket.send_str(json.dumps({"argv": ["say", "x", "0"]}))
@@ -53,7 +55,7 @@ async def test_token_in_websocket_subprotocol_authenticates_the_caller(
             world.do(create_token(role))
         [task] = world.running(job_spec(), "n2")
         for api in (first, second):
-            chosen, messages = await say(api, task.id, subprotocols_for("operator"))
+            chosen, messages = await run_exec(api, task.id, subprotocols_for("operator"))
             assert chosen == "cube.exec"
             assert messages[-1] == {"ended": True, "exit_code": 0}
         actors = {actor for _, actor, _ in second.local_tasks.sessions}
@@ -66,7 +68,7 @@ async def test_token_in_websocket_subprotocol_authenticates_the_caller(
             (subprotocols_for("operator")[1:], 400),
         ):
             with pytest.raises(WSServerHandshakeError) as refused:
-                await say(first, task.id, protocols)
+                await run_exec(first, task.id, protocols)
             assert refused.value.status == status, protocols
     secret = subprotocols_for("operator")[1]
     assert caplog.records and not any(secret in record.getMessage() for record in caplog.records)
@@ -77,7 +79,7 @@ async def test_browser_receives_exec_errors_as_websocket_messages() -> None:
     async with served() as api:
         [far] = api.world.running(job_spec("far"), "n2")  # no server listens on n2
         for task, code in (("none", "not_found"), (far.id, "node_unreachable")):
-            _, messages = await say(api, task, ("cube.exec",))
+            _, messages = await run_exec(api, task, ("cube.exec",))
             assert [message["problem"]["code"] for message in messages] == [code]
             with pytest.raises(WSServerHandshakeError):
-                await say(api, task, ())
+                await run_exec(api, task, ())

@@ -122,7 +122,7 @@ def test_recover_command_asks_for_confirmation_on_a_terminal(
 
 
 @pytest.mark.parametrize(
-    ("case", "code", "told"),
+    ("case", "code", "expected"),
     [
         ("missing", 4, "not the data directory"),
         ("empty", 4, "not the data directory"),
@@ -134,7 +134,7 @@ def test_recover_command_asks_for_confirmation_on_a_terminal(
     ],
 )
 def test_unrecoverable_data_directory_is_left_unchanged(
-    tmp_path: Path, case: str, code: int, told: str
+    tmp_path: Path, case: str, code: int, expected: str
 ) -> None:
     directory = make_data_dir(tmp_path / "n1")
     target, lock_file = directory, None
@@ -161,7 +161,7 @@ def test_unrecoverable_data_directory_is_left_unchanged(
     before = files(directory)
     done = recover(target, "--yes")
     assert (done.code, done.out) == (code, ""), done
-    assert told in done.err
+    assert expected in done.err
     assert "Traceback" not in done.err
     assert files(directory) == before
     assert case != "missing" or not target.exists()

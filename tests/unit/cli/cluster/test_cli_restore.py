@@ -195,7 +195,7 @@ def test_snapshot_inspect_shows_contents_and_detects_corruption(tmp_path: Path) 
 
 
 @pytest.mark.parametrize(
-    ("case", "code", "told"),
+    ("case", "code", "expected"),
     [
         ("no file", 4, "there is no file"),
         ("flipped byte", 1, "does not match its checksum"),
@@ -211,7 +211,7 @@ def test_snapshot_inspect_shows_contents_and_detects_corruption(tmp_path: Path) 
     ],
 )
 def test_failed_restore_leaves_the_data_directory_unchanged(
-    tmp_path: Path, case: str, code: int, told: str
+    tmp_path: Path, case: str, code: int, expected: str
 ) -> None:
     file = save(tmp_path / "s", a_world().state)
     keys = keys_file(tmp_path / "k")
@@ -249,7 +249,7 @@ def test_failed_restore_leaves_the_data_directory_unchanged(
     before = files(directory) if directory.exists() else {}
     done = cube_alone("raft", "snapshot", "restore", file, "--data-dir", directory, *options)
     assert (done.code, done.out) == (code, ""), done
-    assert told in done.err
+    assert expected in done.err
     assert "Traceback" not in done.err
     assert (files(directory) if directory.exists() else {}) == before
     if lock_file is not None:

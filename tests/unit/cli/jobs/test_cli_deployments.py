@@ -272,7 +272,7 @@ def test_run_command_fails_when_deployment_is_rolled_back_superseded_or_paused(
 
 
 @pytest.mark.parametrize(
-    ("changes", "told"),
+    ("changes", "expected"),
     [
         ({}, "rolling out v2: 2 of 6"),
         ({"status": "paused"}, "rollout of v2 is paused: 2 of 6"),
@@ -281,9 +281,9 @@ def test_run_command_fails_when_deployment_is_rolled_back_superseded_or_paused(
         ({"replaces": False}, ""),
     ],
 )
-def test_rollout_summary_shows_status_and_progress(changes: dict[str, Any], told: str) -> None:
+def test_rollout_summary_shows_status_and_progress(changes: dict[str, Any], expected: str) -> None:
     groups = {"a": DeploymentGroupView(desired=4, healthy=2), "b": DeploymentGroupView(desired=2)}
-    assert rollout_summary(msgspec.structs.replace(ROLLOUT, groups=groups, **changes)) == told
+    assert rollout_summary(msgspec.structs.replace(ROLLOUT, groups=groups, **changes)) == expected
 
 
 def test_deployment_warning_names_the_failed_task_even_after_it_was_replaced(

@@ -96,7 +96,7 @@ def test_json_progress_line_for_a_task_is_printed_only_when_its_state_changes(
 def test_aborting_a_prompt_in_json_mode_reports_the_command_as_interrupted(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    json_lines.JsonReport(is_told=True).failed(click.Abort(), has_address=True)
+    json_lines.JsonReport(is_enabled=True).failed(click.Abort(), has_address=True)
     outcome = json.loads(capsys.readouterr().out)
     assert (outcome["result"], outcome["code"]) == ("interrupted", 130)
 

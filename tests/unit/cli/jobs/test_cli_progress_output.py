@@ -161,7 +161,7 @@ def test_wait_for_job_does_not_expect_a_completed_task_to_be_running() -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "told"),
+    ("text", "expected"),
     [
         ("in the job file: groups.vote.ports.80.host = 0 (now 8080): any free one",
          "in the compose file: services.vote.ports: leave out 8080, and any free port is taken"),
@@ -179,8 +179,8 @@ def test_wait_for_job_does_not_expect_a_completed_task_to_be_running() -> None:
         ("2 groups. web", "2 groups. web"),
     ],
 )  # fmt: skip
-def test_hints_use_compose_key_names_for_compose_files(text: str, told: str) -> None:
-    assert to_compose_terms(text) == told
+def test_hints_use_compose_key_names_for_compose_files(text: str, expected: str) -> None:
+    assert to_compose_terms(text) == expected
 
 
 def test_waiting_for_a_stopped_job_fails(capsys: pytest.CaptureFixture[str]) -> None:
@@ -536,8 +536,8 @@ def terminal() -> Iterator[Callable[[str], None]]:
 
 def test_control_characters_in_lines_and_tables_are_sanitized_on_a_terminal() -> None:
     with terminal() as shows:
-        for say in (out, note):
-            say(EVIL.rstrip())
+        for printer in (out, note):
+            printer(EVIL.rstrip())
             shows(SANITIZED + "\r\n")
         table(["DESCRIPTION"], [[EVIL.rstrip()]])
         shows(f"DESCRIPTION\r\n{SANITIZED}\r\n")

@@ -263,7 +263,7 @@ async def test_update_command_with_plan_flag_changes_nothing(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "said"),
+    ("words", "code", "expected"),
     [
         ((), USAGE, "cube update shop/web --image nginx:1.28"),
         (("front",), USAGE, "nothing to change in front"),
@@ -280,9 +280,9 @@ async def test_update_command_with_plan_flag_changes_nothing(tmp_path: Path) -> 
     ],
 )
 async def test_common_mistakes_in_update_arguments_get_helpful_errors(
-    tmp_path: Path, words: tuple[str, ...], code: int, said: str
+    tmp_path: Path, words: tuple[str, ...], code: int, expected: str
 ) -> None:
     async with served() as api:
         await submit_front(api, tmp_path)
         exit_code, err = await cube(api, "update", *words)
-        assert (exit_code, said in err) == (code, True), err
+        assert (exit_code, expected in err) == (code, True), err

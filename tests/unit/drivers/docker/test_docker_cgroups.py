@@ -14,7 +14,7 @@ COUNTS = {"v1": "oom_kill_disable 0\nunder_oom 0\noom_kill 4\n", "v2": "low 0\no
 
 
 @pytest.mark.parametrize(
-    ("told", "file", "count"),
+    ("cgroup_text", "file", "count"),
     [
         (f"5:cpu,cpuacct:/docker/{ID}\n4:memory:/docker/{ID}\n0::/\n",
          f"memory/docker/{ID}/memory.oom_control", 4),
@@ -27,10 +27,10 @@ COUNTS = {"v1": "oom_kill_disable 0\nunder_oom 0\noom_kill 4\n", "v2": "low 0\no
     ],
 )  # fmt: skip
 def test_oom_kill_count_comes_only_from_the_cgroup_of_the_container_itself(
-    told: str, file: str, count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    cgroup_text: str, file: str, count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "cube.drivers.docker.cgroups.read_text", {"/proc/7/cgroup": told}.__getitem__
+        "cube.drivers.docker.cgroups.read_text", {"/proc/7/cgroup": cgroup_text}.__getitem__
     )
     (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / file).write_text(COUNTS["v2" if file.endswith("events") else "v1"])
@@ -60,13 +60,13 @@ V1 = "".join(
 )
 
 
-@pytest.mark.parametrize("told", [V1, "0::/docker/ID\n"], ids=["v1", "v2"])
+@pytest.mark.parametrize("cgroup_text", [V1, "0::/docker/ID\n"], ids=["v1", "v2"])
 @pytest.mark.parametrize("mode", ["default", "host", "container:x"])
 def test_usage_read_from_cgroup_files_matches_engine_statistics(
-    told: str, mode: str, monkeypatch: pytest.MonkeyPatch
+    cgroup_text: str, mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def read(path: str) -> str:
-        return (FILES | {"/proc/7/cgroup": told}).get(path, "")
+        return (FILES | {"/proc/7/cgroup": cgroup_text}).get(path, "")
 
     for module in ("docker.cgroups", "process.usage"):
         monkeypatch.setattr(f"cube.drivers.{module}.read_text", read)

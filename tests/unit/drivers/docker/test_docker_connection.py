@@ -93,7 +93,7 @@ def test_data_sent_together_with_upgrade_headers_is_not_lost() -> None:
 
 
 @pytest.mark.parametrize(
-    ("answer", "told"),
+    ("answer", "expected"),
     [
         (b'Content-Length: 17\r\n\r\n{"message":"full"}', "Docker Engine: HTTP status 500"),
         (b'Content-Length: 18\r\n\r\n{"message":"full"}', "Docker Engine: full"),
@@ -102,11 +102,13 @@ def test_data_sent_together_with_upgrade_headers_is_not_lost() -> None:
         "Docker Engine: HTTP status 500"),
     ],
 )  # fmt: skip
-def test_engine_error_message_is_read_up_to_a_size_limit(answer: bytes, told: str) -> None:
+def test_engine_error_message_is_read_up_to_a_size_limit(answer: bytes, expected: str) -> None:
     async def problem(connection: Connection) -> str:
         return (await connection.problem()).message
 
-    assert run_with_response(b"HTTP/1.1 500 Internal Server Error\r\n" + answer, problem) == told
+    assert (
+        run_with_response(b"HTTP/1.1 500 Internal Server Error\r\n" + answer, problem) == expected
+    )
 
 
 async def lines(connection: Connection) -> list[bytes]:

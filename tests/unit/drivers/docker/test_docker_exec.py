@@ -80,7 +80,7 @@ class FakeEngine:
     """A fake engine that returns the given exec statuses in order, repeating the last status."""
 
     def __init__(self, *inspections: dict[str, Any]) -> None:
-        self.told = list(inspections)
+        self.inspections = list(inspections)
         self.asked = 0
         self.commands: set[str] = set()
 
@@ -89,7 +89,7 @@ class FakeEngine:
         return function(self)
 
     def exec_inspect(self, exec_id: str) -> dict[str, Any]:
-        return self.told.pop(0) if len(self.told) > 1 else self.told[0]
+        return self.inspections.pop(0) if len(self.inspections) > 1 else self.inspections[0]
 
 
 def exec_inspection(running: bool, pid: int, code: int | None = None) -> dict[str, Any]:

@@ -168,10 +168,10 @@ async def test_inspection_of_exited_container_waits_for_the_exit_event(
     engine: Any = Engine()
     ends = ExitTracker(lambda: engine, lambda: START_S * 1000)
     ends.on_connect()
-    judging = asyncio.create_task(ends.judge(EXITED))
+    pending = asyncio.create_task(ends.with_exit_cause(EXITED))
     await asyncio.sleep(0)
     deliver_events(ends, KILL, DIE)
-    assert (await judging).interrupted == OUTSIDE
+    assert (await pending).interrupted == OUTSIDE
     assert not engine.client.asked
 
 
@@ -186,7 +186,9 @@ async def test_exit_event_received_just_before_engine_outage_is_remembered() -> 
         await ends.ask(EXITED.task_id, 1, lambda _: EXITED)
     deliver_events(ends, event("die", 10, code="143"))
     for _ in range(2):
-        observation = await ends.judge(await ends.ask(EXITED.task_id, 1, lambda _: EXITED))
+        observation = await ends.with_exit_cause(
+            await ends.ask(EXITED.task_id, 1, lambda _: EXITED)
+        )
         assert (observation.state, observation.exit_code) == (RunState.EXITED, 143)
         assert (observation.interrupted, observation.finished_at_ms) == (
             ENGINE,
@@ -204,5 +206,5 @@ async def test_stop_requested_by_the_agent_is_not_seen_as_external_while_the_eve
         pass
     ends.on_connect()
     for _ in range(3):
-        assert await ends.judge(EXITED) == EXITED
+        assert await ends.with_exit_cause(EXITED) == EXITED
     assert engine.client.asked == 1, "what it remembers of the past does not change"

@@ -403,7 +403,7 @@ END = "1970-01-01T00:00:02Z"
 
 
 @pytest.mark.parametrize(
-    ("said", "wanted"),
+    ("reported", "wanted"),
     [
         (inspected("exited", FinishedAt=END), EXITED),
         (inspected("dead", FinishedAt=END), EXITED),
@@ -423,13 +423,13 @@ END = "1970-01-01T00:00:02Z"
     ],
 )  # fmt: skip
 def test_docker_inspect_output_is_converted_to_the_observed_task_status(
-    said: dict[str, Any], wanted: Observation
+    reported: dict[str, Any], wanted: Observation
 ) -> None:
-    assert observe(said, TASK, 1) == wanted
+    assert observe(reported, TASK, 1) == wanted
 
 
 @pytest.mark.parametrize(
-    ("status", "code", "output", "health", "said"),
+    ("status", "code", "output", "health", "reported"),
     [
         ("none", 0, "", Health.NONE, ""),
         ("starting", 0, "fine", Health.UNKNOWN, ""),
@@ -441,13 +441,13 @@ def test_docker_inspect_output_is_converted_to_the_observed_task_status(
     ],
 )
 def test_result_of_the_image_healthcheck_is_included_in_the_observed_task_status(
-    status: str, code: int, output: str, health: Health, said: str
+    status: str, code: int, output: str, health: Health, reported: str
 ) -> None:
     log = [{"ExitCode": 9, "Output": "older"}, {"ExitCode": code, "Output": output}]
     inspection = inspected("running", Health={"Status": status, "Log": log})
     inspection["Config"] = {"Healthcheck": {"Test": ["CMD", "curl", "localhost"]}}
     observation = observe(inspection, TASK, 1)
-    assert (observation.health, observation.health_message) == (health, said)
+    assert (observation.health, observation.health_message) == (health, reported)
     before_the_first = inspected("running", Health={"Status": "starting", "Log": None})
     assert observe(before_the_first, TASK, 1).health is Health.UNKNOWN
 

@@ -126,10 +126,10 @@ class Engine:
     unspecified length. It then closes the connection, with or without a TLS close_notify.
     """
 
-    def __init__(self, certs: Path, *, says_goodbye: bool) -> None:
+    def __init__(self, certs: Path, *, sends_close_notify: bool) -> None:
         self._context = new_context(ssl.PROTOCOL_TLS_SERVER)
         self._context.load_cert_chain(certs / "server.pem", certs / "server-key.pem")
-        self._sends_close_notify = says_goodbye
+        self._sends_close_notify = sends_close_notify
         self._is_over = False
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port = self._listener.getsockname()[1]
@@ -179,7 +179,7 @@ def client_of(
 def test_reading_command_output_through_the_sdk_fails_if_the_tls_stream_is_truncated(
     certs: Path, is_whole: bool
 ) -> None:
-    with contextlib.closing(Engine(certs, says_goodbye=is_whole)) as engine:
+    with contextlib.closing(Engine(certs, sends_close_notify=is_whole)) as engine:
         client = client_of(engine, certs)
         with client.post(f"{client.base_url}/exec/x/start", stream=True) as response:
             assert response.raw.read(HEADER.size + 4) == HEADER.pack(1, 4) + b"half"
@@ -192,7 +192,7 @@ def test_reading_command_output_through_the_sdk_fails_if_the_tls_stream_is_trunc
 async def test_streaming_command_output_fails_if_the_tls_stream_is_truncated(
     certs: Path, is_whole: bool
 ) -> None:
-    with contextlib.closing(Engine(certs, says_goodbye=is_whole)) as server:
+    with contextlib.closing(Engine(certs, sends_close_notify=is_whole)) as server:
         settings = DockerSettings(host=f"tcp://127.0.0.1:{server.port}", ping_timeout_ms=60_000)
         engine = engines.Engine(settings)
         engine.where["tls"] = TLSConfig(ca_cert=f"{certs}/ca.pem", verify=True)
@@ -205,7 +205,7 @@ async def test_streaming_command_output_fails_if_the_tls_stream_is_truncated(
 
 
 def test_sdk_verifies_engine_certificate_unless_verification_is_disabled(certs: Path) -> None:
-    with contextlib.closing(Engine(certs, says_goodbye=True)) as engine:
+    with contextlib.closing(Engine(certs, sends_close_notify=True)) as engine:
         with pytest.warns(urllib3.exceptions.InsecureRequestWarning):
             client_of(engine, certs, "strange", verify=False).close()
         with pytest.raises(requests.exceptions.SSLError):

@@ -85,7 +85,7 @@ def test_dynamic_ports_are_not_reused_immediately() -> None:
         cluster.settle()
         ports.add(cluster.live("web")[0].ports[0].host)
         cluster.do(c.DeleteJob("web"))
-        cluster.obey()
+        cluster.advance_tasks()
     assert len(ports) == 5
 
 

@@ -62,7 +62,7 @@ def run_until_stable(cluster: Cluster) -> None:
     for _ in range(80):
         before = cluster.state.index
         cluster.plan()
-        cluster.obey()
+        cluster.advance_tasks()
         cluster.now_ms += 1000
         if cluster.state.index == before:
             return
@@ -130,7 +130,7 @@ def test_rebalance_limits_concurrent_moves_and_keeps_all_replicas_serving() -> N
             assert found is not None
             serving = {task.slot for task in cluster.state.tasks_of_job(found.id) if task.serving}
             assert len(serving) == 4
-        cluster.obey()
+        cluster.advance_tasks()
         cluster.now_ms += 1000
         if cluster.state.index == before:
             break

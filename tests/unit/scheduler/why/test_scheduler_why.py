@@ -424,7 +424,7 @@ def test_why_command_reports_failure_of_old_version_while_rollout_is_paused() ->
             cluster.fail(cluster.live("web")[0], exit_code=7)
         else:
             cluster.now_ms += 30_000
-            cluster.plan() if phase == "placed" else cluster.obey()
+            cluster.plan() if phase == "placed" else cluster.advance_tasks()
         found = [one for one in why(cluster) if one.kind in ("failing", "flapping")]
         assert len(found) == 1 and "exit code 7" in found[0].summary, (phase, why(cluster))
 

@@ -21,18 +21,18 @@ def test_task_without_checks_takes_its_health_from_the_image_healthcheck() -> No
         [id_] = world.run(**CHECKED)
         task = await world.until_state(id_, S.RUNNING)
         assert (task.health, task.serving) == (Health.UNKNOWN, False)
-        world.host.judge(NODE, id_, Health.UNKNOWN, "false → exit code 1")
+        world.host.set_health(NODE, id_, Health.UNKNOWN, "false → exit code 1")
         await world.until(
             lambda: world.task(id_).message == "check HEALTHCHECK: false → exit code 1"
         )
-        world.host.judge(NODE, id_, Health.HEALTHY)
+        world.host.set_health(NODE, id_, Health.HEALTHY)
         await world.until(lambda: world.task(id_).serving)
         assert world.task(id_).message == ""
         # A restarted engine resets the health status, but the task keeps serving.
         for is_new_agent in (False, True):
             if is_new_agent:
                 await world.kill_agent()
-            world.host.judge(NODE, id_, Health.UNKNOWN)
+            world.host.set_health(NODE, id_, Health.UNKNOWN)
             if is_new_agent:
                 world.start_agent()
             await world.pass_ms(120_000)
@@ -48,12 +48,12 @@ def test_failed_image_healthcheck_marks_task_unhealthy_without_restart() -> None
     async def scenario(world: World) -> None:
         [id_] = world.run(**CHECKED)
         await world.until_state(id_, S.RUNNING)
-        world.host.judge(NODE, id_, Health.UNHEALTHY, "false → exit code 1")
+        world.host.set_health(NODE, id_, Health.UNHEALTHY, "false → exit code 1")
         await world.until(lambda: world.task(id_).health is Health.UNHEALTHY)
         await world.pass_ms(120_000)
         assert world.starts(id_) == 1
         await world.restart_agent()
-        world.host.judge(NODE, id_, Health.HEALTHY)
+        world.host.set_health(NODE, id_, Health.HEALTHY)
         await world.until(lambda: world.task(id_).serving)
 
     in_world(scenario)
@@ -64,7 +64,7 @@ def test_image_healthcheck_is_ignored_for_batch_and_one_shot_tasks(group: dict[s
     async def scenario(world: World) -> None:
         [id_] = world.run(**CHECKED, **group)
         await world.until_state(id_, S.RUNNING)
-        world.host.judge(NODE, id_, Health.UNHEALTHY, "false → exit code 1")
+        world.host.set_health(NODE, id_, Health.UNHEALTHY, "false → exit code 1")
         await world.pass_ms(120_000)
         assert (world.task(id_).health, world.starts(id_)) == (Health.NONE, 1)
 
@@ -85,13 +85,13 @@ def test_checks_in_the_job_spec_override_the_image_healthcheck_even_after_an_in_
 
         [id_] = world.run(host_ports=(20_001,), ports=PORTS, checks=(tcp_check(),), **CHECKED)
         await world.until(lambda: world.task(id_).health is Health.HEALTHY)
-        world.host.judge(NODE, id_, Health.UNHEALTHY, "false → exit code 1")
+        world.host.set_health(NODE, id_, Health.UNHEALTHY, "false → exit code 1")
         await world.pass_ms(120_000)
         assert (world.task(id_).health, world.starts(id_)) == (Health.HEALTHY, 1)
-        world.host.judge(NODE, id_, Health.UNKNOWN)
+        world.host.set_health(NODE, id_, Health.UNKNOWN)
         check()
         await world.until(lambda: world.task(id_).health is Health.UNKNOWN)
-        world.host.judge(NODE, id_, Health.HEALTHY)
+        world.host.set_health(NODE, id_, Health.HEALTHY)
         await world.until(lambda: world.task(id_).health is Health.HEALTHY)
         world.prober.bad.add(20_001)
         check(tcp_check())
@@ -107,7 +107,7 @@ def test_restarted_agent_ignores_image_healthcheck_only_for_tasks_of_older_relea
         await world.until(lambda: world.task(new).state is world.task(old).state is S.RUNNING)
         await world.kill_agent()
         for id_ in (new, old):
-            world.host.judge(NODE, id_, Health.UNHEALTHY, "false → exit code 1")
+            world.host.set_health(NODE, id_, Health.UNHEALTHY, "false → exit code 1")
         world.start_agent()
         await world.until(lambda: world.task(new).health is Health.UNHEALTHY)
         await world.pass_ms(120_000)
