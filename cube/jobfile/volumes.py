@@ -18,7 +18,6 @@ OFF = "off"
 # All jobs share the repository and their node's time for backups, so no job may use up either.
 BACKUP_MS_MIN = 15 * 60_000
 PAUSE_MS_MAX = 10 * 60_000
-# At least one daily backup is kept, so that retention never deletes the newest backup.
 _KEEP = {"daily": Integer(1, 366), "weekly": Integer(0, 260), "monthly": Integer(0, 120)}
 _SYNONYMS = {"schedule": "backup", "interval": "backup", "retention": "keep", "command": "before"}
 
@@ -72,7 +71,8 @@ VOLUME = Section(
             description="table",
         ),
         default_varies=True,
-        help="For how many days, weeks and months one backup each is kept.",
+        help="For how many days, weeks and months the first backup of each is kept. A shorter "
+        "retention applies only to new backups.",
     ),
     Key(
         "pause_max",

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
 
 from cube.model.ids import TaskId
-from cube.model.job import VolumeOptions
 from cube.ports.volumes import OnProgress, VolumeSnapshot
 
 
@@ -39,11 +38,20 @@ class Staging(Protocol):
         ...
 
 
+class Retention(NamedTuple):
+    """For how many days, weeks and months one backup of each is kept."""
+
+    daily: int = 0
+    weekly: int = 0
+    monthly: int = 0
+
+
 class StoredBackup(msgspec.Struct, frozen=True):
     """A snapshot, and the space that each of its volumes needs when it is restored."""
 
     snapshot: VolumeSnapshot
     sizes: dict[str, int]
+    retention: Retention = Retention()  # that of its volumes when it was made
 
 
 class BackupRepository(Protocol):
@@ -71,8 +79,8 @@ class BackupRepository(Protocol):
         """Restore a snapshot into a temporary volume, or only read all of it if there is no room."""
         ...
 
-    async def forget(self, tags: Sequence[str], options: VolumeOptions) -> None:
-        """Apply the retention in `options` to the snapshots that have all of these tags."""
+    async def forget(self, snapshots: Sequence[str]) -> None:
+        """Remove the snapshots that have these ids."""
         ...
 
     async def prune(self) -> None:

@@ -16,7 +16,8 @@ from cube.ports.volume_backups import BackupRepository, Staging
 from cube.ports.volumes import VolumeDisk
 from cube.volumes.core.backup_schedule import series_of
 from cube.volumes.core.moves import app_of_volume, space_needed_bytes
-from cube.volumes.core.restic_output import size_tags, volume_tags
+from cube.volumes.core.restic_output import retention_tag, size_tags, volume_tags
+from cube.volumes.core.retention import retention_of
 from cube.volumes.operation_loop import RunningOperation
 
 BEFORE_TIMEOUT_MS = 3_600_000
@@ -34,9 +35,10 @@ async def back_up(
             await _run_before(execute, task, command)
     state, volume_set = operation.state, _set_of(operation)
     tasks = [task.id for task in tasks_of_set(state, volume_set)]
-    pause_max_ms = options_of_set(state, volume_set).pause_max_ms
-    async with staging.copy(_current_copies(state, volume_set), tasks, pause_max_ms) as copy:
+    options, volumes = options_of_set(state, volume_set), _current_copies(state, volume_set)
+    async with staging.copy(volumes, tasks, options.pause_max_ms) as copy:
         tags = volume_tags(series_of(state, volume_set)) + size_tags(copy.sizes)
+        tags.append(retention_tag(retention_of(options)))
         snapshot = await repository.back_up(copy.volumes, tags, copy.at_ms, operation.report)
     return BackupRecord(
         snapshot=snapshot,

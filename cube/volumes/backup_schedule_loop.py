@@ -23,6 +23,7 @@ from cube.ports.volume_backups import BackupRepository
 from cube.ports.volumes import VolumeDisk
 from cube.volumes.core import backup_schedule as schedule
 from cube.volumes.core.moves import space_needed_bytes
+from cube.volumes.core.retention import expired_backups
 
 POLL_S = 5.0
 # A check starts after it has been due for this long, so that it does not lock the repository right
@@ -104,8 +105,7 @@ class BackupScheduleLoop:
             if missing := schedule.missing_backup(state, backups):
                 raise VolumeFailed(FailureCode.NO_DATA, missing)
             stage = CheckStage.PRUNE
-            for tags, options in schedule.retention(self._states.state):
-                await repository.forget(tags, options)
+            await repository.forget(expired_backups(self._states.state, backups))
             await repository.prune()
         except VolumeFailed as error:
             failure = error.failure

@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from cube.model.errors import VolumeFailed
-from cube.model.job import VolumeOptions
 from cube.model.storage.operations import CLAIM_MS, FailureCode
 from cube.ports.volume_backups import StoredBackup
 from cube.ports.volumes import CopyProgress, OnProgress
@@ -35,7 +34,7 @@ LOCK_WAIT_S = 35 * 60.0  # a dead process's lock becomes stale after 30 minutes
 LIST_BYTES_MAX = 32 << 20
 ERROR_LINES_MAX = 40
 ERROR_LINE_BYTES_MAX = 4096
-KEEP_ALL = "2d"  # backups this close to the newest one are kept, whatever the retention
+FORGET_BATCH_MAX = 1_000  # snapshot ids on one command line
 SNAPSHOT_ID_CHARS = 64
 RESTORE_ROOT = "/tmp"
 
@@ -210,17 +209,9 @@ class Restic:
                 raise VolumeFailed(FailureCode.NO_SPACE) from None
             raise
 
-    async def forget(self, tags: Sequence[str], options: VolumeOptions) -> None:
-        assert tags, "without a tag, restic would forget the backups of every volume"
-        await self.run(
-            "forget",
-            f"--tag={','.join(tags)}",
-            "--group-by=paths",
-            f"--keep-within={KEEP_ALL}",
-            f"--keep-daily={options.keep_daily}",
-            f"--keep-weekly={options.keep_weekly}",
-            f"--keep-monthly={options.keep_monthly}",
-        )
+    async def forget(self, snapshots: Sequence[str]) -> None:
+        for start in range(0, len(snapshots), FORGET_BATCH_MAX):
+            await self.run("forget", "--", *snapshots[start : start + FORGET_BATCH_MAX])
 
     async def prune(self) -> None:
         await self.run("prune", access=Tool(argv=(), has_scratch=True))

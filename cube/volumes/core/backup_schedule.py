@@ -6,13 +6,11 @@ from collections.abc import Sequence
 
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
-from cube.model.job import VolumeOptions
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import OperationKind
-from cube.model.volume_options import has_options, options_of_set
+from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import VolumeSet, sets_on
 from cube.ports.volume_backups import StoredBackup
-from cube.volumes.core.restic_output import volume_tags
 
 MINUTE_MS = 60_000
 NEW_VOLUME_MS = 5 * MINUTE_MS  # a new volume gets this long to be filled before its first backup
@@ -81,22 +79,6 @@ def series_of(state: ClusterState, volume_set: VolumeSet) -> dict[str, str]:
     """Return the series of each of the set's named volumes."""
     data_of = state.storage.data_of
     return {name: data_of(volume_set.node_id, name).series for name in volume_set.named_volumes}
-
-
-def retention(state: ClusterState) -> list[tuple[list[str], VolumeOptions]]:
-    """Return the tags of each set whose old backups may be forgotten, and the options for it.
-
-    Nothing is forgotten if the set's node is gone or no job mounts it, because its backups may then
-    be the only data, and the options are unknown.
-    """
-    return [
-        (volume_tags(series_of(state, volume_set)), options_of_set(state, volume_set))
-        for node_id, node in sorted(state.nodes.items())
-        if node.status is NodeStatus.READY
-        for volume_set in sets_on(state, node_id)
-        if has_options(state, volume_set)
-        and any(state.storage.data_of(node_id, name).backup for name in volume_set.named_volumes)
-    ]
 
 
 def trial_backup(state: ClusterState, backups: Sequence[StoredBackup]) -> StoredBackup | None:

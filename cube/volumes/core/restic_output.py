@@ -10,7 +10,7 @@ import msgspec
 
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure
 from cube.model.units import whole_number
-from cube.ports.volume_backups import StoredBackup
+from cube.ports.volume_backups import Retention, StoredBackup
 from cube.ports.volumes import VolumeSnapshot
 
 HIDDEN = "***"
@@ -20,6 +20,7 @@ RETRY = "returned error, retrying"
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _VOLUME_TAG = re.compile(r"volume:([a-zA-Z0-9][a-zA-Z0-9_.-]*)@(.+)")
 _SIZE_TAG = re.compile(r"bytes:(.+)=(.+)")
+_KEEP_TAG = re.compile(r"keep:([0-9]{1,9})d([0-9]{1,9})w([0-9]{1,9})m")
 _URL_LOGIN = re.compile(r"(?<=://)[^/\s]*@")
 _URL_QUERY = re.compile(r"(://[^\s?\"]*)\?[^\s\"]*")  # may contain a signature
 _ADVICE = re.compile(r"Is there a repository at the following location\?.*", re.DOTALL)
@@ -66,6 +67,10 @@ def size_tags(sizes: Mapping[str, int]) -> list[str]:
     return [f"bytes:{name}={size_bytes}" for name, size_bytes in sizes.items()]
 
 
+def retention_tag(retention: Retention) -> str:
+    return f"keep:{retention.daily}d{retention.weekly}w{retention.monthly}m"
+
+
 def format_time(at_ms: int) -> str:
     """Format a time for the option --time of a restic that runs in UTC."""
     at = _EPOCH + datetime.timedelta(milliseconds=at_ms)
@@ -100,8 +105,13 @@ def parse_backups(output: bytes) -> list[StoredBackup]:
                 series=series,
                 size_bytes=sum(sizes.values()),
             )
-            backups.append(StoredBackup(snapshot, sizes))
+            backups.append(StoredBackup(snapshot, sizes, _retention(found.tags or ())))
     return sorted(backups, key=lambda backup: (backup.snapshot.at_ms, backup.snapshot.id))
+
+
+def _retention(tags: Iterable[str]) -> Retention:
+    match = next(filter(None, map(_KEEP_TAG.fullmatch, tags)), None)
+    return Retention() if match is None else Retention(*map(int, match.groups()))
 
 
 def _tagged(pattern: re.Pattern[str], tags: Iterable[str]) -> dict[str, str]:

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from cube.model.errors import VolumeFailed
-from cube.model.job import VolumeOptions
 from cube.model.storage.operations import FailureCode
 from cube.model.storage.repository import restic_environment
 from cube.volumes.adapters import restic as restic_module
@@ -97,7 +96,7 @@ async def test_ensure_gives_up_when_server_never_answers(
     assert node.rig.containers() == []
 
 
-async def test_forget_thins_only_its_own_series_and_trial_finds_damage(
+async def test_forget_removes_only_the_named_snapshots_and_trial_finds_damage(
     node: BackupRig, s3: S3Server
 ) -> None:
     restic, volume = opened(node, s3.address()), await node.new_volume()
@@ -107,13 +106,13 @@ async def test_forget_thins_only_its_own_series_and_trial_finds_damage(
         s3.restic("backup", f"--tag=volume:db@{series}", f"--time={time}", __file__)
     (node.path(volume) / "data").write_bytes(secrets.token_bytes(200_000))
     tags = volume_tags({"db": "mine"})
-    await restic.back_up({"db": volume}, tags, AT_MS + 2 * DAY_MS, lambda _: None)
+    old = await restic.back_up({"db": volume}, tags, AT_MS + 2 * DAY_MS, lambda _: None)
     last = await restic.back_up({"db": volume}, tags, AT_MS + 9 * DAY_MS, lambda _: None)
 
-    await restic.forget(tags, VolumeOptions(keep_daily=1, keep_weekly=0, keep_monthly=0))
+    await restic.forget([old])
     await restic.prune()
     kept = [one["time"][:10] for one in json.loads(s3.restic("snapshots", "--json"))]
-    assert kept == ["2023-11-14", "2023-11-15", "2023-11-23"]  # other paths, other series, newest
+    assert kept == ["2023-11-14", "2023-11-15", "2023-11-23"]
     await restic.try_restore(last, has_free_space=True)
 
     pack = max((s3.root / "backups/data").glob("*/*"), key=lambda path: path.stat().st_size)

@@ -148,7 +148,7 @@ def test_restore_records_the_backup_that_it_read() -> None:
 async def test_check_reports_the_stage_that_failed_and_forgets_only_after_a_trial_has_passed(
     stored: list[StoredBackup], broken: str, stage: CheckStage, code: FailureCode | None
 ) -> None:
-    cluster = running(spec("data", data=VolumeOptions(keep_daily=30)))
+    cluster = running(spec("data"))
     back_up(cluster)
     repository = AsyncMock(**{"backups.return_value": stored})
     if broken:
@@ -165,9 +165,7 @@ async def test_check_reports_the_stage_that_failed_and_forgets_only_after_a_tria
     )
     result = await loop.check()
     assert (result.stage, result.failure and result.failure.code) == (stage, code)
-    forgotten = [([f"volume:data@{A}"], VolumeOptions(keep_daily=30))]
-    calls = [call.args for call in repository.forget.await_args_list]
-    assert calls == (forgotten if stage is CheckStage.PRUNE else [])
+    assert repository.forget.await_count == (stage is CheckStage.PRUNE)
 
 
 @pytest.mark.parametrize(("failure", "chosen"), [(None, "logs"), (FAILURE, "data")])
@@ -186,13 +184,6 @@ def test_trial_restore_takes_the_next_volume_unless_the_last_trial_failed(
     trial = schedule.trial_backup(cluster.state, stored)
     assert trial is not None
     assert trial.snapshot.id == chosen
-
-
-def test_no_backup_is_forgotten_once_the_job_stops_mounting_the_volume() -> None:
-    cluster = running(spec("data", data=VolumeOptions(keep_monthly=120)))
-    back_up(cluster)
-    cluster.submit(spec())
-    assert schedule.retention(cluster.state) == []
 
 
 async def test_backup_freezes_nothing_when_before_command_fails() -> None:

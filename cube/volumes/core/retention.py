@@ -1,0 +1,90 @@
+"""Decide which backups of volumes have expired.
+
+Deployers can change a volume's options and start backups, but must not be able to delete any. Each
+backup therefore records the retention under which it was made, and the *first* backup of a period
+is kept until it reaches a certain *age*. restic's own policy keeps the last backups of a number of
+periods, so new backups would displace the existing ones.
+"""
+
+from __future__ import annotations
+
+import datetime
+from collections import defaultdict
+from collections.abc import Sequence
+
+from cube.model.cluster import ClusterState
+from cube.model.job import VolumeOptions
+from cube.model.lifecycle import NodeStatus
+from cube.model.volume_options import has_options, options_of_set
+from cube.model.volume_sets import sets_on
+from cube.ports.volume_backups import Retention, StoredBackup
+from cube.volumes.core.backup_schedule import series_of
+
+DAY_MS = 86_400_000
+KEEP_ALL_MS = 2 * DAY_MS  # backups this close to the newest one are kept, whatever the retention
+_PERIODS = (("%Y-%j", DAY_MS), ("%G-%V", 7 * DAY_MS), ("%Y-%m", 31 * DAY_MS))  # as in Retention
+
+
+def retention_of(options: VolumeOptions) -> Retention:
+    return Retention(options.keep_daily, options.keep_weekly, options.keep_monthly)
+
+
+def expired_backups(state: ClusterState, backups: Sequence[StoredBackup]) -> list[str]:
+    """Return the ids of the backups that may be deleted. `backups` is sorted oldest first.
+
+    Nothing expires if the set's node is gone or no job mounts it, because its backups may then be
+    the only data.
+    """
+    by_series: dict[frozenset[tuple[str, str]], list[StoredBackup]] = defaultdict(list)
+    for backup in backups:
+        by_series[frozenset(backup.snapshot.series.items())].append(backup)
+    in_use = {
+        pair: retention_of(options_of_set(state, volume_set))
+        for node_id, node in state.nodes.items()
+        if node.status is NodeStatus.READY
+        for volume_set in sets_on(state, node_id)
+        if has_options(state, volume_set)
+        for pair in series_of(state, volume_set).items()
+    }
+    return [
+        id_
+        for series, group in by_series.items()
+        if series <= in_use.keys()
+        for id_ in expired(group, _longest(*(in_use[pair] for pair in series)))
+    ]
+
+
+def expired(backups: Sequence[StoredBackup], present: Retention) -> list[str]:
+    """Return the ids of one set's expired backups, whose ages are counted from the newest one.
+
+    A backup gets the longest of its own retention, those of later backups, and the present one. The
+    last backup with each retention counts as the first of its periods, so that this record outlives
+    the earlier backups that depend on it.
+    """
+    first = {
+        period: backup for backup in reversed(backups) for period in _periods_of(backup)
+    }
+    last = {backup.retention: backup for backup in backups}
+    retention, ids = present, []
+    for backup in reversed(backups):
+        retention = _longest(retention, backup.retention)
+        lifetimes_ms = [
+            count * length_ms
+            for count, (_, length_ms), period in zip(
+                retention, _PERIODS, _periods_of(backup), strict=True
+            )
+            if backup is first[period] or backup is last[backup.retention]
+        ]
+        if backups[-1].snapshot.at_ms - backup.snapshot.at_ms > max([KEEP_ALL_MS, *lifetimes_ms]):
+            ids.append(backup.snapshot.id)
+    return ids
+
+
+def _periods_of(backup: StoredBackup) -> list[str]:
+    """Return distinct names for the day, the week and the month of a backup, in UTC."""
+    at = datetime.datetime.fromtimestamp(backup.snapshot.at_ms // 1000, datetime.UTC)
+    return [f"{length_ms} {at:{pattern}}" for pattern, length_ms in _PERIODS]
+
+
+def _longest(*retentions: Retention) -> Retention:
+    return Retention(*(max(counts) for counts in zip(*retentions, strict=True)))
