@@ -61,6 +61,7 @@ class NodeBackups:
         return Restic(
             toolbox,
             variables,
+            expected_id=settings.repository_id if address == settings.repository else "",
             bandwidth_bytes_per_s=settings.bandwidth_bytes_per_s,
             claim=lambda: self._claim(address),
             creating=self._creating,
@@ -69,8 +70,8 @@ class NodeBackups:
     async def snapshots(self) -> list[VolumeSnapshot]:
         return [backup.snapshot for backup in await self.repository().backups()]
 
-    async def check_repository(self, address: str) -> None:
-        await self.repository(address).ensure()
+    async def check_repository(self, address: str) -> str:
+        return await self.repository(address).ensure()
 
     def runners(self, outside: Outside) -> dict[OperationKind, Runner]:
         async def execute(task: Task, argv: tuple[str, ...], timeout_ms: int) -> ExecResult:

@@ -83,8 +83,8 @@ class NodeVolumes:
     async def snapshots(self) -> list[VolumeSnapshot]:
         return await self.backups.snapshots()
 
-    async def check_repository(self, address: str) -> None:
-        await self.backups.check_repository(address)
+    async def check_repository(self, address: str) -> str:
+        return await self.backups.check_repository(address)
 
     def loops(self, node: Node, outside: Outside) -> Loops:
         """Return the background loops, of which a node without Docker has none."""

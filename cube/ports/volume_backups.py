@@ -57,8 +57,8 @@ class StoredBackup(msgspec.Struct, frozen=True):
 class BackupRepository(Protocol):
     """A restic repository. Every method has a timeout and raises only VolumeFailed."""
 
-    async def ensure(self) -> None:
-        """Open the repository, and initialise it if it does not exist."""
+    async def ensure(self) -> str:
+        """Open the repository and return its id. Only a new one is initialised if it is missing."""
         ...
 
     async def backups(self, snapshot: str = "") -> list[StoredBackup]:

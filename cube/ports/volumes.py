@@ -130,15 +130,12 @@ class LocalVolumes(Protocol):
         ...
 
     async def snapshots(self) -> list[VolumeSnapshot]:
-        """Return the volume backups in the cluster's repository, oldest first.
-
-        A repository that has not been initialised yet has none.
-        """
+        """Return the volume backups in the cluster's repository, oldest first."""
         ...
 
-    async def check_repository(self, address: str) -> None:
+    async def check_repository(self, address: str) -> str:
         """Check that the cluster's password and credentials open the repository at `address`.
 
-        Initialise the repository if it does not exist.
+        Return its id. Initialise it if it does not exist, unless the cluster already uses the address.
         """
         ...

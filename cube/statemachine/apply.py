@@ -248,7 +248,7 @@ def _change_settings(draft: Draft, body: c.ChangeSettings) -> Outcome:
         return Rejected(RejectReason.REFUSED, f"the network's range is {known}, and never changes")
     if settings.certificates != draft.settings.certificates:
         certificates.reset_failures(draft)
-    if settings.volumes.repository != draft.settings.volumes.repository:
+    if settings.volumes.identity != draft.settings.volumes.identity:
         backup_repository.forget_backups(draft)
     draft.settings = settings
     if settings.network.enabled:

@@ -107,7 +107,7 @@ class ClusterBackupLoop:
     def _content(self, state: ClusterState) -> object:
         if self._part is Part.STATE:
             return essentials(state)
-        return state.settings.volumes.repository, state.repositories
+        return state.settings.volumes.identity, state.repositories
 
     def _report(self, error: VolumeFailed | Unavailable, state: ClusterState) -> None:
         why = str(error)

@@ -35,6 +35,7 @@ class FakeLocalVolumes:
         await self.check_repository("")
         return self.backups
 
-    async def check_repository(self, address: str) -> None:
+    async def check_repository(self, address: str) -> str:
         if self.repository_failure is not None:
             raise self.repository_failure
+        return "1d"

@@ -10,7 +10,7 @@ from cube.model.cluster import ClusterState
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.ids import NodeId
 from cube.model.levels import BACKUPS
-from cube.model.storage.operations import CheckStage, OperationKind, VolumeData
+from cube.model.storage.operations import CheckStage, FailureCode, OperationKind, VolumeData
 from cube.model.storage.repository import PASSWORD_SECRET
 from cube.model.units import format_duration, listed
 from cube.model.volume_claims import NAMES_SHOWN_MAX, all_volumes
@@ -107,13 +107,15 @@ def _subject(volumes: list[WatchedVolume]) -> str:
 def _failure(volume: WatchedVolume, now_ms: int) -> str:
     data = volume.data
     assert data.backup_failure is not None
-    why = describe_failure(data.backup_failure, OperationKind.BACKUP, data.name, volume.node).why
+    failure = describe_failure(data.backup_failure, OperationKind.BACKUP, data.name, volume.node)
+    hint = f"cube volume backup {data.name} tries again"
+    if data.backup_failure.code is FailureCode.REPOSITORY_GONE:
+        hint = failure.hint
     last = "it has no backup"
     if data.backup is not None:
         last = f"its last backup is {format_duration(max(0, now_ms - data.backup.at_ms))} old"
     return (
-        f"the backup of volume {data.name} on {volume.node} failed: {why}; {last}; "
-        f"cube volume backup {data.name} tries again"
+        f"the backup of volume {data.name} on {volume.node} failed: {failure.why}; {last}; {hint}"
     )
 
 

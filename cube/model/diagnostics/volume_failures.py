@@ -34,7 +34,7 @@ _TEXTS = {
     FailureCode.NO_SPACE: ("{node} {detail}", "cube node gc {node}    (frees disk space)"),
     FailureCode.NO_TOOLS: (
         "{detail} is not installed",
-        "install rsync and restic on every host, then: {again}",
+        "install {detail} on every host, then: {again}",
     ),
     FailureCode.NO_DATA: ("the data of volume {detail} is missing", "cube volume history {name}"),
     FailureCode.IMAGE: ("{node} could not pull an image: {detail}", "{again}"),
@@ -67,6 +67,11 @@ _TEXTS = {
     FailureCode.REPOSITORY_FULL: (
         "the repository is full: {detail}",
         "make room in the repository or raise its quota, then: {again}",
+    ),
+    FailureCode.REPOSITORY_GONE: (
+        "the repository that held the backups {detail}",
+        "bring it back or mount it; to start over, run cube cluster settings "
+        "volume_repository=off, and then set the address again",
     ),
     FailureCode.REPOSITORY: (
         "the repository failed: {detail}",
@@ -113,6 +118,8 @@ def _detail(failure: VolumeFailure) -> str:
             return format_duration(limit_ms)
         case FailureCode.BEFORE_FAILED, [int(code)]:
             return f"exit code {code}"
+        case FailureCode.REPOSITORY_GONE, _:
+            return "has been replaced by another one" if detail else "is no longer at its address"
         case FailureCode.TARGET_UNFIT, _:
             return _UNFIT.get(detail, f"cannot run the tasks ({detail})")
         case _:

@@ -63,6 +63,7 @@ class FailureCode(enum.StrEnum):
     NO_PASSWORD = "no_password"  # the secret that holds the password is missing
     UNREACHABLE = "unreachable"  # the output of restic
     REPOSITORY_FULL = "repository_full"  # the output of restic
+    REPOSITORY_GONE = "repository_gone"  # the id of the one that replaced it, if any
     REPOSITORY = "repository"  # the output of restic
 
 
@@ -75,9 +76,15 @@ class VolumeSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster's settings for volumes. Backups are off while `repository` is empty."""
 
     repository: str = ""  # a restic repository address
+    repository_id: str = ""  # restic's id of the repository that was there when it was set
     bandwidth_bytes_per_s: int = 0  # limit for each transfer; 0 means no limit
     # True if Cube generated the password, and nobody has confirmed that it is kept elsewhere
     is_password_unsaved: bool = False
+
+    @property
+    def identity(self) -> tuple[str, str]:
+        """Return a value that changes whenever the backups begin to go to another repository."""
+        return self.repository, self.repository_id
 
 
 class BackupRecord(msgspec.Struct, frozen=True, kw_only=True):

@@ -19,6 +19,7 @@ from cube.model.storage.operations import (
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import volume_operations
+from cube.statemachine.handlers.volume_copies import drop_backups
 
 
 def change(draft: Draft, body: ClaimRepository | RecordRepositoryCheck) -> Outcome:
@@ -47,6 +48,10 @@ def _record(draft: Draft, body: RecordRepositoryCheck) -> Outcome:
     if failure is not None:
         failure = VolumeFailure(failure.code, failure.detail[:DETAIL_CHARS_MAX])
         passed_at_ms = 0 if previous is None else previous.passed_at_ms
+        if failure.code is FailureCode.REPOSITORY_GONE:
+            drop_backups(draft)
+        elif failure.code is FailureCode.NO_DATA:
+            drop_backups(draft, failure.detail)
     check = RepositoryCheck(
         at_ms=draft.now_ms,
         passed_at_ms=passed_at_ms,

@@ -23,6 +23,15 @@ def put_data(draft: Draft, data: VolumeData) -> None:
     draft.storage = msgspec.structs.replace(draft.storage, data=dict(sorted(records.items())))
 
 
+def drop_backups(draft: Draft, name: str = "") -> None:
+    """Record that the volumes with this name, or all volumes, have no backup, so that one is due."""
+    records = {
+        key: msgspec.structs.replace(data, backup=None) if name in ("", data.name) else data
+        for key, data in draft.storage.data.items()
+    }
+    draft.storage = msgspec.structs.replace(draft.storage, data=records)
+
+
 def put_placeholder(draft: Draft, node_id: NodeId, name: str, unique: str) -> None:
     """Make the next task that mounts the volume on this node start a new, empty one."""
     series, copy_id = f"{node_id}.{unique}", f"{unique}-new"

@@ -39,7 +39,12 @@ from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.tasks import set_desired
-from cube.statemachine.handlers.volume_copies import keep_moved_copies, put_data, put_placeholder
+from cube.statemachine.handlers.volume_copies import (
+    drop_backups,
+    keep_moved_copies,
+    put_data,
+    put_placeholder,
+)
 from cube.statemachine.handlers.volumes import prune_copies
 
 _ID = re.compile(r"[a-z0-9]{6,32}")
@@ -338,8 +343,13 @@ def cancel_drain_moves(draft: Draft, node: Node) -> None:
 
 def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> None:
     failure = VolumeFailure(failure.code, failure.detail[:DETAIL_CHARS_MAX])
-    if operation.request.kind is OperationKind.BACKUP:
-        _record_backup(draft, operation.request, failure=failure)
+    request = operation.request
+    if request.kind is OperationKind.BACKUP:
+        previous = draft.storage.data_of(request.target, request.names[0]).backup_failure
+        # A node that alone cannot find the repository must not void the others' backups each time.
+        if failure.code is FailureCode.REPOSITORY_GONE and failure != previous:
+            drop_backups(draft)
+        _record_backup(draft, request, failure=failure)
     _set_step(draft, msgspec.structs.replace(operation, failure=failure), OperationStep.FAILED)
 
 

@@ -61,6 +61,7 @@ class Restic:
 
     `variables` comes from cube.model.storage.repository.restic_environment. `claim` returns True if
     this node may initialise the repository now (see ClaimRepository). Without it, it never does.
+    With `expected_id`, opening anything but that repository fails with REPOSITORY_GONE.
     """
 
     def __init__(
@@ -68,6 +69,7 @@ class Restic:
         toolbox: Toolbox,
         variables: Mapping[str, str],
         *,
+        expected_id: str = "",
         bandwidth_bytes_per_s: int = 0,
         claim: Claim | None = None,
         creating: asyncio.Lock | None = None,
@@ -75,41 +77,50 @@ class Restic:
         """Create the handle. All handles of one node share the lock `creating`."""
         self._toolbox = toolbox
         self._variables = variables
+        self._expected_id = expected_id
         self._bandwidth_bytes_per_s = bandwidth_bytes_per_s
         self._claim = claim
         self._creating = creating or asyncio.Lock()
 
-    async def exists(self) -> bool:
-        """Open the repository, and return False if nothing has been initialised at its address."""
+    async def identify(self) -> str:
+        """Open the repository and return its id, or "" if nothing is initialised at its address."""
         try:
-            await self.run("cat", "config", "--no-lock", timeout_s=OPEN_TIMEOUT_S)
+            config = await self.run("cat", "config", "--no-lock", timeout_s=OPEN_TIMEOUT_S)
         except _ResticFailed as error:
-            if error.is_missing:
-                return False
-            raise
-        return True
+            if not error.is_missing:
+                raise
+            id_ = ""
+        else:
+            if not (id_ := output.parse_repository_id(config)):
+                raise VolumeFailed(FailureCode.REPOSITORY, "restic printed no repository id")
+        if self._expected_id not in ("", id_):
+            raise VolumeFailed(FailureCode.REPOSITORY_GONE, id_)
+        return id_
 
-    async def ensure(self) -> None:
+    async def ensure(self) -> str:
         deadline_s = asyncio.get_running_loop().time() + 2 * CLAIM_MS / 1000
-        while not await self.exists():
+        while not (id_ := await self.identify()):
             if self._claim is None or asyncio.get_running_loop().time() > deadline_s:
                 raise VolumeFailed(FailureCode.REPOSITORY, "there is no repository at this address")
             if not self._creating.locked():
                 async with self._creating:
                     if await self._claim():
-                        await self._init()
-                        return
+                        return await self._init()
             await asyncio.sleep(CLAIM_POLL_S)
+        return id_
 
-    async def _init(self) -> None:
+    async def _init(self) -> str:
         try:
             await self.run("init", timeout_s=OPEN_TIMEOUT_S)
         except _ResticFailed:
-            if not await self.exists():  # another node may have been first
+            if not await self.identify():  # another node may have been first
                 raise
+        if not (id_ := await self.identify()):
+            raise VolumeFailed(FailureCode.REPOSITORY, "it did not keep what was written to it")
+        return id_
 
     async def backups(self, snapshot: str = "") -> list[StoredBackup]:
-        if not await self.exists():  # fails sooner than a listing may take
+        if not await self.identify():  # fails sooner than a listing may take
             return []
         return await self._list(snapshot)
 

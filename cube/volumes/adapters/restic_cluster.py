@@ -36,7 +36,7 @@ _RESTORE = (
 
 async def list_snapshots(restic: Restic) -> list[ClusterSnapshot]:
     """Return the snapshots of all clusters in the repository. May raise VolumeFailed."""
-    if not await restic.exists():
+    if not await restic.identify():
         raise VolumeFailed(FailureCode.REPOSITORY, "there is no repository at this address")
     arguments = ("snapshots", "--json", "--no-lock")
     listed = await restic.run(*arguments, timeout_s=LIST_TIMEOUT_S, output_bytes_max=LIST_BYTES_MAX)
@@ -122,7 +122,7 @@ class ResticArchive:
         """Save the blobs that are available, and raise Unavailable if that is not all of them."""
         await restic.ensure()
         missing = set(await self._gather_blobs(state))
-        attempt = (state.settings.volumes.repository, state.repositories, missing)
+        attempt = (state.settings.volumes.identity, state.repositories, missing)
         if attempt != self._incomplete:
             await _back_up(restic, Part.IMAGES, self._blobs, state, at_ms)
         self._incomplete = attempt if missing else None

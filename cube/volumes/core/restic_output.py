@@ -21,6 +21,7 @@ _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _VOLUME_TAG = re.compile(r"volume:([a-zA-Z0-9][a-zA-Z0-9_.-]*)@(.+)")
 _SIZE_TAG = re.compile(r"bytes:(.+)=(.+)")
 _KEEP_TAG = re.compile(r"keep:([0-9]{1,9})d([0-9]{1,9})w([0-9]{1,9})m")
+_REPOSITORY_ID = re.compile(rb'"id": *"([0-9a-f]{64})"')
 _URL_LOGIN = re.compile(r"(?<=://)[^/\s]*@")
 _URL_QUERY = re.compile(r"(://[^\s?\"]*)\?[^\s\"]*")  # may contain a signature
 _ADVICE = re.compile(r"Is there a repository at the following location\?.*", re.DOTALL)
@@ -75,6 +76,12 @@ def format_time(at_ms: int) -> str:
     """Format a time for the option --time of a restic that runs in UTC."""
     at = _EPOCH + datetime.timedelta(milliseconds=at_ms)
     return at.replace(tzinfo=None).isoformat(" ", "milliseconds")
+
+
+def parse_repository_id(output: bytes) -> str:
+    """Return the id in the output of `restic cat config`, or "" if there is none."""
+    match = _REPOSITORY_ID.search(output)
+    return "" if match is None else match[1].decode()
 
 
 def parse_message(line: bytes) -> Message | None:

@@ -61,9 +61,7 @@ def expired(backups: Sequence[StoredBackup], present: Retention) -> list[str]:
     last backup with each retention counts as the first of its periods, so that this record outlives
     the earlier backups that depend on it.
     """
-    first = {
-        period: backup for backup in reversed(backups) for period in _periods_of(backup)
-    }
+    first = {period: backup for backup in reversed(backups) for period in _periods_of(backup)}
     last = {backup.retention: backup for backup in backups}
     retention, ids = present, []
     for backup in reversed(backups):

@@ -86,6 +86,21 @@ async def test_ensure_reports_wrong_password_and_wrong_credentials(
     assert "canary" not in str(raised.value)
 
 
+async def test_repository_that_was_wiped_or_replaced_is_reported_and_left_alone(
+    node: BackupRig, s3: S3Server
+) -> None:
+    id_ = await opened(node, s3.address()).ensure()
+    assert id_ == json.loads(s3.restic("cat", "config"))["id"]
+    s3.restic("init", bucket="replaced")
+    for bucket in ("wiped", "replaced"):
+        variables = restic_environment(s3.address(bucket), PASSWORD.encode(), CREDENTIALS.encode())
+        restic = Restic(node.toolbox, variables, expected_id=id_, claim=granted)
+        for attempt in (restic.ensure, restic.backups):
+            with pytest.raises(VolumeFailed, match="repository_gone"):
+                await attempt()
+    assert not (s3.root / "wiped").exists()
+
+
 async def test_ensure_gives_up_when_server_never_answers(
     node: BackupRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -40,10 +40,11 @@ class Repository:
     def __init__(self, error: Exception | None = None) -> None:
         self.error = error
 
-    async def check_repository(self, address: str) -> None:
+    async def check_repository(self, address: str) -> str:
         assert address == ADDRESS
         if self.error is not None:
             raise self.error
+        return "1d"
 
 
 def check_with(api: Served, error: Exception | None) -> None:
@@ -65,7 +66,7 @@ def store(api: Served, name: str) -> c.StoreVersion:
 async def test_generated_password_is_shown_once_and_unsaved_until_confirmed(api: Served) -> None:
     [password] = GENERATED.findall((await cube(api, SET_REPOSITORY)).err)
     assert api.world.state.settings.volumes == VolumeSettings(
-        repository=ADDRESS, is_password_unsaved=True
+        repository=ADDRESS, repository_id="1d", is_password_unsaved=True
     )
     async with api.client.post(
         "/v1/secrets/backup%2Fpassword/compare", json={"value": password}
@@ -76,7 +77,7 @@ async def test_generated_password_is_shown_once_and_unsaved_until_confirmed(api:
     assert api.world.state.settings.volumes.is_password_unsaved
     await cube(api, "cluster settings volume_password_saved=on volume_bandwidth=50M")
     assert api.world.state.settings.volumes == VolumeSettings(
-        repository=ADDRESS, bandwidth_bytes_per_s=50 << 20
+        repository=ADDRESS, repository_id="1d", bandwidth_bytes_per_s=50 << 20
     )
 
 
@@ -84,7 +85,9 @@ async def test_password_set_by_the_user_counts_as_saved(api: Served) -> None:
     await cube(api, SET_PASSWORD, stdin="hunter2\n")
     done = await cube(api, SET_REPOSITORY)
     assert not GENERATED.search(done.err)
-    assert api.world.state.settings.volumes == VolumeSettings(repository=ADDRESS)
+    assert api.world.state.settings.volumes == VolumeSettings(
+        repository=ADDRESS, repository_id="1d"
+    )
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, MagicMock
 import pytest
 
 from cube.model import commands as c
+from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.errors import VolumeFailed
 from cube.model.job import VolumeOptions
 from cube.model.launch import ExecResult
@@ -123,6 +124,33 @@ def test_only_one_node_may_initialise_a_repository_until_its_claim_expires() -> 
     assert isinstance(cluster.do(ClaimRepository(ADDRESS, B)), Rejected)
     cluster.now_ms += CLAIM_MS
     assert isinstance(cluster.do(ClaimRepository(ADDRESS, B)), Done)
+
+
+@pytest.mark.parametrize(
+    ("failure", "is_dropped"),
+    [
+        (VolumeFailure(FailureCode.REPOSITORY_GONE), True),
+        (VolumeFailure(FailureCode.NO_DATA, "data"), True),
+        (VolumeFailure(FailureCode.NO_DATA, "other"), False),
+        (FAILURE, False),
+    ],
+)
+def test_volume_has_no_backup_once_a_check_has_found_it_gone(
+    failure: VolumeFailure, is_dropped: bool
+) -> None:
+    cluster = running(spec("data"))
+    back_up(cluster)
+    cluster.do(RecordRepositoryCheck(repository=ADDRESS, failure=failure))
+    assert (cluster.state.storage.data_of(A, "data").backup is None) == is_dropped
+
+
+def test_volume_has_no_backup_once_a_backup_has_found_the_repository_gone() -> None:
+    cluster = running(spec("data"))
+    back_up(cluster)
+    back_up(cluster, VolumeFailure(FailureCode.REPOSITORY_GONE))
+    [warning] = backup_warnings(cluster.state, cluster.now_ms)
+    assert "no longer at its address; it has no backup" in warning
+    assert "volume_repository=off" in warning
 
 
 def test_restore_records_the_backup_that_it_read() -> None:

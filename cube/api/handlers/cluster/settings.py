@@ -53,7 +53,7 @@ _CERTIFICATES = re.compile(
 _CHECK_HINT = f"check the address, and the login in the secret {CREDENTIALS_SECRET}"
 _CHECK_HINTS = {
     FailureCode.WRONG_PASSWORD: f"cube secret set {PASSWORD_SECRET}    (with its existing password)",
-    FailureCode.NO_TOOLS: "install rsync and restic on every host",
+    FailureCode.NO_TOOLS: "install it on every host",
     FailureCode.ENGINE: "check the container engine on that node",
 }
 
@@ -89,21 +89,24 @@ async def change_settings(call: Call) -> Reply[SettingsChanged]:
     """Change the cluster's settings. Omitted settings keep their current values."""
     body, data = await read_json(call, SettingsBody)
     _ = _command(ClusterSettings(), body)  # reject invalid values before any waiting
+    repository_id = ""
     if body.volume_repository not in (None, "", OFF):
         await call.catch_up()  # the secrets may have just been set through another node
         # The check may initialise the repository, so nothing may be rejected after it.
         _ = _command(call.state.settings, body)
-        await _check_repository(call, str(body.volume_repository))
+        repository_id = await _check_repository(call, str(body.volume_repository))
     # Related settings are written together, so catch up with the log first to avoid overwriting
     # other users' changes.
     await call.catch_up()
-    proposed = await call.propose(_command(call.state.settings, body), data)
+    proposed = await call.propose(_command(call.state.settings, body, repository_id), data)
     outcome = proposed.outcome
     assert isinstance(outcome, Done), outcome
     return call.json(SettingsChanged(_view(call.state), outcome.changed, proposed.index))
 
 
-def _command(current: ClusterSettings, body: SettingsBody) -> commands.ChangeSettings:
+def _command(
+    current: ClusterSettings, body: SettingsBody, repository_id: str = ""
+) -> commands.ChangeSettings:
     count = body.finished_per_slot
     if count is not None and not 1 <= count <= FINISHED_PER_SLOT_MAX:
         raise invalid("finished_per_slot", f"must be between 1 and {FINISHED_PER_SLOT_MAX}")
@@ -122,14 +125,17 @@ def _command(current: ClusterSettings, body: SettingsBody) -> commands.ChangeSet
         _certificates(current.certificates, body),
         _ingress(current.ingress, body),
         _hold_level(body.level),
-        _volumes(current.volumes, body),
+        _volumes(current.volumes, body, repository_id),
     )
 
 
-async def _check_repository(call: Call, address: str) -> None:
-    """Raise a Problem unless the cluster's secrets open the repository. A new one is initialised."""
+async def _check_repository(call: Call, address: str) -> str:
+    """Open or initialise the repository with the cluster's secrets, and return its id.
+
+    May raise Problem.
+    """
     if call.state.level < BACKUPS:
-        return  # the proposal is refused, with an explanation
+        return ""  # the proposal is refused, with an explanation
     what = f"cannot use the repository {address}"
     if StoredRef(StoredKind.SECRET, PASSWORD_SECRET).key not in call.state.stored:
         why = f"the secret {PASSWORD_SECRET} is not set"
@@ -139,10 +145,11 @@ async def _check_repository(call: Call, address: str) -> None:
         why = f"{node} has no container engine to check it with"
         raise Problem("refused", f"{what}: {why}", hint="use --addr with a node that runs Docker")
     try:
-        await call.api.volumes.check_repository(address)
+        return await call.api.volumes.check_repository(address)
     except VolumeFailed as error:
         failure = describe_failure(error.failure, OperationKind.BACKUP, "", node)
-        hint = _CHECK_HINTS.get(error.failure.code, _CHECK_HINT)
+        is_gone = error.failure.code is FailureCode.REPOSITORY_GONE
+        hint = failure.hint if is_gone else _CHECK_HINTS.get(error.failure.code, _CHECK_HINT)
         raise Problem("refused", f"{what}: {failure.why}", hint=hint) from None
 
 
@@ -194,13 +201,15 @@ def _ingress(current: IngressSettings, body: SettingsBody) -> IngressSettings | 
     return msgspec.structs.replace(current, image=image)
 
 
-def _volumes(current: VolumeSettings, body: SettingsBody) -> VolumeSettings | None:
+def _volumes(
+    current: VolumeSettings, body: SettingsBody, repository_id: str
+) -> VolumeSettings | None:
     changed = current
     if body.volume_repository is not None:
         address = "" if body.volume_repository == OFF else body.volume_repository
         if address and (problem := address_error(address)):
             raise invalid("volume_repository", problem)
-        changed = msgspec.structs.replace(changed, repository=address)
+        changed = msgspec.structs.replace(changed, repository=address, repository_id=repository_id)
     if body.volume_bandwidth is not None:
         try:
             rate = parse_size_bytes(body.volume_bandwidth)
