@@ -44,7 +44,7 @@ class S3Server:
         options += ["--config=", "--dir-cache-time=1s"]  # tests also change the files directly
         with self.log.open("wb") as log:
             self._process = subprocess.Popen(
-                [*self._prefix, str(_rclone()), "serve", "s3", *options, str(self.root)],
+                [*self._prefix, str(find_rclone()), "serve", "s3", *options, str(self.root)],
                 stdout=log,
                 stderr=subprocess.STDOUT,
             )
@@ -81,7 +81,7 @@ class S3Server:
 
 
 @functools.cache
-def _rclone() -> str | None:
+def find_rclone() -> str | None:
     for program in (shutil.which("rclone", path=CONDA_PREFIX / "bin"), shutil.which("rclone")):
         if program is not None:
             usage = subprocess.run([program, "serve", "--help"], capture_output=True, check=False)
@@ -98,7 +98,7 @@ def s3_server(
 
     `prefix` goes before each command, for example to enter a network namespace.
     """
-    if _rclone() is None:
+    if find_rclone() is None:
         pytest.skip("needs an rclone that can serve S3: run scripts/tools/rclone")
     server = S3Server(home, host, free_ports(1)[0], prefix)
     try:

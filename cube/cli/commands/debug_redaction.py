@@ -72,7 +72,7 @@ _PATTERNS = tuple(
         # can detect a secret in a command such as `mysql -pSECRET`.
         (r"(?m)\bargv=(['\"])(?:\\.|(?!\1).)*(?:\1|$)", f"argv={HIDDEN}"),
         (
-            r"(?i)((?:passw(?:or)?d|pwd|secret|token|(?:api|access|account|\bst)_?key|_sas|credentials?)=)[^\s\"&,;\\]+",
+            r"(?i)((?:passw(?:or)?d|pwd|secret|token|(?:api|access|account|host|private|\bst)_?key|_sas|credentials?)=)[^\s\"&,;\\]+",
             rf"\1{HIDDEN}",
         ),
     )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import contextlib
 import re
 from urllib.parse import quote
 
@@ -49,15 +51,25 @@ CREDENTIAL_KEYS = frozenset(
         "OS_USER_ID",
         "RESTIC_REST_PASSWORD",
         "RESTIC_REST_USERNAME",
+        "SSH_HOST_KEY",  # a line of known_hosts
+        "SSH_PRIVATE_KEY",  # a key file in base64
         "ST_AUTH",
         "ST_KEY",
         "ST_USER",
     }
 )
 
-_BACKENDS = ("s3", "b2", "azure", "gs", "swift", "rest")
+_BACKENDS = ("s3", "b2", "azure", "gs", "swift", "rest", "sftp", "rclone")
 _ADDRESS = re.compile(r"[a-z0-9]+:[!-~]+")
 _REST = re.compile(r"(rest:https?://)(.+)")
+# The user and the host become arguments of ssh, so they must not look like options.
+_SSH_LOGIN = r"\w[\w.-]*@[A-Za-z0-9][A-Za-z0-9.-]*"
+_SFTP = re.compile(rf"sftp:({_SSH_LOGIN}:|//{_SSH_LOGIN}(:[0-9]{{1,5}})?/)[\w./+-]+")
+_HOST_KEY = re.compile(r"(?:\S+ )?((?:ssh|ecdsa)-[a-z0-9-]+ [A-Za-z0-9+/]+=*)(?: .*)?")
+_RCLONE = re.compile(r"rclone:([A-Za-z0-9]+):.*")
+_RCLONE_KEY = re.compile(r"RCLONE_CONFIG_[A-Z0-9]+_[A-Z0-9_]+")
+_RCLONE_UNSAFE = ("_COMMAND", "_SSH", "_FILE")  # these options name a program or a file
+_DIRECTORY = re.compile(r"(/[A-Za-z0-9_][A-Za-z0-9_.+-]*)+/?")
 _KEY = re.compile(r"[A-Z][A-Z0-9]*(_[A-Z0-9]+)+")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 
@@ -68,15 +80,19 @@ def address_error(address: str) -> str:
     The message never quotes the address, which may contain a password.
     """
     backend = address.partition(":")[0]
-    if backend in ("sftp", "rclone"):
-        return f"cannot use {backend}, which needs another program; use s3: or rest: instead"
-    if address.startswith(("/", "local:")):
-        return "cannot be a directory, because all nodes must reach it; use s3: or rest: instead"
-    if backend not in _BACKENDS or not _ADDRESS.fullmatch(address):
-        kinds = ", ".join(f"{name}:" for name in _BACKENDS)
-        return f"must begin with one of {kinds} and have no spaces, as in {ADDRESS_EXAMPLE}"
     if len(address) > ADDRESS_CHARS_MAX:
         return f"must have at most {ADDRESS_CHARS_MAX} characters"
+    if address.startswith(("/", "local:")):
+        is_plain = _DIRECTORY.fullmatch(address)
+        return "" if is_plain else "must be a plain absolute path, as in /mnt/backups/cube"
+    if backend not in _BACKENDS or not _ADDRESS.fullmatch(address):
+        kinds = ", ".join(f"{name}:" for name in _BACKENDS)
+        return f"must begin with one of {kinds} or /, and have no spaces, as in {ADDRESS_EXAMPLE}"
+    if backend == "sftp":
+        forms = "sftp:USER@HOST:PATH or sftp://USER@HOST:PORT/PATH"
+        return "" if _SFTP.fullmatch(address) else f"must be {forms}, without a password"
+    if backend == "rclone" and not _RCLONE.fullmatch(address):
+        return "must be rclone:REMOTE:PATH, with only letters and digits in REMOTE"
     if "@" in address or "?" in address:
         return (
             "must not contain a login, because viewers can read the settings; "
@@ -85,6 +101,11 @@ def address_error(address: str) -> str:
     if backend == "rest" and not _REST.fullmatch(address):
         return "must begin with rest:https:// or rest:http://"
     return ""
+
+
+def is_credential_key(key: str) -> bool:
+    is_rclone = _RCLONE_KEY.fullmatch(key) is not None and not key.endswith(_RCLONE_UNSAFE)
+    return is_rclone or key in CREDENTIAL_KEYS
 
 
 def parse_password(value: bytes) -> str:
@@ -101,7 +122,7 @@ def parse_password(value: bytes) -> str:
 def parse_credentials(value: bytes) -> dict[str, str]:
     """Parse lines of KEY=VALUE. Blank lines, comments, `export` and enclosing quotes are ignored.
 
-    Raise ValueError for a key that is not in CREDENTIAL_KEYS. The message never quotes a value.
+    Raise ValueError for an unknown key or an invalid value. The message never quotes a value.
     """
     credentials = {}
     for number, raw in enumerate(_text(value).split("\n"), 1):
@@ -111,13 +132,27 @@ def parse_credentials(value: bytes) -> dict[str, str]:
         key, equals, text = (part.strip() for part in line.removeprefix("export ").partition("="))
         if not equals or not _KEY.fullmatch(key) or _CONTROL.search(text):
             raise ValueError(f"line {number} is not KEY=VALUE, as in AWS_ACCESS_KEY_ID=abc")
-        if key not in CREDENTIAL_KEYS:
+        if not is_credential_key(key):
             raise ValueError(
                 f"line {number} sets {key[:60]}, which is not a login for one of restic's backends"
             )
         is_quoted = len(text) > 1 and text[0] == text[-1] and text[0] in "'\""
-        credentials[key] = text[1:-1] if is_quoted else text
+        credentials[key] = _checked(key, text[1:-1] if is_quoted else text)
     return credentials
+
+
+def _checked(key: str, value: str) -> str:
+    """Return a credential in the form that the tools expect. Raise ValueError if it is invalid."""
+    if key == "SSH_HOST_KEY":
+        if (match := _HOST_KEY.fullmatch(value)) is None:
+            raise ValueError(f"{key} must be a line that ssh-keyscan prints")
+        return match[1]
+    if key == "SSH_PRIVATE_KEY":
+        with contextlib.suppress(ValueError):
+            if b"PRIVATE KEY-----" in base64.b64decode(value, validate=True):
+                return value
+        raise ValueError(f"{key} must be the output of base64 -w0 for a private key file")
+    return value
 
 
 def secret_error(name: str, value: bytes) -> str:
@@ -138,6 +173,8 @@ def restic_environment(address: str, password: bytes, credentials: bytes) -> dic
     `password` and `credentials` are the values of the two secrets. Raise ValueError if one is invalid.
     """
     variables = parse_credentials(credentials)
+    if missing := [key for key in _required_keys(address) if key not in variables]:
+        raise ValueError(f"the credentials lack {' and '.join(missing)}")
     rest = _REST.fullmatch(address)
     if rest is not None and "RESTIC_REST_USERNAME" in variables:
         # Before version 0.16.1, restic reads this login only from the address.
@@ -145,6 +182,12 @@ def restic_environment(address: str, password: bytes, credentials: bytes) -> dic
         secret = quote(variables.get("RESTIC_REST_PASSWORD", ""), safe="")
         address = f"{rest[1]}{user}:{secret}@{rest[2]}"
     return {**variables, "RESTIC_REPOSITORY": address, "RESTIC_PASSWORD": parse_password(password)}
+
+
+def _required_keys(address: str) -> tuple[str, ...]:
+    if rclone := _RCLONE.fullmatch(address):
+        return (f"RCLONE_CONFIG_{rclone[1].upper()}_TYPE",)
+    return ("SSH_PRIVATE_KEY", "SSH_HOST_KEY") if address.startswith("sftp:") else ()
 
 
 def _text(value: bytes) -> str:

@@ -40,6 +40,15 @@ RESTORE_ROOT = "/tmp"
 
 # Read the secret variables from standard input, up to an empty line. restic gets the rest.
 _READ_VARIABLES = 'while IFS= read -r line && [ -n "$line" ]; do export "$line"; done\n'
+# ssh finds its files in /tmp, which is in memory. It accepts only the given host key.
+_SET_UP_SSH = """umask 077; mkdir /tmp/.ssh
+{ echo "$SSH_PRIVATE_KEY" | base64 -d; echo; } >/tmp/.ssh/key
+echo "repository $SSH_HOST_KEY" >/tmp/.ssh/known_hosts
+printf '%s\\n' 'IdentityFile /tmp/.ssh/key' 'HostKeyAlias repository' 'StrictHostKeyChecking yes' \\
+    'BatchMode yes' 'ServerAliveInterval 60' 'LogLevel ERROR' >/tmp/.ssh/config
+umask 022
+"""
+_HELPERS = {"sftp": ("ssh", "base64"), "rclone": ("rclone",)}  # the programs that a backend needs
 RUN = 'exec restic "$@" 2>&1'
 RUN_SILENTLY = 'exec restic "$@" 2>&1 >/dev/null'
 NO_ACCESS = Tool(argv=())
@@ -263,11 +272,16 @@ class Restic:
         if self._bandwidth_bytes_per_s:
             limit_kib = max(1, self._bandwidth_bytes_per_s // 1024)
             options += [f"--limit-upload={limit_kib}", f"--limit-download={limit_kib}"]
+        address = self._variables["RESTIC_REPOSITORY"]
+        backend = address.partition(":")[0]
+        script = _READ_VARIABLES + (_SET_UP_SSH if backend == "sftp" else "") + script
+        directories = (address,) if address.startswith("/") else ()
         return dataclasses.replace(
             access,
-            argv=("sh", "-c", _READ_VARIABLES + script, "restic", *options, *arguments),
-            programs=("restic",),
-            env={"RESTIC_PROGRESS_FPS": "1"},
+            argv=("sh", "-c", script, "restic", *options, *arguments),
+            programs=("restic", *_HELPERS.get(backend, ())),
+            env={"RESTIC_PROGRESS_FPS": "1", "RCLONE_CONFIG": "/dev/null"},
+            host_directories=(*access.host_directories, *directories),
             has_network=True,
         )
 

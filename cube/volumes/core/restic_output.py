@@ -34,12 +34,13 @@ _PATTERNS = {
     ),
     FailureCode.UNREACHABLE: (
         r"dial tcp|no such host|connection (refused|reset)|i/o timeout|handshake timeout"
-        r"|network is unreachable|no route to host"
+        r"|network is unreachable|no route to host|could not resolve hostname|connection timed out"
     ),
 }
 _MISSING = re.compile(
     r"repository does not exist|(unable to open config file|Stat\(<config/).*("
-    r"(key|bucket|blob|container|config/?>?) does not exist|not ?found|doesn't exist|[ (]404\b)",
+    r"(key|bucket|blob|container|file|config/?>?) does not exist|not ?found|doesn't exist|[ (]404\b"
+    r"|config: no such file)",
     re.IGNORECASE,
 )
 

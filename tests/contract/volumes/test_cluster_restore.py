@@ -25,7 +25,7 @@ from tests.contract.volumes.backup_rig import BackupRig
 from tests.support.builders import START_MS, World, job_spec
 from tests.support.command_line import Done, cube_alone
 from tests.support.data_dirs import KEYS
-from tests.support.s3 import CREDENTIALS, PASSWORD, S3Server, s3_server
+from tests.support.s3 import CREDENTIALS, PASSWORD, s3_server
 from tests.unit.cli.cluster.test_cli_restore import a_world, restored_state
 
 pytestmark = [pytest.mark.root, pytest.mark.docker]
@@ -36,14 +36,14 @@ OTHER_USER = 4321
 class Site:
     """A node's archive, its repository, and a new host that restores into `data_dir`."""
 
-    def __init__(self, node: BackupRig, s3: S3Server, home: Path) -> None:
+    def __init__(self, node: BackupRig, address: str, login: str, home: Path) -> None:
         self.data_dir, self.blobs, self._home = home / "new", home / "blobs", home
         self.missing: list[str] = []
-        self._node, self._address = node, s3.address()
+        self._node, self._address = node, address
         (self.blobs / "arriving").mkdir(parents=True)
         (home / "password").write_text(PASSWORD + "\n")
-        (home / "credentials").write_text(CREDENTIALS)
-        variables = restic_environment(self._address, PASSWORD.encode(), CREDENTIALS.encode())
+        (home / "credentials").write_text(login)
+        variables = restic_environment(self._address, PASSWORD.encode(), login.encode())
         self.restic = Restic(node.toolbox, variables, claim=lambda: asyncio.sleep(0, True))
         times_ms = itertools.count(START_MS, 1000)
         self.archive = ResticArchive(
@@ -81,7 +81,7 @@ class Site:
 @pytest.fixture
 def site(node: BackupRig, tmp_path: Path) -> Iterator[Site]:
     with s3_server(tmp_path) as s3:
-        yield Site(node, s3, tmp_path)
+        yield Site(node, s3.address(), CREDENTIALS, tmp_path)
 
 
 async def test_restore_brings_back_the_newest_state_and_names_the_missing_image(site: Site) -> None:

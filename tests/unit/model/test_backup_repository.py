@@ -25,9 +25,13 @@ from cube.model.storage.repository import (
         "s3:http://[::1]:9000/b/c",
         "b2:bucket:dir",
         "rest:https://h:8000/",
+        "sftp:u1-sub2@box.example.com:backups/cube",
+        "sftp://ann@10.0.0.1:23//srv/cube",
+        "rclone:drive:cube",
+        "/mnt/nfs/cube",
     ],
 )
-def test_address_of_a_remote_repository_is_accepted(address: str) -> None:
+def test_address_of_a_repository_is_accepted(address: str) -> None:
     assert address_error(address) == ""
 
 
@@ -36,9 +40,14 @@ def test_address_of_a_remote_repository_is_accepted(address: str) -> None:
     [
         ("rest:https://ann:hunter2@host/", "must not contain a login"),
         ("s3:https://host/bucket?signature=hunter2", "must not contain a login"),
-        ("rclone::sftp,ssh=hunter2:", "needs another program"),
-        ("sftp:ann@host:/hunter2", "needs another program"),
-        ("/srv/hunter2", "cannot be a directory"),
+        ("rclone::sftp,ssh=hunter2:", "must be rclone:REMOTE:PATH"),
+        ("rclone:box,ssh=hunter2:", "must be rclone:REMOTE:PATH"),
+        ("sftp://ann:hunter2@host/dir", "without a password"),
+        ("sftp:ann@-oProxyCommand=hunter2:dir", "must be sftp:"),
+        ("sftp:-Fhunter2@host:dir", "must be sftp:"),
+        ("sftp:ann@`hunter2`:dir", "must be sftp:"),
+        ("/srv/../hunter2", "plain absolute path"),
+        ("/", "plain absolute path"),
         ("--password-command=hunter2", "must begin with one of"),
         ("s3:host/a\nhunter2", "must begin with one of"),
         ("rest:hunter2", "must begin with rest:https://"),
@@ -66,6 +75,9 @@ def test_credentials_may_be_written_as_in_a_shell_script() -> None:
         b"LD_PRELOAD=hunter2",
         b"AWS_SHARED_CREDENTIALS_FILE=hunter2",
         b"PATH=hunter2",
+        b"RCLONE_PASSWORD_COMMAND=hunter2",
+        b"RCLONE_CONFIG_BOX_SSH=hunter2",
+        b"RCLONE_CONFIG_BOX_BEARER_TOKEN_COMMAND=hunter2",
         b"hunter2",
         b"hunter2==",
         b"AWS_ACCESS_KEY_ID=hunter2\rLD_PRELOAD=x",
@@ -76,6 +88,20 @@ def test_credentials_other_than_a_login_are_refused_without_being_quoted(line: b
     with pytest.raises(ValueError, match="line 2") as raised:
         parse_credentials(b"B2_ACCOUNT_ID=a\n" + line)
     assert "hunter2" not in str(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("address", "credentials", "problem"),
+    [
+        ("sftp:ann@host:dir", b"", "lack SSH_PRIVATE_KEY and SSH_HOST_KEY"),
+        ("sftp:ann@host:dir", b"SSH_PRIVATE_KEY=/root/.ssh/id_rsa", "base64 -w0"),
+        ("sftp:ann@host:dir", b"SSH_HOST_KEY=SHA256:abc", "ssh-keyscan"),
+        ("rclone:box:dir", b"RCLONE_CONFIG_OTHER_TYPE=ftp", "lack RCLONE_CONFIG_BOX_TYPE"),
+    ],
+)
+def test_incomplete_login_is_explained(address: str, credentials: bytes, problem: str) -> None:
+    with pytest.raises(ValueError, match=problem):
+        restic_environment(address, b"secret", credentials)
 
 
 PIECES = st.sampled_from(

@@ -13,8 +13,8 @@ from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError, clean
 from cube.cli.output import note
 from cube.model.errors import BadPacket, VolumeFailed
 from cube.model.storage.repository import (
-    CREDENTIAL_KEYS,
     address_error,
+    is_credential_key,
     restic_environment,
 )
 from cube.model.units import plural
@@ -32,7 +32,7 @@ def read_login(
     address: str, password_file: str | None, credentials_file: str | None
 ) -> dict[str, str]:
     """Return restic's variables, from the files if they are given, or else from the environment."""
-    if "@" in address:
+    if "@" in address and not address.startswith("sftp:"):
         raise CommandError(
             USAGE,
             "--repository must not contain a login",
@@ -50,7 +50,7 @@ def read_login(
             "add --password-file FILE, or set RESTIC_PASSWORD",
         )
     credentials = os.fsencode(
-        "".join(f"{key}={os.environ[key]}\n" for key in CREDENTIAL_KEYS if key in os.environ)
+        "".join(f"{key}={value}\n" for key, value in os.environ.items() if is_credential_key(key))
     )
     credentials += _read(credentials_file) if credentials_file else b""
     try:
@@ -81,7 +81,7 @@ def explained(what: str, again: str) -> Iterator[None]:
         if error.failure.code is FailureCode.WRONG_PASSWORD:
             why, check = "the password does not open the repository", "check the password"
         elif error.failure.code in (FailureCode.NO_TOOLS, FailureCode.ENGINE):
-            check = "check that restic is installed and that Docker is running"
+            check = "install what is missing, and check that Docker is running"
         raise CommandError(FAILED, what, clean(why), f"{check}, then: {again}") from None
     except BadPacket as error:
         raise CommandError(
