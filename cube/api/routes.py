@@ -30,7 +30,7 @@ from cube.api.handlers import (
 )
 from cube.api.handlers.cluster import cluster, join_tokens, keys, raft_snapshot, settings
 from cube.api.handlers.jobs import deployments, jobs, plans, rebalance, runs, tags
-from cube.api.handlers.storage import operations, space
+from cube.api.handlers.storage import operations, snapshots, space
 from cube.api.handlers.tasks import exec_sessions, stats, tasks
 from cube.api.limits.shares import Lane
 from cube.api.logs import job_logs, task_logs
@@ -322,6 +322,10 @@ _PEERS = (
     _route("GET", "/v1/internal/blobs/{digest}/size", _NODE, _PEER, internal_images.size),
     _route("POST", "/v1/internal/blobs/{digest}/source", _NODE, _PEER, internal_images.source),
     _route("POST", "/v1/internal/blobs/{digest}/hold", _NODE, _PEER, internal_images.hold),
+    _route(
+        "GET", "/v1/internal/snapshots", _NODE, _PEER, snapshots.list_snapshots, "volume",
+        "min_index",
+    ),
     # A joining host has no credentials yet, so these routes are public and their responses carry
     # their own proof of authenticity.
     _route("GET", "/v1/internal/bootstrap", _OPEN, _PEER, internal.bootstrap, "nonce"),

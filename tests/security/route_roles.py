@@ -159,6 +159,7 @@ GET /v1/internal/blobs/{digest}
 GET /v1/internal/blobs/{digest}/size
 POST /v1/internal/blobs/{digest}/source
 POST /v1/internal/blobs/{digest}/hold
+GET /v1/internal/snapshots
 """
 
 RIGHTS: dict[str, str] = {

@@ -325,3 +325,14 @@ def test_at_option_rejects_impossible_times(text: str) -> None:
 def test_every_failure_has_a_reason_and_a_hint(code: FailureCode, detail: str) -> None:
     view = describe_failure(VolumeFailure(code, detail), OperationKind.MOVE, "data", "n2")
     assert view.what == "cannot move volume data to n2" and view.why and view.hint
+
+
+async def test_node_without_an_engine_reads_the_repository_through_another(shop: Shop) -> None:
+    shop.api.shared.volumes, shop.n2.backups = None, shop.n1.backups
+    assert OLD[:8] in (await cube(shop.api, "volume history data")).out
+    command, request = await shop.started("volume restore data --yes")
+    assert request.snapshot == NEW
+    shop.finish(request)
+    assert (await command).code == 0
+    shop.n2.repository_failure = VolumeFailed(FailureCode.WRONG_PASSWORD)
+    assert "does not open the repository" in (await shop.run("volume restore data --yes")).err

@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 
-from cube.api.call import Call
 from cube.api.errors import Problem, did_you_mean
 from cube.api.lookup import CANDIDATES_MAX, shown
 from cube.api.render import rfc3339
 from cube.api.render_volumes import node_name
 from cube.model.cluster import ClusterState
-from cube.model.errors import VolumeFailed
-from cube.model.storage.operations import FailureCode, VolumeData
+from cube.model.storage.operations import VolumeData
 from cube.model.storage.repository import ADDRESS_EXAMPLE
 from cube.model.volume_claims import all_volumes, records_named
 from cube.model.volume_sets import VolumeSet, set_of
 from cube.ports.volumes import VolumeSnapshot
-
-SNAPSHOTS_TIMEOUT_S = 20  # shorter than a client's timeout, so that the user learns the cause
 
 
 def find_volume(state: ClusterState, reference: str) -> tuple[VolumeData, VolumeSet]:
@@ -64,19 +59,6 @@ def require_repository(state: ClusterState) -> None:
             "the cluster has no repository for backups",
             hint=f"cube cluster settings volume_repository={ADDRESS_EXAMPLE}",
         )
-
-
-async def read_snapshots(call: Call, name: str) -> list[VolumeSnapshot]:
-    """Return the backups of all volumes with this name, oldest first. May raise VolumeFailed."""
-    if call.api.volumes is None:
-        raise VolumeFailed(FailureCode.ENGINE, "this node has none; ask another node with --addr")
-    try:
-        async with asyncio.timeout(SNAPSHOTS_TIMEOUT_S), call.api.repository_reads:
-            snapshots = await call.api.volumes.snapshots()
-    except TimeoutError:
-        detail = f"it did not respond within {SNAPSHOTS_TIMEOUT_S}s"
-        raise VolumeFailed(FailureCode.REPOSITORY, detail) from None
-    return [snapshot for snapshot in snapshots if name in snapshot.series]
 
 
 def choose_snapshot(

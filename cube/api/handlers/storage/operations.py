@@ -19,7 +19,8 @@ from cube.api.bodies import read_empty_body, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem
 from cube.api.handlers.storage import plans
-from cube.api.handlers.storage.lookup import find_volume, read_snapshots, require_repository
+from cube.api.handlers.storage.lookup import find_volume, require_repository
+from cube.api.handlers.storage.snapshots import read_snapshots
 from cube.api.handlers.storage.space import read_from
 from cube.api.lookup import shown
 from cube.api.render_volumes import node_name, operation_view, set_aside_view, snapshot_view

@@ -11,9 +11,9 @@ from cube.api.errors import Problem, refused
 from cube.api.handlers.storage.lookup import (
     choose_snapshot,
     find_volume,
-    read_snapshots,
     require_repository,
 )
+from cube.api.handlers.storage.snapshots import read_snapshots
 from cube.api.handlers.storage.space import space_of
 from cube.api.lookup import find_node
 from cube.api.render_volumes import node_name, snapshot_view

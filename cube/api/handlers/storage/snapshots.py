@@ -1,0 +1,74 @@
+"""List the backups in the repository, through another node if this one cannot run restic."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+
+from cube.api.call import Call, Reply
+from cube.api.errors import Problem
+from cube.api.handlers.storage.space import FORWARDING_S, read_from
+from cube.model.cluster import Node
+from cube.model.errors import VolumeFailed
+from cube.model.job import DriverName
+from cube.model.lifecycle import NodeStatus
+from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.ports.volumes import VolumeSnapshot
+
+SNAPSHOTS_TIMEOUT_S = 20  # shorter than a client's timeout, so that the user learns the cause
+
+
+class SnapshotListing(msgspec.Struct, frozen=True):
+    snapshots: tuple[VolumeSnapshot, ...] = ()
+    failure: VolumeFailure | None = None
+
+
+async def read_snapshots(call: Call, name: str) -> list[VolumeSnapshot]:
+    """Return the backups of all volumes with this name, oldest first. May raise VolumeFailed."""
+    reader = _other_reader(call)
+    listing = await (_list_here(call, name) if reader is None else _ask(call, reader, name))
+    if listing.failure is not None:
+        raise VolumeFailed(listing.failure.code, listing.failure.detail)
+    return list(listing.snapshots)
+
+
+async def list_snapshots(call: Call) -> Reply[SnapshotListing]:
+    """List the backups of a volume for a node that has no container engine."""
+    return call.json(await _list_here(call, call.query.get("volume", "")))
+
+
+def _other_reader(call: Call) -> Node | None:
+    """Return a node with a working engine, or None if this node has one or no node has."""
+    able = {
+        node.id: node
+        for node in call.state.nodes.values()
+        if node.status is NodeStatus.READY
+        and (driver := node.facts.drivers.get(DriverName.DOCKER)) is not None
+        and driver.healthy
+    }
+    if able.pop(call.api.cluster.node_id(), None) and call.api.volumes is not None:
+        return None
+    return able[min(able)] if able else None
+
+
+async def _ask(call: Call, node: Node, name: str) -> SnapshotListing:
+    path, limit_s = "/v1/internal/snapshots", SNAPSHOTS_TIMEOUT_S + FORWARDING_S
+    try:
+        return await read_from(call, node, path, SnapshotListing, limit_s, {"volume": name})
+    except Problem as problem:
+        return SnapshotListing(failure=VolumeFailure(FailureCode.UNREACHABLE, problem.detail))
+
+
+async def _list_here(call: Call, name: str) -> SnapshotListing:
+    if call.api.volumes is None:
+        return SnapshotListing(failure=VolumeFailure(FailureCode.ENGINE, "no ready node has one"))
+    try:
+        async with asyncio.timeout(SNAPSHOTS_TIMEOUT_S), call.api.repository_reads:
+            snapshots = await call.api.volumes.snapshots()
+    except TimeoutError:
+        detail = f"it did not respond within {SNAPSHOTS_TIMEOUT_S}s"
+        return SnapshotListing(failure=VolumeFailure(FailureCode.REPOSITORY, detail))
+    except VolumeFailed as error:
+        return SnapshotListing(failure=error.failure)
+    return SnapshotListing(tuple(one for one in snapshots if name in one.series))
