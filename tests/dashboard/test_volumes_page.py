@@ -49,8 +49,8 @@ class Volumes:
     async def snapshots(self) -> list[VolumeSnapshot]:
         return self._snapshots
 
-    async def check_repository(self, address: str) -> None:
-        pass
+    async def check_repository(self, address: str) -> str:
+        return "1d"
 
 
 def shop() -> sample.Sample:

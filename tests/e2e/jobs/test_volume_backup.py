@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.harness import TestCluster
+from tests.e2e.harness import ROOT, TestCluster, wait_for
 from tests.e2e.jobs.test_names_on_one_engine import form_cluster
-from tests.support.s3 import CREDENTIALS, s3_server
+from tests.support.s3 import CREDENTIALS, PASSWORD, s3_server
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 
+SCHEDULE_WAIT_S = 240.0  # restic runs about ten times, and may wait for its own locks
 COMPOSE = """
 name: notes
 services:
@@ -22,6 +24,14 @@ services:
 volumes:
   data:
     x-cube: {before: [sh, -c, "echo dumped >/data/dump"], pause_max: 5m}
+"""
+# A sitecustomize.py that shortens the waits between scheduled backups and checks.
+HURRIED = """
+from cube.volumes import backup_schedule_loop as loop
+from cube.volumes.core import backup_schedule as schedule
+
+loop.POLL_S = loop.CHECK_DELAY_S = 0.2
+schedule.NEW_VOLUME_MS = schedule.CHECK_INTERVAL_MS = 1_000
 """
 
 
@@ -43,4 +53,46 @@ def test_restore_brings_back_what_the_before_command_wrote(
         cluster.cube("volume", "restore", "notes_data", "--yes")
         cluster.serving("notes", 1)
         assert cluster.cube("exec", "notes.db.0", "--", "cat", "/data/dump").stdout == "dumped\n"
+        cluster.stop()
+
+
+def test_backup_trial_and_prune_run_by_themselves_and_report_a_damaged_repository(
+    docker_cluster: TestCluster, tmp_path: Path
+) -> None:
+    cluster = docker_cluster
+    (cluster.directory / "sitecustomize.py").write_text(HURRIED)
+    cluster.environment["PYTHONPATH"] = f"{cluster.directory}:{ROOT}"
+    form_cluster(cluster, 1)
+    (cluster.directory / "compose.yaml").write_text(COMPOSE)
+    cluster.run("compose.yaml")
+    cluster.cube("exec", "notes.db.0", "--", "sh", "-c", "head -c 900000 /dev/urandom >/data/rows")
+    [node] = cluster.nodes[0].get("/v1/nodes")["items"]
+    with s3_server(tmp_path) as s3:
+        s3.restic("init")
+        tag = f"--tag=volume:notes_data@{node['id']}"
+        s3.restic("backup", tag, "--time=2020-01-01 00:00:00", __file__)
+        [expired] = json.loads(s3.restic("snapshots", "--json"))
+        for name, value in (("password", PASSWORD), ("credentials", CREDENTIALS)):
+            (tmp_path / name).write_text(value)
+            cluster.cube("secret", "set", f"backup/{name}", str(tmp_path / name))
+        cluster.cube("cluster", "settings", f"volume_repository={s3.address()}")
+
+        def has_event(kind: str) -> bool:
+            return kind in cluster.nodes[0].read("/v1/events?follow=false&tail=100").decode()
+
+        wait_for("a check has passed", lambda: has_event("repository_check_done"), SCHEDULE_WAIT_S)
+        [kept] = json.loads(s3.restic("snapshots", "--json", "--no-lock", tag))
+        assert kept["id"] != expired["id"]
+        assert "weekly" not in cluster.cube("status").stdout
+
+        for pack in (s3.root / "backups/data").glob("*/*"):
+            if pack.stat().st_size > 500_000:
+                with pack.open("r+b") as file:
+                    file.seek(400_000)
+                    file.write(bytes(64))
+        wait_for(
+            "a check has failed", lambda: has_event("repository_check_failed"), SCHEDULE_WAIT_S
+        )
+        warning = "the weekly trial restore of volume notes_data failed"
+        assert warning in cluster.cube("status", code=None).stdout
         cluster.stop()

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from cube.cli.exits import CommandError
-from cube.cli.install import host, join_token
+from cube.cli.install import host, join_token, service
 from cube.cli.install.host_config import changed, template, values_of
 from cube.cli.install.ownership import check_data_directory
 from cube.cli.install.unit_file import UnitSettings, unit
@@ -23,6 +23,7 @@ from cube.model.ids import ClusterId
 from cube.model.security.trust import JoinToken, format_join_token
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.authority import fingerprint as fingerprint_of
+from cube.volumes.adapters import toolbox_image
 from tests.support.command_line import TerminalInput
 
 FILE = "/etc/cube/cube.toml"
@@ -220,3 +221,12 @@ def test_invalid_agent_config_is_rejected_before_install_writes_anything(
         host.place(host.read_config(text))
     assert raised.value.code == 2
     assert why in raised.value.what
+
+
+def test_install_names_the_package_that_volumes_need(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("shutil.which", lambda name: f"/usr/bin/{name}")
+    monkeypatch.setattr(toolbox_image, "find_program", {"restic": Path("libexec/restic")}.get)
+    service._warn_of_missing_tools(build({}, {}, {}))
+    assert capsys.readouterr().err.endswith("apt-get install rsync\n")
