@@ -71,7 +71,9 @@ class BackupRepository(Protocol):
         """Store `volumes`, which maps names to engine volumes, and return the snapshot's id."""
         ...
 
-    async def restore(self, snapshot: str, volumes: Mapping[str, str]) -> None:
+    async def restore(
+        self, snapshot: str, volumes: Mapping[str, str], on_progress: OnProgress
+    ) -> None:
         """Fill empty engine volumes from a snapshot, verify their contents, and flush them."""
         ...
 

@@ -66,7 +66,7 @@ async def restore(
         copies[name] = engine_name(written, request.id)
         await disk.create(copies[name], app_of_volume(operation.state, written))
     snapshot = found[0].snapshot
-    await repository.restore(snapshot.id, copies)
+    await repository.restore(snapshot.id, copies, operation.report)
     return BackupRecord(snapshot=snapshot.id, at_ms=snapshot.at_ms, size_bytes=snapshot.size_bytes)
 
 

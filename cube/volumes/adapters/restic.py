@@ -193,7 +193,9 @@ class Restic:
             raise VolumeFailed(FailureCode.REPOSITORY, "restic did not store a snapshot")
         return found[0].snapshot.id
 
-    async def restore(self, snapshot: str, volumes: Mapping[str, str]) -> None:
+    async def restore(
+        self, snapshot: str, volumes: Mapping[str, str], on_progress: OnProgress
+    ) -> None:
         """Fill empty engine volumes from a snapshot, verify their contents, and flush them.
 
         `volumes` maps names in the snapshot to engine volumes. No lock is taken, so a repository
@@ -204,8 +206,15 @@ class Restic:
             for name, engine_name in volumes.items()
         )
         includes = [f"--include={VOLUMES}/{name}" for name in volumes]
+
+        def on_line(line: bytes) -> None:
+            message = output.parse_message(line)
+            if message is not None and message.message_type in ("status", "summary"):
+                on_progress(CopyProgress(message.bytes_restored, message.total_bytes))
+
+        access = Tool(argv=(), mounts=mounts)
         await self._restore(
-            snapshot, Tool(argv=(), mounts=mounts), f"--target={RESTORE_ROOT}", *includes
+            snapshot, access, f"--target={RESTORE_ROOT}", *includes, on_line=on_line
         )
         paths = [f"{mount.parent}/{mount.name}" for mount in mounts]
         flush = Tool(argv=("sync", "-f", *paths), mounts=mounts)
@@ -219,11 +228,13 @@ class Restic:
         else:
             await self.run("dump", "--no-lock", "--", snapshot, VOLUMES, script=RUN_SILENTLY)
 
-    async def _restore(self, snapshot: str, access: Tool, *options: str) -> None:
+    async def _restore(
+        self, snapshot: str, access: Tool, *options: str, on_line: OnLine | None = None
+    ) -> None:
+        supported = output.restore_options(await self.run("version", timeout_s=LIST_TIMEOUT_S))
+        arguments = ("restore", "--no-lock", "--verify", *supported, *options, "--", snapshot)
         try:
-            await self.run(
-                "restore", "--no-lock", "--verify", *options, "--", snapshot, access=access
-            )
+            await self.run(*arguments, access=access, on_line=on_line)
         except _ResticFailed as error:
             if error.failure.code is FailureCode.REPOSITORY_FULL:  # only the local disk is written
                 raise VolumeFailed(FailureCode.NO_SPACE) from None

@@ -22,6 +22,8 @@ _VOLUME_TAG = re.compile(r"volume:([a-zA-Z0-9][a-zA-Z0-9_.-]*)@(.+)")
 _SIZE_TAG = re.compile(r"bytes:(.+)=(.+)")
 _KEEP_TAG = re.compile(r"keep:([0-9]{1,9})d([0-9]{1,9})w([0-9]{1,9})m")
 _REPOSITORY_ID = re.compile(rb'"id": *"([0-9a-f]{64})"')
+_VERSION = re.compile(rb"restic (\d{1,4})\.(\d{1,4})")
+_RESTORE_OPTIONS = {"--sparse": (0, 15), "--json": (0, 16)}  # with the first version that has each
 _URL_LOGIN = re.compile(r"(?<=://)[^/\s]*@")
 _URL_QUERY = re.compile(r"(://[^\s?\"]*)\?[^\s\"]*")  # may contain a signature
 _ADVICE = re.compile(r"Is there a repository at the following location\?.*", re.DOTALL)
@@ -51,6 +53,7 @@ class Message(msgspec.Struct, frozen=True):
     message_type: str
     total_bytes: int = 0
     bytes_done: int = 0
+    bytes_restored: int = 0
     files_done: int = 0
     snapshot_id: str = ""
 
@@ -90,6 +93,13 @@ def parse_message(line: bytes) -> Message | None:
         return msgspec.json.decode(line, type=Message)
     except ValueError:
         return None
+
+
+def restore_options(version_output: bytes) -> list[str]:
+    """Return the options for holes and progress that the restic with this `restic version` has."""
+    found = _VERSION.search(version_output)
+    version = (int(found[1]), int(found[2])) if found else (0, 0)
+    return [option for option, since in _RESTORE_OPTIONS.items() if version >= since]
 
 
 def parse_backups(output: bytes) -> list[StoredBackup]:

@@ -55,7 +55,7 @@ async def test_volume_and_cluster_come_back_from_the_repository(
     volume, copy = await node.new_volume(), await node.new_volume()
     (node.path(volume) / "data").write_text("rows")
     snapshot = await site.restic.back_up({"db": volume}, ["volume:db@a"], AT_MS, lambda _: None)
-    await site.restic.restore(snapshot, {"db": copy})
+    await site.restic.restore(snapshot, {"db": copy}, lambda _: None)
     assert (node.path(copy) / "data").read_text() == "rows"
 
     done = await site.restore()

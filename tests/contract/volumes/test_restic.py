@@ -14,6 +14,7 @@ import pytest
 from cube.model.errors import VolumeFailed
 from cube.model.storage.operations import FailureCode
 from cube.model.storage.repository import restic_environment
+from cube.ports.volumes import CopyProgress
 from cube.volumes.adapters import restic as restic_module
 from cube.volumes.adapters.restic import Restic
 from cube.volumes.core.restic_output import format_time, size_tags, volume_tags
@@ -23,6 +24,7 @@ from tests.support.s3 import CREDENTIALS, PASSWORD, S3Server, s3_server
 pytestmark = pytest.mark.docker
 
 AT_MS = 1_700_000_000_123
+HOLE_BYTES = 8 << 20
 DAY_MS = 24 * 3_600_000
 
 
@@ -54,6 +56,8 @@ async def test_restore_reproduces_one_volume_of_a_set_with_all_metadata(
     restic = opened(node, s3.address())
     volumes = {"db": await node.new_volume(), "db2": await node.new_volume()}
     plant_odd_files(node.path(volumes["db"]))
+    with (node.path(volumes["db"]) / "holes").open("wb") as file:
+        file.truncate(HOLE_BYTES)
     (node.path(volumes["db2"]) / "other").write_text("other")
     series = {"db": "s1", "db2": "s2"}
     await asyncio.gather(restic.ensure(), restic.ensure())
@@ -66,7 +70,11 @@ async def test_restore_reproduces_one_volume_of_a_set_with_all_metadata(
     assert (stored.snapshot.series, stored.sizes) == (series, {"db": 30, "db2": 4})
 
     copy = await node.new_volume()
-    await restic.restore(snapshot, {"db": copy})
+    reports: list[CopyProgress] = []
+    await restic.restore(snapshot, {"db": copy}, reports.append)
+    if s3.restic("version").split()[1] >= "0.16":
+        assert reports[-1].done_bytes == reports[-1].total_bytes > HOLE_BYTES
+        assert (node.path(copy) / "holes").stat().st_blocks * 512 < HOLE_BYTES / 2
     assert describe(node.path(copy)) == describe(node.path(volumes["db"]))
     assert s3.restic("dump", snapshot, "/volumes/db2/other") == "other"
 

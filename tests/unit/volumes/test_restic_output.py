@@ -78,3 +78,13 @@ def test_listing_has_only_volume_backups_oldest_first() -> None:
 def test_truncated_listing_is_an_error() -> None:
     with pytest.raises(ValueError, match="no list"):
         output.parse_backups(b'"id": "a"}]')
+
+
+@pytest.mark.parametrize(
+    ("version", "expected"),
+    [("0.14.0", []), ("0.15.2", ["--sparse"]), ("0.16.0", ["--sparse", "--json"]), ("?", [])],
+)
+def test_restore_uses_only_the_options_that_its_restic_has(
+    version: str, expected: list[str]
+) -> None:
+    assert output.restore_options(f"restic {version} compiled with go1.19.8".encode()) == expected
