@@ -143,6 +143,8 @@ def slot_history(
             return SlotHistory(Next.DONE, last=last)
         return SlotHistory(Next.PLACE, last=last)  # earlier failures belong to a different version
     match last.state:
+        case _ if last.stop_reason is StopReason.VOLUME_RESTORED:
+            return SlotHistory(Next.PLACE, last=last)  # earlier failures belong to other data
         case TaskState.LOST:
             return _after_loss(last, nodes.get(last.node_id), now_ms)
         case TaskState.FAILED if last.reason == PARTITIONED:

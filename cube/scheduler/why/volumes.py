@@ -25,9 +25,10 @@ def restore_hints(view: GroupView, slots: Sequence[int]) -> list[str]:
     state = view.state
     hints: dict[str, None] = {}
     for slot in slots:
-        volumes = local_volumes(state, view.job, view.name, view.group, slot)
-        if not volumes or any(volume.name.startswith("/") for volume in volumes):
-            continue  # a host directory cannot be restored, and it ties the slot to its node
+        found = local_volumes(state, view.job, view.name, view.group, slot)
+        volumes = [volume for volume in found if not volume.name.startswith("/")]
+        if not volumes:
+            continue  # a host directory has no backup
         node = state.nodes.get(volumes[0].node_id)
         if node is None or node.status in (NodeStatus.DOWN, NodeStatus.LEFT):
             hints[_restore_hint(view, volumes[0])] = None

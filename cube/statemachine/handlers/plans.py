@@ -267,6 +267,8 @@ def _reschedules(before: list[Task], counts_on: bool) -> int:
     if not ended:
         return 0
     newest = max(ended, key=lambda task: (task.created_at_ms, task.id))
+    if newest.stop_reason is StopReason.VOLUME_RESTORED:
+        return 0
     if counts_on and newest.state is TaskState.REJECTED:
         return newest.reschedules
     has_failed = newest.state is TaskState.FAILED and newest.reason != PARTITIONED

@@ -9,6 +9,7 @@ import msgspec
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle
 from cube.model.ids import NodeId
+from cube.model.job import JobType
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
@@ -139,7 +140,7 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
     source = state.nodes.get(request.source)
     if request.for_drain and (source is None or source.drain_deadline_ms is None):
         return f"node {state.name_of_node(request.source)} is not being drained"
-    if _relocates(request):
+    if request.kind is OperationKind.MOVE:
         for name in volume_set.names:
             if name.startswith("/"):
                 return f"its tasks also use the host directory {name}, which cannot move"
@@ -170,10 +171,13 @@ def _relocates(request: StartVolumeOperation) -> bool:
 
 
 def _matches(request: StartVolumeOperation, volume_set: VolumeSet) -> bool:
-    """Return True if the request covers the set. A restore in place may cover only part of it."""
-    if _relocates(request):
+    """Return True if the request covers the set. A restore in place may cover only part of it.
+
+    A restore on another node leaves the set's host directories behind, but a move must not.
+    """
+    if request.kind is OperationKind.MOVE:
         return request.names == volume_set.names == volume_set.named_volumes
-    if request.kind is OperationKind.BACKUP:
+    if request.kind is OperationKind.BACKUP or _relocates(request):
         return request.names == volume_set.named_volumes
     return set(request.names) <= set(volume_set.named_volumes)
 
@@ -297,10 +301,30 @@ def _switch(draft: Draft, request: StartVolumeOperation) -> None:
         # A lost task would otherwise resume when its node returns.
         if not task.ended or task.state is TaskState.LOST:
             set_desired(draft, task, Desired.STOP, reason)
+    if not is_move:
+        _revive_slots(draft, volume_set)
     for job in jobs_of_set(draft.base, volume_set):
         runs = () if job.cron is None else [draft.job(run.job_id) for run in job.cron.active]
         for changed in filter(None, (job, *runs)):  # the event also wakes the scheduler
             draft.put_job(changed, reason.value)
+
+
+def _revive_slots(draft: Draft, volume_set: VolumeSet) -> None:
+    """Mark the last task of each empty service slot, so that the scheduler replaces it at once.
+
+    The task may have failed because of the data that the restore has replaced.
+    """
+    for job_id, name, slot in volume_set.slots:
+        job = draft.job(job_id)
+        group = None if job is None else job.spec.groups.get(name)
+        if job is None or group is None or job.spec.type is not JobType.SERVICE or group.one_shot:
+            continue
+        tasks = [task for task in draft.tasks_of_group(job_id, name) if task.slot == slot]
+        last = max(tasks, key=lambda task: task.fence, default=None)
+        if last is not None and last.ended and last.desired is Desired.RUN:
+            reason = StopReason.VOLUME_RESTORED
+            stopped = msgspec.structs.replace(last, desired=Desired.STOP, desired_reason=reason)
+            draft.put_task(stopped, "desired")
 
 
 def _replace_copy(draft: Draft, request: StartVolumeOperation, name: str) -> None:

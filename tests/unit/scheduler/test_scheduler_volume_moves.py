@@ -20,6 +20,9 @@ from cube.model.job import (
     Operator,
     Placement,
     PortSpec,
+    ReschedulePolicy,
+    RestartCondition,
+    RestartPolicy,
     VolumeOptions,
 )
 from cube.model.outcome import Done, Rejected
@@ -30,6 +33,7 @@ from cube.model.storage.operations import (
     OperationStep,
     StartVolumeOperation,
     VolumeFailure,
+    VolumeSettings,
 )
 from cube.model.volume_sets import VolumeSet, set_of
 from cube.scheduler.move_targets import best_target, move_obstacles
@@ -37,6 +41,7 @@ from cube.scheduler.volume_drains import RECHECK_INTERVAL_MS, RETRY_MS, next_mov
 from cube.scheduler.why.explain import explain
 from tests.fakes.scheduler_cluster import Cluster
 from tests.support.builders import GIB, facts, group, job
+from tests.support.volume_operations import complete
 
 DEADLINE_MS = 60_000
 ON_A = Placement(constraints=(Constraint("node.name", Operator("=="), "a"),))
@@ -299,3 +304,50 @@ def test_why_offers_the_move_when_a_constraint_no_longer_fits() -> None:
     cluster.settle()
     (explanation,) = explain(cluster.state, cluster.now_ms, "db")
     assert explanation.suggestions == ("cube volume move db b",)
+
+
+@pytest.mark.parametrize("target", ["a", "b"])
+@pytest.mark.parametrize("ending", ["failed", "completed", "rejected"])
+def test_restore_starts_a_task_that_would_not_be_tried_again_soon(ending: str, target: str) -> None:
+    cluster = Cluster("a", "b")
+    database = mounting(
+        "db",
+        reschedule=ReschedulePolicy(attempts=1),
+        restart=RestartPolicy(policy=RestartCondition.ON_FAILURE),
+    )
+    cluster.running(job("db", {"g": database}), "a")
+    cluster.fail(cluster.live("db")[0])
+    cluster.now_ms += DEADLINE_MS
+    cluster.plan()
+    cluster.report(cluster.live("db")[0], ending, released=True)
+    cluster.settle()
+    assert cluster.where("db") == {}
+    complete(cluster, "restore", "a", target, ("db",))
+    cluster.settle()
+    assert (cluster.where("db"), cluster.live("db")[0].reschedules) == ({0: target}, 0)
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_restore_brings_back_a_task_that_also_has_a_host_directory(is_removed: bool) -> None:
+    cluster = _with_host_directory()
+    cluster.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
+    cluster.down("a")
+    source = cluster.node("a")
+    if is_removed:
+        cluster.do(c.RemoveNode(source))
+    cluster.settle()
+    (explanation,) = explain(cluster.state, cluster.now_ms, "db")
+    assert any(hint.startswith("cube volume history db ") for hint in explanation.suggestions)
+    complete(cluster, "restore", "a", "b", ("db",))
+    cluster.settle()
+    assert cluster.where("db") == {0: "b"}
+
+
+def test_job_that_is_run_again_finds_the_volume_that_was_moved_after_its_removal() -> None:
+    cluster = with_databases()
+    cluster.do(c.DeleteJob("db"))
+    cluster.settle()
+    complete(cluster, "move", "a", "c", ("db",))
+    cluster.submit(job("db", {"g": mounting("db")}))
+    cluster.settle()
+    assert cluster.where("db") == {0: "c"}
