@@ -39,6 +39,7 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
         kind=kind.value,
         volumes=request.names,
         source=node_name(state, request.source, name),
+        source_removed=request.source not in state.nodes,
         target=target,
         step=operation.step.value,
         started_at=rfc3339(operation.started_at_ms),
@@ -77,6 +78,7 @@ def set_aside_view(state: ClusterState, copy: SetAsideCopy) -> SetAsideView:
     expires = copy.expires
     return SetAsideView(
         name=copy.engine_name,
+        reference=copy.reference,
         volume=copy.name,
         node_name=state.name_of_node(copy.node_id),
         replaced_by=copy.replaced_by.value,

@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from cube.model.cluster import ClusterState
 from cube.model.ids import JobId, NodeId
 from cube.model.storage.operations import (
+    COPY_SEPARATOR,
+    ORIGINAL_SUFFIX,
     STAGING_PREFIX,
     StartVolumeOperation,
     Storage,
@@ -60,6 +62,41 @@ def _is_used_by(
     if node_id == request.target:
         used |= {engine_name(one, request.id) for one in written_names(request)}
     return name in used or (bool(used) and name.startswith(f"{STAGING_PREFIX}{node_id}-"))
+
+
+def reference_of(state: ClusterState, node_id: NodeId, name: str) -> str:
+    """Return the name by which users refer to the engine volume `name` on this node.
+
+    A volume's own name stands only for its current copy, so that it never comes to mean older data.
+    """
+    volume = name.rpartition(COPY_SEPARATOR)[0]
+    if volume and state.storage.data_of(node_id, volume).engine_name == name:
+        return volume
+    return name + ORIGINAL_SUFFIX if _is_replaced(state, node_id, name) else name
+
+
+def resolve_reference(state: ClusterState, node_id: NodeId, reference: str) -> str | None:
+    """Return the engine volume that a user's name stands for on this node, or None if there is none.
+
+    This is the inverse of reference_of. A name with a copy's id stands for itself.
+    """
+    if (name := reference.removesuffix(ORIGINAL_SUFFIX)) != reference:
+        return name if _is_replaced(state, node_id, name) else None
+    current = state.storage.data_of(node_id, name).engine_name
+    return None if current == name and _is_replaced(state, node_id, name) else current
+
+
+def _is_replaced(state: ClusterState, node_id: NodeId, name: str) -> bool:
+    """Return True if the engine volume with this plain name is no longer a volume's current copy."""
+    if state.storage.data_of(node_id, name).copy_id:
+        return True
+    # Another node on this host may have set it aside in an engine that they share.
+    nodes = {
+        one.node_id for one in state.storage.set_aside if (one.name, one.copy_id) == (name, "")
+    }
+    if not nodes or nodes.isdisjoint(_on_same_host(state, node_id)):
+        return False
+    return all(record.node_id != node_id for record in records_named(state, name))
 
 
 def everywhere_claims(state: ClusterState) -> dict[str, set[str]]:

@@ -77,6 +77,8 @@ async def test_user_can_back_up_move_and_restore_a_volume_from_the_dashboard(
         operations = page.locator("section", has=page.locator("#operations"))
         dialog = page.locator("dialog")
         await expect(volumes).to_contain_text("none yet")
+        await expect(volumes).to_contain_text("400 MiB")
+        await expect(volumes).to_contain_text("lose everything")
 
         failure = VolumeFailure(FailureCode.REPOSITORY, MARKUP)
         record = BackupRecord(snapshot=NEW, at_ms=world.now_ms - 3 * HOUR_MS)

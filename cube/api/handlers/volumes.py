@@ -15,7 +15,8 @@ from cube.api import forwarding, query
 from cube.api.bodies import read_empty_body, read_json
 from cube.api.call import Call, Reply
 from cube.api.errors import Problem, invalid
-from cube.api.lookup import find_node, shown
+from cube.api.handlers.storage.space import read_from
+from cube.api.lookup import CANDIDATES_MAX, find_node, shown
 from cube.api.render import rfc3339
 from cube.api.render_volumes import backup_failure_view, last_backup_view
 from cube.api.security.audit import PASSED_ON
@@ -23,6 +24,7 @@ from cube.model.cluster import ClusterState, Node
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.model.storage.operations import (
+    ORIGINAL_SUFFIX,
     ForgetVolumeCopy,
     SetAsideCopy,
     VolumeData,
@@ -37,11 +39,18 @@ from cube.model.views.volumes import (
     VolumeRemoved,
     VolumeView,
 )
-from cube.model.volume_claims import all_volumes, claims_of, records_named
+from cube.model.volume_claims import (
+    all_volumes,
+    claims_of,
+    records_named,
+    reference_of,
+    resolve_reference,
+)
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import sets_on
 
 NAME_CHARS_MAX = 255
+LIST_TIMEOUT_S = 10.0  # for another node's list of volumes
 
 
 async def list_volumes(call: Call) -> Reply[Page[VolumeView]]:
@@ -157,13 +166,21 @@ async def list_node_volumes(call: Call) -> Reply[NodeVolumes]:
         return await forwarding.ask(call, node, f"/v1/nodes/{node.id}/volumes")
     names = await call.api.cluster.local_tasks.volume_names()
     items = tuple(
-        NodeVolumeView(name=name, claims=claims_of(call.state, node.id, name)) for name in names
+        NodeVolumeView(
+            name=name,
+            claims=claims_of(call.state, node.id, name),
+            reference=reference_of(call.state, node.id, name),
+        )
+        for name in names
     )
     return call.json(NodeVolumes(node=node.name, items=items))
 
 
 async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
-    """Permanently delete an unused volume and all its contents."""
+    """Permanently delete an unused volume and all its contents.
+
+    A volume's name stands for its current data. Data that was set aside has a name of its own.
+    """
     _ = await read_empty_body(call)
     # Do not catch up with the log for a forwarded request. The forwarding node has already done so,
     # and this node may be unable to catch up if its disk is full.
@@ -174,14 +191,38 @@ async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
         raise Problem("not_found", f"{shown(name)} is not a valid volume name")
     if call.request.get(PASSED_ON):
         return await _remove_copy(call, node, name)
-    current = call.state.storage.data_of(node.id, name).engine_name
-    # After a move or restore, a volume's plain name may still be that of an earlier copy.
-    may_be_earlier = current != name and not claims_of(call.state, node.id, name)
-    for engine_name in (name, current) if may_be_earlier else (current,):
-        reply = await _remove_if_known(call, node, engine_name)
-        if reply is not None:
+    engine_name = resolve_reference(call.state, node.id, name)
+    if engine_name is not None:
+        if reference_of(call.state, node.id, engine_name) == name != engine_name:
+            await _check_only_copy(call, node, name, engine_name)
+        if (reply := await _remove_if_known(call, node, engine_name)) is not None:
             return reply
-    raise _no_volume(node, name)
+    raise _no_volume(call.state, node, name)
+
+
+async def _check_only_copy(call: Call, node: Node, name: str, current: str) -> None:
+    """Raise Problem if the engine has a volume `name` that the state does not know.
+
+    Once the current copy is gone, the same request would delete that volume.
+    """
+    known = {(one.node_id, one.engine_name) for one in call.state.storage.set_aside}
+    if name.endswith(ORIGINAL_SUFFIX) or (node.id, name) in known:
+        return
+    if claims_of(call.state, node.id, current):
+        return  # the removal is refused for that reason
+    if forwarding.is_here(call, node):
+        names = list(await call.api.cluster.local_tasks.volume_names())
+    else:
+        path = f"/v1/nodes/{node.id}/volumes"
+        listed = await read_from(call, node, path, NodeVolumes, LIST_TIMEOUT_S)
+        names = [item.name for item in listed.items]
+    if name in names:
+        raise Problem(
+            "refused",
+            f"{node.name} has two copies of volume {name}; name one",
+            hint=f"cube volume rm {current} --node {node.name}    (the current data)\n"
+            f"cube volume rm {name}{ORIGINAL_SUFFIX} --node {node.name}    (older data)",
+        )
 
 
 async def _remove_if_known(call: Call, node: Node, name: str) -> Reply[VolumeRemoved] | None:
@@ -199,7 +240,7 @@ async def _remove_if_known(call: Call, node: Node, name: str) -> Reply[VolumeRem
         if problem.code != "not_found":
             raise
     if reply is None or reply.status == HTTPStatus.NOT_FOUND:
-        if copy is None or (isinstance(copy, VolumeData) and not copy.copy_id):
+        if copy is None or (isinstance(copy, VolumeData) and not copy.must_exist):
             return None
         reply = call.json(VolumeRemoved(node=node.name, name=name))
     command: ForgetVolumeCopy | RelocateVolume | None = None
@@ -222,6 +263,7 @@ async def _remove_if_known(call: Call, node: Node, name: str) -> Reply[VolumeRem
 async def _remove_copy(call: Call, node: Node, name: str) -> Reply[VolumeRemoved]:
     """Delete the engine volume `name` on the node, unless it is claimed."""
     if claims := claims_of(call.state, node.id, name):
+        name = reference_of(call.state, node.id, name)
         owner = claims[0].partition(".")[0]
         more = f" and {len(claims) - 1} more" if len(claims) > 1 else ""
         hint = f"remove the job first: cube rm {owner} (this keeps the volume's data)"
@@ -248,13 +290,18 @@ async def _remove_here(call: Call, node: Node, name: str) -> Reply[VolumeRemoved
             hint="a task that was just removed may still use it; try again in a few seconds",
         ) from None
     if not is_gone:
-        raise _no_volume(node, name)
+        raise _no_volume(call.state, node, name)
     return call.json(VolumeRemoved(node=node.name, name=name))
 
 
-def _no_volume(node: Node, name: str) -> Problem:
+def _no_volume(state: ClusterState, node: Node, name: str) -> Problem:
+    hints = [
+        f"cube volume rm {copy.reference} --node {node.name}    (data that was set aside)"
+        for copy in state.storage.set_aside
+        if (copy.node_id, copy.name) == (node.id, name)
+    ]
     return Problem(
         "not_found",
         f"node {node.name} has no volume {shown(name)} created by this cluster",
-        hint="cube volume ls lists them",
+        hint="\n".join(hints[:CANDIDATES_MAX]) or "cube volume ls lists them",
     )

@@ -5,51 +5,27 @@ A volume is deleted only when a user requests it.
 
 from __future__ import annotations
 
+import contextlib
+
 import click
 
 from cube.cli.backup_time import restore_hints
 from cube.cli.commands import volume_data
-from cube.cli.commands.volume_list import volume_ls
+from cube.cli.commands.volume_list import read_disks, volume_ls
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import CONFLICT, NOT_FOUND, USAGE, CommandError
 from cube.cli.output import note, print_json_result
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
-from cube.model.storage.operations import is_copy_of, is_operation_claim
+from cube.model.storage.operations import COPY_SEPARATOR, is_operation_claim
 from cube.model.units import plural
-from cube.model.views.nodes import NodeView
-from cube.model.views.volumes import VolumeView
+from cube.model.views.volumes import NodeVolumeView, VolumeView
 
 
 @group("volume")
 def volume() -> None:
     """Manage named volumes."""
-
-
-def unowned_volumes(client: Client, nodes: list[NodeView]) -> list[tuple[NodeView, str]]:
-    """Return the volumes on the nodes' disks that do not belong to any task slot.
-
-    Each volume is listed once per host. Print a note for each node that cannot list its volumes.
-    """
-    unowned: dict[tuple[str, str], NodeView] = {}
-    for node in nodes:
-        if node.status in ("down", "left"):
-            note(f"note: {node.name} is {node.status}; its volumes are not listed")
-            continue
-        try:
-            response = client.node_volumes(node.name)
-        except ApiProblem as problem:
-            # An application-scoped token can see only the volumes of its own jobs.
-            if problem.code == "forbidden":
-                return []
-            note(f"note: {node.name} did not list its volumes: {problem.detail}")
-            continue
-        host = node.http_address.rpartition(":")[0]
-        for item in response.items:
-            if not item.claims:
-                unowned.setdefault((item.name, host), node)
-    return [(node, name) for (name, _), node in sorted(unowned.items())]
 
 
 @command("rm")
@@ -59,9 +35,13 @@ def unowned_volumes(client: Client, nodes: list[NodeView]) -> list[tuple[NodeVie
 )
 @yes_option
 def volume_rm(settings: Settings, name: str, node_name: str | None, yes: bool) -> None:
-    """Permanently delete a volume that belongs to no job, with its data."""
+    """Permanently delete a volume that belongs to no job, with its data.
+
+    A volume's name means only its current data. Data that a move or restore set aside has a name of
+    its own, which `cube volume ls` shows.
+    """
     client = settings.client
-    node_name = node_name or _node_with_volume(client, name)
+    node_name = node_name or _node_with_volume(settings, name)
     where = f"{node_name}{settings.at_cluster}"
     if not yes and (owner := _owner(client, node_name, name)):
         what = f"volume {name} on {node_name} belongs to {owner}"
@@ -72,30 +52,49 @@ def volume_rm(settings: Settings, name: str, node_name: str | None, yes: bool) -
     confirm(f"permanently delete volume {name} on {where} with all its contents", yes=yes)
     removed = client.remove_volume(node_name, name)
     print_json_result(settings, removed)
-    note(f"deleted volume {removed.name} on {node_name}. next: cube volume ls")
+    note(f"deleted volume {name} on {node_name}. next: cube volume ls")
 
 
 def _owner(client: Client, node: str, name: str) -> str:
     """Return the name of a task slot that owns the volume, or "" if the volume has no owner."""
-    items = client.node_volumes(node).items
-    found = [item for item in items if item.name == name]
-    found = found or [item for item in items if is_copy_of(item.name, name)]
+    found = [item for item in client.node_volumes(node).items if _is_called(item, name)]
     return next((claim for item in found for claim in item.claims), "")
 
 
-def _node_with_volume(client: Client, name: str) -> str:
+def _is_called(item: NodeVolumeView, name: str) -> bool:
+    is_by_id = item.name == name and COPY_SEPARATOR in name
+    return is_by_id or (item.reference or item.name) == name
+
+
+def _nodes_with_volume(settings: Settings, name: str, owned: list[VolumeView]) -> list[str]:
+    """Return the sorted names of the nodes that have the volume, whether or not they respond.
+
+    Nodes on one host may share an engine, so a copy that they all list counts only once.
+    """
+    client = settings.client
+    nodes, retired, set_aside = client.nodes(), [], []
+    with contextlib.suppress(ApiProblem):  # missing in older releases
+        retired, set_aside = client.volumes(retired=True), client.set_aside_volumes()
+    places = {one.node_name for one in (*owned, *retired) if one.name == name and not one.lost}
+    places |= {one.node_name for one in set_aside if one.reference == name}
+    disks = read_disks(settings, nodes, measure=False)
+    holders: dict[tuple[str, str], str] = {}
+    for node in sorted(nodes, key=lambda node: (node.name not in places, node.name)):
+        if problem := disks[node.name].problem:
+            note(f"note: {problem}")
+        for item in disks[node.name].items:
+            if _is_called(item, name):
+                holders.setdefault((node.http_address.rpartition(":")[0], item.name), node.name)
+    return sorted(places.union(holders.values()))
+
+
+def _node_with_volume(settings: Settings, name: str) -> str:
     """Return the name of the node that has the volume.
 
     Raise CommandError if the volume does not exist, was lost, or exists on several nodes.
     """
-    owned = [item for item in client.volumes() if item.name == name]
-    places = sorted(
-        {
-            node.name
-            for node, found in unowned_volumes(client, client.nodes())
-            if found == name or (not owned and is_copy_of(found, name))
-        }
-    )
+    owned = [item for item in settings.client.volumes() if item.name == name]
+    places = _nodes_with_volume(settings, name, owned)
     if len(places) == 1:
         return places[0]
     if len(places) > 1:
@@ -104,12 +103,9 @@ def _node_with_volume(client: Client, name: str) -> str:
             f"{len(places)} nodes have a volume {name}; choose one",
             hint="\n".join(f"cube volume rm {name} --node {place}" for place in places),
         )
-    if owned and owned[0].lost:
+    if owned:
         what = f"volume {name} was lost with node {owned[0].node_name}"
         raise CommandError(NOT_FOUND, what, hint=f"cube volume recover {name} --empty")
-    if owned:
-        # Send the request anyway, because the node's error says why the volume cannot be removed.
-        return owned[0].node_name
     raise CommandError(NOT_FOUND, f"there is no volume {name}", hint="cube volume ls")
 
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import click
 
 from cube.cli.backup_time import SNAPSHOT_CHARS, local_time, parse_at
-from cube.cli.commands.volume_progress import wait_for
+from cube.cli.commands.volume_progress import source_of, starting, wait_for
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command
 from cube.cli.errors import to_command_error
@@ -66,7 +66,8 @@ def volume_move(settings: Settings, name: str, node: str, dry_run: bool) -> None
             if settings.output != "json":
                 _print_move_plan(plan, f"cube volume move {name} {node}")
             return
-        operation = client.move_volume(name, node)
+        with starting("move", name):
+            operation = client.move_volume(name, node)
     size = "" if plan.size_bytes is None else f" ({format_size(plan.size_bytes)})"
     note(f"moving {_volumes(plan.volumes)}{size} from {plan.source} to {plan.target}")
     wait_for(settings, operation, plan.tasks)
@@ -98,7 +99,7 @@ def volume_backup(settings: Settings, name: str) -> None:
 
     The tasks are frozen briefly, so that the backup holds the data of one instant.
     """
-    with _explaining(f"cannot back up volume {name}"):
+    with _explaining(f"cannot back up volume {name}"), starting("backup", name):
         operation = settings.client.back_up_volume(name)
     note(f"backing up {_volumes(operation.volumes)} on {operation.source}")
     wait_for(settings, operation)
@@ -142,10 +143,11 @@ def volume_restore(
             confirm(f"restore {what}{settings.at_cluster} from {backup}", consequences, yes=yes)
             for line in consequences if yes else ():
                 note(line)
-        operation = client.restore_volume(name, plan)
+        # The tasks may not become healthy until their database is restored too.
+        lost = _other_lost_volumes(settings, plan) if plan.source_status == "removed" else []
+        with starting("restore", name):
+            operation = client.restore_volume(name, plan)
     note(f"restoring {what} from {backup}")
-    # The tasks may not become healthy until their database is restored too.
-    lost = _other_lost_volumes(settings, plan) if plan.source_status == "removed" else []
     wait_for(settings, operation, () if lost else plan.tasks)
     settings.report.done(f"restored {what}")
     if as_name:
@@ -175,8 +177,9 @@ def restore_consequences(plan: RestorePlan) -> list[str]:
             f"{plan.source} is {plan.source_status}; if you wait and it comes back, nothing is lost"
         )
     if plan.source_status != "ready" and tasks:
+        source = f"the former {plan.source}" if plan.source_status == "removed" else plan.source
         lines.append(
-            f"warning: {tasks} may still be running on {plan.source} and accepting writes; "
+            f"warning: {tasks} may still be running on {source} and accepting writes; "
             "turn that host off if you can"
         )
     if tasks:
@@ -254,7 +257,7 @@ def _print_history(history: VolumeHistory, reference: str) -> None:
 
 
 def _operation_row(operation: OperationView) -> list[str]:
-    source, target = operation.source, operation.target
+    source, target = source_of(operation), operation.target
     detail = operation.snapshot and f"from {operation.snapshot[:SNAPSHOT_CHARS]}"
     detail += operation.as_name and f" as {operation.as_name}"
     return [
@@ -268,4 +271,4 @@ def _operation_row(operation: OperationView) -> list[str]:
 
 def _set_aside_row(copy: SetAsideView) -> list[str]:
     kept = "until you remove it" if copy.expires_at is None else f"for {until(copy.expires_at)}"
-    return [copy.name, copy.node_name, copy.replaced_by, local_time(copy.at), kept]
+    return [copy.reference, copy.node_name, copy.replaced_by, local_time(copy.at), kept]

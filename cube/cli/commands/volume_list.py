@@ -88,9 +88,6 @@ def volume_ls(settings: Settings) -> None:
     The list includes volumes that no longer belong to a job, and data that a move or restore set aside.
     """
     client = settings.client
-    if settings.output == "json":
-        raw(client.read_raw("/v1/volumes", limit="1000"))
-        return
     volumes, nodes = client.volumes(), client.nodes()
     disks = read_disks(settings, nodes, measure=settings.output != "name")
     set_aside: list[SetAsideView] = []
@@ -100,9 +97,12 @@ def volume_ls(settings: Settings) -> None:
     for disk in disks.values():
         if disk.problem:
             note(f"note: {disk.problem}")
+    if settings.output == "json":
+        raw(msgspec.json.encode(_document(volumes, others, set_aside, disks)))
+        return
     if settings.output == "name":
         for name in dict.fromkeys(
-            [*(one.name for one in volumes), *(one.name for _, one in others)]
+            [*(one.name for one in volumes), *(one.reference or one.name for _, one in others)]
         ):
             out(name)
         return
@@ -132,9 +132,34 @@ def _other_volumes(
     for node, host in hosts.items():
         for item in disks[node].items:
             is_for_groups = all(claim.count(".") == 1 for claim in item.claims)
-            if is_for_groups and (item.name, host) not in skipped:
-                found.setdefault((item.name, host), (node, item))
+            # Of the nodes that share an engine, only one knows a restored volume's own name.
+            is_better = (item.name, host) not in found or item.reference not in ("", item.name)
+            if is_for_groups and is_better and (item.name, host) not in skipped:
+                found[item.name, host] = node, item
     return [found[key] for key in sorted(found)]
+
+
+def _document(
+    volumes: Sequence[VolumeView],
+    others: Sequence[tuple[str, NodeVolumeView]],
+    set_aside: Sequence[SetAsideView],
+    disks: Mapping[str, Disk],
+) -> dict[str, object]:
+    """Return the output of `-o json`: the API's views, each with its size or null."""
+
+    def sized(view: msgspec.Struct, node: str, engine_name: str) -> dict[str, object]:
+        size_bytes = disks.get(node, Disk()).sizes.get(engine_name)
+        return {**msgspec.structs.asdict(view), "node_name": node, "size_bytes": size_bytes}
+
+    return {
+        "items": [
+            sized(one, one.node_name, "" if one.lost else one.engine_name)
+            | {"loss": "everything" if one.backup is None else "since_backup"}
+            for one in volumes
+        ],
+        "others": [sized(one, node, one.name) for node, one in others],
+        "set_aside": [sized(one, one.node_name, one.name) for one in set_aside],
+    }
 
 
 def _size(disks: Mapping[str, Disk], node: str, engine_name: str) -> str:
@@ -172,12 +197,13 @@ def _row(style: Style, volume: VolumeView, disks: Mapping[str, Disk]) -> list[st
 def _other_row(node: str, item: NodeVolumeView, disks: Mapping[str, Disk]) -> list[str]:
     owners, backup = ", ".join(item.claims[:SHOWN_MAX]), "not covered" if item.claims else "–"
     loss = "lose everything" if item.claims else "–"
-    return [item.name, node, owners or "–", "–", _size(disks, node, item.name), backup, loss, "–"]
+    size = _size(disks, node, item.name)
+    return [item.reference or item.name, node, owners or "–", "–", size, backup, loss, "–"]
 
 
 def _set_aside_row(copy: SetAsideView, disks: Mapping[str, Disk]) -> list[str]:
     size = _size(disks, copy.node_name, copy.name)
-    name = f"{copy.name} (set aside)"
+    name = f"{copy.reference} (set aside)"
     return [name, copy.node_name, "–", "–", size, "–", "–", age(copy.at)]
 
 

@@ -2,22 +2,42 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from http import HTTPStatus
 
 import click
 
 from cube.cli.context import Settings
-from cube.cli.exits import FAILED, INTERRUPTED, TIMED_OUT, CommandError
+from cube.cli.errors import to_command_error
+from cube.cli.exits import FAILED, INTERRUPTED, NO_CLUSTER, TIMED_OUT, CommandError
 from cube.cli.job_state import ENDED, serves
 from cube.cli.output import note
 from cube.cli.waiting.progress import Display
 from cube.cli.waiting.watching import display, retry_during_outages
+from cube.client.errors import ApiProblem, ClientError, NoAgent
 from cube.model.views.tasks import TaskView
 from cube.model.views.volumes import OperationView
 
 POLL_S = 0.2
 RESTART_TIMEOUT_S = 300.0  # how long to wait for the tasks once their data is in place
+
+
+def source_of(operation: OperationView) -> str:
+    """Return the operation's source for a message. A new node may have a removed node's name."""
+    return f"the former {operation.source}" if operation.source_removed else operation.source
+
+
+@contextlib.contextmanager
+def starting(kind: str, name: str) -> Iterator[None]:
+    """Tell the user if the request that starts an operation ends without a definite answer."""
+    try:
+        yield
+    except (KeyboardInterrupt, NoAgent, ApiProblem) as error:
+        if not isinstance(error, ApiProblem) or error.status == HTTPStatus.GATEWAY_TIMEOUT:
+            note(f"the {kind} may have started; to find out: cube volume history {name}")
+        raise
 
 
 def wait_for(settings: Settings, operation: OperationView, tasks: Sequence[str] = ()) -> None:
@@ -30,6 +50,7 @@ def wait_for(settings: Settings, operation: OperationView, tasks: Sequence[str] 
     shown = display(settings)
     retry_during_outages(settings, settings.client, shown.pause)
     deadline = None if settings.timeout_s is None else time.monotonic() + settings.timeout_s
+    name = operation.volumes[0]
     try:
         operation = _until_done(settings, shown, operation, deadline)
         _until_running(settings, shown, operation, tasks, deadline)
@@ -37,10 +58,21 @@ def wait_for(settings: Settings, operation: OperationView, tasks: Sequence[str] 
         shown.interrupted()
         if operation.is_active:
             note(f"stopped watching; the {operation.kind} continues")
-            note(f"to cancel it: cube volume cancel {operation.volumes[0]}")
+            note(f"next: cube volume history {name}   cube volume cancel {name}")
         else:
             note(f"stopped watching; the {operation.kind} is done, and its tasks are starting")
         raise click.exceptions.Exit(INTERRUPTED) from None
+    except ClientError as error:
+        cause = to_command_error(error)
+        if cause is None or cause.code != NO_CLUSTER:
+            raise
+        state = "may continue without this command" if operation.is_active else "is done"
+        raise CommandError(
+            NO_CLUSTER,
+            f"lost contact with the cluster; the {operation.kind} {state}",
+            ": ".join(filter(None, (cause.what, cause.why))),
+            f"cube volume history {name}    (add --addr HOST:PORT to ask another node)",
+        ) from None
     finally:
         shown.pause()
 
@@ -54,7 +86,8 @@ def _until_done(
         shown.update(())
         if (failure := operation.failure) is not None:
             shown.pause()
-            note(f"volume {name} is unchanged on {operation.source}")
+            if not operation.source_removed:
+                note(f"volume {name} is unchanged on {operation.source}")
             raise CommandError(FAILED, failure.what, failure.why, failure.hint)
         if not operation.is_active:
             return operation

@@ -14,6 +14,8 @@ import msgspec
 from cube.model.ids import NodeId
 
 COPY_SEPARATOR = ".cube-"  # separates a volume's name from the copy's id in the engine
+# Users add this to a volume's name to refer to its first copy, once that has been replaced.
+ORIGINAL_SUFFIX = f"{COPY_SEPARATOR}original"
 STAGING_PREFIX = "cube-staging-"  # followed by a node's id, begins the names of a backup's copies
 ACTIVE_OPERATIONS_MAX = 100
 FINISHED_OPERATIONS_MAX = 50  # the oldest finished operations are dropped first
@@ -144,6 +146,11 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def engine_name(self) -> str:
         return engine_name(self.name, self.copy_id)
+
+    @property
+    def reference(self) -> str:
+        """Return the name by which users refer to this copy, which is never the volume's own."""
+        return self.engine_name if self.copy_id else self.name + ORIGINAL_SUFFIX
 
 
 class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volume_start"):
@@ -301,11 +308,6 @@ def data_key(node_id: NodeId, name: str) -> str:
 def engine_name(name: str, copy_id: str) -> str:
     """Return the name that a copy of the volume has in the container engine."""
     return f"{name}{COPY_SEPARATOR}{copy_id}" if copy_id else name
-
-
-def is_copy_of(candidate: str, name: str) -> bool:
-    """Return True if `candidate` is the engine's name for a copy of the volume that has an id."""
-    return candidate.startswith(f"{name}{COPY_SEPARATOR}")
 
 
 def is_operation_claim(claim: str) -> bool:

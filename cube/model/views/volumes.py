@@ -61,11 +61,13 @@ class NodeVolumeView(msgspec.Struct, frozen=True, kw_only=True):
     """A volume that the cluster created on a node's disk.
 
     `claims` lists the slots and groups whose data the volume holds. A volume without claims may be
-    removed on request.
+    removed on request. `name` is its name in the container engine, and `reference` the name that
+    commands and requests use for it.
     """
 
     name: str
     claims: tuple[str, ...]
+    reference: str = ""
 
 
 class NodeVolumes(msgspec.Struct, frozen=True, kw_only=True):
@@ -110,13 +112,15 @@ class OperationView(msgspec.Struct, frozen=True, kw_only=True):
 
     `kind` is move, backup or restore. `step` is copying, holding (the tasks are stopped for the last
     pass of a move), done or failed. `done_bytes` and `total_bytes` describe the current pass. They
-    are 0 if they are unknown, and always in lists.
+    are 0 if they are unknown, and always in lists. If `source_removed` is true, another node may now
+    have the name `source`.
     """
 
     id: str
     kind: str
     volumes: tuple[str, ...]
     source: str
+    source_removed: bool = False
     target: str
     step: str
     started_at: str | None
@@ -135,11 +139,12 @@ class OperationView(msgspec.Struct, frozen=True, kw_only=True):
 class SetAsideView(msgspec.Struct, frozen=True, kw_only=True):
     """A volume's previous data, which a move or restore (`replaced_by`) left on a node.
 
-    `name` is its name in the container engine. `expires_at` is null if the data is kept until it is
-    removed on request.
+    `name` is its name in the container engine, and `reference` the name that removes it.
+    `expires_at` is null if the data is kept until it is removed on request.
     """
 
     name: str
+    reference: str
     volume: str
     node_name: str
     replaced_by: str

@@ -10,6 +10,7 @@ import pytest
 from cube.model import commands as c
 from cube.model.errors import DriverFailed
 from cube.model.lifecycle import NodeStatus, TaskState
+from cube.model.storage.operations import ForgetVolumeCopy
 from tests.fakes.served import Served, read, served
 from tests.support.builders import TERM, Machine, job_spec
 from tests.support.command_line import cube
@@ -68,14 +69,17 @@ async def test_volume_that_belongs_to_an_existing_job_cannot_be_removed(is_behin
         await remove(api, 409)
         assert api.local_tasks.volumes == {"data": True}
         on_node: Json = await api.get("/v1/nodes/n1/volumes")
-        assert on_node == {"node": "n1", "items": [{"name": "data", "claims": ["shop.db.0"]}]}
+        assert on_node == {
+            "node": "n1",
+            "items": [{"name": "data", "claims": ["shop.db.0"], "reference": "data"}],
+        }
 
 
 async def test_unclaimed_volume_can_be_removed_and_then_returns_404() -> None:
     async with served() as api:
         api.local_tasks.volumes["data"] = True
         on_node: Json = await api.get("/v1/nodes/n1/volumes")
-        assert on_node["items"] == [{"name": "data", "claims": []}]
+        assert on_node["items"] == [{"name": "data", "claims": [], "reference": "data"}]
         assert await remove(api, 200) == {"node": "n1", "name": "data"}
         assert api.local_tasks.volumes == {}
         assert "has no volume" in (await remove(api, 404))["detail"]
@@ -143,19 +147,71 @@ async def test_volume_commands_list_volumes_and_remove_only_unclaimed_ones() -> 
         assert api.local_tasks.volumes == {"data": True}
 
 
-async def test_plain_name_removes_the_copy_that_was_set_aside_before_the_current_one() -> None:
+async def test_plain_name_means_only_the_current_copy_however_often_it_is_removed() -> None:
     async with served() as api:
         with_shop(api.world)
         complete(api.world, "restore", "n1", "n1")
         api.local_tasks.volumes.update({"data": True, "data.cube-first1": True})
         await remove(api, 409, "data.cube-first1")
-        assert (await remove(api, 200))["name"] == "data"
-        assert api.world.state.storage.set_aside == ()
         assert "belongs to shop.db.0" in (await remove(api, 409))["detail"]
         remove_shop(api.world)
         assert (await remove(api, 200))["name"] == "data.cube-first1"
+        assert "data.cube-original" in (await remove(api, 404))["hint"]
+        assert api.local_tasks.volumes == {"data": True}
+        await remove(api, 200, "data.cube-original")
         assert (api.local_tasks.volumes, api.world.state.storage.data) == ({}, {})
-        assert not api.world.state.volumes
+        assert (api.world.state.storage.set_aside, len(api.world.state.volumes)) == ((), 0)
+        api.local_tasks.volumes["data"] = True  # a new volume of the same name
+        await remove(api, 404, "data.cube-original")
+
+
+async def test_plain_name_is_refused_while_an_unrecorded_copy_has_it_in_the_engine() -> None:
+    async with served() as api:
+        with_shop(api.world, "n2")
+        complete(api.world, "move", "n2", "n1")
+        remove_shop(api.world)
+        api.local_tasks.volumes.update({"data": True, "data.cube-first1": True})
+        api.world.do(ForgetVolumeCopy(api.world.state.node_names["n2"], "data"))
+        assert "data.cube-original" in (await remove(api, 409))["hint"]
+        await remove(api, 200, "data.cube-original")
+        assert api.local_tasks.volumes == {"data.cube-first1": True}
+
+
+@pytest.mark.parametrize("options", ["", "--node n2", "--node n1"])
+async def test_rm_command_never_deletes_the_copy_that_a_move_left_when_given_the_plain_name(
+    options: str,
+) -> None:
+    async with served() as api, served(api.world, "n2") as other:
+        with_shop(api.world)
+        complete(api.world, "move", "n1", "n2")
+        remove_shop(api.world)
+        api.local_tasks.volumes["data"] = other.local_tasks.volumes["data.cube-first1"] = True
+        codes = [(await cube(api, f"volume rm data --yes {options}")).code for _ in range(2)]
+        assert codes == [4 if options == "--node n1" else 0, 4]
+        assert api.local_tasks.volumes == {"data": True}
+        assert (await cube(api, "volume rm data.cube-original --yes")).code == 0
+        assert api.local_tasks.volumes == {}
+
+
+async def test_rm_command_asks_for_the_node_when_a_node_that_is_down_has_the_name_too() -> None:
+    async with served() as api:
+        world = api.world
+        with_shop(world, "n2")
+        remove_shop(world)
+        world.do(c.SetNodeStatus(TERM, world.state.node_names["n2"], NodeStatus.DOWN, "gone"))
+        api.local_tasks.volumes["data"] = True
+        code, _, err = await cube(api, "volume rm data --yes")
+        assert (code, "cube volume rm data --node n2" in err) == (2, True), err
+
+
+async def test_volume_restored_under_a_new_name_is_listed_and_removed_by_that_name() -> None:
+    async with served() as api:
+        with_shop(api.world)
+        complete(api.world, "restore", "n1", "n1", as_name="check")
+        api.local_tasks.volumes["check.cube-first1"] = True
+        assert (await cube(api, "volume ls -o name")).out.split() == ["data", "check"]
+        assert (await cube(api, "volume rm check --yes")).code == 0
+        assert api.local_tasks.volumes == {}
 
 
 async def test_copy_is_kept_during_its_restore_and_forgotten_even_if_it_has_disappeared() -> None:

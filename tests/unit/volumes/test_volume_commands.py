@@ -11,12 +11,15 @@ import json
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from cube.api.handlers.storage import space
 from cube.cli.backup_time import parse_at
 from cube.cli.exits import CommandError
+from cube.client.client import Client
+from cube.client.errors import NoAgent
 from cube.model import commands as c
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.errors import VolumeFailed
@@ -35,7 +38,7 @@ from cube.ports.volumes import CopyProgress, VolumeSnapshot
 from cube.scheduler.volume_drains import next_move
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, read, served
-from tests.support.builders import TERM, World, job_spec
+from tests.support.builders import TERM, World, job_spec, node_facts
 from tests.support.command_line import Done, cube
 from tests.support.waiting import until
 
@@ -48,6 +51,8 @@ MOUNTS = [
     {"type": "bind", "source": "/etc/shop", "target": "/etc/shop", "read_only": True},
 ]
 DB: dict[str, object] = {"driver": "docker", "image": "db", "ports": {}, "mounts": MOUNTS}
+POSTS = {"type": "volume", "source": "posts", "target": "/posts"}
+BLOG: dict[str, object] = {**DB, "mounts": [POSTS]}
 
 
 @dataclass
@@ -164,7 +169,7 @@ async def test_move_waits_for_the_new_task_and_prints_json_lines(shop: Shop) -> 
     lines = [json.loads(line) for line in out.splitlines()]
     assert (code, lines[0]["operation"]["volumes"]) == (0, ["data", "wal"])
     assert (lines[-2]["node"], lines[-2]["state"], lines[-1]["result"]) == ("n1", "running", "done")
-    assert "data (set aside)" in (await shop.run("volume ls")).out
+    assert "data.cube-original (set aside)" in (await shop.run("volume ls")).out
 
 
 async def test_move_exits_with_1_when_it_is_cancelled(shop: Shop) -> None:
@@ -261,8 +266,7 @@ async def test_recover_with_empty_offers_the_backup_of_a_lost_volume(shop: Shop)
 
 
 async def test_restore_does_not_wait_for_tasks_while_another_volume_is_lost(shop: Shop) -> None:
-    mounts = [{"type": "volume", "source": "posts", "target": "/posts"}]
-    shop.world.running(job_spec("blog", db={**DB, "mounts": mounts}), "n2")
+    shop.world.running(job_spec("blog", db=BLOG), "n2")
     shop.lose_n2()
     shop.world.do(c.RemoveNode(shop.world.state.node_names["n2"]))
     command, request = await shop.started("volume restore data --yes")
@@ -296,6 +300,78 @@ async def test_drain_reports_a_failed_move_and_finishes_after_the_next_one(shop:
             shop.finish(request)
     code, _, err = await command
     assert (code, "link lost" in err, "2 volumes moved: data, wal" in err) == (0, True, True), err
+
+
+async def test_ls_in_json_has_sizes_and_losses(shop: Shop) -> None:
+    async def listed() -> list[tuple[str, int, str]]:
+        items = json.loads((await shop.run("volume ls -o json")).out)["items"]
+        return [(item["name"], item["size_bytes"], item["loss"]) for item in items]
+
+    assert await listed() == [("data", GIB, "everything"), ("wal", GIB, "everything")]
+    await shop.back_up()
+    assert (await listed())[0] == ("data", GIB, "since_backup")
+
+
+async def test_volume_of_a_removed_job_is_named_by_drain_and_node_rm_and_can_be_moved(
+    shop: Shop,
+) -> None:
+    shop.world.do(c.DeleteJob("shop"))
+    (task,) = shop.world.state.tasks.values()
+    shop.world.report(task, TaskState.COMPLETED, released=True)
+    assert "cube volume move data@n2 n1" in (await shop.run("plan drain n2")).out
+    assert "cube volume move data@n2 n1" in (await shop.run("node drain n2")).err
+    command, request = await shop.started("volume move data@n2 n1")
+    for step in (OperationStep.HOLDING, OperationStep.DONE):
+        shop.world.do(AdvanceVolumeOperation(request.id, step))
+    assert (await command).code == 0
+    shop.world.do(c.SetNodeStatus(TERM, request.target, NodeStatus.DOWN))
+    code, _, err = await shop.run("node rm n1")
+    assert (code, "no job uses: data, wal" in err) == (2, True), err
+
+
+async def test_move_does_not_wait_for_a_task_that_has_ended_for_good(shop: Shop) -> None:
+    shop.world.running(job_spec("blog", db=BLOG | {"restart": {"policy": "never"}}), "n2")
+    (task,) = (task for task in shop.world.state.tasks.values() if task.job == "blog")
+    shop.world.report(task, TaskState.FAILED, exit_code=1, released=True)
+    assert json.loads((await shop.run("volume move posts n1 --dry-run -o json")).out)["tasks"] == []
+
+
+async def test_restore_on_another_node_asks_about_a_host_directory_with_data(shop: Shop) -> None:
+    directory = {"type": "bind", "source": "/srv/blog", "target": "/srv", "create": True}
+    shop.world.running(job_spec("blog", db={**DB, "mounts": [POSTS, directory]}), "n2")
+    series = {"posts": str(shop.world.state.node_names["n2"])}
+    shop.n1.backups.append(VolumeSnapshot(id="d" * 64, at_ms=shop.world.now_ms, series=series))
+    shop.lose_n2()
+    code, _, err = await shop.run("volume restore posts")
+    assert (code, "host directory /srv/blog, which is not in the backup" in err) == (2, True), err
+
+
+async def test_restore_tells_a_removed_node_from_a_new_node_of_the_same_name(shop: Shop) -> None:
+    shop.lose_n2()
+    shop.world.do(c.RemoveNode(shop.world.state.node_names["n2"]))
+    shop.world.do(c.RegisterNode(node_facts("n2", 3)))
+    command, request = await shop.started("volume restore data --yes --node n1")
+    failure = VolumeFailure(FailureCode.CANCELLED)
+    shop.world.do(AdvanceVolumeOperation(request.id, OperationStep.FAILED, failure))
+    err = (await command).err
+    assert "running on the former n2" in err and "on n2" not in err, err
+    assert "the former n2 → n1" in (await shop.run("volume history data")).out
+
+
+@pytest.mark.parametrize("line", ["move data n1", "backup data", "restore data --yes"])
+@pytest.mark.parametrize(
+    ("error", "code"), [(KeyboardInterrupt(), 130), (NoAgent([("n1", "")]), 7)]
+)
+@pytest.mark.parametrize(
+    ("method", "text"), [("_write", "may have started"), ("volume_operation", "continue")]
+)
+async def test_command_that_stops_watching_says_what_becomes_of_its_operation(
+    shop: Shop, line: str, error: BaseException, code: int, method: str, text: str
+) -> None:
+    with mock.patch.object(Client, method, side_effect=error):
+        done = await shop.run(f"volume {line}")
+    assert (done.code, text in done.err) == (code, True), done.err
+    assert "cube volume history data" in done.err
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from cube.api.handlers.storage.snapshots import read_snapshots
 from cube.api.handlers.storage.space import space_of
 from cube.api.lookup import find_node
 from cube.api.render_volumes import node_name, snapshot_view
+from cube.api.slots import SlotState, state_of_slot
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.errors import VolumeFailed
@@ -28,6 +29,7 @@ from cube.model.storage.volumes import is_common_host_path
 from cube.model.units import format_size
 from cube.model.views.dry_runs import VolumeSetView
 from cube.model.views.volumes import MovePlan, RestorePlan, VolumeSpace
+from cube.model.volume_claims import unassigned_copies
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on
 from cube.scheduler.move_targets import best_target, move_obstacles, running_batch_task
@@ -63,9 +65,12 @@ async def plan_move(
     data, volume_set = find_volume(state, reference)
     target, source = find_node(state, node), state.nodes.get(data.node_id)
     if source is None or source.may_be_removed:
+        own = node_name(state, data.node_id, data.name)
         raise Problem(
             "refused",
-            f"its node {node_name(state, data.node_id, data.name)} is {_status(source)}",
+            f"its node {own} is {_status(source)}"
+            if source
+            else f"it was lost with the former {own}",
             hint=f"cube volume restore {data.name} --node {target.name}    (uses a backup)",
         )
     names = volume_set.named_volumes
@@ -90,7 +95,7 @@ async def plan_move(
         volumes=names,
         source=source.name,
         target=target.name,
-        tasks=_service_tasks(state, volume_set),
+        tasks=_service_tasks(state, volume_set, with_ended=False),
         size_bytes=None if used.unmeasured else size_bytes,
         free_bytes=space.free_bytes,
         interruption_max=None if used.unmeasured else round(max(LAST_PASS_S, last_pass_s), 1),
@@ -175,7 +180,7 @@ def _restore_target(state: ClusterState, volume_set: VolumeSet, choice: RestoreC
         nodes = [node for node in state.nodes.values() if node.accepts_tasks and _has_engine(node)]
         target = min(nodes, key=lambda node: node.name, default=None)
     else:
-        target = best_target(state, volume_set, state.now_ms)
+        target = _recovered_on(state, volume_set) or best_target(state, volume_set, state.now_ms)
     if target is None:
         raise Problem(
             "refused",
@@ -183,6 +188,16 @@ def _restore_target(state: ClusterState, volume_set: VolumeSet, choice: RestoreC
             hint=f"cube volume restore {choice.reference} --node NODE    (shows what NODE lacks)",
         )
     return target
+
+
+def _recovered_on(state: ClusterState, volume_set: VolumeSet) -> Node | None:
+    """Return the node on which other data of the set's slots, such as a directory, was recovered."""
+    for job_id, group, slot in volume_set.slots:
+        for record in state.volumes[job_id].values():
+            is_elsewhere = record.node_id != volume_set.node_id and record.node_id in state.nodes
+            if is_elsewhere and (record.group, record.slot) == (group, slot):
+                return state.nodes[record.node_id]
+    return None
 
 
 def _has_engine(node: Node) -> bool:
@@ -212,15 +227,28 @@ def _check_free_space(space: VolumeSpace, size_bytes: int) -> None:
         )
 
 
-def _service_tasks(state: ClusterState, volume_set: VolumeSet) -> tuple[str, ...]:
-    """Return the names of the set's tasks that are meant to be running at all times."""
+def _service_tasks(
+    state: ClusterState, volume_set: VolumeSet, *, with_ended: bool = True
+) -> tuple[str, ...]:
+    """Return the names of the set's tasks that are meant to be running at all times.
+
+    `with_ended` includes those that have ended for good, which a restore starts but a move does not.
+    """
     names = []
     for job_id, group_name, slot in volume_set.slots:
         job = state.jobs.get(job_id)
         if job is None or job.stopped or job.deleted or job.spec.type is not JobType.SERVICE:
             continue
         group = job.spec.groups.get(group_name)
-        if group is not None and slot < group.count and not group.one_shot:
+        if group is None or slot >= group.count or group.one_shot:
+            continue
+        tasks = [
+            one for one in state.tasks_under(job) if (one.group, one.slot) == (group_name, slot)
+        ]
+        slot_state, is_over = state_of_slot(
+            state, job, group, sorted(tasks, key=lambda one: one.fence)
+        )
+        if with_ended or not (is_over or slot_state is SlotState.COMPLETED):
             names.append(f"{job.name}.{group_name}.{slot}")
     return tuple(sorted(names))
 
@@ -235,12 +263,20 @@ def _bind_mount_warnings(
         group = None if job is None else job.spec.groups.get(group_name)
         if job is None or group is None:
             continue
-        warnings |= {
-            f"{job.name}/{group_name} mounts the host's {mount.source}, which is not copied; "
-            f"it will see {target.name}'s instead"
-            for mount in group.mounts
-            if mount.type is MountType.BIND and not is_common_host_path(mount.source)
-        }
+        for mount in group.mounts:
+            if mount.type is not MountType.BIND or is_common_host_path(mount.source):
+                continue
+            if mount.is_sticky:  # this rules out a move
+                warnings.add(
+                    f"{job.name}/{group_name} keeps data in the host directory {mount.source}, "
+                    f"which is not in the backup; it will use what {target.name} has at that "
+                    "path, or an empty directory"
+                )
+            else:
+                warnings.add(
+                    f"{job.name}/{group_name} mounts the host's {mount.source}, which is not "
+                    f"copied; it will see {target.name}'s instead"
+                )
     return tuple(sorted(warnings))
 
 
@@ -250,7 +286,18 @@ def drained_volumes(state: ClusterState, node: Node) -> tuple[VolumeSetView, ...
     state = msgspec.structs.replace(state, nodes=state.nodes.set(node.id, draining))
     moves = possible_moves(state, node.id, state.now_ms, seed="")
     targets = {found.names: state.name_of_node(request.target) for found, request in moves}
-    return tuple(
+    restored = tuple(
+        VolumeSetView(
+            volumes=(data.name,),
+            engine_names=(data.engine_name,),
+            tasks=(),
+            target=None,
+            reason="it was restored under this name, and no job has mounted it",
+        )
+        for data in unassigned_copies(state)
+        if data.node_id == node.id
+    )
+    return restored + tuple(
         VolumeSetView(
             volumes=found.names,
             engine_names=tuple(state.storage.data_of(node.id, n).engine_name for n in found.names),
@@ -265,10 +312,13 @@ def drained_volumes(state: ClusterState, node: Node) -> tuple[VolumeSetView, ...
 def _why_it_stays(state: ClusterState, volume_set: VolumeSet) -> str:
     if volume_set.names != volume_set.named_volumes:
         return "host directories cannot move"
+    target = best_target(state, volume_set, state.now_ms)
+    reference = f"{volume_set.names[0]}@{state.name_of_node(volume_set.node_id)}"
+    command = f"cube volume move {reference} {'NODE' if target is None else target.name}"
     if all(job.deleted for job in jobs_of_set(state, volume_set)):
-        return "no job uses the data"
+        return f"no job uses the data; to keep it: {command}"
     if not options_of_set(state, volume_set).move:
-        return "the job sets move = false"
-    if best_target(state, volume_set, state.now_ms) is None:
+        return f"the job sets move = false; to move it anyway: {command}"
+    if target is None:
         return "no other node can run the tasks"
-    return f"cube volume move {volume_set.names[0]} NODE --dry-run shows why"
+    return f"{command} --dry-run shows why"

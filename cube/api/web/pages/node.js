@@ -42,7 +42,7 @@ const Actions = ({ node }) => {
 };
 
 const Volumes = ({ volumes }) => html`<${Panel} title="Volumes" id="volumes" note=${volumes.length}><ul class="lines">
-  ${volumes.map((one) => html`<li key=${one.name}><code>${one.name}</code><span class="soft">${one.claims.length ? `of ${list(one.claims)}` : "no job uses it"}</span></li>`)}</ul><//>`;
+  ${volumes.map((one) => html`<li key=${one.name}><code>${one.reference || one.name}</code><span class="soft">${one.claims.length ? `of ${list(one.claims)}` : "no job uses it"}</span></li>`)}</ul><//>`;
 
 function Drivers({ drivers }) {
   return Object.entries(drivers).map(([name, driver]) => html`<div>${name} ${driver.healthy ? html`<span class="soft">${driver.attributes.version}</span>` : html`<span class="soft">not available: ${driver.reason}</span>`}</div>`);

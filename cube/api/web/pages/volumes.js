@@ -3,7 +3,7 @@ import { api } from "../lib/api.js";
 import { now, second } from "../lib/clock.js";
 import { useAsked } from "../lib/fetching.js";
 import { filter, matches } from "../lib/filter.js";
-import { html } from "../lib/html.js";
+import { html, useEffect, useState } from "../lib/html.js";
 import { href } from "../lib/router.js";
 import { events, may, nodes } from "../lib/store.js";
 import { age, duration, list, moment, size } from "../lib/text.js";
@@ -93,6 +93,15 @@ function Backup({ volume }) {
   return html`${isLate && html`<${State} look="warn" word="late" /> `}${last}<span class="soft">${interval ? `, every ${duration(interval)}` : ", now off"}</span>`;
 }
 
+// Measuring reads the whole directory tree, so each node is asked only when the page opens or its volumes change.
+function Measure({ node, copies, onSizes }) {
+  const sizes = useAsked(`/v1/nodes/${node}/volume-space`, copies).value?.sizes;
+  useEffect(() => void (sizes && onSizes((all) => ({ ...all, [node]: sizes }))), [sizes]);
+  return null;
+}
+
+const loss = ({ backup }) => (backup ? `lose the last ${age(backup.at)}` : "lose everything");
+
 function Running({ operation }) {
   const path = `/v1/volume-operations/${operation.id}`;
   const { done_bytes: done, total_bytes: total } = useAsked(path, second.value).value ?? {}; // progress causes no events
@@ -115,16 +124,21 @@ function Operations() {
 export function Volumes() {
   const page = useAsked("/v1/volumes?limit=1000", events.value).value;
   const settings = useAsked("/v1/cluster/settings", events.value).value;
+  const [sizes, setSizes] = useState({});
   if (!page || !settings) return null;
+  const sizeOf = (one) => sizes[one.node_id]?.[one.engine_name];
+  const byNode = [...Map.groupBy(page.items.filter(isUp), (one) => one.node_id)];
   const repository = settings.volume_repository;
   const shown = merged(page.items).filter((one) => matches(filter.value, one.name, one.node_name, ...one.jobs));
   return html`<${Operations} />
+    ${byNode.map(([node, own]) => html`<${Measure} key=${node} node=${node} copies=${own.map((one) => one.engine_name).join()} onSizes=${setSizes} />`)}
     <${Panel} title="Volumes" id="volumes" note=${repository ? `backed up to ${repository}` : "not backed up"} actions=${html`<${Command} text=${repository ? "cube volume ls" : "cube cluster settings volume_repository=ADDRESS"} />`}>
-    ${shown.length ? html`<div class="wide"><table class="stack"><thead><tr><th>Volume</th><th>Node</th><th>Used by</th><th>Backup</th><th><span class="unseen">Actions</span></th></tr></thead>
+    ${shown.length ? html`<div class="wide"><table class="stack"><thead><tr><th>Volume</th><th>Node</th><th>Used by</th><th>Size</th><th>Backup</th><th>If the node is lost</th><th><span class="unseen">Actions</span></th></tr></thead>
       <tbody>${shown.map((one) => html`<tr key=${one.key}><td><code>${one.name}</code></td>
         <td>${one.lost ? html`<${State} look="bad" word="lost with ${one.node_name}" />` : html`<${NodeLink} name=${one.node_name} /> ${!isUp(one) && html`<${State} look="bad" word="not ready" />`}`}</td>
         <td class="spare"><span class="addresses">${one.jobs.map((job) => html`<a href=${href(`jobs/${job}`)}>${job}</a>`)}</span></td>
-        <td class="whole"><${Backup} volume=${one} /></td><td class="whole"><${Actions} volume=${one} hasRepository=${Boolean(repository)} /></td></tr>`)}</tbody></table></div>`
+        <td>${sizeOf(one) == null ? html`<span class="soft">–</span>` : size(sizeOf(one))}</td>
+        <td class="whole"><${Backup} volume=${one} /></td><td class="soft spare">${loss(one)}</td><td class="whole"><${Actions} volume=${one} hasRepository=${Boolean(repository)} /></td></tr>`)}</tbody></table></div>`
     : html`<p class="empty">${filter.value ? `No volume matches “${filter.value}”.` : "No task has a volume."}</p>`}
     ${page.next && html`<p class="empty">These are the first volumes by name. The command lists all.</p>`}<//>`;
 }

@@ -12,6 +12,7 @@ from cube.cli.context import Settings, command, group
 from cube.cli.exits import FAILED, USAGE, CommandError, clean
 from cube.cli.output import Style, age, listing, note, out, print_json_result, raw, table
 from cube.client.client import Client
+from cube.client.errors import ApiProblem
 from cube.model.launch import DISK_FACT, DISK_SHORT
 from cube.model.levels import KEPT_DATA, OWNERSHIP
 from cube.model.units import format_size, listed, plural
@@ -195,7 +196,7 @@ def node_rm(
         raise CommandError(USAGE, "--keep-tokens needs --compromised", hint=f"cube node rm {name}")
     client = settings.client
     view = client.node(name)
-    losses = _volume_loss_warnings(client, view)
+    losses = [*_volume_loss_warnings(client, view), *_unused_data_warnings(client, view)]
     consequences = [*losses, *(["the cluster's CA and keys are replaced"] if compromised else [])]
     if compromised and not keep_tokens:
         consequences.append("all API tokens are removed, and you get a new one")
@@ -241,6 +242,28 @@ def _volume_loss_warnings(client: Client, node: NodeView) -> list[str]:
     count = plural(len(owners), "volume")
     loss = f"this gives up {count} on {node.name}: {listed(owners, VOLUMES_NAMED_MAX)}"
     return [loss, effect, *restore_hints(volumes)]
+
+
+def _unused_data_warnings(client: Client, node: NodeView) -> list[str]:
+    """Return warnings about the data on a node that is kept although no job uses it."""
+    try:
+        retired, set_aside = client.volumes(retired=True), client.set_aside_volumes()
+    except ApiProblem as problem:
+        if problem.status not in (400, 404):
+            raise
+        return []  # older releases keep no such records
+    used = {one.name for one in client.volumes() if one.node_id == node.id}
+    names = sorted({one.name for one in retired if one.node_id == node.id} - used)
+    kept = [one.reference for one in set_aside if one.node_name == node.name and not one.expires_at]
+    lines = []
+    if names:
+        lines.append(f"this gives up data that no job uses: {listed(names, VOLUMES_NAMED_MAX)}")
+    if movable := [name for name in names if not name.startswith("/")]:
+        move = f"cube volume move {movable[0]}@{node.name} NODE"
+        lines.append(f"to keep it, start {node.name} instead of removing it, and run: {move}")
+    if kept:
+        lines.append(f"this gives up data that was set aside: {listed(kept, VOLUMES_NAMED_MAX)}")
+    return lines
 
 
 for item in (
