@@ -91,12 +91,15 @@ def _is_replaced(state: ClusterState, node_id: NodeId, name: str) -> bool:
     if state.storage.data_of(node_id, name).copy_id:
         return True
     # Another node on this host may have set it aside in an engine that they share.
-    nodes = {
-        one.node_id for one in state.storage.set_aside if (one.name, one.copy_id) == (name, "")
-    }
-    if not nodes or nodes.isdisjoint(_on_same_host(state, node_id)):
-        return False
-    return all(record.node_id != node_id for record in records_named(state, name))
+    return is_set_aside(state, node_id, name) and all(
+        record.node_id != node_id for record in records_named(state, name)
+    )
+
+
+def is_set_aside(state: ClusterState, node_id: NodeId, name: str) -> bool:
+    """Return True if a node on this node's host has set aside the engine volume `name`."""
+    nodes = {copy.node_id for copy in state.storage.set_aside if copy.engine_name == name}
+    return bool(nodes) and not nodes.isdisjoint(_on_same_host(state, node_id))
 
 
 def everywhere_claims(state: ClusterState) -> dict[str, set[str]]:

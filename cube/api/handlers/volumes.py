@@ -42,6 +42,7 @@ from cube.model.views.volumes import (
 from cube.model.volume_claims import (
     all_volumes,
     claims_of,
+    is_set_aside,
     records_named,
     reference_of,
     resolve_reference,
@@ -205,8 +206,7 @@ async def _check_only_copy(call: Call, node: Node, name: str, current: str) -> N
 
     Once the current copy is gone, the same request would delete that volume.
     """
-    known = {(one.node_id, one.engine_name) for one in call.state.storage.set_aside}
-    if name.endswith(ORIGINAL_SUFFIX) or (node.id, name) in known:
+    if name.endswith(ORIGINAL_SUFFIX) or is_set_aside(call.state, node.id, name):
         return
     if claims_of(call.state, node.id, current):
         return  # the removal is refused for that reason

@@ -12,7 +12,7 @@ from cube.model.errors import DriverFailed
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.storage.operations import ForgetVolumeCopy
 from tests.fakes.served import Served, read, served
-from tests.support.builders import TERM, Machine, job_spec
+from tests.support.builders import TERM, Machine, World, job_spec, node_facts
 from tests.support.command_line import cube
 from tests.support.volume_operations import advance, complete, start
 
@@ -247,3 +247,14 @@ async def test_commands_find_a_restored_volume_by_its_plain_name() -> None:
         api.world.do(c.DeleteJob("shop"))
         assert (await cube(api, "volume", "rm", "data", "--yes"))[0] == 0
         assert api.local_tasks.volumes == {}
+
+
+async def test_plain_name_is_unambiguous_when_nodes_share_an_engine() -> None:
+    async with served(World(node_facts("n1", 1), node_facts("n2", 2, advertise="10.0.0.1"))) as api:
+        with_shop(api.world, "n2")
+        complete(api.world, "move", "n2", "n1")
+        remove_shop(api.world)
+        api.local_tasks.volumes.update({"data": True, "data.cube-first1": True})
+        await remove(api, 200)
+        await remove(api, 404)
+        assert api.local_tasks.volumes == {"data": True}
