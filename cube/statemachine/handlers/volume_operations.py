@@ -366,6 +366,7 @@ def cancel_drain_moves(draft: Draft, node: Node) -> None:
 
 
 def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> None:
+    """End the operation as failed, and note a backup's failure on its volumes."""
     failure = VolumeFailure(failure.code, failure.detail[:DETAIL_CHARS_MAX])
     request = operation.request
     if request.kind is OperationKind.BACKUP:

@@ -94,7 +94,7 @@ def test_credentials_other_than_a_login_are_refused_without_being_quoted(line: b
     ("address", "credentials", "problem"),
     [
         ("sftp:ann@host:dir", b"", "lack SSH_PRIVATE_KEY and SSH_HOST_KEY"),
-        ("sftp:ann@host:dir", b"SSH_PRIVATE_KEY=/root/.ssh/id_rsa", "base64 -w0"),
+        ("sftp:ann@host:dir", b"SSH_PRIVATE_KEY=~/.ssh/id_rsa", "base64 -w0"),
         ("sftp:ann@host:dir", b"SSH_HOST_KEY=SHA256:abc", "ssh-keyscan"),
         ("rclone:box:dir", b"RCLONE_CONFIG_OTHER_TYPE=ftp", "lack RCLONE_CONFIG_BOX_TYPE"),
     ],
