@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from cube.agent.base import Base
@@ -12,12 +13,14 @@ from cube.agent.node import Loops, Node
 from cube.agent.volume_backups import NodeBackups
 from cube.config import Switch
 from cube.drivers.docker.engine.settings import DockerSettings
+from cube.drivers.docker.labels import LABEL_APP, LABEL_CLUSTER
 from cube.model.errors import VolumeFailed
 from cube.model.ids import ClusterId
 from cube.model.storage.operations import FailureCode, OperationKind
 from cube.ports.volumes import CopyProgress, VolumeDisk, VolumeSnapshot, VolumeUsage
 from cube.volumes.adapters.transfer_sockets import TransferTls
 from cube.volumes.adapters.transfers import Transfers
+from cube.volumes.core.owners import access_failure
 from cube.volumes.moves import MoveRunner
 from cube.volumes.node_loops import VolumeLoops
 from cube.volumes.operation_loop import OperationLoop, Runner
@@ -60,8 +63,20 @@ class NodeVolumes:
             from cube.volumes.adapters.toolbox import Toolbox
 
             engine = Engine(DockerSettings(host=base.config.drivers.docker.host or None))
-            self._toolbox = Toolbox(engine, ClusterId(cluster_id), base.node_id)
+            self._toolbox = Toolbox(engine, ClusterId(cluster_id), base.node_id, self._check_mount)
         return self._toolbox
+
+    def _check_mount(self, engine_name: str, labels: Mapping[str, str]) -> None:
+        base = self._base
+        if failure := access_failure(
+            base.feed.state,
+            base.node_id,
+            engine_name,
+            cluster_label=labels.get(LABEL_CLUSTER, ""),
+            app_label=labels.get(LABEL_APP, ""),
+            allows_foreign="volumes" in base.config.drivers.docker.allow,
+        ):
+            raise VolumeFailed(failure.code, failure.detail)
 
     @property
     def disk(self) -> VolumeDisk:

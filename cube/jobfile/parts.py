@@ -36,7 +36,7 @@ from cube.model.job import (
 from cube.model.parsing import patterns
 from cube.model.parsing.tree_reader import Table, as_text, kind, shown, text_problem
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX, is_copy_name, is_file_volume, volume_at
-from cube.model.storage.operations import COPY_SEPARATOR
+from cube.model.storage.operations import COPY_SEPARATOR, STAGING_PREFIX
 from cube.model.storage.volumes import plain_path
 
 _VOLUME_ACCEPTED = "accepted: letters, digits, -, _ and ., 2 to 128 characters"
@@ -234,7 +234,10 @@ def _validate_mount_source(table: Table, mount: MountSpec) -> None:
             'a path on the node needs type = "bind"' if "/" in mount.source else _VOLUME_ACCEPTED,
         )
     elif mount.type is MountType.VOLUME and is_copy_name(mount.source):
-        problem = f"names that contain {COPY_SEPARATOR} are reserved for Cube's copies of volumes"
+        problem = (
+            f"names that contain {COPY_SEPARATOR} or begin with {STAGING_PREFIX} "
+            "are reserved for Cube's copies of volumes"
+        )
         table.error("source", problem, "choose another name")
 
 

@@ -403,6 +403,11 @@ ONE_ERROR = [
         "groups.g.mounts[0].source",
         "reserved for Cube's copies",
     ),
+    (
+        MOUNT + 'type = "volume"\ntarget = "/d"\nsource = "cube-staging-n1-abc-0"',
+        "groups.g.mounts[0].source",
+        "reserved for Cube's copies",
+    ),
     (MOUNT + 'type = "volume"\ntarget = "/d"', "groups.g.mounts[0].source", "is required"),
     (
         MOUNT + 'type = "volume"\ntarget = "/d"\nsource = "/etc"',

@@ -31,6 +31,14 @@ _TEXTS = {
     FailureCode.BATCH_RUNNING: ("{detail} is using the volume and has not finished", "{again}"),
     FailureCode.STALLED: ("{detail} stopped copying while the tasks were stopped", "{again}"),
     FailureCode.NAME_TAKEN: ("{node} already has a volume {detail}", "cube volume ls"),
+    FailureCode.FOREIGN: (
+        "volume {detail} was not created by this cluster",
+        'if its job may have that data, add "volumes" to [drivers.docker] allow on its node',
+    ),
+    FailureCode.NOT_ASSIGNED: (
+        "volume {detail} was not created for the application that names it",
+        "if the application may have that data: cube app assign APP volume={detail}",
+    ),
     FailureCode.NO_SPACE: ("{node} {detail}", "cube node gc {node}    (frees disk space)"),
     FailureCode.NO_TOOLS: (
         "{detail} is not installed",

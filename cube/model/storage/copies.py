@@ -19,7 +19,7 @@ from collections.abc import Iterable
 import msgspec
 
 from cube.model.job import MOUNTS_MAX, MountSpec, MountType
-from cube.model.storage.operations import COPY_SEPARATOR
+from cube.model.storage.operations import COPY_SEPARATOR, STAGING_PREFIX
 from cube.model.storage.volumes import plain_path
 
 # Volume names with this suffix are reserved for single files, which are bind-mounted by their host
@@ -68,8 +68,10 @@ def is_file_volume(mount: MountSpec) -> bool:
 
 
 def is_copy_name(name: str) -> bool:
-    """Return True if the name is reserved for the engine volumes that moves and restores fill."""
-    return COPY_SEPARATOR in name.removesuffix(FILE_VOLUME_SUFFIX)
+    """Return True if the name is reserved for the engine volumes that Cube's operations fill."""
+    return name.startswith(STAGING_PREFIX) or COPY_SEPARATOR in name.removesuffix(
+        FILE_VOLUME_SUFFIX
+    )
 
 
 def name_in(volume: MountSpec, target: str) -> str:

@@ -52,6 +52,8 @@ class FailureCode(enum.StrEnum):
     BATCH_RUNNING = "batch_running"  # the name of the task that a move would interrupt
     STALLED = "stalled"  # the name of the target that stopped copying
     NAME_TAKEN = "name_taken"  # the volume's name
+    FOREIGN = "foreign"  # the name of the engine volume that the cluster did not create
+    NOT_ASSIGNED = "not_assigned"  # the name of the volume that is not its application's
     NO_SPACE = "no_space"  # "NEEDED_BYTES FREE_BYTES"
     NO_TOOLS = "no_tools"  # the missing program
     NO_DATA = "no_data"  # the name of the volume that is missing from the engine or the backup

@@ -97,7 +97,7 @@ class VolumeSpace(msgspec.Struct, frozen=True, kw_only=True):
     """The sizes of a node's volumes, and the free space for new ones.
 
     `sizes` and `files` are keyed by the volume's name in the container engine. They omit volumes
-    that do not exist or were not measured in time; `unmeasured` lists the latter.
+    that do not exist or could not be measured; `unmeasured` lists the latter.
     """
 
     node: str

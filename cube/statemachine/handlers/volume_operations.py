@@ -20,6 +20,7 @@ from cube.model.storage.operations import (
     DETAIL_CHARS_MAX,
     FINISHED_OPERATIONS_MAX,
     SET_ASIDE_MAX,
+    STAGING_PREFIX,
     UNASSIGNED_MAX,
     AdvanceVolumeOperation,
     BackupRecord,
@@ -109,6 +110,8 @@ def _malformed(request: StartVolumeOperation) -> str:
         not _NAME.fullmatch(request.as_name) or COPY_SEPARATOR in request.as_name
     ):
         return "a volume's name has 2 to 128 letters, digits, dots, dashes and underscores"
+    if request.as_name.startswith(STAGING_PREFIX):
+        return f"names that begin with {STAGING_PREFIX} are reserved for Cube's copies of volumes"
     if request.kind is OperationKind.BACKUP and request.source != request.target:
         return "a backup runs on the node that has the volume"
     if request.kind is OperationKind.MOVE and request.source == request.target:

@@ -74,6 +74,8 @@ exit $code
 """
 
 OnLine = Callable[[bytes], None]
+# A function of an engine volume's name and labels that raises VolumeFailed if no tool may mount it.
+CheckMount = Callable[[str, Mapping[str, str]], None]
 
 
 @dataclass(frozen=True)
@@ -249,9 +251,17 @@ class Toolbox:
     """The runner of one node's tools. All methods raise only VolumeFailed.
 
     The codes are NO_TOOLS for a missing program, NO_DATA for a missing volume, and otherwise ENGINE.
+    Only tools read volumes, so `check_mount` applies to every move, backup and measurement.
     """
 
-    def __init__(self, engine: Engine, cluster_id: ClusterId, node_id: NodeId) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        cluster_id: ClusterId,
+        node_id: NodeId,
+        check_mount: CheckMount = lambda _name, _labels: None,
+    ) -> None:
+        self._check_mount = check_mount
         self.engine = engine
         self.cluster_id = cluster_id
         self._labels = {LABEL_CLUSTER: cluster_id, LABEL_TOOL: node_id}
@@ -370,7 +380,8 @@ class Toolbox:
             "HostConfig": host_config(tool, is_remapped=is_remapped),
         }
         # A request cannot be cancelled, so let it finish before the container is removed.
-        creating = asyncio.create_task(self.call(partial(_create, name, request, tool.mounts)))
+        create = partial(_create, name, request, tool.mounts, self._check_mount)
+        creating = asyncio.create_task(self.call(create))
         stack.push_async_callback(self._discard, name, creating)
         await asyncio.shield(creating)
         return name
@@ -465,13 +476,18 @@ def host_config(tool: Tool, *, is_remapped: bool) -> dict[str, Any]:
 
 
 def _create(
-    name: str, request: dict[str, Any], mounts: tuple[ToolMount, ...], client: Client
+    name: str,
+    request: dict[str, Any],
+    mounts: tuple[ToolMount, ...],
+    check_mount: CheckMount,
+    client: Client,
 ) -> None:
     for mount in mounts:  # the engine would create a missing volume, which would look like no data
         try:
-            client.inspect_volume(mount.engine_name)
+            labels = client.inspect_volume(mount.engine_name).get("Labels") or {}
         except docker.errors.NotFound:
             raise VolumeFailed(FailureCode.NO_DATA, mount.name) from None
+        check_mount(mount.engine_name, labels)
     client.create_container_from_config(request, name)  # type: ignore[no-untyped-call]
 
 

@@ -153,6 +153,7 @@ def test_interrupted_move_fails_and_leaves_task_and_data_on_the_source_node(
         ("restore", "a", "a", ("data", "data"), "", "named twice"),
         ("restore", "a", "a", ("data",), "logs", "already has a volume logs"),
         ("restore", "a", "a", ("data",), "x.cube-y", "a volume's name has"),
+        ("restore", "a", "a", ("data",), "cube-staging-id-a-x", "are reserved"),
         ("restore", "a", "a", ("data",), "x" * 129, "a volume's name has"),
     ],
 )

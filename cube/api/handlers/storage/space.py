@@ -18,7 +18,7 @@ from cube.api.lookup import find_node
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.errors import VolumeFailed
-from cube.model.storage.operations import OperationKind
+from cube.model.storage.operations import FailureCode, OperationKind
 from cube.model.views.answers import ProblemView
 from cube.model.views.volumes import VolumeSpace
 from cube.model.volume_sets import sets_on
@@ -75,7 +75,11 @@ async def _measure(
         async with asyncio.timeout(MEASURE_TIMEOUT_S), call.api.volume_measurements:
             free_bytes = await volumes.free_bytes()
             for name in names:
-                usages[name] = await volumes.usage(name)
+                try:
+                    usages[name] = await volumes.usage(name)
+                except VolumeFailed as error:  # somebody else's volume stays unmeasured
+                    if error.failure.code not in (FailureCode.FOREIGN, FailureCode.NOT_ASSIGNED):
+                        raise
     return VolumeSpace(
         node=node.name,
         free_bytes=free_bytes,

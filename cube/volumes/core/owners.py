@@ -1,0 +1,53 @@
+"""Decide whether Cube may read an engine volume on behalf of the jobs that name it.
+
+A job gets a record for every volume that it names, even if its node then refuses to mount it. A copy
+is labelled as the job's own, so copying must follow the same rules as mounting.
+"""
+
+from __future__ import annotations
+
+from cube.model.cluster import ClusterState
+from cube.model.ids import NodeId
+from cube.model.security.apps import NameKind, owner_of
+from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.model.storage.volumes import Volume
+
+
+def access_failure(
+    state: ClusterState,
+    node_id: NodeId,
+    engine_name: str,
+    *,
+    cluster_label: str,
+    app_label: str,
+    allows_foreign: bool,
+) -> VolumeFailure | None:
+    """Return why the node must not read the engine volume with these labels, or None if it may.
+
+    `allows_foreign` is True if the node lets jobs mount volumes that the cluster did not create.
+    """
+    is_own = cluster_label == state.cluster_id
+    if not (is_own or allows_foreign):
+        return VolumeFailure(FailureCode.FOREIGN, engine_name)
+    records = [
+        record
+        for of_job in state.volumes.values()
+        for record in of_job.values()
+        if record.node_id == node_id
+        and engine_name.startswith(record.name)
+        and state.storage.data_of(node_id, record.name).engine_name == engine_name
+    ]
+    accepted = {_required_app(state, record) for record in records}
+    if not accepted or "" in accepted or (is_own and app_label in accepted):
+        return None
+    return VolumeFailure(FailureCode.NOT_ASSIGNED, records[0].name)
+
+
+def _required_app(state: ClusterState, record: Volume) -> str:
+    """Return the application for which the volume must have been created, or "" if any will do."""
+    name = NameKind.VOLUME.of(record.name)
+    owner = owner_of(state.apps, name)
+    if owner and name in state.apps[owner].claimed:
+        return owner
+    app = owner_of(state.apps, NameKind.JOB.of(record.job))
+    return app if app and not state.apps[app].may_use(name) else ""

@@ -1,0 +1,45 @@
+"""Tests that real agents do not copy a volume for a job that could not mount it."""
+
+from __future__ import annotations
+
+import secrets
+from pathlib import Path
+
+import docker
+import pytest
+
+from tests.e2e.harness import TestCluster, wait_for
+from tests.e2e.jobs.test_names_on_one_engine import form_cluster
+
+pytestmark = [pytest.mark.e2e, pytest.mark.docker]
+
+JOB = """
+name = "thief"
+type = "service"
+[groups.g]
+image = "busybox"
+command = ["sleep", "600"]
+mounts = [{{ type = "volume", source = "{volume}", target = "/data" }}]
+"""
+
+
+def test_volume_that_the_cluster_did_not_create_is_neither_moved_nor_backed_up(
+    docker_cluster: TestCluster, engine: docker.APIClient, tmp_path: Path
+) -> None:
+    cluster, volume = docker_cluster, f"payroll-{secrets.token_hex(4)}"
+    form_cluster(cluster, 2)
+    (tmp_path / "repository").mkdir()
+    cluster.cube("cluster", "settings", f"volume_repository={tmp_path / 'repository'}")
+    engine.create_volume(volume)
+    (cluster.directory / "thief.toml").write_text(JOB.format(volume=volume))
+    cluster.cube("run", "thief.toml", "--detach", code=None)
+    [found] = wait_for("it is placed", lambda: cluster.nodes[0].get("/v1/volumes")["items"])
+    cluster.cube("stop", "thief")
+    target = "n2" if found["node_name"] == "n1" else "n1"
+    for command in (("move", volume, target), ("backup", volume)):
+        done = cluster.cube("volume", *command, code=None)
+        assert "was not created by this cluster" in done.stderr
+        assert done.returncode != 0
+    assert volume in cluster.cube("volume", "ls").stdout
+    cluster.stop()
+    engine.remove_volume(volume)
