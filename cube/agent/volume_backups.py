@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from cube.volumes.adapters.restic import Restic
     from cube.volumes.adapters.toolbox import Toolbox
 
-FROZEN_FILE = "frozen-containers"  # in the data directory; see Freezer
+FROZEN_FILE = "frozen-containers"  # the file in the data directory that lists the frozen containers
 RECOVERY_INTERVAL_S = 3600.0
 RECOVERY_RETRY_S = 15.0
 

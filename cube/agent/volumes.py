@@ -54,7 +54,10 @@ class NodeVolumes:
 
     @property
     def toolbox(self) -> Toolbox:
-        """Return the runner of tools. Raise VolumeFailed without Docker or before the node joins."""
+        """Return the Toolbox, which runs helper containers.
+
+        Raise VolumeFailed if this node has no Docker or has not joined a cluster yet.
+        """
         if self._toolbox is None:
             base = self._base
             if not self.has_docker or not (cluster_id := base.records.now.cluster_id):
@@ -80,7 +83,7 @@ class NodeVolumes:
 
     @property
     def disk(self) -> VolumeDisk:
-        """Return the engine's volumes. Raise VolumeFailed as `toolbox` does."""
+        """Return the adapter for this node's Docker volumes. May raise VolumeFailed."""
         toolbox = self.toolbox
         from cube.volumes.adapters.toolbox_disk import EngineVolumeDisk
 
@@ -102,7 +105,7 @@ class NodeVolumes:
         return await self.backups.check_repository(address)
 
     def loops(self, node: Node, outside: Outside) -> Loops:
-        """Return the background loops, of which a node without Docker has none."""
+        """Return the background loops for volumes. A node without Docker has none."""
         if not self.has_docker:
             return {}
         loops = VolumeLoops(
@@ -139,7 +142,7 @@ class NodeVolumes:
             await self._toolbox.engine.close()
 
     async def _remove_leftovers(self) -> None:
-        with contextlib.suppress(VolumeFailed):  # the next tool tries again
+        with contextlib.suppress(VolumeFailed):  # the next helper container retries the removal
             await self.toolbox.remove_leftovers()
 
 

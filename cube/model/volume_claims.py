@@ -25,10 +25,10 @@ WARNINGS_MAX = 10
 
 
 def claims_of(state: ClusterState, node_id: NodeId, name: str) -> tuple[str, ...]:
-    """Return the sorted claims on the engine volume `name` on this node's host.
+    """Return the sorted claims on the Docker volume `name` on this node's host.
 
-    Only a volume's current copy is claimed by its users. An operation claims the copies that it
-    reads or fills, as `move ID`; such claims come last.
+    Jobs claim only the Docker volume that holds a volume's current data. A move, backup or restore
+    claims the Docker volumes that it reads or fills, as `move ID`; such claims come last.
 
     A slot's claim is written `job.group.slot`. It remains even if the job is stopped or no longer
     needs the slot. The claim of a group that runs on every node is written `job.group`. Nodes on
@@ -55,7 +55,7 @@ def claims_of(state: ClusterState, node_id: NodeId, name: str) -> tuple[str, ...
 def _is_used_by(
     storage: Storage, request: StartVolumeOperation, node_id: NodeId, name: str
 ) -> bool:
-    """Return True if the operation reads, fills or replaces the engine volume on this node."""
+    """Return True if the operation reads, fills or replaces the Docker volume on this node."""
     used = set()
     if node_id == request.source:
         used |= {storage.data_of(node_id, one).engine_name for one in request.names}
@@ -65,7 +65,7 @@ def _is_used_by(
 
 
 def reference_of(state: ClusterState, node_id: NodeId, name: str) -> str:
-    """Return the name by which users refer to the engine volume `name` on this node.
+    """Return the name by which users refer to the Docker volume `name` on this node.
 
     A volume's own name stands only for its current copy, so that it never comes to mean older data.
     """
@@ -76,7 +76,7 @@ def reference_of(state: ClusterState, node_id: NodeId, name: str) -> str:
 
 
 def resolve_reference(state: ClusterState, node_id: NodeId, reference: str) -> str | None:
-    """Return the engine volume that a user's name stands for on this node, or None if there is none.
+    """Return the Docker volume that a user's name stands for on this node, or None if there is none.
 
     This is the inverse of reference_of. A name with a copy's id stands for itself.
     """
@@ -87,7 +87,7 @@ def resolve_reference(state: ClusterState, node_id: NodeId, reference: str) -> s
 
 
 def _is_replaced(state: ClusterState, node_id: NodeId, name: str) -> bool:
-    """Return True if the engine volume with this plain name is no longer a volume's current copy."""
+    """Return True if the Docker volume with this plain name no longer holds the current data."""
     if state.storage.data_of(node_id, name).copy_id:
         return True
     # Another node on this host may have set it aside in an engine that they share.
@@ -97,7 +97,7 @@ def _is_replaced(state: ClusterState, node_id: NodeId, name: str) -> bool:
 
 
 def is_set_aside(state: ClusterState, node_id: NodeId, name: str) -> bool:
-    """Return True if a node on this node's host has set aside the engine volume `name`."""
+    """Return True if a node on this node's host has set aside the Docker volume `name`."""
     nodes = {copy.node_id for copy in state.storage.set_aside if copy.engine_name == name}
     return bool(nodes) and not nodes.isdisjoint(_on_same_host(state, node_id))
 
@@ -114,7 +114,7 @@ def everywhere_claims(state: ClusterState) -> dict[str, set[str]]:
 
 
 def unassigned_copies(state: ClusterState) -> list[VolumeData]:
-    """Return the filled copies that no slot has mounted, such as those restored under a new name."""
+    """Return the restored or moved volumes that no task has mounted, as after `restore --as`."""
     filled = [data for data in state.storage.data.values() if data.must_exist]
     if not filled:
         return []

@@ -12,7 +12,7 @@ DEFAULT_OPTIONS = VolumeOptions()
 
 
 def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
-    """Return the options that apply to the whole set. A set without a job has the defaults.
+    """Return the combined options of a volume set, or the defaults if no job mounts it.
 
     The most careful choice wins: the shortest interval, the longest retention and the shortest
     pause. Backups are off only if they are off for every volume. `before` is always empty, because
@@ -34,17 +34,17 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
 
 
 def has_options(state: ClusterState, volume_set: VolumeSet) -> bool:
-    """Return True if the newest version of a job mounts one of the set's named volumes."""
+    """Return True if the newest version of a job mounts a named volume of the volume set."""
     return any(_options_in(job, volume_set) for job in jobs_of_set(state, volume_set))
 
 
 def before_commands(
     state: ClusterState, volume_set: VolumeSet
 ) -> list[tuple[Task, tuple[str, ...]]]:
-    """Return each command to run before a backup of the set, with the task to run it in.
+    """Return each command to run before a backup of the volume set, with the task to run it in.
 
-    A command runs in one live task of the job that declares it. That task mounts the volume, and
-    can write to it if any can. Without such a task, the command is left out.
+    A command runs in one live task of the job that declares it. That task must mount the volume,
+    preferably with write access. Without such a task, the command is left out.
     """
     tasks = [task for task in tasks_of_set(state, volume_set) if task.live]
     commands: dict[tuple[str, str], tuple[Task, tuple[str, ...]]] = {}
@@ -61,13 +61,16 @@ def before_commands(
 
 
 def _options_in(job: Job, volume_set: VolumeSet) -> list[VolumeOptions]:
-    """Return the job's options for each of the set's named volumes that it mounts."""
+    """Return the job's options for each named volume that it mounts from the volume set."""
     mounted = {name for group in job.spec.groups.values() for name in volumes_of(group)}
     names = [name for name in volume_set.named_volumes if name in mounted]
     return [job.spec.volumes.get(name, DEFAULT_OPTIONS) for name in names]
 
 
 def _pause_max_ms(of_job: list[VolumeOptions]) -> int:
-    """Return the pause that a job allows. A limit on one volume overrides the others' default."""
+    """Return how long a backup may freeze a job's tasks, given the options of its volumes.
+
+    The shortest explicit limit applies, even if it is longer than the default.
+    """
     default_ms = DEFAULT_OPTIONS.pause_max_ms
     return min({options.pause_max_ms for options in of_job} - {default_ms}, default=default_ms)

@@ -1,4 +1,4 @@
-"""Find the volumes that must be frozen, copied and moved together."""
+"""Find volume sets, which are the volumes that must be frozen, copied and moved together."""
 
 from __future__ import annotations
 
@@ -15,10 +15,12 @@ SlotKey = tuple[JobId, str, int]  # Job.volumes_id, group and slot number
 
 
 class VolumeSet(msgspec.Struct, frozen=True, kw_only=True):
-    """The volumes of a slot, and of all slots on its node that share a volume or a network with it.
+    """Volumes on one node that must be frozen, backed up and moved together.
 
-    All fields are sorted. `names` includes host directories that count as volumes, which begin with
-    a slash. `records` includes the retired and job-wide records of these names.
+    A volume set has the volumes of one task slot, and of all slots on the node that share a volume
+    or a network with it. All fields are sorted. `names` includes host directories that count as
+    volumes, which begin with a slash. `records` includes the retired and job-wide records of these
+    names.
     """
 
     node_id: NodeId
@@ -28,7 +30,7 @@ class VolumeSet(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def named_volumes(self) -> tuple[str, ...]:
-        """Return the names of the engine's volumes, without the host directories."""
+        """Return the names of the named volumes, without the host directories."""
         return tuple(name for name in self.names if not name.startswith("/"))
 
 
@@ -52,7 +54,7 @@ def sets_on(state: ClusterState, node_id: NodeId) -> list[VolumeSet]:
             continue
         members: list[str | SlotKey] = [name]
         seen.add(name)
-        for member in members:  # the list grows until the whole set is in it
+        for member in members:  # the list grows until it holds every linked volume and slot
             members += links[member] - seen
             seen |= links[member]
         names = sorted(member for member in members if isinstance(member, str))
@@ -69,12 +71,12 @@ def sets_on(state: ClusterState, node_id: NodeId) -> list[VolumeSet]:
 
 
 def set_of(state: ClusterState, node_id: NodeId, name: str) -> VolumeSet | None:
-    """Return the set that contains the named volume on this node, or None if it has no record."""
+    """Return the volume set that contains this volume on the node, or None if it is unknown."""
     return next((found for found in sets_on(state, node_id) if name in found.names), None)
 
 
 def _slots_of(state: ClusterState, record: Volume) -> Iterator[SlotKey]:
-    """Yield the record's slot, and the slots that share a network with it."""
+    """Yield the task slot that owns the volume, and the slots that share a network with it."""
     if record.is_for_all:
         return
     yield record.job_id, record.group, record.slot
@@ -88,7 +90,10 @@ def _slots_of(state: ClusterState, record: Volume) -> Iterator[SlotKey]:
 
 
 def tasks_of_set(state: ClusterState, volume_set: VolumeSet) -> list[Task]:
-    """Return the unreleased tasks on the set's node that fill its slots or mount its volumes."""
+    """Return the tasks that use the volume set and have not released their resources.
+
+    These are the tasks on its node that fill one of its slots or mount one of its volumes.
+    """
     slots, names = set(volume_set.slots), set(volume_set.names)
     tasks = []
     for task in state.tasks_of_node(volume_set.node_id):
@@ -103,6 +108,6 @@ def tasks_of_set(state: ClusterState, volume_set: VolumeSet) -> list[Task]:
 
 
 def jobs_of_set(state: ClusterState, volume_set: VolumeSet) -> list[Job]:
-    """Return the existing jobs that have a slot in the set, sorted by id."""
+    """Return the existing jobs that have a task slot in the volume set, sorted by id."""
     ids = sorted({job_id for job_id, _, _ in volume_set.slots})
     return [state.jobs[job_id] for job_id in ids if job_id in state.jobs]

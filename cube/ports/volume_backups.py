@@ -1,4 +1,4 @@
-"""The interfaces for copying volumes as of one instant, and for the backup repository."""
+"""The interfaces for point-in-time copies of volumes, and for the backup repository."""
 
 from __future__ import annotations
 
@@ -15,31 +15,32 @@ from cube.ports.volumes import OnProgress, VolumeSnapshot
 class StagedCopy(msgspec.Struct, frozen=True, kw_only=True):
     """A temporary copy of a volume set as it was at `at_ms`. The mappings are by volume name."""
 
-    volumes: dict[str, str]  # the engine volumes that hold the copy
-    sizes: dict[str, int]  # the space that a restore needs
+    volumes: dict[str, str]  # the temporary Docker volumes that hold the data
+    sizes: dict[str, int]  # the bytes of disk space that restoring each volume needs
     at_ms: int
     freeze_ms: int
 
 
 class Staging(Protocol):
-    """The maker of temporary copies on this node. Every method raises only VolumeFailed."""
+    """The interface for making point-in-time copies of volumes. Methods raise only VolumeFailed."""
 
     def copy(
         self, volumes: Mapping[str, str], tasks: Sequence[TaskId], pause_max_ms: int
     ) -> AbstractAsyncContextManager[StagedCopy]:
-        """Copy `volumes`, which maps names to engine volumes, and delete the copy after the block.
+        """Copy the volumes to temporary Docker volumes, which are deleted when the block ends.
 
-        The tasks, and all other containers that use the volumes, are frozen for the last part.
+        `volumes` maps volume names to Docker names. The tasks, and all other containers that write
+        to the volumes, are frozen while the last changes are copied.
         """
         ...
 
     async def recover(self) -> None:
-        """Thaw the containers and delete the copies that an earlier agent left behind."""
+        """Thaw the containers and delete the temporary volumes that an earlier agent left behind."""
         ...
 
 
 class Retention(NamedTuple):
-    """For how many days, weeks and months one backup of each is kept."""
+    """The numbers of days, weeks and months for which daily, weekly and monthly backups are kept."""
 
     daily: int = 0
     weekly: int = 0
@@ -47,18 +48,21 @@ class Retention(NamedTuple):
 
 
 class StoredBackup(msgspec.Struct, frozen=True):
-    """A snapshot, and the space that each of its volumes needs when it is restored."""
+    """A backup in the repository, and the disk space that restoring each of its volumes needs."""
 
     snapshot: VolumeSnapshot
     sizes: dict[str, int]
-    retention: Retention = Retention()  # that of its volumes when it was made
+    retention: Retention = Retention()  # the volumes' retention policy at the time of the backup
 
 
 class BackupRepository(Protocol):
     """A restic repository. Every method has a timeout and raises only VolumeFailed."""
 
     async def ensure(self) -> str:
-        """Open the repository and return its id. Only a new one is initialised if it is missing."""
+        """Open the repository and return its id.
+
+        A missing repository is initialised, unless the cluster has used it before.
+        """
         ...
 
     async def backups(self, snapshot: str = "") -> list[StoredBackup]:
@@ -68,17 +72,17 @@ class BackupRepository(Protocol):
     async def back_up(
         self, volumes: Mapping[str, str], tags: Sequence[str], at_ms: int, on_progress: OnProgress
     ) -> str:
-        """Store `volumes`, which maps names to engine volumes, and return the snapshot's id."""
+        """Back up `volumes`, which maps volume names to Docker names. Return the snapshot's id."""
         ...
 
     async def restore(
         self, snapshot: str, volumes: Mapping[str, str], on_progress: OnProgress
     ) -> None:
-        """Fill empty engine volumes from a snapshot, verify their contents, and flush them."""
+        """Fill empty Docker volumes from a snapshot, verify their contents, and flush them."""
         ...
 
     async def try_restore(self, snapshot: str, *, has_free_space: bool) -> None:
-        """Restore a snapshot into a temporary volume, or only read all of it if there is no room."""
+        """Test a snapshot by restoring it to a temporary volume, or by reading it if space is short."""
         ...
 
     async def forget(self, snapshots: Sequence[str]) -> None:

@@ -39,7 +39,7 @@ class VolumeUsage(msgspec.Struct, frozen=True):
 
 
 class CopyProgress(msgspec.Struct, frozen=True):
-    """The progress of the current pass of a copy. `total_bytes` is 0 if it is unknown."""
+    """The progress of the current rsync or restic run. `total_bytes` is 0 if it is unknown."""
 
     done_bytes: int = 0
     total_bytes: int = 0
@@ -55,7 +55,7 @@ class VolumeDisk(Protocol):
     """
 
     async def names(self) -> list[str]:
-        """Return the sorted names of this cluster's volumes, including all copies."""
+        """Return the sorted names of this cluster's Docker volumes, current or not."""
         ...
 
     async def usage(self, name: str) -> VolumeUsage | None:
@@ -75,19 +75,23 @@ class VolumeDisk(Protocol):
         ...
 
     async def is_in_use(self, name: str) -> bool:
-        """Return True if a running or paused container, other than a tool's, mounts the volume."""
+        """Return True if a running or paused container mounts the volume.
+
+        Cube's own helper containers do not count.
+        """
         ...
 
 
 class VolumeTransfer(Protocol):
     """The receiving end of one move, which pulls the volumes from the source node.
 
-    The new copies must exist in the engine. Every method raises only VolumeFailed, gives up if the
-    transfer stalls, and stops its tools when it is cancelled.
+    The Docker volumes that receive the data must already exist. Every method raises only
+    VolumeFailed, gives up if the transfer stalls, and stops its helper containers when it is
+    cancelled.
     """
 
     async def measure(self) -> dict[str, VolumeUsage]:
-        """Return the usage of each of the operation's volumes on the source, by volume name."""
+        """Return the disk usage of each moving volume on the source node, by volume name."""
         ...
 
     async def copy_live(self, on_progress: OnProgress) -> int:
@@ -95,7 +99,7 @@ class VolumeTransfer(Protocol):
         ...
 
     async def copy_final(self, on_progress: OnProgress) -> None:
-        """Make the new copies identical to the source's, and flush them to disk.
+        """Make the new Docker volumes identical to the source node's, and flush them to disk.
 
         The source takes part only once the operation is HOLDING and its tasks have stopped.
         """
@@ -103,12 +107,12 @@ class VolumeTransfer(Protocol):
 
 
 class VolumeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """A backup of one volume set in the repository. `at_ms` is the instant whose data it holds."""
+    """A backup of one volume set in the repository, which holds the data as it was at `at_ms`."""
 
     id: str  # restic's full snapshot id
     at_ms: int
-    series: dict[str, str]  # VolumeData.series of each volume in the snapshot, by volume name
-    size_bytes: int = 0  # of all its volumes together; 0 if it is unknown
+    series: dict[str, str]  # each volume's backup series (VolumeData.series), by volume name
+    size_bytes: int = 0  # the total size of the volumes, or 0 if it is unknown
 
 
 class LocalVolumes(Protocol):
@@ -136,6 +140,7 @@ class LocalVolumes(Protocol):
     async def check_repository(self, address: str) -> str:
         """Check that the cluster's password and credentials open the repository at `address`.
 
-        Return its id. Initialise it if it does not exist, unless the cluster already uses the address.
+        Return the repository's id. Initialise the repository if it does not exist, unless the
+        cluster already uses the address.
         """
         ...

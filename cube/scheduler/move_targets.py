@@ -1,7 +1,7 @@
 """Decide whether a volume set can move now, and to which node.
 
 The state machine checks only what protects the data (statemachine.handlers.volume_operations).
-This module checks that the set's tasks could be placed on the target afterwards.
+This module checks that the volume set's tasks could be placed on the target node afterwards.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from cube.scheduler.attributes import satisfies
 
 
 def running_batch_task(state: ClusterState, volume_set: VolumeSet) -> Task | None:
-    """Return a task of the set that a move would interrupt before it has finished its work.
+    """Return a task that moving the volume set would interrupt before it has finished its work.
 
     Such a task belongs to a batch job, a cron run or a one-shot group.
     """
@@ -41,10 +41,11 @@ def running_batch_task(state: ClusterState, volume_set: VolumeSet) -> Task | Non
 def move_obstacles(
     state: ClusterState, volume_set: VolumeSet, node: Node, now_ms: int
 ) -> list[Reason]:
-    """Return the reasons why the node cannot take the set's tasks, or [] if it can.
+    """Return the reasons why the node cannot run the volume set's tasks, or [] if it can.
 
-    The tasks must fit together, beside those of other sets that are moving to the node. A slot that
-    needs no task now, as in a stopped job, only has to fit on the node if it were empty.
+    The tasks must all fit, in addition to those of other volume sets that are moving to the node. A
+    task that need not run now, as in a stopped job, only has to fit within the node's total
+    capacity.
     """
     state = _without_own_ports(state, volume_set, node)
     found = list(_accepting(state, node, now_ms))
@@ -74,7 +75,7 @@ def move_obstacles(
 def best_target(
     state: ClusterState, volume_set: VolumeSet, now_ms: int, avoid: Sequence[NodeId] = ()
 ) -> Node | None:
-    """Return the best other node that can take the set's tasks, or None if there is none.
+    """Return the best node to move the volume set to, or None if no node can run its tasks.
 
     Prefer the nodes that occur least often in `avoid`. Then, like the scheduler, prefer nodes that
     match the groups' affinities and run few of their tasks, and finally the least utilised node.
@@ -124,7 +125,10 @@ def _needs_task(job: Job, group: GroupSpec) -> bool:
 
 
 def _slots(state: ClusterState, volume_set: VolumeSet) -> Iterator[tuple[Job, str, GroupSpec]]:
-    """Yield the job, the group's name and the group of each slot that the jobs still have."""
+    """Yield (job, group name, group) for each task slot in the volume set.
+
+    Slots whose job or group was deleted, or that were removed by scaling down, are skipped.
+    """
     for job_id, name, slot in volume_set.slots:
         job = state.jobs.get(job_id)
         group = None if job is None or job.deleted else job.spec.groups.get(name)
@@ -138,7 +142,7 @@ def _count_on(state: ClusterState, node_id: NodeId, job_id: JobId, group: str) -
 
 
 def _reserved(state: ClusterState, volume_set: VolumeSet, node_id: NodeId) -> Resources:
-    """Return the node's reservations, plus what the other sets that are moving to it will need."""
+    """Return the node's reserved resources, plus those of other volume sets that are moving to it."""
     reserved = state.reserved.get(node_id, NOTHING)
     for operation in state.storage.active():
         request = operation.request
@@ -151,7 +155,10 @@ def _reserved(state: ClusterState, volume_set: VolumeSet, node_id: NodeId) -> Re
 
 
 def _without_own_ports(state: ClusterState, volume_set: VolumeSet, node: Node) -> ClusterState:
-    """Free the ports of the set's tasks, which matter if both nodes have the same address."""
+    """Return the state without the ports that the volume set's own tasks hold at the node's address.
+
+    This matters only if the source and target nodes have the same address.
+    """
     address = node.facts.advertise
     own = {task.id for task in tasks_of_set(state, volume_set) if task.address == address}
     if not own or address not in state.ports:
@@ -161,7 +168,7 @@ def _without_own_ports(state: ClusterState, volume_set: VolumeSet, node: Node) -
 
 
 def _taken_names(state: ClusterState, volume_set: VolumeSet, node: Node) -> Iterator[Reason]:
-    """Yield a reason for each of the set's names that another volume has on the node."""
+    """Yield a reason for each volume in the volume set whose name is already taken on the node."""
     if node.id == volume_set.node_id:
         return
     for name in volume_set.named_volumes:

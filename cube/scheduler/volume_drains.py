@@ -31,7 +31,8 @@ from cube.statemachine.handlers.volume_operations import refusal
 RETRY_MS = 10_000
 RETRY_MAX_MS = 600_000
 FAILURE_MEMORY_MS = 3_600_000  # older failures do not count
-RECHECK_INTERVAL_MS = 5_000  # how often a task that outlives the deadline is examined again
+# how often to re-examine a task that is spared past the drain's deadline
+RECHECK_INTERVAL_MS = 5_000
 _DRAIN_REASONS = (StopReason.DRAIN, StopReason.DRAIN_DEADLINE)
 
 
@@ -53,9 +54,10 @@ def next_move(
 def possible_moves(
     state: ClusterState, node_id: NodeId, now_ms: int, seed: str
 ) -> Iterator[tuple[VolumeSet, StartVolumeOperation]]:
-    """Yield each set that the node's drain can move, with the move, beginning with those in use.
+    """Yield each volume set that draining the node can move, with the command that moves it.
 
-    Obstacles that pass by themselves are ignored: other operations, batch tasks and back-off.
+    Volume sets with live tasks come first. Temporary obstacles are ignored: other operations, batch
+    tasks and back-off.
     """
     sets = sets_on(state, node_id)
     sets.sort(key=lambda found: not any(task.live for task in tasks_of_set(state, found)))
@@ -65,9 +67,9 @@ def possible_moves(
 
 
 def spare_moving_tasks(draft: WorkDraft) -> None:
-    """Withdraw the drain's stops of tasks whose volumes are moving or are waiting for their turn.
+    """Keep a drain from stopping tasks whose volumes are moving or are waiting to move.
 
-    Once a set's move has failed, the deadline applies to its tasks again.
+    Once a volume set's move has failed, the drain's deadline applies to its tasks again.
     """
     state = draft.state
     if draft.job.volumes_id not in state.volumes:
@@ -95,14 +97,14 @@ def _will_move(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> bool:
 def _move_of(
     state: ClusterState, volume_set: VolumeSet, now_ms: int, seed: str
 ) -> StartVolumeOperation | None:
-    """Return the move that takes the set to the best other node, or None if the set must stay."""
+    """Return the command that moves the volume set to the best node, or None if it must stay."""
     jobs = [job for job in jobs_of_set(state, volume_set) if not job.deleted]
     options = [job.spec.volumes.get(n, VolumeOptions()) for job in jobs for n in volume_set.names]
     if not jobs or not all(option.move for option in options):
         return None
     source = state.nodes.get(volume_set.node_id)
     if source is None or DriverName.DOCKER not in source.facts.drivers:
-        return None  # the node has no loop that would start the move
+        return None  # a node without Docker does not run the loop that starts moves
     failed_on = [failed.request.target for failed in _failures(state, volume_set, now_ms)]
     target = best_target(state, volume_set, now_ms, avoid=failed_on)
     if target is None:
@@ -132,7 +134,7 @@ def _moves_of(state: ClusterState, volume_set: VolumeSet) -> list[VolumeOperatio
 
 
 def _failures(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> list[VolumeOperation]:
-    """Return the drain's recent failed attempts to move the set, oldest first."""
+    """Return the drain's recent failed attempts to move the volume set, oldest first."""
     return [
         operation
         for operation in _moves_of(state, volume_set)

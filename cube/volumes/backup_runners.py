@@ -1,4 +1,4 @@
-"""The runners of backups and restores, for cube.volumes.operation_loop."""
+"""Carry out backups and restores for cube.volumes.operation_loop."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ Execute = Callable[[Task, tuple[str, ...], int], Awaitable[ExecResult]]
 async def back_up(
     operation: RunningOperation, repository: BackupRepository, staging: Staging, execute: Execute
 ) -> BackupRecord:
-    """Store one instant of the operation's volumes in the repository."""
-    await repository.ensure()  # nothing is frozen for a repository that does not work
+    """Store a point-in-time copy of the operation's volumes in the repository."""
+    await repository.ensure()  # check the repository before freezing any task
     for task, command in before_commands(operation.state, _set_of(operation)):
         if task.state is TaskState.RUNNING:
             await _run_before(execute, task, command)
@@ -51,7 +51,7 @@ async def back_up(
 async def restore(
     operation: RunningOperation, repository: BackupRepository, disk: VolumeDisk
 ) -> BackupRecord:
-    """Fill new copies of the operation's volumes from its snapshot, and return that backup."""
+    """Restore the operation's snapshot into new Docker volumes, and return the backup's record."""
     request = operation.request
     found = await repository.backups(request.snapshot)
     sizes = found[0].sizes if found else {}

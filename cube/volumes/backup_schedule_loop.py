@@ -35,7 +35,7 @@ _log = logging.getLogger(__name__)
 
 
 class BackupScheduleLoop:
-    """The loops that act on cube.volumes.core.backup_schedule.
+    """The loops that start the backups and checks that cube.volumes.core.backup_schedule finds due.
 
     `repository` and `disk` may raise VolumeFailed. `clock` shows cluster time.
     """
@@ -129,5 +129,5 @@ class BackupScheduleLoop:
     async def _try_to_propose(self, body: Body) -> None:
         try:
             await self._propose(body, actor=f"node:{self._node_id}")
-        except (Unavailable, OutcomeUnknown) as error:  # it stays due
+        except (Unavailable, OutcomeUnknown) as error:  # the work stays due, so it is retried
             _log.info("backup_command_delayed command=%s cause=%s", type(body).__name__, error)

@@ -1,4 +1,4 @@
-"""Delete the copies that failed operations and finished moves have left on this node."""
+"""Delete the Docker volumes that failed operations and finished moves have left on this node."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from cube.ports.volumes import VolumeDisk
 from cube.volumes.core.leftovers import Leftover, leftovers
 
 CHECK_INTERVAL_S = 60.0  # also the pause before a failed deletion is tried again
-RUNNER_POLL_INTERVAL_S = 0.5  # how often to check whether a cancelled runner has finished
+RUNNER_POLL_INTERVAL_S = 0.5  # how often to check whether a cancelled operation has stopped
 
 _log = logging.getLogger(__name__)
 
 
 class CleanupLoop:
-    """The loop that deletes the copies that cube.volumes.core.leftovers finds.
+    """The loop that deletes the Docker volumes that cube.volumes.core.leftovers finds.
 
     `clock` gives cluster time. `is_running` is OperationLoop.is_running.
     """
@@ -66,7 +66,7 @@ class CleanupLoop:
         return leftovers(self._states.state, self._node_id, self._clock.now_ms())
 
     async def _clean(self) -> bool:
-        """Delete the leftovers. Return True if a runner still uses one of them."""
+        """Delete the leftover volumes. Return True if a cancelled operation still uses one."""
         found = self._leftovers()
         self._deleted.intersection_update(found)
         self._failing.intersection_update(found)

@@ -1,4 +1,4 @@
-"""Keep the cluster's state, keys and images in the repository, for the day that all hosts are gone."""
+"""Back up the cluster's state, keys and images, so that it can survive the loss of all hosts."""
 
 from __future__ import annotations
 
@@ -37,12 +37,12 @@ class ClusterArchive(Protocol):
         ...
 
     async def forget_old(self, part: Part, cluster_id: str) -> None:
-        """Remove the part's snapshots that the retention policy does not keep."""
+        """Remove the state or image snapshots that the retention policy does not keep."""
         ...
 
 
 class ClusterBackupLoop:
-    """A loop that saves one part of the cluster daily, and soon after it has changed.
+    """A loop that backs up the cluster's state or its images daily, and soon after a change.
 
     Every node runs the loop, but only one writes. `fault` explains why the last attempt failed, and
     is normally empty. `barrier` is the Raft log's read barrier.
@@ -74,7 +74,7 @@ class ClusterBackupLoop:
             await asyncio.sleep(pause_ms / 1000)
 
     async def step(self) -> int:
-        """Save the part if it is due, and return the milliseconds until the next check."""
+        """Make a backup if one is due, and return the milliseconds until the next check."""
         state = self._state()
         if not self._is_wanted(state):
             self._saved, self.fault = None, ""

@@ -1,4 +1,4 @@
-"""Run a move on its target, and watch it on its source. See DESIGN.md for the steps."""
+"""Run a volume move on its target node, and watch it on its source node. See DESIGN.md."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ class MoveRunner:
 
 
 def _checked_set(state: ClusterState, request: StartVolumeOperation) -> VolumeSet:
-    """Return the set to move. Raise VolumeFailed if its tasks cannot move to the target now."""
+    """Return the volume set to move. Raise VolumeFailed if its tasks cannot move right now."""
     volume_set = set_of(state, request.source, request.names[0])
     target = state.nodes.get(request.target)
     if volume_set is None or target is None:
@@ -100,8 +100,8 @@ async def _check_space(disk: VolumeDisk, transfer: VolumeTransfer) -> None:
 class HoldWatchdog:
     """The loop that fails a move whose target keeps this node's tasks stopped without copying.
 
-    `is_serving` returns True while this node works on a request of the move with that id. Each
-    request has its own limit on stalls. A connection alone is no sign of progress.
+    `is_serving` returns True while this node is handling a request for the move with that id. Such
+    requests have their own timeouts. An idle connection does not count as progress.
     """
 
     def __init__(

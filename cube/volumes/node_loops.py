@@ -18,7 +18,10 @@ from cube.volumes.operation_loop import OperationLoop, Runner, StepProposer
 
 
 class VolumeLoops:
-    """A node's loops, whose own classes describe the arguments. Each may restart after a crash."""
+    """A node's volume loops, each of which may restart after a crash.
+
+    See the loops' classes for the arguments.
+    """
 
     def __init__(
         self,

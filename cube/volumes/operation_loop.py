@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 
 class StepProposer:
-    """A proposer of operations' steps. Repeating a step is harmless, so it retries freely."""
+    """A proposer of volume operations' steps. It retries, because repeating a step is harmless."""
 
     def __init__(self, node_id: NodeId, states: States, propose: Propose) -> None:
         self._node_id = node_id
@@ -57,7 +57,7 @@ class StepProposer:
 
 
 class RunningOperation:
-    """A runner's view of its operation."""
+    """A move, backup or restore in progress, as seen by the function that carries it out."""
 
     def __init__(self, request: StartVolumeOperation, states: States, steps: StepProposer) -> None:
         self.request = request
@@ -67,7 +67,7 @@ class RunningOperation:
 
     @property
     def state(self) -> ClusterState:
-        """Return this node's newest state."""
+        """Return this node's newest view of the cluster state."""
         return self._states.state
 
     def report(self, progress: CopyProgress) -> None:
@@ -87,7 +87,7 @@ Runner = Callable[[RunningOperation], Awaitable[BackupRecord | None]]
 
 
 class OperationLoop:
-    """The loop that starts and cancels runners as operations begin and end in the state.
+    """The loop that starts and cancels the work of moves, backups and restores as the state changes.
 
     Operations do not survive a restart of the loop: it fails those that it finds at its start,
     including the moves of which this node is the source. `caught_up` is StateFeed.caught_up.
@@ -110,11 +110,11 @@ class OperationLoop:
         self._running: dict[str, RunningOperation] = {}
 
     def progress(self) -> dict[str, CopyProgress]:
-        """Return the progress of each operation whose runner has not finished, by id."""
+        """Return the progress of each operation that this node is still working on, by id."""
         return {id_: running.progress for id_, running in self._running.items()}
 
     def is_running(self, id_: str) -> bool:
-        """Return True while the operation's runner may still use its copies."""
+        """Return True while this node's work on the operation may still use its Docker volumes."""
         return id_ in self._running
 
     async def run(self) -> None:

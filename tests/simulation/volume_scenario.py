@@ -144,7 +144,8 @@ async def run_volume_scenario(
         result.settled_s = max(result.settled_s, now_s() - healed_s)
         result.storm_s += now_s() - started_s
         result.commands = len(owner.acknowledged) + len(operator.acknowledged)
-    # During a storm, another fault or a user usually ends a hanging move before its source does.
+    # Make one move hang on purpose. While faults are injected, another fault or a user usually ends
+    # a hanging move before the source node's watchdog does.
     volumes.wedge_chance = 1.0
     await owner.start(OperationKind.MOVE)
     await _settle(cluster, volumes, owner)
@@ -189,7 +190,7 @@ def _unfinished(cluster: Cluster, volumes: Volumes) -> Iterator[str]:
 
 
 async def _wait_for_clean_up(cluster: Cluster, volumes: Volumes) -> float:
-    """Wait until the copies that moves left behind have expired, and check that they are gone."""
+    """Wait until the old data of moved volumes has expired, and check that it is deleted."""
     moved = [copy for copy in cluster.watch.state.storage.set_aside if copy.expires]
     nodes = [agent.node for agent in cluster.agents.values()]
     quiet_s = MOVED_COPY_KEEP_MS / 1000 + 3_600

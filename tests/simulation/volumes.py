@@ -44,7 +44,7 @@ WEDGE_CHANCE = 0.05  # probability that a target hangs forever after the tasks h
 
 @dataclasses.dataclass
 class Data:
-    """The contents of one engine volume.
+    """The contents of one simulated Docker volume.
 
     A move keeps the `lineage`, and a restore begins a new one. `is_whole` is False for a copy that
     is unfinished or was made while tasks could write.
@@ -95,7 +95,8 @@ class Volumes:
             new_seed=outside.new_id,
             disk=lambda: disk,
             runners={OperationKind.MOVE: move, OperationKind.RESTORE: disk.restore},
-            is_serving=lambda _id: False,  # simulated transfers end long before the limit
+            # Simulated transfers end long before the watchdog's timeout.
+            is_serving=lambda _id: False,
         )
         return {name: run() for name, run in loops.by_name().items()}
 
@@ -140,7 +141,7 @@ class Volumes:
 
 
 def mounted(launch: Launch) -> dict[str, str]:
-    """Return the engine's name of each named volume that the task mounts."""
+    """Return the Docker name of each named volume that the task mounts."""
     names = [mount.source for mount in launch.mounts if mount.type is MountType.VOLUME]
     return {name: launch.copy_of(name).engine_name for name in names}
 
@@ -183,7 +184,7 @@ class Disk:
         return name in self._volumes.in_use(self._host)
 
     async def restore(self, operation: RunningOperation) -> None:
-        """Fill the operation's copies from a backup, in place of the real runner."""
+        """Fill the operation's new Docker volumes from a simulated backup."""
         names = [engine_name(name, operation.request.id) for name in operation.request.names]
         for name in names:
             await self.create(name)
@@ -247,7 +248,7 @@ class Transfer:
         return found
 
     def _store(self, found: dict[str, Data], *, is_whole: bool) -> int:
-        """Write the copies, and return the size of what has changed."""
+        """Write the data to the target node's volumes, and return the size of the changes."""
         disk, changed_bytes = self._volumes.on(self._target), 0
         for volume, data in found.items():
             name = engine_name(volume, self._request.id)

@@ -51,7 +51,7 @@ from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import sets_on
 
 NAME_CHARS_MAX = 255
-LIST_TIMEOUT_S = 10.0  # for another node's list of volumes
+LIST_TIMEOUT_S = 10.0  # how long to wait for another node's list of volumes
 
 
 async def list_volumes(call: Call) -> Reply[Page[VolumeView]]:
@@ -202,14 +202,14 @@ async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
 
 
 async def _check_only_copy(call: Call, node: Node, name: str, current: str) -> None:
-    """Raise Problem if the engine has a volume `name` that the state does not know.
+    """Raise Problem if Docker has a volume `name` that the cluster state does not record.
 
-    Once the current copy is gone, the same request would delete that volume.
+    Once the current data is deleted, repeating the request would delete that volume too.
     """
     if name.endswith(ORIGINAL_SUFFIX) or is_set_aside(call.state, node.id, name):
         return
     if claims_of(call.state, node.id, current):
-        return  # the removal is refused for that reason
+        return  # the removal is refused anyway, because the volume is claimed
     if forwarding.is_here(call, node):
         names = list(await call.api.cluster.local_tasks.volume_names())
     else:
@@ -226,9 +226,9 @@ async def _check_only_copy(call: Call, node: Node, name: str, current: str) -> N
 
 
 async def _remove_if_known(call: Call, node: Node, name: str) -> Reply[VolumeRemoved] | None:
-    """Delete an engine volume and its records. Return None if there is no such volume.
+    """Delete a Docker volume and its records. Return None if there is no such volume.
 
-    A copy that the state knows counts as removed even if it had already disappeared.
+    A volume that the cluster state records counts as removed even if it was already gone.
     """
     storage = call.state.storage
     known = storage.copies()
@@ -254,14 +254,14 @@ async def _remove_if_known(call: Call, node: Node, name: str) -> Reply[VolumeRem
         command = RelocateVolume(name, node.id)
     if command is not None and reply.status == HTTPStatus.OK:
         # If there is no leader, the record stays in the state, where it pins a future job with the
-        # same name to this node. Removing a copy again drops its record.
+        # same name to this node. Repeating the removal drops the record.
         with contextlib.suppress(Unavailable, OutcomeUnknown):
             await call.api.cluster.propose(command, actor=call.actor)
     return reply
 
 
 async def _remove_copy(call: Call, node: Node, name: str) -> Reply[VolumeRemoved]:
-    """Delete the engine volume `name` on the node, unless it is claimed."""
+    """Delete the Docker volume `name` on the node, unless a job or an operation claims it."""
     if claims := claims_of(call.state, node.id, name):
         name = reference_of(call.state, node.id, name)
         owner = claims[0].partition(".")[0]

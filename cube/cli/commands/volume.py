@@ -73,7 +73,7 @@ def _nodes_with_volume(settings: Settings, name: str, owned: list[VolumeView]) -
     """
     client = settings.client
     nodes, retired, set_aside = client.nodes(), [], []
-    with contextlib.suppress(ApiProblem):  # missing in older releases
+    with contextlib.suppress(ApiProblem):  # older agents do not support this request
         retired, set_aside = client.volumes(retired=True), client.set_aside_volumes()
     places = {one.node_name for one in (*owned, *retired) if one.name == name and not one.lost}
     places |= {one.node_name for one in set_aside if one.reference == name}

@@ -1,4 +1,4 @@
-"""The `cube volume ls` command, which shows where the data is and how safe it is."""
+"""The `cube volume ls` command, which shows each volume's node, size and last backup."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from cube.model.views.nodes import NodeView
 from cube.model.views.volumes import NodeVolumeView, SetAsideView, VolumeView
 
 SHOWN_MAX = 3  # maximum number of task names in one row
-NODES_TIMEOUT_S = 9.0  # nodes that take longer are left out; a node stops measuring before this
+NODES_TIMEOUT_S = 9.0  # slower nodes are left out; this exceeds a node's own limit for measuring
 THREADS_MAX = 16
 _HEADER = (
     "VOLUME",
@@ -91,7 +91,7 @@ def volume_ls(settings: Settings) -> None:
     volumes, nodes = client.volumes(), client.nodes()
     disks = read_disks(settings, nodes, measure=settings.output != "name")
     set_aside: list[SetAsideView] = []
-    with contextlib.suppress(ApiProblem):  # closed to applications, and missing in older releases
+    with contextlib.suppress(ApiProblem):  # application tokens and older agents cannot list these
         set_aside = client.set_aside_volumes()
     others = _other_volumes(nodes, disks, set_aside)
     for disk in disks.values():
@@ -122,9 +122,10 @@ def volume_ls(settings: Settings) -> None:
 def _other_volumes(
     nodes: Sequence[NodeView], disks: Mapping[str, Disk], set_aside: Sequence[SetAsideView]
 ) -> list[tuple[str, NodeVolumeView]]:
-    """Return (node name, volume) pairs for the volumes that no individual slot claims.
+    """Return (node name, volume) pairs for the volumes that belong to no single task slot.
 
-    Set-aside copies are excluded. If several nodes share a host, each volume is listed only once.
+    Data that a move or restore set aside is excluded. If several nodes share a host, each volume is
+    listed only once.
     """
     hosts = {node.name: node.http_address.rpartition(":")[0] for node in nodes}
     skipped = {(copy.name, hosts.get(copy.node_name)) for copy in set_aside}

@@ -25,7 +25,7 @@ RESTART_TIMEOUT_S = 300.0  # how long to wait for the tasks once their data is i
 
 
 def source_of(operation: OperationView) -> str:
-    """Return the operation's source for a message. A new node may have a removed node's name."""
+    """Describe the operation's source node, which may have been removed and its name reused."""
     return f"the former {operation.source}" if operation.source_removed else operation.source
 
 
@@ -43,10 +43,10 @@ def starting(kind: str, name: str) -> Iterator[None]:
 def wait_for(settings: Settings, operation: OperationView, tasks: Sequence[str] = ()) -> None:
     """Show progress until the operation is done and the named tasks are running on its target.
 
-    Only --timeout limits the wait for the operation, because its node ends it if it stalls. Raise
-    CommandError if it fails or the time runs out.
+    Only --timeout limits the wait for the operation, because the cluster fails an operation that
+    stalls. Raise CommandError if the operation fails or the time runs out.
     """
-    _ = settings.report  # the JSON report measures the time from its first use
+    _ = settings.report  # start the JSON report's timer
     shown = display(settings)
     retry_during_outages(settings, settings.client, shown.pause)
     deadline = None if settings.timeout_s is None else time.monotonic() + settings.timeout_s

@@ -35,7 +35,7 @@ class BackupStatus(enum.StrEnum):
 
 
 class WatchedVolume(msgspec.Struct, frozen=True):
-    """A volume that a job wants backed up."""
+    """A volume that should have backups, and their status."""
 
     data: VolumeData
     node: str  # the node's name

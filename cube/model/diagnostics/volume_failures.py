@@ -114,7 +114,7 @@ def cannot(kind: OperationKind, name: str, node: str) -> str:
 
 
 def _detail(failure: VolumeFailure) -> str:
-    """Format a failure's detail. Details may come from another release, so none is trusted."""
+    """Format a failure's detail, which may have an unexpected form if another release wrote it."""
     detail = failure.detail.strip()
     numbers = [whole_number(word) for word in detail.split()]
     match failure.code, numbers:

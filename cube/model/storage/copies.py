@@ -68,7 +68,7 @@ def is_file_volume(mount: MountSpec) -> bool:
 
 
 def is_copy_name(name: str) -> bool:
-    """Return True if the name is reserved for the engine volumes that Cube's operations fill."""
+    """Return True if the name is reserved for the Docker volumes of moves, backups and restores."""
     return name.startswith(STAGING_PREFIX) or COPY_SEPARATOR in name.removesuffix(
         FILE_VOLUME_SUFFIX
     )

@@ -1,8 +1,8 @@
 """The replicated records of volume moves, backups and restores.
 
-Cube never changes a volume's data in place. A move or restore fills a new engine volume, called a
+Cube never changes a volume's data in place. A move or restore fills a new Docker volume, called a
 *copy*, and a single log entry then makes it the current one. The previous copy is *set aside*. Each
-copy has its own name in the engine, so a task cannot start on an outdated or unfinished copy.
+copy has its own Docker name, so a task cannot start on an outdated or unfinished copy.
 """
 
 from __future__ import annotations
@@ -13,16 +13,18 @@ import msgspec
 
 from cube.model.ids import NodeId
 
-COPY_SEPARATOR = ".cube-"  # separates a volume's name from the copy's id in the engine
-# Users add this to a volume's name to refer to its first copy, once that has been replaced.
+COPY_SEPARATOR = ".cube-"  # a move or restore creates a Docker volume named NAME.cube-ID
+# Users add this to a volume's name to refer to its original data after a move or restore.
 ORIGINAL_SUFFIX = f"{COPY_SEPARATOR}original"
-STAGING_PREFIX = "cube-staging-"  # followed by a node's id, begins the names of a backup's copies
+# The names of a backup's temporary Docker volumes begin with this prefix and the node's id.
+STAGING_PREFIX = "cube-staging-"
 ACTIVE_OPERATIONS_MAX = 100
 FINISHED_OPERATIONS_MAX = 50  # the oldest finished operations are dropped first
 SET_ASIDE_MAX = 10_000  # beyond this, the oldest records are dropped, but their data stays on disk
-UNASSIGNED_MAX = 1_000  # volumes that were restored under a new name, and that no job has mounted
+# maximum number of volumes that were restored under a new name but never mounted
+UNASSIGNED_MAX = 1_000
 DETAIL_CHARS_MAX = 300
-MOVED_COPY_KEEP_MS = 24 * 3_600_000  # how long a node keeps the copy that a move left behind
+MOVED_COPY_KEEP_MS = 24 * 3_600_000  # how long the source node keeps a moved volume's old data
 CLAIM_MS = 120_000  # lifetime of the lock for initialising a backup repository
 
 
@@ -33,41 +35,46 @@ class OperationKind(enum.StrEnum):
 
 
 class OperationStep(enum.StrEnum):
-    """The progress of an operation. Only moves have the HOLDING step."""
+    """The progress of a move, backup or restore. Only moves have the HOLDING step."""
 
-    COPYING = "copying"  # the tasks keep running
-    HOLDING = "holding"  # the source keeps the tasks stopped while the last changes are copied
+    COPYING = "copying"  # the data is being copied while the volumes' tasks keep running
+    HOLDING = "holding"  # the source node keeps the tasks stopped while the last changes are copied
     DONE = "done"
-    FAILED = "failed"  # the tasks keep the data that they had before the operation
+    FAILED = "failed"  # the operation was abandoned, and the volumes still have their original data
 
 
 class FailureCode(enum.StrEnum):
-    """The reason why an operation failed. The comments describe VolumeFailure.detail."""
+    """The reason why a move, backup or restore failed.
+
+    The comments describe what VolumeFailure.detail holds for each code.
+    """
 
     CANCELLED = "cancelled"
-    NODE_DOWN = "node_down"  # the node's name
-    INTERRUPTED = "interrupted"  # an agent restarted; the node's name
-    JOB_CHANGED = "job_changed"  # the tasks now use a different set of volumes
-    TARGET_UNFIT = "target_unfit"  # an explain.Obstacle code
+    NODE_DOWN = "node_down"  # the name of the node that went down
+    INTERRUPTED = "interrupted"  # the name of the node whose agent restarted
+    JOB_CHANGED = "job_changed"  # no detail; the job's tasks now mount different volumes
+    TARGET_UNFIT = "target_unfit"  # the explain.Obstacle code that rules out the target node
     BATCH_RUNNING = "batch_running"  # the name of the task that a move would interrupt
-    STALLED = "stalled"  # the name of the target that stopped copying
-    NAME_TAKEN = "name_taken"  # the volume's name
-    FOREIGN = "foreign"  # the name of the engine volume that the cluster did not create
-    NOT_ASSIGNED = "not_assigned"  # the name of the volume that is not its application's
+    STALLED = "stalled"  # the name of the target node that stopped copying
+    NAME_TAKEN = "name_taken"  # the volume name that is already in use
+    FOREIGN = "foreign"  # the name of the Docker volume that the cluster did not create
+    NOT_ASSIGNED = "not_assigned"  # the name of the volume that the job's application does not own
     NO_SPACE = "no_space"  # "NEEDED_BYTES FREE_BYTES"
-    NO_TOOLS = "no_tools"  # the missing program
-    NO_DATA = "no_data"  # the name of the volume that is missing from the engine or the backup
-    IMAGE = "image"  # the engine's message
-    ENGINE = "engine"  # the engine's message
+    NO_TOOLS = "no_tools"  # the name of the missing program
+    NO_DATA = "no_data"  # the name of the volume that is missing from Docker or from the backup
+    IMAGE = "image"  # Docker's error message for the failed pull
+    ENGINE = "engine"  # Docker's error message
     TRANSFER = "transfer"  # the output of rsync, or the connection's error
-    FREEZE_TOO_LONG = "freeze_too_long"  # the limit in milliseconds
-    BEFORE_FAILED = "before_failed"  # the command's exit code
-    UNSTEADY = "unsteady"  # tasks started or stopped during each attempt to freeze them
+    FREEZE_TOO_LONG = "freeze_too_long"  # the volume's pause_max, in milliseconds
+    BEFORE_FAILED = "before_failed"  # the exit code of the volume's `before` command
+    UNSTEADY = "unsteady"  # no detail; tasks started or stopped during every attempt to freeze them
     WRONG_PASSWORD = "wrong_password"
-    NO_PASSWORD = "no_password"  # the secret that holds the password is missing
+    # no detail; the secret that holds the repository's password is missing
+    NO_PASSWORD = "no_password"
     UNREACHABLE = "unreachable"  # the output of restic
     REPOSITORY_FULL = "repository_full"  # the output of restic
-    REPOSITORY_GONE = "repository_gone"  # the id of the one that replaced it, if any
+    # the id of the repository that is now at the address, if any
+    REPOSITORY_GONE = "repository_gone"
     REPOSITORY = "repository"  # the output of restic
 
 
@@ -80,9 +87,9 @@ class VolumeSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster's settings for volumes. Backups are off while `repository` is empty."""
 
     repository: str = ""  # a restic repository address
-    repository_id: str = ""  # restic's id of the repository that was there when it was set
+    repository_id: str = ""  # restic's id of the repository, recorded when the address was set
     bandwidth_bytes_per_s: int = 0  # limit for each transfer; 0 means no limit
-    # True if Cube generated the password, and nobody has confirmed that it is kept elsewhere
+    # True if Cube generated the repository's password and nobody has confirmed saving it elsewhere
     is_password_unsaved: bool = False
 
     @property
@@ -92,7 +99,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BackupRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """A finished backup. `at_ms` is the instant whose data it holds."""
+    """A finished backup, which holds the data as it was at `at_ms`."""
 
     snapshot: str  # restic's snapshot id
     at_ms: int
@@ -101,13 +108,14 @@ class BackupRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
-    """The current copy of a named volume on a node, and the state of its backups.
+    """A record of which Docker volume holds a named volume's data on a node, and of its backups.
 
     A volume without a stored record has the defaults (see Storage.data_of).
 
-    - `copy_id`: empty for the volume that the engine created for the first task.
-    - `must_exist`: True if Cube filled the copy, so that it must never be created empty.
-    - `series`: distinguishes the backups of volumes that have the same name. It moves with the data.
+    - `copy_id`: the suffix of the Docker volume's name; empty for the original volume.
+    - `must_exist`: True if a move or restore filled the volume, so it must not be created empty.
+    - `series`: the backup series, an id that tells this volume's backups from those of other
+      volumes with the same name. It stays the same when the volume moves.
     - `backup_failure`: why the last backup failed, or None if it succeeded.
     """
 
@@ -127,7 +135,7 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
-    """A copy that the operation of kind `replaced_by` replaced.
+    """A Docker volume with the old data that a move or restore (`replaced_by`) has replaced.
 
     A node deletes the copy that a move left behind after MOVED_COPY_KEEP_MS. A copy that a restore
     replaced may hold newer writes than the backup, so it is deleted only on request. The same goes
@@ -151,7 +159,7 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def reference(self) -> str:
-        """Return the name by which users refer to this copy, which is never the volume's own."""
+        """Return the name that users type for this old data. It is never the volume's own name."""
         return self.engine_name if self.copy_id else self.name + ORIGINAL_SUFFIX
 
 
@@ -159,9 +167,9 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
     """A command to move, back up or restore the volumes `names`, whose records are on `source`.
 
     The node `target` does the work. For a backup, it equals `source`. `id` is random, and becomes
-    the id of the new copies. A restore reads `snapshot`. With `as_name`, it puts the only volume in
-    `names` into a new volume of that name, and leaves the original alone. `for_drain` marks a move
-    that the source's drain started.
+    the suffix of the new Docker volumes' names. A restore reads `snapshot`. With `as_name`, it puts
+    the only volume in `names` into a new volume of that name, and leaves the original alone.
+    `for_drain` marks a move that was started by draining the source node.
     """
 
     id: str
@@ -175,7 +183,7 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
 
 
 class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
-    """A running or recently finished operation."""
+    """A running or recently finished move, backup or restore."""
 
     request: StartVolumeOperation
     step: OperationStep = OperationStep.COPYING
@@ -200,7 +208,7 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class AdvanceVolumeOperation(msgspec.Struct, frozen=True, tag="volume_step"):
-    """A command to move an active operation to `step`.
+    """A command to advance an active move, backup or restore to `step`.
 
     FAILED needs `failure`, and a backup's DONE needs `backup`. A restore's DONE may name the backup
     that it read. If the step is no longer possible, the operation fails instead, so read the state
@@ -214,7 +222,7 @@ class AdvanceVolumeOperation(msgspec.Struct, frozen=True, tag="volume_step"):
 
 
 class ForgetVolumeCopy(msgspec.Struct, frozen=True, tag="volume_forget"):
-    """A command to drop the record of a copy that was set aside and has now been deleted."""
+    """A command to drop the record of a set-aside Docker volume that has been deleted."""
 
     node_id: NodeId
     engine_name: str
@@ -281,7 +289,7 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
         return stored or VolumeData(node_id=node_id, name=name, series=node_id)
 
     def copies(self) -> list[VolumeData | SetAsideCopy]:
-        """Return the stored records of current copies, followed by the copies that were set aside."""
+        """Return the records of the current Docker volumes, then those of the set-aside ones."""
         return [*self.data.values(), *self.set_aside]
 
     def operation(self, id_: str) -> VolumeOperation | None:
@@ -291,7 +299,7 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
         return [operation for operation in self.operations if operation.is_active]
 
     def held_names(self, node_id: NodeId) -> frozenset[str]:
-        """Return the volumes on this node that no running task may mount."""
+        """Return the node's volumes whose tasks must stay stopped for the final pass of a move."""
         return frozenset(
             name
             for operation in self.operations
@@ -308,17 +316,17 @@ def data_key(node_id: NodeId, name: str) -> str:
 
 
 def engine_name(name: str, copy_id: str) -> str:
-    """Return the name that a copy of the volume has in the container engine."""
+    """Return the Docker name of a volume: `NAME.cube-ID`, or `NAME` if `copy_id` is empty."""
     return f"{name}{COPY_SEPARATOR}{copy_id}" if copy_id else name
 
 
 def is_operation_claim(claim: str) -> bool:
-    """Return True if a claim on a volume is that of an operation (`move ID`), and not of a job."""
+    """Return True if a claim on a volume comes from an operation (`move ID`) and not a job."""
     return " " in claim
 
 
 def written_names(request: StartVolumeOperation) -> tuple[str, ...]:
-    """Return the volumes that get a new copy, with the id `request.id`, on the target."""
+    """Return the volumes for which the operation creates a Docker volume on the target node."""
     if request.kind is OperationKind.BACKUP:
         return ()
     return (request.as_name,) if request.as_name else request.names

@@ -142,7 +142,7 @@ def parse_credentials(value: bytes) -> dict[str, str]:
 
 
 def _checked(key: str, value: str) -> str:
-    """Return a credential in the form that the tools expect. Raise ValueError if it is invalid."""
+    """Return a credential in the form that restic or ssh expects. Raise ValueError if invalid."""
     if key == "SSH_HOST_KEY":
         if (match := _HOST_KEY.fullmatch(value)) is None:
             raise ValueError(f"{key} must be a line that ssh-keyscan prints")
@@ -156,7 +156,10 @@ def _checked(key: str, value: str) -> str:
 
 
 def secret_error(name: str, value: bytes) -> str:
-    """Return why the value is invalid for one of BACKUP_SECRETS, or "" for any other case."""
+    """Return why the value is invalid for the backup secret `name`, or "".
+
+    Secrets that are not in BACKUP_SECRETS are not checked.
+    """
     try:
         if name == PASSWORD_SECRET:
             _ = parse_password(value)

@@ -1,8 +1,8 @@
-"""Keep the records of copies (Storage.data) in step with the records of volumes and nodes.
+"""Keep Storage.data, which maps volumes to Docker volumes, consistent with volumes and nodes.
 
-A volume without a record of its copy is mounted under its plain name, and its backups get the
-node's id as their series. When that would expose outdated data or mix two volumes' backups, a
-*placeholder* names a copy that does not exist yet, and the engine creates it empty.
+A volume without an entry in Storage.data is mounted under its plain name, and its backup series is
+the node's id. When that would expose outdated data or mix two volumes' backups, a *placeholder*
+entry names a Docker volume that does not exist yet, which Docker then creates empty.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ def put_data(draft: Draft, data: VolumeData) -> None:
 
 
 def drop_backups(draft: Draft, name: str = "") -> None:
-    """Record that the volumes with this name, or all volumes, have no backup, so that one is due."""
+    """Forget the last backup of the volumes called `name`, or of all, so that a new one is due."""
     records = {
         key: msgspec.structs.replace(data, backup=None) if name in ("", data.name) else data
         for key, data in draft.storage.data.items()
@@ -39,7 +39,7 @@ def put_placeholder(draft: Draft, node_id: NodeId, name: str, unique: str) -> No
 
 
 def hand_over(draft: Draft, name: str, source: NodeId, target: NodeId) -> None:
-    """Record that the node `target` has the copy that `source` had, such as after a rejoin."""
+    """Record that `target` now has the Docker volume that `source` had, as after a host rejoins."""
     data = msgspec.structs.replace(draft.storage.data_of(source, name), node_id=target)
     put_data(draft, data)
     current = (target, data.engine_name)
@@ -50,7 +50,7 @@ def hand_over(draft: Draft, name: str, source: NodeId, target: NodeId) -> None:
 
 
 def keep_moved_copies(draft: Draft, name: str) -> None:
-    """Stop the copies that moves of the volume left from expiring. They may be its newest data."""
+    """Keep the old data that moves of this volume left behind, as it may be the newest that exists."""
     copies = tuple(
         msgspec.structs.replace(copy, is_kept=True) if copy.name == name and copy.expires else copy
         for copy in draft.storage.set_aside
@@ -60,10 +60,10 @@ def keep_moved_copies(draft: Draft, name: str) -> None:
 
 
 def prune(draft: Draft, volumes: Iterable[Volume]) -> None:
-    """Drop the records of copies that nothing needs. `volumes` holds all records of volumes.
+    """Drop the unneeded records of Docker volumes. `volumes` must hold every Volume record.
 
-    What remains belongs to a volume's record, describes data on a node's disk, or is a placeholder
-    that one of those needs.
+    A record is kept if a Volume refers to it, if it describes data on a node's disk, or if it is a
+    placeholder that is still needed.
     """
     storage = draft.storage
     if not storage.data and not storage.set_aside:

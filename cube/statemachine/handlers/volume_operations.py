@@ -50,7 +50,8 @@ from cube.statemachine.handlers.volume_copies import (
 from cube.statemachine.handlers.volumes import prune_copies
 
 _ID = re.compile(r"[a-z0-9]{6,32}")
-_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{1,127}")  # as in job files
+# The same rule as for volume names in job files.
+_NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{1,127}")
 
 
 def change(
@@ -174,9 +175,9 @@ def _relocates(request: StartVolumeOperation) -> bool:
 
 
 def _matches(request: StartVolumeOperation, volume_set: VolumeSet) -> bool:
-    """Return True if the request covers the set. A restore in place may cover only part of it.
+    """Return True if the request covers the volume set. An in-place restore may cover part of it.
 
-    A restore on another node leaves the set's host directories behind, but a move must not.
+    A restore on another node leaves the tasks' host directories behind, but a move must not.
     """
     if request.kind is OperationKind.MOVE:
         return request.names == volume_set.names == volume_set.named_volumes
@@ -186,7 +187,7 @@ def _matches(request: StartVolumeOperation, volume_set: VolumeSet) -> bool:
 
 
 def _taken_name(state: ClusterState, request: StartVolumeOperation) -> str:
-    """Return a name that the operation needs on the target but that other data has, or ""."""
+    """Return a volume name that the operation needs but that is taken on the target node, or ""."""
     if not (request.as_name or _relocates(request)):
         return ""
     for name in written_names(request):
@@ -197,7 +198,7 @@ def _taken_name(state: ClusterState, request: StartVolumeOperation) -> str:
 
 
 def _mounted_everywhere(state: ClusterState, names: tuple[str, ...]) -> str:
-    """Return one of the names that a group with a task on every node mounts, or ""."""
+    """Return one of the volume names that is mounted by a group that runs on every node, or ""."""
     mounted = {
         name
         for job in state.jobs.values()
@@ -253,7 +254,7 @@ def _may_follow(operation: VolumeOperation, body: AdvanceVolumeOperation) -> boo
 
 
 def _late_failure(state: ClusterState, request: StartVolumeOperation) -> VolumeFailure | None:
-    """Return the change since the start that rules out a move or restore, if there is one."""
+    """Return a failure if the cluster has changed so that a running move or restore cannot finish."""
     written = written_names(request)
     if name := _taken_name(state, request) or _mounted_everywhere(state, written):
         return VolumeFailure(FailureCode.NAME_TAKEN, name)
@@ -270,7 +271,7 @@ def _late_failure(state: ClusterState, request: StartVolumeOperation) -> VolumeF
 
 
 def _shortage(state: ClusterState, volume_set: VolumeSet, target: Node) -> Obstacle | None:
-    """Return the resource that the target lacks for the set's tasks, if there is one."""
+    """Return the resource that the target node lacks for the volume set's tasks, if any."""
     needed, free = NOTHING, state.free(target)
     for task in tasks_of_set(state, volume_set):
         if task.desired is Desired.RUN:
@@ -286,7 +287,7 @@ def _shortage(state: ClusterState, volume_set: VolumeSet, target: Node) -> Obsta
 
 
 def _switch(draft: Draft, request: StartVolumeOperation) -> None:
-    """Make the new copies current, and replace the tasks that used the previous copies."""
+    """Switch to the newly filled Docker volumes, and replace the tasks that used the old ones."""
     if request.as_name:
         series = f"{request.target}.{request.id}"
         new = VolumeData(node_id=request.target, name=request.as_name, series=series)
@@ -374,7 +375,8 @@ def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> No
     request = operation.request
     if request.kind is OperationKind.BACKUP:
         previous = draft.storage.data_of(request.target, request.names[0]).backup_failure
-        # A node that alone cannot find the repository must not void the others' backups each time.
+        # If only this node cannot find the repository, its repeated failures must not keep
+        # invalidating the other nodes' backups.
         if failure.code is FailureCode.REPOSITORY_GONE and failure != previous:
             drop_backups(draft)
         _record_backup(draft, request, failure=failure)

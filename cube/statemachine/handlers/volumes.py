@@ -173,7 +173,7 @@ def _every_record(draft: Draft) -> Iterator[Volume]:
 
 
 def prune_copies(draft: Draft) -> None:
-    """Drop the records of copies that nothing needs. Do not call it after retiring a volume."""
+    """Drop the unneeded records of Docker volumes. Do not call this after retiring a volume."""
     volume_copies.prune(draft, _every_record(draft))
 
 
@@ -223,7 +223,7 @@ def relocate(draft: Draft, body: RelocateVolume) -> Outcome:
 
 
 def _recover_copy(draft: Draft, body: RelocateVolume) -> Rejected | None:
-    """Make the lost volume's copy the current one on the node `to`, unless another one is in use."""
+    """Assign the lost volume's Docker volume to the node `to`, unless that node uses another one."""
     if draft.level < BACKUPS:
         return None
     lost, present = (draft.storage.data_of(at, body.name) for at in (body.node_id, body.to))

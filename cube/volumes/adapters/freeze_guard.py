@@ -1,9 +1,9 @@
 """The process that freezes containers for a backup, and thaws them even if the agent dies.
 
-The guard both freezes and thaws, so that no request to freeze can arrive after the thaw. It reads an
-Order from standard input, and prints READY. After the next line, it freezes the containers and
-prints FROZEN. It thaws them at the line after that, at the end of its input, or at the time limit,
-and prints its verdict.
+This *guard* process both freezes and thaws, so that no request to freeze can arrive after the thaw.
+It reads an Order from standard input, and prints READY. After the next line, it freezes the
+containers and prints FROZEN. It thaws them at the line after that, at the end of its input, or at
+the time limit, and prints the outcome, such as IN_TIME.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ CGROUP_SWITCHES = {"freezer.state": ("THAWED", "FROZEN"), "cgroup.freeze": ("0",
 
 
 class Order(msgspec.Struct, frozen=True):
-    """The containers to freeze. An empty `host` selects the engine that the environment names."""
+    """The containers to freeze, and for how long. An empty `host` means the default Docker host."""
 
     host: str
     containers: tuple[str, ...]
@@ -54,7 +54,7 @@ class Order(msgspec.Struct, frozen=True):
 
 
 def _set_cgroup(container: str, *, is_frozen: bool) -> None:
-    """Freeze or thaw a container behind the engine's back, if this process may."""
+    """Freeze or thaw a container's cgroup directly, bypassing Docker. Errors are ignored."""
     for depth in range(CGROUP_DEPTH_MAX):
         for name, values in CGROUP_SWITCHES.items():
             for switch in CGROUPS.glob(f"{'*/' * depth}*{container}*/{name}"):
@@ -66,8 +66,8 @@ def _set_cgroup(container: str, *, is_frozen: bool) -> None:
 def _thawing_if_stuck(container: str) -> Iterator[threading.Event]:
     """Thaw the container's cgroup, and set the event, if the block takes more than STUCK_S.
 
-    If a freeze catches an exec, such as a health check, while it starts, the engine waits for the
-    exec and answers no request about the container, not even one to thaw it.
+    If a container is frozen while an exec, such as a health check, is starting, Docker waits for
+    the exec and answers no request about the container, not even one to thaw it.
     """
     stuck = threading.Event()
 
@@ -109,7 +109,7 @@ def _hold(
     try:
         with _thawing_if_stuck(container) as stuck:
             client.pause(container)
-            client.inspect_container(container)  # shows whether the engine is stuck
+            client.inspect_container(container)  # this call hangs if Docker is stuck
     except (docker.errors.APIError, *ENGINE_ERRORS):
         frozen.set_result(False)
     else:
@@ -124,7 +124,7 @@ def _hold(
 
 
 def _watch(frozen: list[Future[bool]], deadline_s: float) -> bytes:
-    """Announce the freeze once it is complete, and return the verdict when it must end."""
+    """Print FROZEN once all containers are frozen, and return the outcome when it is time to thaw."""
     is_announced = False
     while (left_s := deadline_s - time.monotonic()) > 0:
         if not is_announced and all(one.done() for one in frozen):

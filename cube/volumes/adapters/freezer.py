@@ -26,7 +26,7 @@ from cube.model.storage.operations import FailureCode
 from cube.volumes.adapters import freeze_guard
 from cube.volumes.adapters.toolbox import LABEL_TOOL, Toolbox
 
-GUARD_TIMEOUT_S = 60.0  # how long the guard may take to start, and to thaw
+GUARD_TIMEOUT_S = 60.0  # how long the guard process may take to start, or to thaw the containers
 CONTAINER_ID = re.compile("[0-9a-f]{64}")
 
 Users = dict[str, tuple[str, str]]  # the status and start time of each container, by id
@@ -34,16 +34,17 @@ Users = dict[str, tuple[str, str]]  # the status and start time of each containe
 
 @dataclass
 class Freeze:
-    """A freeze. Once it has ended, `duration_ms` includes the engine's time to freeze and thaw."""
+    """The duration of a freeze, set when it ends. It includes Docker's time to pause and unpause."""
 
     duration_ms: int = 0
 
 
 class Freezer:
-    """The freezer of one node's containers, which freezes one set at a time.
+    """The freezer of one node's containers, which handles one volume set at a time.
 
-    The file `journal` lists the containers while they are frozen, so that the next agent can thaw
-    them if the guard dies too. Containers that somebody else has paused are left paused.
+    The file `journal` lists the containers while they are frozen, so that a restarted agent can
+    thaw them if the guard process died too. Containers that somebody else has paused are left
+    paused.
     """
 
     def __init__(self, toolbox: Toolbox, journal: Path) -> None:
@@ -59,10 +60,10 @@ class Freezer:
     async def frozen(
         self, volumes: Collection[str], tasks: Collection[TaskId], limit_ms: int
     ) -> AsyncIterator[Freeze]:
-        """Keep the tasks, and all containers that can write to the engine volumes, frozen.
+        """Freeze the tasks, and all containers that can write to the Docker volumes, for the block.
 
-        Raise VolumeFailed FREEZE_TOO_LONG, and cancel the block, if they were thawed at `limit_ms`.
-        Raise UNSTEADY if one of them started, stopped or was thawed during the block.
+        Raise VolumeFailed FREEZE_TOO_LONG, and cancel the block, if it takes more than `limit_ms`.
+        Raise UNSTEADY if a container started, stopped or was thawed during the block.
         """
         find = partial(self._users, volumes, tasks)
         async with self._lock, contextlib.AsyncExitStack() as stack:
@@ -91,7 +92,7 @@ class Freezer:
         self, stack: contextlib.AsyncExitStack, containers: tuple[str, ...], limit_ms: int
     ) -> Process:
         try:
-            # It need not be flushed, because no container is frozen after a reboot.
+            # The journal needs no fsync, because no container is frozen after a reboot.
             self._journal.write_text("\n".join(containers))
             guard = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-P", "-m", freeze_guard.__name__),
@@ -133,7 +134,8 @@ class Freezer:
             is_ours = labels.get(LABEL_CLUSTER) == self._toolbox.cluster_id
             mounts = listed.get("Mounts") or ()
             writes = any(mount.get("Name") in volumes and mount.get("RW") for mount in mounts)
-            # A task's image can carry any label, so only a container without a task is a tool.
+            # A task's image can carry any label, so a helper container must also lack the task
+            # label.
             is_tool = LABEL_TOOL in labels and LABEL_TASK not in labels
             if (writes and not is_tool) or (is_ours and labels.get(LABEL_TASK) in tasks):
                 with contextlib.suppress(docker.errors.NotFound):
@@ -143,7 +145,7 @@ class Freezer:
 
 
 async def _exchange(guard: Process, line: bytes, extra_ms: int = 0) -> bytes:
-    """Send a line to the guard, and return its next line, or b"" if it has died or hangs."""
+    """Send a line to the guard process, and return its reply, or b"" if it has died or hangs."""
     assert guard.stdin is not None
     assert guard.stdout is not None
     if not guard.stdin.is_closing():

@@ -34,7 +34,7 @@ LOCK_WAIT_S = 35 * 60.0  # a dead process's lock becomes stale after 30 minutes
 LIST_BYTES_MAX = 32 << 20
 ERROR_LINES_MAX = 40
 ERROR_LINE_BYTES_MAX = 4096
-FORGET_BATCH_MAX = 1_000  # snapshot ids on one command line
+FORGET_BATCH_MAX = 1_000  # maximum number of snapshot ids on one command line
 SNAPSHOT_ID_CHARS = 64
 RESTORE_ROOT = "/tmp"
 
@@ -69,8 +69,9 @@ class Restic:
     """The implementation of cube.ports.volume_backups.BackupRepository.
 
     `variables` comes from cube.model.storage.repository.restic_environment. `claim` returns True if
-    this node may initialise the repository now (see ClaimRepository). Without it, it never does.
-    With `expected_id`, opening anything but that repository fails with REPOSITORY_GONE.
+    this node may initialise the repository now (see ClaimRepository). Without `claim`, the
+    repository is never initialised. With `expected_id`, opening any other repository fails with
+    REPOSITORY_GONE.
     """
 
     def __init__(
@@ -83,7 +84,7 @@ class Restic:
         claim: Claim | None = None,
         creating: asyncio.Lock | None = None,
     ) -> None:
-        """Create the handle. All handles of one node share the lock `creating`."""
+        """Initialise the adapter. All instances on one node must share the lock `creating`."""
         self._toolbox = toolbox
         self._variables = variables
         self._expected_id = expected_id
@@ -122,14 +123,14 @@ class Restic:
         try:
             await self.run("init", timeout_s=OPEN_TIMEOUT_S)
         except _ResticFailed:
-            if not await self.identify():  # another node may have been first
+            if not await self.identify():  # another node may have initialised it first
                 raise
         if not (id_ := await self.identify()):
             raise VolumeFailed(FailureCode.REPOSITORY, "it did not keep what was written to it")
         return id_
 
     async def backups(self, snapshot: str = "") -> list[StoredBackup]:
-        if not await self.identify():  # fails sooner than a listing may take
+        if not await self.identify():  # this has a shorter timeout than the listing
             return []
         return await self._list(snapshot)
 
@@ -182,13 +183,13 @@ class Restic:
         except TimeoutError:
             raise VolumeFailed(FailureCode.UNREACHABLE, "the upload made no progress") from None
         except _ResticFailed:
-            if snapshot:  # it lacks the files that restic could not read
+            if snapshot:  # the snapshot lacks the files that restic could not read
                 with contextlib.suppress(VolumeFailed):
                     await self.run("forget", snapshot)
             raise
         if len(snapshot) == SNAPSHOT_ID_CHARS:
             return snapshot
-        found = await self._list(snapshot) if snapshot else []  # version 0.14 shortens the id
+        found = await self._list(snapshot) if snapshot else []  # restic 0.14 prints a short id
         if not found:
             raise VolumeFailed(FailureCode.REPOSITORY, "restic did not store a snapshot")
         return found[0].snapshot.id
@@ -196,10 +197,10 @@ class Restic:
     async def restore(
         self, snapshot: str, volumes: Mapping[str, str], on_progress: OnProgress
     ) -> None:
-        """Fill empty engine volumes from a snapshot, verify their contents, and flush them.
+        """Fill empty Docker volumes from a snapshot, verify their contents, and flush them.
 
-        `volumes` maps names in the snapshot to engine volumes. No lock is taken, so a repository
-        that is full or read-only works too.
+        `volumes` maps volume names in the snapshot to Docker names. No lock is taken, so a
+        repository that is full or read-only works too.
         """
         mounts = tuple(
             ToolMount(engine_name, name, is_writable=True, parent=RESTORE_ROOT + VOLUMES)
@@ -236,7 +237,8 @@ class Restic:
         try:
             await self.run(*arguments, access=access, on_line=on_line)
         except _ResticFailed as error:
-            if error.failure.code is FailureCode.REPOSITORY_FULL:  # only the local disk is written
+            # A restore writes only to the local disk, so that is what is full.
+            if error.failure.code is FailureCode.REPOSITORY_FULL:
                 raise VolumeFailed(FailureCode.NO_SPACE) from None
             raise
 

@@ -59,7 +59,7 @@ async def download(restic: Restic, snapshot: str, part: Part, parent: Path) -> P
 
 
 class ResticArchive:
-    """A cluster_backup_loop.ClusterArchive for this node.
+    """The implementation of cube.volumes.cluster_backup_loop.ClusterArchive, which uses restic.
 
     `staging` is a directory that exists only while the state is saved. `gather_blobs` fetches the
     blobs of all images into the directory `blobs`, and returns the digests that it could not get.
@@ -97,7 +97,7 @@ class ResticArchive:
         await self._restic().run("forget", f"--tag={part.tag(cluster_id)}", *policy)
 
     async def _save_state(self, restic: Restic, state: ClusterState, at_ms: int) -> None:
-        keys = self._keys()  # before any wait, so that they are the keys of this state
+        keys = self._keys()  # read the keys before any await, so that they match `state`
         await restic.ensure()
         try:
             await asyncio.to_thread(self._stage, state, keys, at_ms)
@@ -140,7 +140,7 @@ async def _back_up(
         "--host=cube",
         f"--time={format_time(at_ms)}",
         f"--tag={part.tag(state.cluster_id)}",
-        f"--exclude={path}/*/*",  # unfinished and damaged blobs
+        f"--exclude={path}/*/*",  # skip unfinished and damaged blobs
         path,
         access=Tool(argv=(), readable_directories={path: str(directory.resolve())}),
     )

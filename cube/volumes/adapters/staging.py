@@ -1,4 +1,4 @@
-"""Copy a volume set, as it is at one instant, to temporary volumes on the same node."""
+"""Make a point-in-time copy of a volume set in temporary Docker volumes on the same node."""
 
 from __future__ import annotations
 
@@ -23,12 +23,13 @@ log = logging.getLogger(__name__)
 ROUNDS_MAX = 3
 ROUND_PAUSE_S = 2.0  # lets a task that is starting or stopping settle
 COPY_TIMEOUT_S = 12 * 3600.0
-# With reflinks, every file is cloned during the freeze. Beyond this, comparing them is faster.
+# With reflinks, every file is cloned while the tasks are frozen. With more files than this, copying
+# only the changed ones is faster.
 CLONED_FILES_MAX = 20_000
 CHANGED_EXIT_CODE = 100
 
-# The scripts see the volumes in /volumes, their copies in /staging, and /notes/all for lists.
-# Print "clone" if the files can be cloned, and else the size of the volumes.
+# The scripts see the volumes in /volumes and their copies in /staging, and keep lists of files in
+# /notes/all. This one prints "clone" if reflinks can be used, or else the volumes' size.
 _SURVEY = f"""
 cd /volumes && echo probe >/notes/all/probe || exit
 if [ "$(stat -c %d -- /notes/all * | sort -u | wc -l)" = 1 ] &&
@@ -40,15 +41,16 @@ fi
 """
 _RSYNC = "rsync -aHAXS --numeric-ids --delete --whole-file --modify-window=-1 -- * /staging/"
 _STAMPS = r"-printf '%i %C@ %p\0'"
-# Delete the copies of the files whose note in `now` differs from that in `settled`, so that rsync
-# copies them whatever their times.
+# Delete the staged files whose inode or ctime differs between the lists `now` and `settled`, so
+# that rsync copies them again whatever their modification times.
 _DROP_CHANGED = """
 comm -z -23 /notes/all/now /notes/all/settled >/notes/all/changed &&
 (cd /staging && cut -z -d ' ' -f 3- /notes/all/changed | xargs -0 -r rm -rf --) || exit
 """
-# Note the inode and ctime, which a task cannot set, of each file that has not just changed. After
-# the sync, the next write to a mapped page changes its file's ctime. A discarded round leaves
-# copies that may be outdated. rsync exits with 23 or 24 if files change under it.
+# Copy the volumes while the tasks run. First list the inode and ctime, which a task cannot set, of
+# each file that has not just changed. After the sync, the next write to a mapped page changes its
+# file's ctime. An earlier, failed attempt may have left outdated files. rsync exits with 23 or 24
+# if files change while it reads them.
 _PRECOPY = f"""
 cd /volumes || exit
 find . -type f ! -newerct '1 second ago' {_STAMPS} 2>/dev/null | sort -z >/notes/all/now &&
@@ -98,7 +100,7 @@ class EngineStaging:
         self._clock = clock
         self._prefix = f"{STAGING_PREFIX}{node_id}-"
         self._in_use: set[str] = set()
-        self._turn = asyncio.Lock()  # concurrent copies would count on the same free space
+        self._turn = asyncio.Lock()  # concurrent backups would count on the same free space
 
     async def recover(self) -> None:
         await self._freezer.thaw_leftovers()
@@ -135,7 +137,7 @@ class EngineStaging:
             try:
                 for name in temporary:
                     await self._disk.remove(name)
-            except VolumeFailed as error:  # `recover` tries again
+            except VolumeFailed as error:  # `recover` retries the removal
                 log.warning("staging_not_removed volume=%s reason=%r", notes, str(error))
 
     async def _fill(
@@ -145,7 +147,7 @@ class EngineStaging:
         tasks: Sequence[TaskId],
         pause_max_ms: int,
     ) -> tuple[int, int]:
-        """Fill the copies, and return the time and the duration of the freeze."""
+        """Fill the temporary volumes. Return when the tasks were frozen and for how long, in ms."""
         survey = (await self._run(_tool(mounts, _SURVEY))).strip()
         can_clone = survey == b"clone"
         if not can_clone:

@@ -1,7 +1,8 @@
-"""Run rsync, restic and shell scripts on volumes, each in a confined container.
+"""Run rsync, restic and shell scripts on volumes, each in a confined helper container.
 
-A tool sees only the volumes that it is given, so a link that a task planted leads nowhere. Its
-standard input is connected to the agent, and it ends when that connection does.
+A Tool describes such a command. Its container sees only the volumes that it is given, so a symbolic
+link that a task planted cannot reach the host. Its standard input is connected to the agent, and it
+ends when that connection does.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-LABEL_TOOL = "cube.tool"  # container label that holds the id of the node that runs the tool
+LABEL_TOOL = "cube.tool"  # marks a helper container; the value is the id of its node
 NAME_PREFIX = "cube-tool-"
 VOLUMES = "/volumes"
 SCRATCH = "/scratch"
@@ -54,14 +55,14 @@ IMPORT_TIMEOUT_MS = 120_000
 STOP_GRACE_S = 3  # restic needs this time to remove its lock from the repository
 # DAC_READ_SEARCH is left out, because it allows opening any file of the host by its handle.
 READ_CAPABILITIES = ("DAC_OVERRIDE",)
-# MKNOD lets a tool copy a device file. The engine's device rules still forbid opening it.
+# MKNOD lets a helper container copy a device file. Docker's device rules still forbid opening it.
 WRITE_CAPABILITIES = (*READ_CAPABILITIES, "CHOWN", "FOWNER", "FSETID", "SETFCAP", "MKNOD")
 ENVIRONMENT = ("PATH=/bin", "LD_LIBRARY_PATH=/lib", "HOME=/tmp", "LC_ALL=C", "TZ=UTC")
 UPGRADE = {"Connection": "Upgrade", "Upgrade": "tcp"}
 ATTACH_QUERY = {"stream": 1, "stdin": 1, "stdout": 1, "stderr": 1}
-# Wait for a line with the input's size, run the tool on that input, and interrupt the tool when the
-# agent's connection closes. Discard unread input before exiting, because the engine can hang for
-# minutes if a container exits while it is writing to it.
+# Wait for a line with the input's size, run the command on that input, and interrupt it when the
+# agent's connection closes. Discard unread input before exiting, because Docker can hang for
+# minutes if a container exits while Docker is writing to it.
 SUPERVISOR = f"""
 mkfifo /tmp/.input && read -r size || exit 125
 exec 3<&0
@@ -74,13 +75,14 @@ exit $code
 """
 
 OnLine = Callable[[bytes], None]
-# A function of an engine volume's name and labels that raises VolumeFailed if no tool may mount it.
+# A function that takes a Docker volume's name and labels, and raises VolumeFailed if helper
+# containers must not mount it.
 CheckMount = Callable[[str, Mapping[str, str]], None]
 
 
 @dataclass(frozen=True)
 class ToolMount:
-    """An existing engine volume, which the tool sees at `parent`/`name`."""
+    """An existing Docker volume, which a helper container mounts at `parent`/`name`."""
 
     engine_name: str
     name: str
@@ -90,16 +92,16 @@ class ToolMount:
 
 @dataclass(frozen=True, kw_only=True)
 class Tool:
-    """A command, and everything that it may use.
+    """A command to run in a helper container, and everything that it may access.
 
     `argv` and `env` are visible in `docker inspect`, so send credentials through standard input.
 
     - `programs`: what the command runs besides argv[0] and toolbox_image.UTILITIES.
-    - `has_network`: gives the tool the host's network.
-    - `has_scratch`: mounts an empty volume at /scratch, which is deleted with the tool. /tmp is
+    - `has_network`: gives the container the host's network.
+    - `has_scratch`: mounts an empty volume at /scratch, which is deleted with the container. /tmp is
       always writable, but counts as memory.
     - `host_directories`: existing directories of the host, which are writable at the same path.
-    - `readable_directories`: existing directories of the host, by the path at which the tool sees them.
+    - `readable_directories`: existing host directories to mount read-only, by path in the container.
     """
 
     argv: tuple[str, ...]
@@ -115,7 +117,7 @@ class Tool:
 
 @dataclass(frozen=True)
 class ToolResult:
-    """A tool's exit code, and the end of each output. `is_truncated` refers to `stdout`."""
+    """A helper command's exit code, and the end of each output. `is_truncated` refers to `stdout`."""
 
     exit_code: int
     stdout: bytes = b""
@@ -148,7 +150,7 @@ async def _exit_code(waiting: Connection) -> int:
 
 
 class PreparedTool:
-    """A running container whose command has not started yet. See Toolbox.prepare."""
+    """A running helper container whose command has not started yet. See Toolbox.prepare."""
 
     def __init__(self, streams: Connection, waiting: Connection) -> None:
         self._streams, self._waiting = streams, waiting
@@ -170,7 +172,7 @@ class PreparedTool:
         """
         self._streams.idle_timeout_s = None
         self.is_running = True
-        # Write while reading, because the tool may produce output before it has read its input.
+        # Write while reading, because the command may produce output before it has read its input.
         writing = asyncio.create_task(self._write(b"%d\n%b" % (len(stdin), stdin)))
         limit = asyncio.timeout(timeout_s)
         try:
@@ -207,7 +209,7 @@ class PreparedTool:
             with _engine_failures():
                 try:
                     data = await self._streams.read()
-                except ConnectionResetError:  # the tool exited without reading all of its input
+                except ConnectionResetError:  # the command exited without reading all of its input
                     data = b""
                 pieces = frames.feed(data)
             if not data:
@@ -230,9 +232,9 @@ class PreparedTool:
 
 
 class AttachedTool:
-    """A running tool whose standard streams are on `socket`. See Toolbox.attach.
+    """A running helper container whose standard streams are on `socket`. See Toolbox.attach.
 
-    Bytes written to the socket are the tool's input, and shutting down the sending side ends the
+    Bytes written to the socket are the command's input, and shutting down the sending side ends the
     input. Its output arrives in the engine's frames (cube.drivers.docker.engine.frames.Frames).
     The socket is non-blocking. Close it after passing it to a child process.
     """
@@ -243,12 +245,12 @@ class AttachedTool:
         self._waiting = waiting
 
     async def wait(self) -> int:
-        """Wait without a time limit for the tool to exit, and return its exit code. Call it once."""
+        """Wait without a time limit for the container's exit, and return its code. Call this once."""
         return await _exit_code(self._waiting)
 
 
 class Toolbox:
-    """The runner of one node's tools. All methods raise only VolumeFailed.
+    """The runner of one node's helper containers. All methods raise only VolumeFailed.
 
     The codes are NO_TOOLS for a missing program, NO_DATA for a missing volume, and otherwise ENGINE.
     Only tools read volumes, so `check_mount` applies to every move, backup and measurement.
@@ -275,7 +277,7 @@ class Toolbox:
             return await self.engine.call(function, timeout_ms)
 
     async def remove_leftovers(self) -> None:
-        """Remove the tools of this node's previous agent. After one success, do nothing."""
+        """Remove the helper containers of this node's previous agent, unless that is already done."""
         labels = [f"{key}={value}" for key, value in self._labels.items()]
         async with self._setup:
             if self._has_leftovers:
@@ -307,7 +309,7 @@ class Toolbox:
         on_line: OnLine | None = None,
         stdout_bytes_max: int = STDOUT_BYTES_MAX,
     ) -> ToolResult:
-        """Run a tool to completion. See PreparedTool.run."""
+        """Run a command in a helper container and wait for it to exit. See PreparedTool.run."""
         async with self.prepare(tool) as prepared:
             return await prepared.run(
                 stdin, timeout_s=timeout_s, on_line=on_line, stdout_bytes_max=stdout_bytes_max
@@ -315,7 +317,7 @@ class Toolbox:
 
     @contextlib.asynccontextmanager
     async def prepare(self, tool: Tool) -> AsyncIterator[PreparedTool]:
-        """Start a tool's container, so that its command can later start within milliseconds.
+        """Start a helper container, so that its command can later start within milliseconds.
 
         When the block ends or the agent dies, the command gets SIGINT and then SIGKILL. A script
         should `exec` a program that needs time to clean up.
@@ -330,7 +332,7 @@ class Toolbox:
 
     @contextlib.asynccontextmanager
     async def attach(self, tool: Tool) -> AsyncIterator[AttachedTool]:
-        """Start a tool whose streams the caller handles, and kill it when the block ends.
+        """Start a helper container whose streams the caller handles. Kill it when the block ends.
 
         The command must exit at the end of its input, as `rsync --server` does, or it outlives an
         agent that dies. An engine that is reached through TLS is not supported.
@@ -345,9 +347,9 @@ class Toolbox:
 
     @contextlib.asynccontextmanager
     async def execute(self, tool: AttachedTool, *argv: str) -> AsyncIterator[socket.socket]:
-        """Start another command in a tool's container, and yield a socket like the tool's own.
+        """Start another command in a helper container, and yield a socket with its streams.
 
-        This is much faster than a new container. The command is killed only with the tool.
+        This is much faster than a new container. The command is killed only with the container.
         """
         created = await self.call(
             lambda client: client.exec_create(tool.container, list(argv), stdin=True)
@@ -370,7 +372,8 @@ class Toolbox:
         name = f"{NAME_PREFIX}{entropy.short_id()}"
         request = {
             "Image": image,
-            # restic takes a lock for stale if it has this host name and an unknown process id.
+            # restic treats a lock as stale if it has the same host name and an unknown process id,
+            # so each container needs a unique host name.
             "Hostname": name,
             "Entrypoint": list(argv),
             "Env": [*ENVIRONMENT, *(f"{key}={value}" for key, value in tool.env.items())],
@@ -428,14 +431,17 @@ class Toolbox:
 
 
 def is_tool(listed: Mapping[str, Any]) -> bool:
-    """Return True if a listed container is a tool's. A task's image could set the label alone."""
+    """Return True if an entry in Docker's container list is one of Cube's helper containers.
+
+    The name is checked as well as the label, because a task's image could set the label.
+    """
     names = listed.get("Names") or ()
     is_named = any(name.startswith(f"/{NAME_PREFIX}") for name in names)
     return is_named and LABEL_TOOL in (listed.get("Labels") or {})
 
 
 def host_config(tool: Tool, *, is_remapped: bool) -> dict[str, Any]:
-    """Return the engine's HostConfig, which confines the tool.
+    """Return the Docker HostConfig that confines a helper container.
 
     An engine that remaps user ids does not offer the host's network, so its bridge is used.
     """
@@ -482,7 +488,7 @@ def _create(
     check_mount: CheckMount,
     client: Client,
 ) -> None:
-    for mount in mounts:  # the engine would create a missing volume, which would look like no data
+    for mount in mounts:  # Docker would silently create a missing volume as an empty one
         try:
             labels = client.inspect_volume(mount.engine_name).get("Labels") or {}
         except docker.errors.NotFound:

@@ -1,4 +1,4 @@
-"""Build the image in which the volume tools run from this host's programs.
+"""Build the image for helper containers from this host's programs.
 
 No registry is needed. The image's tag is a digest of its files, so an upgraded program leads to a
 new image. All functions block.
@@ -47,7 +47,7 @@ _LIBRARY = re.compile(r"^\s+(?:(\S+) => )?(/.*) \(0x[0-9a-f]+\)$", re.MULTILINE)
 
 @dataclass(frozen=True)
 class ToolsImage:
-    """A tools image. `files` maps each path in the image to the host file that is copied there."""
+    """An image for helper containers. `files` maps each path in it to the host file copied there."""
 
     repository: str
     tag: str
@@ -139,7 +139,8 @@ def _write_archive(archive: io.BufferedRandom, files: Mapping[str, Path]) -> Non
         for name, path in files.items():
             entry = tarfile.TarInfo(name)
             entry.mode = 0o755
-            if (first := first_names.setdefault(path, name)) != name:  # such as BusyBox
+            # Several names can share one file, as with BusyBox.
+            if (first := first_names.setdefault(path, name)) != name:
                 entry.type, entry.linkname = tarfile.LNKTYPE, first
                 tar.addfile(entry)
                 continue

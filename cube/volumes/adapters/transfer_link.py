@@ -35,7 +35,7 @@ FAREWELL_S = 5.0  # how long to wait for the peer to read a failure and disconne
 BUFFER_BYTES = 256 << 10  # reading pauses while this much waits to be written
 FRAME_BYTES_MAX = 2 << 20
 STDERR_BYTES_MAX = 16 << 10
-UNREAD_MAX = 4  # messages; the protocol has at most one
+UNREAD_MAX = 4  # maximum number of unread messages; a correct peer causes at most one
 CLOSED = "the other node closed it"
 
 _HEADER = struct.Struct(">BL")  # a frame's kind and size
@@ -45,13 +45,13 @@ _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 class _Kind(enum.IntEnum):
     PING = 0
     MESSAGE = 1
-    DATA = 2  # a tool's output
-    END = 3  # the end of a tool's output
+    DATA = 2  # a piece of rsync's output
+    END = 3  # the end of rsync's output
     FAILURE = 4  # a VolumeFailure, which ends the transfer
 
 
 class Link:
-    """One end of a connection, for use on the event loop. It owns the non-blocking socket.
+    """One end of a move's connection, for use on the event loop. It owns the non-blocking socket.
 
     Once the link has failed, receive() and relay() raise VolumeFailed.
     """
@@ -74,7 +74,7 @@ class Link:
 
     @property
     def received_bytes(self) -> int:
-        """Return how much the peer's tools have sent so far."""
+        """Return the number of bytes that the peer's rsync processes have sent so far."""
         return self._pump.received_bytes
 
     def send(self, message: msgspec.Struct) -> None:
@@ -89,9 +89,9 @@ class Link:
             raise VolumeFailed(FailureCode.TRANSFER, f"invalid message: {error}") from None
 
     async def relay(self, tool: socket.socket) -> bytes:
-        """Connect a tool's streams to the peer's tool until both have ended.
+        """Connect the local rsync's streams to the peer's rsync until both have ended.
 
-        `tool` is from Toolbox.execute. Return the last lines of its error output.
+        `tool` is a socket from Toolbox.execute. Return the last lines of rsync's error output.
         """
         await self._until(lambda: True)
         self._pump.tools.append(tool.dup())
@@ -105,7 +105,10 @@ class Link:
         await self._until(lambda: False)
 
     async def fail(self, failure: VolumeFailure) -> None:
-        """Report a failure to the peer. Wait for it to disconnect, or a reset could lose the report."""
+        """Report a failure to the peer, and wait for it to disconnect.
+
+        Closing first could reset the connection before the peer has read the report.
+        """
         self._order(partial(self._pump.put, _Kind.FAILURE, msgspec.json.encode(failure)))
         with contextlib.suppress(VolumeFailed):
             await within(FAREWELL_S, self.broken())
@@ -147,7 +150,10 @@ class _ToolEnded(msgspec.Struct, frozen=True):
 
 
 class _Relay:
-    """The state of one pair of tools. The peer's output may arrive before `tool` is attached."""
+    """The state of a relay between the local rsync (`tool`) and the peer's.
+
+    The peer's output may arrive before `tool` is attached.
+    """
 
     def __init__(self) -> None:
         self.tool: socket.socket | None = None
@@ -203,7 +209,7 @@ class _Pump:
             self._notify(failure)
 
     def _turn(self) -> bool:
-        """Move what can be moved, and wait for more. Return False once the link is closed."""
+        """Do all reads and writes that are ready, then wait. Return False once the link is closed."""
         while self.orders:
             self.orders.popleft()()
         self._read_peer()
@@ -236,7 +242,8 @@ class _Pump:
         with contextlib.suppress(*_WOULD_BLOCK):
             for _ in range(BUFFER_BYTES >> 14):
                 if len(self._relay.input) >= BUFFER_BYTES:
-                    self._heard_at = time.monotonic()  # the delay is on this side
+                    # Reading is paused here, so the peer is not to blame for the silence.
+                    self._heard_at = time.monotonic()
                     return
                 if not (data := self._peer.recv(1 << 16)):
                     raise ConnectionError(CLOSED)
@@ -281,7 +288,7 @@ class _Pump:
                 tool.shutdown(socket.SHUT_WR)
         except BlockingIOError:
             pass
-        except OSError:  # the tool has exited, and its exit code says why
+        except OSError:  # rsync has exited, and its exit code says why
             relay.input.clear()
 
     def _read_tool(self, tool: socket.socket) -> None:
@@ -291,7 +298,7 @@ class _Pump:
                 data = tool.recv(BUFFER_BYTES)
             except BlockingIOError:
                 return
-            except ConnectionResetError:  # the tool exited without reading all of its input
+            except ConnectionResetError:  # rsync exited without reading all of its input
                 data = b""
             for stream, piece in relay.frames.feed(data):
                 if stream == "stdout":

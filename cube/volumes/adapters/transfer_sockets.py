@@ -1,4 +1,4 @@
-"""Open and authenticate the connection of a transfer, which goes to the source's API port.
+"""Open and authenticate a move's connection, which goes to the source node's API port.
 
 The sockets have no asyncio transport, so that a thread can take them over afterwards.
 """

@@ -33,7 +33,10 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, kw_only=True)
 class TransferSource:
-    """The serving side of a node. `served` has the id of the move of each request in progress."""
+    """The server that sends this node's volumes to the target nodes of moves.
+
+    `served` holds one operation id for each request that is being handled.
+    """
 
     node_id: NodeId
     states: States
@@ -43,7 +46,7 @@ class TransferSource:
     served: list[str]
 
     async def serve(self, connection: socket.socket, caller: NodeId | None) -> None:
-        """Serve a connection until it or its move ends. `caller` is from its certificate."""
+        """Serve a connection until it or its move ends. `caller` is the peer's certified node id."""
         async with contextlib.AsyncExitStack() as stack:
             link = Link(connection)
             stack.callback(link.close)
@@ -75,7 +78,10 @@ class TransferSource:
 
 
 class _Session:
-    """The source's side of one move. Its container keeps the notes from one pass to the next."""
+    """The source node's side of one move.
+
+    One helper container serves all passes, so that it can keep the lists of files between them.
+    """
 
     def __init__(
         self,
@@ -156,7 +162,7 @@ class _Session:
 
 
 def idle_tool(mounts: tuple[ToolMount, ...]) -> Tool:
-    """Return a tool that only keeps a container with rsync alive for as long as the agent is."""
+    """Return an idle helper container that has rsync, and exits when the agent disconnects."""
     return Tool(argv=("cat",), programs=("rsync",), mounts=mounts)
 
 

@@ -25,9 +25,9 @@ DISK_FULL = "No space left on device"
 class RsyncTransfer:
     """The implementation of cube.ports.volumes.VolumeTransfer.
 
-    The connection and the container are set up at first use, and last until a method fails or the
-    move ends. So the final pass neither starts nor removes a container. `spawn` runs a coroutine in
-    the background.
+    The connection and the helper container are set up at first use, and last until a method fails
+    or the move ends, so the final pass neither starts nor removes a container. `spawn` runs a
+    coroutine in the background.
     """
 
     def __init__(
@@ -104,7 +104,7 @@ class RsyncTransfer:
         return reply
 
     async def _copy(self, link: Link, on_progress: OnProgress, *, is_final: bool) -> int:
-        """Make one pass, and return the size of the changed files."""
+        """Run one copy pass, and return the size of the changed files."""
         request = self._request
         if self._tool is None:
             mounts = tuple(
@@ -141,7 +141,7 @@ class RsyncTransfer:
 
 
 async def _report(link: Link, total_bytes: int, on_progress: OnProgress) -> None:
-    """Report the bytes received until cancelled. A delta needs fewer than the files' size."""
+    """Report the bytes received until cancelled. rsync's deltas may total less than `total_bytes`."""
     before = link.received_bytes
     while True:
         on_progress(CopyProgress(min(link.received_bytes - before, total_bytes), total_bytes))

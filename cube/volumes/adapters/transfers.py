@@ -1,4 +1,4 @@
-"""Keep track of the transfers that a node serves and receives.
+"""Keep track of the volume transfers that a node sends and receives during moves.
 
 The modules that copy are imported at first use, because they load the Docker SDK.
 """
@@ -56,7 +56,7 @@ class Transfers:
         )
 
     def is_serving(self, operation_id: str) -> bool:
-        """Return True while this node works on a request of the move's target."""
+        """Return True while this node is handling a request from the move's target node."""
         return operation_id in self._served
 
     async def admit(self, connection: socket.socket) -> None:

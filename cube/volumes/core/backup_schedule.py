@@ -21,7 +21,7 @@ CHECK_RETRY_MS = 6 * 60 * MINUTE_MS
 
 
 def due_at_ms(state: ClusterState, volume_set: VolumeSet) -> int | None:
-    """Return when the set's next backup is due, or None if it is not backed up."""
+    """Return when the volume set's next backup is due, or None if it is not backed up."""
     interval_ms = options_of_set(state, volume_set).backup_ms
     if not (state.settings.volumes.repository and interval_ms and volume_set.named_volumes):
         return None
@@ -39,7 +39,7 @@ def due_at_ms(state: ClusterState, volume_set: VolumeSet) -> int | None:
 
 
 def next_backup(state: ClusterState, node_id: NodeId, now_ms: int) -> VolumeSet | None:
-    """Return the set that has been due the longest, unless the node is already backing one up."""
+    """Return the node's most overdue volume set, or None if none is due or a backup is running."""
     active = state.storage.active()
     if not state.settings.volumes.repository or any(
         one.request.kind is OperationKind.BACKUP and one.request.target == node_id for one in active
@@ -76,13 +76,13 @@ def is_check_due(state: ClusterState, node_id: NodeId, now_ms: int) -> bool:
 
 
 def series_of(state: ClusterState, volume_set: VolumeSet) -> dict[str, str]:
-    """Return the series of each of the set's named volumes."""
+    """Return the backup series (see VolumeData) of each named volume in the volume set, by name."""
     data_of = state.storage.data_of
     return {name: data_of(volume_set.node_id, name).series for name in volume_set.named_volumes}
 
 
 def trial_backup(state: ClusterState, backups: Sequence[StoredBackup]) -> StoredBackup | None:
-    """Choose the backup for the trial restore: the last one of the next volume in turn.
+    """Choose the backup for the trial restore. Volumes take turns, each with its newest backup.
 
     `backups` is sorted oldest first. After a failed check, the same volume is tried again, so that
     another volume's trial cannot hide the failure.

@@ -16,8 +16,8 @@ from cube.model.lifecycle import NodeStatus
 INTERVAL_MS = 86_400_000  # an unchanged cluster is saved this often
 GAP_MS = 30_000  # the shortest time between two backups
 RETRY_MS = 60_000
-OLDER_IMAGES_MAX = 2  # further snapshots that a restore searches for missing blobs
-# restic's retention policy for each part
+OLDER_IMAGES_MAX = 2  # how many older image snapshots a restore searches for missing blobs
+# restic's retention policy, which applies to state and image snapshots separately
 KEEP = {"last": 10, "hourly": 24, "daily": 7, "weekly": 4, "monthly": 6}
 
 
@@ -32,7 +32,7 @@ class Part(enum.StrEnum):
 
 
 class ClusterSnapshot(msgspec.Struct, frozen=True, kw_only=True):
-    """A snapshot in the repository that holds one part of a cluster."""
+    """A snapshot in the repository that holds either a cluster's state or its images."""
 
     id: str
     at_ms: int
@@ -41,7 +41,7 @@ class ClusterSnapshot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SavedPart(msgspec.Struct, frozen=True):
-    """The content of this node's last backup of a part of the cluster, and its monotonic time."""
+    """The content and monotonic time of this node's last backup of the cluster's state or images."""
 
     content: object
     at_ms: int
@@ -112,7 +112,7 @@ def essentials(state: ClusterState) -> object:
 
 
 def is_due(saved: SavedPart | None, content: object, now_ms: int) -> bool:
-    """Return True if a part that now has this content should be saved."""
+    """Return True if the state or images, whose present value is `content`, need a backup."""
     if saved is None:
         return True
     age_ms = now_ms - saved.at_ms
@@ -131,7 +131,7 @@ def states_matching(snapshots: Sequence[ClusterSnapshot], prefix: str) -> list[C
 def images_for(snapshots: Sequence[ClusterSnapshot], state: ClusterSnapshot) -> list[str]:
     """Return the ids of the snapshots that may hold the saved state's images, likeliest first.
 
-    These are the last one before the state, the first one after it, and a few older ones.
+    These are the last image snapshot before the state, the first after it, and a few older ones.
     """
     images = sorted(
         (snapshot.at_ms, snapshot.id)

@@ -1,4 +1,4 @@
-"""Find the copies that a node may delete. Each needs a record in the state that proves it."""
+"""Find the Docker volumes that a node may delete because the state records them as obsolete."""
 
 from __future__ import annotations
 
@@ -18,14 +18,17 @@ from cube.model.volume_claims import records_named
 
 
 class Leftover(msgspec.Struct, frozen=True):
-    """A copy to delete. `operation_id` names its failed operation, and is empty if it was moved."""
+    """A Docker volume to delete.
+
+    `operation_id` is the failed operation that created it, or empty for a moved volume's old data.
+    """
 
     engine_name: str
     operation_id: str = ""
 
 
 def leftovers(state: ClusterState, node_id: NodeId, now_ms: int) -> list[Leftover]:
-    """Return the unfinished copies of failed operations, and the expired copies of moves."""
+    """Return the Docker volumes that failed operations left, and the expired old data of moves."""
     found = [
         Leftover(engine_name(name, operation.id), operation.id)
         for operation in state.storage.operations
@@ -45,7 +48,7 @@ def leftovers(state: ClusterState, node_id: NodeId, now_ms: int) -> list[Leftove
 
 
 def _is_needed(state: ClusterState, copy: SetAsideCopy) -> bool:
-    """Return True if the copy is in use again, or may be all that remains of the volume."""
+    """Return True if the set-aside data is in use again, or may be all that remains of the volume."""
     if state.storage.data_of(copy.node_id, copy.name).copy_id == copy.copy_id:
         return True
     own = state.nodes.get(copy.node_id)

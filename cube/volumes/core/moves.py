@@ -1,4 +1,4 @@
-"""Decide how much room a move needs, when it has copied enough, and when it has stalled."""
+"""Decide how much disk space a move needs, when it has copied enough, and when it has stalled."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ SPARE_BYTES_MIN = 64 << 20
 LIVE_PASSES_MAX = 5
 SMALL_PASS_BYTES = 4 << 20  # starting another pass takes longer than copying this much
 SHRINK_PERCENT = 75  # a pass got shorter if it is at most this share of the previous one
-# How long a source keeps its tasks stopped while the target asks for nothing. This includes the time in
-# which the target flushes its disk and proposes the last step.
+# How long the source node keeps its tasks stopped without a request from the target node. This
+# includes the time in which the target flushes its disk and proposes the last step.
 HOLD_IDLE_MS = 120_000
 
 
@@ -26,7 +26,7 @@ def space_needed_bytes(size_bytes: int) -> int:
 
 
 def needs_another_pass(changed_bytes: Sequence[int]) -> bool:
-    """Return True if another live pass is likely to shorten the tasks' interruption.
+    """Return True if another copy pass while the tasks run is likely to shorten their downtime.
 
     `changed_bytes` holds the size of the changed files in each pass so far.
     """
@@ -48,5 +48,5 @@ def hold_idle_max_ms(state: ClusterState, request: StartVolumeOperation) -> int:
 
 
 def app_of_volume(state: ClusterState, name: str) -> str:
-    """Return the application whose label the volume's copies need, or "" if it has no owner."""
+    """Return the application that owns the volume, for its Docker label, or "" if none does."""
     return owner_of(state.apps, NameKind.VOLUME.of(name))

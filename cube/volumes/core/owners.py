@@ -1,4 +1,4 @@
-"""Decide whether Cube may read an engine volume on behalf of the jobs that name it.
+"""Decide whether Cube may read a Docker volume on behalf of the jobs that name it.
 
 A job gets a record for every volume that it names, even if its node then refuses to mount it. A copy
 is labelled as the job's own, so copying must follow the same rules as mounting.
@@ -22,7 +22,7 @@ def access_failure(
     app_label: str,
     allows_foreign: bool,
 ) -> VolumeFailure | None:
-    """Return why the node must not read the engine volume with these labels, or None if it may.
+    """Return why the node must not read the Docker volume with these labels, or None if it may.
 
     `allows_foreign` is True if the node lets jobs mount volumes that the cluster did not create.
     """

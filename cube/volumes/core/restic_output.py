@@ -1,4 +1,4 @@
-"""Read restic's output, and describe volume backups in its tags."""
+"""Parse restic's output, and encode the details of volume backups as snapshot tags."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ _SIZE_TAG = re.compile(r"bytes:(.+)=(.+)")
 _KEEP_TAG = re.compile(r"keep:([0-9]{1,9})d([0-9]{1,9})w([0-9]{1,9})m")
 _REPOSITORY_ID = re.compile(rb'"id": *"([0-9a-f]{64})"')
 _VERSION = re.compile(rb"restic (\d{1,4})\.(\d{1,4})")
-_RESTORE_OPTIONS = {"--sparse": (0, 15), "--json": (0, 16)}  # with the first version that has each
+_RESTORE_OPTIONS = {"--sparse": (0, 15), "--json": (0, 16)}  # minimum restic versions
 _URL_LOGIN = re.compile(r"(?<=://)[^/\s]*@")
-_URL_QUERY = re.compile(r"(://[^\s?\"]*)\?[^\s\"]*")  # may contain a signature
+_URL_QUERY = re.compile(r"(://[^\s?\"]*)\?[^\s\"]*")  # a URL's query may contain a signature
 _ADVICE = re.compile(r"Is there a repository at the following location\?.*", re.DOTALL)
 _STACK_FRAME = re.compile(r"\t.*|(github\.com/|main\.|runtime\.|golang\.org/)\S*")
 _PATTERNS = {
@@ -96,7 +96,7 @@ def parse_message(line: bytes) -> Message | None:
 
 
 def restore_options(version_output: bytes) -> list[str]:
-    """Return the options for holes and progress that the restic with this `restic version` has."""
+    """Return the options for sparse files and progress, given the output of `restic version`."""
     found = _VERSION.search(version_output)
     version = (int(found[1]), int(found[2])) if found else (0, 0)
     return [option for option, since in _RESTORE_OPTIONS.items() if version >= since]

@@ -32,8 +32,8 @@ def retention_of(options: VolumeOptions) -> Retention:
 def expired_backups(state: ClusterState, backups: Sequence[StoredBackup]) -> list[str]:
     """Return the ids of the backups that may be deleted. `backups` is sorted oldest first.
 
-    Nothing expires if the set's node is gone or no job mounts it, because its backups may then be
-    the only data.
+    A volume set's backups never expire while its node is not ready or no job mounts it, because
+    they may then be the only data.
     """
     by_series: dict[frozenset[tuple[str, str]], list[StoredBackup]] = defaultdict(list)
     for backup in backups:
@@ -55,11 +55,11 @@ def expired_backups(state: ClusterState, backups: Sequence[StoredBackup]) -> lis
 
 
 def expired(backups: Sequence[StoredBackup], present: Retention) -> list[str]:
-    """Return the ids of one set's expired backups, whose ages are counted from the newest one.
+    """Return the ids of one volume set's expired backups. Ages count from its newest backup.
 
-    A backup gets the longest of its own retention, those of later backups, and the present one. The
-    last backup with each retention counts as the first of its periods, so that this record outlives
-    the earlier backups that depend on it.
+    Each backup is kept under the longest of its own retention, those of later backups, and
+    `present`. The last backup with each retention is kept as if it were the first of its day, week
+    and month, because earlier backups depend on the retention that it records.
     """
     first = {period: backup for backup in reversed(backups) for period in _periods_of(backup)}
     last = {backup.retention: backup for backup in backups}

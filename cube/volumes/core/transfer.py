@@ -17,19 +17,20 @@ from cube.ports.volumes import VolumeUsage
 
 # The first byte of a transfer's connection to the API's port. It can begin neither HTTP nor TLS.
 FIRST_BYTE = b"\xcb"
-# Time for the source to learn of the hold, and for the engine to stop a container after SIGKILL.
+# Time for the source node to see the HOLDING step, and for Docker to stop a container after
+# SIGKILL.
 STOP_MARGIN_MS = 30_000
 
 
 class Hello(msgspec.Struct, frozen=True, tag="hello"):
-    """The first request. `node_id` is believed only if the cluster has no certificates."""
+    """The target node's first request. `node_id` is trusted only in a cluster without TLS."""
 
     operation_id: str
     node_id: NodeId
 
 
 class Measure(msgspec.Struct, frozen=True, tag="measure"):
-    """A request for Reply.usage."""
+    """A request for the disk usage of the moving volumes, which is returned in Reply.usage."""
 
 
 class BeginPass(msgspec.Struct, frozen=True, tag="begin"):

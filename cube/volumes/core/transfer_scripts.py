@@ -1,9 +1,9 @@
-"""The shell scripts that copy volumes between two tools' containers, and their results.
+"""The shell scripts that copy volumes between two helper containers, and their results.
 
 rsync's comparison of size and modification time misses writes to mapped pages and times that were
-set back. So each pass first notes every file's inode and ctime, which a task cannot set, and copies
-the files whose note differs from the previous pass regardless of their times. An ordinary run of
-rsync then handles deletions and everything that is not a regular file.
+set back. So each pass first lists every file's inode and ctime, which a task cannot set, and copies
+the files for which these have changed since the previous pass. An ordinary run of rsync then
+handles deletions and everything that is not a regular file.
 """
 
 from __future__ import annotations
@@ -99,14 +99,14 @@ class ScriptResult(msgspec.Struct, frozen=True):
 
     @property
     def message(self) -> str:
-        """Return the errors that races with a task do not explain, or else all errors."""
+        """Return the errors, leaving out those caused by a task's writes unless there are no others."""
         text = " ".join(_unexplained(self.errors) or self.errors.split())
         ending = "it was interrupted" if self.exit_code is None else f"exit code {self.exit_code}"
         return text[:DETAIL_CHARS_MAX] or ending
 
 
 def note_script(*, is_final: bool) -> Argv:
-    """Return the source's command that begins a pass."""
+    """Return the command with which the source node lists the files that a pass must copy."""
     return _script(_NOTE, "final" if is_final else "")
 
 
@@ -123,7 +123,11 @@ def send_script(names: tuple[str, ...], *, only_changed: bool, limit_bytes_per_s
 
 
 def receive_script(names: tuple[str, ...], *, only_changed: bool) -> Argv:
-    """Return the target's command that copies the changed files, or the rest and flushes all."""
+    """Return the target node's rsync command.
+
+    With `only_changed`, it copies the listed files. Otherwise, it copies the rest and flushes the
+    disk.
+    """
     if only_changed:
         options = ("--ignore-times", "--force", f"--files-from=:{CHANGED}", *_LISTED)
         return _script(
@@ -141,7 +145,7 @@ def result_of(stderr: bytes) -> ScriptResult:
 
 
 def has_copied(result: ScriptResult, *, is_final: bool) -> bool:
-    """Return True if rsync succeeded. Before the final pass, it may lose races with a task."""
+    """Return True if rsync succeeded. Only the final pass fails if files change while it runs."""
     if is_final or result.exit_code not in (PARTIAL_TRANSFER, FILES_VANISHED):
         return result.exit_code == 0
     return result.exit_code == FILES_VANISHED or not _unexplained(result.errors)

@@ -83,7 +83,7 @@ def plant_odd_files(root: Path) -> None:
 
 
 def describe(root: Path) -> dict[str, tuple[object, ...]]:
-    """Return all that a copy must preserve of each file, including the root directory."""
+    """Return the properties that a backup must preserve, for each file and the root directory."""
     found: dict[str, tuple[object, ...]] = {}
     for path in (root, *root.rglob("*")):
         info = path.lstat()

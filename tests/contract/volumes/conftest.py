@@ -1,4 +1,4 @@
-"""Fixtures for the tests of backups, which use a real engine and the real tools."""
+"""Fixtures for the tests of backups, which use a real Docker engine, rsync and restic."""
 
 from __future__ import annotations
 

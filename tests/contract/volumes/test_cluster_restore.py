@@ -34,7 +34,7 @@ OTHER_USER = 4321
 
 
 class Site:
-    """A node's archive, its repository, and a new host that restores into `data_dir`."""
+    """A node that backs up its cluster, the repository, and a new host's `data_dir` to restore into."""
 
     def __init__(self, node: BackupRig, address: str, login: str, home: Path) -> None:
         self.data_dir, self.blobs, self._home = home / "new", home / "blobs", home

@@ -142,7 +142,7 @@ async def test_forget_removes_only_the_named_snapshots_and_trial_finds_damage(
     with pack.open("r+b") as file:
         file.seek(1000)
         file.write(bytes(64))
-    await restic.check()  # it reads no file contents
+    await restic.check()  # the check passes, because it reads no file contents
     for has_free_space in (True, False):
         with pytest.raises(VolumeFailed):
             await restic.try_restore(last, has_free_space=has_free_space)

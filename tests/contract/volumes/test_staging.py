@@ -1,4 +1,4 @@
-"""Tests of the freeze, its guard and the staging copy, against a real engine."""
+"""Tests of freezing containers and copying their volumes for a backup, against a real engine."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ async def freezing_agent(
 def around_freeze(
     node: BackupRig, monkeypatch: pytest.MonkeyPatch, before: Callable[[], object]
 ) -> None:
-    """Call `before` between the live copy and each freeze."""
+    """Call `before` after each copy of the running tasks' data, just before they are frozen."""
     frozen = node.freezer.frozen
 
     def hooked(*arguments: Any) -> Any:
@@ -112,7 +112,8 @@ async def test_copy_has_changes_that_keep_size_and_modification_time(
     plant_odd_files(root)
     with (root / "a b*").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
         mapped[:3] = b"old"
-        await until(lambda: time.time() > (root / "a b*").stat().st_ctime + 1.1)  # it is trusted
+        # Only a ctime that is more than a second old is trusted.
+        await until(lambda: time.time() > (root / "a b*").stat().st_ctime + 1.1)
 
         def change() -> None:
             mapped[:3] = b"new"
@@ -202,7 +203,7 @@ async def test_freeze_thaws_when_it_catches_an_exec_that_is_starting(node: Backu
 
     checking = asyncio.create_task(asyncio.to_thread(check_health))
     try:
-        for _ in range(4):  # about one freeze in three catches an exec
+        for _ in range(4):  # about one freeze in three happens while an exec is starting
             with contextlib.suppress(VolumeFailed):
                 async with node.freezer.frozen((), TASKS, PATIENCE_MS):
                     pass

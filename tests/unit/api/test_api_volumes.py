@@ -238,7 +238,7 @@ async def test_commands_find_a_restored_volume_by_its_plain_name() -> None:
         gone = api.world.state.node_names["n2"]
         api.world.do(c.SetNodeStatus(TERM, gone, NodeStatus.DOWN, "gone"))
         api.world.do(c.RemoveNode(gone))
-        api.local_tasks.volumes["data"] = True  # the outdated copy
+        api.local_tasks.volumes["data"] = True  # this Docker volume holds the outdated data
         code, _, notes = await cube(api, "volume", "recover", "data", "--node", "n1")
         assert (code, "has no volume data.cube-first1" in notes) == (4, True)
         api.local_tasks.volumes = {"data.cube-first1": True}

@@ -1,4 +1,4 @@
-"""Tests for the schedule of backups, their runners, and the repository's weekly check."""
+"""Tests for scheduling and running backups, and for the repository's weekly check."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tests for the options of volume sets, and for what status, why and the metrics say about volumes."""
+"""Tests for volume set options, and for volumes in `cube status`, `cube why` and the metrics."""
 
 from __future__ import annotations
 

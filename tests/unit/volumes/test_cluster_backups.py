@@ -29,7 +29,7 @@ from tests.support.builders import Machine, job
 
 
 class Saver:
-    """A node's loop in a cluster of two nodes, with an archive that records what it is given."""
+    """One node's ClusterBackupLoop in a cluster of two, with an archive that records its calls."""
 
     def __init__(self, node: str = "a", part: Part = Part.STATE) -> None:
         self.machine, self.clock = Machine("a", "b"), FakeClock()

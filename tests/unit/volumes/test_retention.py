@@ -59,7 +59,7 @@ def test_new_backups_and_options_expire_nothing_that_time_alone_would_not(
     undisturbed = kept([*existing, backup(1600, before)], before)[:-1]
     added = [backup(*item) for item in sorted(flood.items())]
     disturbed = kept([*existing, *added, backup(1600, present)], present)
-    # The last backup with a retention passes its role to any later one, as it does every day.
+    # The last backup with each retention may expire once a later backup records that retention.
     last = {one.retention: one for one in existing}.values()
     assert [one for one in undisturbed if one not in disturbed and one not in last] == []
 

@@ -1,4 +1,4 @@
-"""Tests of what a source serves, and of how rsync's results are judged."""
+"""Tests of which moves a source node serves, and of how rsync's results are interpreted."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ from cube.ports.volumes import VolumeSnapshot
 
 
 def find_volume(state: ClusterState, reference: str) -> tuple[VolumeData, VolumeSet]:
-    """Find a named volume and its set by `NAME` or `NAME@NODE`. The node may have been removed.
+    """Find a volume and its volume set by `NAME` or `NAME@NODE`, even on a removed node.
 
     Raise Problem if the volume is unknown, ambiguous or a host directory.
     """

@@ -142,7 +142,7 @@ async def restore_volume(call: Call) -> Reply[OperationView]:
 
 
 def _new_id(call: Call) -> str:
-    """Return an operation id. A repeated request gets the same one."""
+    """Return an id for a volume operation. A repeated request gets the same id."""
     seed = call.command_id or call.api.new_id()
     return hashlib.sha256(seed.encode()).hexdigest()[:ID_CHARS]
 

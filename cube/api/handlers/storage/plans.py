@@ -37,7 +37,8 @@ from cube.scheduler.volume_drains import possible_moves
 from cube.statemachine.handlers.volume_operations import refusal
 from cube.volumes.core.moves import space_needed_bytes
 
-# The time that the last pass of a move may take. `scripts/bench volumes` checks these limits.
+# Upper estimates for the time that a move's final rsync pass takes. `scripts/bench volumes` checks
+# them.
 LAST_PASS_S = 2.0
 LAST_PASS_S_PER_BYTE = 20 / 1e9
 LAST_PASS_S_PER_FILE = 8 / 100_000
@@ -49,7 +50,8 @@ def check_start(state: ClusterState, request: StartVolumeOperation) -> None:
     if rejection is None:
         return
     problem = refused(rejection)
-    if rejection.reason is RejectReason.INVALID:  # a plan has no body that could be invalid
+    # The client sent no body, so do not report an invalid one.
+    if rejection.reason is RejectReason.INVALID:
         raise Problem("refused", problem.detail, hint="cube volume ls")
     for other in state.storage.active():
         if any(other.uses(request.source, name) for name in request.names):
@@ -148,7 +150,7 @@ async def plan_restore(
     check_start(state, request)
     if relocates:
         _check_fit(state, volume_set, target, f"cube volume restore {choice.reference} --node")
-    is_whole = len(request.names) == len(snapshot.series)  # only the total size is known
+    is_whole = len(request.names) == len(snapshot.series)  # only the backup's total size is known
     _check_free_space(await space_of(call, target, []), snapshot.size_bytes if is_whole else 0)
     return request, RestorePlan(
         volumes=request.names,
@@ -170,7 +172,7 @@ def _status(node: Node | None) -> str:
 
 
 def _restore_target(state: ClusterState, volume_set: VolumeSet, choice: RestoreChoice) -> Node:
-    """Return the requested node, the volume's own node, or another one if that is gone."""
+    """Return the node to restore on: the requested one, the volume's own, or else another one."""
     if choice.node:
         return find_node(state, choice.node)
     source = state.nodes.get(volume_set.node_id)
@@ -191,7 +193,7 @@ def _restore_target(state: ClusterState, volume_set: VolumeSet, choice: RestoreC
 
 
 def _recovered_on(state: ClusterState, volume_set: VolumeSet) -> Node | None:
-    """Return the node on which other data of the set's slots, such as a directory, was recovered."""
+    """Return the node on which the tasks' other data, such as a host directory, was recovered."""
     for job_id, group, slot in volume_set.slots:
         for record in state.volumes[job_id].values():
             is_elsewhere = record.node_id != volume_set.node_id and record.node_id in state.nodes
@@ -205,7 +207,10 @@ def _has_engine(node: Node) -> bool:
 
 
 def _check_fit(state: ClusterState, volume_set: VolumeSet, target: Node, command: str) -> None:
-    """Raise Problem if the set's tasks cannot run on the target. `command` lacks only a node."""
+    """Raise Problem if the volume set's tasks cannot run on the target node.
+
+    The hint suggests `command`, followed by the name of a suitable node.
+    """
     reasons = move_obstacles(state, volume_set, target, state.now_ms)
     if reasons:
         better = best_target(state, volume_set, state.now_ms)
@@ -230,7 +235,7 @@ def _check_free_space(space: VolumeSpace, size_bytes: int) -> None:
 def _service_tasks(
     state: ClusterState, volume_set: VolumeSet, *, with_ended: bool = True
 ) -> tuple[str, ...]:
-    """Return the names of the set's tasks that are meant to be running at all times.
+    """Return the names of the volume set's tasks that are meant to run at all times.
 
     `with_ended` includes those that have ended for good, which a restore starts but a move does not.
     """
@@ -256,7 +261,7 @@ def _service_tasks(
 def _bind_mount_warnings(
     state: ClusterState, volume_set: VolumeSet, target: Node
 ) -> tuple[str, ...]:
-    """Return a warning for each host directory that the set's tasks would leave behind."""
+    """Return a warning for each bind-mounted host directory that a move would leave behind."""
     warnings = set()
     for job_id, group_name, _ in volume_set.slots:
         job = state.jobs.get(job_id)
@@ -266,7 +271,7 @@ def _bind_mount_warnings(
         for mount in group.mounts:
             if mount.type is not MountType.BIND or is_common_host_path(mount.source):
                 continue
-            if mount.is_sticky:  # this rules out a move
+            if mount.is_sticky:  # such a directory rules out a move
                 warnings.add(
                     f"{job.name}/{group_name} keeps data in the host directory {mount.source}, "
                     f"which is not in the backup; it will use what {target.name} has at that "

@@ -39,7 +39,7 @@ async def list_snapshots(call: Call) -> Reply[SnapshotListing]:
 
 
 def _other_reader(call: Call) -> Node | None:
-    """Return a node with a working engine, or None if this node has one or no node has."""
+    """Return another node that can run restic, or None if this node can or no node can."""
     able = {
         node.id: node
         for node in call.state.nodes.values()

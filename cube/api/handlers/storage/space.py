@@ -1,4 +1,4 @@
-"""The handler for /v1/nodes/{node}/volume-space, and reads of that kind from other nodes."""
+"""The handler for /v1/nodes/{node}/volume-space, and a function that queries another node."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def show_space(call: Call) -> Reply[VolumeSpace]:
 
 
 async def space_of(call: Call, node: Node, names: Sequence[str] | None) -> VolumeSpace:
-    """Measure the node's volumes with these names in the engine, or all. May raise Problem."""
+    """Measure the node's Docker volumes in `names`, or all if it is None. May raise Problem."""
     if not forwarding.is_here(call, node):
         path = f"/v1/nodes/{node.id}/volume-space"
         parameters = {} if names is None else {"volumes": ",".join(names)}
@@ -46,7 +46,7 @@ async def space_of(call: Call, node: Node, names: Sequence[str] | None) -> Volum
         return await read_from(call, node, path, VolumeSpace, limit_s, parameters)
     if call.api.volumes is None:
         raise Problem("refused", f"node {node.name} has no container engine")
-    # Measure only what the state knows, because the engine may hold other people's volumes.
+    # Measure only the volumes in the cluster state, because Docker may hold unrelated ones.
     known = [name for name in _engine_names(call.state, node) if names is None or name in names]
     try:
         return await _measure(call, call.api.volumes, node, known)
@@ -57,7 +57,7 @@ async def space_of(call: Call, node: Node, names: Sequence[str] | None) -> Volum
 
 
 def _engine_names(state: ClusterState, node: Node) -> list[str]:
-    """Return the node's current copies, followed by those that were set aside."""
+    """Return the names of the node's Docker volumes: the current ones, then those set aside."""
     storage = state.storage
     names = [name for found in sets_on(state, node.id) for name in found.named_volumes]
     names += [data.name for data in storage.data.values() if data.node_id == node.id]

@@ -16,7 +16,8 @@ from cube.model.units import format_size, plural
 from cube.model.views.dry_runs import NodePlanView
 
 FAILURES_MAX = 3  # the command stops watching once a volume's move has failed this often
-REPLAN_AFTER_S = 10.0  # how long no move may run before the command checks that one is possible
+# After this long without a move, the command checks that one is still possible.
+REPLAN_AFTER_S = 10.0
 
 
 def print_volume_plan(client: Client, plan: NodePlanView) -> None:
@@ -102,7 +103,7 @@ class DrainVolumes:
             self._replan()
 
     def _replan(self) -> None:
-        """Notice that the drain has ended, or that a volume no longer has anywhere to go."""
+        """Refresh the drain's plan. Raise CommandError if the drain was cancelled."""
         node = self.plan.node
         if not self._client.node(node).draining:
             raise CommandError(FAILED, f"the drain of {node} was cancelled", hint="cube volume ls")
