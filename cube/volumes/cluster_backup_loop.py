@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.volume_backups import is_repository_exposed
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.errors import Unavailable, VolumeFailed
 from cube.model.ids import NodeId
@@ -101,6 +102,8 @@ class ClusterBackupLoop:
 
     def _is_wanted(self, state: ClusterState) -> bool:
         if not state.settings.volumes.repository or writer(state) != self._node_id:
+            return False
+        if is_repository_exposed(state):  # `cube status` says how to resume
             return False
         return self._part is Part.STATE or bool(state.repositories)
 

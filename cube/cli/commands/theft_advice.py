@@ -69,6 +69,8 @@ def next_steps(secrets: Sequence[StoredView], *, replaces_certificates: bool) ->
         lines += [
             "revoke the backup repository's login at its provider, and set a new backup/credentials",
             "  a new password does not change restic's key: use a new repository for later backups",
+            "  the cluster's state and keys are not backed up until you run both of these:",
+            "  cube secret set backup/password; cube cluster settings volume_repository=NEW_ADDRESS",
         ]
     return [
         *lines,

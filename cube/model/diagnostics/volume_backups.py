@@ -11,7 +11,8 @@ from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.ids import NodeId
 from cube.model.levels import BACKUPS
 from cube.model.storage.operations import CheckStage, FailureCode, OperationKind, VolumeData
-from cube.model.storage.repository import PASSWORD_SECRET
+from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET
+from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import format_duration, listed
 from cube.model.volume_claims import NAMES_SHOWN_MAX, all_volumes
 from cube.model.volume_options import DEFAULT_OPTIONS
@@ -72,6 +73,17 @@ def watched_volumes(state: ClusterState, now_ms: int) -> list[WatchedVolume]:
     return watched
 
 
+def is_repository_exposed(state: ClusterState) -> bool:
+    """Return True if the repository or its password was in use when the cluster's keys were stolen.
+
+    Both must be replaced, because a new password does not change restic's master key.
+    """
+    password = state.stored.get(StoredRef(StoredKind.SECRET, PASSWORD_SECRET).key)
+    if password is not None and password.newest.is_exposed:
+        return True
+    return state.settings.volumes.repository_id in state.storage.exposed_repository_ids
+
+
 def backup_warnings(state: ClusterState, now_ms: int) -> list[str]:
     """Return the warnings about backups of volumes. Their number does not grow with the cluster."""
     if state.level < BACKUPS:
@@ -121,6 +133,13 @@ def _failure(volume: WatchedVolume, now_ms: int) -> str:
 
 def _repository_warnings(state: ClusterState) -> list[str]:
     warnings = []
+    if is_repository_exposed(state):
+        warnings.append(
+            "the cluster's state, keys and images are not backed up, because a thief may be able to "
+            f"read the repository; set new values with cube secret set {PASSWORD_SECRET} and "
+            f"cube secret set {CREDENTIALS_SECRET}, then run "
+            "cube cluster settings volume_repository=NEW_ADDRESS"
+        )
     check = state.storage.check
     if check is not None and check.failure is not None:
         why = describe_failure(check.failure, OperationKind.RESTORE, check.volume, "the node").why

@@ -125,7 +125,7 @@ class StoredVersion(msgspec.Struct, frozen=True, kw_only=True):
     former_fingerprint: bytes = b""
     is_ordered: bool = False
     origin: str = ""
-    is_exposed: bool = False  # the value was created by Cube, has been stolen, and will be replaced
+    is_exposed: bool = False  # the value may have been stolen, and must be replaced
 
     def __repr__(self) -> str:
         return f"StoredVersion({self.version}, {self.size_bytes} bytes)"

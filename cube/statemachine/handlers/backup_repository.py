@@ -1,4 +1,4 @@
-"""Record which node may initialise the backup repository, and the results of its weekly check."""
+"""Record who may initialise the backup repository, the results of its check, and its theft."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.storage.operations import (
     CLAIM_MS,
     DETAIL_CHARS_MAX,
+    EXPOSED_REPOSITORIES_MAX,
     ClaimRepository,
     FailureCode,
     OperationKind,
@@ -16,6 +17,8 @@ from cube.model.storage.operations import (
     RepositoryClaim,
     VolumeFailure,
 )
+from cube.model.storage.repository import PASSWORD_SECRET
+from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import volume_operations
@@ -63,6 +66,17 @@ def _record(draft: Draft, body: RecordRepositoryCheck) -> Outcome:
     kind = "repository_check_done" if failure is None else "repository_check_failed"
     announce(draft, kind, body.volume, "" if failure is None else failure.code.value)
     return Done()
+
+
+def expose_repository(draft: Draft) -> None:
+    """Record that a thief may know the repository's password, and therefore its master key."""
+    id_, known = draft.settings.volumes.repository_id, draft.storage.exposed_repository_ids
+    if id_ and id_ not in known:
+        ids = (*known, id_)[-EXPOSED_REPOSITORIES_MAX:]
+        draft.storage = msgspec.structs.replace(draft.storage, exposed_repository_ids=ids)
+    if password := draft.stored(StoredRef(StoredKind.SECRET, PASSWORD_SECRET).key):
+        versions = tuple(msgspec.structs.replace(one, is_exposed=True) for one in password.versions)
+        draft.put_stored(msgspec.structs.replace(password, versions=versions))
 
 
 def forget_backups(draft: Draft) -> None:

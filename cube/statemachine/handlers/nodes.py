@@ -17,6 +17,7 @@ from cube.model.restarts import AWAY_MS_MAX, AnnounceRestart
 from cube.model.task import Task
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import levels, rotation
+from cube.statemachine.handlers.backup_repository import expose_repository
 from cube.statemachine.handlers.network import node_number
 from cube.statemachine.handlers.node_address import change_address
 from cube.statemachine.handlers.tasks import lose
@@ -235,4 +236,6 @@ def remove(draft: Draft, body: c.RemoveNode) -> Outcome:
     draft.drop_node(node)
     prune_copies(draft)
     ban(draft, node.id)
+    if body.compromised:
+        expose_repository(draft)
     return Done()

@@ -34,6 +34,7 @@ from cube.model.storage.stored_values import (
 from cube.model.storage.stored_values import SEALED_BYTES_MAX as VALUE_SEALED_BYTES_MAX
 from cube.statemachine.actors import change_trust
 from cube.statemachine.draft import Draft
+from cube.statemachine.handlers.backup_repository import expose_repository
 
 OLD_SEAL = (
     "sealed with a cluster key that has just been replaced, so nothing was changed; try again"
@@ -188,6 +189,8 @@ def _start(draft: Draft, body: c.BeginCaRotation) -> Outcome:
         reason=body.reason if current is None else current.reason,
         compromised=body.compromised or (current is not None and current.compromised),
     )
+    if body.compromised:
+        expose_repository(draft)
     # A removed node may know the join tokens, and the tokens refer to the old CA.
     change_trust(
         draft,
