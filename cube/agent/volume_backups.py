@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from cube.agent.base import Base
@@ -41,6 +41,7 @@ class NodeBackups:
         self._toolbox = toolbox
         self._disk = disk
         self._creating = asyncio.Lock()
+        self._preparing: set[str] = set()  # ids of the backups that are running a `before` command
 
     def repository(self, address: str = "") -> Restic:
         """Return the repository at `address`, by default the cluster's, with the cluster's secrets."""
@@ -74,12 +75,19 @@ class NodeBackups:
         return await self.repository(address).ensure()
 
     def runners(self, outside: Outside) -> dict[OperationKind, Runner]:
-        async def execute(task: Task, argv: tuple[str, ...], timeout_ms: int) -> ExecResult:
-            return await outside.drivers["docker"].execute(task.id, task.attempt, argv, timeout_ms)
+        async def execute(
+            id_: str, task: Task, argv: tuple[str, ...], timeout_ms: int
+        ) -> ExecResult:
+            driver = outside.drivers["docker"]
+            self._preparing.add(id_)
+            try:
+                return await driver.execute(task.id, task.attempt, argv, timeout_ms)
+            finally:
+                self._preparing.discard(id_)
 
         return {
             OperationKind.BACKUP: lambda operation: backup_runners.back_up(
-                operation, self.repository(), self._staging, execute
+                operation, self.repository(), self._staging, partial(execute, operation.request.id)
             ),
             OperationKind.RESTORE: lambda operation: backup_runners.restore(
                 operation, self.repository(), self._disk()
@@ -98,6 +106,7 @@ class NodeBackups:
             new_id=outside.new_id,
             repository=self.repository,
             disk=self._disk,
+            preparing=self._preparing,
         )
         return {
             "volume backups": schedule.run_backups,

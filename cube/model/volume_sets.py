@@ -8,6 +8,8 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId, NodeId
+from cube.model.security.apps import NameKind, owner_of
+from cube.model.storage.operations import OperationKind, VolumeOperation
 from cube.model.storage.volumes import Volume, volumes_of
 from cube.model.task import Task
 
@@ -111,3 +113,20 @@ def jobs_of_set(state: ClusterState, volume_set: VolumeSet) -> list[Job]:
     """Return the existing jobs that have a task slot in the volume set, sorted by id."""
     ids = sorted({job_id for job_id, _, _ in volume_set.slots})
     return [state.jobs[job_id] for job_id in ids if job_id in state.jobs]
+
+
+def owners_of_set(state: ClusterState, volume_set: VolumeSet) -> set[str]:
+    """Return the applications of the set's jobs, and `job=NAME` for each job without one."""
+    jobs = {NameKind.JOB.of(record.job) for record in volume_set.records}
+    return {owner_of(state.apps, job) or job for job in jobs}
+
+
+def active_backups(state: ClusterState, node_id: NodeId) -> list[tuple[VolumeOperation, VolumeSet]]:
+    """Return the node's running backups with their sets, except those whose set is gone."""
+    return [
+        (operation, volume_set)
+        for operation in state.storage.active()
+        if operation.request.kind is OperationKind.BACKUP
+        and operation.request.source == node_id
+        and (volume_set := set_of(state, node_id, operation.request.names[0])) is not None
+    ]

@@ -25,7 +25,7 @@ from cube.model.storage.operations import (
 from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on, tasks_of_set
 from cube.scheduler.move_targets import best_target, running_batch_task
 from cube.scheduler.work import WorkDraft
-from cube.statemachine.handlers.volume_operations import refusal
+from cube.statemachine.handlers.volume_operations import displaced_backups, refusal
 
 # Delay before a failed move is tried again. It doubles with each failure.
 RETRY_MS = 10_000
@@ -39,13 +39,19 @@ _DRAIN_REASONS = (StopReason.DRAIN, StopReason.DRAIN_DEADLINE)
 def next_move(
     state: ClusterState, node_id: NodeId, now_ms: int, seed: str
 ) -> StartVolumeOperation | None:
-    """Return the move that the draining node should start now, if any. `seed` determines its id."""
+    """Return the move that the draining node should start now, if any. `seed` determines its id.
+
+    A move waits for a backup of its volumes until the drain's deadline, and then cancels it.
+    """
     for operation in state.storage.active():
         if operation.request.kind is OperationKind.MOVE and operation.request.source == node_id:
             return None
     for volume_set, request in possible_moves(state, node_id, now_ms, seed):
         is_due = _retry_at_ms(state, volume_set, now_ms) <= now_ms
         is_idle = running_batch_task(state, volume_set) is None
+        deadline_ms = state.nodes[node_id].drain_deadline_ms or 0
+        if now_ms < deadline_ms and displaced_backups(state, request):
+            continue
         if is_due and is_idle and refusal(state, request) is None:
             return request
     return None

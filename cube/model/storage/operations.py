@@ -19,6 +19,7 @@ ORIGINAL_SUFFIX = f"{COPY_SEPARATOR}original"
 # The names of a backup's temporary Docker volumes begin with this prefix and the node's id.
 STAGING_PREFIX = "cube-staging-"
 ACTIVE_OPERATIONS_MAX = 100
+OWNER_BACKUPS_MAX = 2  # running backups of one application, or of a job without one, on a node
 FINISHED_OPERATIONS_MAX = 50  # the oldest finished operations are dropped first
 SET_ASIDE_MAX = 10_000  # beyond this, the oldest records are dropped, but their data stays on disk
 # maximum number of volumes that were restored under a new name but never mounted

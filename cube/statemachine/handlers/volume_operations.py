@@ -19,6 +19,7 @@ from cube.model.storage.operations import (
     COPY_SEPARATOR,
     DETAIL_CHARS_MAX,
     FINISHED_OPERATIONS_MAX,
+    OWNER_BACKUPS_MAX,
     SET_ASIDE_MAX,
     STAGING_PREFIX,
     UNASSIGNED_MAX,
@@ -37,7 +38,14 @@ from cube.model.storage.operations import (
 )
 from cube.model.storage.volumes import volumes_of
 from cube.model.volume_claims import records_named, unassigned_copies
-from cube.model.volume_sets import VolumeSet, jobs_of_set, set_of, tasks_of_set
+from cube.model.volume_sets import (
+    VolumeSet,
+    active_backups,
+    jobs_of_set,
+    owners_of_set,
+    set_of,
+    tasks_of_set,
+)
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.tasks import set_desired
@@ -70,6 +78,8 @@ def _start(draft: Draft, request: StartVolumeOperation) -> Outcome:
     rejection = refusal(draft.base, request)
     if rejection is not None:
         return rejection
+    for backup in displaced_backups(draft.base, request):
+        fail(draft, backup, VolumeFailure(FailureCode.CANCELLED))
     now_ms = draft.now_ms
     _put(draft, VolumeOperation(request=request, started_at_ms=now_ms, step_at_ms=now_ms))
     return Done()
@@ -93,8 +103,28 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
         )
     if request.as_name and len(unassigned_copies(state)) >= UNASSIGNED_MAX:
         return Rejected(RejectReason.LIMIT, f"{UNASSIGNED_MAX} restored volumes belong to no job")
-    problem = _conflict(state, request) or _obstacle(state, request, volume_set)
-    return Rejected(RejectReason.REFUSED, problem) if problem else None
+    if problem := _conflict(state, request) or _obstacle(state, request, volume_set):
+        return Rejected(RejectReason.REFUSED, problem)
+    if request.kind is OperationKind.BACKUP:
+        owners = owners_of_set(state, volume_set)
+        running = (owners_of_set(state, one) for _, one in active_backups(state, request.source))
+        if sum(not owners.isdisjoint(others) for others in running) >= OWNER_BACKUPS_MAX:
+            problem = (
+                f"{OWNER_BACKUPS_MAX} backups of its job or application are running on its node"
+            )
+            return Rejected(RejectReason.LIMIT, problem)
+    return None
+
+
+def displaced_backups(state: ClusterState, request: StartVolumeOperation) -> list[VolumeOperation]:
+    """Return the backups that starting the operation would cancel. Only a drain cancels any."""
+    return [
+        other
+        for other in state.storage.active()
+        if request.for_drain
+        and other.request.kind is OperationKind.BACKUP
+        and any(other.uses(request.source, name) for name in request.names)
+    ]
 
 
 def _malformed(request: StartVolumeOperation) -> str:
@@ -127,9 +157,10 @@ def _conflict(state: ClusterState, request: StartVolumeOperation) -> str:
         return f"operation {request.id} already exists"
     wanted = [(request.source, name) for name in request.names]
     wanted += [(request.target, name) for name in written_names(request)]
+    displaced = displaced_backups(state, request)
     for other in state.storage.active():
         for node_id, name in wanted:
-            if other.uses(node_id, name):
+            if other.uses(node_id, name) and other not in displaced:
                 return f"a {other.request.kind.value} of volume {name} is in progress"
     return ""
 

@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
-from cube.model.storage.operations import OperationKind
 from cube.model.volume_options import options_of_set
-from cube.model.volume_sets import VolumeSet, sets_on
+from cube.model.volume_sets import VolumeSet, active_backups, owners_of_set, sets_on
 from cube.ports.volume_backups import StoredBackup
 
 MINUTE_MS = 60_000
 NEW_VOLUME_MS = 5 * MINUTE_MS  # a new volume gets this long to be filled before its first backup
 RETRY_MS_MIN = MINUTE_MS  # doubles with each further failure
 RETRY_MS_MAX = 60 * MINUTE_MS
+BEFORE_TURN_MS = MINUTE_MS
 CHECK_INTERVAL_MS = 7 * 24 * 60 * MINUTE_MS
 CHECK_RETRY_MS = 6 * 60 * MINUTE_MS
 
@@ -38,18 +38,29 @@ def due_at_ms(state: ClusterState, volume_set: VolumeSet) -> int | None:
     return max(due_ms, failed.backup_tried_at_ms + min(RETRY_MS_MIN << doublings, RETRY_MS_MAX))
 
 
-def next_backup(state: ClusterState, node_id: NodeId, now_ms: int) -> VolumeSet | None:
-    """Return the node's most overdue volume set, or None if none is due or a backup is running."""
-    active = state.storage.active()
-    if not state.settings.volumes.repository or any(
-        one.request.kind is OperationKind.BACKUP and one.request.target == node_id for one in active
-    ):
+def next_backup(
+    state: ClusterState, node_id: NodeId, now_ms: int, preparing: Container[str] = ()
+) -> VolumeSet | None:
+    """Return the node's most overdue volume set, or None if none is due or all must wait.
+
+    A node runs one backup at a time. `preparing` has the ids of the backups that are running a
+    `before` command. A job decides how long that takes, so after BEFORE_TURN_MS, such a backup
+    holds up only the volume sets of the same application or job.
+    """
+    if not state.settings.volumes.repository:
         return None
+    busy_owners: set[str] = set()
+    for backup, volume_set in active_backups(state, node_id):
+        if backup.id not in preparing or now_ms < backup.started_at_ms + BEFORE_TURN_MS:
+            return None
+        busy_owners |= owners_of_set(state, volume_set)
+    active = state.storage.active()
     due = [
         (at_ms, volume_set)
         for volume_set in sets_on(state, node_id)
         if (at_ms := due_at_ms(state, volume_set)) is not None
         and at_ms <= now_ms
+        and busy_owners.isdisjoint(owners_of_set(state, volume_set))
         and not any(one.uses(node_id, name) for one in active for name in volume_set.names)
     ]
     return min(due, key=lambda pair: pair[0])[1] if due else None

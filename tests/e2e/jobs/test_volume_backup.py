@@ -96,3 +96,25 @@ def test_backup_trial_and_prune_run_by_themselves_and_report_a_damaged_repositor
         warning = "the weekly trial restore of volume notes_data failed"
         assert warning in cluster.cube("status", code=None).stdout
         cluster.stop()
+
+
+def test_scheduled_backup_does_not_wait_for_the_before_command_of_another_job(
+    docker_cluster: TestCluster, tmp_path: Path
+) -> None:
+    cluster = docker_cluster
+    (cluster.directory / "sitecustomize.py").write_text(f"{HURRIED}schedule.BEFORE_TURN_MS = 0")
+    cluster.environment["PYTHONPATH"] = f"{cluster.directory}:{ROOT}"
+    form_cluster(cluster, 1)
+    slow = COMPOSE.replace("notes", "slow").replace("echo dumped >/data/dump", "sleep 3500")
+    for compose in (slow, COMPOSE.replace("notes", "quick")):  # the older volume is due first
+        (cluster.directory / "compose.yaml").write_text(compose)
+        cluster.run("compose.yaml")
+    (tmp_path / "repository").mkdir()
+    cluster.cube("cluster", "settings", f"volume_repository={tmp_path / 'repository'}")
+    events = "/v1/events?follow=false&tail=100"
+    wait_for(
+        "a backup has finished",
+        lambda: b"volume_backup_done" in cluster.nodes[0].read(events),
+        SCHEDULE_WAIT_S,
+    )
+    cluster.stop()
