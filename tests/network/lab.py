@@ -8,9 +8,11 @@ All servers and clients run in the test process.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import selectors
 import socket
+import string
 import subprocess
 import sys
 import threading
@@ -62,6 +64,7 @@ STRICT = (
     "ip6tables -P INPUT DROP",
     "ip6tables -A INPUT -p icmpv6 -j ACCEPT",
 )
+_LETTERS = itertools.cycle(string.ascii_lowercase)  # distinguishes the labs of one process
 
 
 class EchoServer:
@@ -282,7 +285,7 @@ class Lab(Hosts):
         self._path = path or os.environ["PATH"]
         # The name must be unique, because all wireguard-go processes keep their sockets in one
         # directory.
-        self.interface = f"t{os.getpid() % 100_000}x"
+        self.interface = f"t{os.getpid() % 100_000}{next(_LETTERS)}"
         self.directory = directory
         self.talk = EchoServer()
         self.nodes: dict[int, Node] = {}

@@ -310,6 +310,11 @@ def test_process_task_cannot_disguise_tunnel_packets_as_replies(lab: Lab) -> Non
     # Masquerading keeps this source port only for the port's owner.
     lab.cluster.host_ports[2] = (HostPort(Protocol.UDP, INBOUND_PORT, Endpoint(DB2, PORT)),)
     lab.apply()
+    # Node 1 acts like release 0.2.0, which lets a client keep this port at the gateway's address.
+    table = f"inet {lab.names(1).gateway}"
+    lab.run(
+        1, "nft", f"flush set {table} reserved; insert rule {table} as_gateway snat ip to {GATE1}"
+    )
     with open_socket(lab, 2) as process, open_socket(lab, "2t2") as client:
         process.bind(("", PROCESS_PORT))
         process.settimeout(REPLY_TIMEOUT_S)
@@ -317,7 +322,7 @@ def test_process_task_cannot_disguise_tunnel_packets_as_replies(lab: Lab) -> Non
         client.sendto(b"?", (lab.address(1), 8082))
         assert process.recvfrom(1)[1] == (GATE1, INBOUND_PORT)
         del lab.cluster.host_ports[2]
-        lab.apply(2)
+        lab.apply()
         # simulates the conntrack entry expiring after 30 s
         lab.run(1, "conntrack", "-D", "-p", "udp", "--dport", "8082")
         process.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, lab.names(2).tunnel.encode())

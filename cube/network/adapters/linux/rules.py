@@ -26,8 +26,8 @@ BEFORE_REASSEMBLY = -450
 # The names of the bridges that Docker, Podman and Cube's Docker driver create. Matching by prefix
 # also covers networks that are created after the rules were written.
 ENGINE_BRIDGES = ("docker*", "br-*", "cbr-*", "podman*", "cni-podman*")
-# The source ports of tasks' outbound traffic. This is Linux's default ephemeral range, which
-# servers avoid.
+# The source ports that NAT may choose on a shared address. This is Linux's default ephemeral range,
+# which servers avoid.
 OUTBOUND_PORTS = "32768-60999"
 
 
@@ -97,9 +97,10 @@ def table(
         _engine_bridges(all_interfaces, lan_bridges),
         _task_access(wanted, inside, names),
         _postrouting(wanted, names, all_interfaces),
+        _gateway_impostors(wanted),
         _port_impostors(wanted),
     )
-    sets = tuple(filled(wanted, names, processes_at, macs))
+    sets = tuple(filled(wanted, names, port, processes_at, macs))
     return Table(names.gateway, sets, "".join(chains), fallback_table(wanted, names))
 
 
@@ -247,22 +248,19 @@ def _dns(wanted: NodeNetwork, names: Names) -> str:
 
 
 def _resolver_impostors(wanted: NodeNetwork, names: Names) -> str:
-    """Return the rules that keep other programs on the host from receiving DNS queries.
+    """Return the rules that keep other programs on the host from acting as the resolver.
 
-    Source NAT gives the host's packets the gateway's address. If such a packet opened a connection
-    from the resolver's port, a task's next query would count as a reply and go to the sender. The
-    check runs after NAT, which may also change the port, and before dns_fallback.py rewrites other
-    nodes' replies.
+    A program that has bound the resolver's port on any address can send from the gateway's address
+    with IP_PKTINFO, so answers are checked as well as queries.
     """
     gate = gateway(wanted.range, wanted.number)
     dns = "meta l4proto { tcp, udp } th"
-    to_tasks = f"oifname {{ {names.gateway}, {names.tunnel} }}"
     return f"""
   chain to_resolver {{ type filter hook input priority filter - 10;
     iifname != {names.inbound} ip daddr {gate} {dns} dport {NAMES_PORT} socket transparent 0 drop
   }}
-  chain from_resolver {{ type filter hook postrouting priority srcnat + 1;
-    {to_tasks} ip saddr {gate} {dns} sport {NAMES_PORT} ct direction original drop
+  chain from_resolver {{ type filter hook output priority filter - 10;
+    ip saddr {gate} udp sport {NAMES_PORT} socket transparent 0 drop
   }}
 """
 
@@ -404,26 +402,58 @@ def _postrouting(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
     addresses within the cluster and use the host's address externally. Each node on a host handles
     only its own tasks.
 
-    A task keeps its external source port only if it owns that port of the host, or if the port is
-    in OUTBOUND_PORTS and has no owner. See `_port_impostors`.
+    A flow that leaves from a shared address, the gateway's or the host's, gets a port in
+    OUTBOUND_PORTS that has no owner, unless the sender owns the port. Otherwise, packets for the
+    port's owner would count as replies and go to the sender. Every rule must name the range,
+    because the kernel resolves a collision with any port that the rule allows.
+    `_gateway_impostors` and `_port_impostors` check the result.
+
+    The resolver owns its port. Its answers are new flows if the query was not tracked (see
+    dns_fallback.py).
     """
     tasks, net = tasks_network(wanted.range), node_network(wanted.range, wanted.number)
     gate = gateway(wanted.range, wanted.number)
     return f"""
   chain postrouting {{ type nat hook postrouting priority srcnat - 5;
-    oifname {names.inbound} ip saddr . ct mark @back snat ip to {gate}
-    oifname {names.gateway} ip saddr . ip daddr @itself snat ip to {gate}
-    oifname {names.gateway} ip saddr 127.0.0.0/8 snat ip to {gate}
-    oifname {names.tunnel} ip saddr != {tasks} snat ip to {gate}
+    oifname {names.inbound} ip saddr . ct mark @back goto as_gateway
+    oifname {names.gateway} ip saddr . ip daddr @itself goto as_gateway
+    oifname {names.gateway} ip saddr 127.0.0.0/8 goto as_gateway
+    oifname {names.tunnel} ip saddr != {tasks} goto as_gateway
+    ip saddr {gate} ip daddr {tasks} udp sport {NAMES_PORT} snat ip to ip saddr
+    ip saddr {gate} ip daddr {tasks} goto as_gateway
     ip saddr {net} ip daddr {tasks} snat ip to ip saddr
     oifname {names.gateway} ip saddr {tasks} snat ip to ip saddr
     ip saddr {net} oifname != {{ {all_interfaces} }} goto outbound
+  }}
+  chain as_gateway {{
+    meta l4proto {{ tcp, udp }} meta l4proto . th sport @reserved snat ip to {gate}:{OUTBOUND_PORTS} random
+    meta l4proto {{ tcp, udp }} snat ip to {gate}:{OUTBOUND_PORTS}
+    snat ip to {gate}
   }}
   chain outbound {{
     ip saddr . meta l4proto . th sport @port_owners masquerade
     meta l4proto {{ tcp, udp }} meta l4proto . th sport @claimed masquerade to :{OUTBOUND_PORTS} random
     meta l4proto {{ tcp, udp }} masquerade to :{OUTBOUND_PORTS}
     masquerade
+  }}
+"""
+
+
+def _gateway_impostors(wanted: NodeNetwork) -> str:
+    """Return the rules that keep flows from starting at a reserved port of the gateway.
+
+    The first chain runs after NAT, because the engine also masquerades its bridges to the gateway's
+    address. It checks only a flow's first packet, so that reserving a port does not cut a VXLAN
+    flow that happens to use it. The second chain covers flows that are older than the reservation.
+    """
+    gate = gateway(wanted.range, wanted.number)
+    return f"""
+  chain from_gateway_port {{ type filter hook postrouting priority srcnat + 1;
+    udp sport {NAMES_PORT} ct status & snat == 0 accept
+    ip saddr {gate} ct status & confirmed == 0 meta l4proto . th sport @reserved drop
+  }}
+  chain to_gateway_port {{ type filter hook prerouting priority mangle;
+    ip daddr {gate} ct direction reply meta l4proto . th dport @reserved drop
   }}
 """
 

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 
 from cube.model.job import Protocol
 from cube.model.network.addressing import gateway, node_network
-from cube.network.adapters.linux.links import remote
+from cube.network.adapters.linux.dns_fallback import NAMES_PORT
+from cube.network.adapters.linux.links import INBOUND_PORT, remote
 from cube.network.adapters.linux.names import Names, mac
 from cube.network.core.values import (
     SLOTS_FEW,
@@ -44,7 +45,7 @@ class NftSet:
 
 
 def filled(
-    wanted: NodeNetwork, names: Names, processes_at: str, macs: Mapping[str, str]
+    wanted: NodeNetwork, names: Names, tunnel_port: int, processes_at: str, macs: Mapping[str, str]
 ) -> Iterator[NftSet]:
     """Yield all sets and maps of the node's table, always in the same order."""
     yield from _balanced("vips", "ip daddr", "ip daddr", _vips(wanted))
@@ -77,7 +78,7 @@ def filled(
     yield NftSet("set", "served", "type ipv4_addr", served)
     processes = [f"{protocol} . {number}" for protocol, number in wanted.process_ports]
     yield NftSet("set", "processes", f"typeof {port}", processes)
-    yield from _port_claims(wanted)
+    yield from _port_claims(wanted, tunnel_port)
 
     peers = remote(wanted)
     by_mac = [f"{mac(peer.number)} : {names.mark(peer.number):#x}" for peer in peers]
@@ -112,11 +113,19 @@ def filled(
     yield NftSet("set", "itself", "typeof ip saddr . ip daddr", itself)
 
 
-def _port_claims(wanted: NodeNetwork) -> Iterator[NftSet]:
-    """Yield the set of the host's ports that lead to tasks, and the set of these ports' tasks."""
+def _port_claims(wanted: NodeNetwork, tunnel_port: int) -> Iterator[NftSet]:
+    """Yield the sets of ports that other senders must not use as their source.
+
+    `reserved` holds the gateway's ports, `claimed` holds the host's ports, and `port_owners` holds
+    the tasks that may use a claimed port.
+    """
+    servers = [(Protocol.UDP, INBOUND_PORT), *((protocol, NAMES_PORT) for protocol in Protocol)]
+    reserved = {f"{protocol} . {port}" for protocol, port in (*servers, *wanted.process_ports)}
+    yield NftSet("set", "reserved", "type inet_proto . inet_service", sorted(reserved))
     claims = [(entry.protocol, entry.port, entry.endpoints) for entry in wanted.published]
     claims += [(entry.protocol, entry.port, (entry.endpoint,)) for entry in wanted.host_ports]
     claims += [(protocol, port, ()) for protocol, port in wanted.process_ports]
+    claims.append((Protocol.UDP, tunnel_port, ()))
     claimed = {f"{protocol} . {port}" for protocol, port, _ in claims}
     yield NftSet("set", "claimed", "type inet_proto . inet_service", sorted(claimed))
     local = {task.address for task in wanted.local_tasks}

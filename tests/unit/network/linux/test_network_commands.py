@@ -6,6 +6,7 @@ The behaviour of the resulting network is tested in tests/network.
 from __future__ import annotations
 
 import json
+import re
 import socket
 import struct
 
@@ -149,6 +150,26 @@ def test_task_changes_update_nftables_set_elements_incrementally() -> None:
     assert "served" in none.since(one)
     # When the rules change, the whole table is replaced.
     assert two.since(table(plan(FAR, NEAR))) == two.whole()
+
+
+@pytest.mark.parametrize("transport", list(Transport))
+def test_every_source_nat_rule_that_shares_an_address_chooses_an_ephemeral_port(
+    transport: Transport,
+) -> None:
+    text = table(plan(NEAR, FAR, transport=transport)).whole()
+    checked = 0
+    for chain in text.split("chain ")[1:]:
+        has_ports = True  # whether TCP and UDP packets get as far as this rule
+        for rule in map(str.strip, chain.splitlines()):
+            if not re.search(r"(?<![&=] )\b(snat|masquerade)\b", rule):
+                continue
+            checked += 1
+            is_limited = ":32768-60999" in rule
+            keeps_address = rule.endswith("snat ip to ip saddr")
+            assert is_limited or keeps_address or "@port_owners" in rule or not has_ports, rule
+            if re.match(r"meta l4proto { tcp, udp } (snat|masquerade)", rule):
+                has_ports = False
+    assert checked
 
 
 def test_only_clients_that_share_a_network_with_a_task_may_reach_it() -> None:

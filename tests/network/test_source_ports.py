@@ -1,0 +1,225 @@
+"""Tests that an untrusted sender cannot obtain a trusted address and port as its source."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cube.model.job import Protocol
+from cube.model.network.addressing import service_address
+from cube.network.adapters.linux.links import INBOUND_PORT
+from cube.network.core.values import Endpoint
+from tests.network import test_attackers
+from tests.network.conftest import skip_reason
+from tests.network.lab import RANGE, REPLY_TIMEOUT_S, TUNNEL_PORT, Lab
+from tests.network.test_attackers import (
+    DB1,
+    DB2,
+    GATE1,
+    GATE2,
+    IP_PKTINFO,
+    PROCESS_PORT,
+    WEB,
+    nothing_arrives,
+    open_socket,
+)
+
+pytestmark = pytest.mark.root
+
+lab = test_attackers.lab
+
+EPHEMERAL_PORTS = range(32768, 61000)  # the default of ip_local_port_range; see ip(7)
+TCP = (socket.AF_INET, socket.SOCK_STREAM)
+
+
+@contextlib.contextmanager
+def bound(lab: Lab, where: int | str, address: str, port: int) -> Iterator[socket.socket]:
+    with open_socket(lab, where) as udp:
+        udp.settimeout(REPLY_TIMEOUT_S)
+        udp.bind((address, port))
+        yield udp
+
+
+def send_from(udp: socket.socket, source: str, target: tuple[str, int], data: bytes = b"?") -> None:
+    """Send a datagram from any local address, which needs no privileges."""
+    packet_info = struct.pack("I4s4x", 0, socket.inet_aton(source))
+    with contextlib.suppress(PermissionError):  # the kernel reports a dropped packet
+        udp.sendmsg([data], [(socket.SOL_IP, IP_PKTINFO, packet_info)], 0, target)
+
+
+@contextlib.contextmanager
+def publishing(lab: Lab, port: int, endpoint: Endpoint) -> Iterator[None]:
+    lab.cluster.published[Protocol.UDP, port] = (endpoint,)
+    lab.apply()
+    try:
+        yield
+    finally:
+        del lab.cluster.published[Protocol.UDP, port]
+        lab.apply()
+
+
+@pytest.mark.parametrize(("task", "address"), [("1t2", WEB), ("2t2", DB2)])
+def test_port_collisions_give_a_host_account_only_ephemeral_ports_of_the_gateway(
+    lab: Lab, task: str, address: str
+) -> None:
+    """With the gateway's VXLAN port, the account would receive tunnel packets as replies."""
+    with bound(lab, task, "", 7100) as server, bound(lab, 1, "", 40_100) as attacker:
+        for last in range(2, 102):
+            send_from(attacker, f"127.0.0.{last}", (address, 7100))
+            source, port = server.recvfrom(1)[1]
+            assert source == GATE1
+            assert port in EPHEMERAL_PORTS
+
+
+@pytest.mark.parametrize("route", ["from the gateway", "to itself", "back to its host"])
+def test_flow_from_a_gateway_does_not_keep_a_servers_port(lab: Lab, route: str) -> None:
+    routes: dict[str, tuple[int | str, str, str, tuple[str, int]]] = {
+        "from the gateway": (1, GATE1, "1t2", (WEB, 7101)),
+        "to itself": ("1t3", "", "1t3", (service_address(RANGE, 1), 7101)),
+        "back to its host": (2, "", "2t2", (lab.address(1), 8083)),
+    }
+    sender, address, receiver, target = routes[route]
+    with (
+        publishing(lab, 8083, Endpoint(DB2, 7101)),
+        bound(lab, receiver, "", 7101) as server,
+        bound(lab, sender, address, PROCESS_PORT) as client,
+    ):
+        client.sendto(b"?", target)
+        source, port = server.recvfrom(1)[1]
+        assert source == GATE1
+        assert port in EPHEMERAL_PORTS
+        server.sendto(b"reply", (source, port))
+        assert client.recvfrom(100) == (b"reply", target)
+
+
+@pytest.mark.parametrize(("task", "address", "port"), [("1t3", DB1, 8084), ("2t2", DB2, 8085)])
+def test_engines_nat_does_not_give_a_container_a_reserved_port_of_the_gateway(
+    lab: Lab, task: str, address: str, port: int
+) -> None:
+    with publishing(lab, port, Endpoint(address, 7102)), bound(lab, task, "", 7102) as server:
+        for source_port in (53, PROCESS_PORT, INBOUND_PORT, 5060):
+            with bound(lab, "bridge", "", source_port) as container:
+                container.sendto(b"?", (lab.address(1), port))
+        assert server.recvfrom(1)[1] == (GATE1, 5060)
+
+
+@contextlib.contextmanager
+def without_resets(lab: Lab, task: str) -> Iterator[None]:
+    """Keep a task from resetting a connection, as if the first SYN had been lost."""
+    rule = ("OUTPUT", "-p", "tcp", "--tcp-flags", "RST", "RST", "-j", "DROP")
+    lab.run(task, "iptables", "-A", *rule)
+    try:
+        yield
+    finally:
+        lab.run(task, "iptables", "-D", *rule)
+
+
+@pytest.mark.parametrize(
+    ("source", "task", "address", "client_port"),
+    [
+        ("127.0.0.2", "1t2", WEB, 20_200),
+        ("127.0.0.2", "2t2", DB2, 20_201),
+        (GATE1, "1t2", WEB, 20_202),
+    ],
+)
+def test_host_account_cannot_impersonate_a_process_task_by_a_simultaneous_open(
+    lab: Lab, source: str, task: str, address: str, client_port: int
+) -> None:
+    with (
+        lab.listening(1, "process", lab.address(1), PROCESS_PORT),
+        without_resets(lab, task),
+        open_socket(lab, 1, *TCP) as impostor,
+        open_socket(lab, task, *TCP) as client,
+    ):
+        impostor.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        impostor.bind((source, PROCESS_PORT))
+        impostor.setblocking(False)
+        impostor.connect_ex((address, client_port))
+        assert lab.ask_udp(1, address).endswith(GATE1)  # this probe follows the SYN
+        client.settimeout(REPLY_TIMEOUT_S)
+        client.bind(("", client_port))
+        client.connect((GATE1, PROCESS_PORT))
+        with contextlib.suppress(OSError):
+            impostor.send(b"impostor")
+        assert client.recv(100) == f"process saw {address}".encode()
+
+
+def test_flow_opened_before_a_process_task_starts_does_not_receive_its_clients(lab: Lab) -> None:
+    before = lab.cluster.processes[1]
+    with bound(lab, 1, "127.0.0.2", 40_101) as thief, bound(lab, "1t2", "", 7103) as client:
+        thief.sendto(b"?", (WEB, 7103))
+        assert client.recvfrom(1)[1] == (GATE1, 40_101)
+        lab.cluster.processes[1] = (*before, (Protocol.UDP, 40_101))
+        try:
+            lab.apply(1)
+            client.sendto(b"secret", (GATE1, 40_101))
+            assert lab.ask_udp("1t2", DB1).endswith(WEB)
+            thief.setblocking(False)
+            with pytest.raises(BlockingIOError):
+                thief.recv(100)
+        finally:
+            lab.cluster.processes[1] = before
+            lab.apply(1)
+
+
+@pytest.mark.parametrize("is_wildcard", [False, True])
+def test_host_account_can_pose_as_a_udp_process_task_that_shares_its_port(
+    lab: Lab, is_wildcard: bool
+) -> None:
+    """Both listeners set SO_REUSEADDR. This is a known limitation, documented in docs/SECURITY.md."""
+    with (
+        lab.listening(1, "process", "" if is_wildcard else lab.address(1), PROCESS_PORT),
+        open_socket(lab, 1) as impostor,
+        open_socket(lab, "1t2") as client,
+    ):
+        impostor.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        impostor.bind((GATE1, PROCESS_PORT))
+        impostor.settimeout(REPLY_TIMEOUT_S)
+        client.sendto(b"secret", (GATE1, PROCESS_PORT))
+        assert impostor.recv(100) == b"secret"
+
+
+def test_container_on_docker_bridge_cannot_send_from_the_tunnels_port(lab: Lab) -> None:
+    """The other node's tunnel packets would count as replies, and never reach the tunnel."""
+    with (
+        lab.listening(2, "node", "", 7104),
+        nothing_arrives(lab),
+        bound(lab, "bridge", "", TUNNEL_PORT) as container,
+    ):
+        container.sendto(b"?", (lab.address(2), 7104))
+
+
+@pytest.mark.parametrize(("task", "gate"), [("1t2", GATE1), ("2t2", GATE2)])
+def test_program_on_the_host_cannot_forge_the_resolvers_answers(
+    lab: Lab, task: str, gate: str
+) -> None:
+    """Node 2 has no resolver, so it forwards its tasks' queries to node 1."""
+    with (
+        bound(lab, 1, GATE1, 53) as resolver,
+        bound(lab, 1, "127.0.0.2", 53) as impostor,
+        bound(lab, task, "", 0) as client,
+    ):
+        resolver.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
+        client.sendto(b"?", (gate, 53))
+        asker = resolver.recvfrom(1)[1]
+        send_from(impostor, GATE1, asker, b"forged")
+        resolver.sendto(b"genuine", asker)
+        assert client.recvfrom(100) == (b"genuine", (gate, 53))
+
+
+def test_resolver_keeps_its_port_when_it_answers_for_another_node_on_its_host(
+    tmp_path: Path,
+) -> None:
+    if reason := skip_reason():
+        pytest.skip(reason)
+    with contextlib.closing(Lab(tmp_path, {1: 1, 2: 1})) as shared:
+        shared.apply()
+        shared.task(1, 2, "shop")
+        shared.apply()
+        with shared.resolving(1, "resolver", GATE2):
+            assert shared.ask_udp("1t2", GATE1, 53) == f"resolver saw {WEB}"
