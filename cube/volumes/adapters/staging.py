@@ -16,6 +16,7 @@ from cube.ports.volume_backups import StagedCopy
 from cube.ports.volumes import VolumeDisk
 from cube.volumes.adapters.freezer import Freezer
 from cube.volumes.adapters.toolbox import Tool, Toolbox, ToolMount, ToolResult
+from cube.volumes.core.changed_files import list_changes_script
 from cube.volumes.core.moves import space_needed_bytes
 
 log = logging.getLogger(__name__)
@@ -40,39 +41,26 @@ else du -s --block-size=1 . 2>/dev/null | cut -f1
 fi
 """
 _RSYNC = "rsync -aHAXS --numeric-ids --delete --whole-file --modify-window=-1 -- * /staging/"
-_STAMPS = r"-printf '%i %C@ %p\0'"
-# Delete the staged files whose inode or ctime differs between the lists `now` and `settled`, so
-# that rsync copies them again whatever their modification times.
-_DROP_CHANGED = """
-comm -z -23 /notes/all/now /notes/all/settled >/notes/all/changed &&
-(cd /staging && cut -z -d ' ' -f 3- /notes/all/changed | xargs -0 -r rm -rf --) || exit
-"""
-# Copy the volumes while the tasks run. First list the inode and ctime, which a task cannot set, of
-# each file that has not just changed. After the sync, the next write to a mapped page changes its
-# file's ctime. An earlier, failed attempt may have left outdated files. rsync exits with 23 or 24
-# if files change while it reads them.
-_PRECOPY = f"""
-cd /volumes || exit
-find . -type f ! -newerct '1 second ago' {_STAMPS} 2>/dev/null | sort -z >/notes/all/now &&
-    sync -f -- * || exit
-if [ -e /notes/all/settled ]; then {_DROP_CHANGED} fi
-cp /notes/all/now /notes/all/settled || exit
+# Delete the staged files that have changed, so that rsync copies them again whatever their times.
+_UPDATE = f"""
+cd /staging && xargs -0 -r rm -rf -- </notes/all/changed && cd /volumes || exit
 {_RSYNC}
+"""
+# Copy the volumes while the tasks run. rsync exits with 23 or 24 if files change while it reads them.
+_PRECOPY = f"""
+{list_changes_script("/notes/all", is_final=False)}
+{_UPDATE}
 code=$?
 [ $code = 23 ] || [ $code = 24 ] || exit $code
 """
-_COPY_CHANGES = f"""
-find . -type f {_STAMPS} >/notes/all/now && sort -z -o /notes/all/now /notes/all/now || exit
-{_DROP_CHANGED}
-{_RSYNC}
-"""
+_COPY_CHANGES = list_changes_script("/notes/all", is_final=True) + _UPDATE
 _BEFORE_CLONE = "find /staging -mindepth 2 -delete && sync -f /volumes/*"
 _CLONE = "cp -a --reflink=always -- * /staging/"
 # Run the command in $1, and fail if anything changed meanwhile. This detects a writer that was not
 # frozen, such as a container that came and went, or a process on the host.
-_UNCHANGED = f"""
+_UNCHANGED = rf"""
 cd /volumes || exit
-stamps() {{ find . {_STAMPS} 2>&1 | md5sum; }}
+stamps() {{ find . -printf '%i %C@ %p\0' 2>&1 | md5sum; }}
 before=$(stamps)
 sh -c "$1"
 code=$?

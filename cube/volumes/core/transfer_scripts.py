@@ -1,9 +1,7 @@
 """The shell scripts that copy volumes between two helper containers, and their results.
 
-rsync's comparison of size and modification time misses writes to mapped pages and times that were
-set back. So each pass first lists every file's inode and ctime, which a task cannot set, and copies
-the files for which these have changed since the previous pass. An ordinary run of rsync then
-handles deletions and everything that is not a regular file.
+Each pass first copies the changed files (see changed_files.py). An ordinary run of rsync then handles
+deletions and everything that is not a regular file.
 """
 
 from __future__ import annotations
@@ -13,10 +11,12 @@ import re
 import msgspec
 
 from cube.model.storage.operations import DETAIL_CHARS_MAX
+from cube.volumes.core.changed_files import list_changes_script
 
 Argv = tuple[str, ...]
 
-CHANGED = "/tmp/changed"  # the list of changed files, in the source's container
+_NOTES = "/tmp"  # in the source's container
+CHANGED = f"{_NOTES}/changed"
 PARTIAL_TRANSFER, FILES_VANISHED = 23, 24  # rsync's exit codes
 
 # The exit code is the last line of the error output, so an interrupted script has none.
@@ -24,22 +24,9 @@ _REPORTING = 'sh -ec "$0" transfer "$@"; printf "\\nexit %d\\n" $? >&2'
 _EXIT = re.compile(r"(.*)\nexit (\d+)\n", re.DOTALL)
 
 # Print numbers that add up to the size of the changed files, or nothing if there are none.
-_NOTE = rf"""
-is_final=$1
-cd /tmp
-touch settled
-sort -z settled >previous
-# A file that changed within the last second could change again and keep its ctime.
-find /volumes -ignore_readdir_race -type f -fprintf all '%i %C@ %s %P\0' \
-    ! -newerct '1 second ago' -fprintf settled '%i %C@ %s %P\0' || [ -z "$is_final" ]
-# After this, the next write to a mapped page changes its file's ctime.
-[ -n "$is_final" ] || sync -f /volumes/*
-sort -z -o all all
-comm -z -23 all previous >different
-cut -z -d ' ' -f 4- different >{CHANGED}
-cut -z -d ' ' -f 3 different >sizes
+_SUM_SIZES = """
 xargs -0 -r -n 5000 sh -c 'IFS=+; sum="$*"; echo $(($sum))' sum <sizes
-rm all previous different sizes
+rm sizes
 """
 
 # The source chooses its own options and paths. It takes only the list of the protocol's features
@@ -107,7 +94,7 @@ class ScriptResult(msgspec.Struct, frozen=True):
 
 def note_script(*, is_final: bool) -> Argv:
     """Return the command with which the source node lists the files that a pass must copy."""
-    return _script(_NOTE, "final" if is_final else "")
+    return _script(list_changes_script(_NOTES, is_final=is_final) + _SUM_SIZES)
 
 
 def send_script(names: tuple[str, ...], *, only_changed: bool, limit_bytes_per_s: int) -> Argv:
