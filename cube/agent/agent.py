@@ -121,7 +121,7 @@ class Agent:
         return None if self._raft is None else self._raft.turns or None
 
     def adopt(self, new_config: Config) -> None:
-        """Apply those reloaded settings that can be changed without a restart."""
+        """Apply the reloaded settings that can be changed without a restart."""
         config = self.base.config = adopted(self.base.config, new_config)
         for adopt in self._config_listeners:
             adopt(config)

@@ -27,7 +27,10 @@ STAGING_DIRECTORY = "saving"  # this path is relative to the data directory
 def cluster_backup_loops(
     base: Base, node: Node, blobs: BlobKeeper, restic: Callable[[], Restic]
 ) -> Loops:
-    """Return a loop for each part of the cluster, and let the node report their faults."""
+    """Return the loops that back up the cluster's state and images.
+
+    Also set `node.repository_fault`, so that the node reports failed backups.
+    """
 
     @cache
     def archive() -> ClusterArchive:

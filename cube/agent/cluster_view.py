@@ -69,7 +69,7 @@ def lineage_warnings(lineage: str, members: Sequence[MemberView]) -> list[str]:
 def explain_leader(
     state: ClusterState, members: Sequence[MemberView], leader: str | None, job_name: str
 ) -> list[Explanation]:
-    """Return an explanation for the job if the leader is failing and cannot place tasks.
+    """Return an explanation for `cube why` if the leader is failing and cannot place tasks.
 
     `leader` is the leader's Raft member name, as in LogStatus.
     """

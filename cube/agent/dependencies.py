@@ -46,7 +46,7 @@ class Host(Protocol):
         ...
 
     def mark_low_disk(self, driver: DriverInfo) -> DriverInfo:
-        """Return the driver's status, adjusted for any problem that the host has detected."""
+        """Return the driver's info, marked as unhealthy if a disk that it needs is low on space."""
         ...
 
     def measure(self) -> MemberStats:

@@ -158,7 +158,10 @@ class ApiServer:
             guard.stop()
 
     async def _hand_over(self, guard: ConnectionGuard, connection: socket.socket) -> bool:
-        """Pass the connection to the protocol that its first byte names. Return False if it is HTTP."""
+        """Dispatch the connection to another protocol based on its first byte.
+
+        Return False if the connection is HTTP and was not dispatched.
+        """
         try:
             await until_ready(connection)
             admit = self._other_protocols.get(connection.recv(1, socket.MSG_PEEK))

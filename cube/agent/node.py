@@ -143,7 +143,10 @@ class Node:
             self.log.watch(watcher.on_log_status)
 
     async def wait_until_held(self, operation_id: str) -> None:
-        """Wait until the worker has stopped a move's tasks. See WorkerLoop.wait_until_held."""
+        """Wait until the tasks affected by a volume move have stopped.
+
+        See WorkerLoop.wait_until_held.
+        """
         await self._worker_loop.wait_until_held(operation_id)
 
     def _make_gossip(self) -> GossipLoop:

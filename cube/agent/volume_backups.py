@@ -44,7 +44,10 @@ class NodeBackups:
         self._preparing: set[str] = set()  # ids of the backups that are running a `before` command
 
     def repository(self, address: str = "") -> Restic:
-        """Return the repository at `address`, by default the cluster's, with the cluster's secrets."""
+        """Return a restic client that uses the password and credentials stored in the cluster.
+
+        `address` defaults to the cluster's `volume_repository` setting.
+        """
         base, toolbox = self._base, self._toolbox()
         from cube.volumes.adapters.restic import Restic
 

@@ -19,7 +19,7 @@ from cube.ports.volumes import VolumeSnapshot
 
 
 def node_name(state: ClusterState, node_id: NodeId, volume: str) -> str:
-    """Return the name of a node. The name of a removed node is read from the volume's records."""
+    """Return a node's name. For a removed node, look the name up in the records of `volume`."""
     if node_id in state.nodes:
         return state.nodes[node_id].name
     names = (one.lost_with for one in records_named(state, volume) if one.node_id == node_id)

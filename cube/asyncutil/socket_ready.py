@@ -7,7 +7,7 @@ import socket
 
 
 async def until_ready(connection: socket.socket, *, to_write: bool = False) -> None:
-    """Wait until the socket can be read, or written, without blocking."""
+    """Wait until the socket is readable, or writable if `to_write` is True."""
     loop, ready, number = asyncio.get_running_loop(), asyncio.Event(), connection.fileno()
     (loop.add_writer if to_write else loop.add_reader)(number, ready.set)
     try:

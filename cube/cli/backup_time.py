@@ -22,11 +22,11 @@ _MILLISECOND = datetime.timedelta(milliseconds=1)
 
 
 def parse_at(text: str, now: datetime.datetime) -> str | datetime.datetime:
-    """Return the snapshot id, or the latest instant, that `text` stands for.
+    """Parse `text` as a snapshot id or as the latest acceptable backup time.
 
-    Times without a zone are local, and a time of day is its most recent occurrence. A time includes
-    the whole of its last unit, so `02:00` selects a backup from 02:00:14. Raise CommandError if the
-    text is not understood.
+    Times without a zone are local, and a time of day means its most recent occurrence. A time is
+    extended to the end of its smallest unit, so `02:00` matches a backup taken at 02:00:14. Raise
+    CommandError if the text is invalid.
     """
     if _SNAPSHOT.fullmatch(text):
         return text
@@ -63,7 +63,7 @@ def local_time(at: str | None) -> str:
 
 
 def restore_hints(volumes: Sequence[VolumeView]) -> list[str]:
-    """Return a line that offers a restore for each of the first few volumes that have a backup."""
+    """Return hints that suggest `cube volume restore` for the first few volumes with backups."""
     hints = [
         f"{volume.name} has a backup from {age(volume.backup.at)} ago; "
         f"to use it: cube volume restore {volume.name}@{volume.node_name}"

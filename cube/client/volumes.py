@@ -28,7 +28,7 @@ def _operation(id_: str, rest: str = "") -> str:
 
 
 class VolumeClient(BaseClient):
-    """The part of `Client` that handles the data in volumes."""
+    """The methods of `Client` that move, back up and restore volumes."""
 
     def volume_space(self, node: str) -> VolumeSpace:
         """Measure a node's volumes, which can take several seconds."""
@@ -57,7 +57,7 @@ class VolumeClient(BaseClient):
         return self._get(_volume(volume, "restore"), RestorePlan, query)
 
     def restore_volume(self, volume: str, plan: RestorePlan) -> OperationView:
-        """Start exactly the planned restore. It is rejected if the volume has moved since."""
+        """Start the restore described by `plan`. It is rejected if the volume has since moved."""
         body = {"snapshot": plan.backup.snapshot, "node": plan.target, "as_name": plan.as_name}
         path = _volume(f"{volume.partition('@')[0]}@{plan.source_id}", "restore")
         return self._write_json("POST", path, OperationView, body)

@@ -152,7 +152,7 @@ class GossipLoop:
         self._call("set_meta", lambda now_ms: self._swim.set_meta(now_ms, meta))
 
     def set_stats(self, stats: bytes) -> None:
-        """Publish this node's statistics, which may be at most STATS_BYTES_MAX long.
+        """Publish this node's statistics, which must not exceed STATS_BYTES_MAX bytes.
 
         Other members soon receive this value or a newer one. Each change costs a few datagrams, so
         updating every few seconds is enough.

@@ -144,7 +144,7 @@ class LogFollower:
         return self._cached_candidates
 
     async def _pause(self, until_ms: int) -> None:
-        """Sleep for one short interval while waiting for the time `until_ms`.
+        """Sleep for one short interval, but not past `until_ms`.
 
         Short sleeps let the loop react when a caller starts waiting for an entry or the source
         nodes change.

@@ -124,7 +124,10 @@ class Replacement:
         self._bytes = 0
 
     def add(self, after: int, entry: Entry, size: int) -> None:
-        """Buffer an entry that was applied to the state at index `after`. Runs on the log's thread."""
+        """Buffer an applied entry. `after` is the state's index before the entry was applied.
+
+        This method runs on the log's thread.
+        """
         self._bytes += size
         if self._bytes <= REPLACEMENT_BYTES_MAX:
             self._entries.append((after, entry))

@@ -116,7 +116,8 @@ class Assembly:
     def _read(self, data: bytes, at: str) -> YamlNode | None:
         """Parse a file and return its tree, or None if it is invalid.
 
-        `at` is "" for the first file, whose parse errors are raised instead of recorded.
+        `at` is the prefix for error locations. It is "" for the first file, whose parse errors are
+        raised instead of recorded.
         """
         try:
             tree = yaml_tree(data)

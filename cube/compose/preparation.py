@@ -1,7 +1,4 @@
-"""The work to do before submitting a compose project.
-
-This consists of the secrets and configs to store and the images to build.
-"""
+"""The values to store and the images to build before a compose project is submitted."""
 
 from __future__ import annotations
 

@@ -346,7 +346,7 @@ def _volumes(root: ComposeSection, project: str, job: str) -> dict[str, str]:
 
 
 def _read_volume_options(root: ComposeSection, volumes: dict[str, str]) -> None:
-    """Copy the `x-cube` of each top-level volume that an active service mounts into the job."""
+    """Copy the `x-cube` options of top-level volumes into the job, skipping unmounted volumes."""
     reading = root.reading
     mounted = {str(mount.get("source")) for _, mounts in reading.mounts() for mount in mounts}
     for path, name, tree in root.named("volumes"):
@@ -385,7 +385,7 @@ def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:
 
 
 def _share_volumes(reading: Reading) -> None:
-    """Mark volumes that several services mount as shared, so those services run on one node."""
+    """Mark a volume as shared if several services mount it, so that they run on the same node."""
     mounted: dict[str, list[dict[str, object]]] = {}
     for group, found in reading.mounts():
         if group.get("everywhere") is True:

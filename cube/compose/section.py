@@ -230,7 +230,7 @@ class ComposeSection:
         return value
 
     def cores(self, key: str) -> int | None:
-        """Return a CPU count in millicores."""
+        """Read a number of cores and return millicores, or None if it is missing or invalid."""
         value = self._tree.get(key)
         if value is None:
             return None

@@ -19,7 +19,7 @@ class Send(msgspec.Struct, frozen=True):
 
 
 class Exchange(msgspec.Struct, frozen=True):
-    """A request to send over a reliable transport.
+    """A packet to send over the reliable transport, expecting a response.
 
     The response is passed to on_answer(). Failures are ignored.
     """

@@ -11,7 +11,7 @@ SEAL_BYTES_MAX = 100
 class Seal(Protocol):
     """An envelope for gossip packets.
 
-    Where possible, the envelope makes packets from outside the cluster detectable.
+    An implementation may authenticate packets, so that those from outside the cluster are rejected.
     """
 
     def seal(self, data: bytes) -> bytes:

@@ -69,9 +69,10 @@ def own_addresses() -> list[str]:
 
 
 def stats(data_dir: Path) -> MemberStats:
-    """Return the host's resource usage since the last call, without blocking.
+    """Return the host's resource usage without blocking.
 
-    Raise Unavailable if it cannot be measured.
+    CPU usage is averaged over the time since the last call. Raise Unavailable if the usage cannot
+    be measured.
     """
     try:
         memory = psutil.virtual_memory()

@@ -18,7 +18,7 @@ T = TypeVar("T")
 
 
 class BlobMembers:
-    """The cluster's nodes as candidates for storing blobs. `me` is this node's id."""
+    """A view of the cluster's nodes for locating and storing blobs. `me` is this node's id."""
 
     def __init__(self, me: NodeId, state: Callable[[], ClusterState]) -> None:
         self.me = me

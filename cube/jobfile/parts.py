@@ -148,7 +148,7 @@ def _is_same_place(mount: MountSpec, other: MountSpec) -> bool:
 
 
 def _check_copy(table: Table, mount: MountSpec, mounts: list[MountSpec]) -> None:
-    """Check that mounts that copy a file match up with the volumes that they copy into.
+    """Check that `copy_to` mounts and their volumes match.
 
     Each copied file needs a volume, and each single-file volume needs a file to copy.
     """

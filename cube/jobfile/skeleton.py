@@ -106,7 +106,10 @@ def _with_table(job: Tree, path: str, table: Tree) -> Tree:
 
 
 def _keys(job: Tree, path: str, given: str, explained: set[str]) -> Iterator[str]:
-    """Yield the table's remaining keys as comments, explaining each key only once."""
+    """Yield a commented-out line for each supported key that is not already set in `given`.
+
+    A key's description is included only the first time that the key appears.
+    """
     for name, key in SECTIONS[path].documented.items():
         default = default_of(path, name)
         value = (
@@ -159,7 +162,7 @@ def _is_valid(tree: Tree) -> bool:
 
 
 def _sample_path(section: str) -> str:
-    """Return the section's path in a sample job with a group "web", a port "http" and a volume "state"."""
+    """Replace each X in a section's path with the name that the sample job uses."""
     path = section.replace("groups.X", "groups.web").replace("ports.X", "ports.http")
     return path.replace("volumes.X", "volumes.state")
 

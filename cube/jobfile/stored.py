@@ -67,7 +67,7 @@ def _target(table: Table, type_: MountType, driver: DriverName, source: str) -> 
 
 
 def reject_kernel_path(table: Table, key: str, path: str) -> str:
-    """Return a container path, or record an error if it is in a kernel file system."""
+    """Return `path`, or record an error and return "" if it leads into /proc."""
     if is_proc_path(path):
         table.error(key, f"{shown(path)} is the kernel's, not the container's")
         return ""

@@ -58,7 +58,10 @@ def updated(tree: Mapping[str, object], group: str, update: GroupUpdate) -> dict
 
 
 def edits_of(known: Sequence[str], old: JobSpec, new: JobSpec) -> tuple[str, ...]:
-    """Return the paths of the keys that will differ from the job file after this update."""
+    """Return the paths of the keys that will differ from the job file after this update.
+
+    `known` holds the paths that earlier updates changed.
+    """
     paths = [change.path for change in spec_changes(old, new)]
     short = [path for path in paths if len(path) <= EDIT_CHARS_MAX]
     return tuple(sorted({*known, *short})[:EDITS_MAX])

@@ -137,7 +137,7 @@ class Text(ValueType):
 
 
 class Keyword(Text):
-    """A keyword, which must be the default value or one of `choices`. The model stores it as a string."""
+    """A string that must be either the default value or one of `choices`."""
 
     def read(self, table: Table, name: str, default: Any) -> Any:
         text = super().read(table, name, default)
@@ -317,7 +317,7 @@ class Custom(ValueType):
 
 
 def mapping(values: Schema, to_tree: Callable[[Any], object] = dict) -> Custom:
-    """Return the value type of a table that has user-chosen keys and values of the given schema."""
+    """Return the type of a table with user-chosen keys. `values` is the schema of each value."""
     schema = {"type": "object", "additionalProperties": values}
     return Custom(json_schema=schema, to_tree=to_tree, description="table")
 

@@ -1,4 +1,4 @@
-"""Declare and parse [volumes.NAME], a job's exceptions to the cluster's rules for its volumes."""
+"""Declare and parse [volumes.NAME], the backup and move options of a volume."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _SYNONYMS = {"schedule": "backup", "interval": "backup", "retention": "keep", "c
 
 
 class _Interval(Duration):
-    """A duration, or "off", which the model stores as 0."""
+    """A duration or "off". The model stores "off" as 0."""
 
     def read(self, table: Table, name: str, default: Any) -> Any:
         value = table.raw(name)

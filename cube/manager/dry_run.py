@@ -144,7 +144,7 @@ def _live(tasks: list[Task]) -> Task | None:
 
 
 def _newest(tasks: list[Task]) -> Task | None:
-    """Return the slot's live task after the simulation, or its completed batch task if none is live."""
+    """Return the slot's live task, or else its completed batch task, or None."""
     live = _live(tasks)
     if live is None and tasks and completed_by_itself(tasks[-1]):
         return tasks[-1]

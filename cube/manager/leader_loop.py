@@ -259,7 +259,7 @@ class LeaderLoop:
                 await self._pause()
 
     async def _confirm_clock(self, term: int) -> None:
-        """Wait for a majority to confirm the clock if it is far from the last event's time.
+        """Wait for a majority to confirm the current time if it is far from the last event's time.
 
         Such a gap occurs after an outage, when a clock is wrong, or just after the previous leader
         corrected the time. The state's current time cannot be used for the comparison, because this
@@ -314,7 +314,7 @@ class LeaderLoop:
         await within(wait_ms / 1000, self._feed.changed(index))
 
     async def _pause(self) -> None:
-        """Yield to the event loop for twice as long as was spent planning since the last pause."""
+        """Sleep in proportion to the recent planning time, so that other work can run."""
         spent_ms, self._spent_ms = self._spent_ms, 0
         pause_ms = max(COALESCE_MS, min(PAUSE_RATIO * spent_ms, PAUSE_MS_MAX))
         await asyncio.sleep(pause_ms / 1000)

@@ -208,7 +208,7 @@ class Simulation:
         return bool(reports)
 
     def _move_volumes(self) -> bool:
-        """Start or complete one move from a draining node. Return False if none is left."""
+        """Start or finish one volume move off a draining node. Return False if none remain."""
         if not self.state.volumes:
             return False
         for node_id in sorted(draining_nodes(self.state)):
@@ -226,7 +226,7 @@ class Simulation:
         return False
 
     def _end_operation(self, request: StartVolumeOperation) -> None:
-        """Complete a move, or cancel another operation so that a move can follow it."""
+        """Finish a volume operation. A move succeeds, and any other operation is cancelled."""
         if request.kind is OperationKind.MOVE:
             self.do(AdvanceVolumeOperation(request.id, OperationStep.HOLDING))
             self.do(AdvanceVolumeOperation(request.id, OperationStep.DONE))

@@ -32,7 +32,7 @@ STEPS_MAX = 200
 
 
 class Tried(msgspec.Struct, frozen=True):
-    """A simulated change, and the number of affected slots that it allows to be placed."""
+    """A simulated remedy, and the number of affected slots that it fixes."""
 
     remedy: Remedy
     placed: int
@@ -82,7 +82,7 @@ def _with_hints(base: Simulation, job: Job, found: Sequence[Explanation]) -> lis
 
 
 def _hypothetical_request(job: Job, explanation: Explanation) -> PlacementRequest | None:
-    """Build a placement request for unplaced slots for which the scheduler made no request.
+    """Build a placement request for slots that the scheduler did not try to place.
 
     There are two such cases: an `everywhere` group that matches no node, and a task that fits only
     on its current node.

@@ -83,7 +83,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
     @property
     def holds(self) -> bool:
-        """Return True if the deployment is on hold, in which case the old version's tasks must be kept."""
+        """Return True if the deployment is on hold and the old version's tasks must be kept."""
         if self.status is DeploymentStatus.PAUSED:
             return True
         return self.status is DeploymentStatus.FAILED and self.may_go_back

@@ -374,7 +374,7 @@ class GroupSpec(msgspec.Struct, frozen=True):
     def partner(self) -> str:
         """Return the name of the group whose network this group shares, or "" if there is none.
 
-        Each task shares the network of that group's task with the same slot number.
+        Tasks of the two groups are paired by slot number.
         """
         prefix, colon, group = self.docker.network_mode.partition(":")
         return group if colon and prefix == PARTNER_MODE else ""
@@ -399,7 +399,7 @@ class GroupSpec(msgspec.Struct, frozen=True):
 
     @property
     def is_leased(self) -> bool:
-        """Return True if the tasks stop once their node has been without a leader for `lost_after_ms`."""
+        """Return True if the tasks stop after `lost_after_ms` without contact with a leader."""
         return self.on_partition is OnPartition.STOP or self.at_most_one
 
 
@@ -410,7 +410,7 @@ class CronSpec(msgspec.Struct, frozen=True):
 
 
 class VolumeOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """A job's exceptions to the cluster's rules for one named volume."""
+    """The backup and move options for one of a job's named volumes."""
 
     backup_ms: int = 24 * 3_600_000  # interval between backups; 0 turns them off
     keep_daily: int = 7

@@ -83,7 +83,8 @@ class LaunchFile(msgspec.Struct, frozen=True, kw_only=True):
 class LaunchCopy(msgspec.Struct, frozen=True):
     """The engine volume that holds a named volume's data. See cube.model.storage.operations.
 
-    If `must_exist` is True, the driver neither creates it nor fills it with the image's files.
+    If `must_exist` is True, the driver must not create the volume or fill it with the image's
+    files.
     """
 
     engine_name: str
@@ -152,7 +153,10 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     disk_bytes: int = 0  # limit for the task's directory, if the driver can enforce it
 
     def copy_of(self, volume: str) -> LaunchCopy:
-        """Return the current copy of a named volume. Only its name may be passed to the engine."""
+        """Return the engine volume that currently holds a named volume's data.
+
+        Always pass the result's `engine_name` to the engine, never `volume` itself.
+        """
         return self.volume_copies.get(volume) or LaunchCopy(volume)
 
     def __repr__(self) -> str:

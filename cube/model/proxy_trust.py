@@ -46,7 +46,7 @@ def _is_by_operator(state: ClusterState, version: JobVersion) -> bool:
 
 
 def untrusted_image(state: ClusterState, version: JobVersion) -> str:
-    """Return an image in this job version that was pushed to the cluster by a non-operator.
+    """Return the version's first image that was pushed to the cluster by a non-operator.
 
     Return an empty string if there is no such image.
     """

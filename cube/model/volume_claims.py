@@ -67,7 +67,7 @@ def _is_used_by(
 def reference_of(state: ClusterState, node_id: NodeId, name: str) -> str:
     """Return the name by which users refer to the Docker volume `name` on this node.
 
-    A volume's own name stands only for its current copy, so that it never comes to mean older data.
+    A volume's plain name always refers to its current copy, never to older data.
     """
     volume = name.rpartition(COPY_SEPARATOR)[0]
     if volume and state.storage.data_of(node_id, volume).engine_name == name:
@@ -76,9 +76,9 @@ def reference_of(state: ClusterState, node_id: NodeId, name: str) -> str:
 
 
 def resolve_reference(state: ClusterState, node_id: NodeId, reference: str) -> str | None:
-    """Return the Docker volume that a user's name stands for on this node, or None if there is none.
+    """Return the Docker volume that `reference` refers to on this node, or None if there is none.
 
-    This is the inverse of reference_of. A name with a copy's id stands for itself.
+    This is the inverse of reference_of. A name that includes a copy id is returned unchanged.
     """
     if (name := reference.removesuffix(ORIGINAL_SUFFIX)) != reference:
         return name if _is_replaced(state, node_id, name) else None
@@ -103,7 +103,7 @@ def is_set_aside(state: ClusterState, node_id: NodeId, name: str) -> bool:
 
 
 def everywhere_claims(state: ClusterState) -> dict[str, set[str]]:
-    """Return the groups (`job.group`) that run on every node, by the volumes that they mount."""
+    """Map each volume name to the groups (`job.group`) that mount it and run on every node."""
     claims: dict[str, set[str]] = {}
     for job in state.jobs.values():
         for version in () if job.deleted else job.versions:
@@ -114,7 +114,7 @@ def everywhere_claims(state: ClusterState) -> dict[str, set[str]]:
 
 
 def unassigned_copies(state: ClusterState) -> list[VolumeData]:
-    """Return the restored or moved volumes that no task has mounted, as after `restore --as`."""
+    """Return the restored or moved volumes that belong to no slot, such as after `restore --as`."""
     filled = [data for data in state.storage.data.values() if data.must_exist]
     if not filled:
         return []

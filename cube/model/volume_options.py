@@ -14,7 +14,7 @@ DEFAULT_OPTIONS = VolumeOptions()
 def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
     """Return the combined options of a volume set, or the defaults if no job mounts it.
 
-    The most careful choice wins: the shortest interval, the longest retention and the shortest
+    The most conservative value wins: the shortest interval, the longest retention and the shortest
     pause. Backups are off only if they are off for every volume. `before` is always empty, because
     each command belongs to one task; see `before_commands`.
     """
@@ -34,7 +34,7 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
 
 
 def has_options(state: ClusterState, volume_set: VolumeSet) -> bool:
-    """Return True if the newest version of a job mounts a named volume of the volume set."""
+    """Return True if any job's newest version mounts a named volume from the volume set."""
     return any(_options_in(job, volume_set) for job in jobs_of_set(state, volume_set))
 
 

@@ -19,10 +19,10 @@ SlotKey = tuple[JobId, str, int]  # Job.volumes_id, group and slot number
 class VolumeSet(msgspec.Struct, frozen=True, kw_only=True):
     """Volumes on one node that must be frozen, backed up and moved together.
 
-    A volume set has the volumes of one task slot, and of all slots on the node that share a volume
-    or a network with it. All fields are sorted. `names` includes host directories that count as
-    volumes, which begin with a slash. `records` includes the retired and job-wide records of these
-    names.
+    A volume set contains the volumes of one task slot and of all slots on the node that share a
+    volume or a network with that slot. All fields are sorted. `names` includes host directories
+    that count as volumes; their names begin with a slash. `records` includes the retired and
+    job-wide records of these names.
     """
 
     node_id: NodeId
@@ -32,7 +32,7 @@ class VolumeSet(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def named_volumes(self) -> tuple[str, ...]:
-        """Return the names of the named volumes, without the host directories."""
+        """Return `names` without the host directories."""
         return tuple(name for name in self.names if not name.startswith("/"))
 
 
@@ -116,13 +116,19 @@ def jobs_of_set(state: ClusterState, volume_set: VolumeSet) -> list[Job]:
 
 
 def owners_of_set(state: ClusterState, volume_set: VolumeSet) -> set[str]:
-    """Return the applications of the set's jobs, and `job=NAME` for each job without one."""
+    """Return the applications that own the volume set's jobs.
+
+    A job that belongs to no application is listed as `job=NAME`.
+    """
     jobs = {NameKind.JOB.of(record.job) for record in volume_set.records}
     return {owner_of(state.apps, job) or job for job in jobs}
 
 
 def active_backups(state: ClusterState, node_id: NodeId) -> list[tuple[VolumeOperation, VolumeSet]]:
-    """Return the node's running backups with their sets, except those whose set is gone."""
+    """Return the node's running backups, each paired with its volume set.
+
+    Backups whose volume set no longer exists are omitted.
+    """
     return [
         (operation, volume_set)
         for operation in state.storage.active()

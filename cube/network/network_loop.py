@@ -53,9 +53,7 @@ class PortHolder(Protocol):
         ...
 
     def is_used_elsewhere(self, port: Port) -> bool:
-        """Return whether a program has bound the port to a specific IP address other than this
-        node's address.
-        """
+        """Return True if the port is bound on a specific IP address other than this node's."""
         ...
 
     async def user_of(self, host: str, port: int, protocol: PortProtocol) -> str:

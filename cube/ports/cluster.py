@@ -192,7 +192,7 @@ class Cluster(Protocol):
         ...
 
     def joined(self) -> str | None:
-        """Return None if this node has joined a cluster, or else the error message for 503 responses."""
+        """Return the message for 503 responses, or None once this node has joined a cluster."""
         ...
 
     def joined_hint(self) -> str:

@@ -60,8 +60,8 @@ class LogPosition(msgspec.Struct, frozen=True):
     """A member's position in the log: the index and term of its last known committed entry.
 
     During a snapshot transfer, `snapshot` is the snapshot's index and `offset` is the number of
-    bytes received. `office` identifies the leader reported in the last response from Log.feed(),
-    which allows feed() to wait until either the log or the leader changes.
+    bytes received. `office` identifies the leader that Log.feed() last reported. It allows feed()
+    to wait until either the log or the leader changes.
     """
 
     index: int

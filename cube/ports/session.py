@@ -41,7 +41,7 @@ class Session(Protocol):
         """Return the exit code after output() has ended, or None if it is unknown.
 
         The code is 128 + N if the command was killed by signal N. It is 126 or 127 if the command
-        could not be found, in which case the output contains an explanation.
+        could not be executed or found, in which case the output contains an explanation.
         """
         ...
 

@@ -13,7 +13,7 @@ from cube.ports.volumes import OnProgress, VolumeSnapshot
 
 
 class StagedCopy(msgspec.Struct, frozen=True, kw_only=True):
-    """A temporary copy of a volume set as it was at `at_ms`. The mappings are by volume name."""
+    """A temporary copy of a volume set as it was at `at_ms`. The dicts are keyed by volume name."""
 
     volumes: dict[str, str]  # the temporary Docker volumes that hold the data
     sizes: dict[str, int]  # the bytes of disk space that restoring each volume needs
@@ -40,7 +40,7 @@ class Staging(Protocol):
 
 
 class Retention(NamedTuple):
-    """The numbers of days, weeks and months for which daily, weekly and monthly backups are kept."""
+    """How many daily, weekly and monthly backups to keep."""
 
     daily: int = 0
     weekly: int = 0
@@ -82,11 +82,14 @@ class BackupRepository(Protocol):
         ...
 
     async def try_restore(self, snapshot: str, *, has_free_space: bool) -> None:
-        """Test a snapshot by restoring it to a temporary volume, or by reading it if space is short."""
+        """Test a snapshot by restoring it to a temporary volume.
+
+        If `has_free_space` is False, read the snapshot without storing its data.
+        """
         ...
 
     async def forget(self, snapshots: Sequence[str]) -> None:
-        """Remove the snapshots that have these ids."""
+        """Remove the snapshots with the given ids."""
         ...
 
     async def prune(self) -> None:

@@ -71,7 +71,7 @@ class VolumeDisk(Protocol):
         ...
 
     async def remove(self, name: str) -> None:
-        """Delete a volume with its data. A missing volume is not an error, but one in use is."""
+        """Delete a volume and its data, if it exists. Raise VolumeFailed if it is in use."""
         ...
 
     async def is_in_use(self, name: str) -> bool:
@@ -101,7 +101,8 @@ class VolumeTransfer(Protocol):
     async def copy_final(self, on_progress: OnProgress) -> None:
         """Make the new Docker volumes identical to the source node's, and flush them to disk.
 
-        The source takes part only once the operation is HOLDING and its tasks have stopped.
+        The source node allows this only after the operation has reached HOLDING and the tasks that
+        use the volumes have stopped.
         """
         ...
 

@@ -115,7 +115,7 @@ class Member:
         take_proposals: Callable[[], None],
         compact: Callable[[], None],
     ) -> None:
-        """Install the callbacks that run_turn() calls, in the order of the parameters."""
+        """Install the callbacks for run_turn(), which calls them in the order listed here."""
         raft = self._raft
         raft._SyncObj__connectedToAnyone = may_campaign
         raft._SyncObj__onLeaderChanged = on_leader_changed

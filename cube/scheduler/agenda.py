@@ -160,8 +160,8 @@ class Agenda:
     def done(self, job: Job, work: JobWork, compared: int) -> None:
         """Record the result of reconciling a job that `due` yielded.
 
-        `compared` is the number of times that a node was compared with one of the job's placement
-        conditions.
+        `compared` is the number of times that one of the job's placement conditions was evaluated
+        against a node.
         """
         assert self._state is not None
         cost_units = len(self._state.ids_of_job(job.id)) * RECONCILE_COST

@@ -79,7 +79,7 @@ def decide(job: Job, now_ms: int) -> Decision:
 
 
 class Due(msgspec.Struct, frozen=True):
-    """A summary of the times within an interval at which a schedule is due.
+    """A summary of a schedule's due times within an interval.
 
     `count` is capped at DUE_COUNTED_MAX, but the last two times are exact. `next_ms` is the first
     due time after the interval, or None if there is none.

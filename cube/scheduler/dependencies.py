@@ -30,7 +30,7 @@ def unmet(state: ClusterState, job: Job, group: GroupSpec) -> list[tuple[str, st
 
 
 def ready_at_ms(state: ClusterState, job: Job, group: GroupSpec) -> int | None:
-    """Return the time at which the group's dependencies in other jobs had all become ready.
+    """Return when the last of the group's dependencies in other jobs became ready.
 
     Return None if any of them is not ready yet.
     """

@@ -278,9 +278,9 @@ def _expected_exit_ms(job: Job, task: Task) -> int:
 def untried_until_ms(draft: WorkDraft) -> int:
     """Return the time until which empty slots are expected to wait for other tasks to stop.
 
-    The cluster state keeps no record of this wait afterwards. Therefore, if a slot has not yet run
-    the newest version, its progress deadline is measured from the time at which the slot can be
-    filled.
+    The cluster state keeps no record of the wait once it is over. If a slot has never run the
+    newest version and can be filled now, the result is therefore the current time, so that the wait
+    does not count towards the progress deadline.
     """
     state, job = draft.state, draft.job
     leases = [entry for entry in draft.waiting if entry.cause is WaitCause.ON_PARTITION]

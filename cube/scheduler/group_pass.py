@@ -228,7 +228,7 @@ class GroupPass:
             self._moving += self.phase.base is not None
 
     def _obstacle(self, task: Task) -> Reason | None:
-        """Return the reason why the task may not stay on its node, according to its own job version."""
+        """Return why the task's node is unsuitable for the task's own job version, or None."""
         if self._is_everywhere:
             return None
         return self._misplaced_tasks.obstacle(

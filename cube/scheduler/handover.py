@@ -1,4 +1,4 @@
-"""Make a new task wait until other jobs' stopping tasks release the volumes and directories it needs.
+"""Delay a new task while stopping tasks of other jobs still use its volumes or directories.
 
 A new task waits only for tasks that are being stopped, because running jobs may share a directory
 or a volume. Within one job, group_pass handles this for slots, and removed_groups handles it for
@@ -22,7 +22,7 @@ from cube.scheduler.work import PlacementRequest
 
 
 class Writer(msgspec.Struct, frozen=True):
-    """A task that has not stopped yet, and the name of the volume or the path that it writes to."""
+    """A task that has not stopped yet, and the volume name or path (`source`) that it writes to."""
 
     task: Task
     source: str

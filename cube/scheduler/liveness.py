@@ -76,10 +76,9 @@ def brake_warning(nodes: Mapping[NodeId, Node]) -> str | None:
 class Verdict(msgspec.Struct, frozen=True):
     """The node status changes that result from a liveness check.
 
-    `changes` lists the nodes whose status must be updated, sorted by node id. At most half of the
-    nodes may be declared down within BRAKE_WINDOW_MS, and `changes` also includes nodes whose
-    status reason changes because of that limit. If the limit keeps apparently dead nodes from being
-    declared down, `brake` explains why; otherwise `brake` is None.
+    `changes` lists the nodes whose status or status reason must be updated, sorted by node id. At
+    most half of the nodes may be declared down within BRAKE_WINDOW_MS. If that limit keeps
+    apparently dead nodes from being declared down, `brake` explains why; otherwise it is None.
     """
 
     changes: tuple[tuple[NodeId, NodeStatus, str], ...]

@@ -56,7 +56,7 @@ def local_volumes(
 
 
 def _restored(state: ClusterState, job: Job, group: str, slot: int, name: str) -> Volume | None:
-    """Return the record that slot 0 will get for a volume that was restored under this new name."""
+    """Return a record that ties slot 0 to a restored volume that no slot uses yet, or None."""
     if slot or not any(one.name == name and one.must_exist for one in state.storage.data.values()):
         return None
     for data in unassigned_copies(state):

@@ -1,7 +1,8 @@
 """Decide whether a volume set can move now, and to which node.
 
-The state machine checks only what protects the data (statemachine.handlers.volume_operations).
-This module checks that the volume set's tasks could be placed on the target node afterwards.
+The state machine checks only the conditions that keep the data safe (see
+statemachine.handlers.volume_operations). This module checks that the volume set's tasks could be
+placed on the target node afterwards.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ from cube.scheduler.attributes import satisfies
 
 
 def running_batch_task(state: ClusterState, volume_set: VolumeSet) -> Task | None:
-    """Return a task that moving the volume set would interrupt before it has finished its work.
+    """Return an unfinished batch task that moving the volume set would interrupt, or None.
 
-    Such a task belongs to a batch job, a cron run or a one-shot group.
+    Tasks of cron runs and one-shot groups count as batch tasks.
     """
     for task in tasks_of_set(state, volume_set):
         job = state.jobs[task.job_id]

@@ -100,7 +100,7 @@ class Scheduler:
 
     @property
     def _compared(self) -> int:
-        """Return the number of times so far that a node was compared with a condition."""
+        """Return how many times a condition has been evaluated against a node so far."""
         return 0 if self._mirror is None else self._mirror.compared
 
     def _rebalance(

@@ -2,8 +2,8 @@
 
 Nodes with the same advertise address form a domain and share their ports. If a job requests a port
 by number, other jobs get that port only as a last resort, and such ports are handed out in
-ascending order. Otherwise, a plan's random seed would affect where the requesting job fits.
-Published ports route elsewhere and are never allocated as dynamic ports.
+ascending order. Without this rule, a plan's random seed would affect where the requesting job fits.
+Published ports are never allocated as dynamic ports, because their traffic is redirected.
 """
 
 from __future__ import annotations

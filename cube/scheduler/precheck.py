@@ -89,7 +89,7 @@ def draining_nodes(state: ClusterState) -> frozenset[NodeId]:
 
 
 def _may_wait(job: Job) -> bool:
-    """Return True if the rollout can proceed without manual action, such as promoting canaries."""
+    """Return True if a service's rollout is running and involves no canaries."""
     deployment = job.deployment
     return (
         deployment is not None

@@ -214,7 +214,7 @@ def _count_final_rejections(
     nodes: Mapping[NodeId, Node],
     now_ms: int,
 ) -> int:
-    """Return how often the slot's task has been rejected since no suitable nodes were left.
+    """Count the rejections of the slot's task since the last suitable node was ruled out.
 
     Return 0 if a suitable node remains. A node is ruled out once it has rejected the task with a
     non-transient error.

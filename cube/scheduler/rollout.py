@@ -126,8 +126,9 @@ class Backlog(msgspec.Struct):
     """The live tasks that are waiting to be replaced.
 
     Each task is in exactly one list. Tasks in `rechecked` are up to date, except that their health
-    checks have changed and may now fail. `unreliable` holds the ids of tasks that are already
-    unreliable. Their slots are treated as if a replacement were already in progress.
+    checks have changed and may now fail. `unreliable` holds the ids of tasks that are not serving,
+    or are up to date but not yet stable. Their slots are treated as if a replacement were already
+    in progress.
     """
 
     outdated: list[Task] = []

@@ -1,4 +1,4 @@
-"""Choose the moves that empty a draining node, and keep their tasks running in the meantime.
+"""Choose the volume moves for a draining node, and keep the affected tasks running meanwhile.
 
 The draining node proposes the moves itself, one at a time (cube.volumes.drain_loop).
 """
@@ -39,9 +39,10 @@ _DRAIN_REASONS = (StopReason.DRAIN, StopReason.DRAIN_DEADLINE)
 def next_move(
     state: ClusterState, node_id: NodeId, now_ms: int, seed: str
 ) -> StartVolumeOperation | None:
-    """Return the move that the draining node should start now, if any. `seed` determines its id.
+    """Return the volume move that the draining node should start now, or None.
 
-    A move waits for a backup of its volumes until the drain's deadline, and then cancels it.
+    `seed` determines the move's id. If the volumes are being backed up, the move waits. After the
+    drain's deadline, the move starts anyway and cancels the backup.
     """
     for operation in state.storage.active():
         if operation.request.kind is OperationKind.MOVE and operation.request.source == node_id:
@@ -60,7 +61,7 @@ def next_move(
 def possible_moves(
     state: ClusterState, node_id: NodeId, now_ms: int, seed: str
 ) -> Iterator[tuple[VolumeSet, StartVolumeOperation]]:
-    """Yield each volume set that draining the node can move, with the command that moves it.
+    """Yield each volume set that a drain can move off the node, with the command that moves it.
 
     Volume sets with live tasks come first. Temporary obstacles are ignored: other operations, batch
     tasks and back-off.

@@ -19,7 +19,7 @@ from cube.model.task import Task
 
 
 class PlacementRequest(msgspec.Struct, frozen=True, kw_only=True):
-    """A request to place slots of one group that must avoid the same nodes.
+    """A request to place some of a group's slots. All of these slots avoid the same nodes.
 
     - `slots`: the slot numbers, in ascending order.
     - `avoid`: nodes that recently rejected these tasks, and until when to avoid them.

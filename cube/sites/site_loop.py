@@ -158,7 +158,7 @@ class SiteLoop:
             return None
 
     def ready(self, launch: Launch) -> Launch:
-        """Return the launch settings with the proxy's directories and user added.
+        """Return the launch spec, adding the proxy's directories and user for a proxy task.
 
         May raise DriverFailed.
         """

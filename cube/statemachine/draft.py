@@ -272,9 +272,7 @@ class Draft:
         return self._reserved.get(node_id) or NOTHING
 
     def task_numbers(self, node_id: NodeId) -> int:
-        """Return a bit mask of the numbers that the node's tasks use for their overlay network
-        addresses.
-        """
+        """Return a bit mask of the overlay address numbers in use by the node's tasks."""
         return self._task_numbers.get(node_id) or 0
 
     def port_holder(self, address: str, key: int) -> TaskId | None:

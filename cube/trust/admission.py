@@ -75,7 +75,7 @@ class Admission:
     """A join token validator that consults the local state first and then the leader."""
 
     def __init__(self, cluster: Consensus, actor: str, clock: Clock) -> None:
-        """Create the checker. `actor` identifies this node in the cluster's history."""
+        """Create the validator. `actor` identifies this node in the cluster's history."""
         self._cluster = cluster
         self._actor = actor
         self._clock = clock

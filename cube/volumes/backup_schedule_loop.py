@@ -35,9 +35,10 @@ _log = logging.getLogger(__name__)
 
 
 class BackupScheduleLoop:
-    """The loops that start the backups and checks that cube.volumes.core.backup_schedule finds due.
+    """The loops that start backups and repository checks when they are due.
 
-    `repository` and `disk` may raise VolumeFailed. `clock` shows cluster time.
+    The schedule is defined in cube.volumes.core.backup_schedule. `repository` and `disk` may raise
+    VolumeFailed. `clock` gives cluster time.
     """
 
     def __init__(
@@ -123,7 +124,7 @@ class BackupScheduleLoop:
         return schedule.is_check_due(self._states.state, self._node_id, self._clock.now_ms())
 
     async def _wait_for_repository(self) -> None:
-        """Wait until a repository is set, and then for POLL_S."""
+        """Wait until a backup repository is configured, then sleep for POLL_S."""
         await self._caught_up.wait()
         while not (state := self._states.state).settings.volumes.repository:
             await self._states.changed(state.index)

@@ -23,7 +23,7 @@ _log = logging.getLogger(__name__)
 
 
 class CleanupLoop:
-    """The loop that deletes the Docker volumes that cube.volumes.core.leftovers finds.
+    """A loop that deletes leftover Docker volumes (see cube.volumes.core.leftovers).
 
     `clock` gives cluster time. `is_running` is OperationLoop.is_running.
     """

@@ -34,7 +34,7 @@ class ClusterArchive(Protocol):
     """The cluster's own snapshots in the repository. Methods raise VolumeFailed or Unavailable."""
 
     async def save(self, part: Part, state: ClusterState) -> None:
-        """Save the signed state with the node's keys, or the blobs of the state's images."""
+        """Back up one part: either the signed state and this node's keys, or the image blobs."""
         ...
 
     async def forget_old(self, part: Part, cluster_id: str) -> None:

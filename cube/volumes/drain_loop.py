@@ -20,7 +20,7 @@ _log = logging.getLogger(__name__)
 
 
 class DrainLoop:
-    """The loop that proposes the moves that cube.scheduler.volume_drains chooses.
+    """A loop that proposes volume moves off a draining node (see cube.scheduler.volume_drains).
 
     `clock` gives cluster time, and `new_seed` returns a random string.
     """

@@ -98,10 +98,10 @@ async def _check_space(disk: VolumeDisk, transfer: VolumeTransfer) -> None:
 
 
 class HoldWatchdog:
-    """The loop that fails a move whose target keeps this node's tasks stopped without copying.
+    """A loop that fails a move if this node's tasks are stopped for it but nothing is being copied.
 
-    `is_serving` returns True while this node is handling a request for the move with that id. Such
-    requests have their own timeouts. An idle connection does not count as progress.
+    `is_serving` returns True while this node is handling a request for the move with the given id.
+    Such requests have their own timeouts. An idle connection does not count as progress.
     """
 
     def __init__(

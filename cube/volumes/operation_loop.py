@@ -28,7 +28,7 @@ _log = logging.getLogger(__name__)
 
 
 class StepProposer:
-    """A proposer of volume operations' steps. It retries, because repeating a step is harmless."""
+    """A helper that proposes volume operation steps. Steps are idempotent, so it retries."""
 
     def __init__(self, node_id: NodeId, states: States, propose: Propose) -> None:
         self._node_id = node_id
@@ -87,10 +87,10 @@ Runner = Callable[[RunningOperation], Awaitable[BackupRecord | None]]
 
 
 class OperationLoop:
-    """The loop that starts and cancels the work of moves, backups and restores as the state changes.
+    """A loop that starts and cancels moves, backups and restores as the state changes.
 
-    Operations do not survive a restart of the loop: it fails those that it finds at its start,
-    including the moves of which this node is the source. `caught_up` is StateFeed.caught_up.
+    Operations do not survive a restart of the loop. On startup, it fails any that are in progress,
+    including moves away from this node. `caught_up` is StateFeed.caught_up.
     """
 
     def __init__(

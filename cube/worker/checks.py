@@ -88,10 +88,10 @@ async def run_check(probe: Probe, driver: Driver, prober: Prober) -> ProbeResult
 async def reconsider(
     probe: Probe, failed: ProbeResult, driver: Driver, prober: Prober
 ) -> ProbeResult:
-    """Return the result that counts for a check that failed while a backup may have frozen the task.
+    """Re-evaluate a failed health check, since a backup may have frozen the task.
 
-    If the task is frozen, the check counts neither way. Otherwise it is repeated once, because a
-    freeze may have just ended.
+    If the task is frozen, the result counts as neither success nor failure. Otherwise the check is
+    repeated once, because a freeze may have just ended.
     """
     if not await _is_paused(probe, driver):
         failed = await run_check(probe, driver, prober)

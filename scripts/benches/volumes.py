@@ -85,7 +85,7 @@ class Bench:
         os.sync()
 
     def gap_s(self, first: str, last: str, *command: str) -> float:
-        """Run a command, and return the time from the task's event `first` to its event `last`."""
+        """Run a command, and return the seconds between the task's events `first` and `last`."""
         since = time.time()
         self.cluster.cube(*command, timeout_s=TIMEOUT_S)
         self.task()
@@ -125,7 +125,7 @@ class Bench:
         self.cluster.cube("cluster", "settings", f"volume_repository={address}")
 
     def mount_xfs(self, host: int, size_mb: int) -> bool:
-        """Put an engine's volumes on XFS, and return False if this machine cannot.
+        """Put an engine's volumes on XFS. Return False if this machine does not support that.
 
         Stopping the engine unmounts the file system.
         """
@@ -144,9 +144,9 @@ class Bench:
 
 @contextlib.contextmanager
 def memory_growth(cluster: Networked) -> Iterator[dict[str, float]]:
-    """Yield a dict that, after the block, has the peak memory growth of any agent.
+    """Yield a dict that records the peak memory growth of any agent during the block.
 
-    `children_mb` is the peak of the memory that only the agent's child processes use.
+    `children_mb` is the peak private memory (USS) of an agent's child processes.
     """
     agents = [psutil.Process(agent.pid) for agent in cluster.agents]
     before = [agent.memory_info().rss for agent in agents]

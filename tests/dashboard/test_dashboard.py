@@ -187,7 +187,7 @@ async def test_markup_in_cluster_data_is_rendered_as_text(tmp_path: Path) -> Non
             await page.context.close()
 
 
-async def test_dashboard_hides_actions_that_the_role_of_the_user_does_not_allow(
+async def test_dashboard_hides_actions_that_the_users_role_does_not_allow(
     tmp_path: Path,
 ) -> None:
     world = sample.calm()

@@ -28,7 +28,7 @@ OLD, NEW = "a" * 64, "b" * 64
 
 
 class Volumes:
-    """A LocalVolumes with two backups of shop_db, whose operations are always a quarter done."""
+    """A fake LocalVolumes with two backups of shop_db. It reports every operation as 25% done."""
 
     def __init__(self, world: sample.Sample) -> None:
         series = {"shop_db": str(world.node("off-1"))}
@@ -54,7 +54,7 @@ class Volumes:
 
 
 def shop() -> sample.Sample:
-    """Return a cluster with a repository, whose only volume is on off-1."""
+    """Return a cluster that has a backup repository and a single volume, stored on node off-1."""
     world = sample.Sample({"office": 2})
     world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:host/bucket")))
     world.run("shop", db={"mounts": [{"type": "volume", "source": "shop_db", "target": "/data"}]})

@@ -17,7 +17,7 @@ GRACE_S = 2
 
 @pytest.fixture
 def quick(cluster: TestCluster) -> TestCluster:
-    """Return a cluster that replaces a dead voter after two seconds."""
+    """Configure the cluster to replace a dead voter after GRACE_S seconds, and return it."""
     cluster.environment["CUBE_CLUSTER_DEAD_VOTER_GRACE"] = f"{GRACE_S}s"
     return cluster
 

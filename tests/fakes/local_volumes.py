@@ -1,4 +1,4 @@
-"""A fake of the port through which the API reaches a node's volumes and the backup repository."""
+"""A fake of the interface that the API uses to access volumes and the backup repository."""
 
 from __future__ import annotations
 
@@ -11,7 +11,10 @@ from cube.ports.volumes import CopyProgress, VolumeSnapshot, VolumeUsage
 
 @dataclass
 class FakeLocalVolumes:
-    """A LocalVolumes that returns its fields. Measuring a volume in `hanging` never finishes."""
+    """A fake LocalVolumes whose methods return the values stored in its fields.
+
+    usage() blocks forever for the volumes listed in `hanging`.
+    """
 
     sizes: dict[str, int] = field(default_factory=dict)
     free: int = 10 << 30

@@ -60,9 +60,9 @@ class Cluster(Machine):
         raise AssertionError("the scheduler does not come to rest")
 
     def roll(self, until_ms: int = 3_600_000) -> None:
-        """Run the cluster until it is stable.
+        """Run the cluster until it is stable, for at most `until_ms` of simulated time.
 
-        Time is advanced to each of the scheduler's wake-up times that falls within `until_ms`.
+        Whenever the state stops changing, the clock jumps to the scheduler's next wake-up time.
         """
         end_ms = self.now_ms + until_ms
         for _ in range(500):

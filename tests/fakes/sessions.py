@@ -21,7 +21,7 @@ PIECE_BYTES = 16 * 1024
 
 
 class FakeSession:
-    """A scripted exec session. It is killed when `over` is set, which means that the task has exited."""
+    """A scripted exec session that is killed when its task exits (signalled by `over`)."""
 
     def __init__(self, order: ExecOrder, over: asyncio.Event, other_code: int) -> None:
         self._order = order

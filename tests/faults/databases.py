@@ -1,7 +1,8 @@
-"""Real databases under load, with a record of the commits that they acknowledged.
+"""Runs real databases under load and records the commits that they acknowledge.
 
-Every transaction moves money between two accounts and adds its number to a ledger. A copy is
-correct if the database's own check passes, the balances add up, and the ledger has every number.
+Every transaction moves money between two accounts and adds its number to a ledger. A copy of the
+data is correct if it passes the database's integrity check, the balances add up, and the ledger
+contains every acknowledged transaction.
 """
 
 from __future__ import annotations
@@ -29,10 +30,11 @@ ENGINE_ERRORS = (OSError, docker.errors.DockerException)
 
 @dataclass(frozen=True, kw_only=True)
 class Database:
-    """A compose service, and shell scripts that run in its container.
+    """A database's compose service and the shell scripts that run in its container.
 
-    `client` reads statements from stdin, and exits at the first error. `transaction` prints its
-    number `$n` after the commit. `check` prints only "ok" if the data is consistent.
+    `client` executes statements from stdin and exits at the first error. `transaction` commits
+    transaction number `$n` and then prints that number. `check` prints exactly "ok" if the data is
+    consistent.
     """
 
     service: dict[str, Any]
@@ -162,7 +164,7 @@ def connect(engine: str) -> contextlib.closing[docker.APIClient]:
 
 
 def servers_on(hosts: HostsWithEngines, host: int) -> list[Server]:
-    """Return the database's running containers on a host. A dead engine has none."""
+    """Return the host's running database containers, or [] if its engine is unreachable."""
     engine = hosts.engine(host)
     with contextlib.suppress(*ENGINE_ERRORS), connect(engine) as client:
         found = client.containers(filters={"label": f"{TASK_LABEL}={JOB}.db.0"})
@@ -172,9 +174,9 @@ def servers_on(hosts: HostsWithEngines, host: int) -> list[Server]:
 
 @dataclass
 class Load:
-    """A context manager that writes to every running container of the database, on any host.
+    """A context manager that keeps writing to every running database container on every host.
 
-    A second server would therefore acknowledge commits that the first one lacks.
+    If two servers ever ran at once, each would acknowledge commits that the other lacks.
     """
 
     hosts: HostsWithEngines
@@ -198,7 +200,7 @@ class Load:
         self._watcher.join()
 
     def overlaps(self) -> list[tuple[Server, Server]]:
-        """Return the pairs of servers of which the first still ran after the second had started."""
+        """Return the (earlier, later) pairs of servers that were running at the same time."""
         runs = sorted(self._seen_at.copy().items(), key=lambda run: run[0][0])
         return [
             (first, second)

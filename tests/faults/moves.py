@@ -37,9 +37,9 @@ COMMITS_PER_ROUND_MIN = 10
 
 @dataclass(frozen=True)
 class Fault:
-    """A failure of `victim`, `delay_s` after the move has reached `step`.
+    """A fault that hits `victim` `delay_s` seconds after the move reaches `step`.
 
-    `is_crash` kills the victim's engine and containers as well as its agent.
+    If `is_crash` is true, the victim's engine and containers are killed along with its agent.
     """
 
     victim: str
@@ -50,7 +50,7 @@ class Fault:
 
 
 def faults(seed: int) -> Iterator[Fault]:
-    """Yield faults forever. Each run of twelve has every victim at every step."""
+    """Yield random faults forever, covering every (victim, step) pair before repeating any."""
     rng = random.Random(seed)
     pairs = list(itertools.product(VICTIMS, STEPS))
     while True:
@@ -68,7 +68,7 @@ class Bank:
     load: Load
 
     def move(self, fault: Fault | None = None) -> bool:
-        """Move the volume to the next host, check the data, and return True if it has moved."""
+        """Try to move the volume to the next host, check the data, and return True if it moved."""
         source = self.server().host
         target = source % len(HOSTS) + 1
         leader = self.cluster.leader().number
@@ -107,7 +107,7 @@ class Bank:
         )[0]
 
     def check(self) -> Server:
-        """Assert that the database takes writes, is consistent, and has lost no commit."""
+        """Assert that the database accepts writes, is consistent and has lost no commits."""
         load = self.load
         wanted = len(load.acknowledged) + COMMITS_PER_ROUND_MIN
         wait_for("the database takes writes", lambda: len(load.acknowledged) >= wanted, TIMEOUT_S)
@@ -123,7 +123,10 @@ class Bank:
         return server
 
     def _start_move(self, target: int) -> subprocess.Popen[str]:
-        """Start the command outside the hosts, through the node that takes no part in the move."""
+        """Start `cube volume move` from the clients' network namespace.
+
+        The command talks to the node that is neither the source nor the target.
+        """
         agents = self.cluster.agents
         through = agents[target % len(HOSTS)]
         where = {"CUBE_ADDR": through.address, "CUBE_DATA_DIR": str(agents[0].directory)}
@@ -144,7 +147,7 @@ class Bank:
         return {name for name in names if name.startswith(VOLUME)}
 
     def _has_reached(self, step: str, source: int, target: int, old_copies: set[str]) -> bool:
-        """Return True if the engines show that the move has reached the step."""
+        """Return True if the hosts' containers and volumes show that the move reached `step`."""
         if step == "copying":
             return bool(self._copies(target) - old_copies)
         if step == "holding":
@@ -152,7 +155,7 @@ class Bank:
         return not servers_on(self.cluster.network, source) and self._is_idle()
 
     def _is_idle(self) -> bool:
-        """Return True if every node knows of no active operation."""
+        """Return True if all nodes respond and none reports an active volume operation."""
         for agent in self.cluster.agents:
             found = agent.try_get("/v1/volume-operations", 10)
             if found is None or any(item["step"] in STEPS[:2] for item in found["items"]):

@@ -246,7 +246,7 @@ def networked(count: int, **more: str) -> Iterator[Networked]:
 
 @contextlib.contextmanager
 def empty_hosts(count: int, **more: str) -> Iterator[Networked]:
-    """Yield hosts like those of networked(), on which no agent has run yet."""
+    """Yield a cluster of `count` hosts with Docker Engines, without starting any agents."""
     reason = why_no_engines()
     if reason:
         pytest.skip(reason)

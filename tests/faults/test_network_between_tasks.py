@@ -269,7 +269,7 @@ def test_node_blocked_by_firewalld_is_identified_by_cube_status_and_cube_why(
 def test_cluster_status_warns_about_job_with_containers_from_older_release_until_job_is_restarted(
     shop: Networked,
 ) -> None:
-    """Release 0.2.0 wrote network.json without the key `unbound`."""
+    """The test simulates release 0.2.0 by removing the `unbound` key from network.json."""
     wait_for_web(shop)
     assert "impersonate" not in shop.cube("status")
     agent = shop.agents[2]

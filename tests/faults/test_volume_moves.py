@@ -1,4 +1,7 @@
-"""Tests that move real databases under load. scripts/campaigns/volumes tries many more faults."""
+"""Tests for moving the volumes of real databases under load.
+
+scripts/campaigns/volumes runs the same scenario with many more faults.
+"""
 
 from __future__ import annotations
 

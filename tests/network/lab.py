@@ -407,7 +407,10 @@ class Lab(Hosts):
 
     @contextlib.contextmanager
     def resolving(self, host: int, name: str, address: str) -> Iterator[None]:
-        """Listen on port 53 with sockets that the rules recognise as an agent's resolver."""
+        """Simulate an agent's DNS resolver on port 53 for the duration of the `with` block.
+
+        The sockets set IP_TRANSPARENT, which is how the firewall rules recognise the resolver.
+        """
         made = self._listen(host, name, address, 53)
         try:
             for sock in made:

@@ -206,8 +206,8 @@ def bridge_named(lab: Lab, name: str) -> Iterator[None]:
 def test_task_can_reach_only_the_published_ports_of_containers_on_a_docker_bridge(
     lab: Lab, name: str
 ) -> None:
-    """The bridge is named only after Cube has written its firewall rules, which simulates a Docker
-    network that is created later.
+    """The bridge is renamed after Cube has written its firewall rules, to simulate a Docker network
+    that is created later.
     """
     publish = f"PREROUTING -p udp --dport 8090 -j DNAT --to 172.17.0.2:{PORT}".split()
     lab.run(1, "iptables", "-t", "nat", "-A", *publish)
@@ -303,8 +303,8 @@ def test_fragmented_datagram_reaches_a_task(lab: Lab) -> None:
 
 
 def test_process_task_cannot_disguise_tunnel_packets_as_replies(lab: Lab) -> None:
-    """This attack is plausible for two reasons. Replies carry a packet mark if the client connected
-    through another node, and the client controls the port that the replies are sent to.
+    """Replies carry a packet mark if the client connected through another node, and the client
+    chooses the port that they are sent to. An attacker could try to combine the two.
     """
     lab.cluster.published[Protocol.UDP, 8082] = (Endpoint(GATE2, PROCESS_PORT),)
     # Masquerading keeps this source port only for the port's owner.
@@ -454,9 +454,7 @@ def test_private_host_port_accepts_connections_from_cluster_nodes_outside_the_ov
 def test_iptables_docker_user_chain_still_applies_if_the_agent_starts_after_docker(
     lab: Lab,
 ) -> None:
-    """The test starts with the jump to DOCKER-USER after Cube's rule, because older releases left
-    the rules in that order.
-    """
+    """Initially, Cube's rule comes before the jump to DOCKER-USER, as it did in older releases."""
     lab.run(1, "iptables", "-N", "DOCKER-USER")
     lab.run(1, "iptables", "-A", "FORWARD", "-j", "DOCKER-USER")
     lab.run(1, "iptables", "-A", "DOCKER-USER", "-s", CLIENT, "-j", "DROP")
@@ -504,7 +502,9 @@ def test_program_that_binds_the_port_of_a_stopped_resolver_receives_no_queries(l
 def test_program_on_the_host_cannot_divert_queries_by_sending_from_the_resolvers_port(
     lab: Lab, source: str, node: int, address: str
 ) -> None:
-    """NAT gives the packet the gateway's address, so a later query would count as its reply."""
+    """NAT rewrites the packet's source to the gateway's address, so conntrack could mistake a later
+    DNS query for a reply to that packet.
+    """
     client_port = 20_053
     with lab.resolving(1, "resolver", GATE1), open_socket(lab, 1) as impostor:
         impostor.bind((source, 53))
@@ -518,7 +518,7 @@ def test_program_on_the_host_cannot_divert_queries_by_sending_from_the_resolvers
 
 @contextlib.contextmanager
 def extra_ports(lab: Lab, published: int, host_port: int) -> Iterator[None]:
-    """Give DB2 a published port, and DB1 a `host` port on node 1."""
+    """Temporarily forward a published port to DB2 and a host port on node 1 to DB1."""
     before = lab.cluster.published, lab.cluster.host_ports
     lab.cluster.published = before[0] | {(k, published): (Endpoint(DB2, PORT),) for k in Protocol}
     lab.cluster.host_ports = {
@@ -543,7 +543,9 @@ def send_to_client(lab: Lab, sender: socket.socket, client_port: int) -> int:
 
 
 def test_container_cannot_divert_clients_by_sending_from_a_port_of_the_host(lab: Lab) -> None:
-    """If masquerading kept the source port, the client's datagram would count as a reply."""
+    """If masquerading kept the source port, conntrack would treat the client's datagram as a reply
+    and deliver it to the container.
+    """
     cases = [("1t4", port, "2t2") for port in (8080, 40_000)]
     cases += [("1t4", 40_001, "1t3"), ("1t4", 7000, "program")]
     cases += [("bridge", 8080, "2t2"), ("bridge", 40_001, "1t3")]

@@ -1,4 +1,4 @@
-"""Tests that an untrusted sender cannot obtain a trusted address and port as its source."""
+"""Tests that an attacker cannot make its packets come from a trusted address and port."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def bound(lab: Lab, where: int | str, address: str, port: int) -> Iterator[socke
 
 
 def send_from(udp: socket.socket, source: str, target: tuple[str, int], data: bytes = b"?") -> None:
-    """Send a datagram from any local address, which needs no privileges."""
+    """Send a datagram from the local address `source`, as any unprivileged user can."""
     packet_info = struct.pack("I4s4x", 0, socket.inet_aton(source))
     with contextlib.suppress(PermissionError):  # the kernel reports a dropped packet
         udp.sendmsg([data], [(socket.SOL_IP, IP_PKTINFO, packet_info)], 0, target)
@@ -67,7 +67,9 @@ def publishing(lab: Lab, port: int, endpoint: Endpoint) -> Iterator[None]:
 def test_port_collisions_give_a_host_account_only_ephemeral_ports_of_the_gateway(
     lab: Lab, task: str, address: str
 ) -> None:
-    """With the gateway's VXLAN port, the account would receive tunnel packets as replies."""
+    """If NAT assigned the gateway's VXLAN port to a local user's traffic, that user would receive
+    tunnel packets as replies.
+    """
     with bound(lab, task, "", 7100) as server, bound(lab, 1, "", 40_100) as attacker:
         for last in range(2, 102):
             send_from(attacker, f"127.0.0.{last}", (address, 7100))
@@ -110,7 +112,7 @@ def test_engines_nat_does_not_give_a_container_a_reserved_port_of_the_gateway(
 
 @contextlib.contextmanager
 def without_resets(lab: Lab, task: str) -> Iterator[None]:
-    """Keep a task from resetting a connection, as if the first SYN had been lost."""
+    """Drop the task's outgoing TCP resets, so that a rejected SYN appears to have been lost."""
     rule = ("OUTPUT", "-p", "tcp", "--tcp-flags", "RST", "RST", "-j", "DROP")
     lab.run(task, "iptables", "-A", *rule)
     try:
@@ -185,7 +187,9 @@ def test_host_account_can_pose_as_a_udp_process_task_that_shares_its_port(
 
 
 def test_container_on_docker_bridge_cannot_send_from_the_tunnels_port(lab: Lab) -> None:
-    """The other node's tunnel packets would count as replies, and never reach the tunnel."""
+    """Otherwise conntrack would treat the other node's tunnel packets as replies to the container,
+    and they would never reach the tunnel.
+    """
     with (
         lab.listening(2, "node", "", 7104),
         nothing_arrives(lab),

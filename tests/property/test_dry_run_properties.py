@@ -111,7 +111,7 @@ class World(Machine):
                 self.report_state(task, "running")
 
     def move_volumes(self) -> bool:
-        """Carry out a draining node's next move. Return False if there is none."""
+        """Complete the next volume move off a draining node. Return False if there is none."""
         for node_id in sorted(draining_nodes(self.state)):
             if request := next_move(self.state, node_id, self.now_ms, str(self.state.index)):
                 self.do(request)

@@ -48,10 +48,7 @@ def specs(name: str) -> st.SearchStrategy[JobSpec]:
 
 
 def cluster(nodes: int, jobs: list[JobSpec], dead: int) -> Machine:
-    """Return a cluster that runs the given jobs.
-
-    Some tasks are left unstarted: one in every N, where N is the value of `dead`.
-    """
+    """Return a cluster that runs the given jobs, leaving one in every `dead` tasks unstarted."""
     machine = Machine()
     for number in range(nodes):
         capacity = Resources(2000 + 1000 * (number % 2), 1 << 30, 0)

@@ -1,4 +1,4 @@
-"""Records Raft logs and their resulting states, for checking later releases against."""
+"""Records Raft logs and the states they produce, as test data for later releases."""
 
 from __future__ import annotations
 

@@ -134,9 +134,9 @@ def _value(value: object) -> str:
 def changes(old: Schema, new: Schema) -> tuple[dict[str, bool], list[str]]:
     """Compare two schemas and return (additions, incompatible changes).
 
-    The additions are a dict that maps each new name, in the format used by model.levels, to True if
-    an older release can ignore it. A change is incompatible if an older release would read the data
-    differently.
+    The additions map each new name, in the format used by model.levels, to whether it is optional.
+    Only a new field without a default is not optional. A change is incompatible if an older release
+    would read the data differently.
     """
     added: dict[str, bool] = {}
     broken: list[str] = []

@@ -113,7 +113,10 @@ class Agent:
         driver: Driver,
         volumes: Volumes | None = None,
     ) -> None:
-        """Create the agent. With `volumes`, its driver stands in for Docker instead of processes."""
+        """Create the agent.
+
+        `driver` is registered as "docker" if `volumes` is given, and as "process" otherwise.
+        """
         self.volumes = volumes
         self.host = host
         self.network = network

@@ -160,18 +160,18 @@ def each_version_starts_the_clock(patch: pytest.MonkeyPatch) -> None:
 
 
 def last_pass_before_the_stop(patch: pytest.MonkeyPatch) -> None:
-    """Let a move copy the last changes while its tasks are still shutting down."""
+    """Let a volume move start its final copy pass while the tasks are still shutting down."""
     patch.setattr(machine, "may_use", lambda *_: False)
 
 
 def move_ends_with_a_live_pass(patch: pytest.MonkeyPatch) -> None:
-    """Make the new copy current although the tasks were never stopped for the last pass."""
+    """Let a volume move finish without stopping the tasks for the final copy pass."""
     patch.setattr(advance, "is_on_hold", lambda *_: False)
     patch.setattr(machine, "may_use", lambda *_: False)
 
 
 def finished_copy_is_cleaned_up(patch: pytest.MonkeyPatch) -> None:
-    """Delete the copy of every operation that has ended, even if it succeeded."""
+    """Delete the target volume of every finished operation, even a successful one."""
 
     def of_ended(state: Any, node_id: Any, _: int) -> list[Leftover]:
         ended = [one.request for one in state.storage.operations if not one.is_active]
@@ -182,7 +182,7 @@ def finished_copy_is_cleaned_up(patch: pytest.MonkeyPatch) -> None:
 
 
 def source_waits_forever(patch: pytest.MonkeyPatch) -> None:
-    """Let a target that hangs keep the source's tasks stopped."""
+    """Keep the tasks on a move's source node stopped forever if the target node hangs."""
     patch.setattr(moves, "HOLD_IDLE_MS", 1 << 50)
 
 

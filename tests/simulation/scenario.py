@@ -66,9 +66,10 @@ Scenario = Callable[[Cluster, RunResult, random.Random, int, bool], Coroutine[An
 def play(
     seed: int, rounds: int = 2, *, rests: bool = True, scenario: Scenario | None = None
 ) -> RunResult:
-    """Run the scenario for `seed` deterministically. The default is this module's scenario.
+    """Run a scenario deterministically with the given random seed.
 
-    If `rests` is True, the scenario includes idle periods.
+    `scenario` defaults to the one in this module. If `rests` is True, the run includes idle
+    periods.
     """
     rng = random.Random(f"scenario/{seed}")
     cluster = Cluster(seed, rng.choice(SIZES))

@@ -60,8 +60,8 @@ async def fill(cluster: Cluster, host: Host) -> None:
 async def new_tasks_with_full_disk(cluster: Cluster) -> tuple[bool, list[bool]]:
     """Fill one node's disk, then submit a new job.
 
-    Return a pair: whether the node still runs its old tasks, and a list with one flag per new task
-    that is True if the task was placed on the full node.
+    Return (kept, placed). `kept` is True if the node still runs its old tasks. `placed` says, for
+    each new task, whether it was placed on that node.
     """
     await form(cluster)
     leader = cluster.agents["n1"].status().leader

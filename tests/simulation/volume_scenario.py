@@ -1,7 +1,7 @@
-"""The scenario in which databases are moved, drained and restored while faults are injected.
+"""A scenario that moves and restores database volumes and drains nodes while injecting faults.
 
-tests/simulation/volumes.py checks every write. This module checks that all operations end, that
-every task runs again on the current data, and that obsolete copies are deleted.
+tests/simulation/volumes.py checks every write. This module checks that all operations finish, that
+every task ends up running with the latest data, and that obsolete copies are deleted.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ class Owner(User):
         )
 
     async def _propose(self, body: Body) -> None:
-        """Propose the command through a random node, without waiting for a certain outcome."""
+        """Propose the command once through a random node, ignoring outages and unknown outcomes."""
         name = self.rng.choice(sorted(self.cluster.hosts))
         if name in self.cluster.agents:
             with contextlib.suppress(Unavailable, OutcomeUnknown):
@@ -121,7 +121,7 @@ class Owner(User):
 
 
 class Drainer(Operator):
-    """An operator who removes no hosts, because their volumes would be lost."""
+    """An operator who only cordons and drains nodes. Removing a host would lose its volumes."""
 
     async def act(self) -> None:
         await self.rng.choice((self.cordon, self.drain, self.drain, self.drain))()
@@ -166,7 +166,7 @@ async def _settle(cluster: Cluster, volumes: Volumes, owner: Owner) -> None:
 
 
 def _unfinished(cluster: Cluster, volumes: Volumes) -> Iterator[str]:
-    """Yield each operation that is active or not cleaned up, and each volume that lacks data."""
+    """Yield a message for each active operation, leftover copy and case of missing data."""
     state = cluster.watch.state
     disks = {host.node_id: volumes.on(host) for host in cluster.hosts.values()}
     for operation in state.storage.operations:

@@ -1,7 +1,8 @@
 """Simulated volumes, each of which holds a counter that its tasks keep incrementing.
 
-The production loops (cube.volumes.node_loops) move them. The disk, the transfer and the reading of
-a backup are simulated. Every write counts as acknowledged, and is checked against the ground truth.
+The volumes are moved by the production code in cube.volumes.node_loops. Disks, transfers and reads
+from backups are simulated. Every write is treated as acknowledged and is checked against the
+simulator's own count of writes.
 """
 
 from __future__ import annotations
@@ -46,8 +47,9 @@ WEDGE_CHANCE = 0.05  # probability that a target hangs forever after the tasks h
 class Data:
     """The contents of one simulated Docker volume.
 
-    A move keeps the `lineage`, and a restore begins a new one. `is_whole` is False for a copy that
-    is unfinished or was made while tasks could write.
+    `lineage` identifies the data's write history. It stays the same after a move and changes after
+    a restore. `is_whole` is False for a copy that is unfinished or was made while tasks could
+    write.
     """
 
     lineage: str = ""
@@ -56,7 +58,7 @@ class Data:
 
 
 class Volumes:
-    """The volumes of all hosts, and the checks on them."""
+    """The simulated volumes of all hosts, with checks that no writes are lost."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -75,7 +77,7 @@ class Volumes:
             self.cluster.counts[f"volume: {what}"] += 1
 
     def on(self, host: Host) -> dict[str, Data]:
-        """Return the host's volumes, by their names in the engine."""
+        """Return the host's volumes, keyed by Docker volume name."""
         return self._disks.setdefault(host.name, {})
 
     def loops(self, agent: Agent, outside: Outside) -> Loops:

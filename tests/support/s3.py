@@ -1,4 +1,4 @@
-"""Runs `rclone serve s3` as a real S3 server for tests of backups."""
+"""Runs `rclone serve s3` as a real S3 server for backup tests."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class S3Server:
         self._process: subprocess.Popen[bytes] | None = None
 
     def address(self, bucket: str = "backups") -> str:
-        """Return restic's address for a repository in the bucket."""
+        """Return the restic repository URL for the bucket."""
         return f"s3:http://{self.host}:{self.port}/{bucket}"
 
     def start(self) -> None:
@@ -60,7 +60,7 @@ class S3Server:
             self._process.wait()
 
     def restic(self, *arguments: str, bucket: str = "backups", password: str = PASSWORD) -> str:
-        """Run the host's own restic on the repository, and return its output."""
+        """Run the locally installed restic against the bucket and return its stdout."""
         variables = dict(line.split("=") for line in CREDENTIALS.split())
         variables |= {"RESTIC_REPOSITORY": self.address(bucket), "RESTIC_PASSWORD": password}
         done = subprocess.run(
@@ -94,9 +94,9 @@ def find_rclone() -> str | None:
 def s3_server(
     home: Path, host: str = "127.0.0.1", prefix: Sequence[str] = ()
 ) -> Iterator[S3Server]:
-    """Start a server on `host` and yield it, or skip the test if no rclone can serve S3.
+    """Start an S3 server on `host` and yield it. Skip the test if no suitable rclone is found.
 
-    `prefix` goes before each command, for example to enter a network namespace.
+    `prefix` is prepended to each command, for example to enter a network namespace.
     """
     if find_rclone() is None:
         pytest.skip("needs an rclone that can serve S3: run scripts/tools/rclone")

@@ -1,4 +1,4 @@
-"""Runs OpenSSH's server on loopback, as an SFTP server for tests of backups. Needs root."""
+"""Runs sshd on loopback as an SFTP server for backup tests. Requires root."""
 
 from __future__ import annotations
 
@@ -19,7 +19,10 @@ SSHD = Path("/usr/sbin/sshd")
 
 @dataclass(frozen=True)
 class SftpServer:
-    """A server whose key files `host`, `client` and `stranger` are in `home`."""
+    """An SFTP server whose SSH keys are stored in the directory `home`.
+
+    `host` is the server's key, `client` is an authorised key, and `stranger` is an untrusted key.
+    """
 
     home: Path
     port: int

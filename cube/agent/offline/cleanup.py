@@ -82,7 +82,7 @@ async def _stop_all(driver: Driver, grace_ms: int) -> int:
 
 
 async def _remove_tools(config: Config, cluster_id: ClusterId, node_id: NodeId) -> None:
-    """Remove the containers of volume tools, which would keep their volumes from being deleted."""
+    """Remove leftover helper containers, which would prevent their volumes from being deleted."""
     engine = Engine(DockerSettings(host=config.drivers.docker.host or None))
     try:
         with contextlib.suppress(VolumeFailed):  # the engine is not running

@@ -28,9 +28,10 @@ T = TypeVar("T")
 
 
 class OfflineRepository:
-    """The cluster snapshots in a repository. All methods block, and may raise VolumeFailed.
+    """A reader for the cluster snapshots in a backup repository.
 
-    `variables` open the repository. `engine_host` is the engine's address, or "" for the default.
+    `variables` holds the environment variables for restic. `engine_host` is the Docker Engine's
+    address, or "" for the default. All methods block and may raise VolumeFailed.
     """
 
     def __init__(self, variables: Mapping[str, str], engine_host: str) -> None:
@@ -53,9 +54,9 @@ class OfflineRepository:
     def download_images(
         self, snapshot: ClusterSnapshot, state: ClusterState, data_dir: Path
     ) -> list[str]:
-        """Put the blobs of the state's images into a data directory. May also raise OSError.
+        """Download the blobs of the images in `state` to `data_dir`. May also raise OSError.
 
-        Return the repository name of each image that is incomplete. The agent verifies the blobs.
+        Return the repository name of each incomplete image. The agent verifies the blobs later.
         """
         images = [
             (repository.name, {blob.digest.partition(":")[2] for blob in image.blobs})

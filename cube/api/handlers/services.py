@@ -1,4 +1,4 @@
-"""Handlers for /v1/services, which list the addresses of the healthy tasks behind each job.group.port."""
+"""Handlers for /v1/services, which list the addresses of each service's healthy tasks."""
 
 from __future__ import annotations
 

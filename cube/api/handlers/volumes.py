@@ -180,7 +180,8 @@ async def list_node_volumes(call: Call) -> Reply[NodeVolumes]:
 async def remove_volume(call: Call) -> Reply[VolumeRemoved]:
     """Permanently delete an unused volume and all its contents.
 
-    A volume's name stands for its current data. Data that was set aside has a name of its own.
+    The volume's name refers only to its current data. Old copies that a move or restore set aside
+    have their own names.
     """
     _ = await read_empty_body(call)
     # Do not catch up with the log for a forwarded request. The forwarding node has already done so,
@@ -228,7 +229,7 @@ async def _check_only_copy(call: Call, node: Node, name: str, current: str) -> N
 async def _remove_if_known(call: Call, node: Node, name: str) -> Reply[VolumeRemoved] | None:
     """Delete a Docker volume and its records. Return None if there is no such volume.
 
-    A volume that the cluster state records counts as removed even if it was already gone.
+    If the volume is recorded in the cluster state but missing from Docker, it counts as removed.
     """
     storage = call.state.storage
     known = storage.copies()

@@ -51,8 +51,8 @@ class AgentCommand(GroupWithExamples):
 def agent(ctx: click.Context, /, config: str | None, token_file: str | None, **flags: Any) -> int:
     """Run the Cube agent on this host.
 
-    With --join it joins a cluster, without it creates one. If the data directory belongs to a node
-    already, the agent restarts as that node.
+    The agent creates a new cluster, or joins an existing one if --join is given. If the data
+    directory already belongs to a node, the agent restarts as that node.
     """
     if ctx.invoked_subcommand is not None:
         if config or token_file or any(flags.values()):

@@ -52,10 +52,10 @@ def node_options(command: F) -> F:
     "(default: root).",
 )
 def install(join_token: str | None, token_file: str | None, user: str | None, **flags: Any) -> int:
-    """Run the agent as a systemd service of this host.
+    """Install the agent as a systemd service.
 
-    Writes the service and its configuration, /etc/cube/cube.toml, and waits until the agent is ready. Run
-    again, it changes only what the options say.
+    Writes the service unit and /etc/cube/cube.toml, then waits until the agent is ready. Running
+    the command again changes only the settings that you pass as options.
     """
     from cube.cli.install import service
 
@@ -69,7 +69,8 @@ def install(join_token: str | None, token_file: str | None, user: str | None, **
 def uninstall(stop_tasks: bool, yes: bool) -> int:
     """Remove the agent's service from this host.
 
-    Its tasks keep running, unless --stop-tasks is given. The configuration and the data directory stay.
+    Tasks keep running unless --stop-tasks is given. The configuration and the data directory are
+    kept.
     """
     from cube.cli.install import service
 

@@ -17,12 +17,12 @@ _ACTIONS = {
 
 @group("app")
 def app() -> None:
-    """Manage applications. A token created with --app works only in its application."""
+    """Manage applications. A token created with --app is limited to one application."""
 
 
 @command("ls")
 def app_ls(settings: Settings) -> None:
-    """List applications, with what they own and what they were granted."""
+    """List applications and the resources that they own or may use."""
     client = settings.client
     apps = listing(settings, client, "/v1/apps", client.apps, "name")
     if apps is not None:

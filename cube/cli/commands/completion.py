@@ -91,7 +91,7 @@ _SPECIAL = re.compile(r"([^\w@%+=:,./-])")
 @click.argument("shell", required=False, metavar="bash|zsh|fish")
 @click.option("--answer", "is_question", is_flag=True, hidden=True)
 def completion(shell: str | None, is_question: bool) -> None:
-    """Print a script that completes cube's commands, and names of jobs, tasks, nodes and more."""
+    """Print a shell completion script for commands and the names of jobs, tasks and more."""
     shell = shell or os.path.basename(os.environ.get("SHELL", ""))
     if shell not in _SHELLS:
         what = f"unknown shell: {shell}" if shell else "no shell named"

@@ -18,12 +18,12 @@ from cube.client.introduction import fingerprint, format_fingerprint
 
 @group("context")
 def context() -> None:
-    """Manage the clusters of `cube login`: addresses, CA and token."""
+    """Manage the clusters that you have saved with `cube login`."""
 
 
 @command("ls")
 def context_ls(settings: Settings) -> None:
-    """List contexts; * is the one that commands use."""
+    """List contexts. The one in use is marked *."""
     contexts = Contexts(os.environ)
     entries = [known for name in contexts.names() if (known := contexts.get(name)) is not None]
     target = settings.target
@@ -63,7 +63,7 @@ def _address_summary(context: Context) -> str:
 @command("use")
 @click.argument("name", metavar="NAME|-")
 def context_use(settings: Settings, name: str) -> None:
-    """Use this cluster from now on; with -, the agent of this machine."""
+    """Switch to a context, or pass - to use this machine's agent."""
     contexts = Contexts(os.environ)
     if name != "-":
         _ = _require_context(contexts, name)
@@ -88,7 +88,7 @@ def warn_about_overriding_variables() -> None:
 @click.argument("name", metavar="NAME")
 @yes_option
 def context_rm(settings: Settings, name: str, yes: bool) -> None:
-    """Delete a context: this machine's copy of address, CA and token. The token stays valid."""
+    """Delete a context from this machine. Its token is not revoked."""
     contexts = Contexts(os.environ)
     _ = _require_context(contexts, name)
     confirm(f"delete context {name} with this machine's copy of its token", yes=yes)
@@ -103,7 +103,7 @@ def context_rm(settings: Settings, name: str, yes: bool) -> None:
 
 @command("show")
 def context_show(settings: Settings) -> None:
-    """Show which cluster commands use, and where that is set."""
+    """Show the cluster in use and how it was selected."""
     target, credentials = settings.target, settings.credentials
     ca_file = credentials.ca_file
     digits = ""

@@ -31,13 +31,13 @@ Missing: {missing}
 
 @group("debug")
 def debug() -> None:
-    """Collect what helps to find a bug."""
+    """Collect data for bug reports."""
 
 
 @command("bundle")
 @click.argument("file", required=False, metavar="[FILE]")
 def bundle(settings: Settings, file: str | None) -> None:
-    """Write state, logs and metrics of the cluster into one file, without secrets, for a bug report."""
+    """Save the cluster's state, logs and metrics to one file for a bug report, omitting secrets."""
     from cube import BUILD, __version__
     from cube.cli.commands.debug_bundle import Bundle, write
 

@@ -22,13 +22,13 @@ SHOWN_MAX = 3  # maximum number of tags or jobs shown in one row
 
 @group("image")
 def image() -> None:
-    """Manage the images that this cluster has itself, without a registry."""
+    """Manage the images stored in the cluster itself."""
 
 
 @command("ls")
 @click.argument("repository", required=False, metavar="[REPOSITORY]")
 def image_ls(settings: Settings, repository: str | None) -> None:
-    """List the cluster's images and the jobs that use them, the newest first."""
+    """List the cluster's images, newest first, and the jobs that use them."""
     client = settings.client
     if settings.output == "json":
         path = f"/v1/images/{repository}" if repository else "/v1/images"
@@ -69,7 +69,10 @@ def _print(settings: Settings, images: list[ImageView]) -> None:
 @command("show")
 @click.argument("name", metavar="NAME[:TAG|@DIGEST]")
 def image_show(settings: Settings, name: str) -> None:
-    """Show an image: its size, its platforms and who uses it. Without a tag, all images of that name."""
+    """Show an image's size and platforms, and the jobs that use it.
+
+    Without a tag, show all images with that name.
+    """
     client = settings.client
     if settings.output == "json":
         raw(client.read_raw(f"/v1/images/{name}"))
@@ -115,7 +118,10 @@ def _format_user(user: ImageUserView) -> str:
 @click.argument("names", nargs=-1, required=True, metavar="NAME[:TAG|@DIGEST]...")
 @yes_option
 def image_rm(settings: Settings, names: tuple[str, ...], yes: bool) -> None:
-    """Remove images that no job needs: a tag, or without one all images of that name."""
+    """Remove images that no job needs.
+
+    Without a tag, remove all images with that name.
+    """
     client = settings.client
     failed: list[ApiProblem] = []
     wanted = {
@@ -162,9 +168,9 @@ def _abbreviate(names: Sequence[str]) -> str:
     "--file", "file", metavar="FILE", help="An archive of `docker save`; - is standard input."
 )
 def push(settings: Settings, names: tuple[str, ...], file: str | None) -> None:
-    """Send images of this machine's Docker Engine to the cluster. Only layers that are missing travel.
+    """Push images from the local Docker Engine to the cluster. Only missing layers are sent.
 
-    With - or --file, the images of an archive: docker save shop/web:1 | cube image push -
+    With - or --file, read the images from an archive: docker save shop/web:1 | cube image push -
     """
     if names[:1] == ("-",) and file is None:
         names, file = names[1:], "-"

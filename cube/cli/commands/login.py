@@ -33,10 +33,12 @@ from cube.model.units import plural
 )
 @yes_option
 def login(settings: Settings, host: str, expected: str | None, yes: bool) -> None:
-    """Keep a cluster's address, CA and token, and use it from now on.
+    """Log in to a cluster and make it the current context.
 
-    Any node will do as HOST; the others are learned. The token is asked for, or comes from --token,
-    --token-file, CUBE_TOKEN or standard input. --context gives the cluster another name here than its own.
+    The cluster's address, CA and token are saved. HOST can be any node, and the other nodes are
+    discovered automatically. The token is read from --token, --token-file, CUBE_TOKEN or standard
+    input, or else you are prompted for it. The context is named after the cluster unless --context
+    is given.
     """
     try:
         introduction = introduce(parse_address(host))

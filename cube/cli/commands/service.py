@@ -28,8 +28,11 @@ def service() -> None:
 @command("ls")
 @click.argument("job", required=False, metavar="[JOB]")
 def service_ls(settings: Settings, job: str | None) -> None:
-    """List services: each group of a job is one. Tasks of the same job use its short name, db for
-    db.shop. ADDRESS stays the same as long as the job exists."""
+    """List services. Each group of a job is one service.
+
+    Tasks in the same job can use a service's short name, such as db for db.shop. ADDRESS stays the
+    same as long as the job exists.
+    """
     client = settings.client
     if job:
         client.job(job)  # Report an error for an unknown job instead of printing an empty list.
@@ -143,8 +146,11 @@ def _first_port_per_group(services: Sequence[ServiceView]) -> list[ServiceView]:
 @command("resolve")
 @click.argument("name", metavar="NAME")
 def service_resolve(settings: Settings, name: str) -> None:
-    """Show what a task gets when it looks up NAME: db, db.shop, tasks.db or 0.db.shop. JOB.GROUP.PORT,
-    such as shop.db.5432, prints where each healthy task has that port, for programs outside."""
+    """Show the addresses that a task gets when it looks up NAME.
+
+    Examples of NAME are db, db.shop, tasks.db and 0.db.shop. For programs outside the cluster, use
+    JOB.GROUP.PORT, such as shop.db.5432, to print the address of that port for each healthy task.
+    """
     client = settings.client
     services = client.services()
     exact = next((entry for entry in services if entry.name == name and entry.port), None)

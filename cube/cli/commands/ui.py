@@ -31,9 +31,10 @@ FRAGMENT = "sign-in"
 @command("ui")
 @click.option("--print", "is_printed", is_flag=True, help="Print the address, open nothing.")
 def ui(settings: Settings, is_printed: bool) -> None:
-    """Open the dashboard in a browser, signed in.
+    """Open the dashboard and sign in.
 
-    Without a browser, print an address that signs in one browser, once.
+    The dashboard opens in your browser. If there is none, a one-time sign-in URL is printed
+    instead.
     """
     client = settings.client
     code = _sign_in_code(settings, client)

@@ -35,10 +35,10 @@ def volume() -> None:
 )
 @yes_option
 def volume_rm(settings: Settings, name: str, node_name: str | None, yes: bool) -> None:
-    """Permanently delete a volume that belongs to no job, with its data.
+    """Permanently delete an unused volume and its data.
 
-    A volume's name means only its current data. Data that a move or restore set aside has a name of
-    its own, which `cube volume ls` shows.
+    The volume's name refers only to its current data. Old copies that a move or restore set aside
+    have their own names, which `cube volume ls` shows.
     """
     client = settings.client
     node_name = node_name or _node_with_volume(settings, name)
@@ -125,9 +125,10 @@ def volume_recover(
     lost_with: str,
     yes: bool,
 ) -> None:
-    """Let tasks start again whose volume was lost with its node.
+    """Recover a lost volume so that its tasks can start again.
 
-    Use --node after the host has joined again, or after you have restored the data on another host.
+    Use --node after the volume's host has rejoined, or after you have restored the data on another
+    host.
     """
     if bool(node_name) == empty:
         each = f"cube volume recover {' '.join(names)}"

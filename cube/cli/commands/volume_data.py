@@ -31,7 +31,7 @@ _volume_argument = click.argument("name", metavar="VOLUME")
 
 @contextlib.contextmanager
 def _explaining(what: str) -> Iterator[None]:
-    """Turn the API's refusal into an error that begins with `what`."""
+    """Convert a rejected or failed request to a CommandError with the message `what`."""
     try:
         yield
     except ApiProblem as problem:
@@ -52,9 +52,10 @@ def _volumes(names: tuple[str, ...]) -> str:
 def volume_move(settings: Settings, name: str, node: str, dry_run: bool) -> None:
     """Move a volume and its tasks to another node.
 
-    The data is copied while the tasks run. They are then stopped, the last changes are copied, and
-    they start on NODE. Volumes that the same tasks use move together. If the move fails, the tasks
-    keep running where they were. Write VOLUME@NODE if several nodes have a volume of that name.
+    The data is copied while the tasks run. The tasks are then stopped, the remaining changes are
+    copied, and the tasks start on NODE. Volumes used by the same tasks move together. If the move
+    fails, the tasks keep running where they were. Use VOLUME@NODE if several nodes have a volume of
+    that name.
     """
     client = settings.client
     with _explaining(f"cannot move volume {name} to {node}"):
@@ -97,7 +98,7 @@ def _print_move_plan(plan: MovePlan, apply_command: str) -> None:
 def volume_backup(settings: Settings, name: str) -> None:
     """Back up a volume now, together with the other volumes of its tasks.
 
-    The tasks are frozen briefly, so that the backup holds the data of one instant.
+    The tasks are frozen briefly, so that the backup captures a single point in time.
     """
     with _explaining(f"cannot back up volume {name}"), starting("backup", name):
         operation = settings.client.back_up_volume(name)
@@ -126,8 +127,9 @@ def volume_restore(
 ) -> None:
     """Restore a volume from its newest backup, and restart its tasks with that data.
 
-    The present data is set aside, not deleted. If the volume's node is down or removed, the volume
-    and its tasks go to another node. With --as, the volume and its tasks are left alone.
+    The current data is set aside, not deleted. If the volume's node is down or removed, the volume
+    and its tasks move to another node. With --as, the backup is restored to a new volume, and the
+    existing volume and its tasks are not affected.
     """
     client = settings.client
     wanted = "" if at is None else parse_at(at, now())
@@ -165,7 +167,7 @@ def _other_lost_volumes(settings: Settings, plan: RestorePlan) -> list[str]:
 
 
 def restore_consequences(plan: RestorePlan) -> list[str]:
-    """Return what the user must know before the restored data replaces the present data."""
+    """Return the consequences of a restore, for display in the confirmation prompt."""
     lines = [f"all writes after {local_time(plan.backup.at)} are abandoned"]
     tasks = ", ".join(plan.tasks)
     if plan.backup.foreign:
@@ -190,7 +192,7 @@ def restore_consequences(plan: RestorePlan) -> list[str]:
 @command("cancel")
 @_volume_argument
 def volume_cancel(settings: Settings, name: str) -> None:
-    """Cancel a volume's move, backup or restore. Its tasks keep the data that they had."""
+    """Cancel a volume's move, backup or restore. Its tasks keep their existing data."""
     volume, _, node = name.partition("@")
     running = [
         operation
@@ -213,7 +215,7 @@ def volume_cancel(settings: Settings, name: str) -> None:
 @command("history")
 @_volume_argument
 def volume_history(settings: Settings, name: str) -> None:
-    """List a volume's backups, its recent moves and restores, and its data that was set aside."""
+    """List a volume's backups, recent moves and restores, and old copies that were set aside."""
     with _explaining(f"cannot show the history of volume {name}"):
         history = settings.client.volume_history(name)
     print_json_result(settings, history)

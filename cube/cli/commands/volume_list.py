@@ -33,7 +33,7 @@ _HEADER = (
 
 
 class Disk(msgspec.Struct):
-    """A node's volumes and their sizes. `problem` is the reason if they could not be listed."""
+    """A node's volumes and their sizes. If they could not be listed, `problem` explains why."""
 
     items: tuple[NodeVolumeView, ...] = ()
     sizes: dict[str, int] = {}
@@ -41,7 +41,10 @@ class Disk(msgspec.Struct):
 
 
 def read_disks(settings: Settings, nodes: Sequence[NodeView], *, measure: bool) -> dict[str, Disk]:
-    """Ask the nodes about their volumes in parallel, and return what arrives in time, by node name."""
+    """List the nodes' volumes in parallel, and return the results by node name.
+
+    A node that does not respond in time gets a Disk with `problem` set.
+    """
     disks = {
         node.name: Disk(problem=f"{node.name} did not list its volumes in time") for node in nodes
     }
@@ -146,7 +149,7 @@ def _document(
     set_aside: Sequence[SetAsideView],
     disks: Mapping[str, Disk],
 ) -> dict[str, object]:
-    """Return the output of `-o json`: the API's views, each with its size or null."""
+    """Build the `-o json` output, adding each volume's size (null if unknown) to its API view."""
 
     def sized(view: msgspec.Struct, node: str, engine_name: str) -> dict[str, object]:
         size_bytes = disks.get(node, Disk()).sizes.get(engine_name)

@@ -25,13 +25,13 @@ RESTART_TIMEOUT_S = 300.0  # how long to wait for the tasks once their data is i
 
 
 def source_of(operation: OperationView) -> str:
-    """Describe the operation's source node, which may have been removed and its name reused."""
+    """Return the source node's name, prefixed with "the former" if the node has been removed."""
     return f"the former {operation.source}" if operation.source_removed else operation.source
 
 
 @contextlib.contextmanager
 def starting(kind: str, name: str) -> Iterator[None]:
-    """Tell the user if the request that starts an operation ends without a definite answer."""
+    """Warn that the operation may have started if its request is interrupted or unanswered."""
     try:
         yield
     except (KeyboardInterrupt, NoAgent, ApiProblem) as error:
@@ -41,10 +41,10 @@ def starting(kind: str, name: str) -> Iterator[None]:
 
 
 def wait_for(settings: Settings, operation: OperationView, tasks: Sequence[str] = ()) -> None:
-    """Show progress until the operation is done and the named tasks are running on its target.
+    """Show progress until the operation is done and the named tasks run on the target node.
 
-    Only --timeout limits the wait for the operation, because the cluster fails an operation that
-    stalls. Raise CommandError if the operation fails or the time runs out.
+    There is no default timeout for the operation, because the cluster aborts operations that stall.
+    Raise CommandError if the operation fails or the wait times out.
     """
     _ = settings.report  # start the JSON report's timer
     shown = display(settings)

@@ -119,7 +119,7 @@ def _warn_of_firewalld(config: Config) -> None:
 
 
 def _warn_of_missing_tools(config: Config) -> None:
-    """Name the packages that a host with Docker lacks for moving and backing up volumes."""
+    """Warn if the host has Docker but lacks the tools to move and back up volumes."""
     if config.drivers.docker.enabled is Switch.OFF or not shutil.which("dockerd"):
         return
     # Imported lazily, because it loads the Docker SDK.

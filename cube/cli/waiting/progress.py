@@ -61,7 +61,7 @@ class Display:
         """
 
     def set_operations(self, operations: Sequence[OperationView]) -> None:
-        """Show the current state of moves, backups or restores, by the next update at the latest."""
+        """Set the volume operations to display. They appear no later than the next update."""
 
     def set_status(self, text: str) -> None:
         """Show what the command is currently waiting for. Pass "" if there is no message."""

@@ -131,9 +131,10 @@ def check_network(client: Client, mode: str) -> None:
 
 
 def restrict_for_partner(client: Client, launch: Launch) -> Launch:
-    """Return the launch spec with NET_RAW dropped if its partner may be in the host's network.
+    """Drop NET_RAW from the launch spec if the task may end up in the host's network.
 
-    The job's spec cannot decide this, because the partner may still run an earlier version.
+    The task shares the network of another container, its partner. That container must be inspected,
+    because it may still be running an earlier version of the job.
     """
     try:
         mode = client.inspect_container(launch.partner)["HostConfig"]["NetworkMode"]

@@ -409,7 +409,7 @@ class DockerDriver:
         await self._engine.call(partial(networks.sweep, cluster_id=self._cluster_id))
 
     async def reap(self, removed: Set[NodeId]) -> int:
-        """Stop the containers that removed nodes left on this engine. See cube.ports.reaper.Reaper."""
+        """Delete the containers of nodes that have been removed. See cube.ports.reaper.Reaper."""
         others = removed - {self._node_id}
         ended = await self._engine.call(partial(reap, cluster_id=self._cluster_id, removed=others))
         self._files.reap(others)

@@ -79,9 +79,9 @@ class LocalImage(NamedTuple):
 class Pull(NamedTuple):
     """A request to pull an image.
 
-    `image` is the name as the job gives it. `source` is the repository in this node's own registry
-    that has the image. If it is empty, the image's own registry is used. `login` is for the
-    registry that is used.
+    `image` is the name used in the job. `source` is the image's repository in this node's registry,
+    or empty to pull from the registry that `image` names. `login` holds the credentials for the
+    pull.
     """
 
     image: str
@@ -140,7 +140,10 @@ class Images:
             return await self._fall_back_to_tag(launch, failure)
 
     async def _fall_back_to_tag(self, launch: Launch, failure: DriverFailed) -> str:
-        """Fall back to the image that the tag now refers to, in its registry or else on this node."""
+        """Resolve the image by tag, because its pinned digest is no longer available.
+
+        Depending on the pull policy, the tag is looked up in the registry, on this node, or both.
+        """
         for policy in _FALLBACK_POLICIES[launch.docker.pull]:
             try:
                 digest = await self._ensure_permitted(_by_tag(launch, policy))
@@ -186,7 +189,7 @@ class Images:
         return granted_digest
 
     async def _proved_digests(self, app: str, name: str) -> list[str]:
-        """Return those digests of the named image that the application has proved it can access."""
+        """Return the image's digests to which the application has already proved its access."""
         inspected = await self._engine.call(partial(image_store.inspect, reference=name))
         names = image_store.names_of(inspected or {})
         digests = (f"sha256:{entry.rpartition(':')[2]}" for entry in names)

@@ -79,7 +79,7 @@ def network_digest(cluster_id: ClusterId, network: str) -> str:
 
 
 class Found(msgspec.Struct, frozen=True):
-    """A listed container of this node. `is_kept` means that it is kept only for its logs."""
+    """One of this node's containers. `is_kept` is True if it is kept only for its logs."""
 
     id: str
     task_id: TaskId

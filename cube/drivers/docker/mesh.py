@@ -62,7 +62,10 @@ def make(client: Client, launch: Launch, network: LaunchNetwork) -> None:
 
 
 def with_resolver(launch: Launch) -> Launch:
-    """Add a resolv.conf that points to the node's gateway, unless the launch spec has one."""
+    """Add a resolv.conf for the task's DNS server, unless the launch spec already mounts one.
+
+    In the cluster's network, the DNS server is the node's gateway.
+    """
     network = launch.network
     resolver = network.gateway if network is not None and network.address else launch.resolver
     if not resolver:

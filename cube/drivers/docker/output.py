@@ -52,7 +52,7 @@ class Batch(msgspec.Struct, frozen=True):
 
 
 class _TailMemory:
-    """One reader's share of ALL_TAILS_BYTES_MAX."""
+    """The memory used by one log reader, which counts toward ALL_TAILS_BYTES_MAX."""
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine

@@ -47,7 +47,7 @@ def check_allowed(launch: Launch, allow: tuple[str, ...]) -> None:
 
 
 def check_paths(*paths: str) -> None:
-    """Raise DriverFailed if any of the paths belongs to the kernel.
+    """Raise DriverFailed if any of the paths is in /proc or is a /dev entry that links there.
 
     New jobs are already checked on submission. This check also covers paths set by images, and jobs
     submitted under older releases.
@@ -61,8 +61,8 @@ def check_paths(*paths: str) -> None:
 def check_volume_paths(*paths: str) -> None:
     """Raise DriverFailed if a volume would replace /dev or be mounted in /proc.
 
-    The runtime hides the host's kernel files by mounting the container's /dev/null over them, and a
-    volume could hold a link in its place (CVE-2025-31133).
+    The runtime masks sensitive kernel files by mounting the container's /dev/null over them. A
+    volume at /dev could replace /dev/null with a symlink (CVE-2025-31133).
     """
     check_paths(*paths)
     if any(plain_path(path) == "/dev" for path in paths):

@@ -155,10 +155,7 @@ def exec_in_task(order: Order) -> None:
 
 
 def prctl(option: int, value: int) -> None:
-    """Call prctl(2), ignoring errors.
-
-    If the call fails, daemonized processes can be found only through their cgroup.
-    """
+    """Call prctl(2), ignoring errors."""
     with ignoring(OSError, AttributeError):
         ctypes.CDLL(None).prctl(option, value, 0, 0, 0)
 

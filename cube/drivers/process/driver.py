@@ -256,7 +256,7 @@ class ProcessDriver:
     async def _earlier_start(self, identity: Identity) -> Observation | None:
         """Return the result of an earlier start of this attempt.
 
-        Return None if the attempt should be started again.
+        Return None if the attempt was never started, or if the start failed and should be retried.
         """
         if (await self.inspect(*identity)).state is RunState.GONE:
             return None
@@ -579,7 +579,7 @@ class ProcessDriver:
 
     @host_errors
     async def reap(self, removed: Set[NodeId]) -> int:
-        """Kill the tasks that removed nodes left on this host. See cube.ports.reaper.Reaper."""
+        """Kill the tasks of nodes that have been removed. See cube.ports.reaper.Reaper."""
         known = {node_id for node_id in removed if SAFE_ID.fullmatch(node_id)} - {self._node_id}
         ended = await asyncio.to_thread(reap, self._cluster_id, known, self._attempts.cgroups)
         self._files.reap(known)

@@ -158,7 +158,7 @@ def exec_order(
 ) -> bytes:
     """Return a launch order that runs `argv` in the context of the task that `order` describes.
 
-    Environment variables in `more` override those of the task.
+    `more` holds additional fields for the launch order, such as `env` or `tty`.
     """
     inherited = [(key, value) for key in EXEC_FIELDS for value in order.get(key, [])]
     argv_fields = [("argv", os.fsencode(argument)) for argument in argv]

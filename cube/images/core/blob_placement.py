@@ -56,8 +56,8 @@ class DiskSpaceGauge:
         """Return the reason why the disk cannot accept images, or "" if it can.
 
         `coming_bytes` is the size of the blobs that this node should store but does not have yet. A
-        disk counts as full until those blobs fit too. Otherwise it would soon fill up again and
-        hand off the blobs it had just fetched.
+        full disk stays full until there is room for those blobs too. Otherwise it would soon fill
+        up again and hand off the blobs it had just fetched.
         """
         reason = ""
         if space is not None and self._percent < NEVER_PERCENT and space.total_bytes:

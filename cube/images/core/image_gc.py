@@ -183,7 +183,7 @@ def _normalized_repository(name: str) -> str:
 
 
 def free_space_target_bytes(space: DiskSpace, settings: ImageSettings) -> int:
-    """Return the free space below which images are removed, or 0 if cleanup is disabled.
+    """Return the free space threshold for removing images, or 0 if cleanup is disabled.
 
     The threshold is high enough that unused images are removed before the node has to reject tasks
     (see `LowSpaceDetector`).

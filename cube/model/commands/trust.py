@@ -26,7 +26,7 @@ class InitTrust(msgspec.Struct, frozen=True, tag="init_trust"):
 
 
 class RotateJoinToken(msgspec.Struct, frozen=True, tag="join_token"):
-    """A legacy command that replaces the permanent join token and revokes all others.
+    """A legacy command that replaces the permanent join token and revokes all other join tokens.
 
     An empty hash disables joining by token.
     """

@@ -46,8 +46,9 @@ class WatchedVolume(msgspec.Struct, frozen=True):
 def watched_volumes(state: ClusterState, now_ms: int) -> list[WatchedVolume]:
     """Return the volumes that should have backups, sorted by name.
 
-    Host directories, volumes that are lost or no longer mounted, and volumes whose backups are off
-    are skipped. Without a repository, every volume that is no longer new is MISSING.
+    Host directories, volumes that are lost or no longer mounted, and volumes with backups disabled
+    are skipped. If no backup repository is configured, every volume older than FIRST_BACKUP_MS has
+    the status MISSING.
     """
     wanted: dict[tuple[str, NodeId], tuple[int, int]] = {}
     for record in all_volumes(state):
@@ -74,9 +75,10 @@ def watched_volumes(state: ClusterState, now_ms: int) -> list[WatchedVolume]:
 
 
 def is_repository_exposed(state: ClusterState) -> bool:
-    """Return True if the repository or its password was in use when the cluster's keys were stolen.
+    """Return True if the backup repository or its password may have been compromised.
 
-    Both must be replaced, because a new password does not change restic's master key.
+    This is the case if either was in use when the cluster's keys were stolen. Both must be
+    replaced, because a new password does not change restic's master key.
     """
     password = state.stored.get(StoredRef(StoredKind.SECRET, PASSWORD_SECRET).key)
     if password is not None and password.newest.is_exposed:
@@ -85,7 +87,7 @@ def is_repository_exposed(state: ClusterState) -> bool:
 
 
 def backup_warnings(state: ClusterState, now_ms: int) -> list[str]:
-    """Return the warnings about backups of volumes. Their number does not grow with the cluster."""
+    """Return a bounded number of warnings about volume backups."""
     if state.level < BACKUPS:
         return []
     volumes = watched_volumes(state, now_ms)

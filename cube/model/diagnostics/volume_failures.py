@@ -91,10 +91,10 @@ _TEXTS = {
 def describe_failure(
     failure: VolumeFailure, kind: OperationKind, name: str, node: str, options: str = ""
 ) -> FailureView:
-    """Return what failed, why, and what to try.
+    """Describe a failed volume operation: what failed, why, and what to try.
 
-    `name` is the volume, and `node` is the name of the operation's target node. `options` is appended
-    to the command that tries again.
+    `name` is the volume's name, and `node` is the name of the target node. `options` is appended to
+    the suggested retry command.
     """
     again = f"cube volume {kind.value} {name}" + (f" {node}" if kind is OperationKind.MOVE else "")
     values = {"name": name, "node": node, "again": again + options, "detail": _detail(failure)}
@@ -108,7 +108,7 @@ def describe_failure(
 
 
 def cannot(kind: OperationKind, name: str, node: str) -> str:
-    """Return the first line of an error about an operation whose target is `node`."""
+    """Return the first line of an error message, such as `cannot move volume data to node2`."""
     where = f" to {node}" if kind is OperationKind.MOVE else ""
     return f"cannot {_VERBS[kind]} volume {name}{where}"
 

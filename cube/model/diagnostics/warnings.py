@@ -94,7 +94,10 @@ def _unshared_volumes(spec: JobSpec) -> list[str]:
 
 
 def _unused_volume_options(spec: JobSpec) -> list[str]:
-    """Warn about options for volumes that only groups with a task on every node mount."""
+    """Warn about volume options that have no effect.
+
+    Options are ignored if a volume is mounted only by groups that run on every node.
+    """
     placed = (group for group in spec.groups.values() if not spec.is_everywhere(group))
     covered = {name for group in placed for name in volumes_of(group)}
     return [

@@ -115,8 +115,8 @@ def ingress_job(image: str) -> JobSpec:
 def is_private_port(group: GroupSpec, name: str) -> bool:
     """Return True if the host port that Cube assigns to this port is only for health checks.
 
-    Otherwise, clients of a site or a published port could use the host port to bypass HTTPS or a
-    firewall rule.
+    This applies to published ports and to ports that serve a site. If their host ports were public,
+    clients could use them to bypass HTTPS or a firewall rule.
     """
     port = group.ports.get(name)
     if port is None or port.host or port.address:

@@ -423,7 +423,10 @@ class Table:
 
 
 def closest_name(name: str, names: Iterable[str]) -> str:
-    """Return the most similar name among the alphabetical neighbours of `name`, or ""."""
+    """Return the entry of `names` that is most similar to `name`, or "" if none is close.
+
+    In a long list, only the entries that sort near `name` are compared.
+    """
     name, known = name[:KEY_CHARS_SHOWN], sorted(names)
     if len(known) > NAME_SEARCH_WINDOW:
         first = max(0, bisect.bisect(known, name) - NAME_SEARCH_WINDOW // 2)

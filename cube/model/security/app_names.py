@@ -105,10 +105,7 @@ def _host_names(group: GroupSpec) -> Iterator[str]:
 
 
 def _raises_cpu_priority(limit: Ulimit) -> bool:
-    """Return True if the ulimit lets a task take CPU priority over ordinary processes.
-
-    The agent is one such process.
-    """
+    """Return True if the ulimit lets a task take CPU priority over the agent."""
     ordinary = _ORDINARY_CPU_LIMITS.get(limit.name)
     return ordinary is not None and not 0 <= limit.hard <= ordinary
 

@@ -96,7 +96,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def identity(self) -> tuple[str, str]:
-        """Return a value that changes whenever the backups begin to go to another repository."""
+        """Return a value that changes whenever the cluster switches to another repository."""
         return self.repository, self.repository_id
 
 
@@ -110,13 +110,13 @@ class BackupRecord(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
-    """A record of which Docker volume holds a named volume's data on a node, and of its backups.
+    """The Docker volume that holds a named volume's data on a node, and the status of its backups.
 
     A volume without a stored record has the defaults (see Storage.data_of).
 
     - `copy_id`: the suffix of the Docker volume's name; empty for the original volume.
     - `must_exist`: True if a move or restore filled the volume, so it must not be created empty.
-    - `series`: the backup series, an id that tells this volume's backups from those of other
+    - `series`: an id that distinguishes this volume's backups from those of other
       volumes with the same name. It stays the same when the volume moves.
     - `backup_failure`: why the last backup failed, or None if it succeeded.
     """
@@ -137,11 +137,11 @@ class VolumeData(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
-    """A Docker volume with the old data that a move or restore (`replaced_by`) has replaced.
+    """A Docker volume that holds old data left over from a move or restore (`replaced_by`).
 
     A node deletes the copy that a move left behind after MOVED_COPY_KEEP_MS. A copy that a restore
-    replaced may hold newer writes than the backup, so it is deleted only on request. The same goes
-    for a copy with `is_kept`, whose volume was restored or given up after the move.
+    replaced may hold newer writes than the backup, so it is deleted only on request. A move's copy
+    is also kept (`is_kept`) if the volume was restored or abandoned after the move.
     """
 
     node_id: NodeId
@@ -161,17 +161,17 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def reference(self) -> str:
-        """Return the name that users type for this old data. It is never the volume's own name."""
+        """Return the name by which users refer to this copy. It always differs from `name`."""
         return self.engine_name if self.copy_id else self.name + ORIGINAL_SUFFIX
 
 
 class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volume_start"):
-    """A command to move, back up or restore the volumes `names`, whose records are on `source`.
+    """A command to move, back up or restore the volumes in `names`, which are on the node `source`.
 
-    The node `target` does the work. For a backup, it equals `source`. `id` is random, and becomes
-    the suffix of the new Docker volumes' names. A restore reads `snapshot`. With `as_name`, it puts
-    the only volume in `names` into a new volume of that name, and leaves the original alone.
-    `for_drain` marks a move that was started by draining the source node.
+    The node `target` does the work; for a backup, it is the same as `source`. `id` is random and
+    becomes the suffix of the new Docker volumes' names. A restore reads `snapshot`. If `as_name` is
+    set, `names` has one entry, which is restored to a new volume of that name while the original is
+    left unchanged. `for_drain` marks a move that was started by draining the source node.
     """
 
     id: str
@@ -212,9 +212,9 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
 class AdvanceVolumeOperation(msgspec.Struct, frozen=True, tag="volume_step"):
     """A command to advance an active move, backup or restore to `step`.
 
-    FAILED needs `failure`, and a backup's DONE needs `backup`. A restore's DONE may name the backup
-    that it read. If the step is no longer possible, the operation fails instead, so read the state
-    afterwards.
+    The FAILED step requires `failure`. For the DONE step, a backup must set `backup`, and a restore
+    may set it to the backup that it read. If the step is no longer possible, the operation fails
+    instead, so callers should check the state afterwards.
     """
 
     id: str
@@ -241,8 +241,8 @@ class CheckStage(enum.StrEnum):
 class RepositoryCheck(msgspec.Struct, frozen=True, kw_only=True):
     """The result of the repository's last weekly check.
 
-    If there is a `failure`, `stage` says where it occurred. `volume` is a volume of the backup that
-    was chosen for the trial restore. `passed_at_ms` is 0 if no check has passed yet.
+    If there is a `failure`, `stage` says where it occurred. `volume` names one of the volumes in
+    the backup that was used for the test restore. `passed_at_ms` is 0 if no check has passed yet.
     """
 
     at_ms: int
@@ -262,9 +262,10 @@ class RecordRepositoryCheck(msgspec.Struct, frozen=True, kw_only=True, tag="repo
 
 
 class ClaimRepository(msgspec.Struct, frozen=True, tag="repository_claim"):
-    """A command to get the sole right to initialise a repository for CLAIM_MS.
+    """A command that gives one node the exclusive right to initialise a repository for CLAIM_MS.
 
-    Two concurrent runs of `restic init` can leave a repository that no password opens.
+    Two concurrent runs of `restic init` can leave a repository that cannot be opened with any
+    password.
     """
 
     repository: str

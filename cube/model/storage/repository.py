@@ -171,9 +171,9 @@ def secret_error(name: str, value: bytes) -> str:
 
 
 def restic_environment(address: str, password: bytes, credentials: bytes) -> dict[str, str]:
-    """Return the variables with which restic opens the repository. All of them are secret.
+    """Return the environment variables that restic needs to open the repository.
 
-    `password` and `credentials` are the values of the two secrets. Raise ValueError if one is invalid.
+    Treat all of them as secret. Raise ValueError if `password` or `credentials` is invalid.
     """
     variables = parse_credentials(credentials)
     if missing := [key for key in _required_keys(address) if key not in variables]:

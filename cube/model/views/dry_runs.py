@@ -16,7 +16,7 @@ class ChangeView(msgspec.Struct, frozen=True):
 
 
 class GroupEffectView(msgspec.Struct, frozen=True):
-    """The number of a group's slots that a change affects in each way.
+    """A group's slot counts, broken down by the effect of a change.
 
     No slot is counted twice. See cube.model.diagnostics.dry_run.GroupEffect.
     """

@@ -15,10 +15,10 @@ class FailureView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class BackupView(msgspec.Struct, frozen=True, kw_only=True):
-    """A snapshot in the repository, which holds the data of the instant `at`.
+    """A snapshot in the repository, holding the data as of the time `at`.
 
     `size_bytes` covers all volumes that were backed up together, and is 0 if it is unknown.
-    `foreign` is true for the backup of another volume with the same name.
+    `foreign` is true if the backup belongs to another volume with the same name.
     """
 
     snapshot: str
@@ -34,8 +34,8 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     which case the slot waits until the volume is recovered or restored.
 
     `backup` is the last successful backup, and `backup_failure` is set if the last attempt failed.
-    `backup_interval` is 0 if the volume is not backed up automatically, as is always the case for a
-    host directory, whose name begins with a slash. `operation` is the id of the move, backup or
+    `backup_interval` is 0 if the volume is not backed up automatically. It is always 0 for a host
+    directory, whose `name` begins with a slash. `operation` is the id of the move, backup or
     restore that is using the volume. `engine_name` is the name in the container engine, which
     differs from `name` after a move or restore.
     """
@@ -110,10 +110,10 @@ class VolumeSpace(msgspec.Struct, frozen=True, kw_only=True):
 class OperationView(msgspec.Struct, frozen=True, kw_only=True):
     """A running or recently finished move, backup or restore.
 
-    `kind` is move, backup or restore. `step` is copying, holding (the tasks are stopped for the last
-    pass of a move), done or failed. `done_bytes` and `total_bytes` describe the current pass. They
-    are 0 if they are unknown, and always in lists. If `source_removed` is true, another node may now
-    have the name `source`.
+    `kind` is move, backup or restore. `step` is copying, holding (the tasks are stopped for the
+    last pass of a move), done or failed. `done_bytes` and `total_bytes` describe the current pass.
+    They are 0 if unknown, and are always 0 in list responses. `source_removed` is true if the
+    source node has been removed, in which case its name may now belong to another node.
     """
 
     id: str
@@ -139,7 +139,7 @@ class OperationView(msgspec.Struct, frozen=True, kw_only=True):
 class SetAsideView(msgspec.Struct, frozen=True, kw_only=True):
     """A volume's previous data, which a move or restore (`replaced_by`) left on a node.
 
-    `name` is its name in the container engine, and `reference` the name that removes it.
+    `name` is its name in the container engine. `reference` is the name to use when removing it.
     `expires_at` is null if the data is kept until it is removed on request.
     """
 
@@ -170,8 +170,8 @@ class MovePlan(msgspec.Struct, frozen=True, kw_only=True):
     """The predicted effect of a move.
 
     `volumes` lists all volumes that move together, and `tasks` the tasks that restart. `free_bytes`
-    is the free space on the target. `interruption_max` estimates by how much the copying delays the
-    restart if every file changes. A value that was not measured in time is null.
+    is the free space on the target. `interruption_max` is the estimated delay that copying adds to
+    the restart if every file changes. A value is null if it could not be measured in time.
     """
 
     volumes: tuple[str, ...]
@@ -188,7 +188,7 @@ class RestorePlan(msgspec.Struct, frozen=True, kw_only=True):
     """The predicted effect of a restore.
 
     `volumes` lists all volumes that are restored together, and `tasks` the tasks that restart.
-    `source` is the node that has the present data, and `target` the one that gets the restored data.
+    `source` is the node that holds the current data, and `target` is the node to restore to.
     """
 
     volumes: tuple[str, ...]

@@ -2,9 +2,10 @@
 
     db                       the address of a service (or alias) in the client's own job
     db.shop, db.shop.cube    the address of a service in another job
-    tasks.db…, 0.db…         the addresses of healthy tasks; one slot's, healthy or not
+    tasks.db…                the addresses of the service's healthy tasks
+    0.db…                    the address of the task in slot 0, even if it is unhealthy
     _http._tcp.db…           the SRV records of the named port
-    2.1.212.10.in-addr.arpa  0.db.shop.cube
+    2.1.212.10.in-addr.arpa  the name of the task with that address, such as 0.db.shop.cube
 
 Clients are identified by source address. A service does not exist for tasks that share no network
 with it. Other names are forwarded upstream, unless they end in `cube`.

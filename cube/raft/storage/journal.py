@@ -301,7 +301,7 @@ class FileJournal:
         segment.max_index = max(segment.max_index, self._buffer_max_index)
 
     def _allocate_ahead(self) -> None:
-        """Record the segment's size after a successful sync, and preallocate zeros."""
+        """Record the segment's size after a successful sync, and preallocate space with zeros."""
         self._segments[-1].size = self._offset
         if self._fsync and self._offset + ALLOCATE_BYTES // 4 > self._allocated:
             start = max(self._offset, self._allocated)

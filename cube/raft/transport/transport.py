@@ -282,7 +282,7 @@ class PeerTransport:
         return peer.id in self._inbound
 
     def dials(self, peer: Peer) -> bool:
-        """Return True if `peer` was added with add() and has not since been passed to part() or drop()."""
+        """Return True if a connection to `peer` is being maintained (see add())."""
         link = self._links.get(peer.id)
         return link is not None and not link.is_guest
 

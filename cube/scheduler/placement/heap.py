@@ -163,7 +163,7 @@ class Zones:
     def settle(self, zone: tuple[str, ...], placed: bool, again: tuple[int, int] | None) -> None:
         """Put the zone back in the queue, and increment its task count if `placed` is True.
 
-        `again` is an optional (key, row) pair to put back into the zone.
+        To make a node available for another task, pass its new (sort key, row number) as `again`.
         """
         for depth in range(1, len(zone) + 1) if placed else ():
             self._counts[zone[:depth]] = self._counts.get(zone[:depth], 0) + 1

@@ -429,9 +429,9 @@ class Mirror:
         return result
 
     def affinity_points(self, group: GroupSpec) -> Ints | None:
-        """Return, for each node, the negated sum of the weights of the affinities that it matches.
+        """Return each node's affinity points, or None if the group has no affinities.
 
-        Return None if there are no affinities.
+        Each affinity that a node matches subtracts its weight from the node's points.
         """
         affinities = group.placement.affinities
         if not affinities:

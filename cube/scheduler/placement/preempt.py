@@ -60,7 +60,7 @@ class Reservation(msgspec.Struct, frozen=True):
 
 
 def reservations(state: ClusterState) -> dict[NodeId, Reservation]:
-    """Return the reservations of nodes on which preempted tasks are still stopping.
+    """Return a Reservation for each node on which preempted tasks are still stopping.
 
     If a node has several preemptors, the one with the highest priority wins.
     """

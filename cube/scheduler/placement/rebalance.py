@@ -48,8 +48,8 @@ MOVES_MAX = 100  # maximum number of moves shown in a preview
 class Move(msgspec.Struct, frozen=True):
     """A proposed move of one task to another node.
 
-    `crowding` and `use` are the reductions in the measures that the module docstring describes.
-    `crowding` takes precedence.
+    `crowding` and `use` are the reductions in crowding and uneven utilisation (see the module
+    docstring). `crowding` takes precedence.
     """
 
     task: Task

@@ -30,7 +30,7 @@ from cube.scheduler.work import PlacementRequest, WaitCause, Waiting
 
 
 def unplaced(view: GroupView, request: PlacementRequest) -> Explanation:
-    """Explain why slots have not been placed, listing the available nodes or their obstacles."""
+    """Explain why slots have not been placed, listing the obstacles on each node."""
     slots, count = request.slots, task_count(request.slots)
     explained = _nodes(view, request)
     if preempted := _preempted_tasks(view):
@@ -177,7 +177,7 @@ def tally(explained: Sequence[NodeExplanation]) -> str:
 
 
 def waiting(view: GroupView, wait: Waiting) -> Iterator[Explanation]:
-    """Explain why slots are waiting for a task. Only BACKOFF and OVER are caused by failures."""
+    """Explain why slots are waiting for a task."""
     cause, detail, slots = wait.cause, wait.detail, wait.slots
     count = task_count(slots)
     are = "is" if len(slots) == 1 else "are"

@@ -136,7 +136,7 @@ def flapping(view: GroupView) -> Iterator[Explanation]:
 
 
 def misplaced(view: GroupView, work: JobWork) -> Iterator[Explanation]:
-    """Explain why each task on a node that is no longer suitable is or is not being moved."""
+    """Report tasks whose node is no longer suitable, and whether each will move or stay."""
     grouped: dict[tuple[NodeId, Reason, str, bool], list[int]] = {}
     stopping_ids = {task_id for task_id, _ in work.stops}
     for entry in work.misplaced:

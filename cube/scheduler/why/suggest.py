@@ -244,9 +244,9 @@ class _Search:
         return low
 
     def _least_share(self, obstacles: _Obstacles) -> int:
-        """Return the fraction of the task's request that the node can provide, in parts per thousand.
+        """Return how much of the task's request the node can provide, in parts per thousand.
 
-        The fraction is that of the scarcest resource.
+        The scarcest resource determines the result.
         """
         free, need = self.state.free(obstacles.node), self.group.resources
         return min(

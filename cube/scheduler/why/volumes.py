@@ -1,4 +1,4 @@
-"""Explain tasks that wait for their volumes, and how to get the data back, for `cube why`."""
+"""Explain why tasks are waiting for their volumes, and suggest restores, for `cube why`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ HINTS_MAX = 3
 def restore_hints(view: GroupView, slots: Sequence[int]) -> list[str]:
     """Suggest a restore for each slot whose volumes are on a node that is down or was removed.
 
-    One volume stands for its slot, because a restore on another node takes the whole set along.
+    Each hint names only one of the slot's volumes, because restoring it on another node restores
+    the whole volume set.
     """
     state = view.state
     hints: dict[str, None] = {}
@@ -69,7 +70,7 @@ def holding_move(view: GroupView, task: Task) -> VolumeOperation | None:
 
 
 def held(view: GroupView) -> Iterator[Explanation]:
-    """Explain the tasks that are stopped while a move copies the last changes to their volumes."""
+    """Report tasks that are stopped while a move copies the final changes to their volumes."""
     grouped: dict[VolumeOperation, list[int]] = {}
     for task in view.live():
         if (operation := holding_move(view, task)) is not None:

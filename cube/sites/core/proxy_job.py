@@ -80,7 +80,10 @@ def is_unmodified(job: Job) -> bool:
 
 
 def explain_sites(state: ClusterState, job_name: str) -> list[Explanation]:
-    """Explain why the job's sites are not served, by group. Return nothing if no problem is known."""
+    """Explain, for each group, why the job's sites are not served.
+
+    Return an empty list if no problem is known.
+    """
     job = state.job_named(job_name)
     if job is None or job.stopped:
         return []

@@ -287,8 +287,9 @@ def free_names(state: ClusterState, app: str, names: Iterable[str], job: str = "
 
 
 def _is_reserved_for(app: str, is_own: dict[str, bool], name: str) -> bool:
-    """Return True if the name's longest prefix is the name of `app` or of one of its jobs.
+    """Return True if the name is reserved for `app`.
 
+    The name is reserved if the longest application or job name that prefixes it belongs to `app`.
     `is_own` maps the name of every application and job to whether it belongs to `app`.
     """
     kind, value = split_name(name)

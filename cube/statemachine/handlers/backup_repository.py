@@ -1,4 +1,4 @@
-"""Record who may initialise the backup repository, the results of its check, and its theft."""
+"""Track the backup repository: who may initialise it, check results and password exposure."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ def _record(draft: Draft, body: RecordRepositoryCheck) -> Outcome:
 
 
 def expose_repository(draft: Draft) -> None:
-    """Record that a thief may know the repository's password, and therefore its master key."""
+    """Mark the repository's password, and therefore its master key, as possibly stolen."""
     id_, known = draft.settings.volumes.repository_id, draft.storage.exposed_repository_ids
     if id_ and id_ not in known:
         ids = (*known, id_)[-EXPOSED_REPOSITORIES_MAX:]

@@ -102,7 +102,7 @@ def remove(draft: Draft, body: c.RemoveJoinToken) -> Outcome:
 
 
 def rotate(draft: Draft, body: c.RotateJoinToken) -> Outcome:
-    """Replace the permanent join token, which is how older Cube releases rotated it."""
+    """Replace the permanent join token. This command comes from older Cube releases."""
     trust = draft.trust
     if body.hash and len(body.hash) != HASH_BYTES:
         return Rejected(RejectReason.INVALID, f"a hash has {HASH_BYTES} bytes")

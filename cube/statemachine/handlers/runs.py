@@ -36,7 +36,7 @@ from cube.statemachine.handlers.tasks import set_desired
 
 
 def sync_schedule(draft: Draft, before: Job | None, job: Job) -> Job:
-    """Return `job` with its schedule starting now, if the job is new, has changed or was stopped.
+    """Return `job`, restarting its schedule if the job is new, was stopped or has new timing.
 
     `before` is the job being replaced. No runs are started for scheduled times in the past.
     """

@@ -163,9 +163,9 @@ def store(draft: Draft, body: c.StoreVersion) -> Outcome:
 
 
 def _admit_backup_secret(draft: Draft, ref: StoredRef) -> Rejected | None:
-    """Reject a change to a secret of the backup repository, unless an operator makes it.
+    """Reject a change to one of the backup repository's secrets unless an operator makes it.
 
-    An operator who sets the password has it, so it no longer counts as unsaved.
+    Setting the password also clears `is_password_unsaved`, because the operator evidently knows it.
     """
     if ref.name not in BACKUP_SECRETS:
         return None

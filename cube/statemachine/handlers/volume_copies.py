@@ -1,8 +1,9 @@
 """Keep Storage.data, which maps volumes to Docker volumes, consistent with volumes and nodes.
 
-A volume without an entry in Storage.data is mounted under its plain name, and its backup series is
-the node's id. When that would expose outdated data or mix two volumes' backups, a *placeholder*
-entry names a Docker volume that does not exist yet, which Docker then creates empty.
+A volume without an entry in Storage.data is mounted under its plain name, and its backups are filed
+under the node's id. That default could expose outdated data or mix up two volumes' backups. In such
+cases, a *placeholder* entry points to a Docker volume that does not exist yet, so Docker creates an
+empty one.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ def put_data(draft: Draft, data: VolumeData) -> None:
 
 
 def drop_backups(draft: Draft, name: str = "") -> None:
-    """Forget the last backup of the volumes called `name`, or of all, so that a new one is due."""
+    """Forget the last backup of each volume called `name`, so that a new backup is due.
+
+    If `name` is empty, do this for all volumes.
+    """
     records = {
         key: msgspec.structs.replace(data, backup=None) if name in ("", data.name) else data
         for key, data in draft.storage.data.items()
@@ -33,13 +37,13 @@ def drop_backups(draft: Draft, name: str = "") -> None:
 
 
 def put_placeholder(draft: Draft, node_id: NodeId, name: str, unique: str) -> None:
-    """Make the next task that mounts the volume on this node start a new, empty one."""
+    """Ensure that the next task to mount the volume on this node gets a new, empty volume."""
     series, copy_id = f"{node_id}.{unique}", f"{unique}-new"
     put_data(draft, VolumeData(node_id=node_id, name=name, series=series, copy_id=copy_id))
 
 
 def hand_over(draft: Draft, name: str, source: NodeId, target: NodeId) -> None:
-    """Record that `target` now has the Docker volume that `source` had, as after a host rejoins."""
+    """Reassign a Docker volume from `source` to `target`, for example after a host rejoins."""
     data = msgspec.structs.replace(draft.storage.data_of(source, name), node_id=target)
     put_data(draft, data)
     current = (target, data.engine_name)
@@ -50,7 +54,7 @@ def hand_over(draft: Draft, name: str, source: NodeId, target: NodeId) -> None:
 
 
 def keep_moved_copies(draft: Draft, name: str) -> None:
-    """Keep the old data that moves of this volume left behind, as it may be the newest that exists."""
+    """Stop the copies left by this volume's moves from expiring; they may be the newest data."""
     copies = tuple(
         msgspec.structs.replace(copy, is_kept=True) if copy.name == name and copy.expires else copy
         for copy in draft.storage.set_aside

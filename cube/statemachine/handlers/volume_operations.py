@@ -117,7 +117,7 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
 
 
 def displaced_backups(state: ClusterState, request: StartVolumeOperation) -> list[VolumeOperation]:
-    """Return the backups that starting the operation would cancel. Only a drain cancels any."""
+    """Return the backups that this operation would cancel. Only moves for a drain do so."""
     return [
         other
         for other in state.storage.active()
@@ -194,7 +194,7 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
 
 
 def _needed_nodes(request: StartVolumeOperation) -> tuple[NodeId, ...]:
-    """Return the nodes that must stay up. A restore does not need the volume's present node."""
+    """Return the nodes that must stay up. A restore does not need the volume's current node."""
     if request.kind is OperationKind.MOVE:
         return request.source, request.target
     return (request.target,)
@@ -206,9 +206,10 @@ def _relocates(request: StartVolumeOperation) -> bool:
 
 
 def _matches(request: StartVolumeOperation, volume_set: VolumeSet) -> bool:
-    """Return True if the request covers the volume set. An in-place restore may cover part of it.
+    """Return True if the request names the right volumes for the volume set.
 
-    A restore on another node leaves the tasks' host directories behind, but a move must not.
+    It must list all of the set's named volumes, except that an in-place restore may list a subset.
+    A set that includes host directories can be restored on another node, but cannot be moved.
     """
     if request.kind is OperationKind.MOVE:
         return request.names == volume_set.names == volume_set.named_volumes
@@ -218,7 +219,7 @@ def _matches(request: StartVolumeOperation, volume_set: VolumeSet) -> bool:
 
 
 def _taken_name(state: ClusterState, request: StartVolumeOperation) -> str:
-    """Return a volume name that the operation needs but that is taken on the target node, or ""."""
+    """Return a volume name that the operation needs but the target node already uses, or ""."""
     if not (request.as_name or _relocates(request)):
         return ""
     for name in written_names(request):
@@ -229,7 +230,7 @@ def _taken_name(state: ClusterState, request: StartVolumeOperation) -> str:
 
 
 def _mounted_everywhere(state: ClusterState, names: tuple[str, ...]) -> str:
-    """Return one of the volume names that is mounted by a group that runs on every node, or ""."""
+    """Return the first of `names` that an `everywhere` group mounts, or "" if there is none."""
     mounted = {
         name
         for job in state.jobs.values()
@@ -345,9 +346,9 @@ def _switch(draft: Draft, request: StartVolumeOperation) -> None:
 
 
 def _revive_slots(draft: Draft, volume_set: VolumeSet) -> None:
-    """Mark the last task of each empty service slot, so that the scheduler replaces it at once.
+    """Make the scheduler immediately replace the ended task in each of the set's service slots.
 
-    The task may have failed because of the data that the restore has replaced.
+    The task may have failed because of bad data, which the restore has now replaced.
     """
     for job_id, name, slot in volume_set.slots:
         job = draft.job(job_id)
@@ -401,7 +402,7 @@ def cancel_drain_moves(draft: Draft, node: Node) -> None:
 
 
 def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> None:
-    """End the operation as failed, and note a backup's failure on its volumes."""
+    """Mark the operation as failed. For a backup, also record the failure on its volumes."""
     failure = VolumeFailure(failure.code, failure.detail[:DETAIL_CHARS_MAX])
     request = operation.request
     if request.kind is OperationKind.BACKUP:

@@ -223,7 +223,10 @@ def relocate(draft: Draft, body: RelocateVolume) -> Outcome:
 
 
 def _recover_copy(draft: Draft, body: RelocateVolume) -> Rejected | None:
-    """Assign the lost volume's Docker volume to the node `to`, unless that node uses another one."""
+    """Reassign a lost volume's data to node `body.to`.
+
+    Return a rejection if that node already has a different volume with the same name.
+    """
     if draft.level < BACKUPS:
         return None
     lost, present = (draft.storage.data_of(at, body.name) for at in (body.node_id, body.to))

@@ -1,9 +1,9 @@
-"""The process that freezes containers for a backup, and thaws them even if the agent dies.
+"""The guard process, which freezes containers for a backup and thaws them even if the agent dies.
 
-This *guard* process both freezes and thaws, so that no request to freeze can arrive after the thaw.
-It reads an Order from standard input, and prints READY. After the next line, it freezes the
-containers and prints FROZEN. It thaws them at the line after that, at the end of its input, or at
-the time limit, and prints the outcome, such as IN_TIME.
+One process does both, so that a freeze request can never arrive after the thaw. The guard reads an
+Order from standard input and prints READY. When it receives another line, it freezes the containers
+and prints FROZEN. It thaws them when a third line arrives, the input ends or the time limit
+expires. Finally, it prints the outcome, such as IN_TIME.
 """
 
 from __future__ import annotations
@@ -64,10 +64,10 @@ def _set_cgroup(container: str, *, is_frozen: bool) -> None:
 
 @contextlib.contextmanager
 def _thawing_if_stuck(container: str) -> Iterator[threading.Event]:
-    """Thaw the container's cgroup, and set the event, if the block takes more than STUCK_S.
+    """Thaw the container's cgroup and set the yielded event if the block outlasts STUCK_S.
 
-    If a container is frozen while an exec, such as a health check, is starting, Docker waits for
-    the exec and answers no request about the container, not even one to thaw it.
+    If a container is frozen while an exec (such as a health check) is starting, Docker waits for
+    the exec. Until then, it blocks all requests for that container, including a request to thaw it.
     """
     stuck = threading.Event()
 
@@ -143,7 +143,7 @@ def _write_line(line: bytes) -> None:
 
 
 def guard(order: Order, wait_for_start: Callable[[], bytes]) -> None:
-    """Freeze and thaw the containers, unless `wait_for_start` returns the end of the input."""
+    """Freeze and then thaw the containers. Do nothing if `wait_for_start` returns b"" (EOF)."""
     where = {"base_url": order.host} if order.host else dict(docker.utils.kwargs_from_env())
     client = connect(where, REQUEST_TIMEOUT_S)
     _write_line(READY)

@@ -40,11 +40,10 @@ class Freeze:
 
 
 class Freezer:
-    """The freezer of one node's containers, which handles one volume set at a time.
+    """A helper that freezes this node's containers, one volume set at a time.
 
     The file `journal` lists the containers while they are frozen, so that a restarted agent can
-    thaw them if the guard process died too. Containers that somebody else has paused are left
-    paused.
+    thaw them if the guard process died too. Containers that were already paused stay paused.
     """
 
     def __init__(self, toolbox: Toolbox, journal: Path) -> None:
@@ -60,10 +59,11 @@ class Freezer:
     async def frozen(
         self, volumes: Collection[str], tasks: Collection[TaskId], limit_ms: int
     ) -> AsyncIterator[Freeze]:
-        """Freeze the tasks, and all containers that can write to the Docker volumes, for the block.
+        """Freeze the tasks, and any other containers that can write to the volumes, in the block.
 
-        Raise VolumeFailed FREEZE_TOO_LONG, and cancel the block, if it takes more than `limit_ms`.
-        Raise UNSTEADY if a container started, stopped or was thawed during the block.
+        If the block takes longer than `limit_ms`, cancel it and raise VolumeFailed with the code
+        FREEZE_TOO_LONG. The code is UNSTEADY if a container started, stopped or was thawed
+        meanwhile.
         """
         find = partial(self._users, volumes, tasks)
         async with self._lock, contextlib.AsyncExitStack() as stack:

@@ -262,10 +262,10 @@ class Restic:
         script: str = RUN,
         output_bytes_max: int = STDOUT_BYTES_MAX,
     ) -> bytes:
-        """Run restic, and return the end of its output and error output together.
+        """Run restic, and return the tail of its combined stdout and stderr.
 
-        `access` names the volumes and directories that restic sees; its `argv` is ignored. While
-        the repository is locked, stale locks are removed and the command is repeated.
+        `access` lists the volumes and directories that restic may use; its `argv` is ignored. If
+        the repository is locked, remove stale locks and retry for up to LOCK_WAIT_S.
         """
         tool = self._tool(arguments, access, script)
         deadline_s = asyncio.get_running_loop().time() + LOCK_WAIT_S

@@ -119,7 +119,7 @@ class ResticArchive:
         write_atomically(self._staging / KEYS_FILE, msgspec.json.encode(keys))
 
     async def _save_images(self, restic: Restic, state: ClusterState, at_ms: int) -> None:
-        """Save the blobs that are available, and raise Unavailable if that is not all of them."""
+        """Back up the available blobs, then raise Unavailable if any are missing."""
         await restic.ensure()
         missing = set(await self._gather_blobs(state))
         attempt = (state.settings.volumes.identity, state.repositories, missing)

@@ -135,7 +135,7 @@ class EngineStaging:
         tasks: Sequence[TaskId],
         pause_max_ms: int,
     ) -> tuple[int, int]:
-        """Fill the temporary volumes. Return when the tasks were frozen and for how long, in ms."""
+        """Fill the temporary volumes. Return the time and the duration of the freeze, in ms."""
         survey = (await self._run(_tool(mounts, _SURVEY))).strip()
         can_clone = survey == b"clone"
         if not can_clone:

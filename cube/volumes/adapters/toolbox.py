@@ -117,7 +117,10 @@ class Tool:
 
 @dataclass(frozen=True)
 class ToolResult:
-    """A helper command's exit code, and the end of each output. `is_truncated` refers to `stdout`."""
+    """A helper command's exit code and the tails of its stdout and stderr.
+
+    `is_truncated` applies only to `stdout`.
+    """
 
     exit_code: int
     stdout: bytes = b""
@@ -126,7 +129,7 @@ class ToolResult:
 
     @property
     def message(self) -> str:
-        """Return the end of the error output on one line, or the exit code if there is none."""
+        """Return the tail of stderr as a single line, or the exit code if stderr is empty."""
         text = " ".join(self.stderr.decode(errors="replace").split())
         return text[-DETAIL_CHARS_MAX:] or f"exit code {self.exit_code}"
 
@@ -143,7 +146,7 @@ def _engine_failures() -> Iterator[None]:
 
 
 async def _exit_code(waiting: Connection) -> int:
-    """Read the response to a request that waits for a container's exit."""
+    """Return the exit code from the engine's response to a container wait request."""
     waiting.idle_timeout_s = None
     with _engine_failures():
         return int(json.loads(b"".join([line async for line in waiting.lines()]))["StatusCode"])
@@ -164,11 +167,11 @@ class PreparedTool:
         on_line: OnLine | None = None,
         stdout_bytes_max: int = STDOUT_BYTES_MAX,
     ) -> ToolResult:
-        """Start the command, which is possible only once, and wait for it to exit.
+        """Start the command and wait for it to exit. Call this only once.
 
-        `on_line` receives each line of standard output without its line feed. An exit code other
-        than 0 is not an error. Raise VolumeFailed ENGINE after `timeout_s`, which may be None if
-        the caller has its own limit.
+        `on_line` receives each line of stdout without its newline. A non-zero exit code is not an
+        error. Raise VolumeFailed with the code ENGINE after `timeout_s`, which may be None if the
+        caller has its own limit.
         """
         self._streams.idle_timeout_s = None
         self.is_running = True
@@ -250,10 +253,11 @@ class AttachedTool:
 
 
 class Toolbox:
-    """The runner of one node's helper containers. All methods raise only VolumeFailed.
+    """A runner for this node's helper containers. Its methods raise only VolumeFailed.
 
-    The codes are NO_TOOLS for a missing program, NO_DATA for a missing volume, and otherwise ENGINE.
-    Only tools read volumes, so `check_mount` applies to every move, backup and measurement.
+    The code is NO_TOOLS for a missing program, NO_DATA for a missing volume, and ENGINE otherwise.
+    Volumes are read only through helper containers, so `check_mount` guards every move, backup and
+    size measurement.
     """
 
     def __init__(
@@ -277,7 +281,7 @@ class Toolbox:
             return await self.engine.call(function, timeout_ms)
 
     async def remove_leftovers(self) -> None:
-        """Remove the helper containers of this node's previous agent, unless that is already done."""
+        """Remove any helper containers left by the previous agent. Later calls do nothing."""
         labels = [f"{key}={value}" for key, value in self._labels.items()]
         async with self._setup:
             if self._has_leftovers:
@@ -443,7 +447,7 @@ def is_tool(listed: Mapping[str, Any]) -> bool:
 def host_config(tool: Tool, *, is_remapped: bool) -> dict[str, Any]:
     """Return the Docker HostConfig that confines a helper container.
 
-    An engine that remaps user ids does not offer the host's network, so its bridge is used.
+    If the engine remaps user ids, host networking is unavailable and the bridge is used instead.
     """
     mounts: list[dict[str, Any]] = [
         {
@@ -511,7 +515,7 @@ def _remove(name: str, client: Client) -> None:
 async def _attach_socket(
     stack: contextlib.AsyncExitStack, engine: Engine, path: str, body: str = ""
 ) -> socket.socket:
-    """Request a command's streams from the engine, and return a socket that `stack` closes."""
+    """Attach to a command's streams through the engine. Return a socket that `stack` will close."""
     loop, client = asyncio.get_running_loop(), await engine.connected_client()
     base_url = str(engine.where.get("base_url") or "")
     url = str(docker.utils.parse_host(base_url, tls=bool(engine.where.get("tls"))))

@@ -47,7 +47,7 @@ _LIBRARY = re.compile(r"^\s+(?:(\S+) => )?(/.*) \(0x[0-9a-f]+\)$", re.MULTILINE)
 
 @dataclass(frozen=True)
 class ToolsImage:
-    """An image for helper containers. `files` maps each path in it to the host file copied there."""
+    """An image for helper containers. `files` maps paths in the image to their host files."""
 
     repository: str
     tag: str
@@ -59,7 +59,7 @@ class ToolsImage:
 
 
 def find_program(name: str) -> Path | None:
-    """Return the program that the single-file build includes, or else the host's, or None."""
+    """Return the program's path, or None. A copy bundled in the single-file build is preferred."""
     directories = (f"{sys.prefix}/libexec", os.environ.get("PATH"), SYSTEM_PATH)
     found = shutil.which(name, path=":".join(filter(None, directories)))
     return None if found is None else Path(found).resolve()

@@ -1,7 +1,7 @@
-"""Carry a transfer's messages and rsync's streams over one connection, in a thread of its own.
+"""Carry a transfer's messages and rsync's streams over one connection, in a dedicated thread.
 
-The volumes' bytes never reach the event loop. Both ends send a frame every few seconds, so each can
-tell a slow disk or a long stop from a dead link.
+Volume data never passes through the event loop. Both ends send a frame every few seconds, so that a
+slow disk or a task that is slow to stop is not mistaken for a dead connection.
 """
 
 from __future__ import annotations

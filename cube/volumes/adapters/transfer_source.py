@@ -177,7 +177,7 @@ async def until_ended(states: States, move: StartVolumeOperation) -> None:
 
 
 async def _first_of(*works: Awaitable[None]) -> None:
-    """Wait for one of `works` to finish, cancel the others, and propagate its exception."""
+    """Wait for the first awaitable to finish and cancel the rest. Re-raise its exception."""
     tasks = [asyncio.ensure_future(work) for work in works]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

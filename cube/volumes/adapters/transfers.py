@@ -1,6 +1,6 @@
 """Keep track of the volume transfers that a node sends and receives during moves.
 
-The modules that copy are imported at first use, because they load the Docker SDK.
+The modules that do the copying are imported on first use, because they load the Docker SDK.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ _log = logging.getLogger(__name__)
 
 
 class Transfers:
-    """Both sides of one node's transfers. `tls` is None in an insecure cluster.
+    """A node's incoming and outgoing volume transfers.
 
-    `toolbox` may raise VolumeFailed. The node serves nothing until `wait_until_held` is set to
-    WorkerLoop.wait_until_held.
+    `tls` is None in an insecure cluster. `toolbox` may raise VolumeFailed. The node sends no
+    volumes until `wait_until_held` is set to WorkerLoop.wait_until_held.
     """
 
     def __init__(

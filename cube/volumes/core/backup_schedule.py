@@ -41,11 +41,11 @@ def due_at_ms(state: ClusterState, volume_set: VolumeSet) -> int | None:
 def next_backup(
     state: ClusterState, node_id: NodeId, now_ms: int, preparing: Container[str] = ()
 ) -> VolumeSet | None:
-    """Return the node's most overdue volume set, or None if none is due or all must wait.
+    """Return the node's most overdue volume set, or None if no backup can start now.
 
-    A node runs one backup at a time. `preparing` has the ids of the backups that are running a
-    `before` command. A job decides how long that takes, so after BEFORE_TURN_MS, such a backup
-    holds up only the volume sets of the same application or job.
+    A node normally runs one backup at a time. `preparing` holds the ids of the backups that are
+    running a `before` command. The job controls how long that command takes, so after
+    BEFORE_TURN_MS such a backup blocks only the volume sets of the same application or job.
     """
     if not state.settings.volumes.repository:
         return None
@@ -67,9 +67,9 @@ def next_backup(
 
 
 def is_check_due(state: ClusterState, node_id: NodeId, now_ms: int) -> bool:
-    """Return True if the repository's check is due, and this node is the one to run it.
+    """Return True if a repository check is due and this node should run it.
 
-    That is the ready node with the lowest id among those that have backed up a volume.
+    Of the ready nodes that have backed up a volume, the one with the lowest id runs the check.
     """
     storage, last = state.storage, state.storage.check
     if last is not None:
@@ -112,7 +112,7 @@ def trial_backup(state: ClusterState, backups: Sequence[StoredBackup]) -> Stored
 
 
 def missing_backup(state: ClusterState, backups: Sequence[StoredBackup]) -> str:
-    """Return a volume that has a recorded backup but none in the repository, or ""."""
+    """Return the name of a volume that is recorded as backed up but has no snapshot, or ""."""
     stored = {pair for backup in backups for pair in backup.snapshot.series.items()}
     recorded = (data for data in state.storage.data.values() if data.backup is not None)
     return next((data.name for data in recorded if (data.name, data.series) not in stored), "")

@@ -1,8 +1,8 @@
-"""The shell commands that find the files which changed since a copy's previous pass.
+"""Shell commands that find the files that have changed since the previous copy pass.
 
-rsync's comparison of size and modification time misses writes to mapped pages and times that were
-set back. So each pass first notes every file's inode and ctime, which a task cannot set. A file
-whose note differs from the previous pass must be copied regardless of its times.
+rsync compares sizes and modification times, so it misses writes through mmap and files whose times
+were reset. Each pass therefore starts by recording every file's inode and ctime, which a task
+cannot set. If these differ from the previous pass, the file is copied regardless of its mtime.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ _NOTE_FINAL = f"find /volumes -ignore_readdir_race -type f -fprintf all {_NOTE_F
 
 
 def list_changes_script(directory: str, *, is_final: bool) -> str:
-    """Return commands that enter `directory` and list the changed files of /volumes there.
+    """Return shell commands that save a list of the changed files in /volumes to `directory`.
 
-    They write the relative paths to `changed` and the sizes to `sizes`, each followed by a null
-    byte, and exit the shell on failure. The directory must be kept between passes. In a final pass,
-    the tasks are stopped or frozen.
+    The commands change to `directory`, which must be kept between passes. They write
+    null-terminated relative paths to `changed` and sizes to `sizes`, and exit the shell on failure.
+    `is_final` means that the tasks are stopped or frozen.
     """
     return f"""
 cd {directory} && touch settled && sort -z settled >previous || exit

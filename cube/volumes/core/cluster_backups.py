@@ -1,4 +1,4 @@
-"""Decide when the cluster saves its state and images in the repository, and which to restore."""
+"""Decide when to back up the cluster's state and images, and which snapshots to restore."""
 
 from __future__ import annotations
 
@@ -22,7 +22,10 @@ KEEP = {"last": 10, "hourly": 24, "daily": 7, "weekly": 4, "monthly": 6}
 
 
 class Part(enum.StrEnum):
-    """The content of a snapshot. Images are separate, because they are large and change less."""
+    """The part of the cluster that a snapshot holds.
+
+    Images are saved separately from the state, because they are large and change less often.
+    """
 
     STATE = "state"
     IMAGES = "images"
@@ -76,7 +79,10 @@ def parse_snapshots(output: bytes) -> list[ClusterSnapshot]:
 
 
 def writer(state: ClusterState) -> NodeId | None:
-    """Return the node that saves the cluster: the ready one with Docker that has the lowest id."""
+    """Return the node that backs up the cluster, or None if no node can.
+
+    Of the ready nodes with a healthy Docker driver, the one with the lowest id is chosen.
+    """
     return min(
         (
             node.id
@@ -92,7 +98,8 @@ def writer(state: ClusterState) -> NodeId | None:
 def essentials(state: ClusterState) -> object:
     """Return a value that changes whenever a restore would bring back something different.
 
-    It ignores tasks, nodes, cron runs and all but a volume's first backup, which change often.
+    Data that changes often is ignored: tasks, nodes, cron runs and each volume's backups after its
+    first.
     """
     data = {
         (volume.job_id, volume.key): state.storage.data_of(volume.node_id, volume.name)
@@ -112,7 +119,7 @@ def essentials(state: ClusterState) -> object:
 
 
 def is_due(saved: SavedPart | None, content: object, now_ms: int) -> bool:
-    """Return True if the state or images, whose present value is `content`, need a backup."""
+    """Return True if a backup is due. `content` is the current value to compare with `saved`."""
     if saved is None:
         return True
     age_ms = now_ms - saved.at_ms

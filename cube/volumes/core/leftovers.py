@@ -28,7 +28,10 @@ class Leftover(msgspec.Struct, frozen=True):
 
 
 def leftovers(state: ClusterState, node_id: NodeId, now_ms: int) -> list[Leftover]:
-    """Return the Docker volumes that failed operations left, and the expired old data of moves."""
+    """Return the node's Docker volumes to delete.
+
+    These are the volumes left by failed operations and the expired copies left by moves.
+    """
     found = [
         Leftover(engine_name(name, operation.id), operation.id)
         for operation in state.storage.operations

@@ -39,7 +39,7 @@ def needs_another_pass(changed_bytes: Sequence[int]) -> bool:
 
 
 def hold_idle_max_ms(state: ClusterState, request: StartVolumeOperation) -> int:
-    """Return how long a move may be HOLDING without a transfer, allowing for its tasks to stop."""
+    """Return how long a move may stay idle in the HOLDING step, allowing for tasks to stop."""
     volume_set = set_of(state, request.source, request.names[0])
     tasks = [] if volume_set is None else tasks_of_set(state, volume_set)
     groups = filter(None, map(state.group_of, tasks))

@@ -1,7 +1,7 @@
-"""Decide whether Cube may read a Docker volume on behalf of the jobs that name it.
+"""Decide whether Cube may read a Docker volume on behalf of the jobs that refer to it.
 
-A job gets a record for every volume that it names, even if its node then refuses to mount it. A copy
-is labelled as the job's own, so copying must follow the same rules as mounting.
+A job gets a record for every volume in its spec, even if the node then refuses to mount the volume.
+Any copy is labelled as belonging to the job, so copying must follow the same rules as mounting.
 """
 
 from __future__ import annotations

@@ -77,7 +77,7 @@ def retention_tag(retention: Retention) -> str:
 
 
 def format_time(at_ms: int) -> str:
-    """Format a time for the option --time of a restic that runs in UTC."""
+    """Format a time for restic's --time option. restic must be running in UTC."""
     at = _EPOCH + datetime.timedelta(milliseconds=at_ms)
     return at.replace(tzinfo=None).isoformat(" ", "milliseconds")
 
@@ -146,12 +146,15 @@ def is_locked(text: str) -> bool:
 
 
 def is_permanent_error(line: str) -> bool:
-    """Return True if restic announces a retry although the repository is full or does not exist."""
+    """Return True if the line says that restic is retrying an error that retries cannot fix.
+
+    This is the case if the repository is full or does not exist.
+    """
     return RETRY in line and (_code_of(line) is FailureCode.REPOSITORY_FULL or is_missing(line))
 
 
 def failure_of(text: str, secrets: Iterable[str]) -> VolumeFailure:
-    """Classify restic's error output, and shorten it to a detail without `secrets`."""
+    """Convert restic's error output to a failure with a short message, redacting `secrets`."""
     code = _code_of(text)
     if code is FailureCode.WRONG_PASSWORD:
         return VolumeFailure(code)

@@ -1,9 +1,9 @@
-"""Decide which backups of volumes have expired.
+"""Decide which volume backups have expired.
 
-Deployers can change a volume's options and start backups, but must not be able to delete any. Each
-backup therefore records the retention under which it was made, and the *first* backup of a period
-is kept until it reaches a certain *age*. restic's own policy keeps the last backups of a number of
-periods, so new backups would displace the existing ones.
+Deployers can change a volume's options and start backups, but must not be able to delete backups
+that way. Each backup therefore records the retention policy in force when it was made, and the
+*first* backup of each day, week or month is kept until it reaches a certain *age*. restic's own
+policy keeps the *last* backup of each period, so new backups would displace existing ones.
 """
 
 from __future__ import annotations
@@ -55,11 +55,11 @@ def expired_backups(state: ClusterState, backups: Sequence[StoredBackup]) -> lis
 
 
 def expired(backups: Sequence[StoredBackup], present: Retention) -> list[str]:
-    """Return the ids of one volume set's expired backups. Ages count from its newest backup.
+    """Return the ids of a volume set's expired backups. Ages are relative to the newest backup.
 
-    Each backup is kept under the longest of its own retention, those of later backups, and
-    `present`. The last backup with each retention is kept as if it were the first of its day, week
-    and month, because earlier backups depend on the retention that it records.
+    Each backup is subject to the longest of these retention policies: its own, those of later
+    backups, and `present`. The last backup made under each policy is kept as if it were the first
+    of its day, week and month, because earlier backups depend on the policy that it records.
     """
     first = {period: backup for backup in reversed(backups) for period in _periods_of(backup)}
     last = {backup.retention: backup for backup in backups}

@@ -1,8 +1,8 @@
-"""The messages between the two nodes of a move, and the rules for what the source serves.
+"""The messages between the two nodes of a move, and the rules for what the source may send.
 
-The target sends Hello and then one request at a time. The source answers each with a Reply, or
-ends the connection with a VolumeFailure. A pass is BeginPass, Send for the changed files, Send for
-everything else, and EndPass.
+The target sends Hello and then one request at a time. The source answers each with a Reply, or ends
+the connection with a VolumeFailure. A copy pass consists of four requests: BeginPass, a Send for
+the changed files, a Send for everything else, and EndPass.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
 def served_move(
     state: ClusterState, operation_id: str, source: NodeId, caller: NodeId
 ) -> StartVolumeOperation | None:
-    """Return the active move of this id if it goes from `source` to `caller`, or else None."""
+    """Return the active move with this id if it goes from `source` to `caller`, or else None."""
     operation = state.storage.operation(operation_id)
     if operation is None or not operation.is_active:
         return None

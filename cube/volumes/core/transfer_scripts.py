@@ -86,7 +86,10 @@ class ScriptResult(msgspec.Struct, frozen=True):
 
     @property
     def message(self) -> str:
-        """Return the errors, leaving out those caused by a task's writes unless there are no others."""
+        """Return the error text.
+
+        Errors caused by a task's writes are included only if there are no others.
+        """
         text = " ".join(_unexplained(self.errors) or self.errors.split())
         ending = "it was interrupted" if self.exit_code is None else f"exit code {self.exit_code}"
         return text[:DETAIL_CHARS_MAX] or ending
@@ -132,7 +135,10 @@ def result_of(stderr: bytes) -> ScriptResult:
 
 
 def has_copied(result: ScriptResult, *, is_final: bool) -> bool:
-    """Return True if rsync succeeded. Only the final pass fails if files change while it runs."""
+    """Return True if rsync succeeded.
+
+    Errors caused by files changing during the copy are tolerated, except in the final pass.
+    """
     if is_final or result.exit_code not in (PARTIAL_TRANSFER, FILES_VANISHED):
         return result.exit_code == 0
     return result.exit_code == FILES_VANISHED or not _unexplained(result.errors)

@@ -1,8 +1,8 @@
-"""Keep tasks stopped while a move copies the last changes of their volumes.
+"""Keep tasks stopped ("on hold") while a move copies the final changes to their volumes.
 
-A hold ends the running attempt, which does not count as a failure, and the next attempt waits. The
-log entry that completes a move ends the hold and stops the tasks at once, so they never start
-again. If the move fails, only the hold ends. See cube/volumes/DESIGN.md.
+A hold ends the running attempt without counting it as a failure, and delays the next attempt. If
+the move succeeds, a single log entry both lifts the hold and stops the tasks, so they never start
+again. If the move fails, the hold is lifted and the tasks resume. See cube/volumes/DESIGN.md.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ HOLD = Cause(VOLUME_HELD, "stopped for a move of its volumes")
 
 
 def is_on_hold(local: LocalTask, step: StepContext) -> bool:
-    """Return True if the task mounts a volume that no running task may mount."""
+    """Return True if the task must stay stopped because one of its volumes is being moved."""
     return any(_mounts(local, names) for names in step.holds.values())
 
 
 def may_use(local: LocalTask, names: Collection[str]) -> bool:
-    """Return True unless it is certain that no attempt of the task is using one of the volumes."""
+    """Return True if any attempt of the task might be using one of the volumes."""
     if local.has_template and not _mounts(local, names):
         return False
     return local.may_run or bool(local.leftovers) or local.phase is Phase.HELD

@@ -120,7 +120,10 @@ class Worker:
 
     @property
     def settled_holds(self) -> frozenset[str]:
-        """Return the ids of the moves whose volumes no task uses, or will use until the move ends."""
+        """Return the ids of the moves whose holds have taken effect.
+
+        No task is using the volumes of such a move, and none will until the move ends.
+        """
         with_volumes = (one for name, one in self._drivers.items() if name != DriverName.PROCESS)
         if not self._context.holds or not all(driver.is_recovered for driver in with_volumes):
             return frozenset()

@@ -115,7 +115,7 @@ async def test_copy_to_volume_can_replace_file_with_directory_and_directory_with
 
 
 def with_filled_copy(launch: Launch) -> tuple[Launch, str]:
-    """Return the launch spec as it is after a move of its volume, and the name of the copy."""
+    """Return the launch spec for a task whose volume has been moved, and the new volume's name."""
     name = launch.mounts[0].source
     copy = LaunchCopy(f"{name}.cube-first1", must_exist=True)
     return msgspec.structs.replace(launch, volume_copies={name: copy}), copy.engine_name

@@ -174,7 +174,7 @@ async def test_run_fails_when_tool_exceeds_its_timeout(rig: DockerRig, toolbox: 
     assert rig.containers() == []
 
 
-async def test_running_and_prepared_tools_disappear_when_agent_is_killed(rig: DockerRig) -> None:
+async def test_helper_containers_are_removed_when_the_agent_is_killed(rig: DockerRig) -> None:
     agent = await asyncio.create_subprocess_exec(
         sys.executable, "-c", AGENT, rig.host, rig.cluster_id, stdout=asyncio.subprocess.PIPE
     )

@@ -1,4 +1,4 @@
-"""Tests of VolumeTransfer and its serving side, with real rsync, TLS and a real engine."""
+"""Tests for both ends of a volume transfer, using real rsync, TLS and a Docker engine."""
 
 from __future__ import annotations
 
@@ -56,7 +56,10 @@ async def move(rig: DockerRig, tmp_path: Path) -> AsyncIterator[Move]:
 
 @pytest.fixture
 def copy_disk(move: Move, tmp_path: Path) -> Iterator[Disk]:
-    """Put the first volume and its copy on disks that nothing else syncs, and yield the copy's."""
+    """Put the first volume and its copy on separate disks, and yield the copy's disk.
+
+    Nothing else syncs these disks.
+    """
     if reason := why_unavailable(tmp_path):
         pytest.skip(reason)
     disks = Disk(tmp_path / "source", 16), Disk(tmp_path / "copy", 8)
@@ -221,7 +224,7 @@ async def test_source_serves_only_the_target_of_an_active_move(move: Move) -> No
 
 
 def start_writer(move: Move) -> None:
-    """Start a container that mounts the second volume, and that the worker does not know."""
+    """Start a container that mounts the second volume without the worker's knowledge."""
     client = move.rig.client
     host_config = client.create_host_config(binds=[f"{move.names[1]}:/data"], network_mode="none")
     labels = {"cube.cluster": move.rig.cluster_id}

@@ -1,4 +1,4 @@
-"""Two nodes' transfers on one real engine, with a link between them that a test can break."""
+"""A test rig for transfers between two nodes on one real engine, over a link that can be broken."""
 
 from __future__ import annotations
 
@@ -44,7 +44,10 @@ SOURCE, TARGET, OTHER = NodeId("id-n1"), NodeId("id-n2"), NodeId("id-n3")
 def transfer_tls(
     directory: Path, authority: Authority, node_id: NodeId, issuer: Authority | None = None
 ) -> TransferTls:
-    """Return TLS for a node that trusts `authority`, which by default also issues its certificate."""
+    """Return a node's TLS contexts, which trust `authority`.
+
+    The node's certificate is signed by `issuer`, which defaults to `authority`.
+    """
     (issuer or authority).node(directory, node_id)
     (directory / CA).write_text(authority.pem)
     tls = NodeTls(directory, authority.cluster)
@@ -54,7 +57,10 @@ def transfer_tls(
 
 
 class Wire:
-    """A TCP proxy that counts bytes. After `limit_bytes` it disconnects, or goes silent."""
+    """A TCP proxy that counts bytes.
+
+    After `limit_bytes`, it disconnects, or silently drops data if `goes_silent` is set.
+    """
 
     def __init__(self, port: int) -> None:
         self._port = port
@@ -78,7 +84,10 @@ class Wire:
 
 
 class Move:
-    """A move of two volumes from n1 to n2. `source` and `copy` are the first one's directories."""
+    """A move of two volumes from n1 to n2.
+
+    `source` and `copy` are the directories of the first volume and of its copy.
+    """
 
     def __init__(self, rig: DockerRig, directory: Path, *, has_tls: bool) -> None:
         self.rig, self._directory = rig, directory
@@ -97,7 +106,7 @@ class Move:
         self.transfer = self.node(TARGET).receive(self.request)
 
     def node(self, node_id: NodeId, issuer: Authority | None = None) -> Transfers:
-        """Return a node's transfers. Its certificate is from `issuer`, or the cluster's CA."""
+        """Create a node's Transfers, with a certificate from `issuer` or else the cluster's CA."""
         tls = None
         if self.authority is not None:
             directory = self._directory / str(len(self.nodes))
@@ -141,7 +150,7 @@ class Move:
         await self.copy_final()
 
     def claiming(self, node_id: NodeId) -> StartVolumeOperation:
-        """Return the request as a node would have it that believes itself to be the target."""
+        """Return a copy of the move request with `node_id` as its target."""
         return msgspec.structs.replace(self.request, target=node_id)
 
     async def _wait_until_held(self, _operation_id: str) -> None:

@@ -259,9 +259,9 @@ async def test_process_task_cannot_read_secret_files_of_container(
 
 
 def reopen_in_isolation(path: str, flags: int) -> str:
-    """Give an isolated process a descriptor of `path`, and return its error from opening the file.
+    """Have an isolated process reopen a descriptor for `path`, and return the process's stderr.
 
-    A container in the host's network can send such a descriptor through an abstract socket.
+    A container on the host's network could send such a descriptor through an abstract socket.
     """
     descriptor = os.open(path, os.O_PATH)
     program = (

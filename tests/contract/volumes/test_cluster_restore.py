@@ -34,7 +34,7 @@ OTHER_USER = 4321
 
 
 class Site:
-    """A node that backs up its cluster, the repository, and a new host's `data_dir` to restore into."""
+    """A test rig that backs up a cluster to a repository and restores it into a new `data_dir`."""
 
     def __init__(self, node: BackupRig, address: str, login: str, home: Path) -> None:
         self.data_dir, self.blobs, self._home = home / "new", home / "blobs", home

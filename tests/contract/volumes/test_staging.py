@@ -60,7 +60,7 @@ asyncio.run(main(*sys.argv[1:]))
 async def freezing_agent(
     node: BackupRig, limit_ms: int
 ) -> AsyncIterator[asyncio.subprocess.Process]:
-    """Yield a process that has frozen the task, and then hangs."""
+    """Yield an agent process that has frozen the task and is now hung."""
     arguments = (node.rig.host, node.rig.cluster_id, str(node.journal), str(limit_ms))
     pipe = asyncio.subprocess.PIPE
     agent = await asyncio.create_subprocess_exec(
@@ -79,7 +79,7 @@ async def freezing_agent(
 def around_freeze(
     node: BackupRig, monkeypatch: pytest.MonkeyPatch, before: Callable[[], object]
 ) -> None:
-    """Call `before` after each copy of the running tasks' data, just before they are frozen."""
+    """Call `before` just before each freeze, after the running tasks' data has been copied."""
     frozen = node.freezer.frozen
 
     def hooked(*arguments: Any) -> Any:

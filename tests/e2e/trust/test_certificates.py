@@ -32,7 +32,7 @@ ingress = {sites}
 
 
 class Proxies:
-    """A stand-in for the proxies that forwards each ACME challenge to one of the nodes.
+    """A fake proxy that forwards ACME challenges to the running nodes in turn.
 
     While `holds_back` is true, challenges from the ACME server are not answered.
     """

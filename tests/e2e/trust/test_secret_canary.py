@@ -168,9 +168,10 @@ def in_memory(node_id: str) -> list[Path]:
 
 
 def await_hashes(cluster: TestCluster, name: str) -> None:
-    """Wait until both tasks have logged the hashes of the secret values `name` and "env".
+    """Wait until both tasks have logged the hashes of two secret values.
 
-    The tasks read the first value from a secret file and the second from their environment.
+    The tasks read the canary called `name` from a secret file, and the canary called "env" from
+    their environment.
     """
 
     def have_read() -> bool:

@@ -371,8 +371,8 @@ def test_all_keys_are_replaced_when_compromised_node_is_removed(
 def test_cluster_restored_from_mid_rotation_snapshot_finishes_ca_rotation(
     secure: TestCluster, tmp_path: Path
 ) -> None:
-    """The restore uses keys from before the rotation. The new key is lost, so the cluster must
-    generate another.
+    """The snapshot is restored with a keys.json from before the rotation. That file lacks the new
+    key, so the cluster must generate another.
     """
     secure.form(2)
     first, down = secure.nodes

@@ -168,7 +168,9 @@ async def test_root_agent_that_shares_host_sockets_with_containers_takes_no_proc
     insecure: bool,
     is_closed: bool,
 ) -> None:
-    """A process task could send such a container a descriptor of the host's root directory."""
+    """If containers can reach the host's sockets, a process task could pass one of them a file
+    descriptor for the host's root directory.
+    """
     monkeypatch.setattr("cube.agent.drivers.os.geteuid", lambda: uid)
     monkeypatch.setattr("cube.agent.drivers.has_landlock", lambda: True)
 

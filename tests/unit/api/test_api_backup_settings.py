@@ -35,7 +35,7 @@ GENERATED = re.compile(r"\b[0-9a-f]{40}\b")
 
 
 class Repository:
-    """The part of LocalVolumes that checks a repository. It raises `error` if that is set."""
+    """A LocalVolumes stub whose only method, check_repository(), raises `error` if it is set."""
 
     def __init__(self, error: Exception | None = None) -> None:
         self.error = error

@@ -327,7 +327,7 @@ async def test_client_receives_413_for_a_ten_megabyte_body() -> None:
         ("", None),
     ],
 )
-def test_agent_address_is_parsed_or_rejected(
+def test_valid_agent_addresses_are_parsed_and_malformed_ones_are_rejected(
     text: str, address: tuple[str, str, int] | None
 ) -> None:
     if address is None:

@@ -1,4 +1,4 @@
-"""Tests that ages of resources are based on the cluster's time if the local clock is wrong."""
+"""Tests that the client uses cluster time to compute ages when the local clock is wrong."""
 
 from __future__ import annotations
 

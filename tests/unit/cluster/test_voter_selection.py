@@ -65,7 +65,7 @@ def removed(view: LeaderView) -> str | None:
     return step.address if step is not None else None
 
 
-def test_cluster_of_one_or_two_nodes_has_one_voter_and_a_warning() -> None:
+def test_cluster_of_one_or_two_nodes_has_one_voter_and_warns_about_it() -> None:
     for view in (make_view("A"), make_view("A", "B")):
         assert decide(view).step is None
         assert "only one voter" in decide(view).why

@@ -1,4 +1,4 @@
-"""Tests that health checks and migrations cause restarts only if the compose file requests them."""
+"""Tests that failed health checks and one-shot services cause restarts only when configured to."""
 
 from __future__ import annotations
 

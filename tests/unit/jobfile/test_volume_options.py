@@ -1,4 +1,4 @@
-"""Tests for the options of volumes in job files."""
+"""Tests for volume options in job files."""
 
 from __future__ import annotations
 

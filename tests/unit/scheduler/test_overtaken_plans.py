@@ -1,4 +1,4 @@
-"""Tests that an uncommitted plan does not stop tasks for a change that has been reverted."""
+"""Tests that a plan stops no tasks if the change that prompted it is undone before it commits."""
 
 from __future__ import annotations
 

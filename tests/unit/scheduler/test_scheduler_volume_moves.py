@@ -1,4 +1,4 @@
-"""Tests for choosing the target of a move, and for the moves that a drain starts."""
+"""Tests for choosing a volume move's target node, and for moving volumes during a drain."""
 
 from __future__ import annotations
 
@@ -53,7 +53,10 @@ def mounting(name: str, *, shared: bool = False, **changes: Any) -> GroupSpec:
 
 
 def with_databases(*names: str, **changes: Any) -> Cluster:
-    """Return the nodes a, b and c, with jobs on a that each have a volume named after them."""
+    """Return a cluster with nodes "a", "b" and "c", and one job per name running on "a".
+
+    Each job mounts a volume with the same name as the job.
+    """
     cluster = Cluster("a", "b", "c")
     for name in names or ("db",):
         cluster.running(job(name, {"g": mounting(name)}, **changes), "a")

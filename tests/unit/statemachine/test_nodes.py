@@ -205,8 +205,9 @@ def test_mass_failure_updates_the_status_timestamp_of_a_suspect_node(
     reason: str, later_ms: int
 ) -> None:
     """When most nodes fail at once, the leader keeps them suspect instead of marking them down.
-    Such a node may hold leases until the time when it would otherwise have been marked down. That
-    time is therefore recorded.
+
+    The state records when each node would have been marked down, because the node may hold leases
+    until then.
     """
     machine = Machine("n1")
     machine.do(c.SetNodeStatus(1, N1, NodeStatus.SUSPECT, "gossip says dead"))

@@ -1,4 +1,4 @@
-"""Tests for moves, backups and restores in the state, and for what the scheduler does afterwards."""
+"""Tests for how volume moves, backups and restores affect the state and the scheduler."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ CANCEL = AdvanceVolumeOperation(
 
 
 def running(**changes: Any) -> Cluster:
-    """Return a cluster of the nodes a, b and c, in which job web has volume data on a."""
+    """Return a three-node cluster in which job "web" runs on node "a" and mounts volume "data"."""
     cluster = Cluster("a", "b", "c")
     cluster.running(web(1, **({"mounts": DATA} | changes)), "a")
     cluster.settle()

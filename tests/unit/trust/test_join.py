@@ -230,7 +230,7 @@ def test_join_retries_after_transient_errors(error: Exception) -> None:
 
 
 def test_joining_node_retries_when_the_join_response_has_no_cluster_id() -> None:
-    """A cluster that is being created elects a leader before its first log entry exists."""
+    """A new cluster elects a leader before it has written its first log entry."""
     joiner = Newcomer()
     grants = iter([JoinGrant(cluster_id="", cluster_name="", voters=(), gossip_seeds=()), GRANT])
     joiner.remote.joins = {"one": lambda _: next(grants)}

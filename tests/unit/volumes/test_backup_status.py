@@ -1,4 +1,7 @@
-"""Tests for volume set options, and for volumes in `cube status`, `cube why` and the metrics."""
+"""Tests for the options of volume sets and for how backup status is reported.
+
+The status appears in `cube status`, `cube why` and the metrics.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +44,7 @@ def spec(*names: str, **options: VolumeOptions) -> JobSpec:
 
 
 def running(job: JobSpec, repository: str = ADDRESS) -> Cluster:
-    """Return a cluster of the nodes a and b, in which the job runs on a."""
+    """Return a cluster with nodes "a" and "b", and the job running on "a"."""
     cluster = Cluster("a", "b")
     cluster.do(c.ChangeSettings(volumes=VolumeSettings(repository=repository)))
     cluster.submit(job)

@@ -1,4 +1,4 @@
-"""Tests for saving the cluster in the repository, and for choosing the snapshots to restore."""
+"""Tests for backing up the cluster to the repository and choosing the snapshots to restore."""
 
 from __future__ import annotations
 
@@ -29,7 +29,10 @@ from tests.support.builders import Machine, job
 
 
 class Saver:
-    """One node's ClusterBackupLoop in a cluster of two, with an archive that records its calls."""
+    """A harness that runs one node's ClusterBackupLoop in a two-node cluster.
+
+    It also acts as the loop's archive and records the saved states in `saved`.
+    """
 
     def __init__(self, node: str = "a", part: Part = Part.STATE) -> None:
         self.machine, self.clock = Machine("a", "b"), FakeClock()

@@ -1,4 +1,4 @@
-"""Tests for the loops that run, watch and clean up after moves, in virtual time."""
+"""Virtual-time tests for the loops that run and monitor volume moves and clean up afterwards."""
 
 from __future__ import annotations
 
@@ -42,9 +42,10 @@ A_WHILE_S = 30.0  # long enough for everything that is not waiting for a timeout
 
 
 class Moving:
-    """A cluster with the volume db on node a, and the disk and transfer of a move to node b.
+    """A harness for moving volume "db" from node "a" to node "b".
 
-    `calls` records what the runner did, and at which step of the operation.
+    It also acts as the fake disk and the fake transfer. `calls` records each call that the move
+    runner makes, along with the operation's step at the time.
     """
 
     def __init__(self, type_: JobType = JobType.SERVICE) -> None:

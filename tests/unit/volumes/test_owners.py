@@ -1,4 +1,4 @@
-"""Tests for the rule that decides whose volumes a node may copy."""
+"""Tests that a node copies a volume only if the volume's job is allowed to mount it."""
 
 from __future__ import annotations
 

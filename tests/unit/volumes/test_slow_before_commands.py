@@ -1,4 +1,4 @@
-"""Tests that a job's slow `before` command holds up neither other backups nor a drain."""
+"""Tests that a slow `before` command does not block drains or other applications' backups."""
 
 from __future__ import annotations
 
@@ -17,7 +17,10 @@ SLOW = VolumeOptions(before=("sleep", "3500"))
 
 
 def with_jobs(slow: tuple[str, ...], plain: tuple[str, ...] = ()) -> Cluster:
-    """Return a cluster whose jobs are due for a backup on node a. Jobs shop-* belong to shop."""
+    """Return a cluster whose jobs run on node "a" and are due for a backup.
+
+    The jobs in `slow` have a `before` command. Jobs named shop-* belong to the application "shop".
+    """
     cluster = Cluster("a", "b")
     cluster.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:one")))
     cluster.do(ChangeApp("shop", AppAction.GRANT, ("allow=process",)))
@@ -36,7 +39,10 @@ def back_up(cluster: Cluster, name: str) -> Outcome:
 
 
 def next_after(cluster: Cluster, minutes: int) -> tuple[str, ...]:
-    """Return the volumes of the next backup, while that of shop-1 runs its command."""
+    """Return the names of the volumes that would be backed up next, `minutes` from now.
+
+    The backup of shop-1 is assumed to still be running its `before` command.
+    """
     now_ms = cluster.now_ms + minutes * MINUTE_MS
     due = next_backup(cluster.state, cluster.node("a"), now_ms, {"backupshop1"})
     return () if due is None else due.names

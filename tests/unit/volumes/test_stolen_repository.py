@@ -1,4 +1,4 @@
-"""Tests that the cluster's new keys do not go to a repository that a thief can read."""
+"""Tests that new cluster keys are never backed up to a repository that an attacker can read."""
 
 from __future__ import annotations
 

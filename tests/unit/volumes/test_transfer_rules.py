@@ -1,4 +1,4 @@
-"""Tests of which moves a source node serves, and of how rsync's results are interpreted."""
+"""Tests for authorising volume transfers on the source node and interpreting rsync's results."""
 
 from __future__ import annotations
 

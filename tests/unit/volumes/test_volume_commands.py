@@ -57,7 +57,10 @@ BLOG: dict[str, object] = {**DB, "mounts": [POSTS]}
 
 @dataclass
 class Shop:
-    """A cluster whose task shop.db.0 has the volumes data and wal on n2. Commands go to n1."""
+    """A cluster in which task shop.db.0 mounts the volumes "data" and "wal" on node n2.
+
+    CLI commands are sent to node n1.
+    """
 
     world: World
     api: Served
@@ -68,7 +71,7 @@ class Shop:
         return await cube(self.api, f"{line} --timeout 30s")
 
     async def started(self, line: str) -> tuple[asyncio.Task[Done], StartVolumeOperation]:
-        """Run a command in the background until it has started an operation."""
+        """Start a command in the background and wait until it has begun a volume operation."""
         command = asyncio.create_task(self.run(line))
         await until(lambda: bool(self.world.state.storage.active()) or command.done())
         assert not command.done(), command.result()

@@ -1,4 +1,4 @@
-"""Tests for deriving a container's network settings from the cluster state when it starts."""
+"""Tests for deriving a new container's network settings from the cluster state."""
 
 from __future__ import annotations
 

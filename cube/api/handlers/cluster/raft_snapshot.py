@@ -52,7 +52,7 @@ def encoded(
     program: str,
     pause: Callable[[float], None] = time.sleep,
 ) -> tuple[SavedHeader, list[bytes]]:
-    """Encode the state in chunks, and return them with a header that holds their size and digest."""
+    """Encode the state, and return a header with its size and digest, and the encoded chunks."""
     digest = StreamDigest()
     pieces: list[bytes] = []
     piece = bytearray()

@@ -64,10 +64,10 @@ def require_repository(state: ClusterState) -> None:
 def choose_snapshot(
     snapshots: Sequence[VolumeSnapshot], data: VolumeData, prefix: str, at_ms: int | None
 ) -> VolumeSnapshot:
-    """Return the backup whose id starts with `prefix`, or else the newest that is not after `at_ms`.
+    """Return the backup whose id starts with `prefix`, or the newest one at or before `at_ms`.
 
-    Only an id can select the backup of another volume with the same name. Raise Problem unless
-    exactly one backup matches.
+    A backup of a different volume with the same name can be selected only by id. Raise Problem if
+    no backup matches or the prefix is ambiguous.
     """
     hint = f"cube volume history {data.name}"
     if prefix:

@@ -52,16 +52,19 @@ PROGRESS_TIMEOUT_S = 1.0  # after this time, an operation is shown without its p
 
 
 class MoveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A request to move a volume, and those that belong with it, to `node`."""
+    """A request to move a volume to `node`.
+
+    Other volumes that the same tasks use are moved with it.
+    """
 
     node: str
 
 
 class RestoreBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A request to restore a volume from the backup `snapshot`, or else from the newest one.
+    """A request to restore a volume. `snapshot` defaults to the newest backup.
 
-    `node` defaults to the volume's node, or to any suitable node if that is down or removed. With
-    `as_name`, the data goes into a new volume of that name, and no task is affected.
+    `node` defaults to the volume's node, or to any suitable node if the volume's node is down or
+    removed. With `as_name`, the data goes into a new volume of that name, and no task is affected.
     """
 
     snapshot: str = ""
@@ -129,7 +132,7 @@ def _parse_time_ms(text: str) -> int:
 
 
 async def restore_volume(call: Call) -> Reply[OperationView]:
-    """Start restoring a volume from a backup. The present data is set aside, not deleted."""
+    """Start restoring a volume from a backup. The current data is set aside, not deleted."""
     body, data = await read_json(call, RestoreBody)
     choice = plans.RestoreChoice(
         reference=call.path("volume"), snapshot=body.snapshot, node=body.node, as_name=body.as_name
@@ -204,7 +207,7 @@ async def _progress(call: Call, operation: VolumeOperation) -> CopyProgress | No
 
 
 async def cancel_operation(call: Call) -> Reply[OperationView]:
-    """Cancel a move, backup or restore. The tasks keep the data that they had before it."""
+    """Cancel a move, backup or restore. The tasks keep their existing data."""
     data = await read_empty_body(call)
     await call.catch_up()
     operation = _find_operation(call.state, call.path("operation"))
@@ -218,7 +221,7 @@ async def cancel_operation(call: Call) -> Reply[OperationView]:
 
 
 async def list_set_aside(call: Call) -> Reply[Page[SetAsideView]]:
-    """List the previous data that moves and restores have left on the nodes."""
+    """List the old copies of volumes that moves and restores have set aside."""
     state = call.state
     copies = [copy for copy in state.storage.set_aside if copy.node_id in state.nodes]
     page, following = query.sorted_page(
@@ -230,7 +233,7 @@ async def list_set_aside(call: Call) -> Reply[Page[SetAsideView]]:
 
 
 async def show_history(call: Call) -> Reply[VolumeHistory]:
-    """Show a volume's backups, its recent operations, and its data that was set aside."""
+    """Show a volume's backups, recent operations and old copies that were set aside."""
     state = call.state
     data, _ = find_volume(state, call.path("volume"))
     name, node = data.name, node_name(state, data.node_id, data.name)

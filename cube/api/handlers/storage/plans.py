@@ -1,4 +1,4 @@
-"""Check a move or restore before anything stops, and predict its effect."""
+"""Validate a volume move or restore and predict its effect, before any task is stopped."""
 
 from __future__ import annotations
 
@@ -172,7 +172,10 @@ def _status(node: Node | None) -> str:
 
 
 def _restore_target(state: ClusterState, volume_set: VolumeSet, choice: RestoreChoice) -> Node:
-    """Return the node to restore on: the requested one, the volume's own, or else another one."""
+    """Return the node on which to restore the volume.
+
+    Prefer the requested node, then the volume's current node, then any suitable node.
+    """
     if choice.node:
         return find_node(state, choice.node)
     source = state.nodes.get(volume_set.node_id)
@@ -193,7 +196,10 @@ def _restore_target(state: ClusterState, volume_set: VolumeSet, choice: RestoreC
 
 
 def _recovered_on(state: ClusterState, volume_set: VolumeSet) -> Node | None:
-    """Return the node on which the tasks' other data, such as a host directory, was recovered."""
+    """Return another node that already holds data of the same tasks, or None if there is none.
+
+    For example, a host directory that the tasks mount may have been recovered on that node.
+    """
     for job_id, group, slot in volume_set.slots:
         for record in state.volumes[job_id].values():
             is_elsewhere = record.node_id != volume_set.node_id and record.node_id in state.nodes
@@ -235,9 +241,9 @@ def _check_free_space(space: VolumeSpace, size_bytes: int) -> None:
 def _service_tasks(
     state: ClusterState, volume_set: VolumeSet, *, with_ended: bool = True
 ) -> tuple[str, ...]:
-    """Return the names of the volume set's tasks that are meant to run at all times.
+    """Return the names of the long-running service tasks that use the volume set.
 
-    `with_ended` includes those that have ended for good, which a restore starts but a move does not.
+    `with_ended` includes permanently ended tasks, which a restore restarts but a move does not.
     """
     names = []
     for job_id, group_name, slot in volume_set.slots:

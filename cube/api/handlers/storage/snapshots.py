@@ -34,12 +34,15 @@ async def read_snapshots(call: Call, name: str) -> list[VolumeSnapshot]:
 
 
 async def list_snapshots(call: Call) -> Reply[SnapshotListing]:
-    """List the backups of a volume for a node that has no container engine."""
+    """List a volume's backups on behalf of a node without Docker."""
     return call.json(await _list_here(call, call.query.get("volume", "")))
 
 
 def _other_reader(call: Call) -> Node | None:
-    """Return another node that can run restic, or None if this node can or no node can."""
+    """Return another node that can run restic.
+
+    Return None if this node can run restic itself, or if no node can.
+    """
     able = {
         node.id: node
         for node in call.state.nodes.values()

@@ -1,4 +1,4 @@
-"""The handler for /v1/nodes/{node}/volume-space, and a function that queries another node."""
+"""The handler for /v1/nodes/{node}/volume-space, which reports volume sizes and free space."""
 
 from __future__ import annotations
 
@@ -31,14 +31,14 @@ View = TypeVar("View")
 
 
 async def show_space(call: Call) -> Reply[VolumeSpace]:
-    """Measure the volumes on a node's disk, and the free space for new ones."""
+    """Show the sizes of a node's volumes and the free space on its disk."""
     node = find_node(call.state, call.path("node"))
     wanted = call.query.get("volumes")
     return call.json(await space_of(call, node, None if wanted is None else wanted.split(",")))
 
 
 async def space_of(call: Call, node: Node, names: Sequence[str] | None) -> VolumeSpace:
-    """Measure the node's Docker volumes in `names`, or all if it is None. May raise Problem."""
+    """Measure the named volumes on a node, or all of them if `names` is None. May raise Problem."""
     if not forwarding.is_here(call, node):
         path = f"/v1/nodes/{node.id}/volume-space"
         parameters = {} if names is None else {"volumes": ",".join(names)}
@@ -57,7 +57,7 @@ async def space_of(call: Call, node: Node, names: Sequence[str] | None) -> Volum
 
 
 def _engine_names(state: ClusterState, node: Node) -> list[str]:
-    """Return the names of the node's Docker volumes: the current ones, then those set aside."""
+    """Return the Docker names of the node's volumes, followed by those of its set-aside copies."""
     storage = state.storage
     names = [name for found in sets_on(state, node.id) for name in found.named_volumes]
     names += [data.name for data in storage.data.values() if data.node_id == node.id]

@@ -36,8 +36,8 @@ def _change_with_new_password(
 ) -> SettingsChanged:
     """Store a random password, change the settings, and show the password.
 
-    The password is generated here and not by the agent, because a secret can never be read back: it
-    must be shown even if the response is lost. It is discarded if the change is refused.
+    The CLI generates the password, because secrets cannot be read back and the password must be
+    shown even if the agent's response is lost. The password is discarded if the change is rejected.
     """
     previous = client.settings().volume_repository
     password = secrets.token_hex(PASSWORD_BYTES)
@@ -72,7 +72,10 @@ def _has_password(client: Client) -> bool:
 
 
 def password_consequences(client: Client, name: str) -> list[str]:
-    """Return what is at stake if the named secret is replaced or removed, if it is the password."""
+    """Return the warnings to show before the secret `name` is replaced or removed.
+
+    The list is empty unless the secret is the password of the current backup repository.
+    """
     if name != PASSWORD_SECRET or not _has_password(client):
         return []
     repository = client.settings().volume_repository
@@ -85,7 +88,7 @@ def password_consequences(client: Client, name: str) -> list[str]:
 
 
 def confirm_replacement(settings: Settings, name: str, value: bytes, *, yes: bool) -> None:
-    """Ask before the password of the repository in use is replaced by a different value."""
+    """Ask for confirmation if `value` would replace the current backup repository's password."""
     client = settings.client
     consequences = password_consequences(client, name)
     if consequences and not client.compare_secret(name, value).same:

@@ -31,7 +31,10 @@ def cluster() -> None:
 
 @command("rotate-keys")
 def rotate_keys(settings: Settings) -> None:
-    """Replace the key of gossip, without an interruption. `cube cluster rotate-ca` replaces all keys."""
+    """Replace the gossip key without downtime.
+
+    To replace all keys, use `cube cluster rotate-ca`.
+    """
     changed = settings.client.rotate_keys()
     print_json_result(settings, changed)
     note(
@@ -43,24 +46,32 @@ def rotate_keys(settings: Settings) -> None:
 @command("settings")
 @click.argument("changes", nargs=-1, metavar="[KEY=VALUE]...")
 def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
-    """Show or change the settings of the cluster.
+    """Show or change the cluster's settings.
 
-    policy, preemption=on|off, rebalance=on|off. Finished tasks that are kept: finished_per_slot=N,
-    finished_for=DURATION (0: no age limit), finished_beyond=DURATION (of slots that are no longer wanted).
-    network=on|off: tasks reach each other by name on all nodes; running tasks join when they are replaced.
-    network_range: chosen when it is first turned on. network_transport=wireguard|plain: plain is faster and
-    not encrypted, for hosts in a network of your own.
+    Scheduling: policy, preemption=on|off and rebalance=on|off.
 
-    Certificates of sites: ingress_acme=on (Let's Encrypt), off, or the https:// address of another ACME
-    directory; ingress_email=ADDRESS, for warnings of the authority; ingress_acme_ca=FILE, the CA of a
-    private one (empty: those that the hosts trust). ingress_image: what serves sites.
+    Finished tasks: finished_per_slot=N sets how many are kept per slot, and finished_for=DURATION
+    sets for how long (0 means no age limit). finished_beyond=DURATION applies to slots that are no
+    longer needed.
 
-    Volumes: volume_repository=ADDRESS backs them up to a restic repository, with the login in the
-    secret backup/credentials (off: no backups). volume_bandwidth=SIZE limits each transfer, per second
-    (0: no limit). volume_password_saved=on confirms that a generated password is kept elsewhere.
+    Network: network=on|off controls whether tasks can reach each other by name across nodes.
+    Running tasks join the network when they are replaced. network_range can be set only when the
+    network is first enabled. network_transport=wireguard|plain selects the transport; plain is
+    faster but unencrypted, so use it only on a private network.
 
-    level=auto: what is new in a release of Cube is used once every node has had it for 10 minutes; then
-    no node can go back to an older one. level=hold: not yet."""
+    Sites: ingress_acme is on (Let's Encrypt), off, or the https:// URL of another ACME directory.
+    ingress_email=ADDRESS receives the certificate authority's warnings. ingress_acme_ca=FILE is the
+    CA certificate of a private authority (if empty, the hosts' trusted CAs are used). ingress_image
+    is the image of the proxy that serves sites.
+
+    Volumes: volume_repository=ADDRESS enables backups to a restic repository, using the credentials
+    in the secret backup/credentials (off disables backups). volume_bandwidth=SIZE limits each
+    transfer to SIZE per second (0 means no limit). volume_password_saved=on confirms that you have
+    saved the generated password elsewhere.
+
+    Upgrades: level=auto enables a release's new features once every node has run that release for
+    10 minutes. After that, nodes cannot be downgraded. level=hold postpones this step.
+    """
     given = dict(_setting(assignment) for assignment in changes)
     if not given and settings.output == "json":
         raw(settings.client.read_raw("/v1/cluster/settings"))
@@ -154,7 +165,10 @@ def _read_ca(path: str) -> str:
 @command("new-secret")
 @click.argument("file", required=False, metavar="[FILE]")
 def new_secret(settings: Settings, file: str | None) -> None:
-    """Make a secret for [cluster] secret_file: the same file on every host of bootstrap_expect."""
+    """Generate a secret for [cluster] secret_file.
+
+    Copy the same file to every host that uses bootstrap_expect.
+    """
     text = secrets.token_hex(SECRET_BYTES) + "\n"
     if file is None or file == "-":
         sys.stdout.write(

@@ -35,7 +35,10 @@ USES_DIGITS_MAX = 5
 def join_token(
     ctx: click.Context, lifetime: str, uses: str, description: str, rotate: bool
 ) -> None:
-    """Make a join token, and print what to type on the next host. It is not shown again."""
+    """Create a join token and print the command to run on the new host.
+
+    The token is shown only once.
+    """
     if ctx.invoked_subcommand is not None:
         return
     settings = ctx.find_object(Settings)
@@ -98,7 +101,7 @@ def join_token_ls(settings: Settings) -> None:
 @command("rm")
 @click.argument("id_", metavar="ID")
 def join_token_rm(settings: Settings, id_: str) -> None:
-    """Remove a join token: no node can join with it. Nodes that already joined stay."""
+    """Remove a join token. Nodes that have already joined are not affected."""
     settings.client.remove_join_token(id_)
     note(f"removed join token {id_}")
 

@@ -50,8 +50,8 @@ def snapshot() -> None:
 def save(settings: Settings, file: str, yes: bool) -> None:
     """Save a snapshot of the cluster's state to FILE, through any node.
 
-    Secrets in FILE are encrypted with the cluster key, which is not in FILE but in keys.json of every
-    node's data directory: keep a copy of one keys.json in another place.
+    Secrets in FILE are encrypted with the cluster key, which FILE does not include. The key is in
+    keys.json in every node's data directory, so keep a copy of that file in a separate place.
     """
     path = Path(file)
     if path.is_dir():
@@ -215,18 +215,21 @@ def restore(
     insecure: bool,
     **options: Any,
 ) -> None:
-    """Restore a snapshot as a cluster of one node. Works offline.
+    """Restore a snapshot as a single-node cluster. Works offline.
 
-    --data-dir becomes the data directory of a new node, the only voter of the same cluster: same id, CA
-    and jobs. Its earlier nodes are removed; they join again, with empty data directories.
+    --data-dir becomes the data directory of a new node, which is the cluster's only voter. The
+    cluster keeps its id, CA and jobs. All previous nodes are removed and must rejoin with empty
+    data directories.
 
-    --repository is the cluster's volume_repository. It has the state, the keys and the pushed images.
-    This command restores them, and prints the commands that restore the volumes.
+    --repository is the cluster's volume_repository, which holds the state, the keys and the pushed
+    images. This command restores them, and prints the commands that restore the volumes.
 
-    BACKUPS is a directory, such as that of [backup]; the newest backup in it that is signed with
-    the cluster key is restored. Backups of Cube 0.2.0 are not signed: name the file, and confirm.
-    The secrets of the state are encrypted with the cluster key, which FILE does not have: it is in
-    keys.json of every node, so a copy of one is needed.
+    BACKUPS is a directory, such as the one configured in [backup]. The newest backup in it that is
+    signed with the cluster key is restored. Backups made by Cube 0.2.0 are unsigned, so you must
+    name the file and confirm the restore.
+
+    Secrets in FILE are encrypted with the cluster key, which FILE does not include. You therefore
+    need a copy of keys.json from one of the nodes.
     """
     _check_source(file, options)
     places = {name: options[name] for name in ("bind", "advertise", "raft")}
@@ -257,7 +260,7 @@ def restore(
 
 
 def _spelled(options: dict[str, Any], *names: str) -> str:
-    """Return those of the named options that were given, as they are typed."""
+    """Format the options in `names` as command-line arguments, skipping any that are unset."""
     return "".join(
         f" --{name.replace('_', '-')} {options[name]}"
         for name in names
@@ -284,7 +287,10 @@ def _check_source(file: str | None, options: dict[str, Any]) -> None:
 def _restore_from_repository(
     options: dict[str, Any], data_dir: str, config: Config, again: str, *, is_forced: bool
 ) -> tuple[Saved, Path | None]:
-    """Restore the state and the images. Return the state, and where old data was moved, if any."""
+    """Restore the cluster's state and images from the backup repository.
+
+    Return the saved state and the directory to which any existing data was moved.
+    """
     from cube.agent.offline.repository import OfflineRepository
 
     variables = restore_repository.read_login(

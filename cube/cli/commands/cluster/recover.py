@@ -39,14 +39,15 @@ UNPROVED_SHOWN = 10
 )
 @yes_option
 def recover(settings: Settings, data_dir: str, advertise: str | None, yes: bool) -> None:
-    """Recover the cluster from one survivor after a majority of the voters is permanently lost.
+    """Recover the cluster from one surviving node after most voters are permanently lost.
 
-    Works offline: stop the agent of the survivor first. Shows what its log holds and which entries cannot
-    be proved, asks, and makes it the only voter of the cluster. All other nodes are left behind:
-    they join again, with empty data directories.
+    This command works offline, so stop the node's agent first. It shows the contents of the node's
+    log, including entries that may not have been committed, and asks for confirmation. It then
+    makes the node the cluster's only voter. All other nodes must rejoin with empty data
+    directories.
 
-    Do not use it if nodes only have new addresses: start each agent with --join and the address of another
-    one.
+    If only the nodes' addresses have changed, do not use this command. Instead, start each agent
+    with --join and the address of another node.
     """
     _check_address(advertise)
     recovery = _open(Path(data_dir))

@@ -31,7 +31,10 @@ SHORT_ID_CHARS = 8  # as restic shows them
 def read_login(
     address: str, password_file: str | None, credentials_file: str | None
 ) -> dict[str, str]:
-    """Return restic's variables, from the files if they are given, or else from the environment."""
+    """Return the environment variables that restic needs to open the repository.
+
+    The password and credentials come from the given files, or else from the environment.
+    """
     if "@" in address and not address.startswith("sftp:"):
         raise CommandError(
             USAGE,
@@ -92,7 +95,10 @@ def explained(what: str, again: str) -> Iterator[None]:
 
 
 def choose_state(repository: OfflineRepository, prefix: str, again: str) -> ClusterSnapshot:
-    """Return the newest saved state whose id begins with `prefix`, unless several clusters match."""
+    """Return the newest saved state whose id begins with `prefix`.
+
+    Raise CommandError if nothing matches, or if states of several clusters match.
+    """
     import datetime
 
     found = repository.states(prefix)
@@ -120,7 +126,7 @@ def restore_images(
     data_dir: str,
     again: str,
 ) -> None:
-    """Download the pushed images into the restored data directory, and name any that are missing."""
+    """Download the cluster's images to the restored data directory, and warn about missing ones."""
     if not state.repositories:
         return
     note("downloading the images")
@@ -131,7 +137,7 @@ def restore_images(
 
 
 def volume_steps(state: ClusterState, address: str) -> list[str]:
-    """Return the commands that bring back the volumes of a restored state, one for each set."""
+    """Return the commands that restore the cluster's volumes, one for each volume set in use."""
     from cube.model.volume_claims import all_volumes
     from cube.model.volume_sets import jobs_of_set, sets_on
 

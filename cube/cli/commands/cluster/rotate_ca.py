@@ -48,9 +48,12 @@ _PHASES = tuple(_DONE)
 @yes_option
 @click.option("--detach", is_flag=True, help="Return immediately.")
 def rotate_ca(settings: Settings, reason: str, revoke: bool, yes: bool, detach: bool) -> None:
-    """Replace the cluster's CA, and the key that encrypts its secrets. Nodes that were removed cannot come
-    back with what is on their disks. Tasks and agents keep running. Shows the progress; if a rotation is
-    already under way, shows that one."""
+    """Replace the cluster's CA and the key that encrypts its secrets.
+
+    Afterwards, removed nodes cannot rejoin with the keys on their disks. Tasks and agents keep
+    running. The command shows the rotation's progress. If a rotation is already under way, it
+    follows that one instead of starting another.
+    """
     if revoke:
         action = f"replace the CA and remove all API tokens{settings.at_cluster}"
         confirm(action, [CERTIFICATES_REPLACED], yes=yes)

@@ -28,8 +28,10 @@ FINAL_STATUSES = ("successful", "failed", "rolled_back")
 @click.argument("name", metavar="JOB|TASK")
 @click.option("--detach", is_flag=True, help="Return immediately.")
 def restart(settings: Settings, name: str, detach: bool) -> None:
-    """Replace every task of a job by a new one with the same spec, as its update policy says. A batch
-    job runs again. A single TASK is restarted in place."""
+    """Replace all tasks of a job, following its update policy.
+
+    The spec is unchanged. A batch job runs again. A single TASK is restarted in place.
+    """
     client = settings.client
     hint = "cube restart {job}    all its tasks, one after the other"
     job_name, task_id = job_or_task(client, name, hint)
@@ -52,8 +54,10 @@ def restart(settings: Settings, name: str, detach: bool) -> None:
 def rollback(
     settings: Settings, job_name: str, version: str | None, detach: bool, yes: bool
 ) -> None:
-    """Go back to an older version of a job: the last that was healthy, or VERSION. It becomes a new
-    version."""
+    """Roll a job back to VERSION, or to its last healthy version.
+
+    The old spec is deployed as a new version.
+    """
     number = None if version is None else version_number(version, job_name)
     client = settings.client
     if not yes and (undone := _undone_rotations(client, job_name, number)):
@@ -88,13 +92,16 @@ def _undone_rotations(client: Client, job: str, number: int | None) -> list[str]
 
 @group("deployment")
 def deployment() -> None:
-    """Manage deployments: how versions of jobs are rolled out. ID is JOB.vN, or JOB for its newest."""
+    """Manage deployments, which roll out job versions.
+
+    ID is JOB.vN, or just JOB for the job's newest deployment.
+    """
 
 
 @command("ls")
 @click.argument("job", required=False, metavar="[JOB]")
 def deployment_ls(settings: Settings, job: str | None) -> None:
-    """List deployments, the newest of each job last."""
+    """List each job's deployments, oldest first."""
     client = settings.client
 
     def read() -> list[DeploymentView]:
@@ -140,7 +147,7 @@ def _status_message(deployment: DeploymentView) -> str:
 @command("show")
 @click.argument("name", metavar="ID|JOB")
 def deployment_show(settings: Settings, name: str) -> None:
-    """Show one deployment, group by group, and what its failed task printed last."""
+    """Show a deployment's groups and the last output of its failed task, if any."""
     client = settings.client
     view = client.deployment(name)
     if settings.output == "json":
@@ -187,7 +194,10 @@ def _print_next_steps(found: DeploymentView) -> None:
 @command("watch")
 @click.argument("name", metavar="ID|JOB")
 def deployment_watch(settings: Settings, name: str) -> None:
-    """Follow a deployment to its end. Exit: 0 successful, 1 failed or rolled back."""
+    """Follow a deployment until it ends.
+
+    The exit code is 0 if it succeeds, and 1 if it fails or is rolled back.
+    """
     client = settings.client
     view = client.deployment(name)
     retry_during_outages(settings, client)

@@ -99,7 +99,11 @@ def _target(client: Client, name: str, count: int) -> tuple[str, str, int]:
 @click.argument("name", metavar="JOB|TASK")
 @click.option("--detach", is_flag=True, help="Return immediately.")
 def stop(settings: Settings, name: str, detach: bool) -> None:
-    """Stop a job, which keeps its spec, or one task, which a service replaces."""
+    """Stop a job or a single task.
+
+    A stopped job keeps its spec and can be started again. If you stop one task of a service, a
+    replacement is started.
+    """
     client = settings.client
     hint = "cube scale {job}/{group}=0    stop this group\ncube stop {job}"
     job, task_id = job_or_task(client, name, hint)
@@ -258,7 +262,7 @@ def job_show(settings: Settings, job_name: str) -> None:
 @command("versions")
 @click.argument("job_name", metavar="JOB")
 def job_versions(settings: Settings, job_name: str) -> None:
-    """List the last versions of a job, newest first."""
+    """List a job's recent versions, newest first."""
     if settings.output == "json":
         raw(settings.client.read_raw(f"/v1/jobs/{job_name}/versions"))
         return
@@ -310,7 +314,7 @@ def job_convert(
     profiles: tuple[str, ...],
     project: str | None,
 ) -> None:
-    """Print compose files, or a job in JSON, as a job file. Works without an agent."""
+    """Convert compose files or a JSON job to a job file. Works without an agent."""
     spec = read_spec(resolve_job_files(words, filenames, format_, profiles, "job convert", project))
     if settings.output == "json":
         from cube.jobfile.render import render

@@ -22,7 +22,7 @@ EXAMPLE_BY_DRIVER = {"process": "hello", "docker": "nginx"}  # names of files in
     help="Containers or processes (default: process; with --all docker).",
 )
 def job_init(settings: Settings, name: str, has_all: bool, driver: str | None) -> None:
-    """Print a job file to start with."""
+    """Print a starter job file."""
     from cube.jobfile.keys import NAME, NAME_ACCEPTED
 
     if not NAME.fullmatch(name):

@@ -16,7 +16,7 @@ from cube.model.views.jobs import JobView, RunView
 @command("runs")
 @click.argument("job_name", metavar="JOB")
 def job_runs(settings: Settings, job_name: str) -> None:
-    """List the last runs of a cron job, newest first."""
+    """List a cron job's recent runs, newest first."""
     if settings.output == "json":
         raw(settings.client.read_raw(f"/v1/jobs/{job_name}/runs"))
         return

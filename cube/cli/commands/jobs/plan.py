@@ -59,10 +59,13 @@ def plan(
     project: str | None,
     deadline: str,
 ) -> None:
-    """Show what a job file would change and where its tasks would run, or which tasks would move if a
-    node were drained or lost. Changes nothing.
+    """Preview the effect of a job file, or of draining or losing a node. Nothing is changed.
 
-    Exit: 0 no changes, 1 changes. drain and lose: 0 all tasks fit on other nodes, 3 some do not.
+    For a job file, show what would change and where the tasks would run. The exit code is 1 if
+    there are changes, and 0 otherwise.
+
+    For drain and lose, show which tasks would move. The exit code is 3 if some tasks would not fit
+    on other nodes, and 0 otherwise.
     """
     if len(words) == 2 and words[0] in _ACTIONS and not filenames:
         ctx.exit(_plan_node(settings, words[0], words[1], deadline))

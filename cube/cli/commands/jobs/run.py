@@ -78,7 +78,8 @@ def run_command(
 ) -> None:
     """Submit a job file or compose file (- for standard input) and wait until it is healthy.
 
-    Without a file: cube run --image IMAGE [-- CMD...], or cube run -- CMD... for a process.
+    Without a file, use cube run --image IMAGE [-- CMD...] to run a container, or cube run -- CMD...
+    to run a process.
     """
     client = settings.client
     directory, prepare = "", None
@@ -306,7 +307,7 @@ def follow(
 
 
 def _offer_volume_moves(client: Client, job: JobView) -> None:
-    """Print how to move the tasks that a volume keeps on a node that no longer suits them."""
+    """Suggest `cube volume move` for tasks whose volumes tie them to an unsuitable node."""
     specs = [spec_of(job, name) for name in job.groups]
     has_volumes = any(
         mount.get("type") == "volume" for one in specs for mount in one.get("mounts", ())

@@ -57,10 +57,10 @@ def update(
     detach: bool,
     check_version: int | None,
 ) -> None:
-    """Change the image, variables, resources, command or count of a running group, through a rollout.
+    """Roll out a change to a running group's image, variables, resources, command or count.
 
-    Everything else stays as it was submitted. The job's file is not changed: edit it too, or the next
-    `cube run FILE` changes the job back.
+    All other settings stay the same. The job file is not modified, so edit it too, or the next
+    `cube run FILE` will undo the change.
     """
     names, argv = files_and_command(words)
     resources = {"memory": memory, "memory_max": memory_max, "cpu": cpu, "cpu_max": cpu_max}

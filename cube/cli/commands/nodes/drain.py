@@ -269,13 +269,13 @@ JOBS_NAMED_MAX = 3  # maximum number of jobs named in hints
 )
 @click.option("--detach", is_flag=True, help="Return immediately.")
 def node_drain(settings: Settings, name: str, deadline: str, yes: bool, detach: bool) -> None:
-    """Move a node's tasks to other nodes, following each group's update policy, and place no new ones
-    on it.
+    """Move a node's tasks to other nodes and stop placing new tasks on it.
 
-    Volumes move with their tasks, one set at a time. The deadline does not stop a task whose volume is
-    being copied.
+    Tasks move according to their group's update policy. Volumes move with their tasks, one set at a
+    time. The deadline does not stop a task whose volume is being copied.
 
-    Exit: 3 if a task has no other place; cube plan drain shows which and why, and changes nothing.
+    The exit code is 3 if a task does not fit on any other node. To find such tasks in advance, run
+    `cube plan drain`.
     """
     client = settings.client
     plan = client.plan_node(name, "drain", deadline)

@@ -48,7 +48,7 @@ def print_staying(plan: NodePlanView, line: Callable[[str], None]) -> None:
 
 
 class DrainVolumes:
-    """A watcher of the moves that a draining node starts.
+    """A watcher that follows the volume moves caused by a drain.
 
     Create it before the drain starts, so that it can tell the drain's moves from earlier ones.
     `extends_timeout` is True while a volume is being copied, unless the user has set a time limit.

@@ -22,7 +22,7 @@ ID_CHARS = 12  # length of the id shown for an unnamed image, as in Docker
     "--plan", is_flag=True, help="Only show what would be removed, and what would be kept and why."
 )
 def node_gc(settings: Settings, name: str | None, plan: bool) -> None:
-    """Remove unused images that Cube pulled, and leftovers of old tasks, now: on one node or on all."""
+    """Remove unused images that Cube pulled and leftovers from old tasks, on one node or all."""
     client = settings.client
     nodes = [client.node(name)] if name else _reachable_nodes(client)
     rows: list[list[str]] = []

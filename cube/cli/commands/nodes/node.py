@@ -130,7 +130,10 @@ def _is_low_on_disk(node: NodeView) -> bool:
 @command("cordon")
 @click.argument("name", metavar="NODE")
 def node_cordon(settings: Settings, name: str) -> None:
-    """Place no new tasks on a node. Its present tasks stay."""
+    """Stop placing tasks on a node.
+
+    Existing tasks keep running.
+    """
     changed = settings.client.set_eligible(name, False)
     print_json_result(settings, changed)
     note(f"cordoned {changed.name}. next: cube node uncordon {changed.name}")
@@ -187,8 +190,11 @@ def node_label(settings: Settings, name: str, labels: tuple[str, ...]) -> None:
 def node_rm(
     settings: Settings, name: str, compromised: bool, keep_tokens: bool, yes: bool, detach: bool
 ) -> None:
-    """Remove a node that is down permanently, or with --compromised any node. Tasks with volumes there
-    wait for `cube volume recover`."""
+    """Remove a node that is permanently down.
+
+    With --compromised, remove the node even if it is running. Tasks that had volumes on the node
+    wait until you run `cube volume recover`.
+    """
     from cube.cli.commands.cluster.rotate_ca import rotate_after_theft
     from cube.cli.commands.theft_advice import CERTIFICATES_REPLACED, exposed
 

@@ -48,8 +48,11 @@ class RemotePath(msgspec.Struct, frozen=True):
 @click.argument("target", metavar="LOCAL|TASK:PATH")
 @yes_option
 def cp(settings: Settings, source: str, target: str, yes: bool) -> None:
-    """Copy a file or directory out of a task, or into it. A PATH that is not absolute is below the
-    task's working directory. Links that lead out of what is copied are left out."""
+    """Copy a file or directory to or from a task.
+
+    A relative PATH is resolved against the task's working directory. Links that point outside the
+    copied tree are skipped.
+    """
     remote_source, remote_target = _parse_remote_path(source), _parse_remote_path(target)
     if (remote_source is None) == (remote_target is None):
         raise CommandError(

@@ -54,8 +54,9 @@ def exec_command(
 ) -> int:
     """Run a command in a running task, on any node.
 
-    Standard input and the exit code are passed through. Without a command, a terminal gets `sh`. If a
-    job has only one running task, its name is enough."""
+    Standard input and the exit code are passed through. On a terminal, the command defaults to
+    `sh`. If a job has only one running task, you can give the job's name instead of the task's.
+    """
     if argv[:1] == ("--",):
         argv = argv[1:]
     has_terminal = sys.stdin.isatty() and sys.stdout.isatty() and not no_stdin

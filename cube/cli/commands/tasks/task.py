@@ -161,7 +161,10 @@ def task_show(settings: Settings, name: str) -> None:
 @command("stop")
 @click.argument("name", metavar="TASK")
 def task_stop(settings: Settings, name: str) -> None:
-    """Stop a task. A service replaces it."""
+    """Stop a task.
+
+    If the task belongs to a service, a replacement is started.
+    """
     stopped = settings.client.stop_task(name)
     print_json_result(settings, stopped)
     note(

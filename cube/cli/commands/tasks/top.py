@@ -67,8 +67,11 @@ class Sample(msgspec.Struct, frozen=True):
 )
 @click.option("--once", is_flag=True, help="Print once and exit.")
 def top(settings: Settings, job: str | None, sort: str, once: bool) -> None:
-    """Show what nodes and tasks use: CPU, memory, I/O and processes. Live on a terminal: q ends
-    it; c, m, i, w, p, n sort by cpu, memory, io, network, pids, name."""
+    """Show the CPU, memory, I/O and process usage of nodes and tasks.
+
+    On a terminal, the display updates continuously. Press q to quit, or sort by CPU (c), memory
+    (m), I/O (i), network (w), processes (p) or name (n).
+    """
     client = settings.client
     if job is not None:
         client.job(job)  # Report an error for an unknown job instead of printing an empty list.

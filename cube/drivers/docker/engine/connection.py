@@ -247,7 +247,7 @@ async def connect(engine: Engine) -> Connection:
 
 
 async def _open(where: dict[str, Any]) -> Connection:
-    """Connect to the address in `where`, interpreting it the same way as the Docker SDK does."""
+    """Connect to the engine. `where` holds the Docker SDK's `base_url` and `tls` arguments."""
     url = docker.utils.parse_host(where.get("base_url"), tls=bool(where.get("tls")))
     scheme, _, rest = url.partition("://")
     async with asyncio.timeout(CONNECT_S):

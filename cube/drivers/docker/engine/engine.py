@@ -135,7 +135,7 @@ class Engine:
         return await asyncio.shield(self._probe)
 
     async def facts(self) -> dict[str, str]:
-        """Return the engine's attributes (its facts), for use in placement constraints.
+        """Return the engine's attributes, for use in placement constraints.
 
         They are refreshed once a minute and after each reconnection.
         """
@@ -148,8 +148,8 @@ class Engine:
     async def stream_slot(self) -> AsyncIterator[None]:
         """Check that the engine is up, and reserve a stream slot for the duration of the block.
 
-        Raise DriverFailed("too_many_streams") if no slot becomes free in time. Logs take no slot,
-        because the API limits their readers.
+        Raise DriverFailed("too_many_streams") if no slot becomes free in time. Log streams need no
+        slot, because the API already limits their number.
         """
         await self.check()
         try:

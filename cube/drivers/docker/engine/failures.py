@@ -169,7 +169,7 @@ def own_pull_failed(image: str, text: str) -> DriverFailed:
 
 
 def error_of(body: bytes) -> str:
-    """Return the message in an error response's body, or in a line of a pull's progress."""
+    """Extract the error message from a response body or from a line of pull progress output."""
     try:
         message = json.loads(body)
     except ValueError:

@@ -36,8 +36,9 @@ class OwnRegistry:
     """This node's own registry, from which its engine pulls the cluster's images.
 
     `address` returns the registry's address, or "" if there is no registry. It is a loopback
-    address, so the engine does not require TLS. `repository_of` takes an image and a digest, like
-    ClusterState.repository_of. `password` lets the engine read every image in the registry.
+    address, so the engine does not require TLS. `repository_of` maps an image and a digest to a
+    repository name (see ClusterState.repository_of). `password` lets the engine read every image in
+    the registry.
     """
 
     address: Callable[[], str] = lambda: ""

@@ -215,7 +215,10 @@ class _Volume:
         return scratch_container(self.client, self.node_id, self.image, [mount], command)
 
     def single_file_mounts(self) -> list[MountSpec]:
-        """Return the mounts that expose the volume's only file at the target, or raise DriverFailed."""
+        """Return the mounts that make a single-file volume appear as a file in the container.
+
+        Raise DriverFailed if the volume is not a single-file volume.
+        """
         with self._session() as session:
             entry = session.read(SINGLE_FILE, 0)
         volume = self.client.inspect_volume(self.copy.engine_name)

@@ -50,10 +50,10 @@ def check_image(client: Client, node_id: str, image: Raw, volumes: Sequence[Moun
 
 
 def _check_mount_point(client: Client, scratch: str, path: str, volumes: Sequence[str]) -> None:
-    """Reject a volume that a link could redirect to /dev.
+    """Reject a mount point that a symlink could redirect to /dev.
 
-    The runtime follows links after it has made the earlier mounts, so they can lead elsewhere than
-    in the image. A task could put a link into a volume at any time.
+    The runtime resolves each mount point after making the earlier mounts. Nested volumes are
+    therefore rejected too, because a task could create a symlink in the outer volume at any time.
     """
     for top in volumes:
         if path.startswith(f"{top}/"):

@@ -25,7 +25,10 @@ TAR_OVERHEAD_BYTES = 64 << 10
 
 
 class Entry(msgspec.Struct, frozen=True):
-    """A path in a container. `data` is None unless it is a regular file within the size limit."""
+    """A file system entry in a container.
+
+    `data` is None unless the entry is a regular file within the size limit.
+    """
 
     header: tarfile.TarInfo
     data: bytes | None

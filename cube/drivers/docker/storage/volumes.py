@@ -28,7 +28,10 @@ def engine_names(launch: Launch) -> list[str]:
 
 
 def check_copies_exist(client: Client, launch: Launch) -> None:
-    """Raise DriverFailed if a copy that Cube filled is missing. The engine would create it empty."""
+    """Raise DriverFailed if a volume that was moved or restored to this node is missing.
+
+    Otherwise the engine would silently create an empty volume in its place.
+    """
     for name, copy in launch.volume_copies.items():
         if not copy.must_exist:
             continue
@@ -86,10 +89,11 @@ def claim(client: Client, node_labels: NodeLabels, launch: Launch) -> None:
 
 
 def delete_volume(client: Client, name: str) -> None:
-    """Delete an engine volume, and the containers that mount it but are only kept for their logs.
+    """Delete an engine volume, first deleting the containers that are kept only for their logs.
 
-    A slot's last finished task is kept indefinitely, so its container would block the deletion for
-    good. No container is deleted if any other uses the volume.
+    A slot's last finished task is kept indefinitely, so its container would block the deletion
+    forever. Only containers that mount the volume are deleted, and none are deleted if any other
+    kind of container mounts it too.
     """
     users = client.containers(all=True, filters={"volume": name})
     if all(map(_is_kept, users)):

@@ -21,8 +21,8 @@ QUERY_COPIES_MAX = 3  # maximum number of nodes that receive a copy of each DNS 
 def fallback_table(wanted: NodeNetwork, names: Names) -> str:
     """Return the table that forwards UDP queries to other nodes, or "" if no peer is up.
 
-    TCP is redirected like any other connection. Without a peer, queries are dropped instead of
-    rejected, so that clients retry.
+    TCP queries are redirected like any other connection. If no peer is up, queries are dropped
+    instead of rejected, so that clients retry.
     """
     live = [gateway(wanted.range, peer.number) for peer in wanted.peers if peer.is_up]
     if not live:

@@ -250,8 +250,8 @@ def _dns(wanted: NodeNetwork, names: Names) -> str:
 def _resolver_impostors(wanted: NodeNetwork, names: Names) -> str:
     """Return the rules that keep other programs on the host from acting as the resolver.
 
-    A program that has bound the resolver's port on any address can send from the gateway's address
-    with IP_PKTINFO, so answers are checked as well as queries.
+    A program that has bound the resolver's port, on whatever address, can send from the gateway's
+    address with IP_PKTINFO, so answers are checked as well as queries.
     """
     gate = gateway(wanted.range, wanted.number)
     dns = "meta l4proto { tcp, udp } th"
@@ -402,11 +402,12 @@ def _postrouting(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
     addresses within the cluster and use the host's address externally. Each node on a host handles
     only its own tasks.
 
-    A flow that leaves from a shared address, the gateway's or the host's, gets a port in
-    OUTBOUND_PORTS that has no owner, unless the sender owns the port. Otherwise, packets for the
-    port's owner would count as replies and go to the sender. Every rule must name the range,
-    because the kernel resolves a collision with any port that the rule allows.
-    `_gateway_impostors` and `_port_impostors` check the result.
+    A flow whose source address is shared (the gateway's or the host's) must not use a source port
+    that belongs to someone else, or packets for the port's owner would count as replies and go to
+    the sender. Unless the sender owns its port, the flow therefore gets an unowned port from
+    OUTBOUND_PORTS. Every rule must specify that range, because after a port collision the kernel
+    may pick any port that the rule allows. `_gateway_impostors` and `_port_impostors` check the
+    result.
 
     The resolver owns its port. Its answers are new flows if the query was not tracked (see
     dns_fallback.py).
@@ -440,10 +441,10 @@ def _postrouting(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
 
 
 def _gateway_impostors(wanted: NodeNetwork) -> str:
-    """Return the rules that keep flows from starting at a reserved port of the gateway.
+    """Return the rules that prevent flows from using a reserved gateway port as their source port.
 
     The first chain runs after NAT, because the engine also masquerades its bridges to the gateway's
-    address. It checks only a flow's first packet, so that reserving a port does not cut a VXLAN
+    address. It checks only a flow's first packet, so that reserving a port does not break a VXLAN
     flow that happens to use it. The second chain covers flows that are older than the reservation.
     """
     gate = gateway(wanted.range, wanted.number)
@@ -459,13 +460,13 @@ def _gateway_impostors(wanted: NodeNetwork) -> str:
 
 
 def _port_impostors(wanted: NodeNetwork) -> str:
-    """Return the rules that keep masqueraded connections off the host's ports.
+    """Return the rules that prevent masqueraded connections from using a claimed host port.
 
-    If a container sent to a client from such a port, the client's packets for the port would count
-    as replies and go to the container. The first chain runs after NAT, because the kernel may
-    choose another port, and because the engine masquerades its own bridges. The second chain covers
-    connections that were opened before the port was claimed. Each node on a host checks only its
-    own tasks.
+    If a container sent a packet to a client from such a port, the client's packets to that port
+    would count as replies and go to the container. The first chain runs after NAT, because the
+    kernel may choose another port, and because the engine masquerades its own bridges. The second
+    chain covers connections that were opened before the port was claimed. Each node on a host
+    checks only its own tasks.
     """
     net = node_network(wanted.range, wanted.number)
     translated = "meta l4proto { tcp, udp } ct status & snat == snat"

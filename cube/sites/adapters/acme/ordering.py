@@ -1,8 +1,9 @@
 """The subprocess that orders one certificate over ACME.
 
 Only authority.py starts it, as `python -m cube.sites.adapters.acme.ordering`; protocol.py defines
-their messages. The steps follow RFC 8555 §7.1. Anything that another leader would need to resume
-the order is stored in the cluster before it is sent to the authority.
+the messages that the two exchange. The steps follow RFC 8555 §7.1. Anything that another leader
+would need to resume the order is stored in the cluster before it is sent to the certificate
+authority.
 """
 
 from __future__ import annotations

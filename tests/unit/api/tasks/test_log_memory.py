@@ -1,4 +1,4 @@
-"""Tests that limit the API's memory usage when a client reads a task's hostile log output."""
+"""Tests that the API uses bounded memory when it serves the logs of a hostile task."""
 
 from __future__ import annotations
 

@@ -495,9 +495,7 @@ def test_container_belongs_to_this_node_only_if_labels_and_name_match(
 
 
 class NameConflictEngine:
-    """A fake engine that reports a name conflict while a container of that name is being created or
-    removed.
-    """
+    """A fake engine whose first `busy_for` attempts to create a container hit a name conflict."""
 
     def __init__(self, busy_for: int) -> None:
         self.busy_for = busy_for

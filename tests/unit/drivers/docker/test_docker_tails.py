@@ -1,4 +1,4 @@
-"""Tests for the memory limit shared by all readers of the last lines of container logs."""
+"""Tests for the memory limit shared by all requests that tail container logs."""
 
 from __future__ import annotations
 

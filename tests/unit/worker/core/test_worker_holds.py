@@ -1,4 +1,4 @@
-"""Tests for keeping tasks stopped while a move copies the last changes of their volumes."""
+"""Tests for keeping tasks stopped during the final copy pass of a volume move."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ COPIES = {"data": LaunchCopy("data.cube-first1", must_exist=True)}
 
 
 class Holding(Bench):
-    """A worker with one batch task that mounts volume data and is never restarted after a failure."""
+    """A worker with one batch task that mounts the volume "data" and has restarts disabled."""
 
     def __init__(self, task: Task, *found: Observation, held: str = "") -> None:
         self.held = held
