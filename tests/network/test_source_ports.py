@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from cube.model.job import Protocol
-from cube.model.network.addressing import service_address
+from cube.model.network.addressing import Transport, service_address
 from cube.network.adapters.linux.links import INBOUND_PORT
 from cube.network.core.values import Endpoint
 from tests.network import test_attackers
@@ -35,11 +35,13 @@ lab = test_attackers.lab
 
 EPHEMERAL_PORTS = range(32768, 61000)  # the default of ip_local_port_range; see ip(7)
 TCP = (socket.AF_INET, socket.SOCK_STREAM)
+HOST1_IPV6, HOST2_IPV6 = "fd00:99::1", "fd00:99::2"
 
 
 @contextlib.contextmanager
 def bound(lab: Lab, where: int | str, address: str, port: int) -> Iterator[socket.socket]:
-    with open_socket(lab, where) as udp:
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with open_socket(lab, where, family, socket.SOCK_DGRAM) as udp:
         udp.settimeout(REPLY_TIMEOUT_S)
         udp.bind((address, port))
         yield udp
@@ -196,6 +198,76 @@ def test_container_on_docker_bridge_cannot_send_from_the_tunnels_port(lab: Lab) 
         bound(lab, "bridge", "", TUNNEL_PORT) as container,
     ):
         container.sendto(b"?", (lab.address(2), 7104))
+
+
+def add_ipv6_nat(lab: Lab) -> None:
+    """Give both hosts and the bridge IPv6 addresses, as Docker does for a network with `--ipv6`."""
+    for where, line in (
+        (1, f"ip address replace {HOST1_IPV6}/64 dev eth0 nodad"),
+        (2, f"ip address replace {HOST2_IPV6}/64 dev eth0 nodad"),
+        (1, "ip6tables -P INPUT ACCEPT"),
+        (2, "ip6tables -P INPUT ACCEPT"),
+        (1, "sysctl -qw net.ipv6.conf.all.forwarding=1"),
+        (1, "ip address replace fd17::1/64 dev docker0 nodad"),
+        (1, "ip6tables -t nat -F POSTROUTING"),
+        (1, "ip6tables -t nat -A POSTROUTING -s fd17::/64 ! -o docker0 -j MASQUERADE"),
+        ("bridge", "ip address replace fd17::2/64 dev eth0 nodad"),
+        ("bridge", "ip -6 route replace default via fd17::1"),
+    ):
+        lab.run(where, *line.split())
+
+
+@pytest.mark.parametrize("port", [TUNNEL_PORT, PROCESS_PORT])
+def test_container_on_docker_bridge_cannot_send_from_a_claimed_port_over_ipv6(
+    lab: Lab, port: int
+) -> None:
+    add_ipv6_nat(lab)
+    with (
+        bound(lab, 2, "::", 7105) as server,
+        bound(lab, "bridge", "::", port) as attacker,
+        bound(lab, "bridge", "::", 5060) as client,
+    ):
+        attacker.sendto(b"?", (HOST2_IPV6, 7105))
+        client.sendto(b"?", (HOST2_IPV6, 7105))
+        assert server.recvfrom(1)[1][:2] == (HOST1_IPV6, 5060)
+        server.sendto(b"reply", (HOST1_IPV6, 5060))
+        assert client.recv(100) == b"reply"
+
+
+def test_ipv6_flow_opened_before_a_port_is_claimed_does_not_receive_its_clients(lab: Lab) -> None:
+    add_ipv6_nat(lab)
+    with (
+        bound(lab, 2, "::", 7106) as client,
+        bound(lab, "bridge", "::", 8086) as thief,
+        bound(lab, "bridge", "::", 5061) as bystander,
+    ):
+        for container in (thief, bystander):
+            container.sendto(b"?", (HOST2_IPV6, 7106))
+            client.recv(1)
+        with publishing(lab, 8086, Endpoint(DB1, 7106)):
+            client.sendto(b"secret", (HOST1_IPV6, 8086))
+            client.sendto(b"reply", (HOST1_IPV6, 5061))
+            assert bystander.recv(100) == b"reply"
+            thief.setblocking(False)
+            with pytest.raises(BlockingIOError):
+                thief.recv(100)
+
+
+def test_host_keeps_a_claimed_source_port_over_ipv6(lab: Lab) -> None:
+    add_ipv6_nat(lab)
+    with bound(lab, 1, "::", PROCESS_PORT) as process, bound(lab, 2, "::", 7107) as peer:
+        process.sendto(b"?", (HOST2_IPV6, 7107))
+        assert peer.recvfrom(1)[1][:2] == (HOST1_IPV6, PROCESS_PORT)
+        peer.sendto(b"reply", (HOST1_IPV6, PROCESS_PORT))
+        assert process.recv(100) == b"reply"
+
+
+def test_plain_tunnel_and_inner_vxlan_do_not_listen_on_ipv6(lab: Lab) -> None:
+    """The rules that check the senders of VXLAN packets match only IPv4."""
+    listed = lab.run(1, "ss", "-6Hlun").splitlines()
+    ports = {int(line.split()[3].rpartition(":")[2]) for line in listed}
+    is_plain = lab.cluster.transport is Transport.PLAIN
+    assert ports & {TUNNEL_PORT, INBOUND_PORT} == (set() if is_plain else {TUNNEL_PORT})
 
 
 @pytest.mark.parametrize(("task", "gate"), [("1t2", GATE1), ("2t2", GATE2)])

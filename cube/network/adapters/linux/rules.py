@@ -147,7 +147,7 @@ def _forged_tunnels(wanted: NodeNetwork, names: Names, port: int) -> str:
 
     A container on an engine's bridge can also send packets to its own host with another node's
     source address. Incoming VXLAN packets must therefore arrive on the interface that leads to the
-    source node.
+    source node. Both VXLAN interfaces listen only on IPv4, so IPv6 needs no such rules.
     """
     matches = [f"ip daddr @gateways udp dport {INBOUND_PORT}"]
     wrong_interface = ""
@@ -466,13 +466,14 @@ def _port_impostors(wanted: NodeNetwork) -> str:
     would count as replies and go to the container. The first chain runs after NAT, because the
     kernel may choose another port, and because the engine masquerades its own bridges. The second
     chain covers connections that were opened before the port was claimed. Each node on a host
-    checks only its own tasks.
+    checks only its own tasks. Tasks have no IPv6, so no masqueraded IPv6 flow owns a claimed port.
     """
     net = node_network(wanted.range, wanted.number)
     translated = "meta l4proto { tcp, udp } ct status & snat == snat"
     return f"""
   chain from_host_port {{ type filter hook postrouting priority srcnat + 1;
     ct state new {translated} ip saddr != {wanted.range} jump check_source_port
+    meta nfproto ipv6 ct state new {translated} meta l4proto . th sport @claimed drop
   }}
   chain check_source_port {{
     ct original ip saddr . meta l4proto . th sport @port_owners accept
@@ -482,6 +483,7 @@ def _port_impostors(wanted: NodeNetwork) -> str:
   }}
   chain to_host_port {{ type filter hook prerouting priority mangle;
     ct direction reply {translated} ip daddr != {wanted.range} jump check_receiver
+    meta nfproto ipv6 ct direction reply {translated} meta l4proto . th dport @claimed drop
   }}
   chain check_receiver {{
     meta l4proto . th dport != @claimed accept
