@@ -176,6 +176,63 @@ async def test_dns_query_is_forwarded_upstream_over_udp_and_tcp(
         await server.ask(LOOPBACK, b"\0\1abc", is_tcp=False)
 
 
+QUESTION = b"\x07example\x03com\0\0\1\0\1"
+QUERY = b"\0\2\x01\0\0\1" + bytes(6) + QUESTION  # id 2, recursion desired (RFC 1035, 4.1.1)
+FULL_REPLY = b"\0\2\x81\x80".ljust(512, b"g")  # the largest UDP reply without EDNS
+TRUNCATED_REPLY = b"\0\2\x83\x80\0\1" + bytes(6) + QUESTION
+IP_PKTINFO = 8  # The socket module defines this constant only in Python 3.12 and later.
+
+
+@pytest.mark.parametrize(
+    ("genuine", "expected"),
+    [(FULL_REPLY, FULL_REPLY), (FULL_REPLY + b"g", TRUNCATED_REPLY)],
+    ids=["fits", "too large"],
+)
+async def test_program_that_guesses_query_ids_cannot_forge_a_loopback_servers_reply(
+    server: AsyncNameServer, monkeypatch: pytest.MonkeyPatch, genuine: bytes, expected: bytes
+) -> None:
+    """The attacker binds the server's port on another address, and sends from the server's address.
+
+    A real attacker finds the resolver's port in /proc/net/udp.
+    """
+
+    async def answer(packet: bytes, client: str, is_tcp: bool) -> bytes | None:
+        return genuine
+
+    def forge(packet: bytes, resolver: tuple[str, int]) -> None:
+        source = (socket.SOL_IP, IP_PKTINFO, struct.pack("I4s4x", 0, socket.inet_aton(LOOPBACK)))
+        with socket.socket(type=socket.SOCK_DGRAM) as attacker:
+            attacker.bind(("127.0.0.2", server.port))
+            for guess in range(4):
+                attacker.sendmsg([bytes([0, guess]) + b"forged"], [source], 0, resolver)
+
+    await server.listen(LOOPBACK, answer)
+    monkeypatch.setattr(name_server, "PORT", server.port)
+    monkeypatch.setattr(server, "take", forge)
+    assert await server.ask(LOOPBACK, QUERY, is_tcp=False) == expected
+
+
+async def test_program_can_pose_as_a_loopback_server_that_shares_its_port(
+    server: AsyncNameServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both sockets set SO_REUSEADDR. This is a known limitation, documented in docs/SECURITY.md."""
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(name_server, "PORT", server.port)
+    with (
+        socket.socket(type=socket.SOCK_DGRAM) as upstream,
+        socket.socket(type=socket.SOCK_DGRAM) as impostor,
+    ):
+        for sock in (upstream, impostor):
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            sock.setblocking(False)
+            sock.bind((LOOPBACK, server.port))
+        asking = asyncio.create_task(server.ask(LOOPBACK, QUERY, is_tcp=False))
+        async with asyncio.timeout(10):
+            query, resolver = await loop.sock_recvfrom(impostor, 100)
+        impostor.sendto(query[:2] + b"forged", resolver)
+        assert await asking == b"\0\2forged"
+
+
 async def test_dns_port_in_use_is_a_transient_error(server: AsyncNameServer) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as other:
         other.bind((LOOPBACK, 0))

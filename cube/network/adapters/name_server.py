@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from cube.model.errors import Unavailable
+from cube.network.core import dns
 from cube.network.core.dns_interface import Answer
 
 PORT = 53
@@ -227,17 +228,13 @@ class _QueryProtocol(asyncio.DatagramProtocol):
 
 
 class _Reply(asyncio.DatagramProtocol):
-    """A protocol that accepts the first reply with the query's id.
+    """A protocol that accepts only the first datagram."""
 
-    Any other reply is either late or forged.
-    """
-
-    def __init__(self, packet: bytes) -> None:
-        self._id = packet[:2]
+    def __init__(self) -> None:
         self.reply_future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
-        if data[:2] == self._id and not self.reply_future.done():
+        if not self.reply_future.done():
             self.reply_future.set_result(data)
 
     def error_received(self, exc: Exception) -> None:
@@ -246,9 +243,21 @@ class _Reply(asyncio.DatagramProtocol):
 
 
 async def _query_udp(server: str, packet: bytes) -> bytes:
-    """Send a UDP query from a new port, so that an attacker must guess the port to forge a reply."""
+    """Send a UDP query from a new port, and repeat it over TCP if the reply has the wrong id.
+
+    A program on this host can look up the port. If it may bind port 53, it can also send from the
+    address of a local server. Ignoring wrong ids would let it try them all (RFC 5452, 9.3).
+    """
+    reply = await _first_datagram(server, packet)
+    if reply[:2] == packet[:2]:
+        return reply
+    reply = await _query_tcp(server, packet)
+    return reply if len(reply) <= dns.UDP_BYTES else dns.truncated_reply(packet)
+
+
+async def _first_datagram(server: str, packet: bytes) -> bytes:
     transport, reply = await asyncio.get_running_loop().create_datagram_endpoint(
-        lambda: _Reply(packet), remote_addr=(server, PORT)
+        _Reply, remote_addr=(server, PORT)
     )
     try:
         transport.sendto(packet)

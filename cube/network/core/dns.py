@@ -131,6 +131,11 @@ def error_reply(packet: bytes, code: Code) -> bytes:
     return packet[:2] + bytes([0x80 | packet[2] & 0x79, 0x80 | code]) + bytes(8)
 
 
+def truncated_reply(packet: bytes) -> bytes:
+    """Build a reply without answers that makes the client repeat its query over TCP."""
+    return packet[:2] + bytes([0x82 | packet[2] & 0x79, 0x80]) + packet[4:]
+
+
 def reply(
     packet: bytes,
     question: Question,
