@@ -196,6 +196,7 @@ def make_handler(route: Route) -> Answer:
                 api.now_ms(),
                 route.app_role,
                 request.app.get(ENGINE_PASSWORD, ""),
+                allows_own_node=route.allows_own_node,
             )
         except Problem as problem:
             _check_caught_up(api, request, problem)

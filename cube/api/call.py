@@ -146,6 +146,8 @@ class Route(msgspec.Struct, frozen=True):
     lane: Lane = Lane.REQUESTS
     # ignore unknown query parameters, as some external specifications require
     any_query: bool = False
+    # also admit whoever holds this node's key, and with it the cluster's keys, without a token
+    allows_own_node: bool = False
     body: Any = None
     statuses: tuple[int, ...] = (200,)
     media: str = ""

@@ -239,7 +239,7 @@ _TRUST = (
     _route("GET", "/v1/tokens", _OPERATOR, _PAGE, tokens.list_tokens),
     _route(
         "POST", "/v1/tokens", _OPERATOR, _WRITE, tokens.create_token, body=tokens.TokenBody,
-        statuses=(201,),
+        statuses=(201,), allows_own_node=True,
     ),
     _route("GET", "/v1/tokens/{name}", _OPERATOR, _READ, tokens.show_token),
     _route("DELETE", "/v1/tokens/{name}", _OPERATOR, _WRITE, tokens.remove_token),

@@ -115,8 +115,8 @@ def _from_api_problem(problem: ApiProblem) -> CommandError:
                 message,
                 "" if problem.detail == message else problem.detail,
                 "cube login HOST    asks for one, and keeps it; or CUBE_TOKEN, --token-file\n"
-                "cube token create  lets an operator make one; the first node's data directory has\n"
-                "                   an operator-token, which is valid unless all tokens were removed",
+                "cube token create  lets an operator, or root on any node, make one; if the data\n"
+                "                   directory has an operator-token that was removed, delete it first",
             )
         case _:
             pass

@@ -26,7 +26,8 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
     If `ca_file` is None, the system's CAs are trusted. `is_found` is True if the token was
     discovered automatically. Such a token is sent only to verified nodes of the cluster.
     `node_files` holds a node's certificate and key, if the user can read that node's data
-    directory. A node's certificate grants read access to everything.
+    directory. A node's certificate grants read access to everything, and can create tokens on that
+    node.
     """
 
     token: str | None = None

@@ -49,7 +49,9 @@ def every_route_under_every_identity(target: Target) -> str:
                         connection, route.method, route.path, target.tokens.get(identity)
                     )
                     tried += 1
-                    if is_allowed(identity, RIGHTS[name]) == (status in (401, 403)):
+                    is_own_token = (identity, name) == (f"node {node.name}", "POST /v1/tokens")
+                    is_expected = is_own_token or is_allowed(identity, RIGHTS[name])
+                    if is_expected == (status in (401, 403)):
                         wrong.append(f"{identity or 'nobody'} at {node.name}: {name}: {status}")
     assert not wrong, "\n".join(wrong)
     return f"{tried} requests, each allowed or rejected according to its role"

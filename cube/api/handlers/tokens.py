@@ -66,7 +66,10 @@ async def show_token(call: Call) -> Reply[TokenView]:
 
 
 async def create_token(call: Call) -> Reply[TokenMade]:
-    """Create an API token. Its secret appears only in this response."""
+    """Create an API token. Its secret appears only in this response.
+
+    Instead of a token, the caller may present the certificate of the node that it is calling.
+    """
     body, data = await read_json(call, TokenBody)
     check_description(body.description)
     token = call.api.tokens.api_token(call.secret_seed)

@@ -42,6 +42,13 @@ HEADER_CHARS_MAX = 256  # maximum length of the Authorization header; a token is
 CHALLENGE = {"WWW-Authenticate": 'Bearer realm="cube"'}
 _UNKNOWN_TOKEN = "unknown API token: it was removed, or belongs to another cluster"
 _TOKEN_HINT = "create one with `cube token create` and send it as Authorization: Bearer TOKEN"
+_ROLE_HINT = (
+    "use a token with that role (CUBE_TOKEN or --token-file); `cube token create` creates one"
+)
+_NODE_HINT = (
+    "export CUBE_TOKEN=$(cube token create --role operator --lifetime 12h)\n"
+    "this needs no token if you run it as root on a node, against that node's own address"
+)
 
 
 class Role(enum.StrEnum):
@@ -272,7 +279,7 @@ def authorise(identity: Identity, role: Role, app_role: Role | None = None) -> N
     raise Problem(
         "forbidden",
         _missing_role_message(identity, role),
-        hint="use a token with that role (CUBE_TOKEN or --token-file); `cube token create` creates one",
+        hint=_NODE_HINT if identity.kind is CallerKind.NODE else _ROLE_HINT,
         actor=identity.actor,
     )
 
@@ -300,11 +307,14 @@ def identity_of(
     now_ms: int,
     app_role: Role | None = None,
     engine_password: str = "",
+    *,
+    allows_own_node: bool = False,
 ) -> Identity:
     """Authenticate and authorise a request to the node `here`, and return its identity.
 
     Raise Problem if the caller may not use a route that requires `role`. `engine_password` is
-    empty except on the registry's loopback port.
+    empty except on the registry's loopback port. `allows_own_node` also admits a client that holds
+    this node's own key.
     """
     if not access.tokens:
         return TRUSTED
@@ -318,7 +328,10 @@ def identity_of(
         identity = ENGINE
     else:
         identity = identify(authorization_of(request), node, trust, now_ms)
-    authorise(identity, role, app_role)
+    # An agent presents its certificate for other callers too, but marks those requests as forwarded.
+    is_node = identity.kind is CallerKind.NODE and FORWARDED not in request.headers
+    if not (allows_own_node and is_node and identity.node_id == here):
+        authorise(identity, role, app_role)
     return identity
 
 

@@ -30,7 +30,10 @@ def token() -> None:
 def token_create(
     settings: Settings, role: str, lifetime: str | None, description: str, app: str | None
 ) -> None:
-    """Create a token and print it. It is shown only once."""
+    """Create a token and print it. It is shown only once.
+
+    Root on a node can do this without a token.
+    """
     # An empty name (e.g. from an unset shell variable) must not produce a token that is valid for
     # the whole cluster.
     if app == "":

@@ -137,6 +137,21 @@ def test_secure_cluster_authenticates_users_and_enforces_roles(secure: TestClust
     wait_for("it is back", leader.is_ready)
 
 
+def test_root_on_another_node_gets_a_token_after_the_first_host_is_lost(
+    secure: TestCluster,
+) -> None:
+    secure.form(3)
+    first, second = secure.nodes[:2]
+    first.kill()
+
+    def on_second(*arguments: str, code: int = 0) -> subprocess.CompletedProcess[str]:
+        return secure.cube(*arguments, at=second, data_dir=second.directory, code=code)
+
+    assert "cube token create --role operator" in on_second("node", "cordon", "n3", code=6).stderr
+    token = on_second("token", "create", "--role", "operator").stdout.strip()
+    on_second("--token", token, "node", "cordon", "n3")
+
+
 def test_node_without_valid_join_token_cannot_join(secure: TestCluster) -> None:
     secure.form(1)
     first, token = secure.nodes[0], secure.token

@@ -137,6 +137,21 @@ async def test_each_identity_can_use_exactly_the_routes_that_its_role_allows(
     assert not wrong
 
 
+async def test_node_certificate_creates_tokens_only_on_its_own_node(guarded: Served) -> None:
+    here = guarded.cluster.node_id()
+    for method, path, headers, status in (
+        ("POST", "/v1/tokens", {NODE_HEADER: here}, 201),
+        ("POST", "/v1/tokens", {NODE_HEADER: "another"}, 403),
+        ("POST", "/v1/tokens", {NODE_HEADER: here, FORWARDED: here}, 403),
+        ("POST", "/v1/cluster/revoke-tokens", {NODE_HEADER: here}, 403),
+    ):
+        sent = guarded.client.request(method, path, json={"role": "operator"}, headers=headers)
+        async with sent as response:
+            assert response.status == status, headers
+            if status == 403:
+                assert "$(cube token create --role operator" in (await response.json())["hint"]
+
+
 def test_authorization_test_cases_cover_every_kind_of_caller_and_every_role() -> None:
     assert {route.role for route in ROUTES} == set(Role)
     assert set(ALLOWED_ROLES) == set(HEADERS_BY_IDENTITY)
