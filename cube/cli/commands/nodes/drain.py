@@ -101,6 +101,7 @@ class DrainWatch:
         self._node = node
         self._timeout_s = timeout_s
         self._leaving: dict[str, TaskView] = {}  # tasks that must leave this node, by name
+        self._must_serve: set[str] = set()  # the tasks whose replacements must become healthy
         # maps each job/group to whether its tasks stay on the node until the drain deadline
         self._stays: dict[str, bool] = {}
         self._explained: set[str] = set()
@@ -110,7 +111,8 @@ class DrainWatch:
     def until_empty(self, known_unplaced: Sequence[str] = ()) -> DrainOutcome:
         """Wait until all tasks have left the node, except those that stay until the deadline.
 
-        Also wait for the volumes to move. Copying may extend the timeout (see DrainVolumes).
+        Also wait for the volumes to move, and for the replacements of healthy tasks to become
+        healthy. Copying may extend the timeout (see DrainVolumes).
         `known_unplaced` names the tasks that are known not to fit elsewhere. This method does not
         wait for their replacements. Raise CommandError on timeout.
         """
@@ -132,6 +134,7 @@ class DrainWatch:
             here = self._active_tasks()
             moving = {task.name: task for task in here if not self._stays_until_deadline(task)}
             self._leaving |= moving
+            self._must_serve |= {name for name, task in moving.items() if serves(task)}
             successors = self._successors()
             for name in self._held(moving):
                 del moving[name], self._leaving[name]
@@ -143,8 +146,10 @@ class DrainWatch:
                 # another node.
                 emptied_at = emptied_at or at
                 left = self._outcome(successors)
-                waits = set(left.placeless) - known_unplaced
-                if not waits or time.monotonic() - emptied_at > PLACEMENT_WAIT_S:
+                waits = {*left.placeless, *self._must_serve.intersection(left.over)}
+                waits -= known_unplaced
+                is_placed = not waits or time.monotonic() - emptied_at > PLACEMENT_WAIT_S
+                if self._all_serve(left.moved, successors, at - started_at) and is_placed:
                     return left
             elif at - started_at > EXPLAIN_AFTER_S:
                 self._explain(moving.values())
@@ -159,6 +164,20 @@ class DrainWatch:
                 what = f"timed out: volume {waiting[0]} is still on {self._node}"
                 raise CommandError(TIMED_OUT, what, hint=f"cube volume history {waiting[0]}")
             time.sleep(max(POLL_S, time.monotonic() - at))  # spend at most half of the time polling
+
+    def _all_serve(
+        self, moved: Sequence[str], successors: Mapping[str, TaskView], waited_s: float
+    ) -> bool:
+        """Return True if the moved tasks that were healthy are healthy again.
+
+        Raise CommandError if they are not and the timeout has passed.
+        """
+        names = [name for name in moved if name in self._must_serve]
+        starting = [successors[name] for name in names if not serves(successors[name])]
+        if starting and self._timeout_s is not None and waited_s > self._timeout_s:
+            what = f"timed out: {starting[0].name} has left {self._node}, but is not healthy yet"
+            raise CommandError(TIMED_OUT, what, hint=f"cube why {starting[0].job}")
+        return not starting
 
     def _successors(self) -> dict[str, TaskView]:
         """Return a mapping from the name of each departing task to its replacement.
@@ -272,7 +291,8 @@ def node_drain(settings: Settings, name: str, deadline: str, yes: bool, detach: 
     """Move a node's tasks to other nodes and stop placing new tasks on it.
 
     Tasks move according to their group's update policy. Volumes move with their tasks, one set at a
-    time. The deadline does not stop a task whose volume is being copied.
+    time. The deadline does not stop a task whose volume is being copied. The command waits until
+    the tasks that were healthy are healthy on their new nodes.
 
     The exit code is 3 if a task does not fit on any other node. To find such tasks in advance, run
     `cube plan drain`.

@@ -9,6 +9,7 @@ import pytest
 
 from cube.cli.commands.nodes import drain
 from cube.cli.commands.nodes.drain import DrainOutcome, DrainWatch
+from cube.cli.exits import CommandError
 from cube.model import commands as c
 from cube.model.lifecycle import NodeStatus
 from cube.model.views.jobs import DeploymentGroupView, DeploymentView, GroupCounts, JobView
@@ -66,6 +67,19 @@ def test_drain_command_counts_a_task_as_moved_only_after_it_is_placed_on_another
     monkeypatch.setattr(drain, "PLACEMENT_WAIT_S", 0.2)
     watch = DrainWatch(cluster([task_on("a")], *then), "a", "n1", None)
     assert watch.until_empty() == left
+
+
+def test_drain_command_waits_until_the_replacement_of_a_serving_task_serves(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(drain, "POLL_S", 0)
+    old = [task_on("a", state="running", health="healthy")]
+    starting = [task_on("b", state="running", health="starting")]
+    client = cluster(old, old, *[starting] * 6, [task_on("b", state="running", health="healthy")])
+    assert DrainWatch(client, "a", "n1", None).until_empty().moved == ("j.g.0",)
+    assert client.tasks("j")[0].health == "healthy"
+    with pytest.raises(CommandError, match="timed out"):
+        DrainWatch(cluster(old, old, starting), "a", "n1", 0.05).until_empty()
 
 
 @pytest.mark.parametrize(
