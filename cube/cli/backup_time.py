@@ -65,7 +65,7 @@ def local_time(at: str | None) -> str:
 def restore_hints(volumes: Sequence[VolumeView]) -> list[str]:
     """Return hints that suggest `cube volume restore` for the first few volumes with backups."""
     hints = [
-        f"{volume.name} has a backup from {age(volume.backup.at)} ago; "
+        f"{volume.name} has a backup from at most {age(volume.backup.at)} ago; "
         f"to use it: cube volume restore {volume.name}@{volume.node_name}"
         for volume in volumes
         if volume.backup is not None

@@ -180,6 +180,10 @@ def _row(style: Style, volume: VolumeView, disks: Mapping[str, Disk]) -> list[st
     backup, loss = "–", "lose everything"
     if volume.name.startswith("/"):
         backup = "not covered"
+    elif volume.backup is not None and volume.lost:
+        # A restored cluster does not know of backups that are newer than its state.
+        backup = f"at most {age(volume.backup.at)} old"
+        loss = f"lose at most the last {age(volume.backup.at)}"
     elif volume.backup is not None:
         backup, loss = f"{age(volume.backup.at)} old", f"lose the last {age(volume.backup.at)}"
     elif volume.backup_interval:

@@ -54,8 +54,12 @@ def _restore_hint(view: GroupView, volume: Volume) -> str:
     if backup is None:
         return f"cube volume history {chosen}    no backup of it is known; this asks the repository"
     age = format_duration(max(1000, view.now_ms - backup.at_ms))
-    hint = f"cube volume restore {chosen}    gives up all writes since its backup, {age} ago"
-    return hint if volume.lost_with else f"{hint}; if {node} comes back first, nothing is lost"
+    hint = f"cube volume restore {chosen}    gives up all writes since its backup"
+    if (
+        volume.lost_with
+    ):  # a restored cluster does not know of backups that are newer than its state
+        return f"{hint}, at most {age} ago"
+    return f"{hint}, {age} ago; if {node} comes back first, nothing is lost"
 
 
 def holding_move(view: GroupView, task: Task) -> VolumeOperation | None:

@@ -200,7 +200,8 @@ def test_why_offers_the_restore_while_the_host_is_down_or_removed() -> None:
     offer = "cube volume restore data    gives up all writes since its backup, 3h ago"
     assert f"{offer}; if a comes back first, nothing is lost" in why(cluster)
     cluster.do(c.RemoveNode(A))
-    assert why(cluster)[1] == offer
+    # The state may come from `cube cluster restore`, and not know of the newest backups.
+    assert why(cluster)[1] == offer.replace("3h ago", "at most 3h ago")
     start(cluster, OperationKind.RESTORE, B)
     assert why(cluster)[1].endswith("a restore on b is in progress")
 
