@@ -14,22 +14,17 @@ from cube.model.storage.operations import (
     VolumeOperation,
 )
 from cube.model.views.volumes import BackupView, FailureView, OperationView, SetAsideView
-from cube.model.volume_claims import records_named
 from cube.ports.volumes import VolumeSnapshot
 
 
-def node_name(state: ClusterState, node_id: NodeId, volume: str) -> str:
-    """Return a node's name. For a removed node, look the name up in the records of `volume`."""
-    if node_id in state.nodes:
-        return state.nodes[node_id].name
-    names = (one.lost_with for one in records_named(state, volume) if one.node_id == node_id)
-    return next(filter(None, names), node_id)
+def _name_of(state: ClusterState, node_id: NodeId, recorded: str) -> str:
+    return state.nodes[node_id].name if node_id in state.nodes else recorded or node_id
 
 
 def operation_view(state: ClusterState, operation: VolumeOperation) -> OperationView:
     request, failure = operation.request, operation.failure
     name = request.names[0]
-    target = node_name(state, request.target, name)
+    target = _name_of(state, request.target, operation.target_name)
     options = request.snapshot and f" --at {request.snapshot[:8]} --node {target}"
     options += request.as_name and f" --as {request.as_name}"
     kind = request.kind
@@ -38,7 +33,7 @@ def operation_view(state: ClusterState, operation: VolumeOperation) -> Operation
         id=request.id,
         kind=kind.value,
         volumes=request.names,
-        source=node_name(state, request.source, name),
+        source=_name_of(state, request.source, operation.source_name),
         source_removed=request.source not in state.nodes,
         target=target,
         step=operation.step.value,

@@ -120,6 +120,7 @@ _VERBS: Mapping[str, tuple[str, ...]] = {
     "info": ("show",),
     "inspect": ("show",),
     "list": ("ls",),
+    "mv": ("move",),
     "new": ("create", "init"),
     "remove": ("rm",),
     "status": ("show", "ls"),

@@ -137,6 +137,14 @@ def all_volumes(state: ClusterState, *, retired: bool = False) -> list[Volume]:
     ]
 
 
+def node_name(state: ClusterState, node_id: NodeId, volume: str) -> str:
+    """Return a node's name. For a removed node, look the name up in the records of `volume`."""
+    if node_id in state.nodes:
+        return state.nodes[node_id].name
+    names = (one.lost_with for one in records_named(state, volume) if one.node_id == node_id)
+    return next(filter(None, names), node_id)
+
+
 def records_named(state: ClusterState, name: str) -> list[Volume]:
     """Return all records, including retired ones, of the volumes with this name.
 

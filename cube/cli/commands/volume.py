@@ -18,6 +18,7 @@ from cube.cli.exits import CONFLICT, NOT_FOUND, USAGE, CommandError
 from cube.cli.output import note, print_json_result
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
+from cube.model.diagnostics.volume_failures import describe_set_aside
 from cube.model.storage.operations import COPY_SEPARATOR, is_operation_claim
 from cube.model.units import plural
 from cube.model.views.volumes import NodeVolumeView, VolumeView
@@ -137,6 +138,8 @@ def volume_recover(
         )
     client = settings.client
     volumes = [item for item in client.volumes() if item.lost]
+    if unknown := set(names).difference(item.name for item in volumes):
+        _refuse_set_aside(client, unknown)
     lost = [_find_lost(volumes, name, lost_with) for name in dict.fromkeys(names)]
     if node_name:
         _check_data_is_on(client, node_name, tuple(item.engine_name or item.name for item in lost))
@@ -163,6 +166,15 @@ def volume_recover(
         if empty
         else f"next: cube ps {job}"
     )
+
+
+def _refuse_set_aside(client: Client, names: set[str]) -> None:
+    """Raise CommandError if one of the names refers to data that was set aside."""
+    with contextlib.suppress(ApiProblem):  # older agents do not support this request
+        for copy in client.set_aside_volumes():
+            if copy.reference in names:
+                what, hint = describe_set_aside(copy)
+                raise CommandError(CONFLICT, what, hint=hint)
 
 
 def _find_lost(volumes: list[VolumeView], name: str, lost_with: str) -> VolumeView:

@@ -15,6 +15,7 @@ from cube.cli.context import Settings, command
 from cube.cli.errors import to_command_error
 from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError
 from cube.cli.output import age, note, out, print_json_result, table, until
+from cube.cli.waiting.progress import state_of
 from cube.client.clustertime import now
 from cube.client.errors import ApiProblem
 from cube.model.units import format_duration, format_size
@@ -265,8 +266,8 @@ def _operation_row(operation: OperationView) -> list[str]:
     return [
         operation.kind,
         local_time(operation.started_at),
-        source if source == target else f"{source} → {target}",
-        operation.step,
+        source if source == target or operation.kind == "backup" else f"{source} → {target}",
+        state_of(operation),
         detail if operation.failure is None else operation.failure.why,
     ]
 

@@ -226,9 +226,15 @@ def _row(task: TaskView, behind: Container[str]) -> _Row:
     return _Row(clean(task.name), clean(task.node_name or "–"), done, word, _why(task))
 
 
+def state_of(operation: OperationView) -> str:
+    """Return the step of a move, backup or restore, or "cancelled" if that is why it failed."""
+    is_cancelled = operation.failure is not None and operation.failure.code == "cancelled"
+    return "cancelled" if is_cancelled else operation.step
+
+
 def _operation_row(operation: OperationView) -> _Row:
     source, target = operation.source, operation.target
-    word = "copying the last changes" if operation.step == "holding" else operation.step
+    word = "copying the last changes" if operation.step == "holding" else state_of(operation)
     done, amount = BAR_WIDTH if operation.step == "done" else 0, ""
     if operation.is_active and operation.total_bytes > 0:
         done = min(BAR_WIDTH, BAR_WIDTH * operation.done_bytes // operation.total_bytes)

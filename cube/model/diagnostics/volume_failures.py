@@ -5,7 +5,7 @@ from __future__ import annotations
 from cube.model.diagnostics.explain import Obstacle
 from cube.model.storage.operations import FailureCode, OperationKind, VolumeFailure
 from cube.model.units import format_duration, format_size, whole_number
-from cube.model.views.volumes import FailureView
+from cube.model.views.volumes import FailureView, SetAsideView
 
 _VERBS = {
     OperationKind.MOVE: "move",
@@ -76,6 +76,10 @@ _TEXTS = {
         "the repository is full: {detail}",
         "make room in the repository or raise its quota, then: {again}",
     ),
+    FailureCode.WRITE_REFUSED: (
+        "the repository is full or refuses writes: {detail}",
+        "check its free space and quota, and that its login may write, then: {again}",
+    ),
     FailureCode.REPOSITORY_GONE: (
         "the repository that held the backups {detail}",
         "bring it back or mount it; to start over, run cube cluster settings "
@@ -104,6 +108,16 @@ def describe_failure(
         what=cannot(kind, name, node),
         why=why.format_map(values),
         hint=hint.format_map(values),
+    )
+
+
+def describe_set_aside(copy: SetAsideView) -> tuple[str, str]:
+    """Return the error and the hint for a command that was given set-aside data as its volume."""
+    return (
+        f"{copy.reference} is old data of volume {copy.volume}, "
+        f"which a {copy.replaced_by} set aside on {copy.node_name}",
+        f"its files are in the Docker volume {copy.name} on {copy.node_name}; "
+        "to read them or put them back, see docs/volumes.md#undo-a-restore",
     )
 
 

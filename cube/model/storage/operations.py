@@ -75,6 +75,7 @@ class FailureCode(enum.StrEnum):
     NO_PASSWORD = "no_password"
     UNREACHABLE = "unreachable"  # the output of restic
     REPOSITORY_FULL = "repository_full"  # the output of restic
+    WRITE_REFUSED = "write_refused"  # the output of restic
     # the id of the repository that is now at the address, if any
     REPOSITORY_GONE = "repository_gone"
     REPOSITORY = "repository"  # the output of restic
@@ -185,13 +186,18 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
 
 
 class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
-    """A running or recently finished move, backup or restore."""
+    """A running or recently finished move, backup or restore.
+
+    The nodes' names are recorded at the start, because the operation may outlive the nodes.
+    """
 
     request: StartVolumeOperation
     step: OperationStep = OperationStep.COPYING
     started_at_ms: int = 0
     step_at_ms: int = 0
     failure: VolumeFailure | None = None
+    source_name: str = ""
+    target_name: str = ""
 
     @property
     def id(self) -> str:

@@ -37,7 +37,7 @@ from cube.model.storage.operations import (
     written_names,
 )
 from cube.model.storage.volumes import volumes_of
-from cube.model.volume_claims import records_named, unassigned_copies
+from cube.model.volume_claims import node_name, records_named, unassigned_copies
 from cube.model.volume_sets import (
     VolumeSet,
     active_backups,
@@ -80,8 +80,14 @@ def _start(draft: Draft, request: StartVolumeOperation) -> Outcome:
         return rejection
     for backup in displaced_backups(draft.base, request):
         fail(draft, backup, VolumeFailure(FailureCode.CANCELLED))
-    now_ms = draft.now_ms
-    _put(draft, VolumeOperation(request=request, started_at_ms=now_ms, step_at_ms=now_ms))
+    operation = VolumeOperation(
+        request=request,
+        started_at_ms=draft.now_ms,
+        step_at_ms=draft.now_ms,
+        source_name=node_name(draft.base, request.source, request.names[0]),
+        target_name=draft.base.name_of_node(request.target),
+    )
+    _put(draft, operation)
     return Done()
 
 
@@ -171,7 +177,7 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
         node = state.nodes.get(node_id)
         if node is None or node.status is not NodeStatus.READY:
             status = "removed" if node is None else node.status.value
-            return f"node {state.name_of_node(node_id)} is {status}"
+            return f"node {node_name(state, node_id, request.names[0])} is {status}"
     source = state.nodes.get(request.source)
     if request.for_drain and (source is None or source.drain_deadline_ms is None):
         return f"node {state.name_of_node(request.source)} is not being drained"

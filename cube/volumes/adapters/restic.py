@@ -31,6 +31,10 @@ UPLOADING_BYTES_MAX = 256 << 20  # restic reports no progress while it uploads i
 CLAIM_POLL_S = 2.0
 LOCK_POLL_S = 10.0
 LOCK_WAIT_S = 35 * 60.0  # a dead process's lock becomes stale after 30 minutes
+# A lock is restic's first write, so give up early if the server keeps refusing it. After
+# FIRST_LOCK_S, restic is only renewing its lock, which is no reason to abandon its work.
+LOCK_REFUSALS_MAX = 3
+FIRST_LOCK_S = 240.0
 LIST_BYTES_MAX = 32 << 20
 ERROR_LINES_MAX = 40
 ERROR_LINE_BYTES_MAX = 4096
@@ -308,11 +312,19 @@ class Restic:
     ) -> bytes:
         lines: deque[str] = deque(maxlen=ERROR_LINES_MAX)
         secrets = [value for key, value in self._variables.items() if key != "RESTIC_REPOSITORY"]
+        loop = asyncio.get_running_loop()
+        first_lock_until_s = loop.time() + FIRST_LOCK_S
 
         def watch(line: bytes) -> None:
             if len(line) <= ERROR_LINE_BYTES_MAX and (text := output.plain_text(line)):
                 lines.append(text)
                 if output.is_permanent_error(text):
+                    raise _ResticFailed(text, secrets)
+                if (
+                    output.is_refused_lock(text)
+                    and loop.time() < first_lock_until_s
+                    and sum(map(output.is_refused_lock, lines)) >= LOCK_REFUSALS_MAX
+                ):
                     raise _ResticFailed(text, secrets)
             if on_line is not None:
                 on_line(line)

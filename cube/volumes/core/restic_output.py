@@ -38,6 +38,10 @@ _PATTERNS = {
         r"dial tcp|no such host|connection (refused|reset)|i/o timeout|handshake timeout"
         r"|network is unreachable|no route to host|could not resolve hostname|connection timed out"
     ),
+    # Many servers report a full disk only as an internal error.
+    FailureCode.WRITE_REFUSED: (
+        rf"Save\(<[^>]*>\) {RETRY}|unable to (create lock|save).*(denied|forbidden|read-only)"
+    ),
 }
 _MISSING = re.compile(
     r"repository does not exist|(unable to open config file|Stat\(<config/).*("
@@ -151,6 +155,11 @@ def is_permanent_error(line: str) -> bool:
     This is the case if the repository is full or does not exist.
     """
     return RETRY in line and (_code_of(line) is FailureCode.REPOSITORY_FULL or is_missing(line))
+
+
+def is_refused_lock(line: str) -> bool:
+    """Return True if the line says that the server responded, but did not store restic's lock."""
+    return "Save(<lock/" in line and _code_of(line) is FailureCode.WRITE_REFUSED
 
 
 def failure_of(text: str, secrets: Iterable[str]) -> VolumeFailure:

@@ -6,6 +6,7 @@ import asyncio
 import json
 import secrets
 import socket
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -107,6 +108,23 @@ async def test_repository_that_was_wiped_or_replaced_is_reported_and_left_alone(
             with pytest.raises(VolumeFailed, match="repository_gone"):
                 await attempt()
     assert not (s3.root / "wiped").exists()
+
+
+@pytest.mark.root
+async def test_backup_stops_retrying_when_the_server_cannot_store_its_lock(
+    node: BackupRig, s3: S3Server
+) -> None:
+    s3.restic("init")
+    volumes, locks = {"db": await node.new_volume()}, s3.root / "backups/locks"
+    locks.mkdir(exist_ok=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "ro", "tmpfs", locks], check=True)
+    try:
+        with pytest.raises(VolumeFailed) as raised:
+            await opened(node, s3.address()).back_up(volumes, [], AT_MS, lambda _: None)
+    finally:
+        subprocess.run(["umount", locks], check=True)
+    assert raised.value.failure.code is FailureCode.WRITE_REFUSED
+    assert "Save(<lock/" in raised.value.failure.detail
 
 
 async def test_ensure_gives_up_when_server_never_answers(

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -49,10 +51,23 @@ def test_restore_brings_back_what_the_before_command_wrote(
         cluster.cube("volume", "backup", "notes_data")
         assert cluster.serving("notes", 1)[0]["attempt"] == 1
 
-        cluster.cube("exec", "notes.db.0", "--", "rm", "/data/dump")
+        cluster.cube("exec", "notes.db.0", "--", "mv", "/data/dump", "/data/newer")
         cluster.cube("volume", "restore", "notes_data", "--yes")
         cluster.serving("notes", 1)
         assert cluster.cube("exec", "notes.db.0", "--", "cat", "/data/dump").stdout == "dumped\n"
+
+        # Undo the restore as the guide describes.
+        cluster.cube("stop", "notes")
+        cluster.cube("volume", "backup", "notes_data")
+        [volume] = cluster.cube_json("volume", "ls")["items"]
+        section = (ROOT / "docs/volumes.md").read_text().partition("## Undo a restore")[2]
+        script = section.split("```sh")[2].partition("```")[0]
+        names = {"OLD": "notes_data", "CURRENT": volume["engine_name"]}
+        names["DOCKER_HOST"] = cluster.environment["CUBE_DRIVERS_DOCKER_HOST"]
+        subprocess.run(["sh", "-ec", script], env=os.environ | names, check=True)
+        cluster.cube("start", "notes")
+        cluster.serving("notes", 1)
+        assert cluster.cube("exec", "notes.db.0", "--", "ls", "/data").stdout == "newer\n"
         cluster.stop()
 
 

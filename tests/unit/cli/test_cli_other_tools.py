@@ -30,6 +30,7 @@ TREE = tree(root.make_root())
         ("label n2 zone=a", "cube node label n2 zone=a"),
         ("members", "cube raft members"),
         ("backup", "cube raft snapshot save FILE"),
+        ("volume mv data n2", "cube volume move data n2"),
         ("user ls", "cube token ls"),
         ("user create", "cube token create"),
         ("get pods", "cube ps"),

@@ -48,6 +48,18 @@ def test_retry_is_hopeless_only_when_repository_is_full_or_missing() -> None:
     assert not output.is_permanent_error(f"{RETRY}connection reset by peer")
 
 
+def test_failed_writes_are_reported_with_the_cause_in_the_retry_line() -> None:
+    # This is what restic 0.14 prints when the disk of `rclone serve s3` is full.
+    lock = "Save(<lock/86744991ec>) returned error, retrying after 552ms: client.PutObject: "
+    failure = output.failure_of(f"{lock}Internal Error\nunable to create lock in backend", ())
+    assert (failure.code.value, failure.detail) == ("write_refused", f"{lock}Internal Error")
+    assert output.is_refused_lock(f"{lock}Internal Error")
+    assert not output.is_refused_lock(f"{lock}connection reset by peer")
+    assert not output.is_refused_lock(f"{RETRY}Internal Error")
+    locked = "unable to create lock in backend: repository is already locked by PID 1"
+    assert output.failure_of(locked, ()).code is FailureCode.REPOSITORY
+
+
 def test_detail_has_no_login_and_no_signature() -> None:
     text = 'Fatal: Head "https://me:p%40ss@host/x?sig=abc": key-1234 was refused\x1b'
     detail = output.failure_of(text, ["key-1234"]).detail

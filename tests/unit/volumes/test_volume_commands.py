@@ -181,6 +181,36 @@ async def test_move_exits_with_1_when_it_is_cancelled(shop: Shop) -> None:
         await read(response)
     code, _, err = await command
     assert (code, "cannot move volume data to n1\n  why: it was cancelled" in err) == (1, True)
+    history = (await shop.run("volume history data")).out
+    assert "cancelled" in history and "failed" not in history + err
+
+
+async def test_volume_name_without_its_project_suggests_the_full_name(shop: Shop) -> None:
+    mount = {"type": "volume", "source": "webshop_db", "target": "/db"}
+    shop.world.running(job_spec("webshop", db={**DB, "mounts": [mount]}), "n2")
+    assert "did you mean webshop_db?" in (await shop.run("volume backup db")).err
+
+
+@pytest.mark.parametrize("line", ["restore {} -y", "backup {}@n2", "recover {} --node n2"])
+async def test_command_on_set_aside_data_says_how_to_use_it(shop: Shop, line: str) -> None:
+    command, request = await shop.started("volume restore data --yes")
+    shop.finish(request)
+    await command
+    err = (await shop.run("volume " + line.format("data.cube-original"))).err
+    assert "a restore set aside on n2" in err and "the Docker volume data on n2" in err, err
+    assert "docs/volumes.md#undo-a-restore" in err
+
+
+async def test_history_keeps_the_names_of_removed_nodes(shop: Shop) -> None:
+    await shop.back_up()
+    shop.lose_n2()
+    shop.world.do(c.RemoveNode(shop.world.state.node_names["n2"]))
+    command, request = await shop.started("volume restore data --yes")
+    shop.finish(request)
+    assert request.source not in (await command).err
+    out = (await shop.run("volume history data")).out
+    assert "the former n2 → n1" in out and request.source not in out
+    assert "n2 → n2" not in out
 
 
 async def test_repeated_request_returns_its_operation_and_another_request_is_refused(

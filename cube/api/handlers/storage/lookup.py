@@ -7,11 +7,12 @@ from collections.abc import Sequence
 from cube.api.errors import Problem, did_you_mean
 from cube.api.lookup import CANDIDATES_MAX, shown
 from cube.api.render import rfc3339
-from cube.api.render_volumes import node_name
+from cube.api.render_volumes import set_aside_view
 from cube.model.cluster import ClusterState
+from cube.model.diagnostics.volume_failures import describe_set_aside
 from cube.model.storage.operations import VolumeData
 from cube.model.storage.repository import ADDRESS_EXAMPLE
-from cube.model.volume_claims import all_volumes, records_named
+from cube.model.volume_claims import all_volumes, node_name, records_named
 from cube.model.volume_sets import VolumeSet, set_of
 from cube.ports.volumes import VolumeSnapshot
 
@@ -19,7 +20,7 @@ from cube.ports.volumes import VolumeSnapshot
 def find_volume(state: ClusterState, reference: str) -> tuple[VolumeData, VolumeSet]:
     """Find a volume and its volume set by `NAME` or `NAME@NODE`, even on a removed node.
 
-    Raise Problem if the volume is unknown, ambiguous or a host directory.
+    Raise Problem if the volume is unknown, ambiguous, set aside or a host directory.
     """
     name, _, node = reference.partition("@")
     if name.startswith("/"):
@@ -30,8 +31,15 @@ def find_volume(state: ClusterState, reference: str) -> tuple[VolumeData, Volume
         )
     records = records_named(state, name)
     if not records:
+        for copy in state.storage.set_aside:
+            if name == copy.reference and node in ("", state.name_of_node(copy.node_id)):
+                what, hint = describe_set_aside(set_aside_view(state, copy))
+                raise Problem("refused", what, hint=hint)
         known = {volume.name for volume in all_volumes(state)}
-        hint = did_you_mean(name, known) or "cube volume ls"
+        # A compose project prefixes the names of its volumes with its own.
+        prefixed = sorted(one for one in known if one.endswith(f"_{name}"))[:CANDIDATES_MAX]
+        hint = f"did you mean {' or '.join(prefixed)}?" if prefixed else did_you_mean(name, known)
+        hint = hint or "cube volume ls"
         raise Problem("not_found", f"no task has had a volume {shown(name)}", hint=hint)
     if not node:  # a volume that no job mounts any more does not make the name ambiguous
         records = [record for record in records if not record.is_retired] or records

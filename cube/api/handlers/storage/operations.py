@@ -23,7 +23,7 @@ from cube.api.handlers.storage.lookup import find_volume, require_repository
 from cube.api.handlers.storage.snapshots import read_snapshots
 from cube.api.handlers.storage.space import read_from
 from cube.api.lookup import shown
-from cube.api.render_volumes import node_name, operation_view, set_aside_view, snapshot_view
+from cube.api.render_volumes import operation_view, set_aside_view, snapshot_view
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.errors import VolumeFailed
@@ -44,7 +44,7 @@ from cube.model.views.volumes import (
     SetAsideView,
     VolumeHistory,
 )
-from cube.model.volume_claims import records_named
+from cube.model.volume_claims import node_name, records_named
 from cube.ports.volumes import CopyProgress
 
 ID_CHARS = 10

@@ -16,7 +16,7 @@ from cube.api.handlers.storage.lookup import (
 from cube.api.handlers.storage.snapshots import read_snapshots
 from cube.api.handlers.storage.space import space_of
 from cube.api.lookup import find_node
-from cube.api.render_volumes import node_name, snapshot_view
+from cube.api.render_volumes import snapshot_view
 from cube.api.slots import SlotState, state_of_slot
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.volume_failures import describe_failure
@@ -29,7 +29,7 @@ from cube.model.storage.volumes import is_common_host_path
 from cube.model.units import format_size
 from cube.model.views.dry_runs import VolumeSetView
 from cube.model.views.volumes import MovePlan, RestorePlan, VolumeSpace
-from cube.model.volume_claims import unassigned_copies
+from cube.model.volume_claims import node_name, unassigned_copies
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on
 from cube.scheduler.move_targets import best_target, move_obstacles, running_batch_task

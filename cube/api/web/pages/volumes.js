@@ -110,7 +110,8 @@ function Running({ operation }) {
     ${may("operator") && html`<button onClick=${() => act("It was cancelled.", () => api.post(`${path}/cancel`))}>Cancel</button>`}</div>`;
 }
 
-const Outcome = ({ operation: { failure } }) => (failure ? html`<${State} look="bad" word="failed" /> <span class="soft">${failure.why}</span>` : html`<${State} look="ok" word="done" />`);
+const Outcome = ({ operation: { failure } }) => (failure?.code === "cancelled" ? html`<span class="soft">${failure.why}</span>`
+  : failure ? html`<${State} look="bad" word="failed" /> <span class="soft">${failure.why}</span>` : html`<${State} look="ok" word="done" />`);
 
 function Operations() {
   const all = (useAsked("/v1/volume-operations?limit=1000", events.value).value?.items ?? []).toReversed();
