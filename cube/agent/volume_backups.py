@@ -13,8 +13,14 @@ from cube.agent.node import Node
 from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
 from cube.model.launch import ExecResult
 from cube.model.outcome import Done
-from cube.model.storage.operations import ClaimRepository, FailureCode, OperationKind
+from cube.model.storage.operations import (
+    ClaimRepository,
+    FailureCode,
+    OperationKind,
+    RecordNewRepository,
+)
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET, restic_environment
+from cube.model.storage.stored_values import StoredKind, StoredRef, StoredVersion
 from cube.model.task import Task
 from cube.ports.volume_backups import Staging
 from cube.ports.volumes import VolumeDisk, VolumeSnapshot
@@ -62,12 +68,14 @@ class NodeBackups:
             variables = restic_environment(address, password, credentials)
         except ValueError as error:
             raise VolumeFailed(FailureCode.REPOSITORY, f"a secret is invalid: {error}") from None
+        version = base.feed.state.stored[StoredRef(StoredKind.SECRET, PASSWORD_SECRET).key].newest
         return Restic(
             toolbox,
             variables,
             expected_id=settings.repository_id if address == settings.repository else "",
             bandwidth_bytes_per_s=settings.bandwidth_bytes_per_s,
-            claim=lambda: self._claim(address),
+            claim=lambda: self._claim(address, version),
+            on_created=lambda id_: self._propose(RecordNewRepository(id_, version.fingerprint)),
             creating=self._creating,
         )
 
@@ -140,12 +148,16 @@ class NodeBackups:
             else:
                 await asyncio.sleep(RECOVERY_INTERVAL_S)
 
-    async def _claim(self, address: str) -> bool:
-        node_id = self._base.node_id
+    async def _claim(self, address: str, password: StoredVersion) -> bool:
+        if password.is_exposed:
+            why = f"a new repository needs a new password, because {PASSWORD_SECRET} may be stolen"
+            raise VolumeFailed(FailureCode.REPOSITORY, why)
+        return await self._propose(ClaimRepository(address, self._base.node_id))
+
+    async def _propose(self, body: ClaimRepository | RecordNewRepository) -> bool:
+        """Return True if the command is known to have been accepted."""
         try:
-            proposed = await self._base.cluster.propose(
-                ClaimRepository(address, node_id), actor=f"node:{node_id}"
-            )
+            proposed = await self._base.cluster.propose(body, actor=f"node:{self._base.node_id}")
         except (Unavailable, OutcomeUnknown):
             return False
         return isinstance(proposed.outcome, Done)

@@ -68,6 +68,7 @@ SINCE: dict[str, int] = {
     "CheckStage": 4,
     "ClaimRepository": 4,
     "FailureCode": 4,
+    "RecordNewRepository": 4,
     "RecordRepositoryCheck": 4,
     "RepositoryCheck": 4,
     "RepositoryClaim": 4,

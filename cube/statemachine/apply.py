@@ -23,6 +23,7 @@ from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     ClaimRepository,
     ForgetVolumeCopy,
+    RecordNewRepository,
     RecordRepositoryCheck,
     StartVolumeOperation,
 )
@@ -160,7 +161,7 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return volumes.relocate(draft, body)
         case StartVolumeOperation() | AdvanceVolumeOperation() | ForgetVolumeCopy():
             return volume_operations.change(draft, body)
-        case ClaimRepository() | RecordRepositoryCheck():
+        case ClaimRepository() | RecordNewRepository() | RecordRepositoryCheck():
             return backup_repository.change(draft, body)
         case c.InitTrust():
             return trust.init(draft, body)

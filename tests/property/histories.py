@@ -395,6 +395,7 @@ def volume_bodies() -> st.SearchStrategy[c.Body]:
         ),
         st.builds(v.ForgetVolumeCopy, NODES, VOLUMES),
         st.builds(v.ClaimRepository, st.just(""), NODES),
+        st.builds(v.RecordNewRepository, st.just("1d"), st.just(b"")),
         st.builds(v.RecordRepositoryCheck, repository=st.sampled_from(["", "other"])),
     )
 

@@ -80,6 +80,7 @@ from cube.model.storage.operations import (
     AdvanceVolumeOperation,
     ClaimRepository,
     ForgetVolumeCopy,
+    RecordNewRepository,
     RecordRepositoryCheck,
     StartVolumeOperation,
 )
@@ -168,6 +169,7 @@ Body = (
     | AdvanceVolumeOperation
     | ForgetVolumeCopy
     | ClaimRepository
+    | RecordNewRepository
     | RecordRepositoryCheck
     | SubmitJob
     | ScaleJob

@@ -77,13 +77,14 @@ def watched_volumes(state: ClusterState, now_ms: int) -> list[WatchedVolume]:
 def is_repository_exposed(state: ClusterState) -> bool:
     """Return True if the backup repository or its password may have been compromised.
 
-    This is the case if either was in use when the cluster's keys were stolen. Both must be
-    replaced, because a new password does not change restic's master key.
+    After a theft of the cluster's keys, only a repository that Cube has since initialised with a
+    new password is safe, because changing the password does not change restic's master key.
     """
     password = state.stored.get(StoredRef(StoredKind.SECRET, PASSWORD_SECRET).key)
     if password is not None and password.newest.is_exposed:
         return True
-    return state.settings.volumes.repository_id in state.storage.exposed_repository_ids
+    safe = state.storage.safe_repository_ids
+    return safe is not None and state.settings.volumes.repository_id not in safe
 
 
 def backup_warnings(state: ClusterState, now_ms: int) -> list[str]:
@@ -140,7 +141,7 @@ def _repository_warnings(state: ClusterState) -> list[str]:
             "the cluster's state, keys and images are not backed up, because a thief may be able to "
             f"read the repository; set new values with cube secret set {PASSWORD_SECRET} and "
             f"cube secret set {CREDENTIALS_SECRET}, then run "
-            "cube cluster settings volume_repository=NEW_ADDRESS"
+            "cube cluster settings volume_repository=NEW_ADDRESS with an address that is still empty"
         )
     check = state.storage.check
     if check is not None and check.failure is not None:

@@ -24,7 +24,7 @@ FINISHED_OPERATIONS_MAX = 50  # the oldest finished operations are dropped first
 SET_ASIDE_MAX = 10_000  # beyond this, the oldest records are dropped, but their data stays on disk
 # maximum number of volumes that were restored under a new name but never mounted
 UNASSIGNED_MAX = 1_000
-EXPOSED_REPOSITORIES_MAX = 100  # the oldest ids are dropped first
+SAFE_REPOSITORIES_MAX = 100  # the oldest ids are dropped first, and then count as exposed
 DETAIL_CHARS_MAX = 300
 MOVED_COPY_KEEP_MS = 24 * 3_600_000  # how long the source node keeps a moved volume's old data
 CLAIM_MS = 120_000  # lifetime of the lock for initialising a backup repository
@@ -278,6 +278,13 @@ class ClaimRepository(msgspec.Struct, frozen=True, tag="repository_claim"):
     node_id: NodeId
 
 
+class RecordNewRepository(msgspec.Struct, frozen=True, tag="repository_new"):
+    """A command to record that a node has initialised a repository, and with which password."""
+
+    repository_id: str
+    password_fingerprint: bytes
+
+
 class RepositoryClaim(msgspec.Struct, frozen=True, kw_only=True):
     repository: str
     node_id: NodeId
@@ -292,7 +299,9 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
     set_aside: tuple[SetAsideCopy, ...] = ()  # oldest first
     check: RepositoryCheck | None = None
     claim: RepositoryClaim | None = None
-    exposed_repository_ids: tuple[str, ...] = ()  # of those that a thief can decrypt, oldest first
+    # The repositories that Cube initialised with a new password since the cluster's keys were last
+    # stolen, oldest first. None if the keys have never been stolen.
+    safe_repository_ids: tuple[str, ...] | None = None
 
     def data_of(self, node_id: NodeId, name: str) -> VolumeData:
         stored = self.data.get(data_key(node_id, name))

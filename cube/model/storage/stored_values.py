@@ -127,6 +127,9 @@ class StoredVersion(msgspec.Struct, frozen=True, kw_only=True):
     origin: str = ""
     is_exposed: bool = False  # the value may have been stolen, and must be replaced
 
+    def has_fingerprint(self, fingerprint: bytes) -> bool:
+        return fingerprint in (self.fingerprint, self.former_fingerprint)
+
     def __repr__(self) -> str:
         return f"StoredVersion({self.version}, {self.size_bytes} bytes)"
 

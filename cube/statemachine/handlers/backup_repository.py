@@ -8,10 +8,11 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.storage.operations import (
     CLAIM_MS,
     DETAIL_CHARS_MAX,
-    EXPOSED_REPOSITORIES_MAX,
+    SAFE_REPOSITORIES_MAX,
     ClaimRepository,
     FailureCode,
     OperationKind,
+    RecordNewRepository,
     RecordRepositoryCheck,
     RepositoryCheck,
     RepositoryClaim,
@@ -24,9 +25,19 @@ from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import volume_operations
 from cube.statemachine.handlers.volume_copies import drop_backups
 
+_PASSWORD_KEY = StoredRef(StoredKind.SECRET, PASSWORD_SECRET).key
 
-def change(draft: Draft, body: ClaimRepository | RecordRepositoryCheck) -> Outcome:
-    return _claim(draft, body) if isinstance(body, ClaimRepository) else _record(draft, body)
+
+def change(
+    draft: Draft, body: ClaimRepository | RecordNewRepository | RecordRepositoryCheck
+) -> Outcome:
+    match body:
+        case ClaimRepository():
+            return _claim(draft, body)
+        case RecordNewRepository():
+            return _record_new(draft, body)
+        case RecordRepositoryCheck():
+            return _record(draft, body)
 
 
 def _claim(draft: Draft, body: ClaimRepository) -> Outcome:
@@ -68,13 +79,34 @@ def _record(draft: Draft, body: RecordRepositoryCheck) -> Outcome:
     return Done()
 
 
+def _record_new(draft: Draft, body: RecordNewRepository) -> Outcome:
+    """Record the repository as safe, unless it was initialised with an exposed password."""
+    safe, password = draft.storage.safe_repository_ids, draft.stored(_PASSWORD_KEY)
+    if safe is None or body.repository_id in safe or password is None:
+        return Done(changed=False)
+    newest = password.newest
+    if newest.is_exposed or not newest.has_fingerprint(body.password_fingerprint):
+        return Done(changed=False)
+    safe = (*safe, body.repository_id)[-SAFE_REPOSITORIES_MAX:]
+    draft.storage = msgspec.structs.replace(draft.storage, safe_repository_ids=safe)
+    return Done()
+
+
+def expose_reused_password(draft: Draft) -> None:
+    """Treat it as another theft if the password has just been set to an exposed value again.
+
+    The repository may now have a key file that the stolen password opens.
+    """
+    if password := draft.stored(_PASSWORD_KEY):
+        *older, newest = password.versions
+        if any(one.is_exposed and one.has_fingerprint(newest.fingerprint) for one in older):
+            expose_repository(draft)
+
+
 def expose_repository(draft: Draft) -> None:
-    """Mark the repository's password, and therefore its master key, as possibly stolen."""
-    id_, known = draft.settings.volumes.repository_id, draft.storage.exposed_repository_ids
-    if id_ and id_ not in known:
-        ids = (*known, id_)[-EXPOSED_REPOSITORIES_MAX:]
-        draft.storage = msgspec.structs.replace(draft.storage, exposed_repository_ids=ids)
-    if password := draft.stored(StoredRef(StoredKind.SECRET, PASSWORD_SECRET).key):
+    """Mark the password, and the master key of every existing repository, as possibly stolen."""
+    draft.storage = msgspec.structs.replace(draft.storage, safe_repository_ids=())
+    if password := draft.stored(_PASSWORD_KEY):
         versions = tuple(msgspec.structs.replace(one, is_exposed=True) for one in password.versions)
         draft.put_stored(msgspec.structs.replace(password, versions=versions))
 

@@ -41,6 +41,7 @@ from cube.model.units import listed
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import deployments, rotation
 from cube.statemachine.handlers.apps import actor_app, is_withheld, revoked, shown_job
+from cube.statemachine.handlers.backup_repository import expose_reused_password
 from cube.statemachine.handlers.volumes import follow_spec
 
 MESSAGE_NAMES_MAX = 5  # maximum number of names listed in a message
@@ -153,6 +154,8 @@ def store(draft: Draft, body: c.StoreVersion) -> Outcome:
     if over:
         return Rejected(RejectReason.LIMIT, over)
     draft.put_stored(after)
+    if ref == StoredRef(StoredKind.SECRET, PASSWORD_SECRET):
+        expose_reused_password(draft)
     _announce(draft, ref, "set", version.version)
     others = [job for job in jobs_using if job.name != body.except_job]
     rolled = _roll(draft, ref, version.version, others)
@@ -195,7 +198,7 @@ def _validation_error(body: c.StoreVersion, level: int) -> str:
 def _is_same(newest: StoredVersion, body: c.StoreVersion) -> bool:
     # The ciphertext differs each time a secret is sealed, so compare fingerprints.
     if body.kind is StoredKind.SECRET:
-        return body.fingerprint in (newest.fingerprint, newest.former_fingerprint)
+        return newest.has_fingerprint(body.fingerprint)
     return newest.data == body.data
 
 

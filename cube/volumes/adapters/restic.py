@@ -75,7 +75,7 @@ class Restic:
     `variables` comes from cube.model.storage.repository.restic_environment. `claim` returns True if
     this node may initialise the repository now (see ClaimRepository). Without `claim`, the
     repository is never initialised. With `expected_id`, opening any other repository fails with
-    REPOSITORY_GONE.
+    REPOSITORY_GONE. `on_created` receives the id of a repository that this instance initialised.
     """
 
     def __init__(
@@ -86,6 +86,7 @@ class Restic:
         expected_id: str = "",
         bandwidth_bytes_per_s: int = 0,
         claim: Claim | None = None,
+        on_created: Callable[[str], Awaitable[object]] | None = None,
         creating: asyncio.Lock | None = None,
     ) -> None:
         """Initialise the adapter. All instances on one node must share the lock `creating`."""
@@ -94,6 +95,7 @@ class Restic:
         self._expected_id = expected_id
         self._bandwidth_bytes_per_s = bandwidth_bytes_per_s
         self._claim = claim
+        self._on_created = on_created
         self._creating = creating or asyncio.Lock()
 
     async def identify(self) -> str:
@@ -127,10 +129,13 @@ class Restic:
         try:
             await self.run("init", timeout_s=OPEN_TIMEOUT_S)
         except _ResticFailed:
-            if not await self.identify():  # another node may have initialised it first
+            if not (id_ := await self.identify()):  # another node may have initialised it first
                 raise
+            return id_
         if not (id_ := await self.identify()):
             raise VolumeFailed(FailureCode.REPOSITORY, "it did not keep what was written to it")
+        if self._on_created is not None:
+            await self._on_created(id_)
         return id_
 
     async def backups(self, snapshot: str = "") -> list[StoredBackup]:

@@ -68,6 +68,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     KeepTokenKey RemoveToken InstallGossipKey UseGossipKey RemoveGossipKey BeginCaRotation ResealSecrets
     EndRotationPhase AdvanceCertificate ForgetCertificates ChangeApp RevokeTokens
     StartVolumeOperation AdvanceVolumeOperation ForgetVolumeCopy ClaimRepository
+    RecordNewRepository
     RecordRepositoryCheck"""
 
 
