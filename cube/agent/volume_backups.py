@@ -79,8 +79,8 @@ class NodeBackups:
             creating=self._creating,
         )
 
-    async def snapshots(self) -> list[VolumeSnapshot]:
-        return [backup.snapshot for backup in await self.repository().backups()]
+    async def snapshots(self, name: str, id_: str = "") -> list[VolumeSnapshot]:
+        return [backup.snapshot for backup in await self.repository().backups(id_, name)]
 
     async def check_repository(self, address: str) -> str:
         return await self.repository(address).ensure()

@@ -98,8 +98,8 @@ class NodeVolumes:
     def progress(self, operation_id: str) -> CopyProgress | None:
         return None if self.operations is None else self.operations.progress().get(operation_id)
 
-    async def snapshots(self) -> list[VolumeSnapshot]:
-        return await self.backups.snapshots()
+    async def snapshots(self, name: str, id_: str = "") -> list[VolumeSnapshot]:
+        return await self.backups.snapshots(name, id_)
 
     async def check_repository(self, address: str) -> str:
         return await self.backups.check_repository(address)

@@ -324,7 +324,7 @@ _PEERS = (
     _route("POST", "/v1/internal/blobs/{digest}/hold", _NODE, _PEER, internal_images.hold),
     _route(
         "GET", "/v1/internal/snapshots", _NODE, _PEER, snapshots.list_snapshots, "volume",
-        "min_index",
+        "snapshot", "min_index",
     ),
     # A joining host has no credentials yet, so these routes are public and their responses carry
     # their own proof of authenticity.

@@ -65,8 +65,11 @@ class BackupRepository(Protocol):
         """
         ...
 
-    async def backups(self, snapshot: str = "") -> list[StoredBackup]:
-        """Return all volume backups, oldest first, or only the one whose id is `snapshot`."""
+    async def backups(self, snapshot: str = "", name: str = "") -> list[StoredBackup]:
+        """Return all volume backups, oldest first, or only those that hold the volume `name`.
+
+        If `snapshot` is set, read only the backup with that id. Only then is `sizes` filled in.
+        """
         ...
 
     async def back_up(

@@ -134,8 +134,11 @@ class LocalVolumes(Protocol):
         """Return the progress of an operation, or None if this node is not running it."""
         ...
 
-    async def snapshots(self) -> list[VolumeSnapshot]:
-        """Return the volume backups in the cluster's repository, oldest first."""
+    async def snapshots(self, name: str, id_: str = "") -> list[VolumeSnapshot]:
+        """Return the backups of all volumes with this name, oldest first.
+
+        If `id_` is set, read only that snapshot, which is quick however many others there are.
+        """
         ...
 
     async def check_repository(self, address: str) -> str:

@@ -46,8 +46,8 @@ class Volumes:
     def progress(self, operation_id: str) -> CopyProgress:
         return CopyProgress(100 * MIB, 400 * MIB)
 
-    async def snapshots(self) -> list[VolumeSnapshot]:
-        return self._snapshots
+    async def snapshots(self, name: str, id_: str = "") -> list[VolumeSnapshot]:
+        return [one for one in self._snapshots if name in one.series]
 
     async def check_repository(self, address: str) -> str:
         return "1d"

@@ -34,9 +34,9 @@ class FakeLocalVolumes:
     def progress(self, operation_id: str) -> CopyProgress | None:
         return self.copied
 
-    async def snapshots(self) -> list[VolumeSnapshot]:
+    async def snapshots(self, name: str, id_: str = "") -> list[VolumeSnapshot]:
         await self.check_repository("")
-        return self.backups
+        return [one for one in self.backups if name in one.series and id_ in ("", one.id)]
 
     async def check_repository(self, address: str) -> str:
         if self.repository_failure is not None:

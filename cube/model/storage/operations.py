@@ -20,7 +20,11 @@ ORIGINAL_SUFFIX = f"{COPY_SEPARATOR}original"
 STAGING_PREFIX = "cube-staging-"
 ACTIVE_OPERATIONS_MAX = 100
 OWNER_BACKUPS_MAX = 2  # running backups of one application, or of a job without one, on a node
-FINISHED_OPERATIONS_MAX = 50  # the oldest finished operations are dropped first
+# The limits on running backups in the whole cluster. They leave room for moves and restores, and
+# for the backups of other applications.
+ACTIVE_BACKUPS_MAX = 80
+OWNER_ACTIVE_BACKUPS_MAX = 20
+FINISHED_OPERATIONS_MAX = 50  # applies separately to backups, which any deployer can start
 SET_ASIDE_MAX = 10_000  # beyond this, the oldest records are dropped, but their data stays on disk
 # maximum number of volumes that were restored under a new name but never mounted
 UNASSIGNED_MAX = 1_000

@@ -15,10 +15,12 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING
 from cube.model.storage.operations import (
+    ACTIVE_BACKUPS_MAX,
     ACTIVE_OPERATIONS_MAX,
     COPY_SEPARATOR,
     DETAIL_CHARS_MAX,
     FINISHED_OPERATIONS_MAX,
+    OWNER_ACTIVE_BACKUPS_MAX,
     OWNER_BACKUPS_MAX,
     SET_ASIDE_MAX,
     STAGING_PREFIX,
@@ -115,15 +117,23 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
         return Rejected(RejectReason.LIMIT, f"{UNASSIGNED_MAX} restored volumes belong to no job")
     if problem := _conflict(state, request) or _obstacle(state, request, volume_set):
         return Rejected(RejectReason.REFUSED, problem)
-    if request.kind is OperationKind.BACKUP:
-        owners = owners_of_set(state, volume_set)
-        running = (owners_of_set(state, one) for _, one in active_backups(state, request.source))
-        if sum(not owners.isdisjoint(others) for others in running) >= OWNER_BACKUPS_MAX:
-            problem = (
-                f"{OWNER_BACKUPS_MAX} backups of its job or application are running on its node"
-            )
-            return Rejected(RejectReason.LIMIT, problem)
+    if request.kind is OperationKind.BACKUP and (problem := _backup_limit(state, volume_set)):
+        return Rejected(RejectReason.LIMIT, problem)
     return None
+
+
+def _backup_limit(state: ClusterState, volume_set: VolumeSet) -> str:
+    """Describe the limit that another backup of the volume set would exceed, or return ""."""
+    owners = owners_of_set(state, volume_set)
+    backups = [one for one in state.storage.active() if one.request.kind is OperationKind.BACKUP]
+    nodes = dict.fromkeys(one.request.source for one in backups)
+    running = [one for node_id in nodes for _, one in active_backups(state, node_id)]
+    own = [one.node_id for one in running if not owners.isdisjoint(owners_of_set(state, one))]
+    if own.count(volume_set.node_id) >= OWNER_BACKUPS_MAX:
+        return f"{OWNER_BACKUPS_MAX} backups of its job or application are running on its node"
+    if len(own) >= OWNER_ACTIVE_BACKUPS_MAX:
+        return f"{OWNER_ACTIVE_BACKUPS_MAX} backups of its job or application are running"
+    return f"{ACTIVE_BACKUPS_MAX} backups are running" if len(backups) >= ACTIVE_BACKUPS_MAX else ""
 
 
 def displaced_backups(state: ClusterState, request: StartVolumeOperation) -> list[VolumeOperation]:
@@ -464,7 +474,12 @@ def _put(draft: Draft, operation: VolumeOperation) -> None:
     """Store the operation as the newest one, drop old finished ones, and emit an event."""
     operations = [other for other in draft.storage.operations if other.id != operation.id]
     operations.append(operation)
-    finished = [other.id for other in operations if not other.is_active]
+    is_backup = operation.request.kind is OperationKind.BACKUP
+    finished = [
+        other.id
+        for other in operations
+        if not other.is_active and (other.request.kind is OperationKind.BACKUP) == is_backup
+    ]
     dropped = set(finished[:-FINISHED_OPERATIONS_MAX])
     kept = tuple(other for other in operations if other.id not in dropped)
     draft.storage = msgspec.structs.replace(draft.storage, operations=kept)

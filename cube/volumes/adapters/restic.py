@@ -14,14 +14,15 @@ from cube.ports.volume_backups import StoredBackup
 from cube.ports.volumes import CopyProgress, OnProgress
 from cube.volumes.adapters.toolbox import (
     SCRATCH,
-    STDOUT_BYTES_MAX,
     VOLUMES,
     OnLine,
+    OnOutput,
     Tool,
     Toolbox,
     ToolMount,
 )
 from cube.volumes.core import restic_output as output
+from cube.volumes.core.restic_listing import ListedSnapshot, Listing
 
 OPEN_TIMEOUT_S = 25.0  # restic itself retries an unreachable repository for up to 15 minutes
 LIST_TIMEOUT_S = 120.0
@@ -35,7 +36,6 @@ LOCK_WAIT_S = 35 * 60.0  # a dead process's lock becomes stale after 30 minutes
 # FIRST_LOCK_S, restic is only renewing its lock, which is no reason to abandon its work.
 LOCK_REFUSALS_MAX = 3
 FIRST_LOCK_S = 240.0
-LIST_BYTES_MAX = 32 << 20
 ERROR_LINES_MAX = 40
 ERROR_LINE_BYTES_MAX = 4096
 FORGET_BATCH_MAX = 1_000  # maximum number of snapshot ids on one command line
@@ -138,23 +138,25 @@ class Restic:
             await self._on_created(id_)
         return id_
 
-    async def backups(self, snapshot: str = "") -> list[StoredBackup]:
+    async def backups(self, snapshot: str = "", name: str = "") -> list[StoredBackup]:
         if not await self.identify():  # this has a shorter timeout than the listing
             return []
-        return await self._list(snapshot)
+        return await self._list(snapshot, name)
 
-    async def _list(self, snapshot: str) -> list[StoredBackup]:
-        only = ("--", snapshot) if snapshot else ()
-        listed = await self.run(
-            "snapshots",
-            "--json",
-            "--no-lock",
-            *only,
-            timeout_s=LIST_TIMEOUT_S,
-            output_bytes_max=LIST_BYTES_MAX,
-        )
+    async def _list(self, snapshot: str, name: str = "") -> list[StoredBackup]:
+        found = output.BackupList(name, keeps_sizes=bool(snapshot))
+        await self.list_snapshots(found.add, snapshot)
+        return found.oldest_first()
+
+    async def list_snapshots(
+        self, on_snapshot: Callable[[ListedSnapshot], None], id_: str = ""
+    ) -> None:
+        """Call `on_snapshot` for every snapshot, or only for the one with the given id."""
+        arguments = ("snapshots", "--json", "--no-lock", *(("--", id_) if id_ else ()))
+        listing = Listing(on_snapshot)
         try:
-            return output.parse_backups(listed)
+            await self.run(*arguments, timeout_s=LIST_TIMEOUT_S, on_output=listing.feed)
+            listing.finish()
         except ValueError as error:
             raise VolumeFailed(FailureCode.REPOSITORY, str(error)) from None
 
@@ -269,7 +271,7 @@ class Restic:
         timeout_s: float = WORK_TIMEOUT_S,
         on_line: OnLine | None = None,
         script: str = RUN,
-        output_bytes_max: int = STDOUT_BYTES_MAX,
+        on_output: OnOutput | None = None,
     ) -> bytes:
         """Run restic, and return the tail of its combined stdout and stderr.
 
@@ -281,7 +283,7 @@ class Restic:
         pause_s = 0.0
         while True:
             try:
-                return await self._run_once(tool, stdin, timeout_s, on_line, output_bytes_max)
+                return await self._run_once(tool, stdin, timeout_s, on_line, on_output)
             except _ResticFailed as error:
                 if not error.is_locked or asyncio.get_running_loop().time() > deadline_s:
                     raise
@@ -313,7 +315,7 @@ class Restic:
         stdin: bytes,
         timeout_s: float,
         on_line: OnLine | None,
-        output_bytes_max: int = STDOUT_BYTES_MAX,
+        on_output: OnOutput | None = None,
     ) -> bytes:
         lines: deque[str] = deque(maxlen=ERROR_LINES_MAX)
         secrets = [value for key, value in self._variables.items() if key != "RESTIC_REPOSITORY"]
@@ -342,7 +344,7 @@ class Restic:
                         f"{variables}\n".encode() + stdin,
                         timeout_s=None,
                         on_line=watch,
-                        stdout_bytes_max=output_bytes_max,
+                        on_output=on_output,
                     )
             except TimeoutError:
                 if retries := [line for line in lines if output.RETRY in line]:

@@ -19,9 +19,9 @@ from cube.model.errors import Unavailable, VolumeFailed
 from cube.model.security.trust import NodeKeys
 from cube.model.storage.operations import FailureCode
 from cube.model.units import plural
-from cube.volumes.adapters.restic import LIST_BYTES_MAX, LIST_TIMEOUT_S, Restic
+from cube.volumes.adapters.restic import Restic
 from cube.volumes.adapters.toolbox import Tool
-from cube.volumes.core.cluster_backups import KEEP, ClusterSnapshot, Part, parse_snapshots
+from cube.volumes.core.cluster_backups import KEEP, ClusterSnapshot, Part, cluster_snapshots
 from cube.volumes.core.restic_output import format_time
 
 ROOT = "/cluster"
@@ -38,12 +38,9 @@ async def list_snapshots(restic: Restic) -> list[ClusterSnapshot]:
     """Return the snapshots of all clusters in the repository. May raise VolumeFailed."""
     if not await restic.identify():
         raise VolumeFailed(FailureCode.REPOSITORY, "there is no repository at this address")
-    arguments = ("snapshots", "--json", "--no-lock")
-    listed = await restic.run(*arguments, timeout_s=LIST_TIMEOUT_S, output_bytes_max=LIST_BYTES_MAX)
-    try:
-        return parse_snapshots(listed)
-    except ValueError as error:
-        raise VolumeFailed(FailureCode.REPOSITORY, str(error)) from None
+    found: list[ClusterSnapshot] = []
+    await restic.list_snapshots(lambda listed: found.extend(cluster_snapshots(listed)))
+    return found
 
 
 async def download(restic: Restic, snapshot: str, part: Part, parent: Path) -> Path:

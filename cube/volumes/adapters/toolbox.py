@@ -75,6 +75,7 @@ exit $code
 """
 
 OnLine = Callable[[bytes], None]
+OnOutput = Callable[[bytes], None]
 # A function that takes a Docker volume's name and labels, and raises VolumeFailed if helper
 # containers must not mount it.
 CheckMount = Callable[[str, Mapping[str, str]], None]
@@ -165,13 +166,14 @@ class PreparedTool:
         *,
         timeout_s: float | None,
         on_line: OnLine | None = None,
+        on_output: OnOutput | None = None,
         stdout_bytes_max: int = STDOUT_BYTES_MAX,
     ) -> ToolResult:
         """Start the command and wait for it to exit. Call this only once.
 
-        `on_line` receives each line of stdout without its newline. A non-zero exit code is not an
-        error. Raise VolumeFailed with the code ENGINE after `timeout_s`, which may be None if the
-        caller has its own limit.
+        `on_line` receives each line of stdout without its newline, and `on_output` receives stdout
+        in pieces as it arrives. A non-zero exit code is not an error. Raise VolumeFailed with the
+        code ENGINE after `timeout_s`, which may be None if the caller has its own limit.
         """
         self._streams.idle_timeout_s = None
         self.is_running = True
@@ -180,7 +182,9 @@ class PreparedTool:
         limit = asyncio.timeout(timeout_s)
         try:
             async with limit:
-                stdout, stderr, is_truncated = await self._read(on_line, stdout_bytes_max)
+                stdout, stderr, is_truncated = await self._read(
+                    on_line, on_output, stdout_bytes_max
+                )
                 exit_code = await _exit_code(self._waiting)
         except TimeoutError:
             if not limit.expired():
@@ -206,7 +210,9 @@ class PreparedTool:
         with contextlib.suppress(*STREAM_ERRORS):  # the exit code explains an early exit
             await self._streams.write(data)
 
-    async def _read(self, on_line: OnLine | None, bytes_max: int) -> tuple[bytes, bytes, bool]:
+    async def _read(
+        self, on_line: OnLine | None, on_output: OnOutput | None, bytes_max: int
+    ) -> tuple[bytes, bytes, bool]:
         frames, stdout, stderr, line, total_bytes = Frames(), bytearray(), b"", b"", 0
         while True:
             with _engine_failures():
@@ -224,6 +230,8 @@ class PreparedTool:
                 total_bytes += len(piece)
                 stdout += piece
                 del stdout[: max(0, len(stdout) - bytes_max)]
+                if on_output is not None:
+                    on_output(piece)
                 if on_line is not None:
                     *lines, line = (line + piece).split(b"\n")
                     line = line[:LINE_BYTES_MAX]

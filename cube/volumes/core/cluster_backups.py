@@ -12,6 +12,7 @@ from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.job import DriverName
 from cube.model.lifecycle import NodeStatus
+from cube.volumes.core.restic_listing import ListedSnapshot
 
 INTERVAL_MS = 86_400_000  # an unchanged cluster is saved this often
 GAP_MS = 30_000  # the shortest time between two backups
@@ -50,20 +51,8 @@ class SavedPart(msgspec.Struct, frozen=True):
     at_ms: int
 
 
-class _Listed(msgspec.Struct, frozen=True):
-    id: str
-    time: str
-    tags: tuple[str, ...] | None = None
-
-
-def parse_snapshots(output: bytes) -> list[ClusterSnapshot]:
-    """Return the clusters' snapshots in the output of `restic snapshots --json`.
-
-    Raise ValueError if the output has no list of snapshots.
-    """
-    lists = [line for line in output.split(b"\n") if line.startswith((b"[", b"null"))]
-    if not lists:
-        raise ValueError("restic printed no list of snapshots")
+def cluster_snapshots(listed: ListedSnapshot) -> list[ClusterSnapshot]:
+    """Return an entry for each of the snapshot's cluster tags. Volume backups have none."""
     return [
         ClusterSnapshot(
             id=listed.id,
@@ -71,7 +60,6 @@ def parse_snapshots(output: bytes) -> list[ClusterSnapshot]:
             cluster_id=tag.removeprefix(part.tag("")),
             part=part,
         )
-        for listed in msgspec.json.decode(lists[-1], type=list[_Listed] | None) or ()
         for tag in listed.tags or ()
         for part in Part
         if tag.startswith(part.tag(""))

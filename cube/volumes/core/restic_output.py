@@ -12,6 +12,7 @@ from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeF
 from cube.model.units import whole_number
 from cube.ports.volume_backups import Retention, StoredBackup
 from cube.ports.volumes import VolumeSnapshot
+from cube.volumes.core.restic_listing import ListedSnapshot
 
 HIDDEN = "***"
 SECRET_CHARS_MIN = 4  # hiding a shorter value would only garble the message
@@ -62,12 +63,6 @@ class Message(msgspec.Struct, frozen=True):
     snapshot_id: str = ""
 
 
-class _Snapshot(msgspec.Struct, frozen=True):
-    id: str
-    time: str
-    tags: tuple[str, ...] | None = None
-
-
 def volume_tags(series: Mapping[str, str]) -> list[str]:
     return [f"volume:{name}@{one}" for name, one in series.items()]
 
@@ -106,29 +101,38 @@ def restore_options(version_output: bytes) -> list[str]:
     return [option for option, since in _RESTORE_OPTIONS.items() if version >= since]
 
 
-def parse_backups(output: bytes) -> list[StoredBackup]:
-    """Return the volume backups in the output of `restic snapshots --json`, oldest first.
+class BackupList:
+    """A collector of the volume backups in a listing, or of those that hold the volume `name`.
 
-    Other snapshots are left out. Raise ValueError if the output has no list of snapshots.
+    A listing can be long, so the backups of a volume set share one dict of series, and the sizes of
+    single volumes are kept only if `keeps_sizes` is True.
     """
-    lists = [line for line in output.split(b"\n") if line.startswith((b"[", b"null"))]
-    if not lists:
-        raise ValueError("restic printed no list of snapshots")
-    backups = []
-    for found in msgspec.json.decode(lists[-1], type=list[_Snapshot] | None) or ():
-        series = _tagged(_VOLUME_TAG, found.tags or ())
-        if series:
-            tagged = _tagged(_SIZE_TAG, found.tags or ())
-            sizes = {name: whole_number(tagged.get(name, "")) or 0 for name in series}
-            at = datetime.datetime.fromisoformat(found.time).astimezone(datetime.UTC)
-            snapshot = VolumeSnapshot(
-                id=found.id,
-                at_ms=(at - _EPOCH) // datetime.timedelta(milliseconds=1),
-                series=series,
-                size_bytes=sum(sizes.values()),
-            )
-            backups.append(StoredBackup(snapshot, sizes, _retention(found.tags or ())))
-    return sorted(backups, key=lambda backup: (backup.snapshot.at_ms, backup.snapshot.id))
+
+    def __init__(self, name: str = "", *, keeps_sizes: bool = False) -> None:
+        self._name = name
+        self._keeps_sizes = keeps_sizes
+        self._series: dict[frozenset[tuple[str, str]], dict[str, str]] = {}
+        self._backups: list[StoredBackup] = []
+
+    def add(self, found: ListedSnapshot) -> None:
+        tags = found.tags or ()
+        series = _tagged(_VOLUME_TAG, tags)
+        if not series or (self._name and self._name not in series):
+            return
+        tagged = _tagged(_SIZE_TAG, tags)
+        sizes = {name: whole_number(tagged.get(name, "")) or 0 for name in series}
+        at = datetime.datetime.fromisoformat(found.time).astimezone(datetime.UTC)
+        snapshot = VolumeSnapshot(
+            id=found.id,
+            at_ms=(at - _EPOCH) // datetime.timedelta(milliseconds=1),
+            series=self._series.setdefault(frozenset(series.items()), series),
+            size_bytes=sum(sizes.values()),
+        )
+        kept = sizes if self._keeps_sizes else {}
+        self._backups.append(StoredBackup(snapshot, kept, _retention(tags)))
+
+    def oldest_first(self) -> list[StoredBackup]:
+        return sorted(self._backups, key=lambda one: (one.snapshot.at_ms, one.snapshot.id))
 
 
 def _retention(tags: Iterable[str]) -> Retention:

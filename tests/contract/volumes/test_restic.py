@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import secrets
 import socket
 import subprocess
@@ -18,6 +19,7 @@ from cube.model.storage.repository import restic_environment
 from cube.ports.volumes import CopyProgress
 from cube.volumes.adapters import restic as restic_module
 from cube.volumes.adapters.restic import Restic
+from cube.volumes.adapters.restic_cluster import list_snapshots
 from cube.volumes.core.restic_output import format_time, size_tags, volume_tags
 from tests.contract.volumes.backup_rig import BackupRig, describe, plant_odd_files
 from tests.support.s3 import CREDENTIALS, PASSWORD, S3Server, s3_server
@@ -164,3 +166,31 @@ async def test_forget_removes_only_the_named_snapshots_and_trial_finds_damage(
     for has_free_space in (True, False):
         with pytest.raises(VolumeFailed):
             await restic.try_restore(last, has_free_space=has_free_space)
+
+
+async def test_backups_are_found_among_40_mib_of_other_snapshots(
+    node: BackupRig, tmp_path: Path
+) -> None:
+    repository = tmp_path / "repository"
+    restic = opened(node, str(repository), credentials="")
+
+    def run(*arguments: str) -> None:
+        command = ["restic", "--no-cache", "--quiet", f"--repo={repository}", *arguments]
+        subprocess.run(command, env={**os.environ, "RESTIC_PASSWORD": PASSWORD}, check=True)
+
+    run("init")
+    padding = [f"--tag={number}{'x' * 100_000}" for number in range(7)]
+    run("backup", "--tag=volume:big@other", *padding, __file__)
+    directory = repository / "snapshots"
+    for number in range(
+        6
+    ):  # tagging rewrites every snapshot, so restoring the old ones doubles them
+        old = {path: path.read_bytes() for path in directory.iterdir()}
+        run("tag", f"--add=round{number}")
+        for path, data in old.items():
+            path.write_bytes(data)
+    run("backup", "--tag=volume:db@mine", "--tag=cluster-state:c1", __file__)
+    [backup] = await restic.backups(name="db")
+    [saved] = await list_snapshots(restic)
+    assert (saved.id, saved.cluster_id) == (backup.snapshot.id, "c1")
+    assert len(await restic.backups()) == 65

@@ -180,8 +180,8 @@ def test_id_of_a_copy_is_not_reused_after_its_operation_is_forgotten() -> None:
     cluster = running()
     complete(cluster, "restore", "a", "a")
     for number in range(FINISHED_OPERATIONS_MAX):
-        start(cluster, "backup", "a", "a", id_=f"backup{number}")
-        cluster.do(AdvanceVolumeOperation(f"backup{number}", OperationStep.DONE, backup=BACKUP))
+        start(cluster, "move", "a", "b", id_=f"moving{number}")
+        cluster.do(AdvanceVolumeOperation(f"moving{number}", CANCEL.step, CANCEL.failure))
     assert len(cluster.state.storage.operations) == FINISHED_OPERATIONS_MAX
     assert "already exists" in refusal(start(cluster, "restore", "a", "a"))
 
@@ -359,3 +359,35 @@ def test_volume_recovered_as_empty_leaves_no_record_of_its_copy() -> None:
     remove_node(cluster, "a")
     cluster.do(RelocateVolume("data", node_id(cluster, "a")))
     assert (cluster.state.storage.data, cluster.state.storage.set_aside) == ({}, ())
+
+
+def test_backups_do_not_displace_the_record_of_a_failed_restore() -> None:
+    cluster = running()
+    start(cluster, "restore", "a", "a")
+    cluster.do(CANCEL)
+    for number in range(FINISHED_OPERATIONS_MAX + 1):
+        start(cluster, "backup", "a", "a", id_=f"backup{number}")
+        cluster.do(AdvanceVolumeOperation(f"backup{number}", OperationStep.DONE, backup=BACKUP))
+    assert len(cluster.state.storage.operations) == FINISHED_OPERATIONS_MAX + 1
+    [leftover] = leftovers(cluster.state, cluster.node("a"), cluster.now_ms)
+    assert leftover.engine_name == "data.cube-first1"
+
+
+@pytest.mark.parametrize("via", ["a", "b"])
+def test_new_volume_does_not_share_the_backup_series_of_a_deleted_one(via: str) -> None:
+    cluster = running()
+    if via == "b":
+        complete(cluster, "move", "a", "b")
+        cluster.do(ForgetVolumeCopy(cluster.node("a"), "data"))
+    series = set()
+    for id_ in ("backup1", "backup2"):
+        start(cluster, "backup", via, via, id_=id_)
+        series.add(data_on(cluster, via).series)
+        cluster.do(AdvanceVolumeOperation(id_, OperationStep.DONE, backup=BACKUP))
+    assert len(series) == 1
+    remove_job(cluster)
+    cluster.do(RelocateVolume("data", cluster.node(via)))
+    cluster.running(job("rival", {"g": group(mounts=DATA)}), "a")
+    assert data_on(cluster, "a").series not in series
+    assert start(cluster, "backup", "a", "a", id_="backup3") == Done()
+    assert data_on(cluster, "a").series not in series

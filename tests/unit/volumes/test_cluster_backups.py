@@ -20,10 +20,11 @@ from cube.volumes.core.cluster_backups import (
     RETRY_MS,
     ClusterSnapshot,
     Part,
+    cluster_snapshots,
     images_for,
-    parse_snapshots,
     states_matching,
 )
+from cube.volumes.core.restic_listing import Listing
 from tests.fakes.clock import FakeClock
 from tests.support.builders import Machine, job
 
@@ -143,7 +144,9 @@ def test_listing_has_only_snapshots_with_a_cluster_tag() -> None:
         {"id": "c", "time": time},
     ]
     output = b"a warning\n" + json.dumps(listed).encode()
-    assert parse_snapshots(output) == [snapshot("a", 1500, Part.IMAGES)]
+    found: list[ClusterSnapshot] = []
+    Listing(lambda one: found.extend(cluster_snapshots(one))).feed(output)
+    assert found == [snapshot("a", 1500, Part.IMAGES)]
 
 
 @pytest.mark.parametrize(("prefix", "ids"), [("", ["c", "ab"]), ("aa", ["aa"]), ("i", [])])

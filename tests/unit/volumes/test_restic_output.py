@@ -9,7 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode
+from cube.ports.volume_backups import StoredBackup
 from cube.volumes.core import restic_output as output
+from cube.volumes.core.restic_listing import Listing
 
 ADVICE = "\nIs there a repository at the following location?\ns3:http://quota.example/404"
 CONFIG = "Fatal: unable to open config file: Stat: "
@@ -73,6 +75,15 @@ def test_detail_is_short_and_hides_the_secret_anywhere(before: str, after: str) 
     assert len(detail) <= DETAIL_CHARS_MAX
 
 
+def parse_backups(listed: bytes, piece_bytes: int = 1, name: str = "") -> list[StoredBackup]:
+    found = output.BackupList(name, keeps_sizes=True)
+    listing = Listing(found.add)
+    for start in range(0, len(listed), piece_bytes):
+        listing.feed(listed[start : start + piece_bytes])
+    listing.finish()
+    return found.oldest_first()
+
+
 def test_listing_has_only_volume_backups_oldest_first() -> None:
     tags = output.volume_tags({"db": "n1.x"}) + output.size_tags({"db": 7})
     listed = [
@@ -80,16 +91,36 @@ def test_listing_has_only_volume_backups_oldest_first() -> None:
         {"id": "a", "time": "1970-01-01T00:00:01Z", "tags": ["volume:db@s", "volume:../x@s"]},
         {"id": "c", "time": "1970-01-01T00:00:00Z"},
     ]
-    backups = output.parse_backups(b"a warning\n" + json.dumps(listed).encode() + b"\n")
+    backups = parse_backups(b"[a] warning\n" + json.dumps(listed).encode() + b"\n")
     assert [(one.snapshot.at_ms, one.snapshot.series, one.sizes) for one in backups] == [
         (1000, {"db": "s"}, {"db": 0}),
         (2123, {"db": "n1.x"}, {"db": 7}),
     ]
 
 
-def test_truncated_listing_is_an_error() -> None:
+@pytest.mark.parametrize("listed", [b"null\n", b"[]\n", b"a warning\n[]\nanother\n"])
+def test_empty_listing_has_no_backups(listed: bytes) -> None:
+    assert parse_backups(listed) == []
+
+
+def test_listing_with_an_endless_snapshot_is_an_error() -> None:
+    with pytest.raises(ValueError, match="malformed"):
+        parse_backups(b'[{"id": "' + b"a" * (2 << 20), 1 << 16)
+
+
+def test_listing_for_one_volume_omits_the_backups_of_others() -> None:
+    listed = [
+        {"id": name, "time": "1970-01-01T00:00:01Z", "tags": [f"volume:{name}@s", '"}],é']}
+        for name in ("db", "db2")
+    ]
+    backups = parse_backups(json.dumps(listed, ensure_ascii=False).encode(), name="db")
+    assert [one.snapshot.id for one in backups] == ["db"]
+
+
+@pytest.mark.parametrize("listed", [b'"id": "a"}]', b'[{"id": "a", "time": ""},', b"["])
+def test_truncated_listing_is_an_error(listed: bytes) -> None:
     with pytest.raises(ValueError, match="no list"):
-        output.parse_backups(b'"id": "a"}]')
+        parse_backups(listed)
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from cube.model import commands as c
 from cube.model.job import VolumeOptions
 from cube.model.outcome import Done, Outcome, Rejected
@@ -9,7 +11,7 @@ from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.storage.operations import FailureCode, VolumeFailure, VolumeSettings
 from cube.volumes.core.backup_schedule import MINUTE_MS, next_backup
 from tests.fakes.scheduler_cluster import Cluster
-from tests.support.builders import job
+from tests.support.builders import Machine, job
 from tests.support.volume_operations import start
 from tests.unit.scheduler import test_scheduler_volume_moves as drains
 
@@ -78,3 +80,22 @@ def test_drain_cancels_a_backup_that_is_still_running_at_its_deadline() -> None:
     assert backup is not None and backup.failure == VolumeFailure(FailureCode.CANCELLED)
     drains.finish(cluster, move)
     assert cluster.where("db") == {0: "b"}
+
+
+@pytest.mark.parametrize(("groups", "jobs", "accepted"), [(21, 1, 20), (17, 5, 80)])
+def test_backups_on_many_nodes_leave_room_for_a_restore(
+    groups: int, jobs: int, accepted: int
+) -> None:
+    nodes = [f"n{number}" for number in range(groups)]
+    world = Machine(*nodes)
+    world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:one")))
+    places = {f"job{number}{node}": node for number in range(jobs) for node in nodes}
+    for number in range(jobs):
+        name = f"job{number}"
+        world.submit(job(name, {node: drains.mounting(name + node) for node in nodes}))
+        for node in nodes:
+            world.assign(name, node, [0], node)
+    outcomes = [start(world, "backup", at, at, (name,), id_=name) for name, at in places.items()]
+    assert outcomes.count(Done()) == accepted
+    name, at = places.popitem()
+    assert start(world, "restore", at, at, (name,), id_="restore") == Done()

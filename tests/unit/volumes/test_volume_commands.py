@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import datetime
 import json
+import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Any
@@ -97,6 +98,10 @@ class Shop:
 
     async def back_up(self) -> Done:
         command, request = await self.started("volume backup data")
+        own = self.world.state.storage.data_of(request.source, "data").series
+        for backup in self.n1.backups:  # the first backup gives the volumes their own series
+            if backup.id != FOREIGN:
+                backup.series.update(data=own, wal=own)
         record = BackupRecord(snapshot=NEW, at_ms=self.world.now_ms)
         self.world.do(AdvanceVolumeOperation(request.id, OperationStep.DONE, backup=record))
         return await command
@@ -445,3 +450,21 @@ async def test_node_without_an_engine_reads_the_repository_through_another(shop:
     assert (await command).code == 0
     shop.n2.repository_failure = VolumeFailed(FailureCode.WRONG_PASSWORD)
     assert "does not open the repository" in (await shop.run("volume restore data --yes")).err
+
+
+async def test_restore_by_whole_id_works_when_the_repository_cannot_be_listed(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def only_by_id(name: str, id_: str = "") -> list[VolumeSnapshot]:
+        if not id_:
+            raise TimeoutError
+        return [backup for backup in shop.n1.backups if backup.id == id_]
+
+    await shop.back_up()
+    monkeypatch.setattr(shop.n1, "snapshots", only_by_id)
+    monkeypatch.setattr(shop.n2, "snapshots", only_by_id)
+    failed = await shop.run("volume restore data --yes")
+    [line] = re.findall(r"cube (volume restore .*[0-9a-f]{64})", failed.err)
+    command, request = await shop.started(f"{line} --yes")
+    shop.finish(request)
+    assert (request.snapshot, (await command).code) == (NEW, 0)

@@ -24,7 +24,7 @@ from cube.model.errors import VolumeFailed
 from cube.model.job import DriverName, JobType, MountType
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import RejectReason
-from cube.model.storage.operations import OperationKind, StartVolumeOperation
+from cube.model.storage.operations import FailureCode, OperationKind, StartVolumeOperation
 from cube.model.storage.volumes import is_common_host_path
 from cube.model.units import format_size
 from cube.model.views.dry_runs import VolumeSetView
@@ -125,10 +125,15 @@ async def plan_restore(
     source = state.nodes.get(data.node_id)
     target = _restore_target(state, volume_set, choice)
     try:
-        snapshots = await read_snapshots(call, data.name)
+        snapshots = await read_snapshots(call, data.name, choice.snapshot)
     except VolumeFailed as error:
         failure = describe_failure(error.failure, OperationKind.RESTORE, data.name, target.name)
-        raise Problem("refused", failure.why, hint=failure.hint) from None
+        hint = failure.hint
+        if error.failure.code is FailureCode.REPOSITORY and data.backup and not choice.snapshot:
+            # The repository may only have too many snapshots to list in time.
+            hint = f"cube volume restore {choice.reference} --at {data.backup.snapshot}"
+            hint += "    (its last backup)"
+        raise Problem("refused", failure.why, hint=hint) from None
     snapshot = choose_snapshot(snapshots, data, choice.snapshot, choice.at_ms)
     relocates = target is not source and not choice.as_name
     names = tuple(name for name in volume_set.named_volumes if name in snapshot.series)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
 import msgspec
 
@@ -18,16 +19,24 @@ from cube.ports.volumes import VolumeSnapshot
 
 SNAPSHOTS_TIMEOUT_S = 20  # shorter than a client's timeout, so that the user learns the cause
 
+_SNAPSHOT_ID = re.compile(r"[0-9a-f]{64}")
+
 
 class SnapshotListing(msgspec.Struct, frozen=True):
     snapshots: tuple[VolumeSnapshot, ...] = ()
     failure: VolumeFailure | None = None
 
 
-async def read_snapshots(call: Call, name: str) -> list[VolumeSnapshot]:
-    """Return the backups of all volumes with this name, oldest first. May raise VolumeFailed."""
+async def read_snapshots(call: Call, name: str, prefix: str = "") -> list[VolumeSnapshot]:
+    """Return the backups of all volumes with this name, oldest first. May raise VolumeFailed.
+
+    If `prefix` is a whole snapshot id, the other snapshots are not read.
+    """
+    id_ = prefix if _SNAPSHOT_ID.fullmatch(prefix) else ""
     reader = _other_reader(call)
-    listing = await (_list_here(call, name) if reader is None else _ask(call, reader, name))
+    listing = await (
+        _list_here(call, name, id_) if reader is None else _ask(call, reader, name, id_)
+    )
     if listing.failure is not None:
         raise VolumeFailed(listing.failure.code, listing.failure.detail)
     return list(listing.snapshots)
@@ -35,7 +44,8 @@ async def read_snapshots(call: Call, name: str) -> list[VolumeSnapshot]:
 
 async def list_snapshots(call: Call) -> Reply[SnapshotListing]:
     """List a volume's backups on behalf of a node without Docker."""
-    return call.json(await _list_here(call, call.query.get("volume", "")))
+    name, id_ = call.query.get("volume", ""), call.query.get("snapshot", "")
+    return call.json(await _list_here(call, name, id_))
 
 
 def _other_reader(call: Call) -> Node | None:
@@ -55,23 +65,24 @@ def _other_reader(call: Call) -> Node | None:
     return able[min(able)] if able else None
 
 
-async def _ask(call: Call, node: Node, name: str) -> SnapshotListing:
+async def _ask(call: Call, node: Node, name: str, id_: str) -> SnapshotListing:
     path, limit_s = "/v1/internal/snapshots", SNAPSHOTS_TIMEOUT_S + FORWARDING_S
+    parameters = {"volume": name} | ({"snapshot": id_} if id_ else {})
     try:
-        return await read_from(call, node, path, SnapshotListing, limit_s, {"volume": name})
+        return await read_from(call, node, path, SnapshotListing, limit_s, parameters)
     except Problem as problem:
         return SnapshotListing(failure=VolumeFailure(FailureCode.UNREACHABLE, problem.detail))
 
 
-async def _list_here(call: Call, name: str) -> SnapshotListing:
+async def _list_here(call: Call, name: str, id_: str) -> SnapshotListing:
     if call.api.volumes is None:
         return SnapshotListing(failure=VolumeFailure(FailureCode.ENGINE, "no ready node has one"))
     try:
         async with asyncio.timeout(SNAPSHOTS_TIMEOUT_S), call.api.repository_reads:
-            snapshots = await call.api.volumes.snapshots()
+            snapshots = await call.api.volumes.snapshots(name, id_)
     except TimeoutError:
         detail = f"it did not respond within {SNAPSHOTS_TIMEOUT_S}s"
         return SnapshotListing(failure=VolumeFailure(FailureCode.REPOSITORY, detail))
     except VolumeFailed as error:
         return SnapshotListing(failure=error.failure)
-    return SnapshotListing(tuple(one for one in snapshots if name in one.series))
+    return SnapshotListing(tuple(snapshots))
