@@ -142,3 +142,25 @@ def test_scheduled_backup_does_not_wait_for_the_before_command_of_another_job(
         SCHEDULE_WAIT_S,
     )
     cluster.stop()
+
+
+def test_cluster_is_saved_after_a_theft_in_a_repository_made_with_a_new_password(
+    docker_cluster: TestCluster, tmp_path: Path
+) -> None:
+    cluster, repository, password = docker_cluster, tmp_path / "repository", tmp_path / "password"
+    cluster.is_secure = True
+    form_cluster(cluster, 1)
+    repository.mkdir()
+    password.write_text("stolen")
+    cluster.cube("secret", "set", "backup/password", str(password))
+    cluster.cube("cluster", "rotate-ca", "--revoke-tokens", "--yes")
+    refused = cluster.cube("cluster", "settings", f"volume_repository={repository}", code=5)
+    assert "cube secret set backup/password" in refused.stderr
+    assert list(repository.iterdir()) == []
+
+    password.write_text("fresh")
+    cluster.cube("secret", "set", "backup/password", str(password), "--yes")
+    cluster.cube("cluster", "settings", f"volume_repository={repository}")
+    assert "thief" not in cluster.cube("status", code=None).stdout
+    wait_for("the state is saved", lambda: list(repository.glob("snapshots/*")), SCHEDULE_WAIT_S)
+    cluster.stop()

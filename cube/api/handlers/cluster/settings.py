@@ -137,7 +137,8 @@ async def _check_repository(call: Call, address: str) -> str:
     if call.state.level < BACKUPS:
         return ""  # the proposal is refused, with an explanation
     what = f"cannot use the repository {address}"
-    if StoredRef(StoredKind.SECRET, PASSWORD_SECRET).key not in call.state.stored:
+    password = call.state.stored.get(StoredRef(StoredKind.SECRET, PASSWORD_SECRET).key)
+    if password is None:
         why = f"the secret {PASSWORD_SECRET} is not set"
         raise Problem("refused", f"{what}: {why}", hint=f"cube secret set {PASSWORD_SECRET}")
     node = call.state.name_of_node(call.api.cluster.node_id())
@@ -150,6 +151,8 @@ async def _check_repository(call: Call, address: str) -> str:
         failure = describe_failure(error.failure, OperationKind.BACKUP, "", node)
         is_gone = error.failure.code is FailureCode.REPOSITORY_GONE
         hint = failure.hint if is_gone else _CHECK_HINTS.get(error.failure.code, _CHECK_HINT)
+        if error.failure.code is FailureCode.REPOSITORY and password.newest.is_exposed:
+            hint = f"cube secret set {PASSWORD_SECRET}    (with a new password)"
         raise Problem("refused", f"{what}: {failure.why}", hint=hint) from None
 
 
