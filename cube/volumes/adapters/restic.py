@@ -25,7 +25,9 @@ from cube.volumes.core import restic_output as output
 from cube.volumes.core.restic_listing import ListedSnapshot, Listing
 
 OPEN_TIMEOUT_S = 25.0  # restic itself retries an unreachable repository for up to 15 minutes
-LIST_TIMEOUT_S = 120.0
+COMMAND_TIMEOUT_S = 120.0
+# restic reads every snapshot to list them. Pruning must still succeed when there are very many.
+LIST_TIMEOUT_S = 3600.0
 WORK_TIMEOUT_S = 24 * 3600.0
 STALL_S = 900.0  # a backup that makes no progress for this long fails
 UPLOADING_BYTES_MAX = 256 << 20  # restic reports no progress while it uploads its buffers
@@ -243,7 +245,7 @@ class Restic:
     async def _restore(
         self, snapshot: str, access: Tool, *options: str, on_line: OnLine | None = None
     ) -> None:
-        supported = output.restore_options(await self.run("version", timeout_s=LIST_TIMEOUT_S))
+        supported = output.restore_options(await self.run("version", timeout_s=COMMAND_TIMEOUT_S))
         arguments = ("restore", "--no-lock", "--verify", *supported, *options, "--", snapshot)
         try:
             await self.run(*arguments, access=access, on_line=on_line)
@@ -289,7 +291,8 @@ class Restic:
                     raise
             await asyncio.sleep(pause_s)
             pause_s = LOCK_POLL_S
-            await self._run_once(self._tool(("unlock",), NO_ACCESS, RUN), b"", LIST_TIMEOUT_S, None)
+            unlock = self._tool(("unlock",), NO_ACCESS, RUN)
+            await self._run_once(unlock, b"", COMMAND_TIMEOUT_S, None)
 
     def _tool(self, arguments: Sequence[str], access: Tool, script: str) -> Tool:
         options = [f"--cache-dir={SCRATCH}/.cache" if access.has_scratch else "--no-cache"]
