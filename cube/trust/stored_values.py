@@ -19,12 +19,14 @@ from cube.model.launch import Launch, LaunchValue
 from cube.model.security.redaction import hide_values
 from cube.model.security.rotation import ResealedValue
 from cube.model.security.trust import KEY_BYTES
+from cube.model.storage.repository import PASSWORD_SECRET, parse_password
 from cube.model.storage.stored_values import (
     FINGERPRINT_BYTES,
     Stored,
     StoredKind,
     StoredRef,
     StoredVersion,
+    is_reserved,
     refs_in_tasks,
 )
 from cube.trust.joining.keyring import Keyring, OpenEnvelope, SealEnvelope, open_sealed
@@ -136,7 +138,8 @@ class StoredValues:
     def hide(self, task_id: TaskId, text: str) -> str:
         """Return the text with all stored versions of the task's secrets redacted.
 
-        If the state no longer has the task's group, all secrets are redacted.
+        If the state no longer has the task's group, all secrets that a job can use are redacted.
+        Redacting the others would let a task confirm guesses of their values.
         """
         if not text:
             return text
@@ -147,7 +150,11 @@ class StoredValues:
         values = []
         for key in sorted(keys):
             stored = state.stored.get(key)
-            if stored is not None and stored.kind is StoredKind.SECRET:
+            if (
+                stored is not None
+                and stored.kind is StoredKind.SECRET
+                and not is_reserved(stored.name)
+            ):
                 for version in stored.versions:
                     with contextlib.suppress(DriverFailed):
                         values.append(self._value(LaunchValue(stored.ref, version.version)))
@@ -194,6 +201,10 @@ class StoredValues:
 
 
 def _fingerprint(cluster_key: bytes, name: str, value: bytes) -> bytes:
+    if name == PASSWORD_SECRET:
+        # Use the value that restic gets, so that a stolen password plus a newline is not new.
+        with contextlib.suppress(ValueError):
+            value = parse_password(value).encode()
     key = hashlib.blake2b(
         name.encode(), key=cluster_key, digest_size=KEY_BYTES, person=b"cube-fingerprint"
     ).digest()

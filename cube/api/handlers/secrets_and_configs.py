@@ -18,8 +18,16 @@ from cube.model.cluster import ClusterState
 from cube.model.commands import RemoveStored, StoreVersion
 from cube.model.errors import BadPacket
 from cube.model.outcome import Done, StoredAccepted
+from cube.model.proxy_trust import is_operator
 from cube.model.storage.repository import secret_error
-from cube.model.storage.stored_values import NAME_ACCEPTED, Stored, StoredKind, StoredRef, is_name
+from cube.model.storage.stored_values import (
+    NAME_ACCEPTED,
+    Stored,
+    StoredKind,
+    StoredRef,
+    is_name,
+    is_reserved,
+)
 from cube.model.views.answers import Page
 from cube.model.views.stored import (
     SecretCompared,
@@ -95,6 +103,8 @@ async def compare_secret(call: Call) -> Reply[SecretCompared]:
         body = decode_json(value, ValueBody)
         value = _value_bytes(body.value, body.data)
     await call.catch_up()
+    if is_reserved(call.path("name")) and not is_operator(call.state.trust, call.actor):
+        raise Problem("forbidden", "only an operator may compare a secret that jobs cannot use")
     stored = _find(call, StoredKind.SECRET)
     try:
         _, fingerprint = call.api.seal(stored.name, value)

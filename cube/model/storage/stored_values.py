@@ -34,8 +34,13 @@ class StoredKind(enum.StrEnum):
 
 def is_name(kind: StoredKind, name: str) -> bool:
     """Return True if the name is valid for a secret or config of this kind."""
-    is_reserved = name in BACKUP_SECRETS or _CERT_NAME.fullmatch(name) is not None
-    return (kind is StoredKind.SECRET and is_reserved) or NAME.fullmatch(name) is not None
+    is_settable = name in BACKUP_SECRETS or _CERT_NAME.fullmatch(name) is not None
+    return (kind is StoredKind.SECRET and is_settable) or NAME.fullmatch(name) is not None
+
+
+def is_reserved(name: str) -> bool:
+    """Return True for the names of the secrets that no job can use, such as `backup/password`."""
+    return "/" in name
 
 
 class StoredRef(msgspec.Struct, frozen=True, order=True):
