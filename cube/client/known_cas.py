@@ -41,14 +41,11 @@ def sync_ca_file(
             marker = f"# cube: CA {trusted_ids[1]} is being replaced by the next\n"
             _replace(path, f"{marker}{found[trusted_ids[0]]}\n{text}")
             return f"added the cluster's new CA to {path}"
-    marker_match = _ROTATION_MARKER.search(text)
-    if (
-        marker_match is not None
-        and len(trusted_ids) == 1
-        and trusted_ids[0] in known
-        and marker_match[1] in known
-    ):
-        text = text.replace(marker_match[0], "").replace(known[marker_match[1]], "")
+    # There are several markers if one rotation directly followed another.
+    markers = [marker for marker in _ROTATION_MARKER.finditer(text) if marker[1] in known]
+    if markers and len(trusted_ids) == 1 and trusted_ids[0] in known:
+        for marker_match in markers:
+            text = text.replace(marker_match[0], "").replace(known[marker_match[1]], "")
         _replace(path, text.strip() + "\n")
         return f"removed the cluster's old CA from {path}"
     return ""

@@ -22,9 +22,9 @@ class ClusterEvent(msgspec.Struct, frozen=True, tag="cluster", tag_field="topic"
     # created | leader | level | settings | rebalance | trust_created | join_token_created |
     # join_token_rotated | join_token_used | join_token_removed | token_created | token_key_kept |
     # token_removed | gossip_key_installed | gossip_key_used | gossip_key_removed | ca_rotation_begun |
-    # ca_rotation_reseal | ca_rotation_certify | ca_rotated | image_pushed | image_removed |
-    # time_corrected | repository_check_done | repository_check_failed | volume_KIND_STEP, such as
-    # volume_move_done (see model.storage.operations)
+    # ca_rotation_reseal | ca_rotation_certify | ca_rotation_due | ca_rotated | image_pushed |
+    # image_removed | time_corrected | repository_check_done | repository_check_failed |
+    # volume_KIND_STEP, such as volume_move_done (see model.storage.operations)
     kind: str
     name: str = ""
     message: str = ""

@@ -51,6 +51,7 @@ SINCE: dict[str, int] = {
     "RemoveNode.compromised": 4,
     "BeginCaRotation.compromised": 4,
     "CaRotation.compromised": 4,
+    "TrustState.is_rotation_due": 4,
     "SiteCertificate.thefts": 4,
     "StoredVersion.is_exposed": 4,
     "StoredVersion.origin": 3,

@@ -47,6 +47,7 @@ RETRY_S = 2.0  # delay after a disk error on this node
 KEY_LOST_AFTER_S = 15.0
 # maximum size of the re-encrypted secrets in one log entry; half of the maximum entry size
 RESEAL_BYTES_MAX = 512 << 10
+REPEAT_REASON = "theft"
 
 _log = logging.getLogger(__name__)
 
@@ -220,6 +221,8 @@ class CaRotations:
             await asyncio.sleep(IDLE_INTERVAL_S if rotation is None else POLL_INTERVAL_S)
             rotation = self._state().trust.rotation
             if rotation is None:
+                if self._state().trust.is_rotation_due and leader() == self._node_id:
+                    await _propose_step(self._tokens.new_ca(REPEAT_REASON), propose)
                 continue
             key = self._key_of(rotation)
             if key is not None:

@@ -74,6 +74,8 @@ def next_steps(secrets: Sequence[StoredView], *, replaces_certificates: bool) ->
         ]
     return [
         *lines,
+        "each node keeps its node.key, and a copy of that file still gives full access:",
+        "  if a node's files were copied, run cube node rm --compromised NODE and join it again",
         "change secrets only after the rotation, with cube secret set NAME; cube secret ls lists all",
         "jobs, secrets and settings that a thief changed stay as they are; review them:",
         "  cube events --topic audit -n 1000",

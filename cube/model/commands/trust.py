@@ -125,7 +125,7 @@ class BeginCaRotation(msgspec.Struct, frozen=True, tag="ca_begin"):
     `ca_key_sealed` is encrypted with the new cluster key. Once the rotation has started, new nodes
     cannot join with the old CA or an earlier join token. `replaces` is the key id of an unfinished
     rotation whose new key was lost. If `replaces` is empty, the command is valid only when no
-    rotation is in progress.
+    rotation is in progress, unless `compromised` is set. In that case it only records the theft.
     """
 
     ca_certificate_pem: str

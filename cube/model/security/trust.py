@@ -126,6 +126,9 @@ class TrustState(msgspec.Struct, frozen=True, kw_only=True):
     rotation: CaRotation | None = None
     # the previous CA; anyone who has its key may still present certificates signed by it
     former_ca_pem: str = ""
+    # A theft was reported during a rotation, so the thief may have that rotation's keys too. The
+    # leader begins another rotation when that one ends.
+    is_rotation_due: bool = False
 
     def __repr__(self) -> str:
         return f"TrustState({len(self.tokens)} tokens, {len(self.gossip_keys)} gossip keys)"
@@ -133,7 +136,7 @@ class TrustState(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def signing_ca(self) -> tuple[str, bytes]:
         """Return the certificate and sealed key of the CA that currently signs node certificates."""
-        if self.rotation is not None and self.admits_nodes:
+        if self.rotation is not None and self.rotation.phase is RotationPhase.CERTIFY:
             return self.rotation.ca_certificate_pem, self.rotation.ca_key_sealed
         return self.ca_certificate_pem, self.ca_key_sealed
 
@@ -141,8 +144,11 @@ class TrustState(msgspec.Struct, frozen=True, kw_only=True):
     def admits_nodes(self) -> bool:
         """Return True if new nodes can join.
 
-        During a CA rotation, new nodes cannot join until all existing nodes trust the new CA.
+        During a CA rotation, new nodes cannot join until all existing nodes trust the new CA. They
+        also cannot join while the newest CA may be stolen.
         """
+        if self.is_rotation_due:
+            return False
         return self.rotation is None or self.rotation.phase is RotationPhase.CERTIFY
 
     @property

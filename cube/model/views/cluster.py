@@ -210,7 +210,8 @@ class CaView(msgspec.Struct, frozen=True, kw_only=True):
     `certificates` holds the trusted certificates as PEM, newest first. `phase` is `spread`,
     `reseal` or `certify` during a rotation, and is empty otherwise. `waiting` lists the nodes that
     have not completed the phase. `secrets` counts the values that are still encrypted with the old
-    key. `nodes` lists all nodes that receive the new keys.
+    key. `nodes` lists all nodes that receive the new keys. `repeats` is true if another rotation
+    will follow, because a theft was reported during this one.
     """
 
     id: str
@@ -223,4 +224,5 @@ class CaView(msgspec.Struct, frozen=True, kw_only=True):
     secrets: int = 0
     nodes: tuple[str, ...] = ()
     begun: bool = False  # true if this request started the rotation
+    repeats: bool = False
     index: int = 0

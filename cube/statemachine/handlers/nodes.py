@@ -17,7 +17,6 @@ from cube.model.restarts import AWAY_MS_MAX, AnnounceRestart
 from cube.model.task import Task
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import levels, rotation
-from cube.statemachine.handlers.backup_repository import expose_repository
 from cube.statemachine.handlers.network import node_number
 from cube.statemachine.handlers.node_address import change_address
 from cube.statemachine.handlers.tasks import lose
@@ -237,5 +236,5 @@ def remove(draft: Draft, body: c.RemoveNode) -> Outcome:
     prune_copies(draft)
     ban(draft, node.id)
     if body.compromised:
-        expose_repository(draft)
+        rotation.record_theft(draft)
     return Done()

@@ -39,6 +39,7 @@ from cube.statemachine.handlers.backup_repository import expose_repository
 OLD_SEAL = (
     "sealed with a cluster key that has just been replaced, so nothing was changed; try again"
 )
+_NO_JOIN_TOKENS = {"join_token_hash": b"", "join_token_sealed": b"", "join_tokens": ()}
 _NEXT_PHASE = {
     RotationPhase.SPREAD: RotationPhase.RESEAL,
     RotationPhase.RESEAL: RotationPhase.CERTIFY,
@@ -147,6 +148,8 @@ def rejection_reason(
         known = node.facts.keys.certificate_key
         return f"not the key of node {node.name}" if known and known != certificate_key else ""
     replaced = [pem for pem in (state.trust.outgoing_ca_pem, state.trust.former_ca_pem) if pem]
+    if state.trust.is_rotation_due:
+        replaced += state.trust.trusted_cas
     # Rejecting the replaced CAs is not enough. TLS also accepts an intermediate CA or a different
     # spelling of the issuer's name, and an open connection may predate the replacement.
     if replaced and (any(map(is_issued_by, replaced)) or not any(map(is_issued_by, trusted_cas()))):
@@ -176,6 +179,9 @@ def _start(draft: Draft, body: c.BeginCaRotation) -> Outcome:
     if error:
         return Rejected(RejectReason.INVALID, error)
     current = draft.trust.rotation
+    if current is not None and body.compromised and not body.replaces:
+        record_theft(draft)
+        return Done()
     if (current.cluster_key_id if current is not None else "") != body.replaces:
         return Rejected(RejectReason.REFUSED, "the cluster's CA is being replaced already")
     if current is not None and current.phase is not RotationPhase.SPREAD:
@@ -187,7 +193,9 @@ def _start(draft: Draft, body: c.BeginCaRotation) -> Outcome:
         begun_at_ms=draft.now_ms if current is None else current.begun_at_ms,
         actor=draft.actor if current is None else current.actor,
         reason=body.reason if current is None else current.reason,
-        compromised=body.compromised or (current is not None and current.compromised),
+        compromised=body.compromised
+        or draft.trust.is_rotation_due
+        or (current is not None and current.compromised),
     )
     if body.compromised:
         expose_repository(draft)
@@ -196,11 +204,20 @@ def _start(draft: Draft, body: c.BeginCaRotation) -> Outcome:
         draft,
         "ca_rotation_begun",
         rotation=rotation,
-        join_token_hash=b"",
-        join_token_sealed=b"",
-        join_tokens=(),
+        is_rotation_due=False,
+        **_NO_JOIN_TOKENS,
     )
     return Done()
+
+
+def record_theft(draft: Draft) -> None:
+    """Record that the cluster's keys were stolen, including those of a rotation in progress.
+
+    Such a rotation must finish first, because nodes may already depend on its keys.
+    """
+    expose_repository(draft)
+    if draft.trust.rotation is not None:
+        change_trust(draft, "ca_rotation_due", is_rotation_due=True, **_NO_JOIN_TOKENS)
 
 
 def _validation_error(trust: TrustState, body: c.BeginCaRotation) -> str:

@@ -68,3 +68,12 @@ def test_client_ca_file_is_unchanged_when_the_server_does_not_supply_the_new_ca(
     file.write_text(OLD)
     assert sync_ca_file(file, BOTH, lambda: OLD) == ""
     assert file.read_text() == OLD
+
+
+def test_both_replaced_cas_are_removed_after_two_consecutive_rotations(tmp_path: Path) -> None:
+    file = tmp_path / "ca.crt"
+    file.write_text(OLD)
+    sync_ca_file(file, BOTH, both)
+    sync_ca_file(file, (ca_id(OTHER), ca_id(NEW)), lambda: OTHER + NEW)
+    sync_ca_file(file, (ca_id(OTHER),), never)
+    assert file.read_text() == OTHER

@@ -26,7 +26,10 @@ async def show_ca(call: Call) -> Reply[CaView]:
 
 
 async def rotate_ca(call: Call) -> Reply[CaView]:
-    """Replace the cluster's CA and all its keys. If a rotation is in progress, show it instead."""
+    """Replace the cluster's CA and all its keys. If a rotation is in progress, show it instead.
+
+    With `compromised`, the theft is recorded at once, and another rotation follows that one.
+    """
     body, data = await read_json(call, RotateBody)
     if len(body.reason) > DESCRIPTION_CHARS_MAX or not body.reason.isprintable():
         raise Problem("invalid", f"reason: at most {DESCRIPTION_CHARS_MAX} printable characters")
@@ -34,9 +37,10 @@ async def rotate_ca(call: Call) -> Reply[CaView]:
         raise Problem("refused", "this cluster runs with --insecure and has no keys")
     await call.catch_up()
     is_new = call.state.trust.rotation is None
-    if is_new:
+    if is_new or body.compromised:
         begin = call.api.tokens.new_ca(body.reason)
         await call.propose(msgspec.structs.replace(begin, compromised=body.compromised), data)
+        is_new = is_new and not call.state.trust.is_rotation_due
     return call.json(_view(call, begun=is_new), 202 if is_new else 200)
 
 
@@ -49,6 +53,7 @@ def _view(call: Call, *, begun: bool = False) -> CaView:
         return CaView(
             id=ca_id(trust.ca_certificate_pem),
             certificates="".join(trust.trusted_cas),
+            repeats=trust.is_rotation_due,
             index=state.index,
         )
     lagging = behind(state.nodes.values(), rotation)
@@ -63,6 +68,7 @@ def _view(call: Call, *, begun: bool = False) -> CaView:
         secrets=len(sealed_with_other_key(state.stored.values(), rotation.cluster_key_id)),
         nodes=tuple(sorted(state.node_names)),
         begun=begun,
+        repeats=trust.is_rotation_due,
         index=state.index,
     )
 

@@ -18,7 +18,7 @@ export const isSilent = (event) => (event.topic === "task" ? ["released", "remov
 const CLUSTER = {
   created: "The cluster was created", trust_created: "The cluster has its keys", settings: "The cluster's settings were changed", rebalance: "Tasks are being rebalanced", level: "All nodes were upgraded",
   join_token_created: "A join token was created", join_token_rotated: "The join token was renewed", join_token_used: "A join token was used", join_token_removed: "A join token was removed",
-  token_created: "An API token was created", token_removed: "An API token was removed", ca_rotation_begun: "New certificates are being issued", ca_rotated: "All nodes have new certificates",
+  token_created: "An API token was created", token_removed: "An API token was removed", ca_rotation_due: "A theft was reported, so the certificates will be replaced again", ca_rotation_begun: "New certificates are being issued", ca_rotated: "All nodes have new certificates",
   image_pushed: "An image was pushed", image_removed: "An image was removed", time_corrected: "The cluster's time was corrected",
   repository_check_done: "The backups passed their weekly check", repository_check_failed: "The backups failed their weekly check",
 };

@@ -28,6 +28,8 @@ POLL_S = 0.5
 UNRESPONSIVE_TIMEOUT_S = 60.0
 REPORT_WAITING_AFTER_S = 5.0  # a healthy node finishes each stage of the rotation within this time
 ROTATE_COMMAND = "cube cluster rotate-ca"
+THEFT_COMMAND = f"{ROTATE_COMMAND} --revoke-tokens"
+REPLACED_AGAIN = "the thief may have had those new keys, so they are replaced as well"
 
 _DONE = {
     "spread": "every node has the new keys, and trusts both CAs",
@@ -75,9 +77,10 @@ def rotate(
 ) -> bool:
     """Start a CA rotation and, unless `detach` is set, wait for it to finish.
 
-    Return False if a rotation was already in progress. If `keep` is given, all other tokens are
-    removed as soon as the cluster stops accepting the old CA, and again when the rotation ends. If
-    `compromised` is True, the site certificates that Cube obtained are replaced afterwards.
+    Return False if a rotation was already in progress and the cluster will not begin another.
+    If `keep` is given, all other tokens are removed as soon as the cluster stops accepting the old
+    CA, and again when the rotation ends. If `compromised` is True, the site certificates that Cube
+    obtained are replaced afterwards.
     """
     status = settings.client.rotate_ca(reason, compromised=compromised)
     settings.follow_ca()  # nodes will soon stop presenting certificates from the old CA
@@ -94,14 +97,21 @@ def rotate(
         by = f" by {clean(status.actor)}" if status.actor else ""
         why = f" ({clean(status.reason)})" if status.reason else ""
         note(f"the cluster's CA is already being replaced, begun at {status.begun_at}{by}{why}")
-        note("a node removed since then may have the new keys: run the command again afterwards")
+        if status.repeats:
+            note("a thief may have its new keys too, so another rotation follows automatically")
+        else:
+            note(
+                "a node removed since then may have the new keys: run the command again afterwards"
+            )
+    has_fresh_keys = status.begun or status.repeats
+    resume = ROTATE_COMMAND if keep is None else THEFT_COMMAND
     if detach:
         note(f"next: {ROTATE_COMMAND} shows the progress")
-        return status.begun
+        return has_fresh_keys
     try:
-        RotationWatch(settings, status).until_done()
+        RotationWatch(settings, status).until_done(resume)
     except KeyboardInterrupt:
-        note(f"\nthe rotation continues. next: {ROTATE_COMMAND} shows the progress")
+        note(f"\nthe rotation continues. next: {resume}")
         raise click.exceptions.Exit(INTERRUPTED) from None
     note("replaced the CA; the old one, and the old cluster key, are no longer valid")
     note(
@@ -112,7 +122,7 @@ def rotate(
         revoke_others(settings.client, keep)
     else:
         note("next: cube token ls   (API tokens stay valid: remove those that may have leaked)")
-    return status.begun
+    return has_fresh_keys
 
 
 def rotate_after_theft(
@@ -121,7 +131,7 @@ def rotate_after_theft(
     """Revoke tokens, and switch to new keys that are unknown to the removed node `node_id`."""
     keep = None
     if settings.credentials.token:  # a cluster started with --insecure has no tokens
-        note(f"if this command is interrupted: {ROTATE_COMMAND} --revoke-tokens")
+        note(f"if this command is interrupted: {THEFT_COMMAND}")
         keep = revoke_tokens(settings, keep_tokens=keep_tokens, stolen_node_id=node_id)
     replaces = settings.client.settings().feature_level >= OWNERSHIP
     # Print the next steps before the rotation, which may take a long time or be interrupted.
@@ -129,12 +139,11 @@ def rotate_after_theft(
         note(line)
     if rotate(settings, reason, detach=detach, keep=keep, compromised=replaces):
         return
+    # Below feature level 4, the cluster cannot record the theft and repeat the rotation itself.
     if detach:
-        note(
-            f"the thief may have those new keys: run {ROTATE_COMMAND} --revoke-tokens after this rotation"
-        )
+        note(f"the thief may have those new keys: run {THEFT_COMMAND} after this rotation")
         return
-    note("the thief may have had those new keys, so they are replaced as well")
+    note(REPLACED_AGAIN)
     rotate(settings, reason, detach=False, keep=keep, compromised=replaces)
 
 
@@ -149,10 +158,13 @@ class RotationWatch:
         self._phase = shown.phase
         self._waiting = ""
 
-    def until_done(self) -> None:
-        """Report progress until the rotation finishes. Raise CommandError on timeout."""
+    def until_done(self, hint: str) -> None:
+        """Report progress until the rotation, and any that must follow it, has finished.
+
+        Raise CommandError with `hint` on timeout.
+        """
         started = since = last_response = time.monotonic()
-        while self._status.phase:
+        while self._status.phase or self._status.repeats:
             now = time.monotonic()
             if self._status.phase != self._phase:
                 self._report_phases(self._status.phase)
@@ -165,9 +177,10 @@ class RotationWatch:
                     TIMED_OUT,
                     "the cluster's CA is still being replaced",
                     self._waiting,
-                    ROTATE_COMMAND,
+                    hint,
                 )
             time.sleep(POLL_S)
+            repeats = self._status.repeats
             try:
                 self._status = self._client.ca()
                 last_response = time.monotonic()
@@ -175,12 +188,14 @@ class RotationWatch:
                 if time.monotonic() - last_response > UNRESPONSIVE_TIMEOUT_S:
                     raise
             if self._status.phase and self._status.id != self._id:
-                note("the new keys were lost with the node that had them; continuing with others")
-                self._id = self._status.id
+                lost = "the new keys were lost with the node that had them; continuing with others"
+                note(REPLACED_AGAIN if repeats else lost)
+                self._id, self._phase = self._status.id, _PHASES[0]
+                self._settings.follow_ca()
         self._report_phases("")
 
     def _report_phases(self, until: str) -> None:
-        first = _PHASES.index(self._phase)
+        first = _PHASES.index(self._phase) if self._phase else len(_PHASES)
         last = _PHASES.index(until) if until else len(_PHASES)
         for phase in _PHASES[first:last]:
             note(_DONE[phase])

@@ -11,17 +11,21 @@ import msgspec
 import pytest
 
 from cube.api.security.auth import Access
+from cube.cli.commands.cluster.rotate_ca import rotate_after_theft
 from cube.cli.commands.cluster.token_revocation import revoke_tokens
 from cube.cli.context import Settings
+from cube.cli.exits import CommandError
 from cube.client.client import Client
 from cube.client.contexts import Context, Contexts
 from cube.client.credentials import Credentials
 from cube.model import commands as c
+from cube.model.diagnostics.volume_backups import is_repository_exposed
 from cube.model.ids import ClusterId
 from cube.model.levels import OWNERSHIP
 from cube.model.paths import CA_FILE, NODE_RECORD_FILE, OPERATOR_TOKEN_FILE
 from cube.model.security.rotation import ca_id
 from cube.model.security.trust import FIRST_OPERATOR, TokenRole, parse_api_token
+from cube.model.storage.stored_values import StoredKind
 from cube.trust.adapters.authority import X509Certificates
 from cube.trust.adapters.envelope import seal_envelope
 from cube.trust.joining.certificates import CA_KEY_PURPOSE
@@ -177,3 +181,44 @@ async def test_restarted_ca_rotation_still_treats_the_old_ca_as_compromised(api:
     api.world.do(api.shared.tokens.new_ca(replaces=first.cluster_key_id))
     second = api.world.state.trust.rotation
     assert second is not None and second != first and second.compromised
+
+
+async def test_theft_reported_during_a_routine_rotation_is_recorded_at_once(api: Served) -> None:
+    await call(api, "POST", "/v1/cluster/rotate-ca", 202, {})
+    shown, _ = await call(api, "POST", "/v1/cluster/rotate-ca", 200, {"compromised": True})
+    assert is_repository_exposed(api.world.state)
+    assert (shown["begun"], shown["repeats"]) == (False, True)
+
+
+async def test_hint_after_a_timeout_keeps_the_revoke_tokens_flag(
+    api: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = Settings()
+    settings.take(addr=f"http://{api.address}", token=OPERATOR["Authorization"].split()[1])
+    monkeypatch.setattr(Settings, "timeout_s", property(lambda _: 0.1))
+    with pytest.raises(CommandError) as caught:
+        await asyncio.to_thread(rotate_after_theft, settings, "", keep_tokens=True, detach=False)
+    settings.close()
+    assert caught.value.hint == "cube cluster rotate-ca --revoke-tokens"
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["backup/password", "backup/credentials", "cert/a.example", "acme/account", "acme/order"],
+)
+async def test_only_operators_can_compare_a_reserved_secret(api: Served, name: str) -> None:
+    api.world.do(create_token(TokenRole.DEPLOYER))
+    data, fingerprint = api.shared.seal(name, b"right")
+    api.world.do(c.StoreVersion(StoredKind.SECRET, name, data, 5, fingerprint))
+    path, deployer = f"/v1/secrets/{name.replace('/', '%2F')}", bearer(IDS["deployer"])
+    for method, route in (("POST", f"{path}/compare"), ("PUT", path)):
+        right, wrong = [
+            await api.client.request(method, route, json={"value": guess}, headers=deployer)
+            for guess in ("right", "wrong")
+        ]
+        assert right.status == wrong.status
+        assert right.status in ((403,) if method == "POST" else (403, 409, 422))
+        assert (await right.json())["detail"] == (await wrong.json())["detail"]
+    if not name.startswith("acme/"):  # users cannot store these
+        compared, _ = await call(api, "POST", f"{path}/compare", 200, {"value": "right"})
+        assert compared["same"]

@@ -33,3 +33,8 @@ def test_advice_shown_after_a_key_is_stolen_lists_the_certificates_to_replace(
     assert "that you uploaded:\n  cert/b.example\n" in text
     assert ("cube secret rm acme/account" in text) is not replaces
     assert "cube events --topic audit" in text
+
+
+def test_advice_warns_that_a_copied_node_key_stays_valid() -> None:
+    text = "\n".join(next_steps([], replaces_certificates=True))
+    assert "node.key" in text and "cube node rm --compromised" in text
