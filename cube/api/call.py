@@ -22,13 +22,14 @@ import cube
 from cube.api.errors import Problem, did_you_mean, refused
 from cube.api.limits.fair_queue import QUEUED_PLANS_MAX, READING_BYTES_MAX, FairQueue
 from cube.api.limits.shares import Lane, Shares
+from cube.api.limits.tool_slots import ToolSlots
 from cube.api.lookup import NodesAt, nodes_by_member, nodes_in_order
 from cube.api.query import flag, integer
 from cube.api.recorded_metrics import RecordedMetrics
 from cube.api.render_tasks import RenderedTasks
 from cube.api.security import audit
 from cube.api.security.app_scope import role_for_apps, view_for
-from cube.api.security.auth import Access, Identity, Role, check_node, recheck_access
+from cube.api.security.auth import Access, Identity, Role, check_node, recheck_access, share_of
 from cube.api.security.browsers import NodePages
 from cube.api.security.sign_in_codes import SignInCodes
 from cube.api.slots import JobSlots, SlotsOfJobs, slots_of_job_fast
@@ -53,7 +54,8 @@ INLINE_SLOTS_MAX = 4_000
 SENT_BLOBS_MAX = 10_000
 # maximum number of cached diff ids; the cache avoids unpacking a base layer on every push
 DIFF_IDS_MAX = 10_000
-# number of requests that may measure volumes, and that may read the backups, at the same time
+# number of requests that may list volumes, measure them, or read the backups at the same time;
+# operators have as many slots again
 VOLUME_TOOLS_MAX = 2
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
@@ -200,14 +202,14 @@ class Api:
     ) -> None:
         """Create the shared objects.
 
-        `new_id` must return a new random string on each call. Without `access`, no token is
-        required.
+        `new_id` must return a new random string each time. Without `access`, no token is needed.
         """
         self.access = access = access or Access()
         self.blobs = blobs  # None if this node stores no images
         self.volumes = volumes  # None if this node has no container engine
-        self.volume_measurements = asyncio.Semaphore(VOLUME_TOOLS_MAX)
-        self.repository_reads = asyncio.Semaphore(VOLUME_TOOLS_MAX)
+        self.volume_listings = ToolSlots(VOLUME_TOOLS_MAX)
+        self.volume_measurements = ToolSlots(VOLUME_TOOLS_MAX)
+        self.repository_reads = ToolSlots(VOLUME_TOOLS_MAX)
         self.uploads: set[str] = set()  # blob uploads that are receiving data right now
         # (application, digest) pairs of recent uploads, which may not belong to an image yet
         self.sent_blobs: deque[tuple[str, str]] = deque(maxlen=SENT_BLOBS_MAX)
@@ -315,6 +317,12 @@ class Call:
     @property
     def actor(self) -> str:
         return self.identity.actor
+
+    def slot_in(self, slots: ToolSlots) -> asyncio.Semaphore:
+        """Return the slots that the original caller may use, even if a node forwarded the request."""
+        trust = self.api.cluster.state().trust
+        _, is_operator = share_of(self.identity, self.request.headers, trust)
+        return slots.of(is_operator=is_operator)
 
     async def settle(self) -> None:
         """Wait until `state` is as fresh as the query requires. May raise Problem or Unavailable."""

@@ -165,7 +165,9 @@ async def list_node_volumes(call: Call) -> Reply[NodeVolumes]:
     node = find_node(call.state, call.path("node"))
     if not forwarding.is_here(call, node):
         return await forwarding.ask(call, node, f"/v1/nodes/{node.id}/volumes")
-    names = await call.api.cluster.local_tasks.volume_names()
+    # Without a limit, these requests could occupy every thread that calls the engine.
+    async with call.slot_in(call.api.volume_listings):
+        names = await call.api.cluster.local_tasks.volume_names()
     items = tuple(
         NodeVolumeView(
             name=name,

@@ -78,7 +78,7 @@ async def _list_here(call: Call, name: str, id_: str) -> SnapshotListing:
     if call.api.volumes is None:
         return SnapshotListing(failure=VolumeFailure(FailureCode.ENGINE, "no ready node has one"))
     try:
-        async with asyncio.timeout(SNAPSHOTS_TIMEOUT_S), call.api.repository_reads:
+        async with asyncio.timeout(SNAPSHOTS_TIMEOUT_S), call.slot_in(call.api.repository_reads):
             snapshots = await call.api.volumes.snapshots(name, id_)
     except TimeoutError:
         detail = f"it did not respond within {SNAPSHOTS_TIMEOUT_S}s"

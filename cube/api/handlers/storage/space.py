@@ -72,7 +72,7 @@ async def _measure(
     free_bytes: int | None = None
     usages: dict[str, VolumeUsage | None] = {}
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(MEASURE_TIMEOUT_S), call.api.volume_measurements:
+        async with asyncio.timeout(MEASURE_TIMEOUT_S), call.slot_in(call.api.volume_measurements):
             free_bytes = await volumes.free_bytes()
             for name in names:
                 try:
