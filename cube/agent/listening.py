@@ -21,6 +21,7 @@ from cube.asyncutil.socket_ready import until_ready
 from cube.config.settings import BindSection
 from cube.host import descriptors
 from cube.host.accepting import Acceptor
+from cube.host.reserving import IPV6_TWINS, reserve
 from cube.model.diagnostics.log_throttle import LogThrottle
 from cube.model.errors import Unavailable
 from cube.model.parsing.addresses import is_loopback, is_unspecified, join_address, split_address
@@ -72,6 +73,7 @@ class ApiServer:
         self._takes_any_port = takes_any_port
         self._other_protocols = other_protocols or {}
         self._acceptors: list[Acceptor] = []
+        self._reserved: list[socket.socket] = []
         self._limits = ConnectionLimits(bounds_of(descriptors.limit()))
         self._numbers = itertools.count()
         self._guards: dict[int, ConnectionGuard] = {}
@@ -106,7 +108,16 @@ class ApiServer:
         return self._acceptors[0].port
 
     def _listen(self, address: str, port: int) -> Acceptor:
-        return Acceptor(address, port, BACKLOG, self._on_connection)
+        acceptor = Acceptor(address, port, BACKLOG, self._on_connection)
+        if twin := IPV6_TWINS.get(address):
+            try:
+                if (sock := reserve(twin, acceptor.port, socket.SOCK_STREAM)) is not None:
+                    self._reserved.append(sock)
+            except OSError as error:
+                # Failing here would give any account one more way to keep the agent from starting.
+                where = join_address(twin, acceptor.port)
+                _log.warning("ipv6_port_not_reserved address=%s error=%s", where, error.strerror)
+        return acceptor
 
     def _on_connection(self, connection: socket.socket, address: str) -> None:
         number = next(self._numbers)
@@ -205,6 +216,8 @@ class ApiServer:
     async def close(self) -> None:
         for acceptor in self._acceptors:
             acceptor.close()
+        for sock in self._reserved:
+            sock.close()
         handshakes = tuple(self._handshakes)
         if handshakes:
             for guard in tuple(self._guards.values()):

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator
 
 import aiohttp
 import pytest
+from aiohttp import web
 
 from cube.agent.listening import ApiServer
 from cube.api import malformed_requests
@@ -31,6 +32,7 @@ from tests.fakes.keys import stored_values
 from tests.fakes.served import SETTINGS, token_issuer
 from tests.support.builders import World
 from tests.support.descriptors import no_descriptors
+from tests.support.ipv6 import ipv6_socket
 from tests.support.ports import free_port
 from tests.unit.api.security.test_api_auth import IDS, SECRET, bearer
 
@@ -205,3 +207,32 @@ async def test_accept_is_retried_when_file_descriptors_run_out(
     acceptor.close()
     assert len([r for r in caplog.records if "accept_failed" in r.message]) == 1
     assert [r for r in caplog.records if r.levelno > logging.WARNING] == []
+
+
+@pytest.mark.parametrize("address", [HOST, "0.0.0.0"])
+async def test_other_program_cannot_receive_the_clients_of_localhost_over_ipv6(
+    address: str,
+) -> None:
+    server = ApiServer(web.Application(), BindSection(address=address, http=free_port()), None)
+    with ipv6_socket() as other, ipv6_socket() as client:
+        await server.open()
+        try:
+            with pytest.raises(OSError, match="in use"):
+                other.bind(("::1", server.port))
+            with pytest.raises(ConnectionRefusedError):  # the client then tries 127.0.0.1
+                client.connect(("::1", server.port))
+        finally:
+            await server.close()
+        other.bind(("::1", server.port))
+
+
+async def test_server_starts_if_another_program_has_its_port_over_ipv6() -> None:
+    server = ApiServer(
+        web.Application(), BindSection(address=HOST, http=(port := free_port())), None
+    )
+    with ipv6_socket() as other:
+        other.bind(("::1", port))
+        other.listen()
+        await server.open()
+        assert server.port == port
+        await server.close()

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import socket
 from collections.abc import Mapping
 
+from cube.host.descriptors import is_resource_exhaustion
+from cube.host.reserving import IPV6_TWINS, reserve
 from cube.model.job import Protocol
 from cube.model.network.addressing import RANGES
 from cube.network.adapters.linux.dns_fallback import NAMES_PORT
 from cube.worker.adapters import port_users
-from cube.worker.adapters.host_ports import port_free
+from cube.worker.adapters.host_ports import ipv6_port_free, port_free
 
 Port = tuple[Protocol, int]
 EVERYWHERE = "0.0.0.0"
@@ -24,6 +25,9 @@ class HeldPorts:
     """A set of host ports reserved by binding sockets to them.
 
     The ports are freed when this process exits, and the next agent reserves them again.
+
+    Tasks have no IPv6, but their ports are reserved over IPv6 too. Otherwise another program could
+    answer the clients that reach this host by name.
 
     The agent serves DNS on `names_port` at an address that only tasks can reach. That port
     therefore cannot be reserved on all addresses. It is reserved only on the addresses where other
@@ -65,7 +69,7 @@ class HeldPorts:
         if (protocol, port) in self._tunnel_ports:
             return False
         if (protocol, port) not in self._held:
-            return port_free(host, port, protocol)
+            return port_free(host, port, protocol) and ipv6_port_free(host, port, protocol)
         # A port that is reserved on loopback addresses may still be in use on other addresses.
         held_at = tuple(self._at_loopback.get((protocol, port), ()))
         return not held_at or not port_users.is_used_outside(
@@ -89,28 +93,30 @@ class HeldPorts:
         if port in self._tunnel_ports:
             return False
         kind = socket.SOCK_STREAM if port[0] is Protocol.TCP else socket.SOCK_DGRAM
-        if port in self._at_loopback:
-            addresses = sorted(self._at_loopback[port])
-        elif port[1] != self._names_port:
-            addresses = [EVERYWHERE]
-        elif port_users.is_used_outside(port[1], port[0], RANGES):
-            # The forwarding rule would capture this port's traffic on every address, not only on
-            # the addresses reserved below.
-            return False
-        else:
-            addresses = list(dict.fromkeys(self._at))
         held: list[socket.socket] = []
-        for address in addresses:
-            # Do not set SO_REUSEADDR. Otherwise another program with that option could bind the
-            # port and listen on it.
-            held.append(socket.socket(socket.AF_INET, kind))
-            try:
-                held[-1].bind((address, port[1]))
-            except OSError as error:
-                if error.errno == errno.EADDRNOTAVAIL:
-                    continue  # The host is behind NAT, so this address is not local.
-                _close(held)
+        try:
+            if port in self._at_loopback:
+                addresses = sorted(self._at_loopback[port])
+                addresses += [IPV6_TWINS[at] for at in addresses if at in IPV6_TWINS]
+            elif port[1] != self._names_port:
+                # One socket covers both families, which saves a file descriptor for each port.
+                both = reserve("::", port[1], kind, with_ipv4=True)
+                held, addresses = ([], [EVERYWHERE]) if both is None else ([both], [])
+            elif port_users.is_used_outside(port[1], port[0], RANGES):
+                # The forwarding rule would capture this port's traffic on every address, not only
+                # on the addresses reserved below.
                 return False
+            else:
+                addresses = [*dict.fromkeys(self._at), "::"]
+            for address in addresses:
+                # An address is missing if the host is behind NAT or has no IPv6.
+                if (sock := reserve(address, port[1], kind)) is not None:
+                    held.append(sock)
+        except OSError as error:
+            _close(held)
+            if is_resource_exhaustion(error):
+                raise
+            return False
         self._held[port] = held
         return True
 

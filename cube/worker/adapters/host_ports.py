@@ -6,8 +6,10 @@ import errno
 import socket
 
 from cube.host.descriptors import is_resource_exhaustion
+from cube.host.reserving import IPV6_TWINS
 from cube.model.errors import DriverFailed
 from cube.model.job import Protocol
+from cube.model.parsing.addresses import is_loopback
 
 
 def port_free(host: str, port: int, protocol: Protocol) -> bool:
@@ -36,8 +38,23 @@ def port_free(host: str, port: int, protocol: Protocol) -> bool:
     return True
 
 
-def _bind(family: int, kind: int, address: str, port: int) -> None:
+def ipv6_port_free(host: str, port: int, protocol: Protocol) -> bool:
+    """Return False if a program would receive the IPv6 clients of this port of an IPv4 `host`."""
+    twin = IPV6_TWINS.get(host, "" if ":" in host or is_loopback(host) else "::")
+    if not twin:
+        return True
+    kind = socket.SOCK_STREAM if protocol is Protocol.TCP else socket.SOCK_DGRAM
+    try:
+        _bind(socket.AF_INET6, kind, twin, port, is_ipv6_only=True)
+    except OSError as error:
+        return error.errno != errno.EADDRINUSE  # the host may have no IPv6
+    return True
+
+
+def _bind(family: int, kind: int, address: str, port: int, *, is_ipv6_only: bool = False) -> None:
     with socket.socket(family, kind) as probe:
+        if is_ipv6_only:
+            probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         if kind == socket.SOCK_STREAM:
             # Ignore lingering connections from the port's previous owner. The test still fails if a
             # socket is listening.

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import socket
 
 import pytest
 
 from cube.model.job import Protocol
 from cube.worker.adapters.held_ports import HeldPorts
+from tests.support.ipv6 import ipv6_socket
 from tests.support.ports import free_ports
 
 HERE = "127.0.0.1"
@@ -146,3 +148,65 @@ def test_port_reserved_on_loopback_does_not_mask_a_listener_on_the_nodes_address
             assert held.port_free("127.0.0.53", port, Protocol.TCP)
     finally:
         held.hold(frozenset())
+
+
+KINDS = {Protocol.TCP: socket.SOCK_STREAM, Protocol.UDP: socket.SOCK_DGRAM}
+
+
+@pytest.mark.parametrize("protocol", list(Protocol))
+@pytest.mark.parametrize("address", ["::", "::1"])
+@pytest.mark.parametrize("use", ["host", "loopback", "dns"])
+def test_reserved_port_cannot_be_bound_over_ipv6_until_released(
+    protocol: Protocol, address: str, use: str
+) -> None:
+    [port] = free_ports(1)
+    wanted = frozenset({(protocol, port)})
+    held = HeldPorts(names_port=port) if use == "dns" else HeldPorts()
+    at_loopback = dict.fromkeys(wanted, frozenset({HERE})) if use == "loopback" else None
+    with ipv6_socket(KINDS[protocol]) as other:
+        assert not held.hold(wanted, at_loopback)
+        assert held.port_free(HERE, port, protocol)
+        with pytest.raises(OSError, match="in use"):
+            other.bind((address, port))
+        held.hold(frozenset())
+        other.bind((address, port))
+
+
+@pytest.mark.parametrize("protocol", list(Protocol))
+def test_port_with_an_existing_ipv6_listener_is_reported_as_taken(protocol: Protocol) -> None:
+    [port] = free_ports(1)
+    wanted = frozenset({(protocol, port)})
+    held = HeldPorts()
+    with ipv6_socket(KINDS[protocol]) as other:
+        other.bind(("::", port))
+        if protocol is Protocol.TCP:
+            other.listen()
+        assert held.hold(wanted) == wanted
+        for host in ("0.0.0.0", HERE, "192.0.2.1"):
+            assert not held.port_free(host, port, protocol)
+        # No IPv6 address stands in for the other loopback addresses.
+        assert held.port_free("127.0.0.53", port, protocol)
+        assert not held.hold(wanted, dict.fromkeys(wanted, frozenset({"127.0.0.53"})))
+    held.hold(frozenset())
+
+
+@pytest.mark.parametrize("use", ["host", "loopback", "dns"])
+def test_port_is_reserved_on_a_kernel_without_ipv6(
+    use: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class OnlyIPv4(socket.socket):
+        def __init__(self, family: int = socket.AF_INET, kind: int = socket.SOCK_STREAM) -> None:
+            if family == socket.AF_INET6:
+                raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
+            super().__init__(family, kind)
+
+    [port] = free_ports(1)
+    wanted = frozenset({(Protocol.TCP, port)})
+    held = HeldPorts(names_port=port) if use == "dns" else HeldPorts()
+    monkeypatch.setattr(socket, "socket", OnlyIPv4)
+    assert held.port_free(HERE, port, Protocol.TCP)
+    at_loopback = dict.fromkeys(wanted, frozenset({HERE})) if use == "loopback" else None
+    assert not held.hold(wanted, at_loopback)
+    with socket.socket() as other, pytest.raises(OSError, match="in use"):
+        other.bind((HERE, port))
+    held.hold(frozenset())
