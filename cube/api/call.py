@@ -207,7 +207,7 @@ class Api:
         self.access = access = access or Access()
         self.blobs = blobs  # None if this node stores no images
         self.volumes = volumes  # None if this node has no container engine
-        self.volume_listings = ToolSlots(VOLUME_TOOLS_MAX)
+        self.engine_listings = ToolSlots(VOLUME_TOOLS_MAX)
         self.volume_measurements = ToolSlots(VOLUME_TOOLS_MAX)
         self.repository_reads = ToolSlots(VOLUME_TOOLS_MAX)
         self.uploads: set[str] = set()  # blob uploads that are receiving data right now

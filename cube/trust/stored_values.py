@@ -16,7 +16,8 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import BadPacket, DriverFailed, Unavailable
 from cube.model.ids import TaskId
 from cube.model.launch import Launch, LaunchValue
-from cube.model.security.redaction import hide_values
+from cube.model.security.apps import NameKind, owner_of
+from cube.model.security.redaction import HIDDEN, RedactionBudget, hide_values
 from cube.model.security.rotation import ResealedValue
 from cube.model.security.trust import KEY_BYTES
 from cube.model.storage.repository import PASSWORD_SECRET, parse_password
@@ -49,6 +50,7 @@ class StoredValues:
         self._keyring = keyring
         self._open_envelope = open_envelope
         self._seal_envelope = seal_envelope
+        self._budget = RedactionBudget()
 
     def seal(self, name: str, value: bytes) -> tuple[bytes, bytes]:
         """Return the encrypted secret and its fingerprint, to be stored in the Raft log.
@@ -135,30 +137,41 @@ class StoredValues:
             launch, env=resolved_env | launch.env, env_from={}, files=files
         )
 
-    def hide(self, task_id: TaskId, text: str) -> str:
-        """Return the text with all stored versions of the task's secrets redacted.
+    def hide(self, task_id: TaskId, text: str, now_ms: int) -> str:
+        """Return the text with the secret versions that the task received redacted.
 
-        If the state no longer has the task's group, all secrets that a job can use are redacted.
-        Redacting the others would let a task confirm guesses of their values.
+        Redacting any other value would let the task confirm guesses of it. The whole text is hidden
+        if the task's secrets are unknown, or if its application or job has used up its budget.
+        `now_ms` is monotonic time.
         """
         if not text:
             return text
         state = self._state()
         task = state.tasks.get(task_id)
         group = None if task is None else state.group_of(task)
-        keys = set(state.stored if group is None else (ref.key for ref in refs_in_tasks(group)))
+        if task is None or group is None:
+            has_secrets = any(
+                stored.kind is StoredKind.SECRET and not is_reserved(stored.name)
+                for stored in state.stored.values()
+            )
+            return HIDDEN if has_secrets else text
+        uses, sizes_bytes = state.uses_of(task), {}
+        for ref in refs_in_tasks(group):
+            if ref.kind is StoredKind.SECRET:
+                stored = state.stored.get(ref.key)
+                version = None if stored is None else stored.at(uses.get(ref.key, 0))
+                if version is not None:
+                    sizes_bytes[LaunchValue(ref, version.version)] = version.size_bytes
+        if not sizes_bytes:
+            return text
+        job = NameKind.JOB.of(task.job)
+        if not self._budget.spend(owner_of(state.apps, job) or job, sizes_bytes.values(), now_ms):
+            return HIDDEN
         values = []
-        for key in sorted(keys):
-            stored = state.stored.get(key)
-            if (
-                stored is not None
-                and stored.kind is StoredKind.SECRET
-                and not is_reserved(stored.name)
-            ):
-                for version in stored.versions:
-                    with contextlib.suppress(DriverFailed):
-                        values.append(self._value(LaunchValue(stored.ref, version.version)))
-        return hide_values(text, values) if values else text
+        for value in sizes_bytes:
+            with contextlib.suppress(DriverFailed):  # the task cannot have received it either
+                values.append(self._value(value))
+        return hide_values(text, values)
 
     def _text(self, value: LaunchValue, what: str) -> str:
         try:

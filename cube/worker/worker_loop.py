@@ -16,7 +16,7 @@ from cube.model.cluster import ClusterState
 from cube.model.commands import ReportTasks
 from cube.model.derived import are_same
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
-from cube.model.ids import NodeId
+from cube.model.ids import NodeId, TaskId
 from cube.model.job import CheckType, JobType
 from cube.model.launch import LaunchCopy, Observation
 from cube.model.security.apps import NameKind, owner_of
@@ -385,7 +385,7 @@ class WorkerLoop:
                 if isinstance(instruction, do.Prepare | do.Start)
                 else instruction.task_id
             )
-            message = self._values.hide(task_id, error.message)
+            message = self._hide(task_id, error.message)
             failure = DriverFailed(error.code, message, transient=error.transient)
             _log.warning(
                 "instruction_failed what=%r code=%s transient=%s %s",
@@ -402,12 +402,15 @@ class WorkerLoop:
                 answer = i.InstructionDone(instruction.token, seen and self._hide_secrets(seen))
         self._inputs.put_nowait(answer)
 
+    def _hide(self, task_id: TaskId, text: str) -> str:
+        return self._values.hide(task_id, text, self._clock.monotonic_ms())
+
     def _hide_secrets(self, observation: Observation) -> Observation:
         """Return the observation with secrets redacted.
 
         The observation's text is stored in the cluster state and in the Raft log.
         """
-        hide = functools.partial(self._values.hide, observation.task_id)
+        hide = functools.partial(self._hide, observation.task_id)
         return msgspec.structs.replace(
             observation,
             # reason codes are not redacted
@@ -455,7 +458,7 @@ class WorkerLoop:
             if result.is_healthy is False and (was_backing_up or self._is_backing_up()):
                 result = await reconsider(probe, result, driver, self._prober)
         if not result.is_healthy:
-            message = self._values.hide(probe.task_id, result.message)
+            message = self._hide(probe.task_id, result.message)
             result = msgspec.structs.replace(result, message=message)
         self.on_checked(probe, result, self._clock.monotonic_ms() - started_ms)
         self._inputs.put_nowait(named(probe, result))

@@ -12,6 +12,27 @@ HIDDEN = "(hidden)"
 VALUE_CHARS_MIN = 4  # shorter values, such as "1", would match almost any text
 FRAGMENT_CHARS = 8  # fragments of a secret are also hidden if they are at least this long
 CUT_CHARS_MIN = 200  # drivers and health checks never truncate text to less than this length
+# Redaction runs on the event loop and takes up to 4 ms for each KiB of secrets.
+BYTES_PER_S = 32 << 10
+BURST_BYTES = 128 << 10
+COST_BYTES_MIN = 128  # accounts for the time needed to decrypt even a short secret
+
+
+class RedactionBudget:
+    """A token bucket for each owner of tasks, which limits the bytes of secrets to search."""
+
+    def __init__(self) -> None:
+        self._full_at_ms: dict[str, float] = {}
+
+    def spend(self, owner: str, sizes_bytes: Iterable[int], now_ms: int) -> bool:
+        """Charge the owner for secrets of these sizes, or return False if its budget is too low."""
+        cost_ms = 1000 * sum(max(size, COST_BYTES_MIN) for size in sizes_bytes) / BYTES_PER_S
+        self._full_at_ms = {key: at_ms for key, at_ms in self._full_at_ms.items() if at_ms > now_ms}
+        full_at_ms = self._full_at_ms.get(owner, now_ms) + cost_ms
+        if full_at_ms - now_ms > 1000 * BURST_BYTES / BYTES_PER_S:
+            return False
+        self._full_at_ms[owner] = full_at_ms
+        return True
 
 
 def hide_values(text: str, values: Iterable[bytes]) -> str:
@@ -24,10 +45,9 @@ def hide_values(text: str, values: Iterable[bytes]) -> str:
     positions = [at for at, char in enumerate(text) if not char.isspace()]
     dense = "".join(text[at] for at in positions)
     hidden: set[int] = set()
-    for value in values:
-        for form in _forms(value):
-            for start, end in _matches(dense, form, may_be_cut=len(text) >= CUT_CHARS_MIN):
-                hidden.update(range(positions[start], positions[end - 1] + 1))
+    forms = {form for value in values for form in _forms(value)}
+    for start, end in _matches(dense, forms, may_be_cut=len(text) >= CUT_CHARS_MIN):
+        hidden.update(range(positions[start], positions[end - 1] + 1))
     runs = itertools.groupby(range(len(text)), key=hidden.__contains__)
     return "".join(
         HIDDEN if is_hidden else "".join(text[at] for at in run) for is_hidden, run in runs
@@ -40,16 +60,19 @@ def _forms(value: bytes) -> set[str]:
     return {text, json.dumps(text)[1:-1], quote(value, safe=""), base64.b64encode(value).decode()}
 
 
-def _matches(dense: str, form: str, *, may_be_cut: bool) -> Iterator[tuple[int, int]]:
-    """Yield the ranges of `dense` that match `form` or part of it. `dense` has no whitespace."""
-    whole = "".join(form.split())
-    if len(whole) < VALUE_CHARS_MIN:
-        return
-    lines = {whole, *("".join(line.split()) for line in form.splitlines())}
+def _matches(dense: str, forms: Iterable[str], *, may_be_cut: bool) -> Iterator[tuple[int, int]]:
+    """Yield the ranges of `dense` that match a form or part of one. `dense` has no whitespace."""
+    wholes = {form: "".join(form.split()) for form in forms}
+    wholes = {form: whole for form, whole in wholes.items() if len(whole) >= VALUE_CHARS_MIN}
+    lines = {"".join(line.split()) for form in wholes for line in form.splitlines()}
+    lines.update(wholes.values())
+    # A space precedes each form, so that no match can span two of them.
+    joined = "".join(f" {whole}" for whole in wholes.values())
     for start in range(len(dense)):
         for end in range(start + VALUE_CHARS_MIN, min(start + FRAGMENT_CHARS, len(dense)) + 1):
             part = dense[start:end]
-            if part in lines or (len(part) == FRAGMENT_CHARS and part in whole):
+            if part in lines or (len(part) == FRAGMENT_CHARS and part in joined):
                 yield start, end
-        if may_be_cut and whole.startswith(dense[start:]):
+        # Longer prefixes have already matched as fragments.
+        if may_be_cut and len(dense) - start < FRAGMENT_CHARS and f" {dense[start:]}" in joined:
             yield start, len(dense)

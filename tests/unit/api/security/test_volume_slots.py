@@ -11,6 +11,7 @@ import pytest
 
 from cube.api.call import VOLUME_TOOLS_MAX, ApiSettings
 from cube.model import commands as c
+from cube.model.diagnostics.node_gc import Waste
 from cube.model.job import DriverName
 from cube.model.launch import DriverInfo
 from cube.model.security.trust import TokenRole
@@ -48,6 +49,10 @@ class StalledEngine(FakeLocalVolumes):
         await self._stall()
         return self.free
 
+    async def waste(self) -> Waste:
+        await self._stall()
+        return Waste()
+
     async def volume_names(self) -> list[str]:
         await self._stall()
         return []
@@ -75,13 +80,20 @@ async def nodes() -> AsyncIterator[dict[str, Served]]:
 @pytest.mark.parametrize("via", ["n1", "n2"])
 @pytest.mark.parametrize("role", ["viewer", "deployer"])
 @pytest.mark.parametrize(
-    "path", ["/v1/volumes/blog_db/history", "/v1/nodes/n1/volume-space", "/v1/nodes/n1/volumes"]
+    "path",
+    [
+        "/v1/volumes/blog_db/history",
+        "/v1/nodes/n1/volume-space",
+        "/v1/nodes/n1/volumes",
+        "/v1/nodes/n1/gc",
+    ],
 )
 async def test_operator_is_served_while_other_tokens_use_all_their_volume_slots(
     nodes: dict[str, Served], via: str, role: str, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     engine = nodes["n1"].shared.volumes = StalledEngine()
     monkeypatch.setattr(nodes["n1"].cluster.local_tasks, "volume_names", engine.volume_names)
+    monkeypatch.setattr(nodes["n1"].cluster.node_gc, "waste", engine.waste)
 
     async def get(role: str) -> int:
         async with nodes[via].client.get(path, headers=bearer(IDS[role])) as response:
