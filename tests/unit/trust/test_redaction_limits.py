@@ -43,11 +43,12 @@ def test_application_that_uses_up_its_redaction_budget_has_only_its_own_output_h
         [first], [second], [other] = (
             world.run(job, env={"KEY": SecretRef("large")}) for job in ("shop", "shop-2", "bank")
         )
+        hide = world.values.hide
         for _ in range(BURST_BYTES // SECRET_BYTES_MAX):
-            assert world.values.hide(first, "refused", 0) == "refused"
-        assert world.values.hide(second, "refused", 0) == HIDDEN
-        assert world.values.hide(other, "refused", 0) == "refused"
+            assert hide(first, "refused", 0) == "refused"
+        assert hide(second, "refused", 0) == HIDDEN
+        assert hide(other, "refused", 0) == "refused"
         later_ms = 1000 * SECRET_BYTES_MAX // BYTES_PER_S
-        assert world.values.hide(second, "refused", later_ms) == "refused"
+        assert hide(second, "refused", later_ms) == "refused"
 
     in_world(scenario)
