@@ -247,3 +247,39 @@ def test_upstream_servers_are_read_from_resolv_conf(tmp_path: Path) -> None:
     assert server.upstreams() == ()
     file.write_text("# x\nnameserver 10.0.0.2\nsearch lan\nnameserver ::1\nnameserver nonsense\n")
     assert server.upstreams() == ("10.0.0.2", "::1")
+
+
+async def test_pipelined_tcp_queries_let_other_coroutines_run(server: AsyncNameServer) -> None:
+    events: list[str] = []
+
+    async def record(packet: bytes, client: str, is_tcp: bool) -> bytes | None:
+        events.append("query")
+        asyncio.get_running_loop().call_soon(events.append, "other")
+        return packet
+
+    await server.listen(LOOPBACK, record)
+    reader, writer = await asyncio.open_connection(LOOPBACK, server.port)
+    writer.write(b"\0\1q" * 100)
+    assert await reader.readexactly(300) == b"\0\1q" * 100
+    writer.close()
+    assert events[:199] == ["query", "other"] * 99 + ["query"]
+
+
+async def test_socket_of_a_tcp_client_that_never_reads_is_closed(
+    server: AsyncNameServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def large(packet: bytes, client: str, is_tcp: bool) -> bytes | None:
+        return bytes(60_000)
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await original(reader, writer)
+        await writer.wait_closed()
+        closed.set()
+
+    original, closed = server._serve, asyncio.Event()
+    monkeypatch.setattr(server, "_serve", serve)
+    monkeypatch.setattr(name_server, "IDLE_S", 0.1)
+    await server.listen(LOOPBACK, large)
+    with socket.create_connection((LOOPBACK, server.port)) as client:
+        client.sendall(b"\0\1q" * 1000)
+        await asyncio.wait_for(closed.wait(), 10)

@@ -135,8 +135,12 @@ class AsyncNameServer:
             writer.close()
             return
         self._connections[task] = host
+        writer.transport.set_write_buffer_limits(high=0)  # drain() then waits for every byte
         try:
             while True:
+                # Nothing below suspends for a buffered query that is answered locally, so a client
+                # that pipelines queries could otherwise block the event loop.
+                await asyncio.sleep(0)
                 async with asyncio.timeout(IDLE_S):
                     packet = await _read(reader)
                 reply = await self._answer(packet, host, True)
@@ -154,7 +158,7 @@ class AsyncNameServer:
                 raise
         finally:
             self._connections.pop(task, None)
-            writer.close()
+            writer.transport.abort()  # close() would wait forever for a client that does not read
 
     def _free_connection_slot(self, host: str) -> bool:
         """Return True if the client may open another connection, evicting one if necessary."""
