@@ -1,7 +1,8 @@
-"""Enforce a deadline for request headers on each API connection.
+"""Limit the time that each API connection can take to send a header, or to be parsed.
 
 The guard sits between the socket and aiohttp's handler. aiohttp limits idle time, but does not
-limit how long a header takes to arrive.
+limit how long a header takes to arrive. It also parses everything that has arrived in one step,
+which blocks the event loop if a body consists of thousands of tiny chunks.
 """
 
 from __future__ import annotations
@@ -19,6 +20,11 @@ from cube.api.limits.connection_limits import ConnectionLimits
 # and from the first byte for later requests. Including the TLS handshake, it must cover four
 # network trips between the client and the node.
 HEADER_TIMEOUT_S = 10.0
+# Each chunk of a body has two CRLFs. Data with more CRLFs than this is parsed in pieces, one for
+# each iteration of the event loop.
+LINES_PER_READ_MAX = 256
+PIECE_BYTES = 2 * LINES_PER_READ_MAX
+RESUME_POLL_S = 0.01  # how often to check whether the handler has resumed reading
 
 
 class ConnectionGuard(asyncio.Protocol):
@@ -49,6 +55,8 @@ class ConnectionGuard(asyncio.Protocol):
         self._is_idle = False  # True between a response and the first byte of the next request
         self._deadline: asyncio.TimerHandle | None = None
         self._interrupt: Callable[[], object] | None = None
+        self._backlog = bytearray()  # received, but not yet passed to the handler
+        self._has_paused = False  # True if the guard, and not the handler, has paused reading
         self._start_deadline()
 
     @property
@@ -99,7 +107,14 @@ class ConnectionGuard(asyncio.Protocol):
         if self._is_idle:
             self._mark_busy()
             self._start_deadline()
-        self._handler.data_received(data)
+        if self._backlog:  # the handler has resumed reading before the backlog was empty
+            self._backlog += data
+            self._pause()
+        elif data.count(b"\r\n") > LINES_PER_READ_MAX:
+            self._backlog += data
+            self._feed_piece()
+        else:
+            self._handler.data_received(data)
 
     def eof_received(self) -> bool | None:
         return self._handler.eof_received()
@@ -117,7 +132,31 @@ class ConnectionGuard(asyncio.Protocol):
     def stop(self) -> None:
         """Clean up after the connection has closed."""
         self._cancel_deadline()
+        self._backlog.clear()
         self._on_gone()
+
+    def _feed_piece(self) -> None:
+        """Pass a piece of the backlog to the handler, and read nothing until the rest has followed."""
+        transport, loop = self._transport, asyncio.get_running_loop()
+        if not self._backlog or transport is None or transport.is_closing():
+            return
+        if self._has_paused:
+            self._has_paused = False
+            transport.resume_reading()
+        if not transport.is_reading():  # the handler's buffers are full
+            loop.call_later(RESUME_POLL_S, self._feed_piece)
+            return
+        piece = bytes(self._backlog[:PIECE_BYTES])
+        del self._backlog[:PIECE_BYTES]
+        self._handler.data_received(piece)
+        if self._backlog and not transport.is_closing():
+            self._pause()
+            loop.call_soon(self._feed_piece)
+
+    def _pause(self) -> None:
+        if self._transport is not None and self._transport.is_reading():
+            self._has_paused = True
+            self._transport.pause_reading()
 
     def _mark_busy(self) -> None:
         self._is_idle = False

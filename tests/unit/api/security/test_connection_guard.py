@@ -1,0 +1,79 @@
+"""Tests that the connection guard passes data with many lines to the HTTP parser in small pieces."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import AsyncIterator
+
+from cube.api.limits.connection_guard import LINES_PER_READ_MAX, ConnectionGuard
+from cube.api.limits.connection_limits import ConnectionLimits, bounds_of
+
+TINY_CHUNKS = b"".join(b"1\r\n%d\r\n" % (number % 7) for number in range(10_000))
+DEADLINE_S = 10.0
+
+
+class Parser(asyncio.Protocol):
+    """A stand-in for aiohttp that records its input, and can pause reading after each piece."""
+
+    transport: asyncio.Transport
+
+    def __init__(self, *, pauses: bool = False) -> None:
+        self.pauses = pauses
+        self.pieces: asyncio.Queue[bytes] = asyncio.Queue()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)
+        self.transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        self.pieces.put_nowait(data)
+        if self.pauses:
+            self.transport.pause_reading()
+
+    async def read(self, size_bytes: int) -> list[bytes]:
+        pieces: list[bytes] = []
+        while sum(map(len, pieces)) < size_bytes:
+            pieces.append(await self.pieces.get())
+        return pieces
+
+
+@contextlib.asynccontextmanager
+async def guarded(parser: Parser) -> AsyncIterator[socket.socket]:
+    """Yield the client's end of a guarded connection."""
+    client, server = socket.socketpair()
+    guard = ConnectionGuard(
+        number=0,
+        connection=server,
+        limits=ConnectionLimits(bounds_of(1024)),
+        handler=parser,
+        on_late=lambda: None,
+        on_gone=lambda: None,
+    )
+    transport, _ = await asyncio.get_running_loop().connect_accepted_socket(lambda: guard, server)
+    with client, contextlib.closing(transport):
+        async with asyncio.timeout(DEADLINE_S):
+            yield client
+
+
+async def test_tiny_chunks_reach_the_parser_in_order_and_in_small_pieces() -> None:
+    async with guarded(parser := Parser()) as client:
+        client.sendall(TINY_CHUNKS)
+        pieces = await parser.read(len(TINY_CHUNKS))
+        assert b"".join(pieces) == TINY_CHUNKS
+        assert max(piece.count(b"\r\n") for piece in pieces) <= LINES_PER_READ_MAX
+        client.sendall(bytes(10_000))
+        assert await parser.pieces.get() == bytes(10_000)
+
+
+async def test_guard_does_not_resume_a_connection_that_the_parser_has_paused() -> None:
+    async with guarded(parser := Parser(pauses=True)) as client:
+        client.sendall(TINY_CHUNKS)
+        first = await parser.pieces.get()
+        for _ in range(100):
+            await asyncio.sleep(0)
+        assert parser.pieces.empty() and not parser.transport.is_reading()
+        parser.pauses = False
+        parser.transport.resume_reading()
+        assert first + b"".join(await parser.read(len(TINY_CHUNKS) - len(first))) == TINY_CHUNKS
