@@ -38,6 +38,7 @@ LOCK_WAIT_S = 35 * 60.0  # a dead process's lock becomes stale after 30 minutes
 # FIRST_LOCK_S, restic is only renewing its lock, which is no reason to abandon its work.
 LOCK_REFUSALS_MAX = 3
 FIRST_LOCK_S = 240.0
+SSH_ATTEMPTS_MAX = 5  # restic sometimes loses the error message of an ssh that exits at once
 ERROR_LINES_MAX = 40
 ERROR_LINE_BYTES_MAX = 4096
 FORGET_BATCH_MAX = 1_000  # maximum number of snapshot ids on one command line
@@ -69,6 +70,7 @@ class _ResticFailed(VolumeFailed):
         failure = output.failure_of(text, secrets)
         super().__init__(failure.code, failure.detail)
         self.is_missing, self.is_locked = output.is_missing(text), output.is_locked(text)
+        self.lacks_ssh_error = output.lacks_ssh_error(text)
 
 
 class Restic:
@@ -103,7 +105,7 @@ class Restic:
     async def identify(self) -> str:
         """Open the repository and return its id, or "" if nothing is initialised at its address."""
         try:
-            config = await self.run("cat", "config", "--no-lock", timeout_s=OPEN_TIMEOUT_S)
+            config = await self._read_config()
         except _ResticFailed as error:
             if not error.is_missing:
                 raise
@@ -114,6 +116,14 @@ class Restic:
         if self._expected_id not in ("", id_):
             raise VolumeFailed(FailureCode.REPOSITORY_GONE, id_)
         return id_
+
+    async def _read_config(self, attempts: int = SSH_ATTEMPTS_MAX) -> bytes:
+        try:
+            return await self.run("cat", "config", "--no-lock", timeout_s=OPEN_TIMEOUT_S)
+        except _ResticFailed as error:
+            if not error.lacks_ssh_error or attempts == 1:
+                raise
+        return await self._read_config(attempts - 1)
 
     async def ensure(self) -> str:
         deadline_s = asyncio.get_running_loop().time() + 2 * CLAIM_MS / 1000

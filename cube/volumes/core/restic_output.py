@@ -153,6 +153,11 @@ def is_locked(text: str) -> bool:
     return "repository is already locked" in text
 
 
+def lacks_ssh_error(text: str) -> bool:
+    """Return True if restic could not start an SFTP session, but did not print ssh's reason."""
+    return "unable to start the sftp session" in text and "subprocess ssh:" not in text
+
+
 def is_permanent_error(line: str) -> bool:
     """Return True if the line says that restic is retrying an error that retries cannot fix.
 

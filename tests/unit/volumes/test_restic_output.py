@@ -131,3 +131,10 @@ def test_restore_uses_only_the_options_that_its_restic_has(
     version: str, expected: list[str]
 ) -> None:
     assert output.restore_options(f"restic {version} compiled with go1.19.8".encode()) == expected
+
+
+def test_failed_sftp_session_without_a_message_from_ssh_is_recognised() -> None:
+    failure = "Fatal: unable to start the sftp session, error: read |0: file already closed"
+    assert output.lacks_ssh_error(failure)
+    assert not output.lacks_ssh_error(f"subprocess ssh: Host key verification failed.\n{failure}")
+    assert not output.lacks_ssh_error("Fatal: wrong password or no key found")
