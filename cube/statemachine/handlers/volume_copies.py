@@ -1,8 +1,9 @@
 """Keep Storage.data, which maps volumes to Docker volumes, consistent with volumes and nodes.
 
-A volume without an entry in Storage.data is mounted under its plain name. That default could expose
-outdated data. In such cases, a *placeholder* entry points to a Docker volume that does not exist
-yet, so Docker creates an empty one.
+A volume without an entry in Storage.data is mounted under its plain name, and its backups are filed
+under the node's id. That default could expose outdated data or mix up two volumes' backups. In such
+cases, a *placeholder* entry points to a Docker volume that does not exist yet, so Docker creates an
+empty one.
 """
 
 from __future__ import annotations
@@ -39,17 +40,6 @@ def put_placeholder(draft: Draft, node_id: NodeId, name: str, unique: str) -> No
     """Ensure that the next task to mount the volume on this node gets a new, empty volume."""
     series, copy_id = f"{node_id}.{unique}", f"{unique}-new"
     put_data(draft, VolumeData(node_id=node_id, name=name, series=series, copy_id=copy_id))
-
-
-def start_series(draft: Draft, node_id: NodeId, name: str, unique: str) -> None:
-    """Give the volume a backup series of its own, unless it already has one.
-
-    The default series is a node's id. A later volume with the same name on that node gets the same
-    default, and must not inherit the backups of this one, which may have another owner.
-    """
-    data = draft.storage.data_of(node_id, name)
-    if "." not in data.series:
-        put_data(draft, msgspec.structs.replace(data, series=f"{data.series}.{unique}"))
 
 
 def hand_over(draft: Draft, name: str, source: NodeId, target: NodeId) -> None:

@@ -56,7 +56,6 @@ from cube.statemachine.handlers.volume_copies import (
     keep_moved_copies,
     put_data,
     put_placeholder,
-    start_series,
 )
 from cube.statemachine.handlers.volumes import prune_copies
 
@@ -83,9 +82,6 @@ def _start(draft: Draft, request: StartVolumeOperation) -> Outcome:
         return rejection
     for backup in displaced_backups(draft.base, request):
         fail(draft, backup, VolumeFailure(FailureCode.CANCELLED))
-    if request.kind is OperationKind.BACKUP:
-        for name in request.names:
-            start_series(draft, request.source, name, request.id)
     operation = VolumeOperation(
         request=request,
         started_at_ms=draft.now_ms,

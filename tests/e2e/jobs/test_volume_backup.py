@@ -78,27 +78,19 @@ def test_backup_trial_and_prune_run_by_themselves_and_report_a_damaged_repositor
     (cluster.directory / "sitecustomize.py").write_text(HURRIED)
     cluster.environment["PYTHONPATH"] = f"{cluster.directory}:{ROOT}"
     form_cluster(cluster, 1)
-    (cluster.directory / "compose.yaml").write_text(COMPOSE)
+    # The tests share an engine, and a cluster refuses a volume that another cluster has created.
+    (cluster.directory / "compose.yaml").write_text(COMPOSE.replace("notes", "trial"))
     cluster.run("compose.yaml")
-    cluster.cube("exec", "notes.db.0", "--", "sh", "-c", "head -c 900000 /dev/urandom >/data/rows")
+    cluster.cube("exec", "trial.db.0", "--", "sh", "-c", "head -c 900000 /dev/urandom >/data/rows")
     [node] = cluster.nodes[0].get("/v1/nodes")["items"]
     with s3_server(tmp_path) as s3:
+        s3.restic("init")
+        tag = f"--tag=volume:trial_data@{node['id']}"
+        s3.restic("backup", tag, "--time=2020-01-01 00:00:00", __file__)
+        [expired] = json.loads(s3.restic("snapshots", "--json"))
         for name, value in (("password", PASSWORD), ("credentials", CREDENTIALS)):
             (tmp_path / name).write_text(value)
             cluster.cube("secret", "set", f"backup/{name}", str(tmp_path / name))
-        # The volume's series is named after its first backup, which goes to another repository.
-        (tmp_path / "first").mkdir()
-        cluster.cube("cluster", "settings", f"volume_repository={tmp_path / 'first'}")
-        [first] = wait_for(
-            "a backup has started",
-            lambda: cluster.nodes[0].get("/v1/volume-operations")["items"],
-            SCHEDULE_WAIT_S,
-        )
-        cluster.cube("cluster", "settings", "volume_repository=off")
-        s3.restic("init")
-        tag = f"--tag=volume:notes_data@{node['id']}.{first['id']}"
-        s3.restic("backup", tag, "--time=2020-01-01 00:00:00", __file__)
-        [expired] = json.loads(s3.restic("snapshots", "--json"))
         cluster.cube("cluster", "settings", f"volume_repository={s3.address()}")
 
         def has_event(kind: str) -> bool:
@@ -117,7 +109,7 @@ def test_backup_trial_and_prune_run_by_themselves_and_report_a_damaged_repositor
         wait_for(
             "a check has failed", lambda: has_event("repository_check_failed"), SCHEDULE_WAIT_S
         )
-        warning = "the weekly trial restore of volume notes_data failed"
+        warning = "the weekly trial restore of volume trial_data failed"
         assert warning in cluster.cube("status", code=None).stdout
         cluster.stop()
 

@@ -150,7 +150,6 @@ STORY: list[Any] = [
     lambda api: with_backups(api), ("GET", "/v1/nodes/n1/volume-space"),
     ("POST", "/v1/volumes/blog_db/backup"), ("GET", "/v1/volume-operations/{made}"),
     ("POST", "/v1/volume-operations/{made}/cancel"), ("GET", "/v1/volume-operations"),
-    lambda api: with_snapshot(api),
     ("GET", "/v1/volumes/blog_db/restore?at=2100-01-01T00:00:00Z"),
     ("POST", "/v1/volumes/blog_db/restore", {"snapshot": "5f1c09ab"}), lambda api: finish_restore(api),
     ("GET", "/v1/volumes/blog_db/history"), ("GET", "/v1/volumes/set-aside"),
@@ -195,15 +194,9 @@ def with_backups(api: Served) -> None:
     api.world.do(c.SetEligibility(n1, True))
     api.world.do(c.ChangeSettings(volumes=VolumeSettings(repository="s3:s3.example.com/bucket")))
     with_volume_on(api, "n1", "blog")
+    backup = VolumeSnapshot(id=8 * "5f1c09ab", at_ms=START_MS, series={"blog_db": n1})
     copied = CopyProgress(12 << 20, 48 << 20)
-    api.shared.volumes = FakeLocalVolumes({"blog_db": 48 << 20}, copied=copied)
-
-
-def with_snapshot(api: Served) -> None:
-    data = api.world.state.storage.data_of(api.world.state.node_names["n1"], "blog_db")
-    backup = VolumeSnapshot(id=8 * "5f1c09ab", at_ms=START_MS, series={"blog_db": data.series})
-    assert isinstance(api.shared.volumes, FakeLocalVolumes)
-    api.shared.volumes.backups.append(backup)
+    api.shared.volumes = FakeLocalVolumes({"blog_db": 48 << 20}, copied=copied, backups=[backup])
 
 
 def finish_restore(api: Served) -> None:

@@ -371,23 +371,3 @@ def test_backups_do_not_displace_the_record_of_a_failed_restore() -> None:
     assert len(cluster.state.storage.operations) == FINISHED_OPERATIONS_MAX + 1
     [leftover] = leftovers(cluster.state, cluster.node("a"), cluster.now_ms)
     assert leftover.engine_name == "data.cube-first1"
-
-
-@pytest.mark.parametrize("via", ["a", "b"])
-def test_new_volume_does_not_share_the_backup_series_of_a_deleted_one(via: str) -> None:
-    cluster = running()
-    if via == "b":
-        complete(cluster, "move", "a", "b")
-        cluster.do(ForgetVolumeCopy(cluster.node("a"), "data"))
-    series = set()
-    for id_ in ("backup1", "backup2"):
-        start(cluster, "backup", via, via, id_=id_)
-        series.add(data_on(cluster, via).series)
-        cluster.do(AdvanceVolumeOperation(id_, OperationStep.DONE, backup=BACKUP))
-    assert len(series) == 1
-    remove_job(cluster)
-    cluster.do(RelocateVolume("data", cluster.node(via)))
-    cluster.running(job("rival", {"g": group(mounts=DATA)}), "a")
-    assert data_on(cluster, "a").series not in series
-    assert start(cluster, "backup", "a", "a", id_="backup3") == Done()
-    assert data_on(cluster, "a").series not in series

@@ -6,7 +6,6 @@ import asyncio
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock
 
-import msgspec
 import pytest
 
 from cube.model import commands as c
@@ -179,9 +178,7 @@ async def test_check_reports_the_stage_that_failed_and_forgets_only_after_a_tria
 ) -> None:
     cluster = running(spec("data"))
     back_up(cluster)
-    series = schedule.series_of(cluster.state, only_set(cluster))
-    own = [StoredBackup(msgspec.structs.replace(one.snapshot, series=series), {}) for one in stored]
-    repository = AsyncMock(**{"backups.return_value": own})
+    repository = AsyncMock(**{"backups.return_value": stored})
     if broken:
         getattr(repository, broken).side_effect = VolumeFailed(FailureCode.REPOSITORY)
     loop = BackupScheduleLoop(
@@ -209,7 +206,7 @@ def test_trial_restore_takes_the_next_volume_unless_the_last_trial_failed(
     cluster.do(AdvanceVolumeOperation("first1", OperationStep.DONE, backup=record))
     cluster.do(RecordRepositoryCheck(repository=ADDRESS, volume="data", failure=failure))
     stored = [
-        StoredBackup(VolumeSnapshot(id=name, at_ms=5, series={name: f"{A}.first1"}), {})
+        StoredBackup(VolumeSnapshot(id=name, at_ms=5, series={name: A}), {})
         for name in ("data", "logs")
     ]
     trial = schedule.trial_backup(cluster.state, stored)
