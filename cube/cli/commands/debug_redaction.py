@@ -59,6 +59,8 @@ _SAFE_KEYS = frozenset(
 )
 # Keys nested under these spec keys are user-defined, even if they look like known keys.
 _FREE_FORM_KEYS = frozenset(("meta", "labels", "sysctls", "command", "entrypoint", "healthcheck"))
+# These spec keys map names to tables. A name, such as that of a group called `env`, is not a spec key.
+_NAMED_TABLE_KEYS = frozenset(("groups", "ports", "volumes", "ulimits"))
 _PATTERNS = tuple(
     (re.compile(pattern), instead)
     for pattern, instead in (
@@ -126,6 +128,8 @@ class Redactor:
         Keys and numbers are kept.
         """
         match tree:
+            case dict() if key in _NAMED_TABLE_KEYS and not is_free:
+                return {name: self.spec(child) for name, child in tree.items()}
             case dict():
                 if key == "env" and not is_free:
                     # A variable that refers to a secret or a service contains no value to hide.

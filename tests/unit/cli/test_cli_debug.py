@@ -175,3 +175,11 @@ def test_debug_bundle_redacts_env_values_unless_they_are_common_words_ports_or_p
 def test_debug_bundle_redacts_task_output_in_nested_json_fields(start: str) -> None:
     tree = [{"history": [{"message": f"{start}(first\nsecond)"}]}]
     assert without_output(tree) == [{"history": [{"message": start + HIDDEN}]}]
+
+
+@pytest.mark.parametrize("name", ["env", "labels", "path", "value"])
+def test_group_that_is_named_after_a_spec_key_is_redacted_like_any_other_group(name: str) -> None:
+    plain = Redactor().spec({"groups": {"web": job()}})
+    named = Redactor().spec({"groups": {name: job()}})
+    assert not [secret for secret in SECRETS if secret in json.dumps(named)]
+    assert json.dumps(named) == json.dumps(plain).replace('"web"', f'"{name}"')
