@@ -8,7 +8,7 @@ from functools import partial
 from cube.jobfile.group_keys import PORT
 from cube.jobfile.keys import GROUP, NAME, NAME_ACCEPTED
 from cube.model.job import PORTS_MAX, DriverName, GroupSpec, PortSpec
-from cube.model.network.ingress import site_name, site_port
+from cube.model.network.ingress import has_valid_punycode, site_name, site_port
 from cube.model.parsing.addresses import is_loopback
 from cube.model.parsing.tree_reader import Table, join, shown
 
@@ -73,14 +73,13 @@ def read_ingress(table: Table) -> tuple[str, ...]:
 
     The host is converted to lower case, and any trailing slash is removed.
     """
-    sites = GROUP.read(table, "ingress")
-    if isinstance(sites, str):
-        return (_site(sites),)
-    return _check_unique(table, "ingress", tuple(map(_site, sites)))
-
-
-def _site(text: str) -> str:
-    return str(site_name(text))
+    written = GROUP.read(table, "ingress")
+    sites = [site_name(text) for text in ((written,) if isinstance(written, str) else written)]
+    for site in sites:
+        if not has_valid_punycode(site.host):
+            problem = f"{shown(site.host)} has an xn-- label that is not valid Punycode"
+            table.error("ingress", problem, "copy the name from your DNS records")
+    return _check_unique(table, "ingress", tuple(map(str, sites)))
 
 
 def _check_unique(table: Table, key: str, names: tuple[str, ...]) -> tuple[str, ...]:

@@ -64,6 +64,21 @@ def site_name(text: str) -> SiteName:
     return SiteName(host.lower(), f"{slash}{path}".rstrip("/"))
 
 
+def has_valid_punycode(host: str) -> bool:
+    """Return True if every `xn--` label of a lower-case host name is valid Punycode (RFC 3492).
+
+    The proxy rejects its whole configuration, for all sites, if it cannot decode one host name.
+    """
+    labels = [label[4:].encode() for label in host.split(".") if label.startswith("xn--")]
+    try:
+        for label in labels:
+            label.decode("punycode").encode()  # encoding to UTF-8 rejects surrogates
+    except UnicodeError:
+        return False
+    # Python accepts a delimiter without any characters before it, but the proxy does not.
+    return not any(label.rfind(b"-") == 0 for label in labels)
+
+
 def sites_of(spec: JobSpec) -> dict[SiteName, str]:
     """Map each site to the group that serves it.
 

@@ -26,6 +26,7 @@ from cube.model.network.ingress import (
     HTTPS_PORT,
     SOCKET,
     SiteName,
+    has_valid_punycode,
     site_port,
     sites_of,
 )
@@ -114,6 +115,8 @@ def _sites(
     state: ClusterState, node: Node | None, wanted: dict[SiteName, tuple[Job, str]]
 ) -> Iterator[Site]:
     for site, (job, group) in wanted.items():
+        if not has_valid_punycode(site.host):  # earlier releases accepted such names
+            continue
         backends = upstreams(state, node, job, group, job.spec.groups[group])
         replaced = replaced_spec(job)
         old = "" if replaced is job.spec else sites_of(replaced).get(site, "")

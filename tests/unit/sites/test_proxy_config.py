@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 import pytest
 
+from cube.jobfile.read import parse_toml
 from cube.model import commands as c
+from cube.model.errors import BadConfig
 from cube.model.ids import NodeId
 from cube.model.job import DriverName, GroupSpec, PortSpec, Protocol
 from cube.model.network.addressing import Mesh, MeshKind, gateway, service_address
@@ -199,3 +202,26 @@ def test_proxy_keeps_routing_to_old_tasks_until_a_renamed_group_takes_over() -> 
     cluster.report(old.id, "completed")
     [after] = upstreams(cluster)["shop.org"]
     assert after not in before
+
+
+# Caddy 2.11 rejects its whole configuration if it cannot decode a host, or if two hosts decode to
+# the same name. The last two hosts encode surrogates, which Caddy replaces with U+FFFD.
+BAD_PUNYCODE = ["xn--0.org", "a.XN--99999999999", "xn---tda.org", "xn--ib9b.org", "xn--jb9b.org"]
+
+
+@pytest.mark.parametrize("host", BAD_PUNYCODE)
+def test_job_file_cannot_have_a_site_with_invalid_punycode(host: str) -> None:
+    text = f"""name = "a"
+type = "service"
+groups.g = {{ driver = "docker", image = "a", ports.http.target = 80, ingress = "{host}/x" }}
+"""
+    with pytest.raises(BadConfig, match="Punycode"):
+        parse_toml(text.encode())
+
+
+@pytest.mark.parametrize("host", BAD_PUNYCODE)
+def test_stored_site_with_invalid_punycode_is_left_out_of_the_configuration(host: str) -> None:
+    cluster = MeshCluster("a")
+    cluster.submit(job("shop", {"web": web(host, "xn--bcher-kva.org/xn--0")}))
+    assert list(upstreams(cluster)) == ["xn--bcher-kva.org/xn--0"]
+    assert host.lower() not in json.dumps(proxy_document(cluster))
