@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 
 import aiohttp
 from yarl import URL
@@ -12,6 +13,9 @@ from cube.ports.prober import RESPONSE_BYTES_MAX, Probed
 # maximum length of a status line or header; a longer line fails the check
 LINE_BYTES_MAX = 8 * 1024
 READ_BYTES = 16 * 1024
+# aiohttp parses everything that has arrived in one step. A small socket buffer keeps a task from
+# blocking the event loop with thousands of tiny chunks or interim responses.
+RECEIVE_BUFFER_BYTES = 2048
 
 
 class SocketProber:
@@ -68,7 +72,9 @@ class SocketProber:
                 # force_close is set because a reused connection would not show whether the task
                 # accepts new connections. limit is 0 so that a hanging check cannot block others;
                 # the worker limits the number of checks.
-                connector=aiohttp.TCPConnector(force_close=True, limit=0, use_dns_cache=False),
+                connector=aiohttp.TCPConnector(
+                    force_close=True, limit=0, use_dns_cache=False, socket_factory=_new_socket
+                ),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 auto_decompress=False,
                 trust_env=False,
@@ -78,6 +84,12 @@ class SocketProber:
                 headers={"User-Agent": "cube-check"},
             )
         return self._session
+
+
+def _new_socket(address: aiohttp.AddrInfoType) -> socket.socket:
+    sock = socket.socket(*address[:3])
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
+    return sock
 
 
 def _url(address: str, port: int, path: str) -> URL | None:

@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 import pytest
+from aiohttp.client_proto import ResponseHandler
 
 from cube.ports.prober import RESPONSE_BYTES_MAX
 from cube.worker.adapters.prober import SocketProber
@@ -227,3 +228,30 @@ async def test_hanging_checks_do_not_delay_other_checks(prober: SocketProber) ->
         for task in hung:
             task.cancel()
         await asyncio.gather(*hung, return_exceptions=True)
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        b"HTTP/1.1 200 x\r\nTransfer-Encoding: chunked\r\n\r\n"
+        + b"1\r\nx\r\n" * 20_000
+        + b"0\r\n\r\n",
+        b"HTTP/1.1 102 x\r\n\r\n" * 5_000 + status(200),
+    ],
+    ids=["tiny chunks", "interim responses"],
+)
+async def test_http_check_parses_a_costly_response_in_small_pieces(
+    prober: SocketProber, monkeypatch: pytest.MonkeyPatch, response: bytes
+) -> None:
+    sizes_bytes: list[int] = []
+    parse = ResponseHandler.data_received
+
+    def record(handler: ResponseHandler, data: bytes) -> None:
+        sizes_bytes.append(len(data))
+        parse(handler, data)
+
+    monkeypatch.setattr(ResponseHandler, "data_received", record)
+    async with server(responds_with(response)) as port:
+        probed = await prober.http(HOST, port, "/", 30_000)
+    assert probed.is_healthy
+    assert max(sizes_bytes) <= 8192
