@@ -2,7 +2,8 @@
 
 The guard sits between the socket and aiohttp's handler. aiohttp limits idle time, but does not
 limit how long a header takes to arrive. It also parses everything that has arrived in one step,
-which blocks the event loop if a body consists of thousands of tiny chunks.
+which blocks the event loop if a body consists of thousands of tiny chunks, or if a WebSocket client
+sends thousands of tiny frames.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import Callable
+from typing import Any, cast
 
 from aiohttp import web
 
@@ -24,7 +26,33 @@ HEADER_TIMEOUT_S = 10.0
 # each iteration of the event loop.
 LINES_PER_READ_MAX = 256
 PIECE_BYTES = 2 * LINES_PER_READ_MAX
-RESUME_POLL_S = 0.01  # how often to check whether the handler has resumed reading
+WEBSOCKET_PIECE_BYTES = 4096  # a frame can be as short as two bytes
+
+
+class _HandlerTransport:
+    """The handler's view of the transport, which leaves pausing and resuming to the guard.
+
+    If the handler resumed the real transport, the guard's backlog would grow without limit.
+    """
+
+    def __init__(self, transport: asyncio.Transport, on_change: Callable[[], None]) -> None:
+        self._transport = transport
+        self._on_change = on_change
+        self._is_reading = True
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
+
+    def is_reading(self) -> bool:
+        return self._is_reading
+
+    def pause_reading(self) -> None:
+        self._is_reading = False
+        self._on_change()
+
+    def resume_reading(self) -> None:
+        self._is_reading = True
+        self._on_change()
 
 
 class ConnectionGuard(asyncio.Protocol):
@@ -56,13 +84,21 @@ class ConnectionGuard(asyncio.Protocol):
         self._deadline: asyncio.TimerHandle | None = None
         self._interrupt: Callable[[], object] | None = None
         self._backlog = bytearray()  # received, but not yet passed to the handler
-        self._has_paused = False  # True if the guard, and not the handler, has paused reading
+        self._handler_transport: _HandlerTransport | None = None
+        self._next_piece: asyncio.Handle | None = None
+        self._is_paused = False
+        self._is_websocket = False
         self._start_deadline()
 
     @property
     def is_handshaking(self) -> bool:
         """Return True while the TLS handshake is still in progress."""
         return self._transport is None
+
+    @property
+    def transport(self) -> asyncio.Transport | None:
+        """Return the real transport. The handler has only a wrapper, which sendfile() rejects."""
+        return self._transport
 
     def divert(self, interrupt: Callable[[], object]) -> None:
         """Make end() call `interrupt`, because another protocol now owns the socket."""
@@ -91,6 +127,10 @@ class ConnectionGuard(asyncio.Protocol):
         """Attribute the connection to the authenticated caller `actor`."""
         self._limits.identified(self._number, actor)
 
+    def on_upgraded(self) -> None:
+        """Treat all further data as WebSocket frames."""
+        self._is_websocket = True
+
     def on_answered(self) -> None:
         """Mark the connection as idle until the next request begins."""
         self._is_idle = True
@@ -101,18 +141,16 @@ class ConnectionGuard(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         assert isinstance(transport, asyncio.Transport)
         self._transport = transport
-        self._handler.connection_made(transport)
+        self._handler_transport = _HandlerTransport(transport, self._update_flow)
+        self._handler.connection_made(cast("asyncio.Transport", self._handler_transport))
 
     def data_received(self, data: bytes) -> None:
         if self._is_idle:
             self._mark_busy()
             self._start_deadline()
-        if self._backlog:  # the handler has resumed reading before the backlog was empty
+        if self._backlog or self._is_costly(data):
             self._backlog += data
-            self._pause()
-        elif data.count(b"\r\n") > LINES_PER_READ_MAX:
-            self._backlog += data
-            self._feed_piece()
+            self._update_flow()
         else:
             self._handler.data_received(data)
 
@@ -135,28 +173,36 @@ class ConnectionGuard(asyncio.Protocol):
         self._backlog.clear()
         self._on_gone()
 
-    def _feed_piece(self) -> None:
-        """Pass a piece of the backlog to the handler, and read nothing until the rest has followed."""
-        transport, loop = self._transport, asyncio.get_running_loop()
-        if not self._backlog or transport is None or transport.is_closing():
-            return
-        if self._has_paused:
-            self._has_paused = False
-            transport.resume_reading()
-        if not transport.is_reading():  # the handler's buffers are full
-            loop.call_later(RESUME_POLL_S, self._feed_piece)
-            return
-        piece = bytes(self._backlog[:PIECE_BYTES])
-        del self._backlog[:PIECE_BYTES]
-        self._handler.data_received(piece)
-        if self._backlog and not transport.is_closing():
-            self._pause()
-            loop.call_soon(self._feed_piece)
+    def _is_costly(self, data: bytes) -> bool:
+        if self._is_websocket:
+            return len(data) > WEBSOCKET_PIECE_BYTES
+        return data.count(b"\r\n") > LINES_PER_READ_MAX
 
-    def _pause(self) -> None:
-        if self._transport is not None and self._transport.is_reading():
-            self._has_paused = True
+    def _update_flow(self) -> None:
+        """If the handler wants data, take it from the backlog, and only then from the socket."""
+        assert self._transport is not None
+        assert self._handler_transport is not None
+        if self._transport.is_closing():
+            return
+        wants_data = self._handler_transport.is_reading()
+        if wants_data and self._backlog and self._next_piece is None:
+            self._next_piece = asyncio.get_running_loop().call_soon(self._feed_piece)
+        must_pause = bool(self._backlog) or not wants_data
+        if must_pause and not self._is_paused:
             self._transport.pause_reading()
+        elif self._is_paused and not must_pause:
+            self._transport.resume_reading()
+        self._is_paused = must_pause
+
+    def _feed_piece(self) -> None:
+        assert self._handler_transport is not None
+        self._next_piece = None
+        if self._backlog and self._handler_transport.is_reading():
+            size_bytes = WEBSOCKET_PIECE_BYTES if self._is_websocket else PIECE_BYTES
+            piece = bytes(self._backlog[:size_bytes])
+            del self._backlog[:size_bytes]
+            self._handler.data_received(piece)
+            self._update_flow()
 
     def _mark_busy(self) -> None:
         self._is_idle = False

@@ -22,6 +22,7 @@ from aiohttp import web
 
 from cube.api.call import Call
 from cube.api.errors import Problem
+from cube.api.limits.connection_guard import guard_of
 from cube.api.registry.manifests import DIGEST, blobs_of, check_digest, name_of
 from cube.api.registry_errors import Refusal
 from cube.api.streams import (
@@ -141,7 +142,8 @@ async def _send_slice(
 
     Raise ClientGone if the client disconnects or the file has been truncated.
     """
-    transport = call.request.transport
+    guard = guard_of(call.request)
+    transport = call.request.transport if guard is None else guard.transport
     if transport is None:
         raise ClientGone
     # Prefetch the next slice, so that the event loop does not block on the disk.

@@ -19,6 +19,7 @@ from aiohttp import WSMsgType, web
 from cube.api import forwarding
 from cube.api.call import Call
 from cube.api.errors import PROBLEM_HEADER, Problem, decode_problem_header, problem_of
+from cube.api.limits.connection_guard import guard_of
 from cube.api.security.browsers import EXEC_PROTOCOL, protocols_of
 from cube.api.streams import access_problem, client_is_gone, is_still_authorised
 from cube.model.cluster import Node
@@ -109,12 +110,29 @@ async def _accept(call: Call) -> web.WebSocketResponse:
         timeout=CLOSE_TIMEOUT_S,
         max_msg_size=MESSAGE_BYTES_MAX,
         compress=False,
+        autoping=False,  # see _receive()
         protocols=(EXEC_PROTOCOL,),
     )
+    if (guard := guard_of(call.request)) is not None:
+        guard.on_upgraded()
     await socket.prepare(call.request)
     keep_alive(call.request.transport)
     enlarge_receive_buffer(call.request.transport)
     return socket
+
+
+async def _receive(socket: Socket) -> aiohttp.WSMessage:
+    """Return the next message other than a ping or pong, and answer pings.
+
+    aiohttp does not suspend while messages are buffered, so a flood would block the event loop.
+    """
+    while True:
+        await asyncio.sleep(0)
+        message = await socket.receive()
+        if message.type is WSMsgType.PING:
+            await socket.pong(message.data)
+        elif message.type is not WSMsgType.PONG:
+            return message
 
 
 async def _serve(call: Call, task: Task, socket: web.WebSocketResponse) -> None:
@@ -160,7 +178,7 @@ async def _read_order(call: Call, socket: web.WebSocketResponse) -> ExecOrder | 
     """
     try:
         async with asyncio.timeout(call.api.settings.body_timeout_ms / 1000):
-            message = await socket.receive()
+            message = await _receive(socket)
     except TimeoutError:
         raise Problem(
             "body_timeout",
@@ -187,7 +205,7 @@ async def _read_order(call: Call, socket: web.WebSocketResponse) -> ExecOrder | 
 async def _pump_input(socket: Socket, session: Session) -> None:
     """Pass the client's input to the command until the client disconnects. May raise Problem."""
     while True:
-        message = await socket.receive()
+        message = await _receive(socket)
         match message.type:
             case WSMsgType.BINARY:
                 await session.write(message.data)
@@ -208,6 +226,7 @@ async def _pump_output(call: Call, task: Task, socket: Socket, session: Session)
     """Send the command's output to the client, followed by its exit code."""
     async for piece in session.output():
         await socket.send_bytes(STREAM_BYTES[piece.stream] + piece.data)
+        await asyncio.sleep(0)  # nothing else suspends if the command and the client are both fast
     code = await session.exit_code()
     now = call.api.cluster.state().tasks.get(task.id)
     is_over = now is None or now.ended or now.attempt != task.attempt
@@ -277,12 +296,15 @@ class _Relay:
         self.has_ended = False
 
     async def run(self) -> None:
-        async for message in self._source:
+        while True:
+            message = await _receive(self._source)
             if message.type is WSMsgType.BINARY:
                 await self._sink.send_bytes(message.data)
             elif message.type is WSMsgType.TEXT:
                 self.has_ended = self.has_ended or _is_last(message.data)
                 await self._sink.send_str(message.data)
+            else:
+                return
 
 
 def _is_last(text: str) -> bool:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import socket
 from collections.abc import AsyncIterator
+from typing import cast
 
 from cube.api.limits.connection_guard import LINES_PER_READ_MAX, ConnectionGuard
 from cube.api.limits.connection_limits import ConnectionLimits, bounds_of
@@ -24,8 +25,7 @@ class Parser(asyncio.Protocol):
         self.pieces: asyncio.Queue[bytes] = asyncio.Queue()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        assert isinstance(transport, asyncio.Transport)
-        self.transport = transport
+        self.transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
         self.pieces.put_nowait(data)
@@ -77,3 +77,29 @@ async def test_guard_does_not_resume_a_connection_that_the_parser_has_paused() -
         parser.pauses = False
         parser.transport.resume_reading()
         assert first + b"".join(await parser.read(len(TINY_CHUNKS) - len(first))) == TINY_CHUNKS
+
+
+async def test_guard_stops_reading_ahead_of_a_parser_that_pauses_and_resumes() -> None:
+    """aiohttp does this for pipelined requests, which need no token."""
+    async with guarded(parser := Parser(pauses=True)) as client:
+        client.setblocking(False)
+        unparsed_bytes = 0
+        for _ in range(200):
+            with contextlib.suppress(BlockingIOError):
+                unparsed_bytes += client.send(TINY_CHUNKS)
+            unparsed_bytes -= len(await parser.pieces.get())
+            await asyncio.sleep(0)  # the parser stays paused while it handles a request
+            parser.transport.resume_reading()
+        assert unparsed_bytes < client.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) + (1 << 19)
+
+
+async def test_websocket_frames_reach_the_parser_in_order_and_in_small_pieces() -> None:
+    frames = b"\x89\x00\x8a\x00\x82\x00" * 10_000
+    async with guarded(parser := Parser()) as client:
+        guard = parser.transport.get_protocol()
+        assert isinstance(guard, ConnectionGuard)
+        guard.on_upgraded()
+        client.sendall(frames)
+        pieces = await parser.read(len(frames))
+        assert b"".join(pieces) == frames
+        assert max(map(len, pieces)) <= 8192
