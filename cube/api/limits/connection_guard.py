@@ -27,6 +27,9 @@ HEADER_TIMEOUT_S = 10.0
 LINES_PER_READ_MAX = 256
 PIECE_BYTES = 2 * LINES_PER_READ_MAX
 WEBSOCKET_PIECE_BYTES = 4096  # a frame can be as short as two bytes
+# Limit for each call to the parser. After invalid data, aiohttp queues an error for each of the
+# next 32 calls, and each error holds several copies of its data.
+PARSE_BYTES_MAX = 8192
 
 
 class _HandlerTransport:
@@ -148,11 +151,15 @@ class ConnectionGuard(asyncio.Protocol):
         if self._is_idle:
             self._mark_busy()
             self._start_deadline()
-        if self._backlog or self._is_costly(data):
-            self._backlog += data
+        assert self._handler_transport is not None
+        fed_bytes = 0
+        if not self._backlog and not self._is_costly(data):
+            while fed_bytes < len(data) and self._handler_transport.is_reading():
+                self._handler.data_received(data[fed_bytes : fed_bytes + PARSE_BYTES_MAX])
+                fed_bytes += PARSE_BYTES_MAX
+        if fed_bytes < len(data):
+            self._backlog += data[fed_bytes:]
             self._update_flow()
-        else:
-            self._handler.data_received(data)
 
     def eof_received(self) -> bool | None:
         return self._handler.eof_received()
@@ -198,9 +205,10 @@ class ConnectionGuard(asyncio.Protocol):
         assert self._handler_transport is not None
         self._next_piece = None
         if self._backlog and self._handler_transport.is_reading():
-            size_bytes = WEBSOCKET_PIECE_BYTES if self._is_websocket else PIECE_BYTES
-            piece = bytes(self._backlog[:size_bytes])
-            del self._backlog[:size_bytes]
+            piece = bytes(self._backlog[:PARSE_BYTES_MAX])
+            if self._is_costly(piece):
+                piece = piece[: WEBSOCKET_PIECE_BYTES if self._is_websocket else PIECE_BYTES]
+            del self._backlog[: len(piece)]
             self._handler.data_received(piece)
             self._update_flow()
 

@@ -63,8 +63,8 @@ async def test_tiny_chunks_reach_the_parser_in_order_and_in_small_pieces() -> No
         pieces = await parser.read(len(TINY_CHUNKS))
         assert b"".join(pieces) == TINY_CHUNKS
         assert max(piece.count(b"\r\n") for piece in pieces) <= LINES_PER_READ_MAX
-        client.sendall(bytes(10_000))
-        assert await parser.pieces.get() == bytes(10_000)
+        client.sendall(bytes(8_000))
+        assert await parser.pieces.get() == bytes(8_000)
 
 
 async def test_guard_does_not_resume_a_connection_that_the_parser_has_paused() -> None:
@@ -103,3 +103,17 @@ async def test_websocket_frames_reach_the_parser_in_order_and_in_small_pieces() 
         pieces = await parser.read(len(frames))
         assert b"".join(pieces) == frames
         assert max(map(len, pieces)) <= 8192
+
+
+async def test_parser_gets_a_limited_amount_of_any_data_at_a_time() -> None:
+    """aiohttp queues up to 32 parse errors, and each holds several copies of the data."""
+    garbage = bytes(range(128, 255)) * 1_000
+    async with guarded(parser := Parser(pauses=True)) as client:
+        client.sendall(garbage)
+        first = await parser.pieces.get()
+        assert parser.pieces.empty()
+        parser.pauses = False
+        parser.transport.resume_reading()
+        pieces = [first, *await parser.read(len(garbage) - len(first))]
+        assert b"".join(pieces) == garbage
+        assert max(map(len, pieces)) <= 16 * 1024
