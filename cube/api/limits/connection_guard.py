@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from aiohttp import web
+from aiohttp.http import RawRequestMessage
 
 from cube.api.limits.connection_limits import ConnectionLimits
 
@@ -27,8 +28,7 @@ HEADER_TIMEOUT_S = 10.0
 LINES_PER_READ_MAX = 256
 PIECE_BYTES = 2 * LINES_PER_READ_MAX
 WEBSOCKET_PIECE_BYTES = 4096  # a frame can be as short as two bytes
-# Limit for each call to the parser. After invalid data, aiohttp queues an error for each of the
-# next 32 calls, and each error holds several copies of its data.
+# limit for each call to the parser, because a parse error holds several copies of its data
 PARSE_BYTES_MAX = 8192
 
 
@@ -155,7 +155,7 @@ class ConnectionGuard(asyncio.Protocol):
         fed_bytes = 0
         if not self._backlog and not self._is_costly(data):
             while fed_bytes < len(data) and self._handler_transport.is_reading():
-                self._handler.data_received(data[fed_bytes : fed_bytes + PARSE_BYTES_MAX])
+                self._parse(data[fed_bytes : fed_bytes + PARSE_BYTES_MAX])
                 fed_bytes += PARSE_BYTES_MAX
         if fed_bytes < len(data):
             self._backlog += data[fed_bytes:]
@@ -179,6 +179,15 @@ class ConnectionGuard(asyncio.Protocol):
         self._cancel_deadline()
         self._backlog.clear()
         self._on_gone()
+
+    def _parse(self, data: bytes) -> None:
+        """Pass data to the handler, or discard it if it follows a parse error.
+
+        aiohttp would queue up to 32 more errors. It has no public way to tell that one is queued.
+        """
+        queued = getattr(self._handler, "_messages", None)
+        if not queued or isinstance(queued[-1][0], RawRequestMessage):
+            self._handler.data_received(data)
 
     def _is_costly(self, data: bytes) -> bool:
         if self._is_websocket:
@@ -209,7 +218,7 @@ class ConnectionGuard(asyncio.Protocol):
             if self._is_costly(piece):
                 piece = piece[: WEBSOCKET_PIECE_BYTES if self._is_websocket else PIECE_BYTES]
             del self._backlog[: len(piece)]
-            self._handler.data_received(piece)
+            self._parse(piece)
             self._update_flow()
 
     def _mark_busy(self) -> None:

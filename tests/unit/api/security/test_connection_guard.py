@@ -8,6 +8,8 @@ import socket
 from collections.abc import AsyncIterator
 from typing import cast
 
+from aiohttp import web
+
 from cube.api.limits.connection_guard import LINES_PER_READ_MAX, ConnectionGuard
 from cube.api.limits.connection_limits import ConnectionLimits, bounds_of
 
@@ -40,7 +42,7 @@ class Parser(asyncio.Protocol):
 
 
 @contextlib.asynccontextmanager
-async def guarded(parser: Parser) -> AsyncIterator[socket.socket]:
+async def guarded(parser: asyncio.Protocol) -> AsyncIterator[socket.socket]:
     """Yield the client's end of a guarded connection."""
     client, server = socket.socketpair()
     guard = ConnectionGuard(
@@ -106,7 +108,7 @@ async def test_websocket_frames_reach_the_parser_in_order_and_in_small_pieces() 
 
 
 async def test_parser_gets_a_limited_amount_of_any_data_at_a_time() -> None:
-    """aiohttp queues up to 32 parse errors, and each holds several copies of the data."""
+    """A parse error holds several copies of the data that caused it."""
     garbage = bytes(range(128, 255)) * 1_000
     async with guarded(parser := Parser(pauses=True)) as client:
         client.sendall(garbage)
@@ -117,3 +119,21 @@ async def test_parser_gets_a_limited_amount_of_any_data_at_a_time() -> None:
         pieces = [first, *await parser.read(len(garbage) - len(first))]
         assert b"".join(pieces) == garbage
         assert max(map(len, pieces)) <= 16 * 1024
+
+
+async def test_aiohttp_gets_no_more_data_after_a_parse_error() -> None:
+    """It would queue another error for each call, while the request waits for its body."""
+    is_waiting = asyncio.Event()
+
+    async def read_body(request: web.BaseRequest) -> web.Response:
+        is_waiting.set()
+        return web.Response(body=await request.read())
+
+    handler = web.Server(read_body)()
+    async with guarded(handler) as client:
+        client.sendall(b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n")
+        await is_waiting.wait()
+        assert handler.transport is not None
+        handler.transport.get_protocol().data_received(b"z" * 100_000)  # type: ignore[attr-defined]
+        assert len(handler._messages) == 1
+        await handler.shutdown(0.001)
