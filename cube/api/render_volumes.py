@@ -15,6 +15,7 @@ from cube.model.storage.operations import (
 )
 from cube.model.views.volumes import BackupView, FailureView, OperationView, SetAsideView
 from cube.ports.volumes import VolumeSnapshot
+from cube.volumes.core.owners import changed_owners
 
 
 def _name_of(state: ClusterState, node_id: NodeId, recorded: str) -> str:
@@ -60,12 +61,13 @@ def backup_failure_view(data: VolumeData, node: str) -> FailureView | None:
     return describe_failure(data.backup_failure, OperationKind.BACKUP, data.name, node)
 
 
-def snapshot_view(snapshot: VolumeSnapshot, data: VolumeData) -> BackupView:
+def snapshot_view(state: ClusterState, snapshot: VolumeSnapshot, data: VolumeData) -> BackupView:
     return BackupView(
         snapshot=snapshot.id,
         at=rfc3339(snapshot.at_ms),
         size_bytes=snapshot.size_bytes,
-        foreign=snapshot.series.get(data.name) != data.series,
+        foreign=snapshot.series.get(data.name) != data.series
+        or bool(changed_owners(state, snapshot, [data.name])),
     )
 
 

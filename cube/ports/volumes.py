@@ -114,6 +114,7 @@ class VolumeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     at_ms: int
     series: dict[str, str]  # each volume's backup series (VolumeData.series), by volume name
     size_bytes: int = 0  # the total size of the volumes, or 0 if it is unknown
+    apps: dict[str, str] = {}  # the application that owned each volume, if any did, by volume name
 
 
 class LocalVolumes(Protocol):

@@ -16,7 +16,7 @@ from cube.ports.volume_backups import BackupRepository, Staging
 from cube.ports.volumes import VolumeDisk
 from cube.volumes.core.backup_schedule import series_of
 from cube.volumes.core.moves import app_of_volume, space_needed_bytes
-from cube.volumes.core.restic_output import retention_tag, size_tags, volume_tags
+from cube.volumes.core.restic_output import app_tags, retention_tag, size_tags, volume_tags
 from cube.volumes.core.retention import retention_of
 from cube.volumes.operation_loop import RunningOperation
 
@@ -38,6 +38,7 @@ async def back_up(
     options, volumes = options_of_set(state, volume_set), _current_copies(state, volume_set)
     async with staging.copy(volumes, tasks, options.pause_max_ms) as copy:
         tags = volume_tags(series_of(state, volume_set)) + size_tags(copy.sizes)
+        tags += app_tags({name: app_of_volume(state, name) for name in volumes})
         tags.append(retention_tag(retention_of(options)))
         snapshot = await repository.back_up(copy.volumes, tags, copy.at_ms, operation.report)
     return BackupRecord(

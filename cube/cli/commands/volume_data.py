@@ -141,8 +141,7 @@ def volume_restore(
         )
         backup = f"the backup of {local_time(plan.backup.at)} ({age(plan.backup.at)} ago)"
         what = f"{_volumes(plan.volumes)}{as_name and f' as {as_name}'} on {plan.target}"
-        if not as_name:
-            consequences = restore_consequences(plan)
+        if consequences := restore_consequences(plan):
             confirm(f"restore {what}{settings.at_cluster} from {backup}", consequences, yes=yes)
             for line in consequences if yes else ():
                 note(line)
@@ -169,10 +168,15 @@ def _other_lost_volumes(settings: Settings, plan: RestorePlan) -> list[str]:
 
 def restore_consequences(plan: RestorePlan) -> list[str]:
     """Return the consequences of a restore, for display in the confirmation prompt."""
+    warnings = [f"warning: {warning}" for warning in plan.warnings]
+    if plan.as_name:  # no data is replaced
+        return warnings
     lines = [f"all writes after {local_time(plan.backup.at)} are abandoned"]
     tasks = ", ".join(plan.tasks)
     if plan.backup.foreign:
-        lines.append("warning: this backup is of another volume with the same name")
+        lines.append(
+            "warning: this backup is of another volume with the same name, or another owner"
+        )
     if plan.source_status == "ready":
         lines.append(f"the present data is set aside on {plan.source}, not deleted")
     elif plan.source_status != "removed":
@@ -187,7 +191,7 @@ def restore_consequences(plan: RestorePlan) -> list[str]:
         )
     if tasks:
         lines.append(f"{tasks} will restart on {plan.target}")
-    return [*lines, *(f"warning: {warning}" for warning in plan.warnings)]
+    return [*lines, *warnings]
 
 
 @command("cancel")
@@ -238,7 +242,7 @@ def _print_history(history: VolumeHistory, reference: str) -> None:
                 local_time(backup.at),
                 age(backup.at),
                 format_size(backup.size_bytes) if backup.size_bytes else "–",
-                "of an earlier volume with this name" if backup.foreign else "",
+                "of an earlier volume with this name, or another owner" if backup.foreign else "",
             ]
             for backup in history.backups
         ]

@@ -18,7 +18,8 @@ class BackupView(msgspec.Struct, frozen=True, kw_only=True):
     """A snapshot in the repository, holding the data as of the time `at`.
 
     `size_bytes` covers all volumes that were backed up together, and is 0 if it is unknown.
-    `foreign` is true if the backup belongs to another volume with the same name.
+    `foreign` is true if the backup belongs to another volume with the same name, or was made
+    while the volume had another owner.
     """
 
     snapshot: str

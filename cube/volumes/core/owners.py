@@ -6,11 +6,15 @@ Any copy is labelled as belonging to the job, so copying must follow the same ru
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import FailureCode, VolumeFailure
 from cube.model.storage.volumes import Volume
+from cube.ports.volumes import VolumeSnapshot
+from cube.volumes.core.moves import app_of_volume
 
 
 def access_failure(
@@ -51,3 +55,18 @@ def _required_app(state: ClusterState, record: Volume) -> str:
         return owner
     app = owner_of(state.apps, NameKind.JOB.of(record.job))
     return app if app and not state.apps[app].may_use(name) else ""
+
+
+def changed_owners(
+    state: ClusterState, snapshot: VolumeSnapshot, names: Iterable[str]
+) -> list[str]:
+    """Return those of `names` that the backup holds for another application than their present one.
+
+    A series alone does not identify the owner, because a new volume can have the series of a deleted
+    one. All volumes outside applications count as having the same owner.
+    """
+    return [
+        name
+        for name in names
+        if name in snapshot.series and snapshot.apps.get(name, "") != app_of_volume(state, name)
+    ]

@@ -20,6 +20,7 @@ RETRY = "returned error, retrying"
 
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _VOLUME_TAG = re.compile(r"volume:([a-zA-Z0-9][a-zA-Z0-9_.-]*)@(.+)")
+_APP_TAG = re.compile(r"app:(.+)=(.+)")
 _SIZE_TAG = re.compile(r"bytes:(.+)=(.+)")
 _KEEP_TAG = re.compile(r"keep:([0-9]{1,9})d([0-9]{1,9})w([0-9]{1,9})m")
 _REPOSITORY_ID = re.compile(rb'"id": *"([0-9a-f]{64})"')
@@ -67,6 +68,10 @@ def volume_tags(series: Mapping[str, str]) -> list[str]:
     return [f"volume:{name}@{one}" for name, one in series.items()]
 
 
+def app_tags(apps: Mapping[str, str]) -> list[str]:
+    return [f"app:{name}={app}" for name, app in apps.items() if app]
+
+
 def size_tags(sizes: Mapping[str, int]) -> list[str]:
     return [f"bytes:{name}={size_bytes}" for name, size_bytes in sizes.items()]
 
@@ -104,14 +109,14 @@ def restore_options(version_output: bytes) -> list[str]:
 class BackupList:
     """A collector of the volume backups in a listing, or of those that hold the volume `name`.
 
-    A listing can be long, so the backups of a volume set share one dict of series, and the sizes of
-    single volumes are kept only if `keeps_sizes` is True.
+    A listing can be long, so the backups of a volume set share their dicts of series and
+    applications, and the sizes of single volumes are kept only if `keeps_sizes` is True.
     """
 
     def __init__(self, name: str = "", *, keeps_sizes: bool = False) -> None:
         self._name = name
         self._keeps_sizes = keeps_sizes
-        self._series: dict[frozenset[tuple[str, str]], dict[str, str]] = {}
+        self._shared: dict[frozenset[tuple[str, str]], dict[str, str]] = {}
         self._backups: list[StoredBackup] = []
 
     def add(self, found: ListedSnapshot) -> None:
@@ -119,13 +124,14 @@ class BackupList:
         series = _tagged(_VOLUME_TAG, tags)
         if not series or (self._name and self._name not in series):
             return
-        tagged = _tagged(_SIZE_TAG, tags)
+        apps, tagged = _tagged(_APP_TAG, tags), _tagged(_SIZE_TAG, tags)
         sizes = {name: whole_number(tagged.get(name, "")) or 0 for name in series}
         at = datetime.datetime.fromisoformat(found.time).astimezone(datetime.UTC)
         snapshot = VolumeSnapshot(
             id=found.id,
             at_ms=(at - _EPOCH) // datetime.timedelta(milliseconds=1),
-            series=self._series.setdefault(frozenset(series.items()), series),
+            series=self._shared.setdefault(frozenset(series.items()), series),
+            apps=self._shared.setdefault(frozenset(apps.items()), apps),
             size_bytes=sum(sizes.values()),
         )
         kept = sizes if self._keeps_sizes else {}

@@ -19,6 +19,7 @@ from cube.model.volume_options import has_options, options_of_set
 from cube.model.volume_sets import sets_on
 from cube.ports.volume_backups import Retention, StoredBackup
 from cube.volumes.core.backup_schedule import series_of
+from cube.volumes.core.owners import changed_owners
 
 DAY_MS = 86_400_000
 KEEP_ALL_MS = 2 * DAY_MS  # backups this close to the newest one are kept, whatever the retention
@@ -33,11 +34,12 @@ def expired_backups(state: ClusterState, backups: Sequence[StoredBackup]) -> lis
     """Return the ids of the backups that may be deleted. `backups` is sorted oldest first.
 
     A volume set's backups never expire while its node is not ready or no job mounts it, because
-    they may then be the only data.
+    they may then be the only data. Neither do backups that were made for another application.
     """
     by_series: dict[frozenset[tuple[str, str]], list[StoredBackup]] = defaultdict(list)
     for backup in backups:
-        by_series[frozenset(backup.snapshot.series.items())].append(backup)
+        if not changed_owners(state, backup.snapshot, backup.snapshot.series):
+            by_series[frozenset(backup.snapshot.series.items())].append(backup)
     in_use = {
         pair: retention_of(options_of_set(state, volume_set))
         for node_id, node in state.nodes.items()

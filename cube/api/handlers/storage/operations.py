@@ -248,7 +248,9 @@ async def show_history(call: Call) -> Reply[VolumeHistory]:
     history = VolumeHistory(
         name=name,
         node_name=node,
-        backups=tuple(snapshot_view(s, data) for s in snapshots if s.series[name] not in series),
+        backups=tuple(
+            snapshot_view(state, s, data) for s in snapshots if s.series[name] not in series
+        ),
         operations=tuple(
             operation_view(state, operation)
             for operation in state.storage.operations

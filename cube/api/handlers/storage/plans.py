@@ -32,10 +32,12 @@ from cube.model.views.volumes import MovePlan, RestorePlan, VolumeSpace
 from cube.model.volume_claims import node_name, unassigned_copies
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on
+from cube.ports.volumes import VolumeSnapshot
 from cube.scheduler.move_targets import best_target, move_obstacles, running_batch_task
 from cube.scheduler.volume_drains import possible_moves
 from cube.statemachine.handlers.volume_operations import refusal
-from cube.volumes.core.moves import space_needed_bytes
+from cube.volumes.core.moves import app_of_volume, space_needed_bytes
+from cube.volumes.core.owners import changed_owners
 
 # Upper estimates for the time that a move's final rsync pass takes. `scripts/bench volumes` checks
 # them.
@@ -152,8 +154,16 @@ async def plan_restore(
         snapshot=snapshot.id,
         as_name=choice.as_name,
     )
+    warnings = _owner_warnings(state, snapshot, request.names)
+    if warnings and not choice.snapshot:
+        # Falling back to an older backup would silently lose data if the volume was only reassigned.
+        options = f" --node {target.name}" if choice.node else ""
+        options += choice.as_name and f" --as {choice.as_name}"
+        command = f"cube volume restore {choice.reference} --at {snapshot.id}{options}"
+        raise Problem("refused", warnings[0], hint=f"{command}    (if it is the right data)")
     check_start(state, request)
     if relocates:
+        warnings += _bind_mount_warnings(state, volume_set, target)
         _check_fit(state, volume_set, target, f"cube volume restore {choice.reference} --node")
     is_whole = len(request.names) == len(snapshot.series)  # only the backup's total size is known
     _check_free_space(await space_of(call, target, []), snapshot.size_bytes if is_whole else 0)
@@ -163,10 +173,25 @@ async def plan_restore(
         source_id=data.node_id,
         source_status=_status(source),
         target=target.name,
-        backup=snapshot_view(snapshot, data),
+        backup=snapshot_view(state, snapshot, data),
         tasks=() if choice.as_name else _service_tasks(state, volume_set),
         as_name=choice.as_name,
-        warnings=_bind_mount_warnings(state, volume_set, target) if relocates else (),
+        warnings=warnings,
+    )
+
+
+def _owner_warnings(
+    state: ClusterState, snapshot: VolumeSnapshot, names: tuple[str, ...]
+) -> tuple[str, ...]:
+    """Return a warning for each volume that would get the data of another application."""
+
+    def owner(app: str) -> str:
+        return f"application {app}" if app else "no application"
+
+    return tuple(
+        f"the data in this backup belonged to {owner(snapshot.apps.get(name, ''))}, "
+        f"but volume {name} belongs to {owner(app_of_volume(state, name))}"
+        for name in changed_owners(state, snapshot, names)
     )
 
 
