@@ -184,7 +184,13 @@ class ConnectionGuard(asyncio.Protocol):
         """Pass data to the handler, or discard it if it follows a parse error.
 
         aiohttp would queue up to 32 more errors. It has no public way to tell that one is queued.
+
+        Disconnect a client that sends data before its upgrade request has been answered, which RFC
+        6455 forbids. aiohttp would collect the data, and parse it in one step after a rejection.
         """
+        if not self._is_websocket and getattr(self._handler, "_upgraded", False):
+            self.end()
+            return
         queued = getattr(self._handler, "_messages", None)
         if not queued or isinstance(queued[-1][0], RawRequestMessage):
             self._handler.data_received(data)

@@ -113,9 +113,9 @@ async def _accept(call: Call) -> web.WebSocketResponse:
         autoping=False,  # see _receive()
         protocols=(EXEC_PROTOCOL,),
     )
+    await socket.prepare(call.request)
     if (guard := guard_of(call.request)) is not None:
         guard.on_upgraded()
-    await socket.prepare(call.request)
     keep_alive(call.request.transport)
     enlarge_receive_buffer(call.request.transport)
     return socket

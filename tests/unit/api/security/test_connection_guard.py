@@ -137,3 +137,25 @@ async def test_aiohttp_gets_no_more_data_after_a_parse_error() -> None:
         handler.transport.get_protocol().data_received(b"z" * 100_000)  # type: ignore[attr-defined]
         assert len(handler._messages) == 1
         await handler.shutdown(0.001)
+
+
+async def test_data_after_an_unanswered_upgrade_request_ends_the_connection() -> None:
+    """aiohttp would collect the data, and parse all of it in one step if it declines the upgrade."""
+    is_waiting = asyncio.Event()
+
+    async def never_answer(request: web.BaseRequest) -> web.Response:
+        is_waiting.set()
+        return await asyncio.Future[web.Response]()
+
+    handler = web.Server(never_answer)()
+    async with guarded(handler) as client:
+        client.sendall(
+            b"GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n"
+        )
+        await is_waiting.wait()
+        transport = handler.transport
+        assert transport is not None
+        transport.get_protocol().data_received(b"1\r\n \r\n" * 100)  # type: ignore[attr-defined]
+        collected, is_closing = handler._message_tail, transport.is_closing()
+        await handler.shutdown(0.001)
+        assert not collected and is_closing
