@@ -8,6 +8,7 @@ import functools
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -61,6 +62,10 @@ _SLOTS: dict[type[do.DriverInstruction], int] = {
 # determine how long these calls take, so without a limit one application could use up the driver's
 # capacity.
 _APP_SLOTS: dict[type, int] = {do.Prepare: 2, do.Start: 4, do.Probe: 16}
+# Maximum number of concurrent HTTP checks per application, or per job outside applications. Each
+# check can parse a piece of an endless response in every iteration of the event loop, so a thousand
+# of them would delay heartbeats until the node is declared down.
+_HTTP_CHECKS_MAX = 32
 
 _TIMED: dict[type[do.DriverInstruction], str] = {do.Prepare: "prepare", do.Start: "start"}
 
@@ -133,6 +138,10 @@ class WorkerLoop:
         self._running: dict[int, asyncio.Task[None]] = {}
         self._slots: dict[tuple[str, type], asyncio.Semaphore] = {}
         self._app_slots: dict[tuple[str, type], asyncio.Semaphore] = {}
+        # by application and job; an entry lasts only while a check holds or awaits it
+        self._http_slots: WeakValueDictionary[tuple[str, str], asyncio.Semaphore] = (
+            WeakValueDictionary()
+        )
         self._opened: set[str] = set()
         self._opening: dict[str, asyncio.Lock] = {}
         # maps each driver to the error code of its last Recover instruction, or to an empty string
@@ -368,6 +377,17 @@ class WorkerLoop:
             return contextlib.nullcontext()
         return self._app_slots.setdefault((app, kind), asyncio.Semaphore(_APP_SLOTS[kind]))
 
+    def _http_slot(self, probe: do.Probe) -> contextlib.AbstractAsyncContextManager[None]:
+        """Return a context manager that enforces `_HTTP_CHECKS_MAX`."""
+        if probe.check.type is not CheckType.HTTP:
+            return contextlib.nullcontext()
+        state = self._states.state
+        task = state.tasks.get(probe.task_id)
+        job = "" if task is None else task.job
+        app = job and owner_of(state.apps, NameKind.JOB.of(job))
+        owner = (app, "") if app else ("", job)
+        return self._http_slots.setdefault(owner, asyncio.Semaphore(_HTTP_CHECKS_MAX))
+
     async def _drive(self, instruction: do.DriverInstruction) -> None:
         kind = type(instruction)
         slots = self._slots.setdefault((instruction.driver, kind), asyncio.Semaphore(_SLOTS[kind]))
@@ -451,7 +471,7 @@ class WorkerLoop:
             raise await self._port_tests.explained(failure, launch) from failure
 
     async def _probe(self, probe: do.Probe) -> None:
-        async with self._app_slot(probe):
+        async with self._app_slot(probe), self._http_slot(probe):
             started_ms = self._clock.monotonic_ms()
             driver, was_backing_up = self._drivers[probe.driver], self._is_backing_up()
             result = await run_check(probe, driver, self._prober)

@@ -375,6 +375,36 @@ def test_hanging_checks_of_one_application_do_not_use_up_the_exec_capacity_of_ot
     in_world(scenario)
 
 
+def test_application_runs_a_limited_number_of_http_checks_at_a_time(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def scenario(world: World) -> None:
+        endless: list[str] = []
+
+        async def run_check(probe: Probe, *_: object) -> ProbeResult:
+            if probe.check.path == "/endless":
+                endless.append(probe.task_id)
+                await asyncio.Event().wait()
+            return ProbeResult(probe.token, False, "was checked")
+
+        monkeypatch.setattr("cube.worker.worker_loop.run_check", run_check)
+        jobs = ("shop", "shop-2", "shop-3")
+        world.states.do(ChangeApp("shop", AppAction.ASSIGN, tuple(f"job={job}" for job in jobs)))
+        ports = {"http": PortSpec(target=80)}
+        check = CheckSpec("up", CheckType.HTTP, port="http", path="/")
+        checks = tuple(
+            CheckSpec(f"c{n}", CheckType.HTTP, port="http", path="/endless") for n in range(16)
+        )
+        for port, job in enumerate(jobs, 20_001):
+            [task_id] = world.run(job, checks=checks, ports=ports, host_ports=(port,))
+            await world.until_state(task_id, TaskState.RUNNING)
+        [other] = world.run("bank", checks=(check,), ports=ports, host_ports=(20_000,))
+        await world.until(lambda: "was checked" in world.task(other).message)
+        assert len(endless) == 32
+
+    in_world(scenario)
+
+
 @pytest.mark.parametrize("is_granted", [False, True])
 def test_driver_is_told_the_registry_and_volume_permissions_of_a_task(is_granted: bool) -> None:
     async def scenario(world: World) -> None:
