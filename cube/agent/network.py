@@ -17,7 +17,7 @@ from cube.model.cluster import port_key
 from cube.model.errors import Unavailable
 from cube.model.network.addressing import PORTS_TAKEN_MAX, Mesh, MeshKind, NetworkSettings
 from cube.model.parsing.addresses import is_loopback
-from cube.network.adapters.linux import ranges
+from cube.network.adapters.linux import host, ranges
 from cube.network.adapters.linux.links import INBOUND_PORT
 from cube.network.adapters.linux.names import Names
 from cube.network.adapters.linux.network import PROBE_ID, RECORD_FILE, LinuxNetwork
@@ -192,6 +192,7 @@ class NodeNetworking:
         own = {
             "network_begins": self._start_when_caught_up(),
             "names": self._resolver.run(),
+            "ipv6_relay": self.held.relay_ipv6(host.restricts_published_ports),
             "path_probes": self._probes.run(),
             "unbound_tasks": self._report_unbound_tasks(),
         }

@@ -436,8 +436,8 @@ SECTIONS: dict[str, dict[str, Key]] = {
             "its name as it is; services of all jobs on it reach each other. `host` "
             "and `none`: docker.network_mode"
         ),
-        "internal": _noted(
-            "tasks on it reach the internet too; network_mode: none shuts a task off"
+        "internal": _honoured(
+            "internal, if all of a service's networks are; its ports are then not published"
         ),
         "ipam": _noted(
             _NO_ADDRESS, {"driver": "default"}, {"config": []}, {"driver": "default", "config": []}

@@ -20,7 +20,7 @@ from cube.compose.section import (
     job_name,
 )
 from cube.jobfile.keys import ALIAS, ALIAS_ACCEPTED
-from cube.model.job import PARTNER_MODE, PORTS_MAX
+from cube.model.job import PARTNER_MODE, PORT_RANGE_MAX, PORTS_MAX
 from cube.model.parsing.addresses import is_loopback
 from cube.model.parsing.tree_reader import join, kind, shown
 from cube.model.units import whole_number
@@ -42,6 +42,7 @@ class ComposeNetwork(msgspec.Struct, frozen=True):
 
     word: str
     mode: str = ""
+    is_internal: bool = False
 
 
 class Name(msgspec.Struct, frozen=True):
@@ -56,7 +57,8 @@ class _Port(msgspec.Struct, frozen=True):
     """A port mapping.
 
     `address` is either a loopback address or empty. `host` is the host port, or 0 if none was
-    specified.
+    specified. A `count` above 1 makes it a range. If `choices` is above 1, any of that many host
+    ports will do.
     """
 
     path: str
@@ -66,10 +68,14 @@ class _Port(msgspec.Struct, frozen=True):
     name: str = ""
     address: str = ""
     is_everywhere: bool = True
+    count: int = 1
+    choices: int = 1
 
     def tree(self, network_mode: object) -> dict[str, object]:
         """Return the port in job file format. With host networking, the host and target ports are equal."""
         tree: dict[str, object] = {"target": self.target, "protocol": self.protocol}
+        if self.count > 1:
+            tree["count"] = self.count
         if network_mode == "host":
             return tree | {"host": self.target}
         if self.address:
@@ -87,10 +93,14 @@ def read_ports(section: ComposeSection, group: GroupDraft) -> None:
             ports += _read_long_syntax(section, path, item)
         else:
             ports += _read_short_syntax(section, path, as_text(item) or "")
+    ports = _expand_ranges(section, _choose_hosts(section, ports))
+    if group.get("internal"):
+        ports = _unpublished(section, ports)
     taken: dict[str, _Port] = {}
     mode = group.get("docker.network_mode")
     unique_ports = {
-        (port.target, port.host or index, port.protocol): port for index, port in enumerate(ports)
+        (port.target, port.host or index, port.protocol, port.count): port
+        for index, port in enumerate(ports)
     }
     for port in unique_ports.values():  # 0.0.0.0:80:80 and [::]:80:80 are the same port
         suffix = "" if port.protocol == "tcp" else f"-{port.protocol}"
@@ -100,8 +110,61 @@ def read_ports(section: ComposeSection, group: GroupDraft) -> None:
             name, number = f"{base}-{number}", number + 1
         taken[name] = port
         section.reading.put(("groups", group.name, "ports", name), port.tree(mode), port.path)
-        for key in ("host", "publish", "address"):
+        for key in ("host", "publish", "address", "count"):
             section.reading.origins[f"groups.{group.name}.ports.{name}.{key}"] = port.path
+
+
+def _expand_ranges(section: ComposeSection, ports: list[_Port]) -> list[_Port]:
+    """Give each port of a range its own name, unless the service would then have too many."""
+    if sum(port.count for port in ports) <= PORTS_MAX:
+        return [
+            msgspec.structs.replace(
+                port, target=port.target + n, host=port.host and port.host + n, count=1
+            )
+            for port in ports
+            for n in range(port.count)
+        ]
+    for port in ports:
+        if port.count > 1 and not port.host and _ports_key(section) == "ports":
+            span = f"{port.target}-{port.target + port.count - 1}"
+            message = f"other services reach these ports, but to publish them write {span}:{span}"
+            section.reading.note(port.path, message)
+    return [port for port in ports if port.count == 1 or port.host]
+
+
+def _choose_hosts(section: ComposeSection, ports: list[_Port]) -> list[_Port]:
+    """Where a range of host ports is given for one target, take the first that is not yet used."""
+    if all(port.choices == 1 for port in ports):
+        return ports
+    used = [(p.protocol, range(p.host, p.host + p.count)) for p in ports if p.choices == 1]
+    groups = section.reading.job.get("groups")
+    for group in groups.values() if isinstance(groups, dict) else ():
+        for tree in group.get("ports", {}).values():
+            first = tree.get("publish") or tree.get("host") or 0
+            used.append((tree.get("protocol"), range(first, first + tree.get("count", 1))))
+    chosen = []
+    for port in ports:
+        host = port.host
+        if port.choices > 1:
+            spans = [span for protocol, span in used if protocol == port.protocol]
+            for span in sorted(spans, key=lambda span: span.start):
+                host = span.stop if host in span else host
+            host = min(host, port.host + port.choices - 1)
+            used.append((port.protocol, range(host, host + 1)))
+            section.reading.note(port.path, f"of this range, Cube uses port {host} for all tasks")
+        chosen.append(msgspec.structs.replace(port, host=host))
+    return chosen
+
+
+def _unpublished(section: ComposeSection, ports: list[_Port]) -> list[_Port]:
+    """Return the ports without their host side, which Docker ignores on internal networks."""
+    if section.raw("ports"):
+        section.reading.note(
+            section.at("ports"),
+            "not published, as in Docker, because all of the service's networks are internal; "
+            "add a network that is not",
+        )
+    return [msgspec.structs.replace(port, host=0, address="", count=1) for port in ports]
 
 
 def _ports_key(section: ComposeSection) -> str:
@@ -175,40 +238,32 @@ def _read_long_syntax(section: ComposeSection, path: str, item: object) -> list[
 def _ports(
     section: ComposeSection, path: str, target: str, published: str, protocol: str, name: str
 ) -> list[_Port]:
-    targets, hosts = _range(target), _range(published) if published else []
+    targets, hosts = _range(target), _range(published) if published else range(0)
     if not targets or hosts is None:
         wrong = published if targets else target
         section.reading.errors.add(
             path,
-            f"{shown(wrong)} is not a port or a range of at most {PORTS_MAX} ports",
+            f"{shown(wrong)} is not a port or a range of at most {PORT_RANGE_MAX} ports",
             "8000-8004",
         )
         return []
-    if len(hosts) > 1 and len(targets) == 1:
-        section.reading.errors.add(
-            path,
-            f"{shown(published)} leaves the port to chance",
-            "leave it out: Cube picks a free one, and cube ps shows it",
-        )
-        return []
+    if hosts and len(targets) == 1:
+        return [_Port(path, targets[0], hosts[0], protocol.lower(), name, choices=len(hosts))]
     if hosts and len(hosts) != len(targets):
         section.reading.errors.add(
             path, f"{shown(published)} and {shown(target)} are not equally many ports"
         )
         return []
-    hosts = hosts or [0] * len(targets)
-    return [
-        _Port(path, entry, host, protocol.lower(), name)
-        for entry, host in zip(targets, hosts, strict=True)
-    ]
+    host = hosts[0] if hosts else 0
+    return [_Port(path, targets[0], host, protocol.lower(), name, count=len(targets))]
 
 
-def _range(text: str) -> list[int] | None:
+def _range(text: str) -> range | None:
     first, dash, last = text.partition("-")
     low, high = whole_number(first, 5), whole_number(last if dash else first, 5)
     if low is None or high is None:
         return None
-    return list(range(low, high + 1)) if low <= high < low + PORTS_MAX else None
+    return range(low, high + 1) if low <= high < low + PORT_RANGE_MAX else None
 
 
 def read_top_networks(root: ComposeSection, project: str) -> dict[str, ComposeNetwork]:
@@ -219,7 +274,8 @@ def read_top_networks(root: ComposeSection, project: str) -> dict[str, ComposeNe
         given, is_external = inner.name()
         if not is_external:
             networks[name] = ComposeNetwork(
-                given or (project if name == "default" else f"{project}_{name}")
+                given or (project if name == "default" else f"{project}_{name}"),
+                is_internal=bool(inner.flag("internal")),
             )
             continue
         word = given or name
@@ -286,6 +342,8 @@ def read_networks(
     if mode:
         return
     joined = [networks[name] for name in names or ["default"] if name in networks]
+    if joined and all(entry.is_internal for entry in joined):
+        group.put("internal", True, section.at("networks"))
     builtin_modes = [entry.mode for entry in joined if not entry.word]
     if builtin_modes and len(joined) > 1:
         section.error(

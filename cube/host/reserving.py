@@ -26,7 +26,12 @@ def reserve(address: str, port: int, kind: int, *, with_ipv4: bool = False) -> s
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, not with_ipv4)
         # Do not set SO_REUSEADDR. Otherwise another program with that option could bind the port
         # and listen on it.
-        sock.bind((address, port))
+        try:
+            sock.bind((address, port))
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE or kind != socket.SOCK_STREAM:
+                raise
+            _bind_despite_old_connections(sock, address, port)
     except OSError as error:
         if sock is not None:
             sock.close()
@@ -34,3 +39,12 @@ def reserve(address: str, port: int, kind: int, *, with_ipv4: bool = False) -> s
             return None
         raise
     return sock
+
+
+def _bind_despite_old_connections(sock: socket.socket, address: str, port: int) -> None:
+    """Bind a port on which connections of an earlier listener linger, such as the last agent's."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    sock.bind((address, port))
+    sock.listen(0)  # two sockets can bind with SO_REUSEADDR, but only one can listen
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+    sock.shutdown(socket.SHUT_RD)  # stop listening, but stay bound

@@ -23,6 +23,7 @@ from cube.model.job import (
     COUNT_MAX,
     ID_MAX,
     NAME_CHARS_MAX,
+    PORT_RANGE_MAX,
     Affinity,
     CheckSpec,
     CheckType,
@@ -151,6 +152,14 @@ PORT = Section(
         example='"127.0.0.1"',
     ),
     Key("protocol", type=Choice(Protocol), help="The port's protocol."),
+    Key(
+        "count",
+        type=Integer(1, PORT_RANGE_MAX),
+        applies=lambda port: port.count > 1,
+        help="The length of a range of ports that starts at `target` and at `publish` or `host`.",
+        process_help=ONLY_CONTAINERS,
+        more="network.md#from-outside",
+    ),
     defaults=PortSpec(),
     intro="A named port on which the program listens. `cube ps` shows its address, and the task "
     "finds it in `CUBE_PORT_NAME` and `CUBE_ADDR_NAME`.",

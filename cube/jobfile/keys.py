@@ -263,6 +263,13 @@ GROUP = Section(
         more="network.md",
     ),
     Key(
+        "internal",
+        type=Boolean(),
+        help="`true` keeps the tasks from reaching anything outside the cluster, including DNS.",
+        process_help=ONLY_CONTAINERS,
+        more="network.md#internal-groups",
+    ),
+    Key(
         "ingress",
         type=Either(Texts(INGRESS_MAX, _SITE, _SITE_ACCEPTED), Text(_SITE, _SITE_ACCEPTED), str),
         help="Host names, each with an optional path, at which every node serves the group over "

@@ -9,7 +9,7 @@ from cube.jobfile.group_keys import PORT
 from cube.jobfile.keys import GROUP, NAME, NAME_ACCEPTED
 from cube.model.job import PORTS_MAX, DriverName, GroupSpec, PortSpec
 from cube.model.network.ingress import has_valid_punycode, site_name, site_port
-from cube.model.parsing.addresses import is_loopback
+from cube.model.parsing.addresses import PORT_MAX, is_loopback
 from cube.model.parsing.tree_reader import Table, join, shown
 
 # Host names, brackets and IPv6 zones are rejected, because the text is passed to the node's packet
@@ -37,9 +37,21 @@ def read_ports(table: Table, driver: DriverName, group: Table) -> dict[str, Port
         implied = driver is DriverName.PROCESS or spec.host or host_network
         if not port.has("target") and not implied and group.ok("driver") and isinstance(tree, dict):
             port.error("target", "is required by the docker driver", "the port in the container")
+        if spec.count > 1:
+            _check_range(port, spec, driver, host_network=host_network)
         port.close(_PORT_SYNONYMS)
         ports[name] = spec
     return ports
+
+
+def _check_range(port: Table, spec: PortSpec, driver: DriverName, *, host_network: bool) -> None:
+    if driver is DriverName.PROCESS or (host_network and spec.publish):
+        hint = "leave it out; a program on the host's network can listen on any port"
+        port.error("count", "is for containers that have their own network", hint)
+    elif bool(spec.publish) == bool(spec.host):
+        port.error("count", "requires either publish or host", "write the first port of the range")
+    elif max(spec.target, spec.publish, spec.host) + spec.count - 1 > PORT_MAX:
+        port.error("count", f"makes the range end after port {PORT_MAX}")
 
 
 def _network_mode(group: Table) -> str:
@@ -107,6 +119,9 @@ def _check_shared_network(table: Table, group: GroupSpec) -> None:
 def check_network_conflicts(table: Table, group: GroupSpec) -> None:
     """Reject settings that need the cluster network when the group does not use that network."""
     mode = group.docker.network_mode
+    if group.internal and (mode or group.driver is DriverName.PROCESS):
+        hint = "leave out docker.network_mode, and use the docker driver"
+        table.error("internal", "is for containers in the network between tasks", hint)
     if group.partner:
         _check_shared_network(table, group)
     elif mode not in ("", "host"):

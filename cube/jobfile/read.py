@@ -234,15 +234,19 @@ def _check_fixed_ports(groups: dict[str, GroupSpec], table: Table) -> None:
                 ("host", port.host, "leave host out, and the scheduler picks a free one"),
                 ("publish", port.publish, "publish another port"),
             ):
-                owner = owners.get((number, port.protocol)) if number else None
+                numbers = port.numbers(number)
+                clash = next((n for n in numbers if (n, port.protocol) in owners), 0)
+                owner = owners.get((clash, port.protocol))
                 if owner == name:
                     hint = "leave host out: a published port is there on every node"
                     table.errors.add(f"{path}.{key}", "is its host port too", hint)
                 elif owner:
-                    taken = f"{number}/{port.protocol.value} is taken by {owner}"
+                    taken = f"{clash}/{port.protocol.value} is taken by {owner}"
                     table.errors.add(f"{path}.{key}", taken, hint)
-                elif number:
-                    owners[number, port.protocol] = name
+                else:
+                    owners.update({(n, port.protocol): name for n in numbers})
+                if owner and port.count > 1:
+                    return  # searching thousands of overlapping ranges would take long
 
 
 def _check_unique_names(groups: dict[str, GroupSpec], tables: dict[str, Table]) -> None:

@@ -522,10 +522,10 @@ def published_keys(job: Job) -> frozenset[int]:
     if not job.listed:
         return frozenset()
     return frozenset(
-        port_key(port.publish, port.protocol)
+        port_key(number, port.protocol)
         for group in job.spec.groups.values()
         for port in group.ports.values()
-        if port.publish
+        for number in port.exclusive
     )
 
 

@@ -24,7 +24,9 @@ COUNT_MAX = 100_000  # maximum number of tasks, both per group and per job
 # Maximum number of constraints and affinities per job. The limit is needed because the leader
 # evaluates each one against every node, on its event loop.
 CONDITIONS_MAX = 128
-PORTS_MAX = 64  # maximum number of ports per group
+PORTS_MAX = 64  # maximum number of ports per group; a range counts as one
+# Maximum length of a range of ports. A longer one could take all of a host's ephemeral ports.
+PORT_RANGE_MAX = 20_001
 CHECKS_MAX = 16  # maximum number of health checks per group
 MOUNTS_MAX = 64  # maximum number of mounts per group
 ENV_MAX = 512  # maximum number of environment variables per group
@@ -147,7 +149,8 @@ class PortSpec(msgspec.Struct, frozen=True):
     If `target` is 0, the task's port equals the host port. If `host` is 0, the scheduler chooses
     the host port. A non-zero `publish` is a port that is opened on every node and routed to healthy
     tasks on any node. `address` is a loopback address to bind the host port to, or empty for the
-    node's advertise address.
+    node's advertise address. A `count` above 1 makes each number the first of a range, which
+    belongs to one job in the whole cluster. Tasks record only the first port of a range.
     """
 
     target: int = 0
@@ -155,6 +158,16 @@ class PortSpec(msgspec.Struct, frozen=True):
     protocol: Protocol = Protocol.TCP
     publish: int = 0
     address: str = ""
+    count: int = 1
+
+    def numbers(self, first: int) -> range:
+        """Return the ports that start at `first`, which is one of this port's numbers or 0."""
+        return range(first, first + self.count) if first else range(0)
+
+    @property
+    def exclusive(self) -> range:
+        """Return the host ports that no other job may use on any node."""
+        return self.numbers(self.publish or (self.host if self.count > 1 else 0))
 
     @property
     def service_number(self) -> int:
@@ -369,6 +382,7 @@ class GroupSpec(msgspec.Struct, frozen=True):
     # Additional environment variables that are set to the address of a service such as `db.5432`
     # (see cube.model.network.service_names).
     env_services: dict[str, str] = {}
+    internal: bool = False  # the tasks reach nothing outside the cluster
 
     @property
     def partner(self) -> str:
@@ -463,6 +477,7 @@ IN_PLACE_FIELDS = frozenset(
         "shutdown_delay_ms",
         "placement",
         "ingress",
+        "internal",
         "one_shot",
         "everywhere",
     }

@@ -23,6 +23,7 @@ class LaunchPort(msgspec.Struct, frozen=True):
     target: int
     protocol: Protocol
     address: str  # the node's advertise address, or 0.0.0.0 or :: for all interfaces
+    count: int = 1  # the number of consecutive ports that are mapped
 
 
 class LaunchNetwork(msgspec.Struct, frozen=True):

@@ -46,6 +46,8 @@ SINCE: dict[str, int] = {
     "Mesh.unbound": 4,
     "MountSpec.copy_to": 3,
     "PathReport": 4,
+    "PortSpec.count": 4,
+    "GroupSpec.internal": 4,
     "RelocateVolume": 3,
     "RevokeTokens": 4,
     "RemoveNode.compromised": 4,

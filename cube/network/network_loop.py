@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
-from typing import Protocol
+from collections.abc import Callable, Iterator, Mapping
+from typing import NamedTuple, Protocol
 
 import msgspec
 
@@ -15,9 +15,11 @@ from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import NodeId
 from cube.model.job import Protocol as PortProtocol
+from cube.model.network.addressing import PORTS_TAKEN_MAX
 from cube.network.core.host_interface import Network
 from cube.network.core.plan import Planner
-from cube.network.core.values import NodeNetwork
+from cube.network.core.port_ranges import split
+from cube.network.core.values import NodeNetwork, PortRange
 
 BATCH_DELAY_S = 0.05  # delay after a change, so that later changes join the same transaction
 POLL_INTERVAL_S = 0.25  # how often to check gossip for unresponsive nodes
@@ -35,6 +37,16 @@ Port = tuple[PortProtocol, int]
 _log = logging.getLogger(__name__)
 
 
+class _Ports(NamedTuple):
+    """The host ports of a network plan."""
+
+    held: frozenset[Port]
+    loopback: dict[Port, frozenset[str]]
+    relayed: frozenset[Port]  # ports that lead to a task and are open to IPv6 clients
+    shared: set[Port]  # ports on which a local process task is listening
+    awaited: set[Port]  # ports that must stay free so that a process task can bind them
+
+
 class PortHolder(Protocol):
     """An interface for reserving the host ports that Cube's firewall rules redirect.
 
@@ -50,6 +62,10 @@ class PortHolder(Protocol):
         Return the wanted ports that other programs are using. If a port is also in `at_loopback`,
         it is reserved only on the addresses listed there.
         """
+        ...
+
+    def relay(self, ports: frozenset[Port]) -> None:
+        """Serve the IPv6 clients of these reserved ports, and refuse those of all others."""
         ...
 
     def is_used_elsewhere(self, port: Port) -> bool:
@@ -96,6 +112,7 @@ class NetworkLoop:
         # name if it is known.
         self.ports_taken: dict[Port, str] = {}
         self._on_ports_taken = on_ports_taken
+        self._ports: tuple[NodeNetwork, _Ports] | None = None
 
     def on_caught_up(self) -> None:
         """Start applying the cluster state to the network, now that the replica has caught up.
@@ -210,32 +227,27 @@ class NetworkLoop:
 
         This prevents a redirect rule for port 22, for example, from locking users out of sshd.
         """
-        ports = {(entry.protocol, entry.port) for entry in wanted.published}
-        ports |= {(entry.protocol, entry.port) for entry in wanted.host_ports}
-        # ports on which a local process task is listening
-        shared = ports.intersection(wanted.process_ports)
-        # ports that must stay free so that a process task can bind them when it starts
-        awaited = ports.intersection(wanted.awaited_ports)
-        ports -= shared | awaited
-        loopback: dict[Port, frozenset[str]] = {}
-        for entry in wanted.loopback_ports:
-            if (key := (entry.protocol, entry.port)) not in ports:
-                loopback[key] = loopback.get(key, frozenset()) | {entry.address}
-        taken = self._holder.hold(frozenset(ports | loopback.keys()), loopback)
+        if self._ports is None or self._ports[0] is not wanted:
+            self._ports = (wanted, _ports_of(wanted))
+        held, loopback, relayed, shared, awaited = self._ports[1]
+        taken = self._holder.hold(held, loopback)
+        self._holder.relay(relayed)
         # The task's port was checked only on the node's address, but a rule redirects the port on
         # every address.
         taken |= {port for port in shared if self._holder.is_used_elsewhere(port)}
         taken |= {port for port in sorted(awaited) if await self._program_at(port)}
         if taken != self.ports_taken.keys():
-            for protocol, port in sorted(taken - self.ports_taken.keys()):
+            for protocol, port in sorted(taken - self.ports_taken.keys())[:PORTS_TAKEN_MAX]:
                 _log.warning("port_taken protocol=%s port=%d: not published here", protocol, port)
-            self.ports_taken = {port: await self._program_at(port) for port in sorted(taken)}
+            users = {port: await self._program_at(port) for port in sorted(taken)[:PORTS_TAKEN_MAX]}
+            self.ports_taken = dict.fromkeys(sorted(taken), "") | users
             self._on_ports_taken()
         if not taken:
             return wanted
         return msgspec.structs.replace(
             wanted,
             published=tuple(p for p in wanted.published if (p.protocol, p.port) not in taken),
+            port_ranges=tuple(p for entry in wanted.port_ranges for p in _free_parts(entry, taken)),
             host_ports=tuple(p for p in wanted.host_ports if (p.protocol, p.port) not in taken),
             loopback_ports=tuple(
                 p for p in wanted.loopback_ports if (p.protocol, p.port) not in taken
@@ -269,6 +281,34 @@ class NetworkLoop:
                 f"the network between tasks is not ready{cause}",
                 transient=True,
             ) from None
+
+
+def _ports_of(wanted: NodeNetwork) -> _Ports:
+    ports = {(entry.protocol, entry.port) for entry in wanted.published}
+    served = {(entry.protocol, entry.port) for entry in wanted.published if entry.endpoints}
+    for span in wanted.port_ranges:
+        keys = [(span.protocol, number) for number in span.numbers]
+        ports.update(keys)
+        served.update(keys if span.endpoint else ())
+    for entry in wanted.host_ports:
+        ports.add(key := (entry.protocol, entry.port))
+        # The relay connects from this host, to which private ports are open.
+        (served.discard if entry.is_private else served.add)(key)
+    shared = ports.intersection(wanted.process_ports)
+    awaited = ports.intersection(wanted.awaited_ports)
+    ports -= shared | awaited
+    loopback: dict[Port, frozenset[str]] = {}
+    for entry in wanted.loopback_ports:
+        if (key := (entry.protocol, entry.port)) in ports:
+            served.discard(key)  # remote clients would be relayed to the loopback port
+        else:
+            loopback[key] = loopback.get(key, frozenset()) | {entry.address}
+            served.add(key)
+    return _Ports(frozenset(ports | loopback.keys()), loopback, frozenset(served), shared, awaited)
+
+
+def _free_parts(entry: PortRange, taken: frozenset[Port]) -> Iterator[PortRange]:
+    return split(entry, lambda number: (entry.protocol, number) not in taken)
 
 
 def _is_restarting(state: ClusterState, node_id: NodeId) -> bool:

@@ -84,6 +84,8 @@ class Resolver:
         reply = answer(packet, client, self._table[1], is_tcp=is_tcp)
         if not isinstance(reply, Forward):
             return reply
+        if (task := network.clients.get(client)) and task.is_internal:
+            return failed(packet)  # as in Docker; a forwarded name could carry data out
         for server in self._upstreams_of(*self._table, client)[:UPSTREAMS_MAX]:
             try:
                 return await self._server.ask(server, packet, is_tcp=is_tcp)

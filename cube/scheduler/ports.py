@@ -52,6 +52,11 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
     }
     messages: list[str] = []
     for group_name, group in sorted(spec.groups.items()):
+        if hosts and group.internal and len(messages) < WARNINGS_MAX:
+            messages.append(
+                f"groups.{group_name}.internal: tasks on nodes without the network between tasks "
+                "reach the internet all the same; network_mode none shuts a task off there"
+            )
         for name, port in sorted(group.ports.items()):
             if not hosts or not port.publish or port.host or len(messages) == WARNINGS_MAX:
                 continue

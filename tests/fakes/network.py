@@ -125,6 +125,9 @@ class FakePorts:
     def is_used_elsewhere(self, port: tuple[Protocol, int]) -> bool:
         return port[1] in self.taken
 
+    def relay(self, ports: frozenset[tuple[Protocol, int]]) -> None:
+        self.relayed = ports
+
     def hold(
         self,
         wanted: frozenset[tuple[Protocol, int]],

@@ -44,6 +44,7 @@ from cube.network.core.values import (
     NodeNetwork,
     Peer,
     PortEndpoints,
+    PortRange,
     PublishedPort,
     Service,
     TaskAddress,
@@ -174,6 +175,7 @@ class Cluster:
     by_port: dict[int, tuple[PortEndpoints, ...]] = field(default_factory=dict)
     published: dict[tuple[Protocol, int], tuple[Endpoint, ...]] = field(default_factory=dict)
     host_ports: dict[int, tuple[HostPort, ...]] = field(default_factory=dict)
+    port_ranges: tuple[PortRange, ...] = ()
     outside_nodes: tuple[str, ...] = ()
     loopback_ports: dict[int, tuple[HostPort, ...]] = field(default_factory=dict)
     processes: dict[int, tuple[tuple[Protocol, int], ...]] = field(default_factory=dict)
@@ -218,6 +220,7 @@ class Cluster:
             ),
             published=tuple(published),
             host_ports=self.host_ports.get(number, ()),
+            port_ranges=self.port_ranges,
             outside_nodes=self.outside_nodes,
             loopback_ports=self.loopback_ports.get(number, ()),
             process_ports=self.processes.get(number, ()),

@@ -104,7 +104,8 @@ def container_config(
         "Domainname": options.domainname,
         "Tty": options.tty,
         "OpenStdin": options.stdin_open,
-        "ExposedPorts": {_engine_port(p.target, p.protocol): {} for p in launch.ports},
+        "ExposedPorts": {_engine_port(p.target, p.protocol): {} for p in launch.ports}
+        | {port: {} for port in (_bindings(launch) if _publishes(launch) else ())},
     }
     return fixed | {key: value for key, value in optional.items() if value}
 
@@ -278,8 +279,9 @@ def _tmpfs(mount: MountSpec) -> str:
 def _bindings(launch: Launch) -> dict[str, list[dict[str, str]]]:
     bindings: dict[str, list[dict[str, str]]] = {}
     for port in launch.ports:
-        bound = bindings.setdefault(_engine_port(port.target, port.protocol), [])
-        bound.append({"HostIp": port.address, "HostPort": str(port.host)})
+        for offset in range(port.count):
+            bound = bindings.setdefault(_engine_port(port.target + offset, port.protocol), [])
+            bound.append({"HostIp": port.address, "HostPort": str(port.host + offset)})
     return bindings
 
 

@@ -89,9 +89,8 @@ def _host_names(group: GroupSpec) -> Iterator[str]:
             yield NameKind.VOLUME.of(mount.source)
     for port in group.ports.values():
         suffix = "/udp" if port.protocol is Protocol.UDP else ""
-        yield from (
-            NameKind.PORT.of(f"{number}{suffix}") for number in (port.host, port.publish) if number
-        )
+        for number in (*port.numbers(port.host), *port.numbers(port.publish)):
+            yield NameKind.PORT.of(f"{number}{suffix}")
     yield from map(NameKind.ALLOW.of, required_privileges(group.docker, group.mounts))
     if group.driver is DriverName.PROCESS:
         yield NameKind.ALLOW.of("process")

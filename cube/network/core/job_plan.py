@@ -23,16 +23,18 @@ import msgspec
 from cube.model.cluster import ClusterState, Job, port_key
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import NodeId
-from cube.model.job import GroupSpec, JobSpec, Protocol
+from cube.model.job import GroupSpec, JobSpec, PortSpec, Protocol
 from cube.model.lifecycle import Desired, TaskState
 from cube.model.network.addressing import service_address
 from cube.model.network.ingress import INGRESS_JOB, is_private_port
+from cube.model.parsing.addresses import PORT_MAX
 from cube.model.task import Task, TaskPort
 from cube.network.core.values import (
     DnsClient,
     Endpoint,
     HostPort,
     PortEndpoints,
+    PortRange,
     PublishedPort,
     Service,
     ServicePort,
@@ -68,6 +70,7 @@ class JobPart(msgspec.Struct, frozen=True, gc=False):
     nodes: frozenset[NodeId]
     services: tuple[Service, ...]
     published: dict[int, PublishedPort]
+    port_ranges: tuple[PortRange, ...]
     host_ports: tuple[HostPort, ...]
     loopback_ports: tuple[HostPort, ...]
     process_ports: tuple[tuple[Protocol, int], ...]
@@ -182,6 +185,7 @@ class _JobPartBuilder:
         self._node_number = next((place.number for place in places.values() if place.is_mine), 0)
         self._services: list[Service] = []
         self._published: dict[int, PublishedPort] = {}
+        self._port_ranges: list[PortRange] = []
         self._host_ports: list[HostPort] = []
         self._loopback_ports: list[HostPort] = []
         self._process_ports: list[tuple[Protocol, int]] = []
@@ -195,7 +199,7 @@ class _JobPartBuilder:
         networks = networks_of(self._job, group) + self._extra_networks
         if group.ingress:
             networks = (*networks, ingress_network(self._job.name, name))
-        client = DnsClient(self._job.id, name, networks)
+        client = DnsClient(self._job.id, name, networks, is_internal=group.internal)
         backends: list[_Backend] = []
         slots: list[tuple[int, int, str]] = []
         for task in tasks:
@@ -241,12 +245,21 @@ class _JobPartBuilder:
         self._local_tasks.append(TaskAddress(address, networks, task.id))
         for port in task.ports:
             host_port = HostPort(port.protocol, port.host, Endpoint(address, port.target))
+            spec = group.ports.get(port.name)
+            count = spec.count if spec is not None and spec.host == port.host else 1
             if port.address:
                 # Tasks have no IPv6, so a port at ::1 is served at 127.0.0.1. Release 0.2.0
                 # accepted addresses with a trailing bracket, which would be a syntax error in the
                 # rules.
                 at = "127.0.0.1" if ":" in port.address else port.address.removesuffix("]")
-                self._loopback_ports.append(msgspec.structs.replace(host_port, address=at))
+                self._loopback_ports += [
+                    HostPort(port.protocol, port.host + n, Endpoint(address, port.target + n), at)
+                    for n in range(min(count, PORT_MAX + 1 - port.target))
+                ]
+            elif count > 1 and port.target + count - 1 <= PORT_MAX:
+                self._port_ranges.append(
+                    PortRange(port.protocol, port.host, count, host_port.endpoint)
+                )
             else:
                 is_private = is_private_port(group, port.name)
                 self._host_ports.append(msgspec.structs.replace(host_port, is_private=is_private))
@@ -313,12 +326,28 @@ class _JobPartBuilder:
                     preferred_backends(backends), name
                 )
                 endpoints = self._rotate([backend.at(task_port) for backend, task_port in exposed])
+                if port.count > 1:
+                    self._publish_range(port, exposed, is_leaving=is_leaving)
+                    continue
                 key = port_key(port.publish, port.protocol)
                 known = self._published.get(key)
                 if is_leaving and known is not None:
                     endpoints = (*known.endpoints, *endpoints)
                 if is_leaving or known is None:
                     self._published[key] = PublishedPort(port.protocol, port.publish, endpoints)
+
+    def _publish_range(
+        self, port: PortSpec, exposed: list[tuple[_Backend, TaskPort]], *, is_leaving: bool
+    ) -> None:
+        """Route a range to a single task, because the ports of a session belong together.
+
+        The lowest slot is chosen, so that adding tasks does not move the range.
+        """
+        able = [b for b, own in exposed if b.task.number and own.target == port.target]
+        chosen = min(able, key=lambda backend: (backend.task.slot, backend.task.id), default=None)
+        endpoint = None if chosen is None else Endpoint(chosen.address, port.target)
+        if endpoint or not is_leaving:
+            self._port_ranges.append(PortRange(port.protocol, port.publish, port.count, endpoint))
 
     def _rotate(self, endpoints: list[Endpoint]) -> tuple[Endpoint, ...]:
         """Rotate the endpoints by node number, so that load is spread evenly across the cluster."""
@@ -331,6 +360,7 @@ class _JobPartBuilder:
             nodes=nodes,
             services=tuple(self._services),
             published=self._published,
+            port_ranges=tuple(sorted(self._port_ranges, key=lambda entry: entry.endpoint is None)),
             host_ports=tuple(self._host_ports),
             loopback_ports=tuple(self._loopback_ports),
             process_ports=tuple(self._process_ports),

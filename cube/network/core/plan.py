@@ -11,14 +11,15 @@ from collections.abc import Iterable
 
 import immutables
 
-from cube.model.cluster import ClusterState, Job, Node
+from cube.model.cluster import ClusterState, Job, Node, port_key
 from cube.model.derived import are_same
 from cube.model.ids import JobId, NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.network.addressing import gateway
 from cube.model.network.ingress import INGRESS_JOB
 from cube.network.core.job_plan import JobPart, MeshNode, ingress_network, part_of, replaced_spec
-from cube.network.core.values import NodeNetwork, Peer, PublishedPort
+from cube.network.core.port_ranges import split
+from cube.network.core.values import NodeNetwork, Peer, PortRange, PublishedPort
 
 _ABSENT_STATUSES = (NodeStatus.DOWN, NodeStatus.LEFT)
 _NO_SUSPECTS: frozenset[NodeId] = frozenset()
@@ -52,6 +53,8 @@ class Planner:
         self._jobs: object = None
         self._parts: dict[JobId, tuple[tuple[object, ...], JobPart]] = {}
         self._last: NodeNetwork | None = None
+        # the inputs and the result of _port_ranges(), which looks at every port
+        self._ranges: tuple[object, object, tuple[PortRange, ...]] = (None, None, ())
 
     def plan(
         self, state: ClusterState, suspects: frozenset[NodeId] = _NO_SUSPECTS
@@ -89,6 +92,7 @@ class Planner:
         clients = {}
         for part in parts:
             clients.update(part.clients)
+        published = self._published(state)
         return NodeNetwork(
             range=settings.range,
             number=me.number,
@@ -97,7 +101,8 @@ class Planner:
             address=me.facts.advertise,
             peers=peers_of(state.nodes.values(), me),
             services=tuple([service for part in parts for service in part.services]),
-            published=self._published(state),
+            published=published,
+            port_ranges=self._port_ranges(state, published),
             host_ports=tuple([port for part in parts for port in part.host_ports]),
             outside_nodes=_outside_nodes(state.nodes.values()),
             loopback_ports=tuple([port for part in parts for port in part.loopback_ports]),
@@ -135,12 +140,31 @@ class Planner:
         return parts
 
     def _published(self, state: ClusterState) -> tuple[PublishedPort, ...]:
-        ports = []
-        for key, holders in sorted(state.published.items()):
-            published = self._parts[holders[0]][1].published.get(key)
-            if published is not None:
-                ports.append(published)
-        return tuple(ports)
+        ports = {
+            key: port
+            for job_id, (_, part) in self._parts.items()
+            for key, port in part.published.items()
+            if state.published.get(key, ())[:1] == (job_id,)
+        }
+        return tuple([ports[key] for key in sorted(ports)])
+
+    def _port_ranges(
+        self, state: ClusterState, published: tuple[PublishedPort, ...]
+    ) -> tuple[PortRange, ...]:
+        """Return the parts of each range that its job owns, without overlaps."""
+        wanted = [(id_, e) for id_, (_, part) in self._parts.items() for e in part.port_ranges]
+        inputs = (wanted, published)
+        if self._ranges[0] is state.published and self._ranges[1] == inputs:
+            return self._ranges[2]
+        used = {port_key(entry.port, entry.protocol) for entry in published}
+        found: list[PortRange] = []
+        for job_id, entry in wanted:
+            keys = {port_key(number, entry.protocol) for number in entry.numbers} - used
+            own = {key for key in keys if state.published.get(key, ())[:1] == (job_id,)}
+            used |= own
+            found += split(entry, {key // 2 for key in own}.__contains__)
+        self._ranges = (state.published, inputs, tuple(found))
+        return self._ranges[2]
 
 
 def _is_member(node: Node) -> bool:

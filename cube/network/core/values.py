@@ -107,6 +107,22 @@ class PublishedPort(msgspec.Struct, frozen=True):
     endpoints: tuple[Endpoint, ...]
 
 
+class PortRange(msgspec.Struct, frozen=True):
+    """Consecutive ports on this node that all route to one task.
+
+    `endpoint` is the destination of the first port. If it is None, connections are rejected.
+    """
+
+    protocol: Protocol
+    port: int
+    count: int
+    endpoint: Endpoint | None
+
+    @property
+    def numbers(self) -> range:
+        return range(self.port, self.port + self.count)
+
+
 class HostPort(msgspec.Struct, frozen=True):
     """A host port that routes to one local task (`host` in a job file).
 
@@ -137,6 +153,7 @@ class DnsClient(msgspec.Struct, frozen=True):
     job_id: JobId  # matches the `job_id` of the services in the task's own job
     group: str
     networks: tuple[str, ...]
+    is_internal: bool = False  # the task may reach nothing outside the cluster
 
 
 class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
@@ -155,6 +172,7 @@ class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
     peers: tuple[Peer, ...] = ()
     services: tuple[Service, ...] = ()
     published: tuple[PublishedPort, ...] = ()
+    port_ranges: tuple[PortRange, ...] = ()  # these never overlap each other or `published`
     host_ports: tuple[HostPort, ...] = ()
     # The advertised addresses of the nodes outside this network. Proxies on those nodes need access
     # to the private host ports.

@@ -19,6 +19,7 @@ from cube.model.network.addressing import (
     first_service_number,
 )
 from cube.model.outcome import Rejected, RejectReason
+from cube.model.units import whole_number
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.apps import shown_job
 
@@ -127,8 +128,9 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
     if not new:
         return None
     for node in draft.every_node():
+        used = _agent_ports(node)
         for key, path in new.items():
-            if _is_agent_port(node, key // 2):
+            if key // 2 in used:
                 return _port_conflict(key, path, f"is used by the agent of node {node.name}")
     for job in draft.jobs_in_order():
         if own_job is not None and job.id == own_job.id:
@@ -146,16 +148,17 @@ def _fixed_ports(spec: JobSpec) -> Iterator[tuple[int, str, bool]]:
     for group_name, group in spec.groups.items():
         for name, port in group.ports.items():
             path = f"groups.{group_name}.ports.{name}"
-            if port.publish:
-                yield port_key(port.publish, port.protocol), f"{path}.publish", True
-            if port.host:
-                yield port_key(port.host, port.protocol), f"{path}.host", False
+            for number in port.numbers(port.publish):
+                yield port_key(number, port.protocol), f"{path}.publish", True
+            for number in port.numbers(port.host):
+                yield port_key(number, port.protocol), f"{path}.host", port.count > 1
 
 
-def _is_agent_port(node: Node, port: int) -> bool:
+def _agent_ports(node: Node) -> set[int]:
     facts = node.facts
     addresses = (facts.http_address, facts.raft_address, facts.gossip_address)
-    return port == facts.mesh.port or any(address.endswith(f":{port}") for address in addresses)
+    ports = (address.rpartition(":")[2] for address in addresses if ":" in address)
+    return {facts.mesh.port, *(whole_number(port, 5) or 0 for port in ports)}
 
 
 def _port_conflict(key: int, path: str, by: str) -> Rejected:

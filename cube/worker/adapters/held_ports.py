@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
-from cube.host.descriptors import is_resource_exhaustion
+from cube.host import descriptors
+from cube.host.ipv6_relay import Ipv6Relay
 from cube.host.reserving import IPV6_TWINS, reserve
+from cube.model.errors import Unavailable
 from cube.model.job import Protocol
 from cube.model.network.addressing import RANGES
 from cube.network.adapters.linux.dns_fallback import NAMES_PORT
@@ -17,6 +20,7 @@ from cube.worker.adapters.host_ports import ipv6_port_free, port_free
 Port = tuple[Protocol, int]
 EVERYWHERE = "0.0.0.0"
 LOOPBACK = "127.0.0.1"
+FIREWALL_INTERVAL_S = 10.0  # how often to look for new restrictions in the host's firewall
 # Addresses where the host's own DNS resolver (dnsmasq or systemd) listens.
 RESOLVERS_AT = (LOOPBACK, "127.0.0.53")
 
@@ -26,8 +30,8 @@ class HeldPorts:
 
     The ports are freed when this process exits, and the next agent reserves them again.
 
-    Tasks have no IPv6, but their ports are reserved over IPv6 too. Otherwise another program could
-    answer the clients that reach this host by name.
+    Tasks have no IPv6, but their ports are reserved over IPv6 too. While relay_ipv6() runs, the
+    clients of these sockets are relayed to IPv4.
 
     The agent serves DNS on `names_port` at an address that only tasks can reach. That port
     therefore cannot be reserved on all addresses. It is reserved only on the addresses where other
@@ -44,6 +48,13 @@ class HeldPorts:
         self._tunnel_ports = {(Protocol.UDP, port) for port in tunnel_ports}
         self._held: dict[Port, list[socket.socket]] = {}
         self._at_loopback: Mapping[Port, frozenset[str]] = {}
+        self._wanted: frozenset[Port] = frozenset()
+        self._relay: Ipv6Relay | None = None
+        self._to_relay: frozenset[Port] = frozenset()
+        self.relayed: set[Port] = set()
+        self._has_ports = asyncio.Event()  # set while `_to_relay` is not empty
+        self._is_restricted = False
+        self._is_relay_stale = False
         self._names_port = names_port
         is_single_ipv4 = address not in ("", EVERYWHERE) and ":" not in address
         self._own = [address] if is_single_ipv4 else []
@@ -57,12 +68,70 @@ class HeldPorts:
         See cube.network.network_loop.PortHolder.
         """
         before, self._at_loopback = self._at_loopback, at_loopback or {}
-        kept = {port for port in wanted if before.get(port) == self._at_loopback.get(port)}
-        for port in self._held.keys() - kept:
-            _close(self._held.pop(port))
+        if wanted is not self._wanted or before != self._at_loopback:
+            self._wanted = wanted
+            moved = {port for port, _ in before.items() ^ self._at_loopback.items()}
+            for port in self._held.keys() - (wanted - moved):
+                self._stop_relaying(port)
+                _close(self._held.pop(port))
+        if len(self._held) == len(wanted):
+            return frozenset()
         return frozenset(
-            port for port in wanted if port not in self._held and not self._reserve(port)
+            port for port in sorted(wanted - self._held.keys()) if not self._reserve(port)
         )
+
+    def relay(self, ports: frozenset[Port]) -> None:
+        """Choose the ports whose IPv6 clients are served. See cube.network.network_loop.PortHolder."""
+        if ports is self._to_relay and not self._is_relay_stale:
+            return
+        self._to_relay, self._is_relay_stale = ports, False
+        (self._has_ports.set if ports else self._has_ports.clear)()
+        if self._relay is None:
+            return
+        wanted = self._held.keys() & ports
+        if self._is_restricted:
+            wanted &= self._at_loopback.keys()
+        for port in self.relayed - wanted:
+            self._stop_relaying(port)
+        for port in wanted - self.relayed:
+            with contextlib.suppress(OSError):  # the port's clients are refused and try IPv4
+                for sock in self._held[port]:
+                    if sock.family == socket.AF_INET6:
+                        self._relay.add(sock)
+                self.relayed.add(port)
+
+    async def relay_ipv6(self, is_restricted: Callable[[], bool]) -> None:
+        """Relay IPv6 clients until cancelled.
+
+        `is_restricted` blocks and tells whether the host's firewall limits who may reach published
+        ports over IPv4. If it does, they are not relayed, because IPv6 would be a way around it.
+        """
+        try:
+            while True:
+                if self._to_relay:
+                    try:
+                        restricted = await asyncio.to_thread(is_restricted)
+                    except Unavailable:
+                        restricted = self._is_restricted or self._relay is None
+                    if self._relay is None or restricted != self._is_restricted:
+                        self._relay = self._relay or Ipv6Relay()
+                        self._is_restricted, self._is_relay_stale = restricted, True
+                        self.relay(self._to_relay)
+                    await asyncio.sleep(FIREWALL_INTERVAL_S)
+                else:
+                    await self._has_ports.wait()
+        finally:
+            for port in list(self.relayed):
+                self._stop_relaying(port)
+            if self._relay is not None:
+                self._relay.close()
+                self._relay = None
+
+    def _stop_relaying(self, port: Port) -> None:
+        if port in self.relayed and self._relay is not None:
+            self.relayed.remove(port)
+            for sock in self._held[port]:
+                self._relay.remove(sock)
 
     def port_free(self, host: str, port: int, protocol: Protocol) -> bool:
         """Return True if a task can use the port. Ports reserved here count as free."""
@@ -114,10 +183,16 @@ class HeldPorts:
                     held.append(sock)
         except OSError as error:
             _close(held)
-            if is_resource_exhaustion(error):
+            if descriptors.is_resource_exhaustion(error):
                 raise
             return False
+        if len(self._held) >= descriptors.limit() // 2:
+            # A large range must not use up a low limit. The port was free, and is forwarded
+            # without a reservation.
+            _close(held)
+            held = []
         self._held[port] = held
+        self._is_relay_stale = True
         return True
 
 

@@ -218,6 +218,7 @@ def launch_ports(task: Task, group: GroupSpec, advertise: str) -> tuple[LaunchPo
     """
     is_process = task.driver == DriverName.PROCESS
     published = {name: port.publish for name, port in group.ports.items() if port.publish}
+    ranges = {name: port.exclusive for name, port in group.ports.items() if port.count > 1}
     everywhere = EVERYWHERE[":" in advertise]
     return tuple(
         LaunchPort(
@@ -227,6 +228,7 @@ def launch_ports(task: Task, group: GroupSpec, advertise: str) -> tuple[LaunchPo
             protocol=port.protocol,
             address=port.address
             or (everywhere if published.get(port.name) == port.host else advertise),
+            count=len(span) if (span := ranges.get(port.name)) and span[0] == port.host else 1,
         )
         for port in task.ports
     )

@@ -37,6 +37,40 @@ def test_port_is_published_on_every_node_unless_it_is_bound_to_one_host(
     assert list(service({"ports": [port]}).ports.values()) == [expected]
 
 
+@pytest.mark.parametrize(
+    ("ports", "expected"),
+    [
+        (["10000-20000:10000-20000/udp"], [PortSpec(10000, 0, Protocol.UDP, 10000, count=10001)]),
+        (["127.0.0.1:500-600:700-800"], [PortSpec(700, 500, address="127.0.0.1", count=101)]),
+        (["80-81:90-91"], [PortSpec(90, publish=80), PortSpec(91, publish=81)]),
+        (["1-40:1-40", "51-90:51-90"], [PortSpec(n, publish=n, count=40) for n in (1, 51)]),
+        (["8000-9000:80", "8000:81"], [PortSpec(80, publish=8001), PortSpec(81, publish=8000)]),
+    ],
+)
+def test_range_is_one_port_only_if_its_ports_are_too_many_to_name(
+    ports: list[str], expected: list[PortSpec]
+) -> None:
+    assert list(service({"ports": ports}).ports.values()) == expected
+
+
+def test_services_with_the_same_range_of_host_ports_get_different_ports() -> None:
+    found, _ = groups({name: {"ports": ["8000-8010:80"]} for name in "ab"})
+    assert [group.ports["80"].publish for group in found.values()] == [8000, 8001]
+
+
+def test_service_is_internal_and_unpublished_only_if_all_its_networks_are_internal() -> None:
+    found, notes = groups(
+        {
+            "db": {"networks": ["back"], "ports": ["5432:5432"]},
+            "web": {"networks": ["back", "default"], "ports": ["80:80"]},
+        },
+        networks={"back": {"internal": True}},
+    )
+    assert (found["db"].internal, found["db"].ports) == (True, {"5432": PortSpec(5432)})
+    assert (found["web"].internal, found["web"].ports["80"].publish) == (False, 80)
+    assert any("services.db.ports: not published" in note for note in notes)
+
+
 def test_ipv4_and_ipv6_bindings_of_a_port_are_merged() -> None:
     ports = service({"ports": ["0.0.0.0:80:80", "[::]:80:80", "80:80/udp"]}).ports
     assert ports == {"80": PortSpec(80, publish=80), "80-udp": PortSpec(80, 0, Protocol.UDP, 80)}
@@ -196,6 +230,6 @@ def test_unsupported_network_options_produce_warnings() -> None:
         },
     )
     assert sorted(note.partition(": ")[0] for note in notes) == [
-        "networks.front.driver", "networks.front.enable_ipv6", "networks.front.internal",
+        "networks.front.driver", "networks.front.enable_ipv6",
         "networks.front.ipam", "services.web.networks.front.ipv4_address",
     ]  # fmt: skip

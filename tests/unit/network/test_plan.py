@@ -18,6 +18,7 @@ from cube.network.core.values import (
     HostPort,
     Peer,
     PortEndpoints,
+    PortRange,
     PublishedPort,
     ServicePort,
     TaskAddress,
@@ -279,6 +280,19 @@ def test_published_port_prefers_tasks_on_the_same_host() -> None:
     assert cluster.plan("n1").published[0] == PublishedPort(TCP, 80, ())
     cluster.do(c.DeleteJob("shop"))
     assert cluster.plan("n1").published == ()
+
+
+def test_range_is_one_entry_and_no_other_job_can_use_a_port_inside_it() -> None:
+    cluster = MeshCluster("n1", "n2")
+    ports = {"rtp": PortSpec(40_000, 0, UDP, 40_000, count=10_001)}
+    cluster.submit(job("pbx", {"db": container(ports=ports)}))
+    (task,) = cluster.run("pbx", "db", "n1")
+    assert len(task.ports) == 1
+    to = Endpoint(address(task, 1), 40_000)
+    assert cluster.plan("n2").port_ranges == (PortRange(UDP, 40_000, 10_001, to),)
+    for port in (PortSpec(1, 0, UDP, 50_000), PortSpec(1, 39_990, UDP, count=11)):
+        outcome = cluster.submit(job("other", {"db": container(ports={"in": port})}))
+        assert "is published by job pbx" in str(outcome)
 
 
 def test_host_ports_forward_to_containers_on_the_same_node() -> None:

@@ -70,6 +70,22 @@ class ResolverWorld(World):
         return next(iter(self.loop.real.clients))
 
 
+def test_queries_of_an_internal_task_are_not_forwarded() -> None:
+    async def main() -> None:
+        cluster = MeshCluster("a")
+        cluster.submit(job("shop", {"db": container(internal=True)}))
+        cluster.run("shop", "db", "a")
+        world = ResolverWorld(cluster)
+        await asyncio.sleep(1)
+        outside = await world.resolver.answer(question("example.com"), world.asker(), False)
+        own = await world.resolver.answer(question("db"), world.asker(), False)
+        assert outside is not None
+        assert own is not None
+        assert (outside[3] & 15, own[3] & 15, world.server.asked) == (2, 0, [])  # SERVFAIL, NOERROR
+
+    run_virtual(main())
+
+
 def test_resolver_answers_a_service_name_without_querying_upstream() -> None:
     async def main() -> None:
         world = ResolverWorld()

@@ -18,6 +18,10 @@ from cube.network.adapters.linux.tools import attempt, find
 from cube.network.core.values import Endpoint, NodeNetwork
 
 IPV4 = Path("/proc/sys/net/ipv4")
+# How long the kernel remembers a silent connection that one side has closed. After the default of
+# 60 s, a slow answer is no longer translated and gets lost. Kubernetes also sets an hour.
+HALF_CLOSED = IPV4.parent / "netfilter/nf_conntrack_tcp_timeout_close_wait"
+HALF_CLOSED_S = 3_600
 TUNNEL_BYTES = 80  # WireGuard's overhead per packet, even over IPv6; VXLAN's is smaller
 MTU_DEFAULT = 1500
 MTU_MAX = 9000  # the loopback interface reports an MTU of 65536, which is too large for a tunnel
@@ -36,10 +40,14 @@ def set_up(names: Names) -> None:
     """Enable forwarding and set the interface sysctls that the rules rely on."""
     gate, tunnel, inbound = names.gateway, names.tunnel, names.inbound
     _write("ip_forward", 1)
+    # In a container, the setting may be read-only.
+    with contextlib.suppress(OSError):
+        if int(HALF_CLOSED.read_text()) < HALF_CLOSED_S:
+            HALF_CLOSED.write_text(str(HALF_CLOSED_S))
     # make the host answer ARP requests that tasks send to each other
     _write(f"conf/{gate}/proxy_arp_pvlan", 1)
     _write(f"conf/{gate}/send_redirects", 0)
-    for name in (gate, tunnel):
+    for name in (gate, tunnel, inbound):
         _write(f"conf/{name}/route_localnet", 1)  # make published ports reachable on 127.0.0.1 too
     for name in (tunnel, inbound):
         # The kernel uses the larger of this value and the value for `all`, so loose filtering (2)
@@ -110,6 +118,15 @@ def suspected_firewall() -> Firewall:
     return Firewall.DOCKER_USER if re.search("-j (DROP|REJECT)", user_rules) else Firewall.NONE
 
 
+def restricts_published_ports() -> bool:
+    """Return True if the administrator has rules in DOCKER-USER, which relayed clients never pass."""
+    if find("iptables") is None:
+        return False
+    listed = attempt("iptables", "-w", "5", "-S", "DOCKER-USER").stdout.splitlines()
+    rules = [line for line in listed if line.startswith("-A ")]
+    return any(not rule.endswith(("-j RETURN", "-j ACCEPT")) for rule in rules)
+
+
 def remove_accept_rules(names: Names) -> None:
     for program, chain in _chains():
         while attempt(program, "-w", "5", "-D", chain, *_accept_rule(names)).returncode == 0:
@@ -159,6 +176,9 @@ def endpoints(network: NodeNetwork) -> set[Endpoint]:
             found.update(port.endpoints)
     for published in network.published:
         found.update(published.endpoints)
+    found.update(
+        Endpoint(entry.endpoint.address) for entry in network.port_ranges if entry.endpoint
+    )
     return found | {mapping.endpoint for mapping in (*network.host_ports, *network.loopback_ports)}
 
 

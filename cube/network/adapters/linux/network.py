@@ -18,7 +18,7 @@ import msgspec
 from cube.model.errors import Unavailable
 from cube.model.ids import TaskId
 from cube.model.network.addressing import RANGES, Mesh, MeshKind, Transport, gateway, probe_address
-from cube.network.adapters.linux import host, ip_output, links, rules, tunnel, wg
+from cube.network.adapters.linux import host, ip_output, links, rules, tunnel, udp_flows, wg
 from cube.network.adapters.linux.identity import TaskIdentities
 from cube.network.adapters.linux.names import Names
 from cube.network.adapters.linux.tools import OWN_PIDS, PACKAGES, TimedOut, attempt, find, run
@@ -80,6 +80,10 @@ class LinuxNetwork:
         self._watch: Watch | None = None
         # removed endpoints whose connections are not yet flushed
         self._removed_endpoints: set[Endpoint] = set()
+        self._udp_routes: udp_flows.Routes = {}
+        # the range and the earlier routes, if the flows to UDP ports have yet to be checked
+        self._udp_check: tuple[str, udp_flows.Routes] | None = None
+        self._was_reloaded = False  # the last call of _apply() replaced the whole table
         self._flush_task: asyncio.Task[None] | None = None
 
     async def detect_capabilities(self) -> Mesh:
@@ -87,19 +91,27 @@ class LinuxNetwork:
 
     async def apply(self, wanted: NodeNetwork) -> None:
         self._removed_endpoints |= await asyncio.to_thread(self._apply, wanted)
-        if self._removed_endpoints and (self._flush_task is None or self._flush_task.done()):
+        before, self._udp_routes = self._udp_routes, udp_flows.routes(wanted)
+        if before != self._udp_routes or (before and self._was_reloaded):
+            self._udp_check = (wanted.range, before | (self._udp_check or ("", {}))[1])
+        is_due = self._removed_endpoints or self._udp_check
+        if is_due and (self._flush_task is None or self._flush_task.done()):
             self._flush_task = asyncio.create_task(self._flush_connections())
 
     async def _flush_connections(self) -> None:
-        """Flush the connections to removed endpoints.
+        """Flush the connections to removed endpoints, and the stale flows to UDP ports.
 
         This runs in the background, because on a busy host it is slower than applying later
         changes.
         """
-        while self._removed_endpoints:
+        while self._removed_endpoints or self._udp_check:
+            check, self._udp_check = self._udp_check, None
             removed, self._removed_endpoints = self._removed_endpoints, set()
             try:
-                await asyncio.to_thread(host.flush_connections, removed)
+                if removed:
+                    await asyncio.to_thread(host.flush_connections, removed)
+                if check is not None:
+                    await asyncio.to_thread(udp_flows.flush, check[0], self._udp_routes, check[1])
             except Unavailable as error:
                 log.warning("clients_kept endpoints=%d error=%s", len(removed), error)
 
@@ -219,6 +231,7 @@ class LinuxNetwork:
 
     def _load(self, table: rules.Table, is_full_apply: bool) -> None:
         before, self._table = self._table, table
+        self._was_reloaded = is_full_apply
         if before is not None and not is_full_apply:
             changes = table.since(before)
             with contextlib.suppress(Unavailable):  # the table was modified externally

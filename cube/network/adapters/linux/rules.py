@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from cube.host.ipv6_relay import REMOTE_CLIENTS
+from cube.model.job import Protocol
 from cube.model.network.addressing import (
     Transport,
     gateway,
@@ -16,7 +18,15 @@ from cube.model.network.addressing import (
 from cube.network.adapters.linux.dns_fallback import IS_RESOLVER, NAMES_PORT, fallback_table
 from cube.network.adapters.linux.links import INBOUND_PORT, UNRESOLVED, remote
 from cube.network.adapters.linux.names import ACCEPTED, NODE_MASK, Names
-from cube.network.adapters.linux.sets import NftSet, filled, ipv4
+from cube.network.adapters.linux.sets import (
+    NftSet,
+    filled,
+    interval,
+    ipv4,
+    owner_matches,
+    port_matches,
+)
+from cube.network.core.port_ranges import outbound_ports
 from cube.network.core.values import SLOTS_FEW, SLOTS_MANY, NodeNetwork
 
 # The kernel reassembles fragments at priority -400, and the result appears to come from the last
@@ -26,9 +36,11 @@ BEFORE_REASSEMBLY = -450
 # The names of the bridges that Docker, Podman and Cube's Docker driver create. Matching by prefix
 # also covers networks that are created after the rules were written.
 ENGINE_BRIDGES = ("docker*", "br-*", "cbr-*", "podman*", "cni-podman*")
-# The source ports that NAT may choose on a shared address. This is Linux's default ephemeral range,
-# which servers avoid.
-OUTBOUND_PORTS = "32768-60999"
+# The source of relayed IPv6 clients as tasks see it: the relay's address, moved into 240.0.0.0/4.
+# That block is reserved, so it is neither a real client's nor trusted as a private network.
+STAND_IN = "ip saddr & 0.255.255.255 | 240.0.0.0"
+# Matches the flows that the agent relays for remote IPv6 clients.
+IS_RELAYED = f"ip saddr {REMOTE_CLIENTS} ct original ip daddr 127.0.0.1 ct status & dnat == dnat"
 
 
 @dataclass(frozen=True)
@@ -112,6 +124,11 @@ def drop(name: str) -> str:
 def lacks_bindings(listed: str) -> bool:
     """Return True if the output of `nft list table` shows a table written by release 0.2.0."""
     return bool(listed) and "set bound {" not in listed
+
+
+def _each(before: str, matches: list[str], verdict: str) -> str:
+    """Return one rule for each of the alternative matches."""
+    return "\n    ".join(f"{before} {match} {verdict}" for match in matches)
 
 
 def _entry(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
@@ -203,6 +220,10 @@ def _destination_nat(wanted: NodeNetwork, inbound: str, processes_at: str) -> st
         port = f"ip daddr {services} dnat ip to ip daddr . meta l4proto . th dport"
         lines.append(f"{port} . {slot} @vip_ports_{count}")
         lines.append(f"{local} . {slot} @published_{count}")
+    lines.append(f"{local} map @shifted")
+    for protocol in Protocol:
+        to_range = f"dnat ip to {protocol} dport map @{protocol}_ranges"
+        lines.append(f"ip daddr != {tasks} fib daddr type local {to_range}")
     for count in (SLOTS_FEW, SLOTS_MANY):
         slot = f"numgen random mod {count} map"
         lines.append(f"ip daddr {services} dnat ip to ip daddr . {slot} @vips_{count}")
@@ -279,6 +300,9 @@ def _to_node(wanted: NodeNetwork, names: Names, inside: str) -> str:
     iifname != {{ {inside}, {names.inbound} }} {far} {mark}
     iifname {names.gateway} ct original ip daddr != {wanted.range} {far} {mark}
   }}
+  chain relayed_to_node {{ type route hook output priority -95;
+    {IS_RELAYED} {far} {mark}
+  }}
 """
 
 
@@ -293,9 +317,14 @@ def _input(wanted: NodeNetwork, names: Names, port: int, all_interfaces: str, tu
     service addresses. DNS queries are accepted first, since their port may also be published. Local
     users may not query the resolver from loopback addresses, because they could use many of these
     addresses to evade its per-address limits.
+
+    Over IPv6, only the agent's relay may receive a published port's clients. They get no ACCEPTED
+    mark, so the host's firewall decides whether they arrive.
     """
     gate = gateway(wanted.range, wanted.number)
     accept = f"meta mark set {ACCEPTED:#x} accept"
+    served = port_matches("open", "dport", (e for e in wanted.port_ranges if e.endpoint))
+    unserved = port_matches("closed", "dport", (e for e in wanted.port_ranges if not e.endpoint))
     drop_unknown_senders = ""
     if wanted.transport is Transport.PLAIN:
         # Exclude the placeholder 0.0.0.0. It is not a real peer, and the kernel accepts it as the
@@ -315,14 +344,17 @@ def _input(wanted: NodeNetwork, names: Names, port: int, all_interfaces: str, tu
     ip daddr {gate} iifname != {{ lo, {all_interfaces} }} drop
     ip saddr 127.0.0.0/8 ct original ip daddr {gate} meta l4proto {{ tcp, udp }} th dport {NAMES_PORT} drop
     iifname != {names.inbound} ip daddr {gate} meta l4proto {{ tcp, udp }} th dport {NAMES_PORT} {accept}
-    fib daddr type local meta l4proto . th dport @open drop
-    fib daddr type local meta l4proto . th dport @closed goto refuse
+    {_each("meta nfproto ipv4 fib daddr type local", served, "drop")}
+    {_each("meta nfproto ipv6", served, "socket transparent 0 goto refuse")}
+    {_each("fib daddr type local", unserved, "goto refuse")}
     iifname {{ {all_interfaces} }} ct state established,related {accept}
     iifname {names.tunnel} ip daddr {gate} udp dport {INBOUND_PORT} {accept}
     iifname {{ {all_interfaces} }} meta l4proto . th dport @processes {accept}
     ct status & dnat == dnat meta l4proto . th dport @processes {accept}
     iifname {{ {names.tunnel}, {names.inbound} }} icmp type echo-request {accept}
     iifname {{ {names.tunnel}, {names.inbound} }} goto refuse
+    iifname {names.gateway} ip saddr @internal ip daddr != {gate} goto refuse
+    iifname {names.gateway} ip saddr @internal meta l4proto != icmp goto refuse
   }}
   chain refuse {{
     meta l4proto tcp reject with tcp reset
@@ -341,6 +373,8 @@ def _forward(wanted: NodeNetwork, names: Names, ours: str) -> str:
     oifname {{ {ours} }} meta mark set {ACCEPTED:#x}
     oifname {{ {far} }} {clamp}
     iifname {{ {far} }} {clamp}
+    ip saddr @internal ct direction original ct original ip daddr != {wanted.range} goto refuse
+    ip saddr @internal ct state invalid,untracked ip daddr != {wanted.range} drop
     ip daddr @gone goto refuse
     ip daddr @served drop
     ip daddr {services} goto refuse
@@ -405,7 +439,7 @@ def _postrouting(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
     A flow whose source address is shared (the gateway's or the host's) must not use a source port
     that belongs to someone else, or packets for the port's owner would count as replies and go to
     the sender. Unless the sender owns its port, the flow therefore gets an unowned port from
-    OUTBOUND_PORTS. Every rule must specify that range, because after a port collision the kernel
+    outbound_ports(). Every rule must specify that range, because after a port collision the kernel
     may pick any port that the rule allows. `_gateway_impostors` and `_port_impostors` check the
     result.
 
@@ -414,8 +448,11 @@ def _postrouting(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
     """
     tasks, net = tasks_network(wanted.range), node_network(wanted.range, wanted.number)
     gate = gateway(wanted.range, wanted.number)
+    outbound = interval(outbound_ports(wanted.port_ranges))
+    claimed = port_matches("claimed", "sport", wanted.port_ranges)
     return f"""
   chain postrouting {{ type nat hook postrouting priority srcnat - 5;
+    {IS_RELAYED} snat ip to {STAND_IN}
     oifname {names.inbound} ip saddr . ct mark @back goto as_gateway
     oifname {names.gateway} ip saddr . ip daddr @itself goto as_gateway
     oifname {names.gateway} ip saddr 127.0.0.0/8 goto as_gateway
@@ -427,14 +464,14 @@ def _postrouting(wanted: NodeNetwork, names: Names, all_interfaces: str) -> str:
     ip saddr {net} oifname != {{ {all_interfaces} }} goto outbound
   }}
   chain as_gateway {{
-    meta l4proto {{ tcp, udp }} meta l4proto . th sport @reserved snat ip to {gate}:{OUTBOUND_PORTS} random
-    meta l4proto {{ tcp, udp }} snat ip to {gate}:{OUTBOUND_PORTS}
+    meta l4proto {{ tcp, udp }} meta l4proto . th sport @reserved snat ip to {gate}:{outbound} random
+    meta l4proto {{ tcp, udp }} snat ip to {gate}:{outbound}
     snat ip to {gate}
   }}
   chain outbound {{
-    ip saddr . meta l4proto . th sport @port_owners masquerade
-    meta l4proto {{ tcp, udp }} meta l4proto . th sport @claimed masquerade to :{OUTBOUND_PORTS} random
-    meta l4proto {{ tcp, udp }} masquerade to :{OUTBOUND_PORTS}
+    {_each("ip saddr", owner_matches(wanted, "sport"), "masquerade")}
+    {_each("meta l4proto { tcp, udp }", claimed, f"masquerade to :{outbound} random")}
+    meta l4proto {{ tcp, udp }} masquerade to :{outbound}
     masquerade
   }}
 """
@@ -469,25 +506,32 @@ def _port_impostors(wanted: NodeNetwork) -> str:
     checks only its own tasks. Tasks have no IPv6, so no masqueraded IPv6 flow owns a claimed port.
     """
     net = node_network(wanted.range, wanted.number)
+    outbound = interval(outbound_ports(wanted.port_ranges))
+    from_claimed = port_matches("claimed", "sport", wanted.port_ranges)
+    to_claimed = port_matches("claimed", "dport", wanted.port_ranges)
+    sender = "ct original ip saddr"
     translated = "meta l4proto { tcp, udp } ct status & snat == snat"
     return f"""
   chain from_host_port {{ type filter hook postrouting priority srcnat + 1;
     ct state new {translated} ip saddr != {wanted.range} jump check_source_port
-    meta nfproto ipv6 ct state new {translated} meta l4proto . th sport @claimed drop
+    {_each(f"meta nfproto ipv6 ct state new {translated}", from_claimed, "drop")}
   }}
   chain check_source_port {{
-    ct original ip saddr . meta l4proto . th sport @port_owners accept
-    ct original ip saddr {net} th sport != {OUTBOUND_PORTS} drop
-    ct original ip saddr {net} meta l4proto . th sport @claimed drop
-    ct original ip saddr != {wanted.range} meta l4proto . th sport @claimed drop
+    {_each(sender, owner_matches(wanted, "sport"), "accept")}
+    ct original ip saddr {net} th sport != {outbound} drop
+    {_each(f"{sender} {net}", from_claimed, "drop")}
+    {_each(f"{sender} != {wanted.range}", from_claimed, "drop")}
   }}
   chain to_host_port {{ type filter hook prerouting priority mangle;
     ct direction reply {translated} ip daddr != {wanted.range} jump check_receiver
-    meta nfproto ipv6 ct direction reply {translated} meta l4proto . th dport @claimed drop
+    {_each(f"meta nfproto ipv6 ct direction reply {translated}", to_claimed, "drop")}
   }}
   chain check_receiver {{
-    meta l4proto . th dport != @claimed accept
-    ct original ip saddr . meta l4proto . th dport @port_owners accept
+    {_each("", to_claimed, "goto check_owner")}
+    accept
+  }}
+  chain check_owner {{
+    {_each(sender, owner_matches(wanted, "dport"), "accept")}
     ct original ip saddr {net} drop
     ct original ip saddr != {wanted.range} drop
   }}

@@ -10,12 +10,14 @@ from cube.model.network.addressing import gateway, node_network
 from cube.network.adapters.linux.dns_fallback import NAMES_PORT
 from cube.network.adapters.linux.links import INBOUND_PORT, remote
 from cube.network.adapters.linux.names import Names, mac
+from cube.network.core.port_ranges import merged
 from cube.network.core.values import (
     SLOTS_FEW,
     SLOTS_MANY,
     Endpoint,
     NodeNetwork,
     Peer,
+    PortRange,
     slot_count,
     slots,
 )
@@ -63,7 +65,7 @@ def filled(
     yield NftSet("set", "outside_nodes", "type ipv4_addr", list(wanted.outside_nodes))
     loopback = [
         f"{entry.address} . {entry.protocol} . {entry.port} : {_format_endpoint(entry.endpoint)}"
-        for entry in wanted.loopback_ports
+        for entry in {(p.address, p.protocol, p.port): p for p in wanted.loopback_ports}.values()
     ]
     yield NftSet("map", "loopback", f"typeof ip daddr . {port} : {at}", loopback)
     bound = [f"{hardware} . {address}" for address, hardware in macs.items()]
@@ -74,6 +76,8 @@ def filled(
         matching = [entry for entry in wanted.published if bool(entry.endpoints) is has_tasks]
         taken = [f"{entry.protocol} . {entry.port}" for entry in matching]
         yield NftSet("set", name, f"typeof {port}", taken)
+    yield from _range_maps(wanted)
+    yield _internal(wanted)
     served = [address for address, _ in _vips(wanted)]
     yield NftSet("set", "served", "type ipv4_addr", served)
     processes = [f"{protocol} . {number}" for protocol, number in wanted.process_ports]
@@ -111,6 +115,68 @@ def filled(
     yield NftSet("set", "allow", "type ipv4_addr . mark", allowed)
     itself = [f"{task.address} . {task.address}" for task in wanted.local_tasks]
     yield NftSet("set", "itself", "typeof ip saddr . ip daddr", itself)
+
+
+def _internal(wanted: NodeNetwork) -> NftSet:
+    internal = [
+        task.address
+        for task in wanted.local_tasks
+        if (client := wanted.clients.get(task.address)) and client.is_internal
+    ]
+    return NftSet("set", "internal", "type ipv4_addr", internal)
+
+
+def interval(ports: range) -> str:
+    return f"{ports[0]}-{ports[-1]}" if len(ports) > 1 else str(ports[0])
+
+
+def _range_maps(wanted: NodeNetwork) -> Iterator[NftSet]:
+    """Yield the maps for ranges of ports.
+
+    A range whose numbers stay the same is one element. nftables cannot add an offset to a port, so
+    any other range needs an element for each port.
+    """
+    same: dict[Protocol, list[str]] = {protocol: [] for protocol in Protocol}
+    shifted: list[str] = []
+    for entry in wanted.port_ranges:
+        if (to := entry.endpoint) is None:
+            continue
+        if to.port == entry.port:
+            same[entry.protocol].append(f"{interval(entry.numbers)} : {to.address}")
+        else:
+            shifted += [
+                f"{entry.protocol} . {entry.port + n} : {to.address} . {to.port + n}"
+                for n in range(entry.count)
+            ]
+    for protocol, elements in same.items():
+        kind = "type inet_service : ipv4_addr; flags interval"
+        yield NftSet("map", f"{protocol}_ranges", kind, elements)
+    yield NftSet("map", "shifted", "typeof meta l4proto . th dport : ip daddr . th dport", shifted)
+
+
+def port_matches(name: str, field: str, ranges: Iterable[PortRange]) -> list[str]:
+    """Return the matches for a packet whose `field` is in the set `name` or in one of the ranges.
+
+    The ranges are not in the set, because some kernels lack intervals in concatenated keys.
+    """
+    matches = [f"meta l4proto . th {field} @{name}"]
+    entries = list(ranges)
+    for protocol in Protocol:
+        if spans := merged(entry.numbers for entry in entries if entry.protocol is protocol):
+            matches.append(
+                f"meta l4proto {protocol} th {field} {{ {', '.join(map(interval, spans))} }}"
+            )
+    return matches
+
+
+def owner_matches(wanted: NodeNetwork, field: str) -> list[str]:
+    """Return the matches, to follow `saddr`, for a local task that owns the port in `field`."""
+    local = {task.address for task in wanted.local_tasks}
+    return [f". meta l4proto . th {field} @port_owners"] + [
+        f"{entry.endpoint.address} {entry.protocol} {field} {interval(entry.numbers)}"
+        for entry in wanted.port_ranges
+        if entry.endpoint and entry.endpoint.address in local
+    ]
 
 
 def _port_claims(wanted: NodeNetwork, tunnel_port: int) -> Iterator[NftSet]:

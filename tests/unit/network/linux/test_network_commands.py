@@ -165,7 +165,7 @@ def test_every_source_nat_rule_that_shares_an_address_chooses_an_ephemeral_port(
                 continue
             checked += 1
             is_limited = ":32768-60999" in rule
-            keeps_address = rule.endswith("snat ip to ip saddr")
+            keeps_address = "snat ip to ip saddr" in rule  # or its own stand-in
             assert is_limited or keeps_address or "@port_owners" in rule or not has_ports, rule
             if re.match(r"meta l4proto { tcp, udp } (snat|masquerade)", rule):
                 has_ports = False

@@ -1,0 +1,81 @@
+"""Delete the tracked UDP flows that no longer lead where the rules would send them.
+
+The kernel translates only a flow's first packet and remembers the result for as long as packets
+keep coming. A client that never pauses would otherwise miss every change to a host port.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Callable, Iterator
+from ipaddress import IPv4Address, IPv4Network
+
+from cube.model.job import Protocol
+from cube.network.adapters.linux import host
+from cube.network.adapters.linux.tools import attempt, find
+from cube.network.core.values import NodeNetwork
+
+# the original destination and port, and the reply's source, in a line of `conntrack -L`
+_FLOW = re.compile(r" dst=(\S+) sport=\d+ dport=(\d+) .*?src=(\S+) ")
+
+# The addresses that each UDP port leads to, by (host address or "" for all, ports).
+Routes = dict[tuple[str, range], frozenset[str]]
+
+
+def routes(network: NodeNetwork) -> Routes:
+    """Return where the flows to this node's UDP ports may lead.
+
+    A flow may stay with any healthy task of its service, even if new flows prefer another.
+    """
+    ports = [p for p in (*network.host_ports, *network.loopback_ports) if not p.is_private]
+    entries = [("", p.protocol, p.port, 1, p.endpoints) for p in network.published]
+    entries += [(p.address, p.protocol, p.port, 1, (p.endpoint,)) for p in ports]
+    for p in network.port_ranges:
+        entries.append(("", p.protocol, p.port, p.count, (p.endpoint,) if p.endpoint else ()))
+    found: Routes = {}
+    for address, protocol, first, count, endpoints in entries:
+        if protocol is Protocol.UDP:
+            targets = frozenset(endpoint.address for endpoint in endpoints)
+            peers = [s.healthy for s in network.services if not targets.isdisjoint(s.healthy)]
+            found[address, range(first, first + count)] = targets.union(*peers)
+    return found
+
+
+def stale(
+    listed: str, range_: str, now: Routes, before: Routes, is_local: Callable[[str], bool]
+) -> Iterator[tuple[str, int, str]]:
+    """Yield (destination, port, reply source) for the stale flows in the output of `conntrack -L`."""
+    cluster = IPv4Network(range_)
+
+    def lookup(table: Routes, address: str, port: int) -> frozenset[str] | None:
+        matches = (to for (at, ports), to in table.items() if port in ports and at in ("", address))
+        return next(matches, None)
+
+    for address, number, source in sorted(set(_FLOW.findall(listed))):
+        port = int(number)
+        targets = lookup(now, address, port)
+        if targets is None and lookup(before, address, port) is None:
+            continue
+        if IPv4Address(address) in cluster or not is_local(address):
+            continue
+        is_forwarded = IPv4Address(source) in cluster
+        if source not in (targets or ()) and (targets or is_forwarded):
+            yield address, port, source
+
+
+def flush(range_: str, now: Routes, before: Routes) -> None:
+    """Delete the stale flows. This blocks."""
+    if find("conntrack") is None:
+        return
+    listed = attempt("conntrack", "-L", "-f", "ipv4", "-p", "udp").stdout
+    flows = list(stale(listed, range_, now, before, functools.cache(host.is_local)))
+    filters: list[tuple[str, str, tuple[str, ...]]]
+    if len(flows) <= host.CONNECTIONS_MAX:
+        filters = [(to, source, ("--orig-port-dst", str(port))) for to, port, source in flows]
+    else:
+        # A large range has too many ports to name. Flows that are deleted needlessly are tracked
+        # again with their next packet.
+        filters = [(to, source, ()) for to, source in sorted({(f[0], f[2]) for f in flows})]
+    for to, source, port in filters[: host.CONNECTIONS_MAX]:
+        attempt("conntrack", "-D", "-p", "udp", "--orig-dst", to, "--reply-src", source, *port)
