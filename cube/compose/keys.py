@@ -366,12 +366,15 @@ SECTIONS: dict[str, dict[str, Key]] = {
     "ports": {
         "app_protocol": _noted("nothing in Cube asks for it"),
         "host_ip": _honoured(
-            "address, with 127.0.0.1 or ::1: for programs of the task's host alone"
+            "address: 127.0.0.1 or ::1 for programs of the task's host alone, or an IPv4 address "
+            "of the node that runs the task"
         ),
         "mode": _honoured("ingress, and without it: publish; host: host, only where the task runs"),
         "name": _honoured("the port's name"),
         "protocol": _honoured("protocol: tcp or udp"),
-        "published": _honoured("publish; host with `mode: host` or a loopback address"),
+        "published": _honoured(
+            "publish; host with `mode: host` or an address; of a range for one target, the first port"
+        ),
         "target": _honoured("target"),
     },
     "service networks": {

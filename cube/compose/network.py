@@ -20,8 +20,9 @@ from cube.compose.section import (
     job_name,
 )
 from cube.jobfile.keys import ALIAS, ALIAS_ACCEPTED
+from cube.jobfile.network import BARE_ADDRESS
 from cube.model.job import PARTNER_MODE, PORT_RANGE_MAX, PORTS_MAX
-from cube.model.parsing.addresses import is_loopback
+from cube.model.parsing.addresses import is_host_ipv4, is_loopback
 from cube.model.parsing.tree_reader import join, kind, shown
 from cube.model.units import whole_number
 
@@ -56,7 +57,7 @@ class Name(msgspec.Struct, frozen=True):
 class _Port(msgspec.Struct, frozen=True):
     """A port mapping.
 
-    `address` is either a loopback address or empty. `host` is the host port, or 0 if none was
+    `address` is the only address to bind to, or empty. `host` is the host port, or 0 if none was
     specified. A `count` above 1 makes it a range. If `choices` is above 1, any of that many host
     ports will do.
     """
@@ -99,7 +100,7 @@ def read_ports(section: ComposeSection, group: GroupDraft) -> None:
     taken: dict[str, _Port] = {}
     mode = group.get("docker.network_mode")
     unique_ports = {
-        (port.target, port.host or index, port.protocol, port.count): port
+        (port.target, port.host or index, port.protocol, port.count, _scope(port)): port
         for index, port in enumerate(ports)
     }
     for port in unique_ports.values():  # 0.0.0.0:80:80 and [::]:80:80 are the same port
@@ -112,6 +113,11 @@ def read_ports(section: ComposeSection, group: GroupDraft) -> None:
         section.reading.put(("groups", group.name, "ports", name), port.tree(mode), port.path)
         for key in ("host", "publish", "address", "count"):
             section.reading.origins[f"groups.{group.name}.ports.{name}.{key}"] = port.path
+
+
+def _scope(port: _Port) -> str:
+    """Return the port's address if it must not be merged with a binding at another address."""
+    return "" if is_loopback(port.address) else port.address
 
 
 def _expand_ranges(section: ComposeSection, ports: list[_Port]) -> list[_Port]:
@@ -195,23 +201,26 @@ def _read_short_syntax(section: ComposeSection, path: str, text: str) -> list[_P
 
 
 def _address(section: ComposeSection, path: str, host_ip: str) -> str:
-    """Return the loopback address to bind to, or "" for all addresses.
-
-    Any other address is an error, because it would be specific to one host and a task may run on
-    any host.
-    """
+    """Return the address to bind to, or "" for all addresses."""
     bare = host_ip.removeprefix("[").removesuffix("]")
     if host_ip in _ANY_ADDRESS:
         return ""
     if bare != "localhost" and is_loopback(bare):
         return bare
-    if "." not in bare and ":" not in bare:
+    if is_host_ipv4(bare):
+        section.reading.note(
+            path,
+            f"the service starts only on a node that has the address {bare}; with several nodes, "
+            "name it in deploy.placement.constraints",
+        )
+        return bare
+    if ":" not in bare or not BARE_ADDRESS.fullmatch(bare):
         section.reading.errors.add(path, f"{shown(host_ip)} is not an address", _ACCEPTED)
         return ""
     section.reading.errors.add(
         path,
-        f"{shown(host_ip)} is an address of one host, and a task may run on any",
-        "leave it out, if others may reach the port; 127.0.0.1 is for programs of the host alone",
+        f"{shown(host_ip)} is an IPv6 address of one host, which Cube cannot limit a port to",
+        "write the host's IPv4 address, or leave it out if others may reach the port",
     )
     return ""
 

@@ -145,9 +145,10 @@ PORT = Section(
     ),
     Key(
         "address",
-        type=Text(choices=("127.0.0.1", "::1")),
+        type=Text(),
         nullable=True,
-        help="`127.0.0.1` or `::1` makes the host port reachable only from that node.",
+        help="`127.0.0.1` or `::1` makes the host port reachable only from that node. Another "
+        "IPv4 address opens it only there, and the task starts only on a node that has the address.",
         process_help=ONLY_CONTAINERS,
         example='"127.0.0.1"',
     ),

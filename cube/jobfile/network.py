@@ -9,7 +9,7 @@ from cube.jobfile.group_keys import PORT
 from cube.jobfile.keys import GROUP, NAME, NAME_ACCEPTED
 from cube.model.job import PORTS_MAX, DriverName, GroupSpec, PortSpec
 from cube.model.network.ingress import has_valid_punycode, site_name, site_port
-from cube.model.parsing.addresses import PORT_MAX, is_loopback
+from cube.model.parsing.addresses import PORT_MAX, is_host_ipv4, is_loopback
 from cube.model.parsing.tree_reader import Table, join, shown
 
 # Host names, brackets and IPv6 zones are rejected, because the text is passed to the node's packet
@@ -61,13 +61,12 @@ def _network_mode(group: Table) -> str:
 
 
 def _address(port: Table, *, is_on_host: bool) -> str:
-    """Read a port's bind address, which must be empty or a loopback address.
-
-    Other addresses are rejected, because Cube cannot tell which node they belong to.
-    """
+    """Read a port's bind address, which must be empty, a loopback address or an IPv4 address."""
     address: str = PORT.read(port, "address")
-    if address and not (BARE_ADDRESS.fullmatch(address) and is_loopback(address)):
-        port.error("address", f"{shown(address)} is not accepted", "accepted: 127.0.0.1, ::1")
+    is_valid = is_host_ipv4(address) or (BARE_ADDRESS.fullmatch(address) and is_loopback(address))
+    if address and not is_valid:
+        hint = "accepted: 127.0.0.1, ::1, or an IPv4 address of a node"
+        port.error("address", f"{shown(address)} is not accepted", hint)
         return ""
     if address and is_on_host:
         port.error("address", "a program on the host's network chooses its address itself")

@@ -148,7 +148,7 @@ class PortSpec(msgspec.Struct, frozen=True):
 
     If `target` is 0, the task's port equals the host port. If `host` is 0, the scheduler chooses
     the host port. A non-zero `publish` is a port that is opened on every node and routed to healthy
-    tasks on any node. `address` is a loopback address to bind the host port to, or empty for the
+    tasks on any node. `address` is the only address to bind the host port to, or empty for the
     node's advertise address. A `count` above 1 makes each number the first of a range, which
     belongs to one job in the whole cluster. Tasks record only the first port of a range.
     """

@@ -22,7 +22,7 @@ class TaskPort(msgspec.Struct, frozen=True, gc=False):
     host: int
     target: int
     protocol: Protocol
-    # loopback address that the host port is bound to; empty for the node's advertise address
+    # the only address that the host port is bound to; empty for the node's advertise address
     address: str = ""
 
 

@@ -55,7 +55,7 @@ def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
         if hosts and group.internal and len(messages) < WARNINGS_MAX:
             messages.append(
                 f"groups.{group_name}.internal: tasks on nodes without the network between tasks "
-                "reach the internet all the same; network_mode none shuts a task off there"
+                "can still reach the internet; to shut them off, set network_mode to none"
             )
         for name, port in sorted(group.ports.items()):
             if not hosts or not port.publish or port.host or len(messages) == WARNINGS_MAX:

@@ -8,13 +8,14 @@ import msgspec
 
 from cube.cluster.state_feed import States
 from cube.model.cluster import in_mesh
+from cube.model.diagnostics.refusals import PORT_TAKEN
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId
 from cube.model.job import DriverName
 from cube.model.launch import Launch
 from cube.model.network.addressing import MeshKind, gateway, task_address
 from cube.model.network.service_names import NoAddress
-from cube.model.parsing.addresses import join_address
+from cube.model.parsing.addresses import is_host_ipv4, join_address
 from cube.network.core.service_address import address_of, client_of, variables
 from cube.network.network_loop import NetworkLoop
 from cube.sites.site_loop import SiteLoop
@@ -31,13 +32,15 @@ class LaunchNetworks:
         loop: NetworkLoop | None,
         parent_of: Callable[[int], str],
         sites: SiteLoop | None = None,
+        is_local: Callable[[str], bool] = lambda _: True,
     ) -> None:
         """Create the helper.
 
         `loop` is None if the task network is not set up in this host's kernel. `parent_of` maps a
         node's subnet number to the interface that containers attach to. `sites` adds the settings
-        that proxies need.
+        that proxies need. `is_local` tells whether this host has an IPv4 address.
         """
+        self._is_local = is_local
         self._sites = sites
         self._node_id = node_id
         self._states = states
@@ -76,6 +79,7 @@ class LaunchNetworks:
 
         The spec includes the task's network settings and service addresses. May raise DriverFailed.
         """
+        self._check_addresses(launch)
         wants_network = launch.network is not None
         launch = self.complete(self._with_services(launch))
         if wants_network and launch.network is None:
@@ -83,6 +87,17 @@ class LaunchNetworks:
         if launch.network is not None and launch.network.address and self._loop is not None:
             await self._loop.wait_until_connected(launch.network.address)
         return launch if self._sites is None else self._sites.ready(launch)
+
+    def _check_addresses(self, launch: Launch) -> None:
+        """Raise DriverFailed if a port is limited to an address that this host does not have."""
+        task = self._states.state.tasks.get(launch.task_id)
+        for port in () if task is None else task.ports:
+            if is_host_ipv4(port.address) and not self._is_local(port.address):
+                message = (
+                    f"this node does not have the address {port.address} of port {port.host}; add a "
+                    "placement constraint for the node that has it"
+                )
+                raise DriverFailed(PORT_TAKEN, message, transient=False)
 
     def _check_may_use_bridge(self) -> None:
         """Raise DriverFailed unless a container without an address may use the default bridge.

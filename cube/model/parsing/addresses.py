@@ -12,6 +12,15 @@ from cube.model.units import whole_number
 PORT_MAX = 65_535
 
 
+def is_host_ipv4(text: str) -> bool:
+    """Return True if the text is an IPv4 address that an interface can have."""
+    try:
+        address = ipaddress.IPv4Address(text)
+    except ValueError:
+        return False
+    return not (address.is_unspecified or address.is_multicast or address.is_reserved)
+
+
 def is_loopback(host: str) -> bool:
     """Return True if the host is a loopback address or `localhost`."""
     address = _ip(host)

@@ -14,7 +14,7 @@ from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, PortSpec, Protocol
 from cube.model.lifecycle import NodeStatus
 from cube.model.network.ingress import is_private_port
-from cube.model.parsing.addresses import join_address
+from cube.model.parsing.addresses import is_loopback, join_address
 from cube.model.task import Task
 
 # Well-known ports of protocols other than HTTP, which a browser cannot open.
@@ -145,7 +145,7 @@ def _where_tasks_run(
             addresses.setdefault(
                 f"{address_url} {node_name}",
                 ExternalAddress(
-                    group, name, address_url, node_name, is_local=bool(task_port.address)
+                    group, name, address_url, node_name, is_local=is_loopback(task_port.address)
                 ),
             )
     return list(addresses.values())
@@ -154,8 +154,10 @@ def _where_tasks_run(
 def url(host: str, number: int, port: PortSpec) -> str:
     """Format an address such as `http://10.0.0.1:8080/`, with no scheme for non-HTTP ports."""
     address = join_address(host or "?", number)
+    if port.count > 1:
+        address += f"-{number + port.count - 1}"
     if port.protocol is Protocol.UDP:
         return f"{address}/udp"
-    if port.target in _NOT_HTTP:
+    if port.target in _NOT_HTTP or port.count > 1:
         return address
     return f"{'https' if port.target in _HTTPS else 'http'}://{address}/"

@@ -126,7 +126,7 @@ class PortRange(msgspec.Struct, frozen=True):
 class HostPort(msgspec.Struct, frozen=True):
     """A host port that routes to one local task (`host` in a job file).
 
-    `address` is set for loopback ports. A private port is open only to programs on this host.
+    `address` is set for ports at one address. A private port is open only to programs on this host.
     """
 
     protocol: Protocol
@@ -177,7 +177,7 @@ class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):
     # The advertised addresses of the nodes outside this network. Proxies on those nodes need access
     # to the private host ports.
     outside_nodes: tuple[str, ...] = ()
-    loopback_ports: tuple[HostPort, ...] = ()  # reachable only by programs on this host
+    loopback_ports: tuple[HostPort, ...] = ()  # ports at one address, usually a loopback address
     # Host ports of this node's process tasks. Tasks on any node may reach these ports at this
     # node's gateway address.
     process_ports: tuple[tuple[Protocol, int], ...] = ()

@@ -25,6 +25,7 @@ cron.schedule = "0 0 * * *"
 [groups.web]
 image = "nginx"
 ports.http.target = 80
+ports.rtp = { target = 5000, publish = 5000, count = 100, protocol = "udp" }
 mounts = [
   { type = "volume", source = "data", target = "/a" }, { type = "bind", source = "/b", target = "/b" },
   { type = "tmpfs", target = "/c" }, { type = "secret", source = "d" },

@@ -214,7 +214,11 @@ def _destination_nat(wanted: NodeNetwork, inbound: str, processes_at: str) -> st
     """Return the DNAT rules for service addresses and this host's ports."""
     services, tasks = services_network(wanted.range), tasks_network(wanted.range)
     local = f"ip daddr != {tasks} fib daddr type local dnat ip to meta l4proto . th dport"
-    lines = [f"{local} map @host_ports"]
+    at_one = f"ip daddr != {{ 127.0.0.0/8, {wanted.range} }} fib daddr type local"
+    lines = [
+        f"{at_one} dnat ip to ip daddr . meta l4proto . th dport map @loopback",
+        f"{local} map @host_ports",
+    ]
     for count in (SLOTS_FEW, SLOTS_MANY):
         slot = f"numgen random mod {count} map"
         port = f"ip daddr {services} dnat ip to ip daddr . meta l4proto . th dport"

@@ -163,9 +163,8 @@ def port_matches(name: str, field: str, ranges: Iterable[PortRange]) -> list[str
     entries = list(ranges)
     for protocol in Protocol:
         if spans := merged(entry.numbers for entry in entries if entry.protocol is protocol):
-            matches.append(
-                f"meta l4proto {protocol} th {field} {{ {', '.join(map(interval, spans))} }}"
-            )
+            ports = ", ".join(map(interval, spans))
+            matches.append(f"meta l4proto {protocol} th {field} {{ {ports} }}")
     return matches
 
 
