@@ -17,6 +17,7 @@ from cube.model.job import (
     GROUPS_MAX,
     JOB_BYTES_MAX,
     PARTNER_MODE,
+    RANGE_PORTS_MAX,
     Affinity,
     Constraint,
     CronSpec,
@@ -225,6 +226,11 @@ def _check_limits(groups: dict[str, GroupSpec], table: Table) -> None:
 
 def _check_fixed_ports(groups: dict[str, GroupSpec], table: Table) -> None:
     """Check that no fixed host port is requested twice in the job."""
+    counts = [port.count for group in groups.values() for port in group.ports.values()]
+    if sum(count for count in counts if count > 1) > RANGE_PORTS_MAX:
+        problem = f"have more than {RANGE_PORTS_MAX} ports in their ranges"
+        table.errors.add(table.path, problem, "shorten the ranges")
+        return
     owners: dict[tuple[int, Protocol], str] = {}
     for group_name, group in groups.items():
         for port_name, port in group.ports.items():
@@ -245,8 +251,6 @@ def _check_fixed_ports(groups: dict[str, GroupSpec], table: Table) -> None:
                     table.errors.add(f"{path}.{key}", taken, hint)
                 else:
                     owners.update({(n, port.protocol): name for n in numbers})
-                if owner and port.count > 1:
-                    return  # searching thousands of overlapping ranges would take long
 
 
 def _check_unique_names(groups: dict[str, GroupSpec], tables: dict[str, Table]) -> None:

@@ -27,6 +27,7 @@ CONDITIONS_MAX = 128
 PORTS_MAX = 64  # maximum number of ports per group; a range counts as one
 # Maximum length of a range of ports. A longer one could take all of a host's ephemeral ports.
 PORT_RANGE_MAX = 20_001
+RANGE_PORTS_MAX = 32_768  # maximum number of ports in all of a job's ranges
 CHECKS_MAX = 16  # maximum number of health checks per group
 MOUNTS_MAX = 64  # maximum number of mounts per group
 ENV_MAX = 512  # maximum number of environment variables per group

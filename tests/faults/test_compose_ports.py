@@ -44,7 +44,9 @@ def test_compose_ports_and_internal_networks_behave_as_in_docker(tmp_path: Path)
         fetch = "wget -q -O - http://{}/passwd".format
         cluster.wait_for("the range is served", lambda: "root" in pbx.run(fetch(f"{host}:10100")))
         for address in ("[::1]:10100", "192.0.2.7:8087"):
-            assert "root" in cluster.run(1, "curl", "-sS", f"http://{address}/passwd")
+            assert "root" in cluster.run(
+                1, "curl", "-sS", "--noproxy", "*", f"http://{address}/passwd"
+            )
         with pytest.raises((ConnectionRefusedError, socket.timeout)):
             cluster.network.dial(host, 8087, 2)
         assert len(cluster.run(1, "nft", "list", "ruleset")) < 30_000

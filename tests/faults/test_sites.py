@@ -199,6 +199,11 @@ def test_every_node_serves_site_and_redirects_http_to_https(shop: Shop) -> None:
     assert shop.sites[0].certificate() == shop.sites[1].certificate()
 
 
+def test_site_answers_over_ipv6(shop: Shop) -> None:
+    options = ("-sSk", "--noproxy", "*", "--resolve", f"{HOST}:443:[::1]")
+    assert shop.cluster.run(1, "curl", *options, f"https://{HOST}/").strip() == shop.text
+
+
 def test_no_ingress_request_fails_while_tasks_or_proxies_are_replaced(shop: Shop) -> None:
     with background_requests(shop.sites[0]) as failures:
         shop.run("two")

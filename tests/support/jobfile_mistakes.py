@@ -296,6 +296,12 @@ ONE_ERROR = [
     (GROUP + "ports.a = { target = 1, address = 'fd00::1' }", "groups.g.ports.a.address", "::1"),
     (GROUP + "ports.a = { target = 1, count = 2 }", "groups.g.ports.a.count", "publish or host"),
     (GROUP + "ports.a = { target = 1, host = 65535, count = 2 }", "groups.g.ports.a.count", "end"),
+    (
+        GROUP + "ports.a = { target = 1, publish = 1, count = 20000 }\n"
+        "ports.b = { target = 1, publish = 30000, count = 20000 }",
+        "groups",
+        "shorten the ranges",
+    ),
     (PROCESS + "command = ['x']\ninternal = true", "groups.g.internal", "is for containers"),
     (GROUP + "ports.a = { target = 1, address = 'localhost' }", "groups.g.ports.a.address", "::1"),
     (GROUP + "ports.a = { target = 1, address = '127.0.0.1]' }", "groups.g.ports.a.address", "::1"),

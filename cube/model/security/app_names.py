@@ -89,8 +89,9 @@ def _host_names(group: GroupSpec) -> Iterator[str]:
             yield NameKind.VOLUME.of(mount.source)
     for port in group.ports.values():
         suffix = "/udp" if port.protocol is Protocol.UDP else ""
-        for number in (*port.numbers(port.host), *port.numbers(port.publish)):
-            yield NameKind.PORT.of(f"{number}{suffix}")
+        for first in filter(None, (port.host, port.publish)):
+            last = f"-{first + port.count - 1}" if port.count > 1 else ""
+            yield NameKind.PORT.of(f"{first}{last}{suffix}")
     yield from map(NameKind.ALLOW.of, required_privileges(group.docker, group.mounts))
     if group.driver is DriverName.PROCESS:
         yield NameKind.ALLOW.of("process")

@@ -25,7 +25,7 @@ APP_ACCEPTED = "up to 40 lower-case letters, digits and hyphens, and not cube or
 # application can always use these features.
 APP_ALLOW_WORDS = ("bridge", "labels", "priority", "process", "realtime")
 _APP = re.compile(r"[a-z0-9]([a-z0-9-]{0,38}[a-z0-9])?")
-_PORT = re.compile(r"[1-9][0-9]{0,4}(/udp)?")
+_PORT = re.compile(r"[1-9][0-9]{0,4}(-[1-9][0-9]{0,4})?(/udp)?")
 _SITE = re.compile(r"[^A-Z:/]+(/.*[^/])?")  # matches a site name in normalized form
 
 
@@ -155,4 +155,7 @@ def name_error(name: str, action: AppAction) -> str:
 
 
 def _is_port(value: str) -> bool:
-    return _PORT.fullmatch(value) is not None and int(value.removesuffix("/udp")) <= 65_535
+    if _PORT.fullmatch(value) is None:
+        return False
+    first, _, last = value.removesuffix("/udp").partition("-")
+    return int(first) < int(last) <= 65_535 if last else int(first) <= 65_535

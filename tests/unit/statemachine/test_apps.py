@@ -40,7 +40,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
         "driver image env depends_on ports mounts docker networks ingress env_services user ulimits",
         """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms
         at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
-        reschedule update placement aliases one_shot everywhere""",
+        reschedule update placement aliases internal one_shot everywhere""",
     ),
     s.DockerOptions: (
         """privileged network_mode cap_add devices gpus security_opt labels registry_secret sysctls
@@ -166,6 +166,7 @@ def test_app_token_cannot_change_resources_outside_its_application(
         ({"image": "sha256:3"}, "registry=local"),
         ({"ingress": ("bank.example.com",)}, "site=bank.example.com"),
         ({"ports": {"http": s.PortSpec(80, publish=8080)}}, "port=8080"),
+        ({"ports": {"rtp": s.PortSpec(80, publish=8080, count=9000)}}, "port=8080-17079"),
         ({"driver": s.DriverName.PROCESS}, "allow=process"),
         ({"docker": s.DockerOptions(privileged=True)}, "allow=privileged"),
         ({"docker": s.DockerOptions(network_mode="bridge")}, "allow=bridge"),
