@@ -48,7 +48,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
         """init cap_drop shm_size_bytes memory_swap_bytes read_only dns extra_hosts hostname pull
         tty stdin_open group_add dns_opt dns_search domainname healthcheck""",
     ),
-    s.PortSpec: ("host publish protocol", "target address"),
+    s.PortSpec: ("host publish count protocol", "target address"),
     s.MountSpec: (
         "type source",
         "target read_only size_bytes mode uid gid exec shared create copy_to",
