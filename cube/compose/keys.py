@@ -138,7 +138,7 @@ SERVICE = {
     "ipc": _honoured("docker.ipc: private, shareable, none, host"),
     "isolation": _noted(_NO_WINDOWS),
     "label_file": _honoured("docker.labels; `cube run` reads the file, labels wins over it"),
-    "labels": _honoured("docker.labels"),
+    "labels": _honoured("docker.labels; routes for Traefik or Caddy also become `ingress`"),
     "links": _honoured("depends_on; `db:x` is also one of the aliases of db"),
     "logging": _honoured("see below"),
     "mac_address": _refused("a MAC address is not set"),
@@ -197,7 +197,7 @@ DEPLOY = {
     "endpoint_mode": _noted(
         "a service has one address besides its tasks': tasks.SERVICE lists those", "vip"
     ),
-    "labels": _warned("are of the service; containers have those of `labels` beside `deploy`"),
+    "labels": _noted("are not kept, but routes for Traefik or Caddy in them become `ingress`"),
     "mode": _honoured(
         "the job's type: global is system, replicated-job is batch. Where services differ: `everywhere` "
         "(global, global-job) and `one_shot` (replicated-job, global-job) of the group"

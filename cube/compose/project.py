@@ -17,6 +17,7 @@ from cube.compose.network import Name, put_names, read_top_networks
 from cube.compose.notes import Weight, summarize_notes
 from cube.compose.placed import places, plain
 from cube.compose.preparation import Build, ValueToStore
+from cube.compose.routes.sites import add_sites
 from cube.compose.section import ComposeSection, Reading, job_name, storage_name
 from cube.compose.service import ProjectDefinitions, group_name, read_service
 from cube.compose.stored_values import read_values, stored_names
@@ -50,6 +51,7 @@ class Composed(msgspec.Struct, frozen=True):
     builds: tuple[Build, ...] = ()  # sorted in dependency order
     # maps each volume name to its legacy name; see keep_volume_names()
     former_volumes: dict[str, str] = {}
+    conversions: tuple[str, ...] = ()  # the routes that became sites, as `path: sentence`
 
 
 class FilesWanted(msgspec.Struct, frozen=True):
@@ -107,11 +109,17 @@ def parse_project(
             )
         return FilesWanted(missing, tuple(reading.paths_to_inspect))
     builds = order_builds(reading, reading.builds)
-    spec = _spec(reading)
+    spec = add_sites(reading, _spec(reading))
     notes = tuple(f"{note.path}: {note.sentence}" for note in reading.notes)
     to_store = tuple(reading.to_store[ref] for ref in sorted(reading.to_store))
     return Composed(
-        spec, notes, summarize_notes(reading.notes), to_store, builds, reading.former_volumes
+        spec,
+        notes,
+        summarize_notes(reading.notes),
+        to_store,
+        builds,
+        reading.former_volumes,
+        tuple(reading.conversions),
     )
 
 
@@ -164,6 +172,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
         root.error("services", "each is left out by its profiles", hint)
     type_ = _type(reading, root, {name: services[name] for name in active_services})
     groups = _groups(reading, active_services)
+    reading.services, reading.groups = services, groups
     # Include inactive services, so that enabling a profile does not change how a path is stored.
     reading.writable_paths.update(*(writable_paths(inner) for _, inner in services.values()))
     known = ProjectDefinitions(

@@ -53,6 +53,9 @@ class Reading:
         self.inputs = inputs
         self.errors = PlacedErrors()
         self.notes: list[Note] = []
+        self.conversions: list[str] = []  # see Composed.conversions
+        self.services: dict[str, tuple[str, object]] = {}  # the path and tree of every service
+        self.groups: dict[str, str] = {}  # maps each active service to its group
         # files that the caller must read before conversion can continue
         self.wanted: dict[str, None] = {}
         self.paths_to_inspect: dict[

@@ -88,7 +88,7 @@ _USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}\$?(:[A-Za-z0-9_][A-Za-z0-9
 _DEPENDENCY = re.compile(rf"({NAME.pattern}/)?{NAME.pattern}")
 _NETWORK = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 _LABEL = r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
-_SITE = re.compile(rf"(?=[^/]{{1,253}}(/|$)){_LABEL}(\.{_LABEL})*(/[A-Za-z0-9._~/-]{{0,200}})?")
+SITE = re.compile(rf"(?=[^/]{{1,253}}(/|$)){_LABEL}(\.{_LABEL})*(/[A-Za-z0-9._~/-]{{0,200}})?")
 _SITE_ACCEPTED = 'write "shop.example.com" or "example.com/shop"'
 _ENV_VALUE = {
     "type": sorted([*SCALARS, "object"]),
@@ -271,7 +271,7 @@ GROUP = Section(
     ),
     Key(
         "ingress",
-        type=Either(Texts(INGRESS_MAX, _SITE, _SITE_ACCEPTED), Text(_SITE, _SITE_ACCEPTED), str),
+        type=Either(Texts(INGRESS_MAX, SITE, _SITE_ACCEPTED), Text(SITE, _SITE_ACCEPTED), str),
         help="Host names, each with an optional path, at which every node serves the group over "
         "HTTPS.",
         example='["shop.example.com"]',

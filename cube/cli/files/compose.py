@@ -71,6 +71,8 @@ def read_compose(
             if isinstance(parsed, Composed):
                 for sentence in parsed.notes if show_all_notes else parsed.warnings:
                     note(f"warning: {sentence}")
+                for sentence in parsed.conversions:
+                    note(f"note: {sentence}")
                 return parsed
             for path in parsed.paths:
                 files[path] = _read(gate, directory, path)

@@ -219,7 +219,7 @@ def _job_of(kind: str, data: bytes, state: ClusterState) -> tuple[JobSpec, tuple
         composed = parse_compose(data)
         assert isinstance(composed, Composed), "without a directory no files are wanted"
         composed = keep_volume_names(composed, volume_names_of(state, composed.spec.name))
-        spec, notes = composed.spec, composed.warnings
+        spec, notes = composed.spec, (*composed.warnings, *composed.conversions)
     else:
         spec, notes = parse_tree(tree_of(data, toml_tree if kind == TOML else json_tree)), ()
     return spec, (

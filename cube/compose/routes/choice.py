@@ -1,0 +1,119 @@
+"""Decide which routes become sites.
+
+A site must not receive a request that the original proxy would have checked or sent elsewhere. A
+route that cannot be converted therefore also holds back the routes that would take its requests.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Container, Mapping, Sequence
+
+import msgspec
+
+from cube.compose.routes.route import Match, Route
+from cube.jobfile.keys import INGRESS_MAX, SITE
+from cube.model.network.ingress import SiteName, has_valid_punycode
+from cube.model.parsing.tree_reader import shown
+
+_ADDRESS = re.compile(r"[0-9.]+")
+
+
+class Choice(msgspec.Struct):
+    """One alternative of a route. It becomes a site if `refusal` is empty."""
+
+    route: Route
+    match: Match
+    refusal: str
+
+    @property
+    def backend(self) -> tuple[str, int]:
+        return self.route.group, self.route.port
+
+
+def choose(
+    routes: Sequence[Route], excluded: Mapping[str, str], explicit: Container[SiteName]
+) -> list[Choice]:
+    """Return a choice for each alternative of each route, highest priority first.
+
+    `excluded` maps groups that cannot get sites to the reason. `explicit` holds the sites in
+    `x-cube.ingress`, which replace the routes for the same host and path.
+    """
+    choices = [
+        Choice(route, match, excluded.get(route.group) or _refusal(route, match))
+        for route in sorted(routes, key=lambda route: -route.priority)
+        for match in route.matches
+        if match.is_partial or match.site not in explicit
+    ]
+    _limit_groups(choices)
+    # A refusal can cause another, so repeat until nothing changes.
+    unchecked = list(choices)
+    while unchecked:
+        other = unchecked.pop()
+        for choice in choices:
+            if not choice.refusal and choice is not other and (why := _conflict(choice, other)):
+                choice.refusal = why
+                unchecked.append(choice)
+    return choices
+
+
+def is_site(match: Match) -> bool:
+    """Return True if `ingress` accepts the host and path, and a client can ask for the host by name."""
+    host = match.host or ""
+    is_valid = bool(SITE.fullmatch(str(match.site))) and has_valid_punycode(host)
+    return is_valid and not _ADDRESS.fullmatch(host)
+
+
+def _refusal(route: Route, match: Match) -> str:
+    if route.guard or route.problem:
+        return route.guard or route.problem
+    if match.host is None or match.is_partial:
+        return "a site matches only a host name and a path prefix"
+    if not is_site(match):
+        is_unset = "" in match.host.split(".")
+        hint = " (is a variable not set?)" if is_unset else ""
+        return f"{shown(str(match.site))} is not a name for a site{hint}"
+    return "" if route.port else "the file does not say which port it leads to"
+
+
+def _limit_groups(choices: list[Choice]) -> None:
+    """Refuse the choices that exceed one port or INGRESS_MAX sites per group.
+
+    The port with the shortest path and host is kept, because it is most likely the main one.
+    """
+    ports: dict[str, int] = {}
+    sites: dict[str, set[SiteName]] = {}
+    for choice in sorted(choices, key=lambda c: (len(c.match.site.path), len(c.match.site.host))):
+        if choice.refusal:
+            continue
+        group, port = choice.backend
+        taken = sites.setdefault(group, set())
+        if ports.setdefault(group, port) != port:
+            choice.refusal = f"all sites of a service lead to one port, here {ports[group]}"
+        elif len(taken | {choice.match.site}) > INGRESS_MAX:
+            choice.refusal = f"a service has at most {INGRESS_MAX} sites"
+        else:
+            taken.add(choice.match.site)
+
+
+def _conflict(choice: Choice, other: Choice) -> str:
+    """Return the reason why `other` keeps `choice` from becoming a site, or ""."""
+    if not choice.match.overlaps(other.match):
+        return ""
+    mine, theirs = choice.match.site, other.match.site
+    is_inside = len(theirs.path) > len(mine.path)
+    is_first = other.route.priority >= choice.route.priority
+    name = shown(str(theirs)) if other.match.host else "another route"
+    if other.route.guard:
+        is_exposed = is_first or is_inside or mine == theirs
+        return f"its requests could bypass the restrictions of {name}" if is_exposed else ""
+    if other.backend == choice.backend:
+        return ""
+    if other.refusal:
+        # On a tie, a site with a longer path is assumed to come first.
+        is_tie = other.route.priority == choice.route.priority
+        takes_over = is_first and not (is_tie and len(theirs.path) < len(mine.path))
+        return f"it would also get the requests for {name}" if takes_over else ""
+    if is_inside or not is_first:
+        return ""
+    return f"service {other.route.group} has a route for the same requests"

@@ -1,0 +1,46 @@
+"""Read routes from the environment variables of nginx-proxy.
+
+See https://github.com/nginx-proxy/nginx-proxy/tree/main/docs
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from cube.compose.routes.route import Match, Route, Service, scheme_problem, split_list, under
+
+
+def nginx_proxy_routes(service: Service) -> Iterator[Route]:
+    """Yield the route in VIRTUAL_HOST, unless the variable seems to be meant for the service itself."""
+    env = service.env
+    path = f"{service.path}.environment.VIRTUAL_HOST"
+    if env.get("VIRTUAL_HOST_MULTIPORTS"):
+        yield Route(service.group, path, (), problem="Cube does not read VIRTUAL_HOST_MULTIPORTS")
+        return
+    has_other_proxy = any(key.startswith(("traefik.", "caddy")) for key in service.labels)
+    # Pi-hole reads a variable of the same name.
+    is_own = "pihole" in service.image and not env.get("VIRTUAL_PORT")
+    if "VIRTUAL_HOST" not in env or has_other_proxy or is_own:
+        return
+    prefix = env.get("VIRTUAL_PATH", "")
+    is_plain = not prefix or prefix.startswith("/")
+    matches = tuple(
+        Match(
+            None if host.startswith("~") or "*" in host or "/" in host else host,
+            prefix if is_plain else "",
+            is_partial=not is_plain,
+        )
+        for host in split_list(env["VIRTUAL_HOST"].lower()) or [""]
+    )
+    guard = ""
+    if env.get("NETWORK_ACCESS", "external") != "external":
+        guard = "Cube does not implement NETWORK_ACCESS"
+    elif under(service.labels, "com.github.nginx-proxy.nginx-proxy.ssl_verify_client"):
+        guard = "Cube does not check client certificates"
+    problem = scheme_problem(env.get("VIRTUAL_PROTO"))
+    if env.get("VIRTUAL_DEST"):
+        problem = "sites do not rewrite paths as VIRTUAL_DEST does"
+    port, remark = service.port(env.get("VIRTUAL_PORT")), ""
+    if not port and not env.get("VIRTUAL_PORT"):
+        port, remark = 80, "set VIRTUAL_PORT if that is the wrong port"
+    yield Route(service.group, path, matches, port, len(prefix.rstrip("/")), guard, problem, remark)

@@ -1,0 +1,107 @@
+"""A route to a service, in a form that does not depend on the proxy it was written for."""
+
+from __future__ import annotations
+
+import math
+
+import msgspec
+
+from cube.model.network.ingress import SiteName, site_name
+from cube.model.parsing.addresses import PORT_MAX
+from cube.model.parsing.tree_reader import shown
+from cube.model.units import whole_number
+
+ALWAYS_FIRST = math.inf  # the priority of a route that may take precedence over any other
+
+
+class Match(msgspec.Struct, frozen=True):
+    """The requests for a host whose path starts with a prefix. A host of None matches any host.
+
+    If `is_partial` is True, the route matches only some of these requests.
+    """
+
+    host: str | None = None
+    path: str = ""
+    is_partial: bool = False
+
+    @property
+    def site(self) -> SiteName:
+        return site_name(f"{self.host or ''}{self.path}")
+
+    def overlaps(self, other: Match) -> bool:
+        """Return True if a request could match both. Like sites, this ignores the case of paths."""
+        if None not in (self.host, other.host) and self.host != other.host:
+            return False
+        mine, theirs = self.site.path.lower(), other.site.path.lower()
+        return mine.startswith(theirs) or theirs.startswith(mine)
+
+
+ANYTHING = Match(is_partial=True)
+
+
+class Service(msgspec.Struct, frozen=True):
+    """The parts of a compose service that routes depend on.
+
+    `labels` combines `labels` and `deploy.labels`, with names in lower case. `ports` lists the TCP
+    ports in `expose` and `ports`.
+    """
+
+    group: str
+    path: str
+    image: str
+    labels: dict[str, str]
+    labels_path: str
+    env: dict[str, str]
+    ports: tuple[int, ...]
+    is_replicated: bool
+
+    def port(self, written: str | None) -> int:
+        """Return the port that was written, or else the service's only port, or else 0."""
+        if not written:
+            return self.ports[0] if len(self.ports) == 1 else 0
+        number = whole_number(written, 5) or 0
+        return number if number <= PORT_MAX else 0
+
+
+class Route(msgspec.Struct, frozen=True):
+    """A route to a group's port, declared at `path` in the compose file.
+
+    `guard` describes a feature that may restrict access, and `problem` gives any other reason why a
+    site cannot replace the route. Of the routes that match a request, the one with the highest
+    `priority` gets it. `port` is 0 if it is unknown.
+    """
+
+    group: str
+    path: str
+    matches: tuple[Match, ...]
+    port: int = 0
+    priority: float = 0
+    guard: str = ""
+    problem: str = ""
+    remark: str = ""  # an assumption that the user should check
+
+
+def under(labels: dict[str, str], prefix: str) -> dict[str, str]:
+    """Return the labels that start with the prefix, without the prefix."""
+    return {key[len(prefix) :]: text for key, text in labels.items() if key.startswith(prefix)}
+
+
+def by_name(labels: dict[str, str], prefix: str) -> dict[str, dict[str, str]]:
+    """Group labels of the form PREFIX + NAME.OPTION by name."""
+    found: dict[str, dict[str, str]] = {}
+    for key, text in under(labels, prefix).items():
+        name, _, option = key.partition(".")
+        found.setdefault(name, {})[option] = text
+    return found
+
+
+def split_list(text: str) -> list[str]:
+    """Split a comma-separated list, dropping empty items."""
+    return [item.strip() for item in text.split(",") if item.strip()]
+
+
+def scheme_problem(scheme: str | None) -> str:
+    """Return the reason why a site cannot use this protocol to reach a service, or ""."""
+    if not scheme or scheme.lower() == "http":
+        return ""
+    return f"the service expects {shown(scheme)}, and sites send plain HTTP"

@@ -1,0 +1,245 @@
+"""Read routes from the labels of Traefik 1, 2 and 3.
+
+Options are checked against lists of those that a site can replace. Any other option keeps the route
+from being converted, because it may restrict access.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from cube.compose.routes.route import (
+    ALWAYS_FIRST,
+    Route,
+    Service,
+    by_name,
+    scheme_problem,
+    split_list,
+    under,
+)
+from cube.compose.routes.traefik_rule import parse_rule, parse_v1_rule
+from cube.model.parsing.tree_reader import shown
+from cube.model.units import whole_number
+
+CHAIN_DEPTH_MAX = 4  # maximum nesting of chain middlewares
+
+# Entry points are defined in Traefik's own configuration, so only their names show whether they are
+# the public ports 80 and 443.
+_HTTP = re.compile(r"web|http|(web|http)[-_]?(80|insecure)|insecure")
+_HTTPS = re.compile(r"https|(web|http)[-_]?secured?|(web|https)[-_]?443|secure")
+_PRIVATE = re.compile(r"internal|private|intranet|local|vpn|\blan\b")
+_TRUE = ("true", "1", "t")
+_OWN_PROVIDER = re.compile(r"@(docker|swarm)$")
+# The next four patterns are matched against OPTION=VALUE, in lower case.
+_ROUTER_OPTION = re.compile(
+    r"(rule|rulesyntax|entrypoints|middlewares|service|priority|tls|tls\.certresolver"
+    r"|(tls\.domains|observability)[^=]*)=.*|tls\.options=(default)?",
+    re.DOTALL,
+)
+_SERVICE_OPTION = re.compile(
+    r"loadbalancer\.(server\.port=.*|server\.scheme=http|passhostheader=true"
+    r"|(healthcheck|responseforwarding|sticky)\b.*)"
+)
+# what every site does: redirect to HTTPS, and tell the service that the client used HTTPS
+_MIDDLEWARE_OPTION = re.compile(
+    r"redirectscheme\.(scheme=https|permanent=.*|port=443)|headers\.sslredirect=true"
+    r"|headers\.(customrequestheaders|sslproxyheaders)\.x-forwarded-proto=https"
+)
+_V1_OPTION = re.compile(
+    r"(rule|entrypoints|priority|passhostheader|redirect\.permanent|headers\.sslredirect)=.*"
+    r"|redirect\.entrypoint=https"
+)
+_V1_KEY = re.compile(r"traefik\.(?:([^.]+)\.)?frontend\.rule")
+
+_Options = dict[str, str]
+_Middlewares = dict[str, set[str]]  # maps each name to its OPTION=VALUE settings
+
+
+def traefik_routes(services: Sequence[Service]) -> list[Route]:
+    """Return the routes of all services. A service may use a middleware that another defines."""
+    middlewares: _Middlewares = {}
+    for service in services:
+        for name, options in by_name(service.labels, "traefik.http.middlewares.").items():
+            middlewares.setdefault(name, set()).update(_settings(options))
+    routes: list[Route] = []
+    for service in services:
+        enable = service.labels.get("traefik.enable")
+        if enable is not None and enable.lower() not in _TRUE:
+            continue
+        found = [*_routers(service, middlewares), *_frontends(service), *_streams(service)]
+        wants_route = bool(under(service.labels, "traefik.http.routers.")) or (
+            enable and not under(service.labels, "traefik.http.middlewares.")
+        )
+        if wants_route and not found:
+            problem = "no label has a rule that leads to the service"
+            found = [Route(service.group, service.labels_path, (), problem=problem)]
+        if guard := _instance_guard(service):
+            found = [msgspec.structs.replace(route, guard=guard) for route in found]
+        routes += found
+    return routes
+
+
+def _settings(options: _Options) -> list[str]:
+    return [f"{option}={value.lower()}" for option, value in options.items()]
+
+
+def _unknown(options: _Options, known: re.Pattern[str]) -> str:
+    """Return the quoted name of the first option that the pattern does not match, or ""."""
+    unknown = [setting for setting in _settings(options) if not known.fullmatch(setting)]
+    return shown(unknown[0].partition("=")[0]) if unknown else ""
+
+
+def _instance_guard(service: Service) -> str:
+    """Return a guard if the service selects a Traefik instance that seems to be private."""
+    for key in ("traefik.constraint-label", "traefik.tags", "traefik.instance"):
+        if _PRIVATE.search(service.labels.get(key, "").lower()):
+            return f"{key} selects a proxy that may be private"
+    return ""
+
+
+def _routers(service: Service, middlewares: _Middlewares) -> Iterator[Route]:
+    """Yield the routes that decide what happens to HTTPS requests.
+
+    Sites redirect HTTP to HTTPS, so an HTTP router is skipped if it only redirects, or if an HTTPS
+    router has the same hosts and paths.
+    """
+    routers = by_name(service.labels, "traefik.http.routers.")
+    routes = {name: _router(service, options, middlewares) for name, options in routers.items()}
+    secure = {m for name in routers if _is_secure(routers[name]) for m in routes[name].matches}
+    # A router without a rule gets Traefik's default rule, which may match the same requests.
+    shared_guard = next((r.guard for r in routes.values() if r.guard and not r.matches), "")
+    for name, options in routers.items():
+        route = routes[name]
+        if not _is_secure(options):
+            if not route.guard and _redirects(options, middlewares):
+                continue
+            entry_points = _entry_points(options)
+            is_http = bool(entry_points) and all(map(_HTTP.fullmatch, entry_points))
+            if route.matches and (is_http or not route.guard):
+                rest = tuple(match for match in route.matches if match not in secure)
+                if not rest:
+                    continue
+                route = msgspec.structs.replace(route, matches=rest)
+        yield msgspec.structs.replace(route, guard=route.guard or shared_guard)
+
+
+def _entry_points(options: _Options) -> list[str]:
+    return split_list(options.get("entrypoints", "").lower())
+
+
+def _is_secure(options: _Options) -> bool:
+    has_tls = options.get("tls", "").lower() in _TRUE or bool(under(options, "tls."))
+    return has_tls or any(map(_HTTPS.fullmatch, _entry_points(options)))
+
+
+def _middleware_names(text: str) -> list[str]:
+    return [_OWN_PROVIDER.sub("", name) for name in split_list(text.lower())]
+
+
+def _used_middlewares(options: _Options) -> list[str]:
+    return _middleware_names(options.get("middlewares", ""))
+
+
+def _expanded(names: list[str], middlewares: _Middlewares) -> set[str]:
+    """Return the settings of these middlewares, following chains. Unknown ones appear as "?"."""
+    settings: set[str] = set()
+    for _ in range(CHAIN_DEPTH_MAX):
+        found = {setting for name in set(names) for setting in middlewares.get(name, {"?"})}
+        chains = {setting for setting in found if setting.startswith("chain.middlewares=")}
+        settings |= found - chains
+        names = [name for chain in chains for name in _middleware_names(chain.partition("=")[2])]
+    return settings | {"?"} if names else settings
+
+
+def _redirects(options: _Options, middlewares: _Middlewares) -> bool:
+    return "redirectscheme.scheme=https" in _expanded(_used_middlewares(options), middlewares)
+
+
+def _router(service: Service, options: _Options, middlewares: _Middlewares) -> Route:
+    guard = _entry_point_guard(options)
+    names = _used_middlewares(options)
+    if not all(map(_MIDDLEWARE_OPTION.fullmatch, _expanded(names, middlewares))):
+        guard = f"Cube does not implement the middleware {shown(', '.join(names))}"
+    elif unknown := _unknown(options, _ROUTER_OPTION):
+        guard = f"Cube does not implement the router option {unknown}"
+    port, problem = _backend(service, options)
+    rule = options.get("rule")
+    return Route(
+        service.group,
+        service.labels_path,
+        parse_rule(rule) if rule else (),
+        port,
+        _priority(options),
+        guard,
+        problem if rule else "a router has no rule",
+    )
+
+
+def _entry_point_guard(options: _Options) -> str:
+    names = _entry_points(options)
+    if "entrypoints" not in options or any(
+        _HTTP.fullmatch(n) or _HTTPS.fullmatch(n) for n in names
+    ):
+        return ""
+    return f"the entry point {shown(', '.join(names))} may be private"
+
+
+def _priority(options: _Options) -> float:
+    """Return the router's priority, which defaults to the length of its rule."""
+    text = options.get("priority") or "0"
+    number = whole_number(text.removeprefix("-"), 19)
+    if number is None:
+        return ALWAYS_FIRST
+    return (-number if text.startswith("-") else number) or len(options.get("rule", ""))
+
+
+def _backend(service: Service, router: _Options) -> tuple[int, str]:
+    """Return the port that a router leads to, and the reason why a site cannot, if there is one."""
+    defined = by_name(service.labels, "traefik.http.services.")
+    name = _OWN_PROVIDER.sub("", router.get("service", "").lower())
+    if name and name not in defined:
+        return 0, f"it leads to {shown(name)}, which this service's labels do not define"
+    if not name and len(defined) > 1:
+        return 0, "the router does not say which Traefik service it leads to"
+    options = defined[name] if name else next(iter(defined.values()), {})
+    port = service.port(options.get("loadbalancer.server.port"))
+    if problem := scheme_problem(options.get("loadbalancer.server.scheme")):
+        return 0, problem
+    if unknown := _unknown(options, _SERVICE_OPTION):
+        return port, f"Cube does not implement the option {unknown}"
+    if service.is_replicated and under(options, "loadbalancer.sticky"):
+        return port, "sites have no sticky sessions"
+    return port, ""
+
+
+def _frontends(service: Service) -> Iterator[Route]:
+    """Yield the routes of Traefik 1. A named segment inherits the labels that have no segment."""
+    common = under(service.labels, "traefik.")
+    for found in filter(None, map(_V1_KEY.fullmatch, service.labels)):
+        labels = common | (under(common, f"{found[1]}.") if found[1] else {})
+        options = under(labels, "frontend.")
+        guard = _entry_point_guard(options)
+        if unknown := _unknown(options, _V1_OPTION):
+            guard = f"Cube does not implement the frontend option {unknown}"
+        problem = scheme_problem(labels.get("protocol"))
+        if service.is_replicated and under(labels, "backend.loadbalancer.stick"):
+            problem = "sites have no sticky sessions"
+        yield Route(
+            service.group,
+            service.labels_path,
+            parse_v1_rule(options["rule"]),
+            service.port(labels.get("port")),
+            _priority(options),
+            guard,
+            problem,
+        )
+
+
+def _streams(service: Service) -> Iterator[Route]:
+    for protocol in ("tcp", "udp"):
+        if under(service.labels, f"traefik.{protocol}.routers."):
+            problem = f"sites serve only HTTP, so a {protocol} router needs an entry in `ports`"
+            yield Route(service.group, service.labels_path, (), problem=problem)

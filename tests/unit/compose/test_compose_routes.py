@@ -1,0 +1,225 @@
+"""Routes for Traefik, caddy-docker-proxy and nginx-proxy become sites, but never lose a login."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cube.compose.project import Composed
+from cube.model.network.ingress import site_port, sites_of
+from tests.unit.compose.composing import composed
+
+HOST = "Host(`a.org`)"
+PORT = "traefik.http.services.s.loadbalancer.server.port=80"
+REDIRECT = "traefik.http.middlewares.up.redirectscheme.scheme=https"
+LOGIN = "traefik.http.middlewares.login.basicauth.users=ann:x"
+CADDY = ["caddy=a.org", "caddy.reverse_proxy={{upstreams 80}}"]
+
+
+def router(name: str = "r", rule: str = HOST, **options: str) -> list[str]:
+    return [
+        f"traefik.http.routers.{name}.{key.replace('_', '.')}={value}"
+        for key, value in {"rule": rule, **options}.items()
+    ]
+
+
+def labelled(*labels: str, **more: Any) -> dict[str, Any]:
+    return {"labels": [PORT, *labels], **more}
+
+
+def project(**services: dict[str, Any]) -> Composed:
+    return composed({"services": {name: {"image": "app", **s} for name, s in services.items()}})
+
+
+def served(found: Composed) -> dict[str, str]:
+    """Map each site to GROUP:PORT."""
+    groups = found.spec.groups
+    return {
+        str(site): f"{name}:{groups[name].ports[site_port(groups[name])].target}"
+        for site, name in sites_of(found.spec).items()
+    }
+
+
+@pytest.mark.parametrize(
+    ("rule", "sites"),
+    [
+        ('Host("A.org")', ["a.org"]),
+        ("Host(`a.org`, `b.org`)", ["a.org", "b.org"]),
+        ("Host(`a.org`) || Host(`b.org`) && PathPrefix(`/x/`)", ["a.org", "b.org/x"]),
+        ("(Host(`a.org`) || Host(`b.org`)) && PathPrefix(`/x`)", ["a.org/x", "b.org/x"]),
+        ("Host(`a.org`) && (PathPrefix(`/x`) || PathPrefix(`/y`))", ["a.org/x", "a.org/y"]),
+        ("PathPrefix(`/`) && Host(`app.localhost`)", ["app.localhost"]),
+    ],
+)
+def test_rule_becomes_sites(rule: str, sites: list[str]) -> None:
+    found = project(web=labelled(*router(rule=rule)))
+    assert served(found) == dict.fromkeys(sites, "web:80")
+    assert not found.warnings
+    assert all(f"https://{site}" in found.conversions[0] for site in sites)
+
+
+@pytest.mark.parametrize(
+    "web",
+    [
+        {"deploy": {"labels": [PORT, *router()]}},
+        {
+            "deploy": {"labels": {"traefik.enable": True, "traefik.http.routers.r.rule": HOST}},
+            "expose": [80],
+        },
+        {"labels": router(), "ports": ["8080:80", "53:53/udp"]},
+        labelled(*router(), ports=["127.0.0.1:8080:80", "2222:22"]),
+        labelled(*router(entryPoints="websecure", tls_certResolver="le", service="s@docker")),
+        labelled(*router(tls="true", middlewares="up@docker"), REDIRECT),
+        labelled(*router(tls="true"), *router("p", entrypoints="web", middlewares="up@file")),
+        labelled(*router(tls="true"), *router("p", "HostRegexp(`.+`)", middlewares="up"), REDIRECT),
+        {"labels": ["traefik.frontend.rule=Host:a.org", "traefik.port=80"]},
+        {"labels": ["traefik.ui.frontend.rule=Host: a.org;PathPrefix:/", "traefik.ui.port=80"]},
+        {"labels": CADDY},
+        {"labels": {"caddy_1": "https://a.org", "caddy_1.reverse_proxy": "{{ upstreams }}"}},
+        {"environment": {"VIRTUAL_HOST": "a.org"}},
+        {"environment": {"VIRTUAL_HOST": "a.org", "VIRTUAL_PORT": 80}, "expose": [9000]},
+    ],
+)
+def test_each_way_to_write_a_route_becomes_a_site(web: dict[str, Any]) -> None:
+    found = project(web=web)
+    assert served(found) == {"a.org": "web:80"}
+    assert not found.warnings
+
+
+V1 = ["traefik.frontend.rule=Host:a.org", "traefik.port=80"]
+
+
+@pytest.mark.parametrize(
+    ("web", "why"),
+    [
+        (labelled(*router(middlewares="login"), LOGIN), "middleware"),
+        (labelled(*router(middlewares="up@file"), REDIRECT), "middleware"),
+        (labelled(*router(middlewares="up,elsewhere"), REDIRECT), "middleware"),
+        (labelled(*router(), "traefik.http.routers.r.middlewares[0]=login"), "middleware"),
+        (
+            labelled(*router(middlewares="c"), "traefik.http.middlewares.c.chain.middlewares=c"),
+            "middleware",
+        ),
+        (labelled(*router(), "traefik.http.routers.other.middlewares=login"), "middleware"),
+        (
+            labelled(*router(tls="true", middlewares="login"), *router("p", entrypoints="web")),
+            "middleware",
+        ),
+        (labelled(*router(), deploy={"labels": router(middlewares="login")}), "middleware"),
+        (labelled(*router(tls_options="mtls@file")), "tls.options"),
+        (labelled(*router(entrypoints="vpn")), "may be private"),
+        (labelled(*router(entrypoints="")), "may be private"),
+        (labelled(*router(), "traefik.constraint-label=traefik-internal"), "may be private"),
+        (labelled(*router(service="api@internal")), "api@internal"),
+        (labelled(*router(entrypoints="web", middlewares="up"), REDIRECT), "no label has a rule"),
+        (labelled(*router(rule=f"{HOST} && ClientIP(`10.0.0.0/8`)")), "only a host name"),
+        (labelled(*router(rule=f"{HOST} && !PathPrefix(`/admin`)")), "only a host name"),
+        (labelled(*router(rule=f"{HOST} && Path(`/x`)")), "only a host name"),
+        (labelled(*router(rule="(" * 2000)), "only a host name"),
+        (labelled(*router(rule="Host(`a.org`")), "only a host name"),
+        (labelled(*router(rule="Host(`app.${UNSET}`)")), "variable"),
+        (labelled(*router(rule="Host(``)")), "variable"),
+        (labelled(*router(rule="Host(`10.0.0.1`)")), "not a name"),
+        (
+            labelled(*router(), "traefik.http.services.s.loadbalancer.server.scheme=https"),
+            "plain HTTP",
+        ),
+        (labelled(*router(), network_mode="host"), "network_mode"),
+        (labelled(*router(), ports=[{"name": "http", "target": 81}]), "called http"),
+        (labelled(*router(), ports=["443:8443"]), "port 443"),
+        ({"labels": router(), "expose": [80, 81]}, "which port"),
+        ({"labels": ["traefik.tcp.routers.r.rule=HostSNI(`*`)"]}, "tcp router"),
+        ({"labels": [*V1, "traefik.frontend.auth.basic.users=ann:x"]}, "auth.basic"),
+        ({"labels": [*V1, "traefik.frontend.whiteList.sourceRange=10.0.0.0/8"]}, "whitelist"),
+        ({"labels": [*CADDY, "caddy.basicauth.ann=x"]}, "basicauth"),
+        ({"labels": [*CADDY, "caddy.tls.client_auth.mode=require"]}, "client_auth"),
+        (
+            {"environment": {"VIRTUAL_HOST": "a.org", "NETWORK_ACCESS": "internal"}},
+            "NETWORK_ACCESS",
+        ),
+        ({"environment": {"VIRTUAL_HOST": "a.org", "VIRTUAL_PROTO": "fastcgi"}}, "plain HTTP"),
+    ],
+)
+def test_route_that_a_site_cannot_replace_is_reported(web: dict[str, Any], why: str) -> None:
+    found = project(web=web)
+    assert not served(found)
+    assert not found.conversions
+    assert why in "\n".join(found.warnings)
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        f"{HOST} && PathPrefix(`/admin`)",
+        f"{HOST} && Path(`/wp-login.php`)",
+        f"{HOST} && PathRegexp(`^/a`)",
+        "PathPrefix(`/a`)",
+        "HostRegexp(`.+`) && PathPrefix(`/admin`)",
+    ],
+)
+def test_site_does_not_expose_a_protected_path(rule: str) -> None:
+    protected = router("admin", rule, middlewares="login")
+    assert not served(project(web=labelled(*router(), *protected)))
+    assert not served(project(web=labelled(*router()), admin=labelled(*protected)))
+
+
+def test_open_path_below_a_protected_host_is_served_only_if_it_comes_first() -> None:
+    hook = router("hook", f"{HOST} && PathPrefix(`/hook`)")
+    found = project(web=labelled(*hook, *router(middlewares="login")))
+    assert served(found) == {"a.org/hook": "web:80"}
+    assert not served(project(web=labelled(*hook, *router(middlewares="login", priority="99"))))
+
+
+def test_paths_of_one_host_lead_to_different_services() -> None:
+    api = labelled(*router("api", f"{HOST} && PathPrefix(`/api`)"))
+    found = project(web=labelled(*router()), api=api)
+    assert served(found) == {"a.org": "web:80", "a.org/api": "api:80"}
+    assert served(project(web=labelled(*router(priority="99")), api=api)) == {"a.org": "web:80"}
+
+
+def test_caddy_login_on_one_service_protects_the_whole_host() -> None:
+    api = {"labels": ["caddy=a.org", "caddy.reverse_proxy=/api/* {{upstreams 80}}"]}
+    assert served(project(api=api)) == {"a.org/api": "api:80"}
+    assert not served(project(api=api, web={"labels": [*CADDY, "caddy.basic_auth.ann=x"]}))
+
+
+def test_two_services_with_the_same_route_are_accepted_without_a_site() -> None:
+    same = {"environment": {"VIRTUAL_HOST": "a.org"}}
+    found = project(web=same, db=same)
+    assert not served(found)
+    assert found.warnings
+
+
+@pytest.mark.parametrize(
+    "proxy",
+    [
+        {"image": "traefik:v3", "ports": ["8000:80"]},
+        {"image": "nginxproxy/nginx-proxy"},
+        {"volumes": ["/srv/htpasswd:/etc/nginx/htpasswd"]},
+        {"profiles": ["x"], "command": ["--entrypoints.web.http.middlewares=login@file"]},
+    ],
+)
+def test_project_with_its_own_proxy_gets_no_sites(proxy: dict[str, Any]) -> None:
+    found = project(web=labelled(*router()), proxy=proxy)
+    assert not served(found)
+    assert "not converted" in found.warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("more", "sites"),
+    [
+        ({"x-cube": {"ingress": []}}, {}),
+        ({"x-cube": {"ingress": "b.org"}, "expose": [81]}, {"b.org": "web:81"}),
+        ({"deploy": {"labels": ["traefik.enable=false"]}}, {}),
+    ],
+)
+def test_explicit_setting_replaces_routes(more: dict[str, Any], sites: dict[str, str]) -> None:
+    found = project(web=labelled(*router(), **more))
+    assert served(found) == sites
+    assert not found.warnings
+
+
+@pytest.mark.parametrize("labels", ["text", [1, None, {}], {"traefik.enable": [1]}])
+def test_malformed_deploy_labels_are_accepted(labels: object) -> None:
+    assert not served(project(web={"deploy": {"labels": labels}}))
