@@ -42,6 +42,7 @@ SINCE: dict[str, int] = {
     "ApplyPlan.seen_index": 2,
     "JobVersion.approved": 4,
     "Firewall": 4,
+    "IngressSettings.trusted_proxies": 4,
     "Mesh.path": 4,
     "Mesh.unbound": 4,
     "MountSpec.copy_to": 3,

@@ -124,11 +124,12 @@ class SiteLoop:
         sites = self._planner.plan(state)
         # invalidates the cache daily, so that generated certificates are renewed
         day = self._clock.now_ms() // DAY_MS
-        inputs = (sites, state.stored, self._values.site_key(), day)
+        trusted_proxies = state.settings.ingress.trusted_proxies
+        inputs = (sites, trusted_proxies, state.stored, self._values.site_key(), day)
         # this comparison is usually cheap, because unchanged inputs are the same objects
         if inputs != self._document_inputs:
             found = {host: self._certificate(state, host) for host in {site.host for site in sites}}
-            config = document(sites, found)
+            config = document(sites, found, trusted_proxies)
             self._document_inputs, self._cached_document = (
                 inputs,
                 msgspec.json.encode(config, order="sorted"),

@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import aiohttp
 import pytest
 from aiohttp import web
 
@@ -39,9 +40,9 @@ class CaddyProcess:
         self._directory = data / "proxy" / "config"
         self._process: subprocess.Popen[bytes] | None = None
 
-    def document(self, *sites: Site) -> bytes:
+    def document(self, *sites: Site, trusted: tuple[str, ...] = ()) -> bytes:
         certificates = {site.host: CERTIFICATE for site in sites}
-        made: Any = document(sites, certificates)
+        made: Any = document(sites, certificates, trusted)
         for server, port in zip(("http", "https"), self.ports, strict=True):
             if server in made["apps"]["http"]["servers"]:
                 made["apps"]["http"]["servers"][server]["listen"] = [f"127.0.0.1:{port}"]
@@ -127,6 +128,69 @@ async def test_configuration_rejected_by_proxy_has_no_effect(caddy: CaddyProcess
     caddy.kill()
     await caddy.start()
     assert caddy.ask("/")[0] == 308
+
+
+@pytest.fixture
+async def echo_site() -> AsyncIterator[Site]:
+    """Serve a site that returns X-Forwarded-For, or echoes the messages of a WebSocket."""
+
+    async def answer(request: web.Request) -> web.StreamResponse:
+        stream = web.WebSocketResponse()
+        if not stream.can_prepare(request):
+            return web.Response(text=request.headers["X-Forwarded-For"])
+        await stream.prepare(request)
+        async for message in stream:
+            await stream.send_str(message.data)
+        return stream
+
+    app = web.Application()
+    app.router.add_get("/", answer)
+    runner = web.AppRunner(app)
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    yield Site("shop.org", "", "shop", "web", (f"127.0.0.1:{runner.addresses[0][1]}",))
+    await runner.cleanup()
+
+
+TO_SHOP: dict[str, Any] = {"ssl": False, "server_hostname": "shop.org"}
+
+
+@pytest.mark.parametrize(
+    ("trusted", "seen"),
+    [
+        ((), "127.0.0.1"),
+        (("10.0.0.0/8", "2001:db8::/32"), "127.0.0.1"),
+        (("127.0.0.1/32",), "192.0.2.7, 127.0.0.1"),
+    ],
+)
+async def test_only_a_trusted_proxy_can_report_the_client_address(
+    caddy: CaddyProcess, echo_site: Site, trusted: tuple[str, ...], seen: str
+) -> None:
+    assert await caddy.proxy.load(caddy.document(echo_site, trusted=trusted)) == ""
+    async with (
+        aiohttp.ClientSession(
+            headers={"Host": "shop.org", "X-Forwarded-For": "192.0.2.7"}
+        ) as client,
+        client.get(f"https://127.0.0.1:{caddy.ports[1]}/", **TO_SHOP) as answer,
+    ):
+        assert await answer.text() == seen
+
+
+async def test_websocket_stays_open_when_another_site_is_added(
+    caddy: CaddyProcess, echo_site: Site
+) -> None:
+    version = await asyncio.to_thread(subprocess.check_output, ["caddy", "version"])
+    if version.lstrip(b"v").startswith(b"2.6."):
+        pytest.skip("needs Caddy 2.7 or later")
+    assert await caddy.proxy.load(caddy.document(echo_site)) == ""
+    async with (
+        aiohttp.ClientSession(headers={"Host": "shop.org"}) as client,
+        client.ws_connect(f"https://127.0.0.1:{caddy.ports[1]}/", **TO_SHOP) as stream,
+    ):
+        other = Site("blog.org", "", "blog", "web", ("127.0.0.1:9",))
+        assert await caddy.proxy.load(caddy.document(echo_site, other)) == ""
+        await stream.send_str("still here")
+        assert await stream.receive_str() == "still here"
 
 
 def test_proxy_is_not_root_and_can_write_only_its_socket_directory(tmp_path: Path) -> None:

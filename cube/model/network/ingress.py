@@ -29,13 +29,18 @@ DIRECTORY, ADMIN_DIRECTORY = "/run/cube", "/run/cube-admin"
 # higher than the uids of human and systemd accounts, and lower than those of process tasks
 PROXY_UID = 69_999
 CONFIG_FILE, SOCKET = "caddy.json", "admin.sock"
+TRUSTED_PROXIES_MAX = 256  # enough for the address ranges of a large CDN
 CHALLENGES = "challenges"  # subdirectory with one answer file per pending ACME challenge
 
 
 class IngressSettings(msgspec.Struct, frozen=True):
-    """Cluster-wide settings of the proxy. `image` must contain the `caddy` program."""
+    """Cluster-wide settings of the proxy. `image` must contain the `caddy` program.
+
+    `trusted_proxies` lists the networks, in CIDR notation, whose X-Forwarded-* headers are kept.
+    """
 
     image: str = "caddy:2"
+    trusted_proxies: tuple[str, ...] = ()
 
     @property
     def source(self) -> str:

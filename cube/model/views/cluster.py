@@ -129,7 +129,7 @@ class SettingsView(msgspec.Struct, frozen=True):
     `network` enables the network between tasks. `network_range` is empty if that network has never
     been enabled. `network_transport` is wireguard or plain (see
     model.network.addressing.Transport). `ingress_image` is the image of the proxy that serves
-    sites. The other `ingress_*` fields configure site certificates (see
+    sites. `ingress_email` and `ingress_acme*` configure site certificates (see
     model.network.certificates.CertificateSettings).
     """
 
@@ -153,6 +153,8 @@ class SettingsView(msgspec.Struct, frozen=True):
     volume_bandwidth: str = "0"  # the limit for each transfer, as a size per second; 0 means none
     # False until an operator confirms that a generated password is kept outside the cluster
     volume_password_saved: bool = True
+    # comma-separated networks of the load balancers whose X-Forwarded-* headers sites accept
+    ingress_trusted_proxies: str = ""
 
 
 class SettingsChanged(msgspec.Struct, frozen=True):

@@ -45,6 +45,11 @@ REASON_CHARS_MAX = 500
 _TOKEN = re.compile(r"[A-Za-z0-9_-]{1,200}")
 _URL = f"http://{ADMIN_HOST}/load"
 _RETIRED = "old-"
+# How long a WebSocket stays open after the configuration that accepted it is replaced. Caddy keeps
+# that configuration in memory meanwhile.
+STREAM_CLOSE_DELAY = b"168h"
+_STREAM_OPTION = b"stream_close_delay"
+_PROXY_HANDLER = re.compile(rb'"handler": ?"reverse_proxy"')
 
 _log = logging.getLogger(__name__)
 
@@ -119,7 +124,10 @@ class CaddyProxy:
 
     async def load(self, document: bytes) -> str:
         try:
-            status, answer = await self._post(document)
+            # Caddy 2.6 rejects the option. The saved file omits it, so that any version can start.
+            status, answer = await self._post(_keeping_streams(document))
+            if status != 200 and _STREAM_OPTION in answer:
+                status, answer = await self._post(document)
         except (aiohttp.ClientError, OSError, TimeoutError) as error:
             raise Unavailable(f"the proxy is not responding: {_printable(error)}") from error
         if status != 200:
@@ -161,6 +169,11 @@ class CaddyProxy:
                 return answer.status, await answer.content.read(ANSWER_BYTES_MAX)
         finally:
             os.close(fd)
+
+
+def _keeping_streams(document: bytes) -> bytes:
+    """Return the configuration with the option that keeps WebSockets open when it is replaced."""
+    return _PROXY_HANDLER.sub(rb'\g<0>,"%b":"%b"' % (_STREAM_OPTION, STREAM_CLOSE_DELAY), document)
 
 
 def _reason(body: bytes) -> str:

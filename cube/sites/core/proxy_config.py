@@ -178,12 +178,17 @@ def _task_upstream(state: ClusterState, task: Task, port_name: str, is_in_mesh: 
 # The Caddy configuration
 
 
-def document(sites: Sequence[Site], certificates: Mapping[str, Certificate]) -> dict[str, object]:
+def document(
+    sites: Sequence[Site],
+    certificates: Mapping[str, Certificate],
+    trusted_proxies: Sequence[str] = (),
+) -> dict[str, object]:
     """Build the Caddy configuration for these sites. `certificates` is keyed by host name."""
     hosts = list(dict.fromkeys(site.host for site in sites))
+    routes = [_route(site, trusted_proxies) for site in sites]
     servers: dict[str, object] = {
         "http": _server(HTTP_PORT, [_challenge_route(), *_redirect(hosts), _NOT_FOUND_ROUTE]),
-        "https": _server(HTTPS_PORT, [*map(_route, sites), _NOT_FOUND_ROUTE])
+        "https": _server(HTTPS_PORT, [*routes, _NOT_FOUND_ROUTE])
         | {"tls_connection_policies": [_policy(host) for host in hosts if host in certificates]},
     }
     if not certificates:
@@ -222,7 +227,7 @@ def _server(port: int, routes: list[dict[str, object]]) -> dict[str, object]:
 def _challenge_route() -> dict[str, object]:
     """Return the route that serves open ACME challenges from files.
 
-    Files are used because changing the configuration would close WebSockets.
+    Files are used because changing the configuration would close WebSockets in Caddy 2.6.
     """
     root, name = f"{DIRECTORY}/{CHALLENGES}", "{http.request.uri.path.file}"
     return {
@@ -243,11 +248,11 @@ def _redirect(hosts: list[str]) -> list[dict[str, object]]:
     return [{"match": [{"host": hosts}], "handle": [answer], "terminal": True}]
 
 
-def _route(site: Site) -> dict[str, object]:
+def _route(site: Site, trusted_proxies: Sequence[str]) -> dict[str, object]:
     match: dict[str, object] = {"host": [site.host]}
     if site.path:
         match["path"] = [site.path, f"{site.path}/*"]
-    proxy = {
+    proxy: dict[str, object] = {
         "handler": "reverse_proxy",
         "upstreams": [{"dial": address} for address in site.upstreams],
         "load_balancing": {"try_duration": TRY_FOR, "try_interval": TRY_EVERY},
@@ -259,6 +264,8 @@ def _route(site: Site) -> dict[str, object]:
             "keep_alive": {"enabled": False},
         },
     }
+    if trusted_proxies:
+        proxy["trusted_proxies"] = list(trusted_proxies)
     return {"match": [match], "handle": [proxy], "terminal": True}
 
 

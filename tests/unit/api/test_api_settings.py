@@ -26,6 +26,7 @@ DEFAULTS = {
     "ingress_acme": "https://acme-v02.api.letsencrypt.org/directory",
     "ingress_acme_ca": "",
     "ingress_image": "caddy:2",
+    "ingress_trusted_proxies": "",
     "level": "auto",
     "feature_level": LEVEL,
     "volume_repository": "",
@@ -114,6 +115,9 @@ async def test_address_range_can_be_chosen_when_enabling_the_task_network() -> N
         {"ingress_acme_ca": "not a certificate"},
         {"ingress_image": "no image"},
         {"ingress_image": ""},
+        {"ingress_trusted_proxies": "cdn.example.com"},
+        {"ingress_trusted_proxies": "10.0.0.1/8"},
+        {"ingress_trusted_proxies": "fe80::1%eth0"},
         {"level": 2},
         {"level": "low"},
     ],
@@ -171,7 +175,8 @@ async def test_cluster_settings_command_can_show_change_and_validate_settings() 
             "finished_per_slot", "5", "finished_for", "0s", "finished_beyond", "10m",
             "network", "off", "network_range", "-", "network_transport", "wireguard", "ingress_email", "-",
             "ingress_acme", DEFAULTS["ingress_acme"], "ingress_acme_ca", "-",
-            "ingress_image", "caddy:2", "volume_repository", "-", "volume_bandwidth", "0",
+            "ingress_image", "caddy:2", "ingress_trusted_proxies", "-",
+            "volume_repository", "-", "volume_bandwidth", "0",
             "volume_password_saved", "on", "level", "auto", f"({LEVEL})",
         ]  # fmt: skip
         assert (await cube(api, "cluster", "settings"))[1] == out
@@ -202,3 +207,13 @@ async def test_error_for_invalid_setting_value_lists_the_valid_choices() -> None
     async with served() as api:
         problem = await change(api, {"policy": "tetris"}, 422)
         assert "spread, binpack" in problem["hint"]
+
+
+async def test_trusted_proxies_are_kept_until_they_are_cleared() -> None:
+    async with served() as api:
+        await change(api, {"ingress_trusted_proxies": "192.0.2.7, 2001:DB8::/32"})
+        changed = await change(api, {"ingress_image": "caddy:2.11"})
+        assert changed["settings"]["ingress_trusted_proxies"] == "192.0.2.7/32,2001:db8::/32"
+        changed = await change(api, {"ingress_trusted_proxies": ""})
+        assert changed["settings"]["ingress_trusted_proxies"] == ""
+        assert changed["settings"]["ingress_image"] == "caddy:2.11"

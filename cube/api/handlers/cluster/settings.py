@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from typing import Annotated
 
@@ -24,7 +25,7 @@ from cube.model.job import PlacementPolicy
 from cube.model.levels import BACKUPS
 from cube.model.network.addressing import RANGES, NetworkSettings, Transport
 from cube.model.network.certificates import CA_CHARS_MAX, LETS_ENCRYPT, OFF, CertificateSettings
-from cube.model.network.ingress import IngressSettings
+from cube.model.network.ingress import TRUSTED_PROXIES_MAX, IngressSettings
 from cube.model.outcome import Done
 from cube.model.storage.operations import FailureCode, OperationKind, VolumeSettings
 from cube.model.storage.repository import (
@@ -74,6 +75,7 @@ class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     ingress_acme: str | None = None
     ingress_acme_ca: str | None = None
     ingress_image: str | None = None
+    ingress_trusted_proxies: str | None = None
     level: str | None = None
     volume_repository: str | None = None
     volume_bandwidth: str | int | None = None
@@ -196,12 +198,29 @@ def _certificates(current: CertificateSettings, body: SettingsBody) -> Certifica
 
 
 def _ingress(current: IngressSettings, body: SettingsBody) -> IngressSettings | None:
-    image = body.ingress_image
-    if image is None:
+    image, proxies = body.ingress_image, body.ingress_trusted_proxies
+    if image is None and proxies is None:
         return None
-    if not REFERENCE.fullmatch(image) or len(image) > REFERENCE_CHARS_MAX:
+    if image is not None and (not REFERENCE.fullmatch(image) or len(image) > REFERENCE_CHARS_MAX):
         raise invalid("ingress_image", 'is not an image: write a reference such as "caddy:2"')
-    return msgspec.structs.replace(current, image=image)
+    return IngressSettings(
+        current.image if image is None else image,
+        current.trusted_proxies if proxies is None else _trusted_proxies(proxies),
+    )
+
+
+def _trusted_proxies(text: str) -> tuple[str, ...]:
+    """Parse addresses and networks that are separated by commas or white space."""
+    key, words = "ingress_trusted_proxies", text.replace(",", " ").split()
+    if len(words) > TRUSTED_PROXIES_MAX:
+        raise invalid(key, f"must list at most {TRUSTED_PROXIES_MAX} networks")
+    problem = "must list addresses or networks, such as 192.0.2.7,10.0.0.0/8"
+    if "%" in text:  # Python accepts an IPv6 zone, but the proxy would reject its configuration
+        raise invalid(key, problem)
+    try:
+        return tuple(dict.fromkeys(str(ipaddress.ip_network(word)) for word in words))
+    except ValueError:
+        raise invalid(key, problem) from None
 
 
 def _volumes(
@@ -263,4 +282,5 @@ def _view(state: ClusterState) -> SettingsView:
         settings.volumes.repository,
         exact_size(settings.volumes.bandwidth_bytes_per_s),
         not settings.volumes.is_password_unsaved,
+        ",".join(settings.ingress.trusted_proxies),
     )
