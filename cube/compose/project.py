@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Sequence
+from collections.abc import Container, Mapping, Sequence
 from functools import reduce
 
 import msgspec
@@ -25,7 +25,7 @@ from cube.compose.surroundings import ProjectInputs
 from cube.jobfile.keys import NAME, NAME_ACCEPTED
 from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig, ConfigError
-from cube.model.job import GROUPS_MAX, JobSpec, MountSpec, MountType
+from cube.model.job import GROUPS_MAX, JobSpec, MountSpec, MountType, PortSpec
 from cube.model.parsing.tree_reader import ERRORS_MAX, join, kind, shown
 from cube.model.parsing.tree_text import FILE
 from cube.model.storage.stored_values import StoredKind
@@ -52,6 +52,8 @@ class Composed(msgspec.Struct, frozen=True):
     # maps each volume name to its legacy name; see keep_volume_names()
     former_volumes: dict[str, str] = {}
     conversions: tuple[str, ...] = ()  # the routes that became sites, as `path: sentence`
+    # maps each group whose sites come from routes to the ports that it has without them
+    routed: dict[str, dict[str, PortSpec]] = {}
 
 
 class FilesWanted(msgspec.Struct, frozen=True):
@@ -109,7 +111,13 @@ def parse_project(
             )
         return FilesWanted(missing, tuple(reading.paths_to_inspect))
     builds = order_builds(reading, reading.builds)
-    spec = add_sites(reading, _spec(reading))
+    written = _spec(reading)
+    spec = add_sites(reading, written)
+    routed = {
+        name: group.ports
+        for name, group in written.groups.items()
+        if group.ingress != spec.groups[name].ingress
+    }
     notes = tuple(f"{note.path}: {note.sentence}" for note in reading.notes)
     to_store = tuple(reading.to_store[ref] for ref in sorted(reading.to_store))
     return Composed(
@@ -120,6 +128,7 @@ def parse_project(
         builds,
         reading.former_volumes,
         tuple(reading.conversions),
+        routed,
     )
 
 
@@ -391,6 +400,28 @@ def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:
     volumes = {old_names.get(name, name): item for name, item in composed.spec.volumes.items()}
     spec = msgspec.structs.replace(composed.spec, groups=groups, volumes=volumes)
     return msgspec.structs.replace(composed, spec=spec)
+
+
+def yield_taken_sites(composed: Composed, owners: Mapping[str, str]) -> tuple[Composed, list[str]]:
+    """Return the job without the converted sites that other jobs have, and a warning for each.
+
+    `owners` maps sites to job names. The cluster would reject the job because of such a site.
+    """
+    groups, warnings = dict(composed.spec.groups), []
+    for name, ports in composed.routed.items():
+        group, job = groups[name], composed.spec.name
+        kept = tuple(site for site in group.ingress if owners.get(site, job) == job)
+        warnings += [
+            f"{site} does not lead to service {name} after all: job {owners[site]} has that site"
+            for site in group.ingress
+            if site not in kept
+        ]
+        # Without a site, the port that was added for it would be open on the host.
+        groups[name] = msgspec.structs.replace(
+            group, ingress=kept, ports=group.ports if kept else ports
+        )
+    spec = msgspec.structs.replace(composed.spec, groups=groups)
+    return msgspec.structs.replace(composed, spec=spec), warnings
 
 
 def _share_volumes(reading: Reading) -> None:

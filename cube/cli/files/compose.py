@@ -130,6 +130,19 @@ def with_existing_volumes(client: Client, composed: Composed) -> Composed:
     return keep_volume_names(composed, volume_names(client, composed.spec.name))
 
 
+def with_free_sites(client: Client, composed: Composed) -> Composed:
+    """Return the job without the converted routes that other jobs already serve."""
+    if not composed.routed:
+        return composed
+    from cube.compose.project import yield_taken_sites
+
+    owners = {site.name: service.job for service in client.services() for site in service.sites}
+    composed, warnings = yield_taken_sites(composed, owners)
+    for warning in warnings:
+        note(f"warning: {warning}")
+    return composed
+
+
 HINT = "docs/compose.md lists every key and what becomes of it"
 
 

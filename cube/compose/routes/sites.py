@@ -192,5 +192,6 @@ def _warn(reading: Reading, route: Route, sites: list[str], why: str) -> None:
     names = ", ".join(sites)
     port = f"ports: {{http: {{target: {route.port or 'PORT'}}}}}"
     advice = f"x-cube: {{ingress: [{names or 'HOST'}], {port}}}"
-    sentence = f"{names or 'a route'} is not served: {why}; {advice} opens a site to everyone"
+    without = " without that, open to everyone" if route.guard else ", open to everyone"
+    sentence = f"{names or 'a route'} is not served: {why}; {advice} adds a site{without}"
     reading.note(route.path, sentence, Weight.DANGER)

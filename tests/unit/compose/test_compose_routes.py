@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cube.compose.project import Composed
+from cube.compose.project import Composed, yield_taken_sites
 from cube.model.network.ingress import site_port, sites_of
 from tests.unit.compose.composing import composed
 
@@ -223,3 +223,12 @@ def test_explicit_setting_replaces_routes(more: dict[str, Any], sites: dict[str,
 @pytest.mark.parametrize("labels", ["text", [1, None, {}], {"traefik.enable": [1]}])
 def test_malformed_deploy_labels_are_accepted(labels: object) -> None:
     assert not served(project(web={"deploy": {"labels": labels}}))
+
+
+def test_converted_site_of_another_job_is_dropped_with_its_port() -> None:
+    found = project(web=labelled(*router()))
+    assert yield_taken_sites(found, {"a.org": "shop"}) == (found, [])
+    found, warnings = yield_taken_sites(found, {"a.org": "blog"})
+    assert not served(found)
+    assert not found.spec.groups["web"].ports
+    assert "job blog" in warnings[0]
