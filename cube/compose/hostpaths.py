@@ -5,6 +5,10 @@ volume named after the path, regardless of its contents. The files are copied in
 (cube.model.storage.copies). If all services mount the path read-only, each file is shipped with the
 job and mounted individually.
 
+A mounted path below another one has a volume of its own, which is also mounted at its place in the
+outer path. All services therefore see the same files, without a host path that a task could
+replace with a link.
+
 A file is shipped as a config, or as a secret if only its owner may read it. A path is rejected if
 it has too many files or if they are too large. It is also rejected if it is writable and contains
 binary files, because such files are application data that exists only on the local machine.
@@ -22,6 +26,7 @@ from cube.compose.surroundings import LocalFile
 from cube.model.parsing.tree_reader import shown
 from cube.model.storage.copies import FILE_VOLUME_SUFFIX
 from cube.model.storage.stored_values import StoredKind, StoredRef
+from cube.model.storage.volumes import plain_path
 from cube.model.units import format_size
 
 FILES_MAX = 32  # maximum files per mounted directory; each file uses one of a group's 64 mounts
@@ -44,6 +49,7 @@ _OTHERS_READ = 0o044
 # A temporary key that marks the per-file mounts generated for a directory. It is removed once all
 # mounts are known.
 _PART = "part"
+_NESTED = "nested"  # likewise marks the mounts of a path below another one, and holds their target
 _OWNER_EXECUTE = 0o100
 
 Mounts = list[dict[str, object]]
@@ -66,19 +72,74 @@ def mounts_of(reading: Reading, at: str, mount: dict[str, object], source: str) 
     the path still has to be inspected.
     """
     path = posixpath.normpath(source)
-    if path not in reading.inputs.mounted:
-        reading.paths_to_inspect[path] = None
+    below = sorted(other for other in reading.local_paths if _is_below(other, path))
+    if unknown := [other for other in (path, *below) if other not in reading.inputs.mounted]:
+        reading.paths_to_inspect.update(dict.fromkeys(unknown))
         return []
+    inner = {
+        other: other.removeprefix(f"{path}/") for other in below if _is_written(reading, other)
+    }
+    if inner and mount.get("read_only") and _is_written(reading, path):
+        # The engine cannot create a mount point in a read-only volume.
+        problem = f"is read-only, but services write to it and to {shown(min(inner))} separately"
+        reading.errors.add(at, problem, f"remove :ro, or let them all mount {shown(path)}")
+        return []
+    mounts = _own_mounts(reading, at, mount, path, tuple(inner.values()))
+    for other, name in inner.items():
+        target = posixpath.join(str(mount["target"]), name)
+        deeper = tuple(n.removeprefix(f"{name}/") for n in inner.values() if _is_below(n, name))
+        if deeper and mount.get("read_only"):
+            problem = f"is read-only, but services write to {shown(other)} and to a part of it"
+            reading.errors.add(at, problem, "remove :ro")
+        parts = _own_mounts(reading, at, {**mount, "target": target}, other, deeper)
+        mounts += [{**part, _NESTED: target} for part in parts]
+        reading.note(at, f"{shown(other)} is mounted inside it, so it cannot be renamed or removed")
+    return mounts
+
+
+def _is_below(path: str, top: str) -> bool:
+    if top == ".":
+        return path.partition("/")[0] not in (".", "..")
+    return path.startswith(f"{top}/") and not path.removeprefix(f"{top}/").startswith("..")
+
+
+def _is_written(reading: Reading, path: str) -> bool:
+    """Return True if a service writes to the path, or to a directory above this directory."""
     mounted = reading.inputs.mounted[path]
-    is_read_only = mount.get("read_only") is True and path not in reading.writable_paths
+    is_directory = mounted is None or mounted.is_directory
+    return any(
+        top == path or (is_directory and _is_below(path, top)) for top in reading.writable_paths
+    )
+
+
+def _own_mounts(
+    reading: Reading, at: str, mount: dict[str, object], path: str, inner: tuple[str, ...]
+) -> Mounts:
+    """Return the mounts for a path, apart from the `inner` names that have their own volumes."""
+    mounted = reading.inputs.mounted[path]
+    is_read_only = mount.get("read_only") is True and not _is_written(reading, path)
+    cover: Mounts = [{"type": "tmpfs", "target": str(mount["target"]).rstrip("/")}]
     if mounted is None:
-        if is_read_only:  # a read-only volume would stay empty forever
-            reading.errors.add(at, f"there is no {shown(path)} in {reading.inputs.directory}")
-            return []
-        return _volume(reading, at, mount, path)
-    files = {name: file for name, file in mounted.files.items() if name not in _PLACEHOLDER_FILES}
+        if not is_read_only:
+            return _volume(reading, at, mount, path)
+        if not inner:
+            reading.note(
+                at,
+                f"there is no {shown(path)} in {reading.inputs.directory}, so it is an empty directory",
+            )
+        return [{**cover[0], "read_only": not inner}]
+    files = {
+        name: file
+        for name, file in mounted.files.items()
+        if name not in _PLACEHOLDER_FILES
+        and not any(f"{name}/".startswith(f"{top}/") for top in inner)
+    }
     if not files and not mounted.trouble:
-        return _volume(reading, at, mount, path)
+        return cover if is_read_only and inner else _volume(reading, at, mount, path)
+    if is_read_only and any(_is_below(path, top) for top in reading.writable_paths):
+        reading.note(
+            at, f"{shown(path)} is a copy: it does not show what tasks write to its directory"
+        )
     trouble = mounted.trouble or _shipping_problem(files, is_read_only=is_read_only)
     if trouble:
         absolute_path = posixpath.normpath(posixpath.join(reading.inputs.directory, path))
@@ -94,8 +155,8 @@ def mounts_of(reading: Reading, at: str, mount: dict[str, object], source: str) 
     target = str(mount["target"]).rstrip("/")
     if is_read_only:
         # A tmpfs hides whatever the image has in this directory, as a bind mount would.
-        cover: Mounts = [{"type": "tmpfs", "target": target}] if mounted.is_directory else []
-        return cover + _files(reading, at, target, path, files, is_copied=False)
+        shipped = _files(reading, at, target, path, files, is_copied=False)
+        return cover + shipped if mounted.is_directory else shipped
     volume = _volume(reading, at, mount, path, files)
     return volume + _files(reading, at, target, path, files, is_copied=True) if volume else []
 
@@ -183,9 +244,14 @@ def settle_parts(mounts: Mounts) -> list[int]:
     If an explicit mount has the same target as a file from a mounted directory, the explicit mount
     wins.
     """
-    explicit_targets = {mount["target"] for mount in mounts if _PART not in mount}
-    return [
-        number
-        for number, mount in enumerate(mounts)
-        if not mount.pop(_PART, False) or mount["target"] not in explicit_targets
-    ]
+    listed = {
+        plain_path(str(mount["target"]))
+        for mount in mounts
+        if _PART not in mount and _NESTED not in mount and "copy_to" not in mount
+    }
+    kept = []
+    for number, mount in enumerate(mounts):
+        is_part, place = mount.pop(_PART, False), mount.pop(_NESTED, "")
+        if plain_path(str(mount["target"] if is_part else place)) not in listed - {""}:
+            kept.append(number)
+    return kept

@@ -188,7 +188,7 @@ SERVICE = {
     "userns_mode": _honoured("docker.userns_mode: host"),
     "uts": _honoured("docker.uts: host"),
     "volumes": _honoured("mounts; for paths beside the file, what lies there decides: see above"),
-    "volumes_from": _refused("a task cannot mount what another one has", "name the volumes"),
+    "volumes_from": _honoured("the mounts that the file lists for the other service"),
     "working_dir": _honoured("working_dir"),
     "x-cube": _honoured("any key of a group of a job file; it wins"),
 }
@@ -404,25 +404,20 @@ SECTIONS: dict[str, dict[str, Key]] = {
     },
     "volumes.bind": {
         "create_host_path": _honoured("create, as in the short form of what is not read-only"),
-        "propagation": _refused(
-            "mounts of the task are not seen on the host",
-            "",
-            "rprivate",
-            "private",
-            "rslave",
-            "slave",
-        ),
+        "propagation": _honoured("options, for a path of the node"),
         "recursive": _refused("mounts below a path come along as the engine has it", "", "enabled"),
-        "selinux": _noted("labels of SELinux are not set"),
+        "selinux": _honoured(
+            "nothing for a volume; a path of the node is not relabelled, with a warning"
+        ),
     },
     "volumes.tmpfs": {
-        "mode": _noted("a tmpfs is open to every user of the container, 1777"),
+        "mode": _honoured("mode"),
         "size": _honoured("size"),
     },
     "volumes.volume": {
         "labels": _noted(_NO_LABELS),
-        "nocopy": _noted("a new volume begins with what the image has there"),
-        "subpath": _refused("a volume is mounted as a whole"),
+        "nocopy": _honoured("no_copy"),
+        "subpath": _honoured("subpath, which requires Docker Engine 26"),
     },
     "network": {
         "attachable": _honoured("nothing: it is Cube's own network, across all nodes"),
@@ -450,13 +445,11 @@ SECTIONS: dict[str, dict[str, Key]] = {
     },
     "volume": {
         "driver": _refused(
-            "volumes are directories of the engine on one node",
-            "a bind mount of what the node has mounted",
+            "volume plugins are not used",
+            "driver_opts for NFS or CIFS, or a bind mount of what the node has mounted",
             "local",
         ),
-        "driver_opts": _refused(
-            "options of volumes are not passed on", "a bind mount of what the node has mounted"
-        ),
+        "driver_opts": _honoured("a network volume, a bind mount, a tmpfs or a device: see above"),
         "external": _honoured("the volume's name as it is, without the project's in front"),
         "labels": _noted(_NO_LABELS),
         "name": _honoured("the volume's name, as it is"),

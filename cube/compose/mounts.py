@@ -6,29 +6,18 @@ import posixpath
 
 from cube.compose.hostpaths import mounts_of, settle_parts
 from cube.compose.section import ComposeSection, GroupDraft, Reading, storage_name
+from cube.compose.tmpfs import long_syntax_mode, read_tmpfs_options
 from cube.model.parsing.tree_reader import kind, shown, spelling_hint
+from cube.model.storage.filesystems import PROPAGATIONS
+from cube.model.storage.volumes import plain_path
+
+Mount = dict[str, object]
 
 _TYPES = ("volume", "bind", "tmpfs")
-# Options that are silently ignored, because they are defaults, apply to other operating systems, or
-# are not needed for a task to work (SELinux labels and mount propagation).
-_IGNORED_OPTIONS = frozenset(
-    {
-        "rw",
-        "cached",
-        "delegated",
-        "consistent",
-        "z",
-        "Z",
-        "nocopy",
-        "private",
-        "rprivate",
-        "slave",
-        "rslave",
-    }
-)
-# Options that match the engine's tmpfs defaults. A tmpfs is writable by every user in the
-# container.
-_TMPFS_DEFAULTS = frozenset({"rw", "noexec", "nosuid", "nodev", "mode", "uid", "gid", "relatime"})
+# Options that are defaults, or that apply only to other operating systems.
+_IGNORED_OPTIONS = frozenset({"", "rw", "cached", "delegated", "consistent", "private", "rprivate"})
+_DOCKER_SOCKETS = ("/var/run/docker.sock", "/run/docker.sock")
+VOLUMES_FROM_MAX = 16  # maximum number of services whose mounts one service inherits
 
 
 def read_mounts(
@@ -42,34 +31,32 @@ def read_mounts(
     The `volumes` argument maps names in the compose file to volume names. `stored` holds similar
     maps for secrets and configs.
     """
-    mounts: list[dict[str, object]] = []
-    origins: list[str] = []
-    for path, item in section.items("volumes"):
-        mount = (
-            _read_short_syntax(section.reading, path, item, volumes)
-            if isinstance(item, str)
-            else _read_long_syntax(section.reading, path, item, volumes)
-        )
-        if mount is None:
-            continue
-        beside = mount.pop("beside", None)
-        for expanded in (
-            [mount] if beside is None else mounts_of(section.reading, path, mount, str(beside))
-        ):
-            mounts.append(expanded)
-            origins.append(path)
+    reading = section.reading
+    listed = _volume_mounts(section, volumes, [section.path])
     for text in section.words("tmpfs") or []:
         target, _, options = text.partition(":")
-        mount = {"type": "tmpfs", "target": target}
-        if _tmpfs_options(section, options, mount):
-            mounts.append(mount)
-            origins.append(section.at("tmpfs"))
+        at = section.at("tmpfs")
+        listed.append((at, read_tmpfs_options(reading, at, options) | {"target": target}))
+    mounts: list[Mount] = []
+    origins: list[str] = []
+    for path, mount in _last_at_each_target(reading, listed):
+        if mount.get("source") in _DOCKER_SOCKETS:
+            reading.note(
+                path, "through the Docker socket, a task sees only the containers of its own node"
+            )
+        beside = mount.pop("beside", None)
+        expanded = [mount] if beside is None else mounts_of(reading, path, mount, str(beside))
+        mounts += expanded
+        origins += [path] * len(expanded)
     for key, names in stored.items():
-        for path, item in section.items(key):
-            mount = _secret_or_config_mount(section.reading, path, key, item, names)
-            if mount is not None:
-                mounts.append(mount)
-                origins.append(path)
+        files = [
+            (path, file)
+            for path, item in section.items(key)
+            if (file := _secret_or_config_mount(reading, path, key, item, names)) is not None
+        ]
+        for path, mount in _last_at_each_target(reading, files):
+            mounts.append(mount)
+            origins.append(path)
     kept_indexes = settle_parts(mounts)
     if kept_indexes:
         group.put("mounts", [mounts[number] for number in kept_indexes], section.at("volumes"))
@@ -77,22 +64,91 @@ def read_mounts(
             section.reading.origins[f"groups.{group.name}.mounts[{index}]"] = origins[number]
 
 
-def writable_paths(service: object) -> set[str]:
-    """Return the relative paths that a service mounts read-write.
+def _volume_mounts(
+    section: ComposeSection, volumes: dict[str, str], visited: list[str]
+) -> list[tuple[str, Mount]]:
+    """Return the mounts from `volumes_from` and then from `volumes`, each with its origin."""
+    reading, found = section.reading, []
+    for text in section.words("volumes_from") or []:
+        name, _, access = text.partition(":")
+        if name not in reading.services or access not in ("", "ro", "rw"):
+            problem = f"{shown(text)} is not a service of this file"
+            section.error(
+                "volumes_from", problem, "write SERVICE or SERVICE:ro, or name the volumes"
+            )
+            continue
+        path, tree = reading.services[name]
+        if path in visited or not isinstance(tree, dict):
+            continue
+        if len(visited) > VOLUMES_FROM_MAX:
+            section.error("volumes_from", f"leads to more than {VOLUMES_FROM_MAX} services")
+            break
+        visited.append(path)
+        reading.note(
+            section.at("volumes_from"),
+            f"shares the volumes that the file lists for {name}, but not those that only its image "
+            "declares, and does not wait for it: list them, and add depends_on",
+        )
+        keys = {key: tree.get(key) for key in ("volumes", "volumes_from")}
+        for at, mount in _volume_mounts(
+            ComposeSection(reading, path, "service", keys), volumes, visited
+        ):
+            if mount.get("type") != "tmpfs":
+                found.append((at, mount | {"read_only": True} if access == "ro" else mount))
+    for path, item in section.items("volumes"):
+        own = (
+            _read_short_syntax(reading, path, item, volumes)
+            if isinstance(item, str)
+            else _read_long_syntax(reading, path, item, volumes)
+        )
+        if own is not None:
+            found.append((path, own))
+    return found
+
+
+def _last_at_each_target(
+    reading: Reading, listed: list[tuple[str, Mount]]
+) -> list[tuple[str, Mount]]:
+    """Drop each mount that a later one at the same target replaces, as Docker Compose does."""
+    by_target: dict[str, tuple[str, Mount]] = {}
+    for path, mount in listed:
+        target = plain_path(str(mount["target"]))
+        if target in by_target and by_target[target][1] != mount:
+            reading.note(by_target[target][0], f"is replaced by a later mount at {shown(target)}")
+        by_target[target] = (path, mount)
+    return list(by_target.values())
+
+
+def listed_sources(service: object) -> list[tuple[str, bool]]:
+    """Return the volume key or path of each of a service's mounts, and whether it is writable.
 
     Errors are not reported here, because read_mounts() reports them.
     """
     items = service.get("volumes") if isinstance(service, dict) else None
-    paths = set()
+    sources = []
     for item in items if isinstance(items, list) else ():
         if isinstance(item, str):
             source, _, rest = item.partition(":")
-            if source.startswith(".") and "ro" not in rest.partition(":")[2].split(","):
-                paths.add(source)
-        elif isinstance(item, dict) and item.get("type") == "bind":
-            is_read_only = str(item.get("read_only")).lower() in ("true", "yes", "y", "on")
-            paths.update(() if is_read_only else [str(item.get("source"))])
-    return set(map(posixpath.normpath, paths))
+            sources.append((source, "ro" not in rest.partition(":")[2].split(",")))
+        elif isinstance(item, dict):
+            source = str(item.get("source"))
+            if item.get("type") == "bind" and not source.startswith(("/", "~")):
+                source = f"./{source}"
+            sources.append(
+                (source, str(item.get("read_only")).lower() not in ("true", "yes", "y", "on"))
+            )
+    return sources
+
+
+def collect_local_paths(reading: Reading) -> None:
+    """Record which relative paths the services mount, and which of them they can write to."""
+    for _, service in reading.services.values():
+        for key, is_writable in listed_sources(service):
+            source = str(reading.driver_mounts.get(key, {}).get("source", key))
+            if source.startswith("."):
+                path = posixpath.normpath(source)
+                reading.local_paths.add(path)
+                reading.writable_paths.update([path] if is_writable else [])
 
 
 def _read_short_syntax(
@@ -117,15 +173,34 @@ def _read_short_syntax(
     for option in parts[2].split(",") if len(parts) > 2 else []:
         if option == "ro":
             mount["read_only"] = True
-        elif option and option not in _IGNORED_OPTIONS:
-            reading.errors.add(
-                path, f"the option {shown(option)} is not honoured", "accepted: ro, rw"
-            )
+        elif option not in _IGNORED_OPTIONS:
+            _apply_option(reading, path, mount, option)
     is_directory = parts[0].startswith("/etc/") and parts[0].endswith(
         "/"
     )  # the trailing slash distinguishes a directory from a file such as /etc/localtime
     _create_if_missing(reading, path, mount, is_asked=is_directory and not mount.get("read_only"))
     return mount
+
+
+def _apply_option(reading: Reading, path: str, mount: Mount, option: str) -> None:
+    """Apply `nocopy`, a propagation or an SELinux label to a mount."""
+    is_bind = mount.get("type") == "bind"
+    if option == "nocopy":
+        if mount.get("type") in ("volume", "filesystem"):
+            mount["no_copy"] = True
+    elif option in ("z", "Z"):
+        if is_bind:  # the engine labels volumes itself
+            hint = "on a node with SELinux, run chcon -R -t container_file_t on it"
+            reading.note(path, f"the directory is not relabelled: {hint}")
+    elif option not in PROPAGATIONS:
+        accepted = f"accepted: ro, rw, nocopy, z, Z, {', '.join(PROPAGATIONS)}"
+        reading.errors.add(path, f"the option {shown(option)} is not honoured", accepted)
+    elif not is_bind:
+        reading.note(
+            path, f"{option} has no effect, because only a path of a node propagates mounts"
+        )
+    elif (mount["source"], option) != ("/", "rslave"):  # which is the engine's default for /
+        mount["options"] = option
 
 
 def _anonymous_volume_name(reading: Reading, path: str, target: str) -> str:
@@ -147,7 +222,7 @@ def _create_if_missing(
 ) -> None:
     """Configure a bind mount to create its source directory if that is missing on the node."""
     source = str(mount.get("source"))
-    if mount.get("type") != "bind":
+    if mount.get("type") != "bind" or mount.get("create"):
         return
     is_system = any(source == top or source.startswith(f"{top}/") for top in _SYSTEM_DIRECTORIES)
     if not is_asked and (mount.get("read_only") or source == "/" or is_system):
@@ -177,6 +252,8 @@ def _read_long_syntax(
         mount: dict[str, object] | None = {"type": "tmpfs"}
         if size and mount is not None:
             mount["size"] = size
+        if (mode := long_syntax_mode(options["tmpfs"])) and mount is not None:
+            mount["mode"] = mode
     elif not source and type_ == "volume":
         mount = {
             "type": "volume",
@@ -184,6 +261,8 @@ def _read_long_syntax(
         }
     else:
         mount = _mount_for_source(reading, path, type_, source, volumes)
+    if mount is not None and (subpath := options["volume"].text("subpath")):
+        _select_subpath(reading, path, mount, subpath)
     if mount is None:
         return None
     mount["target"] = inner.text("target") or ""
@@ -191,7 +270,23 @@ def _read_long_syntax(
         mount["read_only"] = True
     if options["bind"].flag("create_host_path"):
         _create_if_missing(reading, path, mount, is_asked=True)
+    elif type_ == "volume":  # its driver_opts may have made it a bind mount
+        _create_if_missing(reading, path, mount)
+    no_copy = "nocopy" if options["volume"].flag("nocopy") else None
+    for option in (options["bind"].text("propagation"), options["bind"].text("selinux"), no_copy):
+        if option and option not in _IGNORED_OPTIONS:
+            _apply_option(reading, path, mount, option)
     return mount
+
+
+def _select_subpath(reading: Reading, path: str, mount: Mount, subpath: str) -> None:
+    if "beside" in mount:
+        reading.errors.add(path, "has a subpath of a local directory", "write ./DIR/SUBPATH:/path")
+    elif mount["type"] == "bind":
+        mount["source"] = f"{mount['source']}/{subpath}"
+    else:
+        mount["subpath"] = subpath
+        reading.note(path, "a subpath requires Docker Engine 26 or newer on the node")
 
 
 def _mount_for_source(
@@ -209,7 +304,11 @@ def _mount_for_source(
             hint = near or f"write volumes: {{ {source[:40]}: }} at the top level"
             reading.errors.add(path, f"there is no volume {shown(source)} at the top level", hint)
             return None
-        return {"type": "volume", "source": volumes[source]}
+        mount = reading.driver_mounts.get(source, {"type": "volume", "source": volumes[source]})
+        if mount["type"] != "bind":
+            return dict(mount)
+        bind = _mount_for_source(reading, path, "bind", str(mount["source"]), volumes)
+        return bind and {key: mount[key] for key in mount.keys() - {"type", "source"}} | bind
     if not source.startswith(("/", "~")) and reading.inputs.directory:
         return {"beside": source}
     found = _node_path(reading, path, source)
@@ -258,27 +357,6 @@ def _node_path(reading: Reading, path: str, source: str) -> str | None:
     found = posixpath.normpath(posixpath.join(home, source.removeprefix("~").lstrip("/")))
     reading.note(path, f"each node looks for {shown(found, 120)} on its own disk")
     return found
-
-
-def _tmpfs_options(section: ComposeSection, options: str, mount: dict[str, object]) -> bool:
-    for option in options.split(",") if options else []:
-        name, _, value = option.partition("=")
-        if name == "size":
-            inner = ComposeSection(
-                section.reading, section.at("tmpfs"), "volumes.tmpfs", {"size": value}
-            )
-            size = inner.size_bytes("size")
-            if size is None:
-                return False
-            mount["size"] = size
-        elif option == "exec":
-            mount["exec"] = True
-        elif name not in _TMPFS_DEFAULTS:
-            section.error(
-                "tmpfs", f"the option {shown(option)} is not honoured", "accepted: size=64m"
-            )
-            return False
-    return True
 
 
 def read_devices(section: ComposeSection, group: GroupDraft) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Container, Mapping, Sequence
 from functools import reduce
+from itertools import accumulate
 
 import msgspec
 
@@ -12,7 +13,7 @@ from cube.compose import deploy
 from cube.compose.assemble import DOTENV, Assembly, ComposeFile
 from cube.compose.builds import order_builds
 from cube.compose.dotenv import read_dotenv
-from cube.compose.mounts import writable_paths
+from cube.compose.mounts import collect_local_paths, listed_sources
 from cube.compose.network import Name, put_names, read_top_networks
 from cube.compose.notes import Weight, summarize_notes
 from cube.compose.placed import places, plain
@@ -22,10 +23,11 @@ from cube.compose.section import ComposeSection, Reading, job_name, storage_name
 from cube.compose.service import ProjectDefinitions, group_name, read_service
 from cube.compose.stored_values import read_values, stored_names
 from cube.compose.surroundings import ProjectInputs
+from cube.compose.volume_drivers import driver_mount
 from cube.jobfile.keys import NAME, NAME_ACCEPTED
 from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig, ConfigError
-from cube.model.job import GROUPS_MAX, JobSpec, MountSpec, MountType, PortSpec
+from cube.model.job import GROUPS_MAX, NETWORK_FS_TYPES, JobSpec, MountSpec, MountType, PortSpec
 from cube.model.parsing.tree_reader import ERRORS_MAX, join, kind, shown
 from cube.model.parsing.tree_text import FILE
 from cube.model.storage.stored_values import StoredKind
@@ -182,8 +184,6 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
     type_ = _type(reading, root, {name: services[name] for name in active_services})
     groups = _groups(reading, active_services)
     reading.services, reading.groups = services, groups
-    # Include inactive services, so that enabling a profile does not change how a path is stored.
-    reading.writable_paths.update(*(writable_paths(inner) for _, inner in services.values()))
     known = ProjectDefinitions(
         project=project,
         groups=groups,
@@ -201,6 +201,8 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
         secrets={name: inner for _, name, inner in root.named("secrets")},
         is_batch=type_ in ("batch", "cron"),
     )
+    # Include inactive services, so that enabling a profile does not change how a path is stored.
+    collect_local_paths(reading)
     reading.put(("type",), type_, "x-cube.type")
     names: list[Name] = []
     for name in active_services:
@@ -230,6 +232,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
     _merge_x_cube(reading, (), x_cube, "x-cube")
     if type_ != "system":  # a system job has a task on every node, each with its own volumes
         _share_volumes(reading)
+        _note_overlapping_directories(reading)
     for stored_kind in StoredKind:
         read_values(root, stored_kind, known.stored[f"{stored_kind}s"])
 
@@ -351,6 +354,7 @@ def _groups(reading: Reading, names: list[str]) -> dict[str, str]:
 def _volumes(root: ComposeSection, project: str, job: str) -> dict[str, str]:
     """Map the file's volume keys to volume names, using Docker Compose's PROJECT_NAME format."""
     volumes = {}
+    used = [dict(listed_sources(service)) for _, service in root.reading.services.values()]
     for path, name, tree in root.named("volumes"):
         inner = ComposeSection(root.reading, path, "volume", tree)
         given, is_external = inner.name()
@@ -358,6 +362,9 @@ def _volumes(root: ComposeSection, project: str, job: str) -> dict[str, str]:
             problem = "a node that lacks it gets a new one, which is empty"
             root.reading.note(path, problem, Weight.DANGER)
         volumes[name] = given or (name if is_external else storage_name(f"{project}_{name}"))
+        users = sum(name in sources for sources in used)
+        if users and (mount := driver_mount(inner, name, users)):
+            root.reading.driver_mounts[name] = mount
         if not given and not is_external and project != job:
             root.reading.former_volumes[volumes[name]] = storage_name(f"{job}_{name}")
     return volumes
@@ -371,6 +378,9 @@ def _read_volume_options(root: ComposeSection, volumes: dict[str, str]) -> None:
         x_cube = tree.get("x-cube") if isinstance(tree, dict) else None
         if volumes[name] in mounted:
             _merge_x_cube(reading, ("volumes", volumes[name]), x_cube, f"{path}.x-cube")
+        elif x_cube and name in reading.driver_mounts:
+            problem = "Cube neither backs up nor moves a volume with driver_opts"
+            reading.errors.add(f"{path}.x-cube", problem, "leave it out")
         elif x_cube:
             reading.note(f"{path}.x-cube", "has no effect: no active service mounts the volume")
 
@@ -432,13 +442,40 @@ def _share_volumes(reading: Reading) -> None:
             continue  # a group that runs on every node has a separate volume on each node
         own: dict[str, list[dict[str, object]]] = {}
         for mount in found:
-            if mount.get("type") == "volume" or mount.get("create"):
+            is_device = mount.get("fs_type") not in (None, *NETWORK_FS_TYPES)
+            if mount.get("type") == "volume" or mount.get("create") or is_device:
                 own.setdefault(str(mount.get("source")), []).append(mount)
         for source, mounts in own.items():
             if source in mounted:
                 for mount in (*mounted[source], *mounts):
                     mount["shared"] = True
             mounted.setdefault(source, []).extend(mounts)
+
+
+def _note_overlapping_directories(reading: Reading) -> None:
+    """Warn about services that need the same directory of a node, but may run on different nodes."""
+    binds = [
+        (group, mount)
+        for group, mounts in reading.mounts()
+        for mount in mounts
+        if mount.get("type") == "bind" and mount.get("source") != "/"
+    ]
+    users: dict[str, list[tuple[dict[str, object], dict[str, object]]]] = {}
+    for group, mount in binds:
+        users.setdefault(str(mount.get("source")), []).append((group, mount))
+    for source, ((group, mount), *_) in users.items():
+        for directory in accumulate(source.split("/"), "{}/{}".format):  # it and its parents
+            if any(
+                other_group is not group
+                and (mount.get("create") or other.get("create"))
+                and not (directory == source and mount.get("shared") and other.get("shared"))
+                for other_group, other in users.get(directory, ())
+            ):
+                reading.note(
+                    "services",
+                    f"those that mount {shown(directory, 120)} or a part of it see the same files "
+                    "only on the same node, which deploy.placement.constraints can name",
+                )
 
 
 def _merge_x_cube(reading: Reading, path: tuple[str, ...], tree: object, origin: str) -> None:

@@ -64,6 +64,9 @@ class Reading:
         # maps each volume name to the local path that the volume replaces
         self.volumes: dict[str, str] = {}
         self.writable_paths: set[str] = set()  # local paths that any service mounts read-write
+        self.local_paths: set[str] = set()  # local paths that any service mounts
+        # maps the key of each volume with `driver_opts` to the mount that they describe
+        self.driver_mounts: dict[str, dict[str, object]] = {}
         # maps each volume name to the name that older releases used
         self.former_volumes: dict[str, str] = {}
         # maps each path in the job to its path in the compose file

@@ -171,7 +171,8 @@ MOUNT = Section(
         "type",
         type=Choice(MountType, required=True),
         help="`volume` is persistent storage on the node, `bind` is a host directory, `tmpfs` is "
-        "in memory, and `secret` and `config` are single files.",
+        "in memory, and `secret` and `config` are single files. `filesystem` is a "
+        "[network volume](volumes.md#network-volumes) or a block device.",
         example='"volume"',
     ),
     Key(
@@ -179,7 +180,8 @@ MOUNT = Section(
         type=Text(),
         applies=lambda mount: not _is_tmpfs(mount),
         after="read_only",
-        help="The name of the volume, secret or config. For `bind`, a path on the host.",
+        help="The name of the volume, secret or config. For `bind`, a path on the host. For "
+        "`filesystem`, the device or share.",
         example='"data"',
         default_note=REQUIRED,
     ),
@@ -200,7 +202,7 @@ MOUNT = Section(
     Key(
         "shared",
         type=Boolean(),
-        applies=lambda mount: mount.type in (MountType.VOLUME, MountType.BIND),
+        applies=lambda mount: mount.is_sticky or mount.type is MountType.BIND,
         help="`true` runs all of the job's tasks that use this mount on the node that has its "
         "data.",
     ),
@@ -238,8 +240,8 @@ MOUNT = Section(
     Key(
         "mode",
         type=Custom(json_schema={"type": "string"}, to_tree="{:04o}".format),
-        applies=_is_file,
-        help="`secret`, `config`: the file's permissions.",
+        applies=lambda mount: _is_file(mount) or mount.mode,
+        help="`secret`, `config`, `tmpfs`: the permissions.",
         example='"0400"',
         default_note="0400; configs: 0444",
         default_varies=True,
@@ -247,16 +249,60 @@ MOUNT = Section(
     Key(
         "uid",
         type=Integer(0, ID_MAX),
-        applies=_is_file,
-        help="`secret`, `config`: the file's owner. Defaults to the task's user.",
+        applies=lambda mount: _is_file(mount) or mount.uid is not None,
+        help="`secret`, `config`, `tmpfs`: the owner. Defaults to the task's user, or to root for "
+        "a tmpfs.",
         example="101",
     ),
     Key(
         "gid",
         type=Integer(0, ID_MAX),
-        applies=_is_file,
-        help="`secret`, `config`: the file's group. Defaults to the task's group.",
+        applies=lambda mount: _is_file(mount) or mount.gid is not None,
+        help="`secret`, `config`, `tmpfs`: the group. Defaults to the task's group, or to root "
+        "for a tmpfs.",
         example="101",
+    ),
+    # The following keys are omitted unless they are set, because older agents reject them.
+    Key(
+        "fs_type",
+        type=Text(),
+        applies=lambda mount: mount.fs_type,
+        help="`filesystem`: its type. `nfs`, `nfs4`, `cifs`, `smb3` and `ceph` are network volumes "
+        "(**allow** `network_volumes`). Other types keep the task on its node (**allow** `bind`).",
+        example='""',
+        default_note="none",
+    ),
+    Key(
+        "options",
+        type=Text(),
+        applies=lambda mount: mount.options,
+        help="`filesystem`, `tmpfs`: mount options, separated by commas. `bind`: the propagation, "
+        "which is `shared`, `rshared`, `slave` or `rslave`.",
+        example='""',
+        default_note="none",
+    ),
+    Key(
+        "options_secret",
+        type=Text(),
+        applies=lambda mount: mount.options_secret,
+        help="`filesystem`: the name of a secret with more options, such as `password=…`.",
+        example='""',
+        default_note="none",
+    ),
+    Key(
+        "no_copy",
+        type=Boolean(),
+        applies=lambda mount: mount.no_copy,
+        help="`volume`, `filesystem`: `true` does not fill an empty volume with the image's files.",
+    ),
+    Key(
+        "subpath",
+        type=Text(),
+        applies=lambda mount: mount.subpath,
+        help="`volume`, `filesystem`: an existing directory in the volume, which is mounted "
+        "instead of the whole volume. Requires Docker Engine 26.",
+        example='""',
+        default_note="none",
     ),
     defaults=MountSpec(type=MountType.VOLUME, target=""),
     intro="Storage and files for the task, with one table per mount. Processes use the host's file "

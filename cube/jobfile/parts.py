@@ -18,6 +18,7 @@ from cube.jobfile.group_keys import (
     VALUES_MAX,
 )
 from cube.jobfile.keys import ABSOLUTE_PATH, GROUP
+from cube.jobfile.mount_options import check_mount_options, tmpfs_mode
 from cube.jobfile.stored import MODE, read_stored_mount, reject_kernel_path
 from cube.jobfile.volumes import VOLUME_NAME
 from cube.model.job import (
@@ -156,6 +157,8 @@ def _check_copy(table: Table, mount: MountSpec, mounts: list[MountSpec]) -> None
         volume, target = volume_at(mount.copy_to, mounts), plain_path(mount.target)
         if volume is None or not f"{target}/".startswith(f"{plain_path(volume.target)}/"):
             table.error("copy_to", "must be the target of a volume that contains this file")
+        elif volume.subpath:
+            table.error("copy_to", "is not possible for a mount with a subpath")
         elif is_file_volume(volume) != (plain_path(volume.target) == target):
             rule = (
                 f"the name of a volume ends in {FILE_VOLUME_SUFFIX} if, and only if, it is one file"
@@ -187,15 +190,18 @@ def _mount(table: Table, driver: DriverName) -> MountSpec:
         return stored
     if driver is DriverName.PROCESS:
         table.error("type", "nothing but secrets and configs is mounted for a process", _NO_MOUNTS)
-    for key in ("mode", "uid", "gid"):
+    is_tmpfs = type_ is MountType.TMPFS
+    owner_keys = () if is_tmpfs else ("mode", "uid", "gid")
+    for key in owner_keys:
         if table.raw(key) is not None and table.ok("type"):
-            table.error(key, "only the files of secrets and configs have one")
+            table.error(key, "only tmpfs mounts and the files of secrets and configs have one")
     fields = MOUNT.read_all(
         table,
         type=type_,
         target=reject_kernel_path(table, "target", absolute(table, "target", required=True)),
         source=MOUNT.read(table, "source"),
-        **{key: MOUNT.default(key) for key in ("mode", "uid", "gid", "copy_to")},
+        **{key: MOUNT.default(key) for key in (*owner_keys, "copy_to")},
+        **({"mode": tmpfs_mode(table)} if is_tmpfs else {}),
     )
     mount = MountSpec(**fields)
     if ".." in mount.source.split("/"):
@@ -204,6 +210,7 @@ def _mount(table: Table, driver: DriverName) -> MountSpec:
         table.error("target", "would hide the whole image")
     if table.ok("type", "source") and table.has("type"):
         _validate_mount_source(table, mount)
+        check_mount_options(table, mount)
     if mount.size_bytes and type_ is not MountType.TMPFS and table.ok("type"):
         table.error("size", "only tmpfs mounts have one")
     if mount.exec and type_ is not MountType.TMPFS and table.ok("type"):

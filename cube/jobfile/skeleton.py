@@ -49,6 +49,8 @@ _OPTIONAL = {
         f'type = "{MountType.VOLUME}"\nsource = "data"\ntarget = "/data"',
         f'type = "{MountType.BIND}"\nsource = "/srv/data"\ntarget = "/srv"',
         f'type = "{MountType.TMPFS}"\ntarget = "/tmp"',
+        f'type = "{MountType.FILESYSTEM}"\nfs_type = "nfs"\nsource = ":/uploads"\n'
+        'options = "addr=192.0.2.10"\ntarget = "/uploads"',
         f'type = "{MountType.SECRET}"\nsource = "db-password"\ntarget = "password"',
         f'type = "{MountType.CONFIG}"\nsource = "app.toml"\ntarget = "settings.toml"',
     ],

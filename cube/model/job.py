@@ -105,6 +105,10 @@ class MountType(enum.StrEnum):
     TMPFS = "tmpfs"
     SECRET = "secret"  # a single in-memory file; `source` is the secret's name
     CONFIG = "config"
+    FILESYSTEM = "filesystem"  # see cube.model.storage.filesystems
+
+
+NETWORK_FS_TYPES = ("nfs", "nfs4", "cifs", "smb3", "ceph")
 
 
 class Overlap(enum.StrEnum):
@@ -179,11 +183,13 @@ class PortSpec(msgspec.Struct, frozen=True):
 class MountSpec(msgspec.Struct, frozen=True):
     """A volume, directory, tmpfs, secret or config that is mounted into a task.
 
-    - `mode`, `uid`, `gid`: apply to a secret or config file; None means the task's user.
+    - `mode`, `uid`, `gid`: apply to a tmpfs, secret or config; None means the default owner.
     - `target`: for a process, just the file's name.
     - `shared`: all of the job's tasks that use the mount run on the node that stores its data.
     - `create`: create the bind directory if it is missing, and keep the slot on that node.
     - `copy_to`: for a secret or config; see cube.model.storage.copies.
+    - `options`: comma-separated mount options; for a bind mount, its propagation.
+    - `options_secret`: a secret with more options of a file system, such as its password.
     """
 
     type: MountType
@@ -198,11 +204,26 @@ class MountSpec(msgspec.Struct, frozen=True):
     shared: bool = False
     create: bool = False
     copy_to: str = ""
+    fs_type: str = ""
+    options: str = ""
+    options_secret: str = ""
+    no_copy: bool = False  # do not fill an empty volume with the image's files
+    subpath: str = ""
+
+    @property
+    def is_engine_volume(self) -> bool:
+        return self.type in (MountType.VOLUME, MountType.FILESYSTEM)
+
+    @property
+    def is_network(self) -> bool:
+        """Return True if the data is on a file server, so that every node sees the same files."""
+        return self.type is MountType.FILESYSTEM and self.fs_type in NETWORK_FS_TYPES
 
     @property
     def is_sticky(self) -> bool:
         """Return True if the mount holds node-local data that the slot's next task needs."""
-        return self.type is MountType.VOLUME or self.create
+        is_device = self.type is MountType.FILESYSTEM and not self.is_network
+        return self.type is MountType.VOLUME or self.create or is_device
 
 
 class CheckSpec(msgspec.Struct, frozen=True):
@@ -405,6 +426,7 @@ class GroupSpec(msgspec.Struct, frozen=True):
             or bool(self.partner)
             or any(port.host for port in self.ports.values())
             or any(mount.is_sticky for mount in self.mounts)
+            or any(mount.is_network and not mount.read_only for mount in self.mounts)
         )
 
     @property

@@ -11,7 +11,7 @@ from cube.model.security.privileges import (
 )
 
 ALLOWED: dict[str, str] = {
-    "bind": "bind mounts of host directories; this amounts to root on the host",
+    "bind": "bind mounts of host directories and mounts of devices; this amounts to root on the host",
     "cap_add": "capabilities beyond the default set; this amounts to root on the host",
     "devices": "any host device, including disks; this amounts to root on the host",
     "gpus": "GPUs",
@@ -20,6 +20,8 @@ ALLOWED: dict[str, str] = {
     "host_network": '`network_mode = "host"`; such a container can reach every task, and with '
     "`NET_RAW` it can read and forge the traffic of all tasks on the node",
     "network": "joining a named Docker network; with `host_network`, also another container's network",
+    "network_volumes": "NFS, CIFS and Ceph mounts; the node's kernel connects to any server that a "
+    "job names, and gets every share that is exported to the node",
     "privileged": "privileged containers, which have full access to the host",
     "security_opt": "any option other than `no-new-privileges`, including those that turn off "
     "seccomp and AppArmor",

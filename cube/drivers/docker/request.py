@@ -8,10 +8,11 @@ from __future__ import annotations
 from cube.drivers.docker import mesh
 from cube.drivers.docker.engine.settings import DockerSettings
 from cube.drivers.docker.labels import CONTAINER_NETWORK_PREFIX, NodeLabels, network_names
+from cube.drivers.docker.mounts import mount_fields
 from cube.host import oom_score
 from cube.model.errors import DriverFailed
 from cube.model.images.references import pinned
-from cube.model.job import DockerOptions, MountSpec, MountType
+from cube.model.job import DockerOptions
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
 from cube.model.storage.volumes import plain_path
@@ -37,7 +38,7 @@ def check_allowed(launch: Launch, allow: tuple[str, ...]) -> None:
     """
     check_paths(launch.working_dir)
     check_paths(*(mount.target for mount in launch.mounts), *(file.target for file in launch.files))
-    check_volume_paths(*(mount.target for mount in launch.mounts if mount.type is MountType.VOLUME))
+    check_volume_paths(*(mount.target for mount in launch.mounts if mount.is_engine_volume))
     missing = allowed.missing_privileges(
         allowed.required_privileges(launch.docker, launch.mounts), ",".join(allow)
     )
@@ -173,16 +174,7 @@ def _host_config(
         "Devices": [_device(text) for text in options.devices],
         "DeviceRequests": _gpus(options.gpus),
         "Ulimits": [{"Name": u.name, "Soft": u.soft, "Hard": u.hard} for u in options.ulimits],
-        "Mounts": [
-            _mount(mount, launch, node_labels)
-            for mount in (*launch.mounts, *launch.own_mounts)
-            if not (mount.exec or mount.create)
-        ],
-        # The Mounts field does not support the exec option before engine 27.
-        "Tmpfs": {mount.target: _tmpfs(mount) for mount in launch.mounts if mount.exec},
-        # Use the Binds field, with which every engine version creates the source directory if it is
-        # missing.
-        "Binds": [_bind(mount) for mount in launch.mounts if mount.create],
+        **mount_fields(launch, node_labels),
         "PortBindings": _bindings(launch) if _publishes(launch) else {},
     }
     capabilities = {} if options.privileged else _capabilities(options)
@@ -242,38 +234,6 @@ def _security(launch: Launch) -> list[str]:
     if any(w.startswith(_NO_NEW_PRIVILEGES) for w in asked):
         return asked
     return [*asked, _NO_NEW_PRIVILEGES]
-
-
-def _bind(mount: MountSpec) -> str:
-    return f"{mount.source}:{mount.target}{':ro' if mount.read_only else ''}"
-
-
-def _mount(mount: MountSpec, launch: Launch, node_labels: NodeLabels) -> dict[str, object]:
-    body: dict[str, object] = {
-        "Type": mount.type.value,
-        "Target": mount.target,
-        "ReadOnly": mount.read_only,
-    }
-    match mount.type:
-        case MountType.VOLUME:
-            copy = launch.copy_of(mount.source)
-            body["Source"] = copy.engine_name
-            no_copy = {"NoCopy": True} if copy.must_exist else {}
-            body["VolumeOptions"] = {"Labels": node_labels.volume_labels(), **no_copy}
-        case MountType.BIND:
-            body["Source"] = mount.source
-        case MountType.TMPFS if mount.size_bytes:
-            body["TmpfsOptions"] = {"SizeBytes": mount.size_bytes}
-        case MountType.TMPFS:
-            pass
-        case MountType.SECRET | MountType.CONFIG:
-            raise AssertionError("a launch has these as files, not as mounts")
-    return body
-
-
-def _tmpfs(mount: MountSpec) -> str:
-    size = [f"size={mount.size_bytes}"] if mount.size_bytes else []
-    return ",".join(["ro" if mount.read_only else "rw", "exec", *size])
 
 
 def _bindings(launch: Launch) -> dict[str, list[dict[str, str]]]:

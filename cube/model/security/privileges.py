@@ -14,7 +14,7 @@ from cube.model.units import whole_number
 
 # Listed in the order in which they are shown to users.
 ALLOW_WORDS = (
-    "bind",  # mounts of host directories
+    "bind",  # mounts of host directories and of file systems that are not on a file server
     "cap_add",  # capabilities beyond default_capabilities()
     "devices",
     "gpus",
@@ -22,6 +22,7 @@ ALLOW_WORDS = (
     "host_network",
     # joining a named network or another container's network (the latter also requires host_network)
     "network",
+    "network_volumes",  # mounts of NFS, CIFS and Ceph file systems
     "privileged",
     "security_opt",
     "sysctls",  # kernel parameters not in HARMLESS_SYSCTLS
@@ -174,7 +175,10 @@ def required_privileges(docker: DockerOptions, mounts: Sequence[MountSpec]) -> t
     """Return the privileges from ALLOW_WORDS that these Docker options and mounts require."""
     mode = docker.network_mode
     is_required = {
-        "bind": any(mount.type is MountType.BIND for mount in mounts),
+        "bind": any(
+            mount.type in (MountType.BIND, MountType.FILESYSTEM) and not mount.is_network
+            for mount in mounts
+        ),
         "cap_add": any(
             capability(name) not in default_capabilities(mode) for name in docker.cap_add
         ),
@@ -184,6 +188,7 @@ def required_privileges(docker: DockerOptions, mounts: Sequence[MountSpec]) -> t
         in (docker.pid, docker.ipc, docker.uts, docker.cgroup, docker.userns_mode),
         "host_network": may_share_host_network(mode),
         "network": not (mode in _PLAIN_NETWORKS or mode == "host" or _is_partner_network(mode)),
+        "network_volumes": any(mount.is_network for mount in mounts),
         "privileged": docker.privileged,
         "security_opt": any(adds_rights(option) for option in docker.security_opt),
         "sysctls": any(not name.startswith(HARMLESS_SYSCTLS) for name in docker.sysctls),

@@ -73,6 +73,8 @@ def refs_in_tasks(group: GroupSpec) -> Iterator[StoredRef]:
         kind = KIND_OF_MOUNT.get(mount.type)
         if kind is not None:
             yield StoredRef(kind, mount.source)
+        if mount.options_secret:
+            yield StoredRef(StoredKind.SECRET, mount.options_secret)
 
 
 def refs_of(spec: JobSpec) -> dict[StoredRef, bool]:

@@ -91,7 +91,7 @@ def written_by(group: GroupSpec) -> tuple[str, ...]:
     sources = [
         plain_path(mount.source)
         for mount in group.mounts
-        if mount.type in (MountType.VOLUME, MountType.BIND) and not mount.read_only
+        if mount.type in _STORAGE and not mount.read_only
     ]
     if group.driver is DriverName.PROCESS and group.working_dir:
         sources.append(plain_path(group.working_dir))
@@ -100,6 +100,7 @@ def written_by(group: GroupSpec) -> tuple[str, ...]:
     )
 
 
+_STORAGE = (MountType.VOLUME, MountType.BIND, MountType.FILESYSTEM)
 _COMMON_HOST_PATHS = re.compile(r"/|/(dev|proc|sys)(/.*)?|/.*\.sock")
 
 
@@ -167,16 +168,34 @@ def storage_changes(old: JobSpec, new: JobSpec) -> list[str]:
                 changes.append(
                     f"{name} has {_storage(before)} at {before.target}, and would have {_storage(after)}"
                 )
+        changes += [
+            f"{name} has {_storage(outer)} at {outer.target}, and {_storage(added)} would hide "
+            f"its files in {added.target}"
+            for added in mounts
+            if (outer := _hidden_by(added, group.mounts)) in mounts and outer is not None
+        ]
     return changes
+
+
+def _hidden_by(added: MountSpec, old: Sequence[MountSpec]) -> MountSpec | None:
+    """Return the writable volume of which a new storage mount would cover a part."""
+    target = plain_path(added.target)
+    above = [
+        m for m in old if not m.copy_to and f"{target}/".startswith(f"{plain_path(m.target)}/")
+    ]
+    outer = max(above, key=lambda mount: len(plain_path(mount.target)), default=None)
+    if outer is None or plain_path(outer.target) == target or outer.read_only:
+        return None
+    return outer if outer.is_sticky and (added.is_sticky or added.is_network) else None
 
 
 def _loses_data(before: MountSpec, after: MountSpec | None, mounts: Sequence[MountSpec]) -> bool:
     if before.type is MountType.TMPFS:
-        return after is not None and after.is_sticky  # the tmpfs contents are not carried over
-    if not before.is_sticky and (before.type is not MountType.BIND or before.read_only):
+        return after is not None and after.is_sticky  # its contents are not carried over
+    if not before.is_sticky and (before.type not in _STORAGE or before.read_only):
         return False
     if after is not None:
-        return (after.type, after.source) != (before.type, before.source)
+        return _storage(after) != _storage(before)
     is_moved = any((other.type, other.source) == (before.type, before.source) for other in mounts)
     return before.is_sticky and not before.read_only and not is_moved
 
@@ -185,4 +204,6 @@ def _storage(mount: MountSpec | None) -> str:
     if mount is None:
         return "no mount"
     kinds = {MountType.TMPFS: "a tmpfs", MountType.BIND: "the node's directory"}
-    return f"{kinds.get(mount.type, mount.type.value)} {mount.source}".rstrip()
+    servers = [option for option in mount.options.split(",") if option.startswith("addr=")]
+    source = f"{mount.source}/{mount.subpath}" if mount.subpath else mount.source
+    return " ".join([kinds.get(mount.type, mount.type.value), source, *servers]).rstrip()

@@ -154,10 +154,12 @@ def _env_from(group: GroupSpec, uses: Mapping[str, int]) -> dict[str, LaunchValu
 def _files(group: GroupSpec, uses: Mapping[str, int]) -> tuple[LaunchFile, ...]:
     files = []
     for mount in group.mounts:
-        kind = KIND_OF_MOUNT.get(mount.type)
-        if kind is None:
+        if mount.options_secret:  # the driver adds it to the options, and the task never sees it
+            ref = StoredRef(StoredKind.SECRET, mount.options_secret)
+        elif mount.type in KIND_OF_MOUNT:
+            ref = StoredRef(KIND_OF_MOUNT[mount.type], mount.source)
+        else:
             continue
-        ref = StoredRef(kind, mount.source)
         files.append(
             LaunchFile(
                 value=LaunchValue(ref, uses[ref.key]),

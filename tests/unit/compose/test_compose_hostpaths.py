@@ -140,7 +140,6 @@ def test_path_that_one_service_writes_to_becomes_a_volume_shared_by_all_services
             "",
             "cannot be read (Permission",
         ),
-        (None, ":ro", 'there is no "x" in /srv/shop'),
     ],
 )
 def test_bind_mount_of_local_files_that_cannot_be_copied_to_nodes_is_rejected(

@@ -60,12 +60,16 @@ def test_harmless_compose_keys_produce_no_warnings(tree: dict[str, Any]) -> None
 
 
 @pytest.mark.parametrize(
-    "options", ["z", "Z", "ro,z", "cached", "delegated", "consistent", "nocopy", "ro,rslave"]
+    "options", ["z", "Z", "ro,z", "cached", "delegated", "consistent", "nocopy"]
 )
 def test_common_bind_mount_options_are_accepted(options: str) -> None:
     (mount,) = service({"volumes": [f"/srv:/data:{options}"]}).mounts
     is_ro = "ro" in options
     assert mount == MountSpec(MountType.BIND, "/data", "/srv", read_only=is_ro, create=not is_ro)
+
+
+def test_propagation_of_a_bind_mount_is_kept() -> None:
+    assert service({"volumes": ["/srv:/data:ro,rslave"]}).mounts[0].options == "rslave"
 
 
 def test_anonymous_volume_gets_a_stable_name() -> None:

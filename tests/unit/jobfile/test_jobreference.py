@@ -27,9 +27,12 @@ image = "nginx"
 ports.http.target = 80
 ports.rtp = { target = 5000, publish = 5000, count = 100, protocol = "udp" }
 mounts = [
+  { type = "volume", source = "data", target = "/h", subpath = "h" },
   { type = "volume", source = "data", target = "/a" }, { type = "bind", source = "/b", target = "/b" },
   { type = "tmpfs", target = "/c" }, { type = "secret", source = "d" },
   { type = "config", source = "e", target = "/a/e", copy_to = "/a" },
+  { type = "filesystem", fs_type = "nfs", source = ":/f", target = "/f", options = "ro", no_copy = true },
+  { type = "filesystem", fs_type = "nfs", source = "/", target = "/g", options_secret = "g" },
 ]
 checks = [{ type = "http" }, { type = "exec", command = ["true"] }]
 placement.affinities = [{ attribute = "node.name", value = "n1" }]

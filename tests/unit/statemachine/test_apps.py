@@ -50,8 +50,8 @@ FIELDS: dict[Any, tuple[str, str]] = {
     ),
     s.PortSpec: ("host publish count protocol", "target address"),
     s.MountSpec: (
-        "type source",
-        "target read_only size_bytes mode uid gid exec shared create copy_to",
+        "type source fs_type options options_secret",
+        "target read_only size_bytes mode uid gid exec shared create copy_to no_copy subpath",
     ),
     s.CheckSpec: (
         "",

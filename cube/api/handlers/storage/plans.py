@@ -305,7 +305,8 @@ def _bind_mount_warnings(
         if job is None or group is None:
             continue
         for mount in group.mounts:
-            if mount.type is not MountType.BIND or is_common_host_path(mount.source):
+            is_directory = mount.type is MountType.BIND and not is_common_host_path(mount.source)
+            if not is_directory and not (mount.type is MountType.FILESYSTEM and mount.is_sticky):
                 continue
             if mount.is_sticky:  # such a directory rules out a move
                 warnings.add(

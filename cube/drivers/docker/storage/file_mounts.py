@@ -10,6 +10,7 @@ import msgspec
 
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.labels import NodeLabels, Raw
+from cube.drivers.docker.mounts import check_subpaths, with_secret_options
 from cube.drivers.docker.storage.copies import copy_files
 from cube.drivers.docker.storage.files import owner_of, read_accounts
 from cube.drivers.docker.storage.image_checks import check_image
@@ -45,6 +46,9 @@ class FileMounts:
             await engine.call(partial(check_copies_exist, launch=launch))
         if launch.app:
             await self._check_image(engine, launch, image)
+        if any(mount.subpath for mount in launch.mounts):
+            check_subpaths(launch, (await engine.facts())["api_version"])
+        launch = with_secret_options(launch)
         owner = await self._owner(engine, launch, image)
         if any(file.copy_to for file in launch.files) or any(map(is_file_volume, launch.mounts)):
             copy = partial(
@@ -67,7 +71,7 @@ class FileMounts:
     async def _check_image(self, engine: Engine, launch: Launch, image: str) -> None:
         """Run check_image, unless the image has already passed with the same volumes."""
         inspected = await engine.call(partial(_inspect, image=image))
-        volumes = [mount for mount in launch.mounts if mount.type is MountType.VOLUME]
+        volumes = [mount for mount in launch.mounts if mount.is_engine_volume]
         key = (inspected["Id"], *volumes)
         if key in self._checked:
             return

@@ -250,7 +250,10 @@ def test_error_lists_all_missing_permissions_and_the_container_can_start_once_th
 ):
     launch = msgspec.structs.replace(
         LAUNCH,
-        mounts=(MountSpec(MountType.BIND, "/x", source="/etc"),),
+        mounts=(
+            MountSpec(MountType.BIND, "/x", source="/etc"),
+            MountSpec(MountType.FILESYSTEM, "/n", ":/n", fs_type="nfs"),
+        ),
         docker=DockerOptions(
             privileged=True,
             network_mode="host",

@@ -1,0 +1,155 @@
+"""Tests for `driver_opts`, mount options, `volumes_from` and paths below other paths."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from cube.compose.project import Composed
+from cube.compose.surroundings import LocalFile, LocalFiles
+from cube.model.job import MountSpec, MountType
+from cube.model.levels import SINCE, features_used
+from cube.model.security.app_names import names_in
+from cube.model.security.apps import NameKind
+from cube.model.security.privileges import required_privileges
+from cube.model.storage.volumes import storage_changes, volumes_of
+from tests.unit.compose.composing import around, composed, errors, service, service_errors
+
+NFS = {"type": "nfs", "o": "addr=192.0.2.1,rw", "device": ":/uploads"}
+
+
+def project(options: dict[str, str] | None = None, **services: list[object]) -> dict[str, Any]:
+    return {
+        "services": {name: {"image": "nginx", "volumes": v} for name, v in services.items()},
+        "volumes": {"data": {"driver_opts": options}, "other": None},
+    }
+
+
+def places(found: Composed, group: str) -> list[tuple[str, str]]:
+    return [(mount.source, mount.target) for mount in found.spec.groups[group].mounts]
+
+
+def test_network_volume_pins_no_task_and_needs_permission() -> None:
+    spec = composed(project(NFS, web=["data:/a"], worker=["data:/b"])).spec
+    web = spec.groups["web"]
+    assert web.mounts == (
+        MountSpec(MountType.FILESYSTEM, "/a", ":/uploads", fs_type="nfs", options=NFS["o"]),
+    )
+    assert volumes_of(web) == ()
+    assert web.forbids_overlap
+    assert NameKind.ALLOW.of("network_volumes") in names_in(spec)
+    assert "MountType.FILESYSTEM" in features_used(spec, SINCE)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"type": "none", "o": "bind"},
+        {"o": "rw, rbind"},
+        {"type": "nfs", "o": "addr=192.0.2.1,bind"},
+        {"type": "tmpfs", "o": "rbind"},
+        {"type": "overlay", "o": "lowerdir=/etc:/root"},
+        {"type": "proc"},
+        {"type": "ext4"},
+    ],
+)
+def test_local_file_system_needs_bind_and_stays_on_its_node(options: dict[str, str]) -> None:
+    web = composed(project(options | {"device": "/srv/x"}, web=["data:/a"])).spec.groups["web"]
+    assert required_privileges(web.docker, web.mounts) == ("bind",)
+    assert volumes_of(web) == ("/srv/x",)
+
+
+@pytest.mark.parametrize("login", ["password=hunter2", "pass=hun,,ter2", "user=ann%hunter2"])
+def test_password_in_options_is_stored_as_a_secret(login: str) -> None:
+    options = {"type": "cifs", "device": "//nas/share", "o": f"uid=1,{login},vers=3.0"}
+    found = composed(project(options, web=["data:/a"]))
+    (mount,), (secret,) = found.spec.groups["web"].mounts, found.to_store
+    assert (mount.options, mount.options_secret) == ("uid=1,vers=3.0", secret.ref.name)
+    assert secret.data == login.encode()
+    assert NameKind.SECRET.of(secret.ref.name) in names_in(found.spec)
+    assert "ter2" not in repr((found.spec, found.notes))
+
+
+@pytest.mark.parametrize("options", ["password=x", "addr=192.0.2.1,rbind"])
+def test_job_cannot_have_password_or_bind_in_options(options: str) -> None:
+    mount = {"type": "filesystem", "fs_type": "nfs", "source": "/", "target": "/a"}
+    assert service_errors({"x-cube": {"mounts": [mount | {"options": options}]}})
+
+
+@pytest.mark.parametrize("old", [None, NFS | {"o": "addr=192.0.2.2"}, NFS | {"device": ":/b"}])
+def test_change_of_storage_is_reported(old: dict[str, str] | None) -> None:
+    before, after = (composed(project(options, web=["data:/a"])).spec for options in (old, NFS))
+    assert storage_changes(before, after)
+    assert storage_changes(after, before)
+    assert not storage_changes(after, after)
+
+
+def test_backup_options_of_network_volume_are_rejected() -> None:
+    file = project(NFS, web=["data:/a"])
+    file["volumes"]["data"]["x-cube"] = {"backup": "1h"}
+    assert "neither backs up" in errors(file)["volumes.data.x-cube"]
+
+
+def test_tmpfs_options_are_kept() -> None:
+    long = {"type": "tmpfs", "target": "/b", "tmpfs": {"mode": 0o1770}}
+    web = service({"volumes": [long], "tmpfs": ["/a:uid=1000,gid=0,mode=700,ro,noatime"]})
+    assert web.mounts == (
+        MountSpec(MountType.TMPFS, "/b", mode=0o1770),
+        MountSpec(MountType.TMPFS, "/a", "", True, mode=0o700, uid=1000, gid=0, options="noatime"),
+    )
+    assert service_errors({"tmpfs": ["/a:bind"]})
+
+
+def test_later_mount_at_one_target_wins() -> None:
+    found = composed(project(web=["data:/a", "other:/a/"]))
+    assert places(found, "web") == [("shop_other", "/a/")]
+
+
+def test_missing_read_only_directory_is_empty() -> None:
+    found = composed(project(web=["./extras:/extras:ro"]))
+    assert found.spec.groups["web"].mounts == (MountSpec(MountType.TMPFS, "/extras", "", True),)
+    assert "empty directory" in found.warnings[0]
+
+
+@pytest.mark.parametrize(("outer", "inner"), [("", ""), (":ro", ""), ("", ":ro")])
+def test_path_below_a_path_is_one_directory(outer: str, inner: str) -> None:
+    found = composed(project(app=[f"./data/in:/in{inner}"], web=[f"./data:/data{outer}"]))
+    assert places(found, "app") == [("shop.data_in", "/in")]
+    assert places(found, "web")[1:] == [("shop.data_in", "/data/in")]
+    mount = found.spec.groups["web"].mounts[1]
+    assert (mount.shared, mount.read_only) == (True, bool(outer))
+
+
+def test_files_below_a_path_are_copied_into_the_inner_volume() -> None:
+    file = LocalFile(b"text")
+    mounted = {"d": LocalFiles({"in/a": file}, True), "d/in": LocalFiles({"a": file}, True)}
+    inputs = msgspec.structs.replace(around(), mounted=mounted)
+    found = composed(project(app=["./d/in:/in"], web=["./d:/d"]), inputs)
+    assert [mount.copy_to for mount in found.spec.groups["web"].mounts] == ["", "", "/d/in"]
+
+
+def test_new_mount_that_hides_part_of_a_volume_is_reported() -> None:
+    before = composed(project(web=["./data:/data"])).spec
+    after = composed(project(app=["./data/in:/in"], web=["./data:/data"])).spec
+    assert "would hide its files in /data/in" in storage_changes(before, after)[0]
+
+
+def test_overlapping_directories_of_a_node_are_reported() -> None:
+    found = composed(project(app=["/srv/d/in:/in"], web=["/srv/d:/d:ro"]))
+    assert any("only on the same node" in warning for warning in found.warnings)
+
+
+def test_volumes_from_shares_named_and_anonymous_volumes() -> None:
+    file = project(app=["data:/a", "/b", "other:/c"], web=["data:/c"])
+    file["services"]["web"]["volumes_from"] = ["app:ro"]
+    found = composed(file)
+    assert places(found, "web") == [*places(found, "app")[:2], ("shop_data", "/c")]
+    mounts = found.spec.groups["web"].mounts
+    assert [(mount.shared, mount.read_only) for mount in mounts[:2]] == [(True, True)] * 2
+
+
+def test_docker_socket_gets_a_warning() -> None:
+    found = composed(project(web=["/var/run/docker.sock:/s:ro"]))
+    assert "only the containers of its own node" in found.warnings[0]
