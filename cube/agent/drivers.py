@@ -66,6 +66,8 @@ def make_drivers(
         settings = DockerSettings(
             host=docker.host or None,
             allow=docker.allow,
+            no_new_privileges=docker.no_new_privileges,
+            pids_max=docker.pids_max,
             log_file_bytes=config.logs.file_size_bytes,
             log_files=config.logs.files,
         )

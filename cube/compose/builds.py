@@ -230,9 +230,21 @@ def order_builds(reading: Reading, builds: Sequence[Build]) -> tuple[Build, ...]
             at = f"services.{remaining[0].services[0]}.build.additional_contexts"
             reading.errors.add(at, "is a cycle: each service builds upon the other")
             return ()
+        # Services that share a build can make depends_on circular, so it is only a preference.
+        ready = [build for build in ready if not waiting & _dependencies(reading, build)] or ready
         remaining = [build for build in remaining if build not in ready]
         ordered += [_resolved(reading, build, images) for build in ready]
     return tuple(ordered)
+
+
+def _dependencies(reading: Reading, build: Build) -> set[str]:
+    """Return the other services that the build's services depend on, directly or indirectly."""
+    found, pending = set[str](), list(build.services)
+    while pending:
+        new = reading.dependencies.get(pending.pop(), set()) - found
+        found |= new
+        pending += new
+    return found - set(build.services)
 
 
 def _bases(build: Build) -> list[str]:

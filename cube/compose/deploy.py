@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 
 from cube.compose.notes import Weight
-from cube.compose.section import ComposeSection, GroupDraft
-from cube.jobfile.group_keys import PIDS_MAX
-from cube.model.job import COUNT_MAX, GroupSpec
+from cube.compose.section import ComposeSection, GroupDraft, is_process
+from cube.model.job import COUNT_MAX, PIDS_MAX, GroupSpec
 from cube.model.parsing.tree_reader import shown
 from cube.model.parsing.tree_text import limited_int
+from cube.model.units import SIZE_BYTES_MAX
 
 # Maps each `deploy.mode` to a job type. Used when all services have the same mode.
 MODES = {
@@ -235,6 +235,8 @@ def read_resources(section: ComposeSection, group: GroupDraft) -> None:
         pids, origin = section.whole("pids_limit"), section.at("pids_limit")
     if pids is not None:  # 0 and -1 mean unlimited
         group.put("resources.pids", pids if pids > 0 else PIDS_MAX, origin)
+    elif not is_process(section):
+        group.put("resources.pids", PIDS_MAX, origin)
     _gpus(section, reserved, group)
 
 
@@ -288,14 +290,17 @@ def _memory(
 
 
 def _swap(section: ComposeSection, limit: int | None, group: GroupDraft) -> None:
-    """Read memswap_limit, which limits memory plus swap. A value of 0 counts as unset."""
+    """Read memswap_limit, which limits memory plus swap. -1 means unlimited.
+
+    If it is unset or 0, Docker allows as much swap as memory.
+    """
     key = "memswap_limit"
-    if section.raw(key) in (-1, "-1"):
-        if limit:
-            section.reading.note(section.at(key), "no swap is used beside mem_limit", Weight.QUIET)
-        return
-    memory_and_swap = section.size_bytes(key)
+    is_unlimited = section.raw(key) in (-1, "-1")
+    memory_and_swap = None if is_unlimited else section.size_bytes(key)
     if not memory_and_swap:
+        if limit and not is_process(section):
+            swap = SIZE_BYTES_MAX if is_unlimited else limit
+            group.put("docker.memory_swap", swap, section.at(key))
         return
     if not limit or memory_and_swap < limit:
         section.error(key, "must be at least mem_limit, and mem_limit be given")

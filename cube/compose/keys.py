@@ -60,7 +60,6 @@ _SINGLE_INTERFACE = (
     "nothing: tasks have one interface, and reach all networks of the service through it"
 )
 _NO_LABELS = "labels of this are not kept"
-_NO_HOOKS = ("runs beside the task, which Cube does not do", "do it in the image's entrypoint")
 _STORED = (
     "Cube keeps secrets and configs itself",
     "file, environment or external: true",
@@ -106,7 +105,7 @@ SERVICE = {
     "cpus": _honoured("resources.cpu_max, as deploy.resources.limits.cpus"),
     "cpuset": _warned("tasks are not tied to processors; cpus sets a limit"),
     "credential_spec": _refused(_NO_WINDOWS),
-    "depends_on": _honoured("depends_on: waits until those are healthy, at the first start"),
+    "depends_on": _honoured("depends_on; it applies to the first start and to updates"),
     "deploy": _honoured("count, resources, restart, update and placement: see below"),
     "develop": _noted("only docker compose watch reads it"),
     "device_cgroup_rules": _honoured("docker.device_cgroup_rules"),
@@ -115,7 +114,7 @@ SERVICE = {
     "dns_opt": _honoured("docker.dns_opt"),
     "dns_search": _honoured("docker.dns_search"),
     "domainname": _honoured("docker.domainname"),
-    "entrypoint": _honoured("entrypoint"),
+    "entrypoint": _honoured("entrypoint; an empty one removes the image's"),
     "env_file": _honoured("env; `cube run` reads the file, environment wins over it"),
     "environment": _honoured("env; a name without a value has that of the environment of cube run"),
     "expose": _honoured(
@@ -144,8 +143,10 @@ SERVICE = {
     "mac_address": _refused("a MAC address is not set"),
     "mem_limit": _honoured("resources.memory_max; without it there is no limit"),
     "mem_reservation": _honoured("resources.memory"),
-    "mem_swappiness": _noted("tasks with a memory limit have no swap but memswap_limit"),
-    "memswap_limit": _honoured("less the memory limit: docker.memory_swap"),
+    "mem_swappiness": _noted("the host's swappiness applies"),
+    "memswap_limit": _honoured(
+        "docker.memory_swap, minus the memory limit; by default twice that limit"
+    ),
     "models": _refused("are run by Docker Model Runner", "run the model as a service of its own"),
     "network_mode": _honoured(
         "docker.network_mode: bridge, host, none, an existing network, service:NAME"
@@ -154,11 +155,12 @@ SERVICE = {
     "oom_kill_disable": _noted("a task that exceeds its memory limit is always ended"),
     "oom_score_adj": _noted("whom the kernel ends first is not tuned"),
     "pid": _honoured("docker.pid: host"),
-    "pids_limit": _honoured("resources.pids"),
+    "pids_limit": _honoured("resources.pids; unlimited by default"),
     "platform": _honoured("placement constraints on node.os and node.arch"),
     "ports": _honoured("ports, each called as its port in the container: CUBE_ADDR_8080"),
-    "post_start": _refused(*_NO_HOOKS),
-    "pre_stop": _refused(*_NO_HOOKS),
+    "post_start": _honoured("docker.post_start"),
+    "pre_start": _honoured("a one_shot group for each hook, called SERVICE-pre-start-N"),
+    "pre_stop": _honoured("docker.pre_stop; stop_timeout is twice the stop_grace_period"),
     "privileged": _honoured("docker.privileged"),
     "profiles": _honoured(
         "services none of whose profiles is active (--profile, COMPOSE_PROFILES) are left out"
@@ -173,7 +175,9 @@ SERVICE = {
     "runtime": _honoured("nvidia: docker.gpus = all; else the engine's default runtime"),
     "scale": _honoured("count, as deploy.replicas"),
     "secrets": _honoured("mounts of type secret, at /run/secrets/NAME without a target"),
-    "security_opt": _honoured("docker.security_opt"),
+    "security_opt": _honoured(
+        "docker.security_opt; without no-new-privileges, docker.new_privileges"
+    ),
     "shm_size": _honoured("docker.shm_size"),
     "stdin_open": _honoured("docker.stdin_open"),
     "stop_grace_period": _honoured("stop_timeout"),
@@ -316,7 +320,10 @@ SECTIONS: dict[str, dict[str, Key]] = {
         key: _honoured("as update_config; a warning if it differs") for key in UPDATE
     },
     "depends_on": {
-        "condition": _honoured("service_completed_successfully: the other service is one_shot"),
+        "condition": _honoured(
+            "service_started, the default: depends_on_started; service_completed_successfully: "
+            "the other service is one_shot"
+        ),
         "required": _honoured(
             "false: a service that is left out by its profiles is not waited for"
         ),
@@ -352,6 +359,24 @@ SECTIONS: dict[str, dict[str, Key]] = {
             "command: CMD, CMD-SHELL, text for a shell; NONE: as disable; without it, the image's check"
         ),
         "timeout": _honoured("timeout; 30s without it"),
+    },
+    "post_start and pre_stop": {
+        "command": _honoured("command"),
+        "environment": _honoured("env"),
+        "privileged": _honoured("privileged"),
+        "user": _honoured("user"),
+        "working_dir": _honoured("working_dir"),
+    },
+    "pre_start": {
+        "command": _honoured("command"),
+        "environment": _honoured("env, in addition to the service's"),
+        "image": _honoured("image; by default the service's"),
+        "per_replica": _refused(
+            "a hook runs once for all replicas, as in Docker Compose", "leave it out"
+        ),
+        "privileged": _honoured("docker.privileged"),
+        "user": _honoured("user; by default the image's"),
+        "working_dir": _honoured("working_dir; by default the image's"),
     },
     "logging": {
         "driver": _warned(

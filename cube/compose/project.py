@@ -13,13 +13,14 @@ from cube.compose import deploy
 from cube.compose.assemble import DOTENV, Assembly, ComposeFile
 from cube.compose.builds import order_builds
 from cube.compose.dotenv import read_dotenv
+from cube.compose.hooks import add_pre_start_groups
 from cube.compose.mounts import collect_local_paths, listed_sources
 from cube.compose.network import Name, put_names, read_top_networks
 from cube.compose.notes import Weight, summarize_notes
 from cube.compose.placed import places, plain
 from cube.compose.preparation import Build, ValueToStore
 from cube.compose.routes.sites import add_sites
-from cube.compose.section import ComposeSection, Reading, job_name, storage_name
+from cube.compose.section import ComposeSection, GroupDraft, Reading, job_name, storage_name
 from cube.compose.service import ProjectDefinitions, group_name, read_service
 from cube.compose.stored_values import read_values, stored_names
 from cube.compose.surroundings import ProjectInputs
@@ -215,6 +216,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
             _merge_x_cube(reading, ("groups", groups[name]), inner.get("x-cube"), f"{path}.x-cube")
             if not _asks_for_restarts(inner):
                 reading.without_restart.add(groups[name])
+            add_pre_start_groups(GroupDraft(reading, groups[name]), path, inner, groups.values())
     put_names(reading, names, groups)
     if type_ == "service":
         _apply_modes(reading)
@@ -323,6 +325,8 @@ def _type(
             reading.errors.add(where, f"{shown(mode)} is not accepted", accepted)
         elif isinstance(mode, str) and mode != "replicated":
             reading.modes[group_name(name)] = (mode, where)
+        if mode == "global" and isinstance(tree, dict) and tree.get("pre_start"):
+            types["service"] = None  # a system job cannot have one-shot groups
         types[deploy.MODES.get(mode if isinstance(mode, str) else "replicated", "service")] = None
     type_ = next(iter(types)) if len(types) == 1 else "service"
     if requested in (None, "service", type_) or (type_ == "service" and not reading.modes):

@@ -81,6 +81,7 @@ class Reading:
         self.without_restart: set[str] = set()
         self.to_store: dict[StoredRef, ValueToStore] = {}
         self.builds: list[Build] = []
+        self.dependencies: dict[str, set[str]] = {}  # by service name
 
     @property
     def project(self) -> str:
@@ -362,6 +363,12 @@ class ComposeSection:
         elif value is not None:
             for name, inner in value.items():
                 yield join(self.at(key), name), name, inner
+
+
+def is_process(service: ComposeSection) -> bool:
+    """Return True if the service runs with the process driver rather than in a container."""
+    x_cube = service.raw("x-cube")
+    return isinstance(x_cube, dict) and x_cube.get("driver") == "process"
 
 
 def pair(text: str, separators: str) -> tuple[str, str | None]:

@@ -7,11 +7,19 @@ from __future__ import annotations
 
 import msgspec
 
-from cube.compose import deploy, mounts, network
+from cube.compose import deploy, hooks, mounts, network
 from cube.compose.builds import default_image_name, read_build
 from cube.compose.dotenv import read_dotenv
 from cube.compose.notes import Weight
-from cube.compose.section import ComposeSection, GroupDraft, Reading, as_text, job_name
+from cube.compose.section import (
+    ComposeSection,
+    GroupDraft,
+    Reading,
+    as_text,
+    is_process,
+    job_name,
+    pair,
+)
 from cube.jobfile.keys import NAME
 from cube.model.parsing.tree_reader import join, kind, shown, spelling_hint
 
@@ -21,6 +29,7 @@ HEALTH_INTERVAL_MS = 30_000
 HEALTH_TIMEOUT_MS = 30_000
 HEALTH_RETRIES = 3
 
+_NO_NEW_PRIVILEGES = "no-new-privileges"
 _PULL = {
     "always": "always",
     "never": "never",
@@ -33,7 +42,6 @@ _PULL = {
 _LISTS = (  # list-valued fields of DockerOptions that have the same names in Compose
     "cap_add",
     "cap_drop",
-    "security_opt",
     "dns",
     "dns_opt",
     "dns_search",
@@ -74,8 +82,10 @@ def read_service(
     _program(section, group, service, known)
     _environment(section, group)
     _copy_simple_keys(section, group)
+    _new_privileges(section, group)
+    hooks.read_hooks(section, group)
     _labels(section, group)
-    _depends_on(section, group, known)
+    reading.dependencies[service] = _depends_on(section, group, known)
     _healthcheck(section, group)
     section.section("logging", "logging")
     deploy.read_resources(section, group)
@@ -101,9 +111,9 @@ def _program(
         argv = section.argv(key)
         if argv:
             group.put(key, argv, section.at(key))
-        elif argv is not None and not (key == "command" and section.has("entrypoint")):
-            hint = f"write what runs instead: {key}: [...]"
-            section.error(key, "is empty, and Cube cannot take away what the image has", hint)
+        # An empty entrypoint removes the image's, but an empty command leaves the image's in place.
+        elif argv is not None and key == "entrypoint" and not is_process(section):
+            group.put(key, [""], section.at(key))
 
 
 def _environment(section: ComposeSection, group: GroupDraft) -> None:
@@ -176,7 +186,7 @@ def _copy_simple_keys(section: ComposeSection, group: GroupDraft) -> None:
             group.put(target, text, section.at(key))
     for key in ("init", "privileged", "read_only", "tty", "stdin_open"):
         flag = section.flag(key)
-        if flag is None and key == "init" and not _is_process(section):
+        if flag is None and key == "init" and not is_process(section):
             # Do not add an init process by default, because many images have their own init, which
             # must run as PID 1.
             flag = False
@@ -207,9 +217,24 @@ def _copy_simple_keys(section: ComposeSection, group: GroupDraft) -> None:
         group.put("docker.extra_hosts", entries, section.at("extra_hosts"))
 
 
-def _is_process(section: ComposeSection) -> bool:
-    x_cube = section.raw("x-cube")
-    return isinstance(x_cube, dict) and x_cube.get("driver") == "process"
+def _new_privileges(section: ComposeSection, group: GroupDraft) -> None:
+    """Let setuid programs work, as Docker does, unless `security_opt` forbids it."""
+    if is_process(section):
+        return
+    options = []
+    is_allowed = True
+    for option in section.words("security_opt") or ():
+        name, value = pair(option, ":=")
+        if name == _NO_NEW_PRIVILEGES and value in (None, "true", "false"):
+            is_allowed = value == "false"
+            if is_allowed:
+                continue  # this is the default, and as an option it would need the node's permission
+            option = option.replace("=", ":")
+        options.append(option)
+    if options:
+        group.put("docker.security_opt", options, section.at("security_opt"))
+    if is_allowed:
+        group.put("docker.new_privileges", True, section.at("security_opt"))
 
 
 def _labels(section: ComposeSection, group: GroupDraft) -> None:
@@ -227,7 +252,8 @@ def _labels(section: ComposeSection, group: GroupDraft) -> None:
         group.put("docker.labels", labels, section.at("labels"))
 
 
-def _depends_on(section: ComposeSection, group: GroupDraft, known: ProjectDefinitions) -> None:
+def _depends_on(section: ComposeSection, group: GroupDraft, known: ProjectDefinitions) -> set[str]:
+    """Read `depends_on` and `links`, and return the names of the services that they list."""
     value = section.raw("depends_on")
     dependencies: dict[str, object] = {}
     if isinstance(value, dict):
@@ -242,6 +268,7 @@ def _depends_on(section: ComposeSection, group: GroupDraft, known: ProjectDefini
     for name, _ in network.links(section):
         dependencies.setdefault(name, None)
     names: list[str] = []
+    started: list[str] = []
     for name, tree in dependencies.items():
         path = join(section.at("depends_on"), name)
         inner = ComposeSection(section.reading, path, "depends_on", tree)
@@ -249,6 +276,8 @@ def _depends_on(section: ComposeSection, group: GroupDraft, known: ProjectDefini
         _condition(inner, known.groups.get(name))
         if name in known.groups:
             names.append(known.groups[name])
+            if inner.raw("condition") in (None, "service_started"):
+                started.append(known.groups[name])
         elif name not in known.left_out:
             hint = spelling_hint(name, list(known.groups))
             section.reading.errors.add(path, "there is no such service", hint)
@@ -263,6 +292,9 @@ def _depends_on(section: ComposeSection, group: GroupDraft, known: ProjectDefini
             )
     if names:
         group.put("depends_on", list(dict.fromkeys(names)), section.at("depends_on"))
+    if started:
+        group.put("depends_on_started", list(dict.fromkeys(started)), section.at("depends_on"))
+    return set(dependencies)
 
 
 def _condition(inner: ComposeSection, group: str | None) -> None:
@@ -289,7 +321,7 @@ def _healthcheck(section: ComposeSection, group: GroupDraft) -> None:
     start_ms, retries = inner.duration_ms("start_period"), inner.whole("retries")
     if inner.flag("disable") or command is None:
         is_off = inner.flag("disable") or inner.has("test")
-        if is_off and not _is_process(section):
+        if is_off and not is_process(section):
             group.put("docker.healthcheck", False, section.at("healthcheck"))
         return
     origin = section.at("healthcheck")

@@ -39,6 +39,7 @@ from cube.config.settings import (
 from cube.gossip.settings import GossipSettings
 from cube.model.cluster import FINISHED_FOR_MS_MIN, FINISHED_PER_SLOT_MAX
 from cube.model.errors import BadConfig, ConfigError
+from cube.model.job import PIDS_MAX
 from cube.model.parsing.addresses import is_loopback, is_unspecified
 from cube.model.parsing.tree_reader import Errors, Table, shown
 from cube.model.parsing.tree_text import FILE, TEXT_BYTES_MAX, toml_tree
@@ -102,6 +103,7 @@ _BOUNDS = {
     "raft.voters": (1, VOTERS_MAX),
     "raft.heartbeat": (10, 0),
     "raft.snapshot_every": (2, 10_000_000),
+    "drivers.docker.pids_max": (0, PIDS_MAX),
     "logs.files": (1, 100),
     "gc.image_disk_percent": (0, 100),
     "gc.finished_per_slot": (1, FINISHED_PER_SLOT_MAX),

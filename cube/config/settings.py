@@ -118,6 +118,8 @@ class DockerSection(msgspec.Struct, frozen=True, kw_only=True):
     enabled: Switch = Switch.AUTO
     host: str = ""
     allow: tuple[str, ...] = ()
+    no_new_privileges: bool = False
+    pids_max: int = 0
 
 
 class ProcessSection(msgspec.Struct, frozen=True, kw_only=True):

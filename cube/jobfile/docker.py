@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import re
 
+from cube.jobfile.command_keys import ARGV_ACCEPTED, POST_START, PRE_STOP
 from cube.jobfile.docker_keys import (
     CAP_ADD_ACCEPTED,
     CAP_DROP_ACCEPTED,
@@ -13,14 +14,17 @@ from cube.jobfile.docker_keys import (
     EXTRA_HOST,
     EXTRA_HOST_ACCEPTED,
 )
+from cube.jobfile.section import Section
+from cube.jobfile.stored import reject_kernel_path
 from cube.jobfile.ulimits import read_ulimits
-from cube.model.job import DockerOptions, DriverName
+from cube.model.job import ENV_BYTES_MAX, ENV_MAX, DockerOptions, DriverName, Hook
 from cube.model.parsing.tree_reader import Table, as_text, closest_name, kind, shown, text_problem
 from cube.model.security import privileges
 
 DOCKER_LABELS_MAX = 128
 
 _HOST_GATEWAY = "host-gateway"  # the engine's alias for the host's address
+ENV_NAME = re.compile(r"[^\s=\x00-\x1f\x7f]+")
 _SYSCTL = re.compile(r"[a-z0-9_]+([./][A-Za-z0-9_-]+)+")
 ENGINE_ID_MAX = (1 << 31) - 1  # highest uid or gid in a container
 ID_TOO_HIGH = f"must be at most {ENGINE_ID_MAX}, the highest id that Docker Engine accepts"
@@ -40,6 +44,8 @@ def read_docker(table: Table) -> DockerOptions:
         labels=lambda: _labels(table.table("labels")),
         sysctls=lambda: _sysctls(table.table("sysctls")),
         group_add=lambda: _group_add(table),
+        post_start=lambda: _hooks(table, "post_start", POST_START),
+        pre_stop=lambda: _hooks(table, "pre_stop", PRE_STOP),
     )
     options = DockerOptions(**fields)
     if options.uts == "host":
@@ -143,3 +149,32 @@ def _sysctls(table: Table) -> dict[str, str]:
         else:
             sysctls[name.replace("/", ".")] = text
     return sysctls
+
+
+def _hooks(table: Table, key: str, section: Section) -> tuple[Hook, ...]:
+    hooks = []
+    for inner in DOCKER.read(table, key):
+        hook = Hook(**section.read_all(inner, env=_hook_env(inner.table("env"))))
+        if inner.ok("command") and not (hook.command and hook.command[0]):
+            inner.error("command", "is required", ARGV_ACCEPTED)
+        if any(map(is_id_too_high, hook.user.split(":"))):
+            inner.error("user", ID_TOO_HIGH)
+        reject_kernel_path(inner, "working_dir", hook.working_dir)
+        inner.close({"environment": "env"})
+        hooks.append(hook)
+    return tuple(hooks)
+
+
+def _hook_env(table: Table) -> dict[str, str]:
+    env: dict[str, str] = {}
+    for name, value in table.entries(ENV_MAX, "variables"):
+        text = as_text(value)
+        if not ENV_NAME.fullmatch(name):
+            table.error(name, "is not a name for a variable", "accepted: letters, digits and _")
+        elif text is None:
+            table.error(name, f"must be text, not {kind(value)}")
+        elif problem := text_problem(text, chars_max=ENV_BYTES_MAX, lines=True):
+            table.error(name, problem)
+        else:
+            env[name] = text
+    return env

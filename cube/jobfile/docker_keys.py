@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+from operator import attrgetter
 
-from cube.jobfile.section import Key, Section
+from cube.jobfile.command_keys import POST_START, PRE_STOP
+from cube.jobfile.section import Key, Section, Subtables
 from cube.jobfile.values import (
     TEXT_MAPPING,
     Boolean,
@@ -17,7 +19,7 @@ from cube.jobfile.values import (
     mapping,
     nullable,
 )
-from cube.model.job import DockerOptions
+from cube.model.job import HOOKS_MAX, DockerOptions
 from cube.model.storage.stored_values import NAME
 
 DOCKER_LIST_MAX = 128
@@ -199,8 +201,15 @@ DOCKER = Section(
         "security_opt",
         type=Texts(DOCKER_LIST_MAX, _SECURITY, _SECURITY_ACCEPTED),
         help="Options such as `apparmor=…` (**allow** `security_opt`). `no-new-privileges` is "
-        "always set.",
+        "set unless `new_privileges` is true.",
         example='["no-new-privileges"]',
+    ),
+    Key(
+        "new_privileges",
+        type=Boolean(),
+        applies=lambda options: options.new_privileges,
+        help="`true` lets programs such as `sudo` gain privileges inside the container, unless the "
+        "node [forbids it](drivers.md#limits-for-all-containers-of-a-node).",
     ),
     Key(
         "sysctls",
@@ -279,6 +288,8 @@ DOCKER = Section(
         help="The former location of the group's `ulimits`.",
         example="{ nofile = 1024 }",
     ),
+    Key("post_start", type=Subtables(POST_START, HOOKS_MAX), applies=attrgetter("post_start")),
+    Key("pre_stop", type=Subtables(PRE_STOP, HOOKS_MAX), applies=attrgetter("pre_stop")),
     defaults=DockerOptions(),
     intro="Options for containers. An option marked **allow** is rejected unless the node's "
     "configuration lists the given permission ([drivers.md](drivers.md)).",

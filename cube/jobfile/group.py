@@ -10,9 +10,10 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from cube.jobfile.docker import ID_TOO_HIGH, is_id_too_high, read_docker
+from cube.jobfile.command_keys import ARGV_ACCEPTED
+from cube.jobfile.docker import ENV_NAME, ID_TOO_HIGH, is_id_too_high, read_docker
 from cube.jobfile.group_keys import RESCHEDULE, RESOURCES, RESTART, UPDATE
-from cube.jobfile.keys import ARGV_ACCEPTED, ENV_SECRET, ENV_SERVICE, GROUP
+from cube.jobfile.keys import ENV_SECRET, ENV_SERVICE, GROUP
 from cube.jobfile.network import (
     check_network_conflicts,
     read_ingress,
@@ -69,7 +70,6 @@ SYNONYMS = {
 }  # fmt: skip
 
 
-_ENV_NAME = re.compile(r"[^\s=\x00-\x1f\x7f]+")
 # Variables that Cube sets (see cube/worker/core/launch.py). Overriding them would give tasks false
 # information.
 _ENV_RESERVED = re.compile(
@@ -113,6 +113,7 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
             table, "shutdown_delay", SHUTDOWN_DELAY_MS if ports else 0
         ),
         depends_on=lambda: read_names(table, "depends_on"),
+        depends_on_started=lambda: read_names(table, "depends_on_started"),
         on_partition=lambda: GROUP.read(table, "on_partition", _on_partition(at_most_one)),
         lost_after=lambda: _lost_after(table),
         mounts=lambda: read_mounts(table, driver),
@@ -151,6 +152,9 @@ def _check_conflicts(table: Table, group: GroupSpec, job_type: JobType) -> None:
         if limit.name in {other.name for other in group.docker.ulimits}:
             path = f"{table.at('docker')}.ulimits.{limit.name}"
             table.errors.add(path, "is in the group's own ulimits too")
+    for name in group.depends_on_started:
+        if name not in group.depends_on and table.ok("depends_on"):
+            table.error("depends_on_started", f"{name} is not in depends_on", "add it there too")
     is_everywhere = group.everywhere or job_type is JobType.SYSTEM
     subject = "a system job" if job_type is JobType.SYSTEM else "a group with everywhere = true"
     if is_everywhere and table.has("count") and group.count != 1:
@@ -228,8 +232,6 @@ def _program(table: Table, driver: DriverName) -> tuple[str, tuple[str, ...], tu
         if not table.has("image"):
             hint = 'to run the command without a container, set driver = "process"'
             table.error("image", "is required by the docker driver", hint if command else "")
-        if entrypoint == ("",) and not command and table.ok("entrypoint", "command"):
-            table.error("entrypoint", "is empty, so the container runs nothing", "add a command")
     else:
         if table.ok("command") and not (command and command[0]):
             table.error("command", "is required by the process driver", ARGV_ACCEPTED)
@@ -250,7 +252,7 @@ def _env(table: Table) -> tuple[dict[str, str | SecretRef], dict[str, str]]:
     services: dict[str, str] = {}
     total = 0
     for name, value in table.entries(ENV_MAX, "variables"):
-        if not _ENV_NAME.fullmatch(name) or len(name) > ENV_NAME_CHARS_MAX:
+        if not ENV_NAME.fullmatch(name) or len(name) > ENV_NAME_CHARS_MAX:
             table.error(name, "is not a name for a variable", "accepted: letters, digits and _")
         elif _ENV_RESERVED.fullmatch(name):
             table.error(name, "is set by Cube itself")

@@ -23,6 +23,7 @@ from cube.model.job import (
     COUNT_MAX,
     ID_MAX,
     NAME_CHARS_MAX,
+    PIDS_MAX,
     PORT_RANGE_MAX,
     Affinity,
     CheckSpec,
@@ -46,7 +47,6 @@ from cube.model.job import (
 )
 from cube.model.parsing.addresses import PORT_MAX
 
-PIDS_MAX = 4_194_304  # the kernel's PID_MAX_LIMIT
 ATTEMPTS_MAX = 1_000_000
 INTERVAL_MS_MIN = 100  # keeps a task's health checks from overloading the agent
 TIMEOUT_MS_MIN = 10
@@ -378,7 +378,8 @@ CHECK = Section(
     Key(
         "on_failure",
         type=Choice(OnCheckFailure),
-        help="`restart` restarts an unhealthy task, and `ignore` only stops sending it requests.",
+        help="`restart` restarts an unhealthy task, and `ignore` only stops sending it requests "
+        "while the group has a healthy task.",
     ),
     defaults=CheckSpec(name="", type=CheckType.TCP),
     intro="Health checks, with one table per check. A task is healthy while all of its checks pass. "

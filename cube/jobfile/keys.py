@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 
+from cube.jobfile.command_keys import ABSOLUTE_PATH, ARGV, POST_START, PRE_STOP, USER
 from cube.jobfile.docker_keys import DOCKER, ULIMITS
 from cube.jobfile.group_keys import (
     AFFINITY,
@@ -49,8 +50,6 @@ from cube.jobfile.values import (
 from cube.jobfile.volumes import VOLUME, VOLUME_NAME
 from cube.model.images.references import REFERENCE, REFERENCE_CHARS_MAX
 from cube.model.job import (
-    ARGV_BYTES_MAX,
-    ARGV_MAX,
     CHECKS_MAX,
     COUNT_MAX,
     GROUPS_MAX,
@@ -74,17 +73,13 @@ NAME_ACCEPTED = "accepted: a-z, 0-9 and -, 1 to 63 characters, no - at either en
 # A single host name label, lenient enough for Compose service names such as my_db or Redis.
 ALIAS = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?")
 ALIAS_ACCEPTED = "accepted: letters, digits, - and _, 1 to 63 characters, no dots"
-ARGV_ACCEPTED = 'write the words of the command: ["python3", "-m", "http.server"]'
 CRON_CHARS_MAX = 256
 TIMEZONE_CHARS_MAX = 64
 INGRESS_MAX = 16  # maximum number of `ingress` entries per group
 
-ABSOLUTE_PATH = Text(re.compile(r"/.*"), "write an absolute path such as /data")
 ENV_SECRET = Text(stored_values.NAME, stored_values.NAME_ACCEPTED, required=True)
 ENV_SERVICE = Text(service_names.NAME, service_names.NAME_ACCEPTED)
 
-_ARGV = Texts(ARGV_MAX, accepted=ARGV_ACCEPTED, lines=True, bytes_max=ARGV_BYTES_MAX)
-_USER = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,62}\$?(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,62})?")
 _DEPENDENCY = re.compile(rf"({NAME.pattern}/)?{NAME.pattern}")
 _NETWORK = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 _LABEL = r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
@@ -133,16 +128,16 @@ GROUP = Section(
     ),
     Key(
         "command",
-        type=_ARGV,
+        type=ARGV,
         help="Overrides the image's default command.",
         process_help='The program and its arguments. To use a shell, write `["sh", "-c", "…"]`.',
         example='["nginx", "-g", "daemon off;"]',
     ),
     Key(
         "entrypoint",
-        type=_ARGV,
+        type=ARGV,
         applies=_runs_containers,
-        help="Overrides the image's entrypoint.",
+        help='Overrides the image\'s entrypoint. `[""]` removes it.',
         process_help=ONLY_CONTAINERS,
         example='["/usr/bin/tini", "--"]',
     ),
@@ -157,7 +152,7 @@ GROUP = Section(
     ),
     Key(
         "user",
-        type=Text(_USER, "write a name or id, or user:group"),
+        type=USER,
         nullable=True,
         help="The user or `user:group` in the container. Overrides the image's user.",
         process_help="A host account that `[drivers.process] users` allows. By default, each task "
@@ -201,6 +196,16 @@ GROUP = Section(
         help='Groups that must be healthy before this group starts: `"db"`, or `"JOB/GROUP"` for a '
         "group in another job.",
         example='["stock/api"]',
+    ),
+    Key(
+        "depends_on_started",
+        type=Texts(GROUPS_MAX, _DEPENDENCY, 'write "group" or "job/group"'),
+        after="depends_on",
+        applies=lambda group: group.depends_on_started,
+        help="The entries of `depends_on` that only have to have started, even if they then exit "
+        "or never become healthy.",
+        example='["stock/api"]',
+        needs='depends_on = ["stock/api"]',
     ),
     Key(
         "on_partition",
@@ -357,6 +362,8 @@ SECTIONS = {
     "groups.X.placement": PLACEMENT,
     "groups.X.placement.affinities[]": AFFINITY,
     "groups.X.docker": DOCKER,
+    "groups.X.docker.post_start[]": POST_START,
+    "groups.X.docker.pre_stop[]": PRE_STOP,
     "volumes.X": VOLUME,
 }
 

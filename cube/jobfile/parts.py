@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import msgspec
 
+from cube.jobfile.command_keys import ABSOLUTE_PATH
 from cube.jobfile.group_keys import (
     AFFINITY,
     ATTRIBUTES_ACCEPTED,
@@ -17,7 +18,7 @@ from cube.jobfile.group_keys import (
     PLACEMENT,
     VALUES_MAX,
 )
-from cube.jobfile.keys import ABSOLUTE_PATH, GROUP
+from cube.jobfile.keys import GROUP
 from cube.jobfile.mount_options import check_mount_options, tmpfs_mode
 from cube.jobfile.stored import MODE, read_stored_mount, reject_kernel_path
 from cube.jobfile.volumes import VOLUME_NAME

@@ -59,6 +59,8 @@ _OPTIONAL = {
         f'type = "{CheckType.TCP}"',
         f'type = "{CheckType.EXEC}"\ncommand = ["test", "-e", "/tmp/ready"]',
     ],
+    "groups.X.docker.post_start[]": ['command = ["touch", "/tmp/started"]'],
+    "groups.X.docker.pre_stop[]": ['command = ["nginx", "-s", "quit"]'],
     "volumes.X": [""],
 }
 # The mount that precedes [volumes.X], because only a mounted volume can have options.

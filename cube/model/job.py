@@ -29,6 +29,8 @@ PORTS_MAX = 64  # maximum number of ports per group; a range counts as one
 PORT_RANGE_MAX = 20_001
 RANGE_PORTS_MAX = 32_768  # maximum number of ports in all of a job's ranges
 CHECKS_MAX = 16  # maximum number of health checks per group
+HOOKS_MAX = 16  # maximum number of hooks of each kind per group
+PIDS_MAX = 4_194_304  # the kernel's PID_MAX_LIMIT, which therefore means "unlimited"
 MOUNTS_MAX = 64  # maximum number of mounts per group
 ENV_MAX = 512  # maximum number of environment variables per group
 ENV_BYTES_MAX = 64 * 1024  # maximum total size of a group's variable names and values
@@ -313,6 +315,16 @@ class Ulimit(msgspec.Struct, frozen=True):
     hard: int
 
 
+class Hook(msgspec.Struct, frozen=True):
+    """A command that runs in a task's container. Empty values default to the container's."""
+
+    command: tuple[str, ...] = ()
+    user: str = ""
+    privileged: bool = False
+    working_dir: str = ""
+    env: dict[str, str] = {}  # added to the container's environment
+
+
 class DockerOptions(msgspec.Struct, frozen=True):
     """Options for the docker driver. Empty values use the engine's defaults.
 
@@ -355,6 +367,9 @@ class DockerOptions(msgspec.Struct, frozen=True):
     cgroup: str = ""  # the cgroup mode also accepts "private"
     userns_mode: str = ""
     healthcheck: bool = True  # use the image's health check if the group has none
+    new_privileges: bool = False  # let setuid programs and file capabilities take effect
+    post_start: tuple[Hook, ...] = ()
+    pre_stop: tuple[Hook, ...] = ()
 
 
 class GroupSpec(msgspec.Struct, frozen=True):
@@ -405,6 +420,8 @@ class GroupSpec(msgspec.Struct, frozen=True):
     # (see cube.model.network.service_names).
     env_services: dict[str, str] = {}
     internal: bool = False  # the tasks reach nothing outside the cluster
+    # the entries of `depends_on` that only have to have started, rather than be healthy
+    depends_on_started: tuple[str, ...] = ()
 
     @property
     def partner(self) -> str:
@@ -496,6 +513,7 @@ IN_PLACE_FIELDS = frozenset(
         "update",
         "checks",
         "depends_on",
+        "depends_on_started",
         "stop_timeout_ms",
         "shutdown_delay_ms",
         "placement",

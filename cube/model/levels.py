@@ -41,6 +41,11 @@ BACKUPS = 4
 SINCE: dict[str, int] = {
     "ApplyPlan.seen_index": 2,
     "JobVersion.approved": 4,
+    "DockerOptions.new_privileges": 4,
+    "DockerOptions.post_start": 4,
+    "DockerOptions.pre_stop": 4,
+    "GroupSpec.depends_on_started": 4,
+    "Hook": 4,
     "Firewall": 4,
     "IngressSettings.trusted_proxies": 4,
     "Mesh.path": 4,

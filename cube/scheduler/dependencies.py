@@ -23,7 +23,7 @@ def unmet(state: ClusterState, job: Job, group: GroupSpec) -> list[tuple[str, st
     """Return (dependency, current status) for each unmet dependency, in job file order."""
     unmet_dependencies = []
     for name in group.depends_on:
-        problem = _problem(state, job, name)
+        problem = _problem(state, job, group, name)
         if problem is not None:
             unmet_dependencies.append((name, problem))
     return unmet_dependencies
@@ -38,11 +38,13 @@ def ready_at_ms(state: ClusterState, job: Job, group: GroupSpec) -> int | None:
     for name in group.depends_on:
         job_name, slash, group_name = name.rpartition("/")
         other = state.job_named(job_name) if slash and job_name != job.name else None
-        if slash and job_name != job.name and _problem(state, job, name) is not None:
+        if slash and job_name != job.name and _problem(state, job, group, name) is not None:
             return None
         for task in () if other is None else _tasks.of(state, other, group_name):
             if task.live and task.serving:
                 latest_ms = max(latest_ms, task.serving_since_ms)
+            elif name in group.depends_on_started:
+                latest_ms = max(latest_ms, task.created_at_ms)
             elif completed_by_itself(task):
                 latest_ms = max(latest_ms, task.finished_at_ms)
     return latest_ms
@@ -87,7 +89,7 @@ class _TasksByGroup:
 _tasks = _TasksByGroup()
 
 
-def _problem(state: ClusterState, job: Job, name: str) -> str | None:
+def _problem(state: ClusterState, job: Job, dependent: GroupSpec, name: str) -> str | None:
     job_name, slash, group_name = name.rpartition("/")
     other = state.job_named(job_name) if slash and job_name != job.name else job
     if other is None or other.deleted:
@@ -98,6 +100,10 @@ def _problem(state: ClusterState, job: Job, name: str) -> str | None:
     if other.stopped:
         return f"job {other.name} is stopped"
     tasks = _tasks.of(state, other, group_name)
+    if name in dependent.depends_on_started and other.spec.type is not JobType.CRON:
+        if not spec.count or any(map(_has_started, tasks)):
+            return None
+        return "not started yet" + _last_failure(other, tasks)
     if other.spec.is_everywhere(spec):
         return _everywhere_problem(state, other, spec, tasks)
     match JobType.BATCH if spec.one_shot else other.spec.type:
@@ -115,6 +121,11 @@ def _problem(state: ClusterState, job: Job, name: str) -> str | None:
             slots = {task.slot for task in tasks if task.live and task.serving}
             shortfall = _shortfall("healthy", sum(slot < spec.count for slot in slots), spec.count)
             return shortfall and shortfall + _last_failure(other, tasks)
+
+
+def _has_started(task: Task) -> bool:
+    # A task that exits at once is never reported as running, so it has no start time.
+    return bool(task.started_at_ms) or task.exit_code is not None or task.attempt > 1
 
 
 def _still_done(job: Job, tasks: list[Task], slots: set[int]) -> set[int]:
@@ -175,7 +186,12 @@ def blocked_groups(spec: JobSpec, given_up: Collection[str]) -> set[str]:
             name
             for name, group in spec.groups.items()
             if name not in stuck
-            and any(_local_group_name(spec, dependency) in stuck for dependency in group.depends_on)
+            and any(
+                _local_group_name(spec, dependency)
+                # A group that gave up may have started, but one that is blocked never will.
+                in (blocked if dependency in group.depends_on_started else stuck)
+                for dependency in group.depends_on
+            )
         }
         if not more:
             return blocked

@@ -34,6 +34,7 @@ from cube.worker.core import inputs as i
 from cube.worker.core import instructions as do
 from cube.worker.core.launch import with_app_limits
 from cube.worker.core.machine import Worker
+from cube.worker.hooks import run_post_start, stop_after_hooks
 from cube.worker.launch_networks import LaunchNetworks
 from cube.worker.port_checks import PortTests
 
@@ -144,8 +145,7 @@ class WorkerLoop:
         )
         self._opened: set[str] = set()
         self._opening: dict[str, asyncio.Lock] = {}
-        # maps each driver to the error code of its last Recover instruction, or to an empty string
-        # on success
+        # the error code of each driver's last Recover instruction, or "" on success
         self._recovery_codes: dict[str, str] = {}
         self._recovered_once: set[str] = set()
         self._hints_dropped = 0
@@ -303,6 +303,8 @@ class WorkerLoop:
                     task.cancel()
             case do.Recover():
                 _ = self._spawn(self._recover(instruction))
+            case do.Probe() if instruction.hooks:
+                _ = self._spawn(self._post_start(instruction))
             case do.Probe():
                 _ = self._spawn(self._probe(instruction))
             case do.Report():
@@ -452,8 +454,8 @@ class WorkerLoop:
                 return await self._start(driver, instruction)
             case do.Inspect():
                 return await driver.inspect(instruction.task_id, instruction.attempt)
-            case do.Stop(_, _, task_id, attempt, stop_signal, timeout_ms):
-                return await driver.stop(task_id, attempt, stop_signal, timeout_ms)
+            case do.Stop():
+                return await stop_after_hooks(instruction, driver, self._clock, self._hide)
             case do.Kill():
                 return await driver.stop(instruction.task_id, instruction.attempt, "SIGKILL", 0)
             case do.Remove():
@@ -469,6 +471,11 @@ class WorkerLoop:
             return await driver.start(self._values.complete(launch))
         except DriverFailed as failure:
             raise await self._port_tests.explained(failure, launch) from failure
+
+    async def _post_start(self, probe: do.Probe) -> None:
+        async with self._app_slot(probe):
+            driver = self._drivers[probe.driver]
+            self._inputs.put_nowait(await run_post_start(probe, driver, self._clock, self._hide))
 
     async def _probe(self, probe: do.Probe) -> None:
         async with self._app_slot(probe), self._http_slot(probe):

@@ -163,6 +163,21 @@ cap_drop = ["ALL"]
 cap_add = ["NET_BIND_SERVICE"]
 """,
     ),
+    "groups.X.docker.post_start[]": (
+        "[[groups.X.docker.post_start]]",
+        """
+[[groups.web.docker.post_start]]
+command = ["chown", "101", "/var/cache/nginx"]
+user = "root"
+""",
+    ),
+    "groups.X.docker.pre_stop[]": (
+        "[[groups.X.docker.pre_stop]]",
+        """
+[[groups.web.docker.pre_stop]]
+command = ["nginx", "-s", "quit"]
+""",
+    ),
     "volumes.X": (
         "[volumes.X]",
         """

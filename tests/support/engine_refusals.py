@@ -59,7 +59,6 @@ REFUSED: list[tuple[str, str, str, Body]] = [
     ('image = "Nginx"', "image", "lower case", {"Image": "Nginx"}),
     ('image = "busybox:"', "image", "not accepted", {"Image": "busybox:"}),
     ('image = "busybox@sha256:abc"', "image", "not accepted", {"Image": "busybox@sha256:abc"}),
-    ('entrypoint = [""]', "entrypoint", "runs nothing", {"Entrypoint": [""]}),
 ]  # fmt: skip
 
 # The engine rejects these cases only when the container starts. The format is the same as above.

@@ -26,6 +26,7 @@ _SAFE_KEYS = frozenset(
         "working_dir",
         "stop_signal",
         "depends_on",
+        "depends_on_started",
         "on_partition",
         "protocol",
         "address",

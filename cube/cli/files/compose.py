@@ -143,6 +143,26 @@ def with_free_sites(client: Client, composed: Composed) -> Composed:
     return composed
 
 
+def for_oldest_node(client: Client, composed: Composed) -> Composed:
+    """Return the job without the defaults that an agent of an older release would reject."""
+    from msgspec.structs import replace
+
+    from cube.client.errors import ApiProblem, NoAgent
+    from cube.compose.older_clusters import for_level
+    from cube.model.levels import LEVEL
+
+    try:
+        level = min((node.level for node in client.nodes()), default=LEVEL)
+    # An application's token cannot list nodes, but implies a recent level. Submitting the job will
+    # report any other problem.
+    except (ApiProblem, NoAgent):
+        return composed
+    spec, warnings = for_level(composed.spec, level)
+    for sentence in warnings:
+        note(f"warning: {sentence}")
+    return replace(composed, spec=spec)
+
+
 HINT = "docs/compose.md lists every key and what becomes of it"
 
 

@@ -13,6 +13,7 @@ from cube.cli.files.job_files import JobFiles
 from cube.cli.files.origin import directory_of
 from cube.cli.files.read_gate import project_environment
 from cube.cli.images import engine
+from cube.cli.images.build_order import bases_first
 from cube.cli.images.build_paths import check_build
 from cube.cli.images.push import send
 from cube.cli.images.transfer import check_rights, cluster_image_name
@@ -61,7 +62,7 @@ def _build(settings: Settings, files: JobFiles, builds: Sequence[Build]) -> None
     check_rights(settings.client.registry(), cluster_image_name(images[0])[0])
     engine.check()
     _check_buildkit(builds)
-    for build in builds:
+    for build in bases_first(builds, directory):
         _run(build, directory)
     send(settings, images)
 

@@ -41,7 +41,7 @@ from cube.drivers.task_files import TaskFiles
 from cube.model.errors import DriverFailed, Unavailable
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.images.references import ImagePulled, ImageSeen
-from cube.model.job import Protocol
+from cube.model.job import Hook, Protocol
 from cube.model.launch import (
     DriverInfo,
     ExecResult,
@@ -439,7 +439,12 @@ class DockerDriver:
     async def execute(
         self, task_id: TaskId, attempt: int, argv: tuple[str, ...], timeout_ms: int
     ) -> ExecResult:
-        return await execute(self._engine, self._labels, task_id, attempt, argv, timeout_ms)
+        return await self.run_hook(task_id, attempt, Hook(argv), timeout_ms)
+
+    async def run_hook(
+        self, task_id: TaskId, attempt: int, hook: Hook, timeout_ms: int
+    ) -> ExecResult:
+        return await execute(self._engine, self._labels, task_id, attempt, hook, timeout_ms)
 
     async def stats(self, task_id: TaskId, attempt: int) -> TaskStats:
         now_ms = self._clock.now_ms()

@@ -30,6 +30,7 @@ from cube.drivers.docker.engine.failures import engine_down, refusal
 from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
+from cube.model.job import Hook
 from cube.model.launch import ExecResult
 
 log = logging.getLogger(__name__)
@@ -38,7 +39,7 @@ OUTPUT_BYTES_MAX = 4096  # maximum amount of output kept in an ExecResult
 ANSWER_S = 30.0  # time allowed for the engine to start the exec
 KILL_S = 5.0  # time allowed for the engine to report the pid of an exec that must be killed
 KILL_POLL_S = 0.1
-TREE_MAX = 1_000  # maximum processes scanned; higher than a task's default process limit
+TREE_MAX = 1_000  # maximum processes scanned
 # Number of polls and polling interval while waiting for a process to stop. Stopping takes only
 # microseconds of CPU time.
 STOP_POLLS, STOP_POLL_S = 100, 0.005
@@ -60,14 +61,22 @@ async def execute(
     node_labels: NodeLabels,
     task_id: TaskId,
     attempt: int,
-    argv: tuple[str, ...],
+    hook: Hook,
     timeout_ms: int,
 ) -> ExecResult:
-    """Implement cube.ports.driver.Driver.execute. The timeout starts when the exec is created."""
+    """Run a hook or a plain command in the attempt. The timeout starts when the exec is created."""
 
     def prepare(client: Client) -> Prepared:
         inspected = containers.running(client, node_labels, task_id, attempt)
-        created: Any = client.exec_create(inspected["Id"], list(argv), detach_keys=DETACH_KEYS)
+        created: Any = client.exec_create(
+            inspected["Id"],
+            list(hook.command),
+            user=hook.user,
+            privileged=hook.privileged,
+            workdir=hook.working_dir or None,
+            environment=hook.env or None,
+            detach_keys=DETACH_KEYS,
+        )
         engine.commands.add(created["Id"])
         return Prepared(inspected["Id"], created["Id"])
 

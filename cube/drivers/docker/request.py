@@ -12,7 +12,7 @@ from cube.drivers.docker.mounts import mount_fields
 from cube.host import oom_score
 from cube.model.errors import DriverFailed
 from cube.model.images.references import pinned
-from cube.model.job import DockerOptions
+from cube.model.job import PIDS_MAX, DockerOptions
 from cube.model.launch import Launch
 from cube.model.security import privileges as allowed
 from cube.model.storage.volumes import plain_path
@@ -108,7 +108,10 @@ def container_config(
         "ExposedPorts": {_engine_port(p.target, p.protocol): {} for p in launch.ports}
         | {port: {} for port in (_bindings(launch) if _publishes(launch) else ())},
     }
-    return fixed | {key: value for key, value in optional.items() if value}
+    config = fixed | {key: value for key, value in optional.items() if value}
+    if launch.entrypoint == ("",) and not launch.command:
+        config["Entrypoint"] = []  # unlike [""], this keeps the image's command
+    return config
 
 
 def _networking(launch: Launch, mac_address: str) -> dict[str, object]:
@@ -153,7 +156,7 @@ def _host_config(
         # signal to PID 1 unless it has a handler.
         "Init": options.init,
         "ReadonlyRootfs": options.read_only,
-        "SecurityOpt": _security(launch),
+        "SecurityOpt": _security(launch.docker, settings),
     }
     optional: dict[str, object] = {
         "NetworkMode": _network_mode(launch),
@@ -181,7 +184,7 @@ def _host_config(
     return (
         fixed
         | capabilities
-        | _limits(launch)
+        | _limits(launch, settings)
         | {key: value for key, value in optional.items() if value}
     )
 
@@ -205,7 +208,7 @@ def _capabilities(options: DockerOptions) -> dict[str, object]:
     return {"CapAdd": sorted((kept | added) - dropped), "CapDrop": [allowed.ALL]}
 
 
-def _limits(launch: Launch) -> dict[str, object]:
+def _limits(launch: Launch, settings: DockerSettings) -> dict[str, object]:
     limits: dict[str, object] = {}
     if launch.cpu_milli:
         shares = launch.cpu_milli * CPU_SHARES_PER_CORE // 1000
@@ -222,15 +225,16 @@ def _limits(launch: Launch) -> dict[str, object]:
         limits["Memory"] = launch.memory_limit_bytes
         # This is memory plus swap, so without memory_swap the task gets no swap.
         limits["MemorySwap"] = launch.memory_limit_bytes + launch.docker.memory_swap_bytes
-    if launch.pids_limit:
-        limits["PidsLimit"] = launch.pids_limit
+    pids = min(launch.pids_limit or PIDS_MAX, settings.pids_max or PIDS_MAX)
+    if pids < PIDS_MAX:
+        limits["PidsLimit"] = pids
     return limits
 
 
-def _security(launch: Launch) -> list[str]:
-    if launch.docker.privileged:
-        return list(launch.docker.security_opt)
-    asked = [option for option in launch.docker.security_opt if allowed.adds_rights(option)]
+def _security(options: DockerOptions, settings: DockerSettings) -> list[str]:
+    if options.privileged or (options.new_privileges and not settings.no_new_privileges):
+        return list(options.security_opt)
+    asked = [option for option in options.security_opt if allowed.adds_rights(option)]
     if any(w.startswith(_NO_NEW_PRIVILEGES) for w in asked):
         return asked
     return [*asked, _NO_NEW_PRIVILEGES]

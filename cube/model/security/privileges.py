@@ -189,7 +189,8 @@ def required_privileges(docker: DockerOptions, mounts: Sequence[MountSpec]) -> t
         "host_network": may_share_host_network(mode),
         "network": not (mode in _PLAIN_NETWORKS or mode == "host" or _is_partner_network(mode)),
         "network_volumes": any(mount.is_network for mount in mounts),
-        "privileged": docker.privileged,
+        "privileged": docker.privileged
+        or any(hook.privileged for hook in (*docker.post_start, *docker.pre_stop)),
         "security_opt": any(adds_rights(option) for option in docker.security_opt),
         "sysctls": any(not name.startswith(HARMLESS_SYSCTLS) for name in docker.sysctls),
         "volumes": False,

@@ -23,8 +23,8 @@ import msgspec
 from cube.model.cluster import ClusterState, Job, port_key
 from cube.model.deployment import DeploymentStatus
 from cube.model.ids import NodeId
-from cube.model.job import GroupSpec, JobSpec, PortSpec, Protocol
-from cube.model.lifecycle import Desired, TaskState
+from cube.model.job import GroupSpec, JobSpec, OnCheckFailure, PortSpec, Protocol
+from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.network.addressing import service_address
 from cube.model.network.ingress import INGRESS_JOB, is_private_port
 from cube.model.parsing.addresses import PORT_MAX
@@ -201,6 +201,7 @@ class _JobPartBuilder:
             networks = (*networks, ingress_network(self._job.name, name))
         client = DnsClient(self._job.id, name, networks, is_internal=group.internal)
         backends: list[_Backend] = []
+        unhealthy: list[_Backend] = []
         slots: list[tuple[int, int, str]] = []
         for task in tasks:
             place = self._places.get(task.node_id)
@@ -220,6 +221,10 @@ class _JobPartBuilder:
                 backends.append(_Backend(task, address, place))
             else:
                 slots.append((task.slot, _WANTED, address))
+                if _stays_unhealthy(task, group):
+                    unhealthy.append(_Backend(task, address, place))
+        # As in Docker, a broken health check must not take the whole service offline.
+        backends = backends or unhealthy
         slots.sort()
         service = Service(
             job_id=self._job.id,
@@ -390,3 +395,9 @@ def _newest_group_spec(job: Job, group: str) -> GroupSpec:
         if group in entry.spec.groups:
             return entry.spec.groups[group]
     return GroupSpec()
+
+
+def _stays_unhealthy(task: Task, group: GroupSpec) -> bool:
+    """Return True if the task is running and unhealthy, and no check is going to restart it."""
+    is_unhealthy = task.state is TaskState.RUNNING and task.health is Health.UNHEALTHY
+    return is_unhealthy and all(check.on_failure is OnCheckFailure.IGNORE for check in group.checks)

@@ -12,12 +12,14 @@ from cube.model.commands import TaskReport
 from cube.model.job import GroupSpec, JobType
 from cube.model.launch import Observation, RunState
 from cube.model.lifecycle import ENDED, Health, TaskState
+from cube.model.reasons import TaskReason
 from cube.model.task import Task
 from cube.worker.core.answers import apply_observation, on_running
+from cube.worker.core.endings import fail_attempt
 from cube.worker.core.health import adopted_checks, uses_image_check
 from cube.worker.core.holds import HOLD
 from cube.worker.core.inputs import AssignedTask
-from cube.worker.core.local_task import LocalTask, Phase, view_of
+from cube.worker.core.local_task import Cause, LocalTask, Phase, view_of
 from cube.worker.core.restart import restart_times
 from cube.worker.core.step import StepContext
 
@@ -115,10 +117,21 @@ def adopt(
         if subject.attempt == task.attempt:
             local.kills.before = max(0, subject.oom_kills - task.oom_kills)
         apply_observation(local, subject, step)
+        if subject.state is RunState.RUNNING and _may_have_unfinished_hooks(local, task):
+            message = "the agent restarted, possibly before the post_start hooks had finished"
+            fail_attempt(local, Cause(TaskReason.INTERRUPTED, message), step, kill=False)
         return
     if subject is not None and subject.state is RunState.RUNNING:
         local.leftovers.append(subject.attempt)
     _adopt_missing(local, task, leader_now_ms, step)
+
+
+def _may_have_unfinished_hooks(local: LocalTask, task: Task) -> bool:
+    """Return True unless the cluster state shows that the attempt's post_start hooks are over."""
+    if not local.group.docker.post_start or not local.is_wanted or task.state is TaskState.LOST:
+        return False
+    is_reported = task.attempt == local.attempt and task.state is TaskState.RUNNING
+    return not is_reported or task.health is Health.UNKNOWN
 
 
 def _adopt_ended(local: LocalTask, task: Task, found: Sequence[Observation]) -> None:

@@ -22,7 +22,7 @@ from cube.worker.core.endings import (
     shutdown_delay_ms,
     stop_on_request,
 )
-from cube.worker.core.health import CheckState
+from cube.worker.core.health import POST_START, CheckState
 from cube.worker.core.holds import HOLD, is_on_hold
 from cube.worker.core.instructions import Cancel, Inspect, Kill, Prepare, Probe, Remove, Start, Stop
 from cube.worker.core.launch import LaunchRefused, build_launch
@@ -268,7 +268,9 @@ def _stop(local: LocalTask, attempt: int, step: StepContext, token: int) -> Stop
     if local.kill:
         return Kill(token, local.driver, local.id, attempt)
     timeout_ms = step.lease.stop_timeout_ms(local, step.now_ms)
-    return Stop(token, local.driver, local.id, attempt, local.group.stop_signal, timeout_ms)
+    group = local.group
+    hooks = group.docker.pre_stop if attempt == local.attempt and not local.tries else ()
+    return Stop(token, local.driver, local.id, attempt, group.stop_signal, timeout_ms, hooks)
 
 
 def _probe(local: LocalTask, check: CheckState, step: StepContext) -> None:
@@ -284,10 +286,11 @@ def _probe(local: LocalTask, check: CheckState, step: StepContext) -> None:
         if found is not None:
             port, address = found.host, found.address or address
             target = target_of(found, local.task.driver)
+    hooks = local.group.docker.post_start if spec.name == POST_START else ()
     step.issue_probe(
         local,
         check,
         lambda token: Probe(
-            token, local.driver, local.id, local.attempt, spec, address, port, target
+            token, local.driver, local.id, local.attempt, spec, address, port, target, hooks
         ),
     )

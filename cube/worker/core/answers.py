@@ -21,6 +21,7 @@ from cube.model.reasons import IMAGE_CHECK, StopReason, TaskReason, restarted
 from cube.worker.core.advance import on_prepared
 from cube.worker.core.endings import cause_of, conclude, end_message, fail_attempt, finish, settle
 from cube.worker.core.health import (
+    POST_START,
     CheckState,
     fresh_checks,
     image_check,
@@ -128,8 +129,8 @@ def apply_observation(local: LocalTask, observation: Observation, step: StepCont
 def _apply_image_health(local: LocalTask, observation: Observation) -> None:
     """Update the task's health from the result of the image's built-in health check."""
     if observation.health is Health.NONE:
-        if local.checks:
-            local.checks = {}
+        if IMAGE_CHECK in local.checks:
+            del local.checks[IMAGE_CHECK]
             report_health(local)
         return
     check = local.checks.setdefault(IMAGE_CHECK, image_check())
@@ -225,6 +226,9 @@ def _note_exit(local: LocalTask, observation: Observation) -> None:
 
 def on_probe(local: LocalTask, check: CheckState, result: ProbeResult, step: StepContext) -> None:
     """Handle the result of a health check of the task's current attempt."""
+    if check.spec.name == POST_START:
+        _on_post_start(local, result)
+        return
     turned_bad = check.on_result(
         result.is_healthy, result.message, step.now_ms, step.settings.probe_start_ms
     )
@@ -233,6 +237,21 @@ def on_probe(local: LocalTask, check: CheckState, result: ProbeResult, step: Ste
     report_health(local)
     if turned_bad:
         _on_unhealthy(local, check)
+
+
+def _on_post_start(local: LocalTask, result: ProbeResult) -> None:
+    """Handle the end of the hooks. Their check keeps its token, so that they never run twice."""
+    if local.phase is not Phase.RUNNING:
+        return
+    if result.is_healthy:
+        del local.checks[POST_START]
+        report_health(local)
+    elif result.is_healthy is None:
+        local.is_hinted = True  # the attempt has exited, and its own result counts
+    elif local.is_wanted:
+        local.cause = Cause("post_start_failed", f"post_start: {result.message}")
+        local.kill = False
+        local.due_ms = None
 
 
 def _on_unhealthy(local: LocalTask, check: CheckState) -> None:

@@ -9,6 +9,9 @@ neither success nor failure.
 An image's built-in health check is run by the Docker engine. It applies only to services that
 define no checks of their own. It does not apply to batch tasks, because they often use a server's
 image to run a different program.
+
+A task's post_start hooks are tracked as an extra check that runs once and is then removed. The task
+is therefore not healthy until they have finished, and can still be stopped while they run.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from cube.model.reasons import IMAGE_CHECK
 
 # value of CheckState.token for an image's built-in health check, which the Docker engine runs
 BY_ENGINE = -1
+POST_START = ""  # name of the check for the hooks; all other checks have non-empty names
 
 
 class CheckState(msgspec.Struct):
@@ -94,7 +98,15 @@ class CheckState(msgspec.Struct):
 
 def fresh_checks(group: GroupSpec, now_ms: int) -> dict[str, CheckState]:
     """Return the initial check states for an attempt that has just started."""
-    return {spec.name: _fresh(spec, now_ms) for spec in group.checks}
+    specs = list(group.checks)
+    if group.docker.post_start:
+        specs.append(CheckSpec(POST_START, CheckType.EXEC, timeout_ms=group.update.deadline_ms))
+    return {spec.name: _fresh(spec, now_ms) for spec in specs}
+
+
+def pending_hooks(checks: dict[str, CheckState]) -> dict[str, CheckState]:
+    """Return only the check that tracks unfinished post_start hooks, if there is one."""
+    return {name: check for name, check in checks.items() if name == POST_START}
 
 
 def adopted_checks(group: GroupSpec, health: Health, now_ms: int) -> dict[str, CheckState]:
@@ -102,7 +114,7 @@ def adopted_checks(group: GroupSpec, health: Health, now_ms: int) -> dict[str, C
 
     A healthy task stays healthy and gets no new grace period.
     """
-    checks = fresh_checks(group, now_ms)
+    checks = {spec.name: _fresh(spec, now_ms) for spec in group.checks}
     if health is Health.HEALTHY:
         if not checks:
             checks[IMAGE_CHECK] = image_check()
@@ -117,7 +129,7 @@ def changed_checks(
     checks: dict[str, CheckState], group: GroupSpec, now_ms: int
 ) -> dict[str, CheckState]:
     """Return the check states after an in-place update. Unchanged checks keep their state."""
-    return {
+    return pending_hooks(checks) | {
         spec.name: old
         if (old := checks.get(spec.name)) is not None and old.spec == spec
         else _fresh(spec, now_ms)

@@ -10,7 +10,7 @@ import msgspec
 
 from cube.model.commands import TaskReport
 from cube.model.ids import TaskId
-from cube.model.job import CheckSpec
+from cube.model.job import CheckSpec, Hook
 from cube.model.launch import Launch
 
 
@@ -69,6 +69,7 @@ class Stop(msgspec.Struct, frozen=True):
     attempt: int
     stop_signal: str
     timeout_ms: int
+    hooks: tuple[Hook, ...] = ()  # run before the signal is sent, within `timeout_ms`
 
     def describe(self) -> str:
         return f"stop {self.task_id} attempt {self.attempt} with {self.stop_signal or 'its signal'}"
@@ -122,6 +123,7 @@ class Probe(msgspec.Struct, frozen=True):
     address: str
     port: int
     target: int = 0
+    hooks: tuple[Hook, ...] = ()  # post_start hooks, which run instead of the check's command
 
     def describe(self) -> str:
         return f"probe {self.task_id} {self.check.name}"

@@ -203,4 +203,4 @@ def view_of(task: Task, group: GroupSpec) -> TaskReport:
 
 def first_health(group: GroupSpec) -> Health:
     """Return the health of an attempt that has not been checked yet."""
-    return Health.UNKNOWN if group.checks else Health.NONE
+    return Health.UNKNOWN if group.checks or group.docker.post_start else Health.NONE

@@ -28,6 +28,8 @@ SECTION_LOCATIONS: dict[str, tuple[dict[str, Any], str]] = {
     "include": ({}, "include[0]"),
     "gpus": ({"web": {"gpus": [HOLE]}}, "services.web.gpus[0]"),
     "healthcheck": ({"web": {"healthcheck": HOLE}}, "services.web.healthcheck"),
+    "post_start and pre_stop": ({"web": {"post_start": [HOLE]}}, "services.web.post_start[0]"),
+    "pre_start": ({"web": {"pre_start": [HOLE]}}, "services.web.pre_start[0]"),
     "logging": ({"web": {"logging": HOLE}}, "services.web.logging"),
     "ports": ({"web": {"ports": [HOLE]}}, "services.web.ports[0]"),
     "service networks": ({"web": {"networks": {"default": HOLE}}}, "services.web.networks.default"),
@@ -76,6 +78,7 @@ REQUIRED_KEYS: dict[str, dict[str, Any]] = {
     "gpus": {},
     "deploy.resources.reservations.devices": {"capabilities": ["gpu"]},
     "healthcheck": {"test": "true"},
+    "post_start and pre_stop": {"command": "true"},
     "ports": {"target": 80},
     "ulimits": {"soft": 10, "hard": 10},
     "service secrets": {"source": "data"},
@@ -115,6 +118,8 @@ VALUES: dict[str, Any] = {
 OTHERS: dict[tuple[str, str], Any] = {
     ("build", "cache_to"): ["type=inline"],
     ("service", "volumes"): ["data:/d"],
+    ("service", "post_start"): [{"command": "true"}],
+    ("service", "pre_start"): [{"command": "true"}],
     ("extends", "file"): "other/a.yaml",
     ("top level", "include"): ["other/a.yaml"],
     ("include", "path"): ["other/a.yaml", "b.yaml"],
@@ -158,6 +163,7 @@ OTHERS: dict[tuple[str, str], Any] = {
 TESTED_ELSEWHERE = {
     ("top level", "version"), ("top level", "networks"), ("top level", "volumes"),
     ("service", "cpu_period"), ("service", "logging"), ("service", "memswap_limit"),
+    ("service", "pre_stop"),
     ("service", "networks"), ("service", "profiles"), ("deploy", "rollback_config"),
     ("depends_on", "condition"), ("depends_on", "required"), ("env_file", "format"),
     ("env_file", "required"), ("gpus", "capabilities"), ("ports", "mode"),

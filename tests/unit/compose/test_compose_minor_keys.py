@@ -38,7 +38,9 @@ def warnings_for(tree: dict[str, Any]) -> tuple[str, ...]:
 def test_engine_options_are_passed_to_docker_without_warnings(
     tree: dict[str, Any], options: dict[str, Any]
 ) -> None:
-    assert service(tree).docker == DockerOptions(**{"init": False, **options})
+    assert service(tree).docker == DockerOptions(
+        **{"init": False, "new_privileges": True, **options}
+    )
     assert warnings_for(tree) == ()
 
 

@@ -18,8 +18,6 @@ WEB: dict[str, Any] = {"image": "nginx", "mem_limit": "64m"}
         ({"command": "a 'b"}, "command", "cannot be split into words"),
         ({"command": {"a": 1}}, "command", "must be a list, not a table"),
         ({"command": [["a"]]}, "command[0]", "must be text, not a list"),
-        ({"command": []}, "command", "cannot take away what the image has"),
-        ({"entrypoint": ""}, "entrypoint", "cannot take away what the image has"),
         ({"environment": ["=x"]}, "environment", "has a variable without a name"),
         ({"environment": {"A": [1]}}, "environment.A", "must be text or a number"),
         ({"deploy": {"replicas": 1 << 64}}, "deploy.replicas", "18446744073709551616 is far out of range"),

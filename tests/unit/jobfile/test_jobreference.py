@@ -25,6 +25,9 @@ cron.schedule = "0 0 * * *"
 [groups.web]
 image = "nginx"
 ports.http.target = 80
+depends_on = ["stock/api"]
+depends_on_started = ["stock/api"]
+docker = { new_privileges = true, post_start = [{ command = ["a"] }], pre_stop = [{ command = ["b"] }] }
 ports.rtp = { target = 5000, publish = 5000, count = 100, protocol = "udp" }
 mounts = [
   { type = "volume", source = "data", target = "/h", subpath = "h" },
@@ -60,6 +63,7 @@ def test_job_file_reference_documents_exactly_the_keys_in_the_model() -> None:
     sections = {("", "cron"), ("", "groups"), ("", "volumes")} | {("groups.X", name) for name in (
         "resources", "ports", "mounts", "checks", "restart", "reschedule", "update", "placement", "docker",
     )}  # fmt: skip
+    sections |= {("groups.X.docker", "post_start"), ("groups.X.docker", "pre_stop")}
     documented = {(path, key) for path, section in SECTIONS.items() for key in section.documented}
     assert model - sections == documented, "each key needs a help text"
 
@@ -148,6 +152,8 @@ def test_full_job_template_stays_valid_when_any_key_is_uncommented(driver: Drive
         for number in keys:
             if not lines[keys[0]].startswith("#["):
                 needs = "#on_partition" if lines[number].startswith("#lost_after") else "#-"
+                if lines[number].startswith("#depends_on_started"):
+                    needs = "#depends_on ="
                 with_keys(
                     lines, [number, *(index for index in keys if lines[index].startswith(needs))]
                 )

@@ -40,13 +40,13 @@ FIELDS: dict[Any, tuple[str, str]] = {
         "driver image env depends_on ports mounts docker networks ingress env_services user ulimits",
         """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms
         at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
-        reschedule update placement aliases internal one_shot everywhere""",
+        reschedule update placement aliases internal one_shot everywhere depends_on_started""",
     ),
     s.DockerOptions: (
         """privileged network_mode cap_add devices gpus security_opt labels registry_secret sysctls
-        device_cgroup_rules pid ipc uts cgroup userns_mode ulimits""",
+        device_cgroup_rules pid ipc uts cgroup userns_mode ulimits post_start pre_stop""",
         """init cap_drop shm_size_bytes memory_swap_bytes read_only dns extra_hosts hostname pull
-        tty stdin_open group_add dns_opt dns_search domainname healthcheck""",
+        tty stdin_open group_add dns_opt dns_search domainname healthcheck new_privileges""",
     ),
     s.PortSpec: ("host publish count protocol", "target address"),
     s.MountSpec: (
@@ -58,6 +58,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
         """name type port path command interval_ms timeout_ms start_period_ms healthy_after
         unhealthy_after on_failure""",
     ),
+    s.Hook: ("privileged", "command user working_dir env"),
     s.Placement: ("", "policy spread_over max_per_node constraints affinities"),
 }
 FOR_APPS = """SubmitJob ScaleJob RestartJob RollBackJob SteerDeployment StopJob StartJob TriggerJob

@@ -25,6 +25,7 @@ from cube.api.handlers.jobs import tags
 from cube.api.handlers.jobs.deployments import RollBackBody
 from cube.api.lookup import find_job, shown
 from cube.api.slots import JobStatus, JobSummary
+from cube.compose.older_clusters import for_level
 from cube.compose.project import Composed, keep_volume_names, parse_compose
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render as render_spec
@@ -201,6 +202,8 @@ async def read_job(call: Call) -> _ReadJob:
 
     def read() -> _ReadJob:
         spec, notes = _job_of(kind, data, state)
+        spec, level_notes = for_level(spec, state.level)
+        notes += level_notes
         if is_edit:
             newest = find_job(state, spec.name).versions[-1]
             edits = edits_of(newest.edits, newest.spec, spec)

@@ -20,6 +20,8 @@ class DockerSettings(msgspec.Struct, frozen=True, kw_only=True):
     host: str | None = None
     # privileges that tasks may request (cube.model.security.privileges.ALLOW_WORDS)
     allow: tuple[str, ...] = ()
+    no_new_privileges: bool = False  # overrides DockerOptions.new_privileges
+    pids_max: int = 0  # upper bound for each container's process limit; 0 means none
     # creating or starting a container takes seconds under load; a call that exceeds this means that
     # the engine has hung
     call_timeout_ms: int = 30_000
