@@ -81,6 +81,7 @@ class NodeNetworking:
             loop=self._loop,
             parent_of=lambda number: Names(wanted.interface, number).parent,
             sites=self._sites.loop,
+            search_domains=self._names.search_domains,
             is_local=host.is_local,
         )
 

@@ -122,16 +122,16 @@ SERVICE = {
         "`x-cube.ingress` leads to"
     ),
     "extends": _honoured("what the service is merged over, of this file or of another one"),
-    "external_links": _refused(
-        "names a container that Cube did not start", "a service of another job is SERVICE.JOB"
-    ),
+    "external_links": _honoured("links; the other service must share a network with this one"),
     "extra_hosts": _honoured("docker.extra_hosts"),
     "gpus": _honoured("docker.gpus"),
     "group_add": _honoured("docker.group_add"),
     "healthcheck": _honoured(
         "a check of type exec that restarts nothing; without it, the image's HEALTHCHECK"
     ),
-    "hostname": _honoured("docker.hostname, and aliases unless it has dots"),
+    "hostname": _honoured(
+        "docker.hostname, which other services can resolve; Swarm's placeholders are expanded"
+    ),
     "image": _honoured("image"),
     "init": _honoured("docker.init; without it off, as images with an init of their own need it"),
     "ipc": _honoured("docker.ipc: private, shareable, none, host"),
@@ -403,7 +403,9 @@ SECTIONS: dict[str, dict[str, Key]] = {
         "target": _honoured("target"),
     },
     "service networks": {
-        "aliases": _honoured("aliases"),
+        "aliases": _honoured(
+            "aliases; network_aliases if it means another service on another network"
+        ),
         "driver_opts": _honoured(_SINGLE_INTERFACE),
         "gw_priority": _honoured(_SINGLE_INTERFACE),
         "interface_name": _noted("interfaces are not named"),

@@ -52,6 +52,7 @@ class Name(msgspec.Struct, frozen=True):
     group: str
     text: str
     path: str
+    network: str = ""  # set if the alias is declared for one network
 
 
 class _Port(msgspec.Struct, frozen=True):
@@ -294,7 +295,8 @@ def read_top_networks(root: ComposeSection, project: str) -> dict[str, ComposeNe
         networks[name] = ComposeNetwork(_translate_default_network(word))
         root.reading.note(
             path,
-            f"services of other jobs on {shown(word)} are found as SERVICE.JOB; for a network that the "
+            f"services of other jobs on {shown(word)} are found by name, or as SERVICE.JOB if "
+            f"several jobs have the name; for a network that the "
             f"node's engine has, write network_mode: {word[:80]}",
         )
     return networks
@@ -378,7 +380,11 @@ def _share_service_network(
 
 
 def read_names(
-    section: ComposeSection, group: GroupDraft, groups: dict[str, str], service: str
+    section: ComposeSection,
+    group: GroupDraft,
+    groups: dict[str, str],
+    service: str,
+    declared: dict[str, ComposeNetwork],
 ) -> list[Name]:
     """Return the service's aliases, and the aliases it gives other services through `links`."""
     names = [Name(group.name, service, section.path)]
@@ -391,13 +397,14 @@ def read_names(
         if not isinstance(aliases, list | None):
             section.reading.errors.add(path, f"must be a list, not {kind(aliases)}")
             continue
-        names += [Name(group.name, str(alias), path) for alias in (aliases or [])[:ITEMS_MAX]]
+        word = declared[network].word if network in declared else ""
+        names += [Name(group.name, str(alias), path, word) for alias in (aliases or [])[:ITEMS_MAX]]
     for other, alias in links(section):
         if other in groups and alias:
             names.append(Name(groups[other], alias, section.at("links")))
     hostname = section.text("hostname")
-    # other hostnames are visible only inside the container
-    if hostname and ALIAS.fullmatch(hostname):
+    # The resolver knows the other host names as names of single tasks.
+    if hostname and "." not in hostname and ALIAS.fullmatch(hostname):
         names.append(Name(group.name, hostname, section.at("hostname")))
     return names
 
@@ -406,6 +413,25 @@ def links(section: ComposeSection) -> list[tuple[str, str]]:
     """Return a (service, alias) pair for each link. The alias is empty if none is given."""
     parts = [word.partition(":") for word in section.words("links") or []]
     return [(service, alias) for service, _, alias in parts]
+
+
+def _put_network_aliases(reading: Reading, names: list[Name]) -> list[Name]:
+    """Set the aliases that mean different services on different networks, and return the rest."""
+    claims: dict[str, list[Name]] = {}
+    for entry in names:
+        claims.setdefault(entry.text.lower(), []).append(entry)
+    rest = []
+    for entry in names:
+        rivals = claims[entry.text.lower()]
+        networks = {rival.network for rival in rivals} - {""}
+        if len(networks) < len(rivals) or all(rival.group == entry.group for rival in rivals):
+            rest.append(entry)
+            continue
+        group = GroupDraft(reading, entry.group)
+        known = group.get("network_aliases")
+        earlier = known if isinstance(known, list) else []
+        group.put("network_aliases", [*earlier, f"{entry.network}:{entry.text}"], entry.path)
+    return rest
 
 
 def put_names(reading: Reading, names: list[Name], groups: dict[str, str]) -> None:
@@ -417,6 +443,7 @@ def put_names(reading: Reading, names: list[Name], groups: dict[str, str]) -> No
     owners = {name: name for name in groups.values()}
     for service, name in groups.items():
         owners.setdefault(service.lower(), name)
+    names = _put_network_aliases(reading, names)
     aliases: dict[str, dict[str, str]] = {}
     for entry in names:
         group_aliases = aliases.setdefault(entry.group, {})

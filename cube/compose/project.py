@@ -15,6 +15,7 @@ from cube.compose.builds import order_builds
 from cube.compose.dotenv import read_dotenv
 from cube.compose.hooks import add_pre_start_groups
 from cube.compose.mounts import collect_local_paths, listed_sources
+from cube.compose.name_resolution import note_fixed_addresses
 from cube.compose.network import Name, put_names, read_top_networks
 from cube.compose.notes import Weight, summarize_notes
 from cube.compose.placed import places, plain
@@ -218,6 +219,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
                 reading.without_restart.add(groups[name])
             add_pre_start_groups(GroupDraft(reading, groups[name]), path, inner, groups.values())
     put_names(reading, names, groups)
+    note_fixed_addresses(reading, {name: services[name] for name in active_services})
     if type_ == "service":
         _apply_modes(reading)
     _mark_one_shots(reading, known)

@@ -10,6 +10,7 @@ import msgspec
 from cube.compose import deploy, hooks, mounts, network
 from cube.compose.builds import default_image_name, read_build
 from cube.compose.dotenv import read_dotenv
+from cube.compose.name_resolution import read_resolver, read_templates
 from cube.compose.notes import Weight
 from cube.compose.section import (
     ComposeSection,
@@ -42,9 +43,6 @@ _PULL = {
 _LISTS = (  # list-valued fields of DockerOptions that have the same names in Compose
     "cap_add",
     "cap_drop",
-    "dns",
-    "dns_opt",
-    "dns_search",
     "group_add",
     "device_cgroup_rules",
 )
@@ -84,6 +82,8 @@ def read_service(
     _copy_simple_keys(section, group)
     _new_privileges(section, group)
     hooks.read_hooks(section, group)
+    read_resolver(section, group)
+    read_templates(section, group)
     _labels(section, group)
     reading.dependencies[service] = _depends_on(section, group, known)
     _healthcheck(section, group)
@@ -95,7 +95,7 @@ def read_service(
     mounts.read_devices(section, group)
     network.read_networks(section, group, known.networks, known.groups)
     network.read_ports(section, group)
-    return network.read_names(section, group, known.groups, service)
+    return network.read_names(section, group, known.groups, service, known.networks)
 
 
 def _program(

@@ -20,11 +20,11 @@ from cube.jobfile.values import (
     nullable,
 )
 from cube.model.job import HOOKS_MAX, DockerOptions
+from cube.model.network.templates import HOSTNAME_CHARS_MAX, PLACEHOLDER
 from cube.model.storage.stored_values import NAME
 
 DOCKER_LIST_MAX = 128
 GPUS_MAX = 1024
-HOSTNAME_CHARS_MAX = 64  # the kernel's HOST_NAME_MAX
 ULIMIT_MAX = (1 << 63) - 1
 
 EXTRA_HOST = re.compile(r"([^:=\s]{1,253})[:=]([^\s]{1,64})")
@@ -47,6 +47,12 @@ _CAPABILITY = re.compile(r"(CAP_)?[A-Za-z_]{2,40}")
 _DEVICE = re.compile(r"/[^:\s]*(:/[^:\s]*)?(:[rwm]{1,3})?")
 _HOSTNAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]{0,251}[A-Za-z0-9])?")
 _HOSTNAME_ACCEPTED = "letters, digits, -, _ and ."
+_TEMPLATE = re.compile(
+    rf"(?![._-])(?:[A-Za-z0-9._-]|{PLACEHOLDER.pattern}){{1,{HOSTNAME_CHARS_MAX}}}(?<![._-])"
+)
+_TEMPLATE_ACCEPTED = (
+    f"at most {HOSTNAME_CHARS_MAX} {_HOSTNAME_ACCEPTED}, or placeholders such as {{{{.Task.Slot}}}}"
+)
 _GROUP = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,63}")
 _DNS_OPTION = re.compile(r"[a-z0-9-]{1,64}(:[0-9]{1,9})?")
 _DOMAIN = re.compile(r"\.|[A-Za-z0-9_]([A-Za-z0-9._-]{0,251}[A-Za-z0-9.])?")
@@ -139,7 +145,7 @@ DOCKER = Section(
     ),
     Key(
         "hostname",
-        type=Text(_HOSTNAME, _HOSTNAME_ACCEPTED, chars_max=HOSTNAME_CHARS_MAX),
+        type=Text(_TEMPLATE, _TEMPLATE_ACCEPTED),
         nullable=True,
         help="The container's host name. Defaults to its id.",
         example='"web"',
@@ -166,7 +172,7 @@ DOCKER = Section(
     Key(
         "dns_search",
         type=Texts(DOCKER_LIST_MAX, _DOMAIN, 'write ["example.com"]'),
-        help="DNS search domains.",
+        help="DNS search domains. Defaults to those of the host, and `.` means none.",
         example='["example.com"]',
     ),
     Key(

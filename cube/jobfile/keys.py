@@ -70,9 +70,11 @@ from cube.model.storage import stored_values
 
 NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 NAME_ACCEPTED = "accepted: a-z, 0-9 and -, 1 to 63 characters, no - at either end"
-# A single host name label, lenient enough for Compose service names such as my_db or Redis.
-ALIAS = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?")
-ALIAS_ACCEPTED = "accepted: letters, digits, - and _, 1 to 63 characters, no dots"
+# A host name label, lenient enough for Compose service names such as my_db or Redis.
+_LABEL = r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9_])?"
+ALIAS = re.compile(rf"(?!.{{254}}){_LABEL}(\.{_LABEL})*")
+_NAMED_ALIAS = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.-]{{0,252}}:{ALIAS.pattern}")
+ALIAS_ACCEPTED = "accepted: letters, digits, - and _, with 1 to 63 characters between dots"
 CRON_CHARS_MAX = 256
 TIMEZONE_CHARS_MAX = 64
 INGRESS_MAX = 16  # maximum number of `ingress` entries per group
@@ -258,6 +260,24 @@ GROUP = Section(
         type=Texts(ALIASES_MAX, ALIAS, ALIAS_ACCEPTED),
         help="Additional host names under which other tasks can reach the group.",
         example='["database"]',
+    ),
+    Key(
+        "network_aliases",
+        type=Texts(ALIASES_MAX, _NAMED_ALIAS, 'write "NETWORK:ALIAS"'),
+        help="Aliases that only the tasks on one of the group's networks can use.",
+        example='["back:store"]',
+    ),
+    Key(
+        "links",
+        type=Texts(ALIASES_MAX, _NAMED_ALIAS, 'write "NAME:ALIAS"'),
+        help="Other names for services, which only this group's tasks can use.",
+        example='["db.stock:stock"]',
+    ),
+    Key(
+        "templates",
+        type=Boolean(),
+        help="`true` expands placeholders such as `{{.Task.Slot}}` in `env` and `docker.hostname`.",
+        more="network.md#names",
     ),
     Key(
         "networks",

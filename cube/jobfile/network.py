@@ -107,6 +107,7 @@ def _check_shared_network(table: Table, group: GroupSpec) -> None:
     problem = f"belongs to {group.partner}, whose network the group has"
     for key, value in (
         ("aliases", group.aliases), ("networks", group.networks), ("ingress", group.ingress),
+        ("network_aliases", group.network_aliases), ("links", group.links),
         ("ports", group.ports), ("docker.hostname", docker.hostname), ("docker.dns", docker.dns),
         ("docker.dns_opt", docker.dns_opt), ("docker.dns_search", docker.dns_search),
         ("docker.domainname", docker.domainname), ("docker.extra_hosts", docker.extra_hosts),
@@ -115,8 +116,20 @@ def _check_shared_network(table: Table, group: GroupSpec) -> None:
             table.errors.add(join(table.path, key), problem, "write it there")
 
 
+def _check_names(table: Table, group: GroupSpec) -> None:
+    if "{{" in group.docker.hostname and not group.templates:
+        path = join(table.path, "docker.hostname")
+        table.errors.add(path, "has a placeholder", "write templates = true in the group")
+    for entry in group.network_aliases if group.networks else ():
+        if (network := entry.partition(":")[0]) not in group.networks:
+            table.error("network_aliases", f"{shown(network)} is not in the group's networks")
+    if group.docker.network_mode and group.links and not group.partner:
+        table.error("links", "conflicts with docker.network_mode", "leave one of them out")
+
+
 def check_network_conflicts(table: Table, group: GroupSpec) -> None:
     """Reject settings that need the cluster network when the group does not use that network."""
+    _check_names(table, group)
     mode = group.docker.network_mode
     if group.internal and (mode or group.driver is DriverName.PROCESS):
         hint = "leave out docker.network_mode, and use the docker driver"

@@ -419,6 +419,10 @@ class GroupSpec(msgspec.Struct, frozen=True):
     # Additional environment variables that are set to the address of a service such as `db.5432`
     # (see cube.model.network.service_names).
     env_services: dict[str, str] = {}
+    network_aliases: tuple[str, ...] = ()  # NETWORK:ALIAS, for a name that only one network has
+    links: tuple[str, ...] = ()  # NAME:ALIAS, for a name that only this group's tasks can use
+    # Expand placeholders in `env` and the host name (see cube.model.network.templates).
+    templates: bool = False
     internal: bool = False  # the tasks reach nothing outside the cluster
     # the entries of `depends_on` that only have to have started, rather than be healthy
     depends_on_started: tuple[str, ...] = ()

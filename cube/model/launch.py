@@ -146,6 +146,9 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     network: LaunchNetwork | None = None
     partner: str = ""  # handle of the container whose network is shared
     resolver: str = ""  # the shared network's DNS server, if it differs from the container engine's
+    # Resolver settings of the partner or the host, which apply unless `docker` has its own.
+    dns_search: tuple[str, ...] = ()
+    dns_opt: tuple[str, ...] = ()
     mounts: tuple[MountSpec, ...] = ()
     # Cube's internal mounts, exempt from the node's restrictions
     own_mounts: tuple[MountSpec, ...] = ()

@@ -9,12 +9,14 @@ from collections.abc import Callable
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
 from cube.model.network.addressing import gateway
+from cube.model.security.apps import NameKind, owner_of
+from cube.network.core import dns
 from cube.network.core.dns_interface import NameServer
 from cube.network.core.names import Forward, NameTable, answer, failed
 from cube.network.core.values import NodeNetwork
 from cube.network.network_loop import NetworkLoop
+from cube.network.upstreams import Upstreams
 
-UPSTREAMS_MAX = 3  # like other resolvers, try at most three servers
 RETRY_S = 5.0  # another program may hold the port for a while
 
 _log = logging.getLogger(__name__)
@@ -38,6 +40,7 @@ class Resolver:
         self._server = server
         self._state = state
         self._upstreams = upstreams
+        self._forwarder = Upstreams(server)
         self._table: tuple[NodeNetwork, NameTable] | None = None
         # why the resolver cannot listen for queries; empty if there is no problem
         self.obstacle = ""
@@ -56,6 +59,7 @@ class Resolver:
                 address = wanted
                 real = await self._loop.changed(real)
         finally:
+            self._forwarder.close()
             await self._server.close()
 
     async def _move(self, address: str) -> bool:
@@ -84,14 +88,32 @@ class Resolver:
         reply = answer(packet, client, self._table[1], is_tcp=is_tcp)
         if not isinstance(reply, Forward):
             return reply
-        if (task := network.clients.get(client)) and task.is_internal:
-            return failed(packet)  # as in Docker; a forwarded name could carry data out
-        for server in self._upstreams_of(*self._table, client)[:UPSTREAMS_MAX]:
-            try:
-                return await self._server.ask(server, packet, is_tcp=is_tcp)
-            except Unavailable as error:
-                _log.debug("upstream_failed cause=%s", error)
-        return failed(packet)
+        table, task = self._table[1], network.clients.get(client)
+        public = None
+        # As in Docker, an internal task's queries stay here, since a name could carry data out.
+        if task is None or not task.is_internal:
+            servers = self._upstreams_of(network, table, client)
+            job_id = "" if task is None else task.job_id
+            public = await self._forwarder.ask(job_id, servers, packet, is_tcp=is_tcp)
+        if reply is Forward.UPSTREAM_FIRST and self._may_replace(public, packet, client, table):
+            reply = answer(packet, client, table, is_tcp=is_tcp, is_public=False)
+            if isinstance(reply, bytes):
+                return reply
+        return public or failed(packet)
+
+    def _may_replace(
+        self, public: bytes | None, packet: bytes, client: str, table: NameTable
+    ) -> bool:
+        """Return True if another job's name may be used instead of the upstream's reply.
+
+        Without a reply, the name may be public. It is then used only within one application, so
+        that an outage does not let one application pose as a public host to another.
+        """
+        if public is not None:
+            return dns.code_of(public) == dns.Code.NO_SUCH_NAME
+        apps = self._state().apps
+        jobs = table.jobs_involved(packet, client)
+        return len({owner_of(apps, NameKind.JOB.of(job)) for job in jobs}) == 1
 
     def _upstreams_of(self, network: NodeNetwork, table: NameTable, client: str) -> tuple[str, ...]:
         """Return the upstream DNS servers to use for this client.

@@ -7,15 +7,16 @@ from collections.abc import Callable
 import msgspec
 
 from cube.cluster.state_feed import States
-from cube.model.cluster import in_mesh
+from cube.model.cluster import ClusterState, in_mesh
 from cube.model.diagnostics.refusals import PORT_TAKEN
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId
-from cube.model.job import DriverName
+from cube.model.job import DockerOptions, DriverName
 from cube.model.launch import Launch
 from cube.model.network.addressing import MeshKind, gateway, task_address
 from cube.model.network.service_names import NoAddress
 from cube.model.parsing.addresses import is_host_ipv4, join_address
+from cube.model.task import Task
 from cube.network.core.service_address import address_of, client_of, variables
 from cube.network.network_loop import NetworkLoop
 from cube.sites.site_loop import SiteLoop
@@ -32,16 +33,19 @@ class LaunchNetworks:
         loop: NetworkLoop | None,
         parent_of: Callable[[int], str],
         sites: SiteLoop | None = None,
+        search_domains: Callable[[], tuple[str, ...]] = tuple,
         is_local: Callable[[str], bool] = lambda _: True,
     ) -> None:
         """Create the helper.
 
         `loop` is None if the task network is not set up in this host's kernel. `parent_of` maps a
         node's subnet number to the interface that containers attach to. `sites` adds the settings
-        that proxies need. `is_local` tells whether this host has an IPv4 address.
+        that proxies need. `search_domains` returns the host's DNS search domains.
+        `is_local` tells whether this host has an IPv4 address.
         """
         self._is_local = is_local
         self._sites = sites
+        self._search_domains = search_domains
         self._node_id = node_id
         self._states = states
         self._loop = loop
@@ -59,7 +63,11 @@ class LaunchNetworks:
             return launch
         mesh = node.facts.mesh
         if launch.partner and in_mesh(state.settings, node):
-            return msgspec.structs.replace(launch, resolver=gateway(settings.range, node.number))
+            resolver = gateway(settings.range, node.number)
+            options = _partner_options(state, task)
+            return msgspec.structs.replace(
+                launch, resolver=resolver, dns_search=options.dns_search, dns_opt=options.dns_opt
+            )
         if launch.network is None:
             return launch
         if task.number and node.number and mesh.has_addresses and settings.enabled:
@@ -82,6 +90,8 @@ class LaunchNetworks:
         self._check_addresses(launch)
         wants_network = launch.network is not None
         launch = self.complete(self._with_services(launch))
+        if not launch.dns_search:
+            launch = msgspec.structs.replace(launch, dns_search=self._search_domains())
         if wants_network and launch.network is None:
             self._check_may_use_bridge()
         if launch.network is not None and launch.network.address and self._loop is not None:
@@ -137,3 +147,10 @@ class LaunchNetworks:
                 raise DriverFailed("network_missing", message, transient=False)
             env[name] = join_address(*address)
         return msgspec.structs.replace(launch, env=env | launch.env, env_services={})
+
+
+def _partner_options(state: ClusterState, task: Task) -> DockerOptions:
+    """Return the Docker options of the group whose network the task shares."""
+    job, group = state.jobs.get(task.job_id), state.group_of(task)
+    partner = None if job is None or group is None else job.spec.groups.get(group.partner)
+    return DockerOptions() if partner is None else partner.docker

@@ -318,7 +318,7 @@ ONE_ERROR = [
     ),
     # -- names, networks, sites
     (GROUP + 'aliases = "db"', "groups.g.aliases", "list of texts"),
-    (GROUP + 'aliases = ["a.b"]', "groups.g.aliases[0]", "no dots"),
+    (GROUP + 'aliases = ["a..b"]', "groups.g.aliases[0]", "between dots"),
     (GROUP + 'aliases = ["-a"]', "groups.g.aliases[0]", "not accepted"),
     (GROUP + f'aliases = ["{"a" * 64}"]', "groups.g.aliases[0]", "1 to 63 characters"),
     (GROUP + 'aliases = ["Db", "dB"]', "groups.g.aliases", "names db more than once"),

@@ -24,8 +24,8 @@ from cube.model.storage.stored_values import StoredKind, StoredRef
 log = logging.getLogger(__name__)
 
 RESOLV_CONF = "/etc/resolv.conf"
-# With no search domains, each lookup is a single query. A query may be lost while the agent
-# restarts. It is then retried, and the next node answers it.
+# With ndots:0, a service name is found before any search domain is tried. A query may be lost while
+# the agent restarts. It is then retried, and the next node answers it.
 RESOLVER_OPTIONS = "ndots:0 timeout:2 attempts:3"
 CONFLICT = 409
 
@@ -73,10 +73,19 @@ def with_resolver(launch: Launch) -> Launch:
     targets = {mount.target for mount in launch.mounts} | {file.target for file in launch.files}
     if RESOLV_CONF in targets:
         return launch
-    text = f"nameserver {resolver}\noptions {RESOLVER_OPTIONS}\n"
+    text = _resolv_conf(launch, resolver)
     value = LaunchValue(StoredRef(StoredKind.CONFIG, "resolv.conf"), 0)
     file = LaunchFile(value=value, target=RESOLV_CONF, mode=0o444, data=text.encode())
     return msgspec.structs.replace(launch, files=(*launch.files, file))
+
+
+def _resolv_conf(launch: Launch, resolver: str) -> str:
+    domains = [name for name in launch.docker.dns_search or launch.dns_search if name != "."]
+    search = f"search {' '.join(domains)}\n" if domains else ""
+    # Replace the defaults, because glibc uses the last value of an option and musl the first.
+    options = (*RESOLVER_OPTIONS.split(), *(launch.docker.dns_opt or launch.dns_opt))
+    by_name = {option.partition(":")[0]: option for option in options}
+    return f"nameserver {resolver}\n{search}options {' '.join(by_name.values())}\n"
 
 
 class Identities(Protocol):

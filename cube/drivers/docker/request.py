@@ -136,6 +136,16 @@ def _network_mode(launch: Launch) -> str:
     return launch.docker.network_mode or next(iter(network_names(launch)), "")
 
 
+def _name_servers(launch: Launch) -> list[str]:
+    """Return the servers to which the engine's resolver, 127.0.0.11, forwards queries.
+
+    Many nginx configurations name that address, so it must lead to Cube's resolver.
+    """
+    if launch.network is not None and launch.network.address:
+        return [launch.network.gateway]
+    return list(launch.docker.dns)
+
+
 def _publishes(launch: Launch) -> bool:
     """Return True if the engine forwards the task's host ports.
 
@@ -161,7 +171,7 @@ def _host_config(
     optional: dict[str, object] = {
         "NetworkMode": _network_mode(launch),
         "LogConfig": _log_config(settings, log_driver),
-        "Dns": list(options.dns),
+        "Dns": _name_servers(launch),
         "DnsOptions": list(options.dns_opt),
         "DnsSearch": list(options.dns_search),
         "ExtraHosts": list(options.extra_hosts),

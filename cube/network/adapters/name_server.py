@@ -49,7 +49,7 @@ class AsyncNameServer:
         self._count: Counter[str] = Counter()
         # maps the asyncio task that serves each open connection to the client's address
         self._connections: dict[asyncio.Task[None], str] = {}
-        self._upstreams: tuple[float, tuple[str, ...]] = (-1.0, ())
+        self._settings: tuple[float, tuple[str, ...], tuple[str, ...]] = (-1.0, (), ())
         self.dropped = 0
 
     @property
@@ -187,14 +187,21 @@ class AsyncNameServer:
 
         The result is empty if the file cannot be read.
         """
+        return self._host_settings()[0]
+
+    def search_domains(self) -> tuple[str, ...]:
+        """Return the search domains currently listed in resolv.conf."""
+        return self._host_settings()[1]
+
+    def _host_settings(self) -> tuple[tuple[str, ...], tuple[str, ...]]:
         try:
             changed_s = os.stat(self._resolv_conf).st_mtime
-            if changed_s != self._upstreams[0]:
+            if changed_s != self._settings[0]:
                 text = self._resolv_conf.read_text(errors="replace")
-                self._upstreams = (changed_s, name_servers(text))
+                self._settings = (changed_s, name_servers(text), search_domains(text))
         except OSError:
-            return ()
-        return self._upstreams[1]
+            return (), ()
+        return self._settings[1:]
 
 
 def _slot_to_evict(slots: Mapping[_Slot, str], counts: Counter[str], client: str) -> _Slot | None:
@@ -218,6 +225,16 @@ def name_servers(text: str) -> tuple[str, ...]:
             with contextlib.suppress(ValueError):
                 servers.append(str(ipaddress.ip_address(fields[1])))
     return tuple(servers)
+
+
+def search_domains(text: str) -> tuple[str, ...]:
+    """Return the search domains in the text of a resolv.conf. The last such line counts."""
+    domains: list[str] = []
+    for line in text.splitlines():
+        fields = line.partition("#")[0].split()
+        if len(fields) >= 2 and fields[0] in ("search", "domain"):
+            domains = fields[1:]
+    return tuple(domains)
 
 
 class _QueryProtocol(asyncio.DatagramProtocol):

@@ -42,6 +42,7 @@ class Code(enum.IntEnum):
     FAILED = 2  # SERVFAIL, which makes clients retry
     NO_SUCH_NAME = 3
     NOT_IMPLEMENTED = 4
+    REFUSED = 5
     BAD_VERSION = 16  # unsupported EDNS version
 
 
@@ -126,6 +127,11 @@ def extension(packet: bytes, question: Question) -> Extension | None:
     return options
 
 
+def code_of(reply: bytes) -> int:
+    """Return a reply's response code. A reply that is too short counts as a failure."""
+    return reply[3] & 15 if len(reply) >= HEADER_BYTES else Code.FAILED
+
+
 def error_reply(packet: bytes, code: Code) -> bytes:
     """Build an error reply that omits the question, which may be malformed."""
     return packet[:2] + bytes([0x80 | packet[2] & 0x79, 0x80 | code]) + bytes(8)
@@ -143,11 +149,12 @@ def reply(
     records: Sequence[bytes] = (),
     *,
     is_tcp: bool = False,
+    is_ordered: bool = False,
 ) -> bytes:
     """Build a reply with as many records as fit the client's size limit.
 
-    The order of the records rotates with the query's id. If some do not fit, a UDP reply is marked
-    as truncated so that the client retries over TCP.
+    The order of the records rotates with the query's id, unless `is_ordered` is True. If some do
+    not fit, a UDP reply is marked as truncated so that the client retries over TCP.
     """
     client = extension(packet, question)
     if client is None:
@@ -163,7 +170,7 @@ def reply(
     size_max = TCP_BYTES_MAX if is_tcp else min(client.size or UDP_BYTES, UDP_BYTES_MAX)
     free_bytes = size_max - HEADER_BYTES - len(question_bytes) - len(edns_record)
     sent: list[bytes] = []
-    first = (packet[0] << 8 | packet[1]) % len(records) if records else 0
+    first = (packet[0] << 8 | packet[1]) % len(records) if records and not is_ordered else 0
     for offset in range(first, first + len(records)):
         record = records[offset % len(records)]
         free_bytes -= len(record)

@@ -27,6 +27,7 @@ from cube.model.job import GroupSpec, JobSpec, OnCheckFailure, PortSpec, Protoco
 from cube.model.lifecycle import Desired, Health, TaskState
 from cube.model.network.addressing import service_address
 from cube.model.network.ingress import INGRESS_JOB, is_private_port
+from cube.model.network.templates import hostname_of
 from cube.model.parsing.addresses import PORT_MAX
 from cube.model.task import Task, TaskPort
 from cube.network.core.values import (
@@ -44,6 +45,7 @@ from cube.network.core.values import (
 
 # Ranks for the tasks in one slot. The task with the lowest value gets the slot's DNS name.
 _HEALTHY, _WANTED, _LEAVING = range(3)
+SHORT_ID_CHARS = 12  # the engine's default host name is this much of the container's id
 
 
 class MeshNode(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -58,6 +60,7 @@ class MeshNode(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     is_trusted: bool  # gossip does not suspect that the node has failed
     is_near: bool  # the node is on the same host as the node that is computing the plan
     is_mine: bool  # this is the node that is computing the plan
+    name: str = ""
 
 
 class JobPart(msgspec.Struct, frozen=True, gc=False):
@@ -141,12 +144,22 @@ def names_of(job: Job, groups: Iterable[str]) -> dict[str, tuple[str, ...]]:
     return {group: tuple(names) for group, names in names_by_group.items()}
 
 
+def name_pairs(entries: tuple[str, ...]) -> list[tuple[str, str]]:
+    """Split each `OWNER:ALIAS` entry, and convert the alias to lower case."""
+    parts = [entry.partition(":") for entry in entries]
+    return [(owner, alias.lower()) for owner, _, alias in parts]
+
+
 def ingress_network(job: str, group: str) -> str:
     """Return the name of the private network between the group and the proxies.
 
     Users cannot join this network.
     """
     return f"{job}.{group}/{INGRESS_JOB}"
+
+
+def is_ingress_network(network: str) -> bool:
+    return network.endswith(f"/{INGRESS_JOB}")
 
 
 def replaced_spec(job: Job) -> JobSpec:
@@ -199,7 +212,10 @@ class _JobPartBuilder:
         networks = networks_of(self._job, group) + self._extra_networks
         if group.ingress:
             networks = (*networks, ingress_network(self._job.name, name))
-        client = DnsClient(self._job.id, name, networks, is_internal=group.internal)
+        links = tuple([(alias, target.lower()) for target, alias in name_pairs(group.links)])
+        client = DnsClient(self._job.id, name, networks, is_internal=group.internal, links=links)
+        unready: list[_Backend] = []
+        hostnames: dict[str, tuple[str, ...]] = {}
         backends: list[_Backend] = []
         unhealthy: list[_Backend] = []
         slots: list[tuple[int, int, str]] = []
@@ -214,6 +230,8 @@ class _JobPartBuilder:
                 self._add_local(task, address, networks, group)
             if task.ended:
                 continue
+            if task.number:
+                hostnames[address] = self._hostnames(task, group, place)
             if task.desired is not Desired.RUN:
                 slots.append((task.slot, _LEAVING, address))
             elif task.serving:
@@ -221,6 +239,8 @@ class _JobPartBuilder:
                 backends.append(_Backend(task, address, place))
             else:
                 slots.append((task.slot, _WANTED, address))
+                if task.number and task.state is TaskState.RUNNING:
+                    unready.append(_Backend(task, address, place))
                 if _stays_unhealthy(task, group):
                     unhealthy.append(_Backend(task, address, place))
         # As in Docker, a broken health check must not take the whole service offline.
@@ -234,9 +254,25 @@ class _JobPartBuilder:
             names=names,
             networks=networks,
             tasks=tuple([(slot, address) for slot, _, address in slots]),
+            hostnames=tuple([(host, at) for _, _, at in slots for host in hostnames.get(at, ())]),
+            scoped_names=tuple([(alias, net) for net, alias in name_pairs(group.network_aliases)]),
         )
-        self._services.append(self._with_endpoints(service, group, preferred_backends(backends)))
+        # Peers whose health checks call each other could never become healthy if the address led
+        # only to healthy tasks.
+        self._services.append(
+            self._with_endpoints(service, group, preferred_backends(backends or unready))
+        )
         self._publish(group, backends, is_leaving=name not in self._job.spec.groups)
+
+    def _hostnames(self, task: Task, group: GroupSpec, place: MeshNode) -> tuple[str, ...]:
+        """Return what `hostname` and `hostname -f` print in the task's container."""
+        spec = self._job.spec_of(task.version)
+        group = group if spec is None else spec.groups.get(task.group, group)
+        host = hostname_of(task, group, place.name) or task.handle[:SHORT_ID_CHARS]
+        if not host:
+            return ()
+        domain = group.docker.domainname
+        return (host.lower(), f"{host}.{domain}".lower()) if domain else (host.lower(),)
 
     def _add_local(
         self, task: Task, address: str, networks: tuple[str, ...], group: GroupSpec
@@ -312,7 +348,7 @@ class _JobPartBuilder:
             endpoints=self._rotate(containers),
             by_port=tuple([by_port[key] for key in sorted(by_port)]),
             ports=tuple(ports),
-            healthy=tuple(dict.fromkeys([backend.address for backend in backends])),
+            healthy=tuple(dict.fromkeys([b.address for b in backends if b.task.serving])),
         )
 
     def _publish(self, group: GroupSpec, backends: list[_Backend], *, is_leaving: bool) -> None:

@@ -1,6 +1,8 @@
 """A node's DNS resolver, as a pure function from query to answer.
 
-    db                       the address of a service (or alias) in the client's own job
+    db                       the address of a service (or alias) in the client's own job, or
+                             else in the only other job that has it on a shared network
+    shop-db-1, 3f2a9c1d7b40  the address of a task, by its name in Compose or its host name
     db.shop, db.shop.cube    the address of a service in another job
     tasks.db…                the addresses of the service's healthy tasks
     0.db…                    the address of the task in slot 0, even if it is unhealthy
@@ -8,14 +10,15 @@
     2.1.212.10.in-addr.arpa  the name of the task with that address, such as 0.db.shop.cube
 
 Clients are identified by source address. A service does not exist for tasks that share no network
-with it. Other names are forwarded upstream, unless they end in `cube`.
+with it. Other names are forwarded upstream, unless they end in `cube`. A task that asks for its own
+service by a short name gets its own address first.
 """
 
 from __future__ import annotations
 
 import enum
 import ipaddress
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
 
 import msgspec
@@ -24,12 +27,14 @@ from cube.model.ids import JobId
 from cube.model.network.addressing import GATEWAY_NUMBER
 from cube.network.core import dns
 from cube.network.core.dns import Code, Question, RecordType
+from cube.network.core.job_plan import is_ingress_network
 from cube.network.core.values import DnsClient, NodeNetwork, Service
 
 _DOMAIN = "cube"
 _DOMAIN_SUFFIX = ".cube"
 _REVERSE = ".in-addr.arpa"
 _PROTOCOLS = ("_tcp", "_udp")
+PEERS_MAX = 12  # other tasks in the answer for a task's own service, so that it fits in 512 bytes
 _RANGE_BITS = 18  # host bits of the /14 range, whose first half is for tasks
 
 
@@ -37,27 +42,30 @@ class Forward(enum.Enum):
     """The server to which a query should be forwarded unchanged."""
 
     UPSTREAM = "upstream"
+    # Another job has this name, but may use it only if it is not a public name.
+    UPSTREAM_FIRST = "upstream_first"
 
 
 def answer(
-    packet: bytes, client: str, table: NameTable, *, is_tcp: bool = False
+    packet: bytes, client: str, table: NameTable, *, is_tcp: bool = False, is_public: bool = True
 ) -> bytes | Forward | None:
     """Return the reply to a query from the address `client`, or where to forward the query.
 
     Return None if the packet is not a query. For TCP, the caller handles the two-byte length
-    prefix.
+    prefix. `is_public` is False once the name is known not to exist upstream.
     """
     question = dns.read(packet)
     if question is None:
         return None
     if isinstance(question, Code):
         return dns.error_reply(packet, question)
-    records = table.find(question, client)
+    records = table.find(question, client, is_public=is_public)
     if isinstance(records, Forward):
         return records
     if isinstance(records, Code):
         return dns.reply(packet, question, records)
-    return dns.reply(packet, question, Code.NO_ERROR, records, is_tcp=is_tcp)
+    is_ordered = isinstance(records, _Ordered)
+    return dns.reply(packet, question, Code.NO_ERROR, records, is_tcp=is_tcp, is_ordered=is_ordered)
 
 
 def failed(packet: bytes) -> bytes | None:
@@ -84,6 +92,7 @@ class NameTable:
         self._range = (_address_to_int(network.range.partition("/")[0]) or 0) >> _RANGE_BITS
         self._entries: dict[tuple[JobId, str], _Entry] = {}
         self._own: dict[JobId, dict[str, _Entry]] = {}
+        self._of_job: dict[JobId, list[_Entry]] = {}
         # if two jobs have the same name, use the first, because the second is a deleted job
         self._jobs: dict[str, JobId] = {}
         self._by_address: dict[str, _Entry] = {}
@@ -95,13 +104,18 @@ class NameTable:
             self._entries[key] = entry
             self._jobs.setdefault(service.job, service.job_id)
             self._by_address[service.address] = entry
+            self._of_job.setdefault(service.job_id, []).append(entry)
             own = self._own.setdefault(service.job_id, {})
             for name in service.names:
                 own[name] = entry
 
-    def find(self, question: Question, address: str) -> Sequence[bytes] | Code | Forward:
+    def find(
+        self, question: Question, address: str, *, is_public: bool = True
+    ) -> Sequence[bytes] | Code | Forward:
         """Return the matching records (possibly none), an error code, or where to forward the query."""
         name, client = question.name, self._clients.get(address)
+        if client is not None and client.links:
+            name = dict(client.links).get(name, name)
         is_cluster_name = name == _DOMAIN or name.endswith(_DOMAIN_SUFFIX)
         # The client may be a task that was just placed and is not yet known to this node.
         is_new = client is None and self._is_task(address)
@@ -109,12 +123,17 @@ class NameTable:
         if name.endswith(_REVERSE):
             records, is_cluster_name = self._reverse(name)
         elif question.is_internet:
-            records = self._lookup_name(name, client, is_task=is_new or client is not None)
+            records = self._lookup_name(name, address, is_task=is_new or client is not None)
         if is_new and (records is not None or "." not in name):
             return Code.FAILED  # SERVFAIL makes the client retry
+        is_hidden = bool(records and client and records.networks.isdisjoint(client.networks))
+        # A short name that the client's own job has never leads to another job.
+        is_free = records is None or (is_hidden and "." in name)
+        if client and is_free and question.is_internet and not is_cluster_name:
+            return self._find_in_other_jobs(name, question.kind, client, is_public=is_public)
         if records is None:
             return self._unknown(name) if is_cluster_name else Forward.UPSTREAM
-        if client and records.networks.isdisjoint(client.networks):
+        if is_hidden:
             # A job named `com` with a group named `github` must not hide github.com from other
             # jobs.
             return Code.NO_SUCH_NAME if is_cluster_name else Forward.UPSTREAM
@@ -139,20 +158,69 @@ class NameTable:
         target = self._by_address.get(str(parsed)) or self._clients.get(str(parsed))
         return bool(client and target and set(client.networks).intersection(target.networks))
 
-    def _lookup_name(
-        self, name: str, client: DnsClient | None, *, is_task: bool
-    ) -> _Records | None:
+    def jobs_involved(self, packet: bytes, address: str) -> set[str]:
+        """Return the names of the client's job and of the jobs that offer it the queried name."""
+        question, client = dns.read(packet), self._clients.get(address)
+        if not isinstance(question, Question) or client is None:
+            return set()
+        own = self._entries[client.job_id, client.group].service.job
+        name = dict(client.links).get(question.name, question.name)
+        return {own, *self._offers(name, client)}
+
+    def _lookup_name(self, name: str, address: str, *, is_task: bool) -> _Records | None:
         """Look up a name, searching the client's own job first, even if the name is `cube`.
 
         Processes on the host must use fully qualified names.
         """
-        own = None if client is None else self._own.get(client.job_id)
-        match = None if own is None else _lookup(own.get, name)
+        client = self._clients.get(address)
+        match = None if client is None else self._lookup_in_own_job(name, address, client)
         if match is None and name.endswith(_DOMAIN_SUFFIX):
             match = _lookup(self._entry_in_any_job, name.removesuffix(_DOMAIN_SUFFIX))
         if match is None and is_task:
             match = _lookup(self._entry_in_any_job, name)
         return match
+
+    def _lookup_in_own_job(self, name: str, address: str, client: DnsClient) -> _Records | None:
+        own = self._entries.get((client.job_id, client.group))
+        if own is not None and name in own.names_on(client.networks):
+            # A program can listen only on its own address, and most take the first one.
+            return _Records(own.networks, own.seen_from(address))
+        match = _lookup(self._own.get(client.job_id, {}).get, name)
+        return match or _lookup_among(self._of_job.get(client.job_id, ()), name, client)
+
+    def _offers(self, name: str, client: DnsClient) -> dict[str, _Records]:
+        """Return the records that the other jobs on the client's networks have for a name."""
+        by_job: dict[str, list[_Entry]] = {}
+        for network in client.networks:
+            for entry in self._on_network.get(network, ()):
+                if entry.service.job_id != client.job_id:
+                    by_job.setdefault(entry.service.job, []).append(entry)
+        found = {job: _lookup_among(entries, name, client) for job, entries in by_job.items()}
+        return {job: records for job, records in found.items() if records is not None}
+
+    def _find_in_other_jobs(
+        self, name: str, kind: int, client: DnsClient, *, is_public: bool
+    ) -> Sequence[bytes] | Code | Forward:
+        offers = list(self._offers(name, client).values())
+        if not offers:
+            return Forward.UPSTREAM
+        if is_public and "." in name:
+            return Forward.UPSTREAM_FIRST
+        # Picking one of several jobs would send passwords and data to the wrong one.
+        if len(offers) > 1 or not offers[0].is_there:
+            return Code.NO_SUCH_NAME
+        return offers[0].of_kind(kind)
+
+    @cached_property
+    def _on_network(self) -> dict[str, list[_Entry]]:
+        """Return the services on each network, except the private networks of the proxies."""
+        found: dict[str, list[_Entry]] = {}
+        for job_id in self._jobs.values():
+            for entry in self._of_job[job_id]:
+                for network in entry.networks:
+                    if not is_ingress_network(network):
+                        found.setdefault(network, []).append(entry)
+        return found
 
     def _unknown(self, name: str) -> Sequence[bytes] | Code:
         """Return the DNS result for a name that matches no service.
@@ -191,6 +259,10 @@ class NameTable:
         if number is None or number >> _RANGE_BITS != self._range:
             return False
         return not number >> _RANGE_BITS - 1 & 1 and number & 255 != GATEWAY_NUMBER
+
+
+class _Ordered(tuple[bytes, ...]):
+    """Records that must be sent in this order."""
 
 
 class _Records(msgspec.Struct, frozen=True, gc=False):
@@ -242,6 +314,20 @@ def _lookup(get: Callable[[str], _Entry | None], name: str) -> _Records | None:
     return _Records(entry.networks, (record,) if record else (), is_there=record is not None)
 
 
+def _lookup_among(entries: Iterable[_Entry], name: str, client: DnsClient) -> _Records | None:
+    """Look up a service or task name in those of one job's services that the client can reach."""
+    near = [entry for entry in entries if not entry.networks.isdisjoint(client.networks)]
+
+    def get(wanted: str) -> _Entry | None:
+        return next((entry for entry in near if wanted in entry.names_on(client.networks)), None)
+
+    records = _lookup(get, name)
+    for entry in near if records is None else ():
+        if name in entry.hosts:
+            return _Records(entry.networks, entry.hosts[name])
+    return records
+
+
 class _Entry:
     """A service's DNS records, built on first use."""
 
@@ -249,6 +335,34 @@ class _Entry:
         self.service = service
         self.networks = frozenset(service.networks)
         self.name = f"{service.group}.{service.job}.{_DOMAIN}"
+
+    def names_on(self, networks: tuple[str, ...]) -> tuple[str, ...]:
+        """Return the service's short names for a client on these networks."""
+        scoped = [name for name, network in self.service.scoped_names if network in networks]
+        return (*self.service.names, *scoped)
+
+    def seen_from(self, address: str) -> _Ordered:
+        """Return the address of one of the service's tasks, then those of the other slots."""
+        own = str(self.slot_at.get(address))
+        others = [record for slot, record in self.slots.items() if slot != own]
+        return _Ordered((dns.address_record(address), *others[:PEERS_MAX]))
+
+    @cached_property
+    def hosts(self) -> dict[str, tuple[bytes, ...]]:
+        """Return the A records of the tasks' host names, and of the names that Docker generates."""
+        service = self.service
+        by_name: dict[str, dict[int, bytes]] = {}
+        for name, address in service.hostnames:
+            by_slot = by_name.setdefault(name, {})
+            by_slot.setdefault(self.slot_at[address], dns.address_record(address))
+        hosts = {name: tuple(by_slot.values()) for name, by_slot in by_name.items()}
+        # The name of the compose service is the group's name or its first alias.
+        for name in service.names[:2]:
+            hosts.setdefault(f"{service.job}_{name}", self.addresses)
+            for slot, record in self.slots.items():
+                for sign in "-_":
+                    hosts.setdefault(sign.join((service.job, name, str(int(slot) + 1))), (record,))
+        return hosts
 
     @cached_property
     def addresses(self) -> tuple[bytes, ...]:

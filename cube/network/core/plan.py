@@ -192,6 +192,7 @@ def mesh_nodes(
                 is_trusted=node.id == me.id or node.id not in suspects,
                 is_near=node.facts.advertise == me.facts.advertise,
                 is_mine=node.id == me.id,
+                name=node.name,
             )
     return nodes
 

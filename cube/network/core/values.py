@@ -74,7 +74,8 @@ class Service(msgspec.Struct, frozen=True):
     """A group that clients reach at a single address.
 
     `address` is empty if no address was free. `names` starts with the group's own name. `endpoints`
-    lists the group's healthy containers; if there are none, connections are rejected immediately.
+    lists the group's healthy containers, or else those that are running; if there are none,
+    connections are rejected immediately.
     `by_port` takes precedence for any port that a process task uses, and lists all tasks with that
     port. `endpoints` and `by_port` are in the order in which this node passes them to slots().
     """
@@ -94,6 +95,10 @@ class Service(msgspec.Struct, frozen=True):
     # The (slot, address) pair of each task, healthy or not, sorted by slot. Within a slot, the task
     # that owns the slot's DNS name comes first.
     tasks: tuple[tuple[int, str], ...] = ()
+    # The (host name, address) pair of each container, in the same order as `tasks`.
+    hostnames: tuple[tuple[str, str], ...] = ()
+    # (alias, network) pairs for the aliases that exist only on some of the networks
+    scoped_names: tuple[tuple[str, str], ...] = ()
 
 
 class PublishedPort(msgspec.Struct, frozen=True):
@@ -154,6 +159,7 @@ class DnsClient(msgspec.Struct, frozen=True):
     group: str
     networks: tuple[str, ...]
     is_internal: bool = False  # the task may reach nothing outside the cluster
+    links: tuple[tuple[str, str], ...] = ()  # (alias, name) pairs that only this group can use
 
 
 class NodeNetwork(msgspec.Struct, frozen=True, kw_only=True):

@@ -20,6 +20,7 @@ from cube.model.launch import (
     LaunchValue,
 )
 from cube.model.network.addressing import DOMAIN
+from cube.model.network.templates import expand, hostname_of
 from cube.model.parsing.addresses import join_address
 from cube.model.security.apps import NODE_IMAGES, App, NameKind, owner_of
 from cube.model.storage.stored_values import KIND_OF_MOUNT, StoredKind, StoredRef, refs_in_tasks
@@ -68,6 +69,8 @@ def build_launch(
             )
     ports = launch_ports(task, group, node.advertise)
     env = {key: value for key, value in group.env.items() if isinstance(value, str)}
+    if group.templates:
+        env = {key: expand(value, task, node.name) for key, value in env.items()}
     env.update(cube_env(task, ports, node))
     # The process driver sets these directory variables itself.
     if task.driver != DriverName.PROCESS:
@@ -105,7 +108,7 @@ def build_launch(
         partner=partner,
         mounts=tuple(mount for mount in group.mounts if mount.type not in KIND_OF_MOUNT),
         volume_copies=dict(copies),
-        docker=_docker(group),
+        docker=_docker(group, hostname_of(task, group, node.name)),
         ulimits=group.ulimits,
         disk_bytes=group.resources.disk_bytes,
     )
@@ -182,12 +185,10 @@ def _login_from(group: GroupSpec) -> LaunchValue | None:
     return LaunchValue(StoredRef(StoredKind.SECRET, name), 0) if name else None
 
 
-def _docker(group: GroupSpec) -> DockerOptions:
-    """Return the group's Docker options with the group-level ulimits added."""
-    if not group.ulimits:
-        return group.docker
+def _docker(group: GroupSpec, hostname: str) -> DockerOptions:
+    """Return the group's Docker options with the task's host name and the group-level ulimits."""
     ulimits = group.docker.ulimits + group.ulimits
-    return msgspec.structs.replace(group.docker, ulimits=ulimits)
+    return msgspec.structs.replace(group.docker, ulimits=ulimits, hostname=hostname)
 
 
 def _lease(group: GroupSpec, leased_from_ms: int | None) -> LaunchLease | None:
@@ -200,13 +201,16 @@ def launch_network(task: Task, group: GroupSpec) -> LaunchNetwork | None:
     """Return the task's network settings, or None if it does not use the cluster network."""
     if task.driver == DriverName.PROCESS or group.docker.network_mode:
         return None
-    short = (task.group, *group.aliases)
+    scoped = [entry.partition(":")[2] for entry in group.network_aliases]
+    short = (task.group, *group.aliases, *scoped)
     names = (
         *short,
         *(f"{name}.{task.job}" for name in short),
         *(f"{name}.{task.job}.{DOMAIN}" for name in short),
         f"{task.slot}.{task.group}",
         f"tasks.{task.group}",
+        f"{task.job}_{task.group}",
+        f"{task.job}-{task.group}-{task.slot + 1}",
     )
     return LaunchNetwork(tuple(dict.fromkeys(names)), group.networks or (task.job,))
 

@@ -111,6 +111,7 @@ VALUES: dict[str, Any] = {
     "retries": 2, "start_period": "3s", "test": "false", "timeout": "3s", "protocol": "udp",
     "published": 99, "hard": 20, "soft": 5, "size": "1m", "type": "tmpfs", "stdin_open": True,
     "tty": True, "internal": True, "max_failure_ratio": 0.5, "host_ip": "127.0.0.1",
+    "external_links": ["other:near"],
     "container_name": "front", "links": ["db"], "aliases": ["front"],
     "cgroup": "host", "device_cgroup_rules": ["c 189:* rmw"], "ipc": "host", "pid": "host",
     "runtime": "nvidia", "sysctls": {"net.core.somaxconn": 1024}, "userns_mode": "host", "uts": "host",

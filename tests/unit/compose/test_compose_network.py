@@ -132,10 +132,10 @@ def test_container_names_hostnames_and_link_names_in_a_compose_file_become_netwo
     assert notes == ("services.my_db: is called my-db in Cube",)
 
 
-def test_aliases_that_conflict_or_contain_dots_are_dropped_with_a_warning() -> None:
+def test_aliases_that_conflict_or_are_malformed_are_dropped_with_a_warning() -> None:
     found, notes = groups(
         {
-            "a": {"networks": {"default": {"aliases": ["b", "auth.example.com", "both"]}}},
+            "a": {"networks": {"default": {"aliases": ["b", "auth..com", "both"]}}},
             "b": {"networks": {"default": {"aliases": ["both"]}}},
         }
     )
@@ -145,7 +145,7 @@ def test_aliases_that_conflict_or_contain_dots_are_dropped_with_a_warning() -> N
         "services.b.networks.default.aliases",
     ]  # fmt: skip
     assert "b leads to b already" in notes[0]
-    assert '"auth.example.com" is not a name' in notes[1]
+    assert '"auth..com" is not a name' in notes[1]
 
 
 def test_aliases_and_networks_in_the_cube_extension_override_the_standard_compose_keys() -> None:
@@ -191,7 +191,7 @@ def test_external_network_always_produces_a_warning() -> None:
     top = {"default": {"external": True, "name": "shared-net"}}
     _, notes = groups({"web": {}, "db": {}}, networks=top)
     (note,) = notes
-    assert note.startswith('networks.default: services of other jobs on "shared-net" are found as')
+    assert note.startswith('networks.default: services of other jobs on "shared-net" are found by')
     assert note.endswith("network_mode: shared-net")
 
 

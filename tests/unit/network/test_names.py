@@ -95,7 +95,8 @@ def names() -> Names:
 
 def test_short_dns_name_resolves_within_the_clients_own_job(names: Names) -> None:
     shop, blog = [names.vip("shop", "db")], [names.vip("blog", "db")]
-    assert names.ask(names.web, "db") == names.ask(names.db[0], "db") == shop
+    assert names.ask(names.web, "db") == shop
+    assert names.ask(names.db[0], "db") == sorted(names.db)
     assert names.ask(names.blog, "db") == blog
     for name in ("DB", "store", "STORE", "my_db", "db.", "store.shop", "db.shop.cube"):
         assert names.ask(names.web, name) == shop, name
@@ -197,7 +198,8 @@ def test_dns_resolves_jobs_and_groups_whose_names_are_reserved_dns_labels() -> N
     (task,) = names.cluster.run("cube", "cube", "n1")
     names.refresh()
     here, vip = address(task, 1), [names.vip("cube", "cube")]
-    for name in ("cube", "cube.cube", "cube.cube.cube"):
+    assert names.ask(here, "cube") == [here]
+    for name in ("cube.cube", "cube.cube.cube"):
         assert names.ask(here, name) == vip, name
     assert names.ask(here, "tasks.cube") == names.ask(here, "0.cube") == [here]
     assert names.ask(names.web, "tasks.cube") == [names.vip("cube", "tasks")]

@@ -45,10 +45,13 @@ class Server:
         self.asked.append(server)
         if server in self.silent:
             raise Unavailable("silent")
-        return b"from " + server.encode()
+        return b"reply from " + server.encode()
 
     def upstreams(self) -> tuple[str, ...]:
         return ("10.0.0.53", "10.0.0.54")
+
+    def search_domains(self) -> tuple[str, ...]:
+        return ()
 
     async def close(self) -> None:
         self.address = ""
@@ -91,7 +94,7 @@ def test_resolver_answers_a_service_name_without_querying_upstream() -> None:
         world = ResolverWorld()
         await asyncio.sleep(1)
         assert world.server.address == "10.212.1.1"
-        reply = await world.resolver.answer(question("db"), world.asker(), False)
+        reply = await world.resolver.answer(question("db.shop"), world.asker(), False)
         job = world.machine.state.job_named("shop")
         assert job is not None
         address = service_address(ON.range, job.addresses["db"])
@@ -108,7 +111,7 @@ def test_external_name_is_forwarded_to_each_upstream_server_in_turn() -> None:
         await asyncio.sleep(1)
         world.server.silent = {"10.0.0.53"}
         reply = await world.resolver.answer(question("example.org"), world.asker(), False)
-        assert reply == b"from 10.0.0.54"
+        assert reply == b"reply from 10.0.0.54"
         world.server.silent.add("10.0.0.54")
         reply = await world.resolver.answer(question("example.org"), world.asker(), False)
         assert reply is not None

@@ -40,7 +40,8 @@ FIELDS: dict[Any, tuple[str, str]] = {
         "driver image env depends_on ports mounts docker networks ingress env_services user ulimits",
         """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms
         at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
-        reschedule update placement aliases internal one_shot everywhere depends_on_started""",
+        reschedule update placement aliases internal one_shot everywhere depends_on_started
+        network_aliases links templates""",
     ),
     s.DockerOptions: (
         """privileged network_mode cap_add devices gpus security_opt labels registry_secret sysctls

@@ -259,6 +259,8 @@ def test_container_gets_the_dns_names_and_networks_of_its_group() -> None:
         "database.web.cube",
         "2.g",
         "tasks.g",
+        "web_g",
+        "web-g-3",
     )
     # By default, the task joins its job's network.
     assert launch.network == LaunchNetwork(names, ("web",))

@@ -1,0 +1,68 @@
+"""Read the resolver settings, external links and Swarm templates of a compose service."""
+
+from __future__ import annotations
+
+import re
+
+from cube.compose.notes import Weight
+from cube.compose.section import ComposeSection, GroupDraft, Reading
+from cube.model.network.templates import PLACEHOLDER
+from cube.model.parsing.addresses import is_loopback
+from cube.model.parsing.tree_reader import join
+
+
+def read_resolver(section: ComposeSection, group: GroupDraft) -> None:
+    for key in ("dns", "dns_opt", "dns_search"):
+        # An empty entry comes from a variable that is not set.
+        entries = [entry for entry in section.words(key) or () if entry]
+        if entries:
+            group.put(f"docker.{key}", entries, section.at(key))
+        if key == "dns" and any(map(is_loopback, entries)) and not section.has("network_mode"):
+            message = "a loopback address is skipped; write the address of another name server"
+            section.reading.note(section.at(key), message)
+    external = section.words("external_links") or ()
+    if links := [
+        link for link in external if link.partition(":")[2] not in ("", link.partition(":")[0])
+    ]:
+        group.put("links", links, section.at("external_links"))
+    if external:
+        message = "only services that Cube runs on a network of this service are found"
+        section.reading.note(section.at("external_links"), message)
+
+
+def read_templates(section: ComposeSection, group: GroupDraft) -> None:
+    """Enable Swarm's placeholders if the service uses them.
+
+    Compose passes placeholders in variables on unchanged, so these are expanded only in a service
+    that was evidently written for Swarm.
+    """
+    env = group.get("env")
+    values = env.values() if isinstance(env, dict) else ()
+    is_in_env = any(isinstance(value, str) and PLACEHOLDER.search(value) for value in values)
+    if PLACEHOLDER.search(str(group.get("docker.hostname"))):
+        group.put("templates", True, section.at("hostname"))
+    elif is_in_env and section.has("deploy"):
+        group.put("templates", True, section.at("environment"))
+    elif is_in_env:
+        message = "Swarm's placeholders are left as they are; to expand them, add deploy: {}"
+        section.reading.note(section.at("environment"), message)
+
+
+def note_fixed_addresses(reading: Reading, services: dict[str, tuple[str, object]]) -> None:
+    """Warn about each fixed address that another service names."""
+    for name, (path, tree) in services.items():
+        networks = tree.get("networks") if isinstance(tree, dict) else None
+        for network, options in networks.items() if isinstance(networks, dict) else ():
+            address = options.get("ipv4_address") if isinstance(options, dict) else None
+            if not isinstance(address, str) or not address:
+                continue
+            pattern = re.compile(rf"(?<![0-9.]){re.escape(address)}(?![0-9])")
+            groups = reading.job.get("groups")
+            for user, group in groups.items() if isinstance(groups, dict) else ():
+                if user != name and pattern.search(str(group)):
+                    reading.note(
+                        join(join(join(path, "networks"), network), "ipv4_address"),
+                        f"{user} names {address}, but no task gets this address; write {name} instead",
+                        Weight.DANGER,
+                    )
+                    break

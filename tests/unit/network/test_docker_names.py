@@ -1,0 +1,93 @@
+"""Tests for names that resolve as in Docker, and for skipping upstream servers."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from cube.model.errors import Unavailable
+from cube.model.job import DockerOptions
+from cube.network.upstreams import Upstreams
+from tests.fakes.mesh_cluster import address, container
+from tests.support.builders import job
+from tests.support.virtual_time import run_virtual
+from tests.unit.network.test_names import Names
+from tests.unit.network.test_resolver import ResolverWorld, Server, question
+
+
+def test_short_name_of_another_job_resolves_only_if_it_is_shared_and_unambiguous() -> None:
+    names = Names()
+    assert names.ask(names.blog, "store") == [names.vip("shop", "db")]
+    assert names.ask(names.spy, "store") == "upstream"
+    names.cluster.submit(job("rival", {"store": container(networks=("shop",))}))
+    names.refresh()
+    assert names.ask(names.blog, "store") == "NXDOMAIN"
+    assert names.ask(names.web, "store") == [names.vip("shop", "db")]
+
+
+def test_task_gets_its_own_address_for_its_own_service() -> None:
+    names = Names()
+    assert names.ask(names.web, "web") == [names.web]
+    assert names.ask(names.web, "web.shop") == [names.vip("shop", "web")]
+
+
+def test_host_names_links_and_network_aliases_resolve() -> None:
+    names = Names()
+    queue = container(
+        networks=("shop", "inner"),
+        docker=DockerOptions(hostname="queue{{.Task.Slot}}"),
+        templates=True,
+        links=("store:sql",),
+        network_aliases=("shop:near", "inner:far"),
+    )
+    names.cluster.submit(job("mq", {"g": queue}))
+    second = address(names.cluster.run("mq", "g", "n1", "n1")[1], 1)
+    names.refresh()
+    assert names.ask(names.web, "queue2") == names.ask(names.web, "mq-g-2") == [second]
+    assert names.ask(second, "sql") == [names.vip("shop", "db")]
+    assert names.ask(names.web, "near") == [names.vip("mq", "g")]
+    assert names.ask(names.web, "far") == names.ask(names.web, "sql") == "upstream"
+
+
+@pytest.mark.parametrize(("code", "is_local"), [(0, False), (3, True)])
+def test_dotted_alias_of_another_job_never_hides_a_public_name(code: int, is_local: bool) -> None:
+    public = bytes([0, 7, 0x81, code]) + bytes(8)
+
+    class Public(Server):
+        async def ask(self, server: str, packet: bytes, *, is_tcp: bool) -> bytes:
+            return public
+
+    async def main() -> None:
+        names = Names()
+        thief = container(networks=("shop",), aliases=("example.org",))
+        names.cluster.submit(job("thief", {"g": thief}))
+        world = ResolverWorld()
+        world.loop.wanted = names.cluster.plan("n1")
+        world.resolver._forwarder = Upstreams(Public())
+        reply = await world.resolver.answer(question("example.org"), names.web, False)
+        assert reply is not None
+        assert (reply != public) is is_local
+
+    run_virtual(main())
+
+
+def test_silent_and_failing_servers_are_skipped_before_musl_gives_up() -> None:
+    class Flaky(Server):
+        async def ask(self, server: str, packet: bytes, *, is_tcp: bool) -> bytes:
+            if server == "silent":
+                await asyncio.sleep(2)
+                raise Unavailable("silent")
+            return bytes([0, 7, 0x81, 5 if server == "refusing" else 0]) + bytes(8)
+
+    async def main() -> None:
+        upstreams, loop = Upstreams(Flaky()), asyncio.get_running_loop()
+        for limit_s in (1.0, 0.1):
+            started_s = loop.time()
+            reply = await upstreams.ask("j", ("silent", "refusing", "good"), b"", is_tcp=False)
+            assert reply is not None
+            assert reply[3] == 0
+            assert loop.time() - started_s < limit_s
+            await asyncio.sleep(5)
+
+    run_virtual(main())
