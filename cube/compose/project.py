@@ -224,6 +224,16 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
         _apply_modes(reading)
     _mark_one_shots(reading, known)
     _read_volume_options(root, known.volumes)
+    _read_job_options(reading, root, chosen_name)
+    if type_ != "system":  # a system job has a task on every node, each with its own volumes
+        _share_volumes(reading)
+        _note_overlapping_directories(reading)
+    for stored_kind in StoredKind:
+        read_values(root, stored_kind, known.stored[f"{stored_kind}s"])
+
+
+def _read_job_options(reading: Reading, root: ComposeSection, chosen_name: str) -> None:
+    """Merge the top-level `x-cube` section into the job."""
     x_cube = root.raw("x-cube")
     if isinstance(x_cube, dict):
         for key in x_cube:
@@ -234,11 +244,6 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
         if chosen_name:
             x_cube.pop("name", None)
     _merge_x_cube(reading, (), x_cube, "x-cube")
-    if type_ != "system":  # a system job has a task on every node, each with its own volumes
-        _share_volumes(reading)
-        _note_overlapping_directories(reading)
-    for stored_kind in StoredKind:
-        read_values(root, stored_kind, known.stored[f"{stored_kind}s"])
 
 
 def _name(reading: Reading, root: ComposeSection, chosen: str) -> tuple[str, str]:
