@@ -19,6 +19,7 @@ _INHERITED = (
     "image",
     "env",
     "networks",
+    "internal",
     "placement",
     "depends_on",
     "depends_on_started",

@@ -51,3 +51,9 @@ def test_builds_follow_depends_on_and_from(tmp_path: Path) -> None:
     file = "services: {a: {build: a, depends_on: [b]}, b: {build: b}, c: {build: c}}"
     builds = bases_first(composed(file).builds, tmp_path)
     assert [build.services for build in builds] == [("c",), ("b",), ("a",)]
+
+
+def test_pre_start_hook_is_confined_to_the_internal_network_of_its_service() -> None:
+    web = {"image": "a", "networks": ["back"], "pre_start": [{"command": "b"}]}
+    file = {"services": {"web": web}, "networks": {"back": {"internal": True}}}
+    assert composed(file).spec.groups["web-pre-start-1"].internal

@@ -8,8 +8,16 @@ import pytest
 from cube.api.handlers.services import services_of
 from cube.model import commands as c
 from cube.model.ids import NodeId
-from cube.model.job import CronSpec, JobType, PortSpec, Protocol
-from cube.model.lifecycle import NodeStatus
+from cube.model.job import (
+    CheckSpec,
+    CheckType,
+    CronSpec,
+    JobType,
+    OnCheckFailure,
+    PortSpec,
+    Protocol,
+)
+from cube.model.lifecycle import Health, NodeStatus
 from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings, service_address
 from cube.network.core.plan import Planner
 from cube.network.core.values import (
@@ -94,6 +102,16 @@ def test_service_routes_to_its_healthy_tasks_on_all_nodes() -> None:
     )
     assert service.ports == (ServicePort("sql", TCP, 5432),)
     assert cluster.service("n1", "shop", "web").endpoints == ()
+
+
+def test_unhealthy_task_gets_connections_only_if_no_task_is_healthy() -> None:
+    check = CheckSpec("up", CheckType.EXEC, command=("false",), on_failure=OnCheckFailure.IGNORE)
+    cluster = shop("n1", checks=(check,))
+    one, two = cluster.run("shop", "db", "n1", "n1", state="starting")
+    cluster.report(one.id, "running", health=Health.UNHEALTHY)
+    assert cluster.service("n1", "shop", "db").endpoints == (Endpoint(address(one, 1)),)
+    cluster.report(two.id, "running", health=Health.HEALTHY)
+    assert cluster.service("n1", "shop", "db").endpoints == (Endpoint(address(two, 1)),)
 
 
 def test_task_is_removed_from_endpoints_as_soon_as_it_is_asked_to_stop() -> None:

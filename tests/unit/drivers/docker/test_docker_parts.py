@@ -46,6 +46,19 @@ def config_of(log_driver: str = "json-file", **changes: Any) -> dict[str, Any]:
     return cast("dict[str, Any]", container_config(launch, MARKS, DockerSettings(), log_driver))
 
 
+def test_node_can_tighten_the_limits_of_a_container() -> None:
+    options = DockerOptions(new_privileges=True)
+    launch = msgspec.structs.replace(LAUNCH, docker=options, pids_limit=4_194_304)
+
+    def limits(settings: DockerSettings) -> tuple[object, object]:
+        config = cast("dict[str, Any]", container_config(launch, MARKS, settings, "json-file"))
+        return config["HostConfig"]["SecurityOpt"], config["HostConfig"].get("PidsLimit")
+
+    assert limits(DockerSettings()) == ([], None)
+    strict = DockerSettings(no_new_privileges=True, pids_max=50)
+    assert limits(strict) == (["no-new-privileges"], 50)
+
+
 # -- networks -------------------------------------------------------------------------------------
 
 
