@@ -7,7 +7,6 @@ import contextlib
 import http.client
 import json
 import os
-import shutil
 import socket
 import subprocess
 from collections.abc import AsyncIterator
@@ -25,7 +24,9 @@ from cube.sites.adapters.caddy import CaddyProxy
 from cube.sites.adapters.site_certificates import X509SiteCertificates
 from cube.sites.core.proxy_config import Site, document
 from tests.support.ports import free_ports
+from tests.support.programs import find_program
 
+CADDY = find_program("caddy") or ""
 SITE = Site("shop.org", "", "shop", "web", ("127.0.0.1:9",))
 CERTIFICATE = X509SiteCertificates().make(b"k" * 32, "shop.org", 1_800_000_000_000)
 
@@ -53,7 +54,7 @@ class CaddyProcess:
         assert self.proxy.mounts(self.document())[0].source == str(self._directory)
         home = {"HOME": str(self._directory), "PATH": os.environ["PATH"]}
         self._process = subprocess.Popen(
-            ["caddy", "run", "--config", "caddy.json"],
+            [CADDY, "run", "--config", "caddy.json"],
             cwd=self._directory,
             env=home,
             stderr=subprocess.DEVNULL,
@@ -83,7 +84,7 @@ class CaddyProcess:
 
 @pytest.fixture
 async def caddy(tmp_path: Path) -> AsyncIterator[CaddyProcess]:
-    if shutil.which("caddy") is None:
+    if not CADDY:
         pytest.skip("needs caddy")
     made = CaddyProcess(tmp_path / ("deep" * 30))
     try:
@@ -179,9 +180,9 @@ async def test_only_a_trusted_proxy_can_report_the_client_address(
 async def test_websocket_stays_open_when_another_site_is_added(
     caddy: CaddyProcess, echo_site: Site
 ) -> None:
-    version = await asyncio.to_thread(subprocess.check_output, ["caddy", "version"])
+    version = await asyncio.to_thread(subprocess.check_output, [CADDY, "version"])
     if version.lstrip(b"v").startswith(b"2.6."):
-        pytest.skip("needs Caddy 2.7 or later")
+        pytest.skip("needs Caddy 2.7 or later: run scripts/tools/conda-programs")
     assert await caddy.proxy.load(caddy.document(echo_site)) == ""
     async with (
         aiohttp.ClientSession(headers={"Host": "shop.org"}) as client,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-import shutil
 import socket
 import subprocess
 import time
@@ -15,14 +14,13 @@ from pathlib import Path
 import pytest
 
 from tests.support.ports import free_ports
+from tests.support.programs import find_program
 
 WAIT_S = 60.0
 ACCESS_KEY = "cube-test-access"
 SECRET_KEY = "cube-test-secret-key"
 PASSWORD = "cube-test-password"
 CREDENTIALS = f"AWS_ACCESS_KEY_ID={ACCESS_KEY}\nAWS_SECRET_ACCESS_KEY={SECRET_KEY}\n"
-# Debian 12's rclone cannot serve S3, so scripts/tools/rclone installs conda-forge's build here.
-CONDA_PREFIX = Path("~/.cache/cube-tests/rclone").expanduser()
 
 
 class S3Server:
@@ -82,11 +80,10 @@ class S3Server:
 
 @functools.cache
 def find_rclone() -> str | None:
-    for program in (shutil.which("rclone", path=CONDA_PREFIX / "bin"), shutil.which("rclone")):
-        if program is not None:
-            usage = subprocess.run([program, "serve", "--help"], capture_output=True, check=False)
-            if b" s3 " in usage.stdout:
-                return program
+    if program := find_program("rclone"):
+        usage = subprocess.run([program, "serve", "--help"], capture_output=True, check=False)
+        if b" s3 " in usage.stdout:
+            return program
     return None
 
 
@@ -99,7 +96,7 @@ def s3_server(
     `prefix` is prepended to each command, for example to enter a network namespace.
     """
     if find_rclone() is None:
-        pytest.skip("needs an rclone that can serve S3: run scripts/tools/rclone")
+        pytest.skip("needs an rclone that can serve S3: run scripts/tools/conda-programs")
     server = S3Server(home, host, free_ports(1)[0], prefix)
     try:
         server.start()
