@@ -140,9 +140,7 @@ class WorkerLoop:
         self._slots: dict[tuple[str, type], asyncio.Semaphore] = {}
         self._app_slots: dict[tuple[str, type], asyncio.Semaphore] = {}
         # by application and job; an entry lasts only while a check holds or awaits it
-        self._http_slots: WeakValueDictionary[tuple[str, str], asyncio.Semaphore] = (
-            WeakValueDictionary()
-        )
+        self._http_slots = WeakValueDictionary[tuple[str, str], asyncio.Semaphore]()
         self._opened: set[str] = set()
         self._opening: dict[str, asyncio.Lock] = {}
         # the error code of each driver's last Recover instruction, or "" on success

@@ -44,6 +44,11 @@ DURATIONS = st.one_of(
 )
 BYTES = st.one_of(st.integers(0, 1 << 50), st.sampled_from(["64KiB", "1.5GiB", "7"]))
 ATTRIBUTES = st.sampled_from(["node.id", "node.os", "node.labels.a-b", "driver.docker.version"])
+FILESYSTEMS = (
+    {"fs_type": "nfs", "source": ":/uploads", "options": "addr=192.0.2.10"},
+    {"fs_type": "cifs", "source": "//192.0.2.10/share"},
+    {"fs_type": "ext4", "source": "/dev/sdb1", "options": "noatime"},
+)
 
 
 def enum_values(values: Any) -> st.SearchStrategy[str]:
@@ -106,6 +111,9 @@ def mounts(draw: st.DrawFn, number: int, process: bool) -> dict[str, Any]:
         tree["source"] = "v" + draw(NAMES)
     elif kind is MountType.BIND:
         tree["source"] = "/" + draw(NAMES)
+    elif kind is MountType.FILESYSTEM:
+        tree |= draw(st.sampled_from(FILESYSTEMS))
+        tree |= draw(optional(options_secret=NAMES, no_copy=st.booleans(), subpath=NAMES))
     else:
         tree["size"] = draw(BYTES)
     return tree | draw(optional(read_only=st.booleans()))
