@@ -30,7 +30,8 @@ _RESTART = {
     "unless-stopped": "always",
     "on-failure": "on-failure",
 }
-_CONDITIONS = {"none": "never", "any": "always", "on-failure": "on-failure"}
+# Docker Compose also accepts the values of `restart` as conditions.
+_CONDITIONS = {"none": "never", "any": "always", **_RESTART}
 _FAILURE = {"pause": "pause", "rollback": "rollback"}
 _CONSTRAINT = re.compile(r"\s*([^\s=!]+)\s*(==|!=)\s*(.*?)\s*")
 _ATTRIBUTES = {
@@ -63,6 +64,8 @@ def _count(section: ComposeSection, inner: ComposeSection, group: GroupDraft) ->
 
 def _restart(section: ComposeSection, inner: ComposeSection, group: GroupDraft) -> None:
     policy = section.raw("restart")
+    if policy == "":  # an unset variable
+        policy = None
     if (
         policy is False
     ):  # A bare `no` parses as a string, but interpolation and some tools produce false.
@@ -89,7 +92,7 @@ def _restart(section: ComposeSection, inner: ComposeSection, group: GroupDraft) 
     condition = table.text("condition")
     if condition in _CONDITIONS:
         group.put("restart.policy", _CONDITIONS[condition], table.at("condition"))
-    elif condition is not None:
+    elif condition:
         accepted = f"accepted: {', '.join(_CONDITIONS)}"
         table.error("condition", f"{shown(condition)} is not accepted", accepted)
     for key in ("delay", "window"):
@@ -104,7 +107,8 @@ def _restart(section: ComposeSection, inner: ComposeSection, group: GroupDraft) 
 
 def _is_swarm_file(deploy: ComposeSection) -> bool:
     """Return True if the section targets `docker stack deploy`, which always restarts tasks."""
-    return any(deploy.has(key) for key in ("replicas", "mode", "placement", "update_config"))
+    keys = ("replicas", "mode", "placement", "update_config")
+    return any(deploy.raw(key) not in (None, "") for key in keys)
 
 
 def _note_attempts(section: ComposeSection, key: str) -> None:
@@ -165,7 +169,7 @@ def _placement(table: ComposeSection, group: GroupDraft) -> None:
             )
             continue
         attribute, operator, value = match[1], match[2], match[3]
-        if attribute == "node.role" and value in ("manager", "worker"):
+        if attribute == "node.role" and value.lower() in ("manager", "worker"):
             continue  # every Cube node counts as both a Swarm manager and a worker
         name = _ATTRIBUTES.get(attribute)
         if attribute.startswith("node.labels."):
@@ -238,6 +242,13 @@ def read_resources(section: ComposeSection, group: GroupDraft) -> None:
     elif not is_process(section):
         group.put("resources.pids", PIDS_MAX, origin)
     _gpus(section, reserved, group)
+    if (runtime := section.text("runtime")) not in (None, "", "runc", "nvidia"):
+        section.reading.note(
+            section.at("runtime"),
+            f"{shown(runtime)} is not used, so any isolation that it adds is lost; tasks use the "
+            "engine's default runtime, which default-runtime in daemon.json sets",
+            Weight.DANGER,
+        )
 
 
 def _cpus(
@@ -274,7 +285,7 @@ def _memory(
     section: ComposeSection, limits: ComposeSection, reserved: ComposeSection, group: GroupDraft
 ) -> None:
     limit, origin = limits.size_bytes("memory"), limits.at("memory")
-    if limit is None:
+    if limit is None and section.raw("mem_limit") not in (-1, "-1"):  # -1 means unlimited
         limit, origin = section.size_bytes("mem_limit"), section.at("mem_limit")
     reservation, reserved_at = reserved.size_bytes("memory"), reserved.at("memory")
     if reservation is None:

@@ -81,7 +81,7 @@ TOP = {
 }
 
 SERVICE = {
-    "annotations": _noted("annotations of the container are not passed on"),
+    "annotations": _warned("are not passed to the engine; write labels instead"),
     "attach": _noted("cube run shows how tasks become healthy; cube logs shows what they print"),
     "blkio_config": _warned("limits of block devices are not set"),
     "build": _honoured(
@@ -91,8 +91,10 @@ SERVICE = {
     "cap_add": _honoured("docker.cap_add"),
     "cap_drop": _honoured("docker.cap_drop"),
     "cgroup": _honoured("docker.cgroup: private, host"),
-    "cgroup_parent": _noted("Cube says under which cgroup a task runs"),
-    "command": _honoured("command; text is split into words as a shell would, no shell runs"),
+    "cgroup_parent": _warned("is not set; limit each service with deploy.resources instead"),
+    "command": _honoured(
+        "command; text is split into words and ends at `;`, `&`, `|`, `<` or `>`, because no shell runs it"
+    ),
     "configs": _honoured("mounts of type config, at /NAME without a target"),
     "container_name": _honoured("aliases; the container itself is called as its task"),
     "cpu_count": _noted(_NO_WINDOWS),
@@ -101,7 +103,7 @@ SERVICE = {
     "cpu_quota": _honoured("divided by cpu_period: resources.cpu_max"),
     "cpu_rt_period": _warned("real-time scheduling is not set"),
     "cpu_rt_runtime": _warned("real-time scheduling is not set"),
-    "cpu_shares": _noted("shares follow from what is reserved: deploy.resources.reservations.cpus"),
+    "cpu_shares": _warned("is not set; write deploy.resources.reservations.cpus instead", 0, 1024),
     "cpus": _honoured("resources.cpu_max, as deploy.resources.limits.cpus"),
     "cpuset": _warned("tasks are not tied to processors; cpus sets a limit"),
     "credential_spec": _refused(_NO_WINDOWS),
@@ -143,7 +145,7 @@ SERVICE = {
     "mac_address": _refused("a MAC address is not set"),
     "mem_limit": _honoured("resources.memory_max; without it there is no limit"),
     "mem_reservation": _honoured("resources.memory"),
-    "mem_swappiness": _noted("the host's swappiness applies"),
+    "mem_swappiness": _warned("the host's swappiness applies; memswap_limit limits swap"),
     "memswap_limit": _honoured(
         "docker.memory_swap, minus the memory limit; by default twice that limit"
     ),
@@ -152,8 +154,8 @@ SERVICE = {
         "docker.network_mode: bridge, host, none, an existing network, service:NAME"
     ),
     "networks": _honoured("networks; those of the file are called PROJECT_NAME"),
-    "oom_kill_disable": _noted("a task that exceeds its memory limit is always ended"),
-    "oom_score_adj": _noted("whom the kernel ends first is not tuned"),
+    "oom_kill_disable": _warned("a task that exceeds its memory limit is killed; raise mem_limit"),
+    "oom_score_adj": _warned("is not set; reserve memory with mem_reservation instead", 0),
     "pid": _honoured("docker.pid: host"),
     "pids_limit": _honoured("resources.pids; unlimited by default"),
     "platform": _honoured("placement constraints on node.os and node.arch"),
@@ -172,7 +174,7 @@ SERVICE = {
     "restart": _honoured(
         "restart.policy and attempts; without it on-failure, or never if others wait for it to complete"
     ),
-    "runtime": _honoured("nvidia: docker.gpus = all; else the engine's default runtime"),
+    "runtime": _honoured("nvidia: docker.gpus = all; any other runtime is ignored with a warning"),
     "scale": _honoured("count, as deploy.replicas"),
     "secrets": _honoured("mounts of type secret, at /run/secrets/NAME without a target"),
     "security_opt": _honoured(
@@ -327,7 +329,9 @@ SECTIONS: dict[str, dict[str, Key]] = {
         "required": _honoured(
             "false: a service that is left out by its profiles is not waited for"
         ),
-        "restart": _noted("a task keeps running when one that it depends on is replaced"),
+        "restart": _warned(
+            "a task keeps running when its dependency is replaced; use cube restart"
+        ),
     },
     "devices": {
         "permissions": _honoured("docker.devices"),
@@ -408,11 +412,11 @@ SECTIONS: dict[str, dict[str, Key]] = {
         ),
         "driver_opts": _honoured(_SINGLE_INTERFACE),
         "gw_priority": _honoured(_SINGLE_INTERFACE),
-        "interface_name": _noted("interfaces are not named"),
+        "interface_name": _warned("is not set; a task has a single interface, eth0", "eth0"),
         "ipv4_address": _noted(_NO_ADDRESS),
         "ipv6_address": _noted(_NO_ADDRESS),
         "link_local_ips": _noted(_NO_ADDRESS),
-        "mac_address": _noted("a MAC address is not set"),
+        "mac_address": _warned("is not set; a task gets a new MAC address at each start"),
         "priority": _honoured(_SINGLE_INTERFACE),
     },
     "service secrets": _FILE_REFERENCE,
@@ -448,15 +452,15 @@ SECTIONS: dict[str, dict[str, Key]] = {
     },
     "network": {
         "attachable": _honoured("nothing: it is Cube's own network, across all nodes"),
-        "driver": _noted(
-            "it is Cube's own network, and gives no addresses of the LAN",
+        "driver": _warned(
+            "is not used, so tasks get no LAN address; use ports or network_mode: host",
             "bridge",
             "default",
             "overlay",
         ),
         "driver_opts": _honoured("nothing: it is Cube's own network"),
         "enable_ipv4": _noted("tasks have IPv4 addresses", True),
-        "enable_ipv6": _noted("tasks have IPv4 addresses alone"),
+        "enable_ipv6": _warned("tasks have only IPv4 addresses; published ports answer over IPv6"),
         "external": _honoured(
             "its name as it is; services of all jobs on it reach each other. `host` "
             "and `none`: docker.network_mode"

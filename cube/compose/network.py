@@ -315,21 +315,24 @@ def read_networks(
     group: GroupDraft,
     networks: dict[str, ComposeNetwork],
     groups: dict[str, str],
+    containers: dict[str, str],
 ) -> None:
     """Set the group's networks or its docker.network_mode.
 
     Neither is set if the group uses only the job's network. `groups` maps service names to group
-    names.
+    names, and `containers` maps container names to service names.
     """
     mode = section.text("network_mode")
+    if mode and mode.startswith("container:") and mode.removeprefix("container:") in containers:
+        mode = f"service:{containers[mode.removeprefix('container:')]}"
     if mode:
         if mode.startswith("service:"):
             _share_service_network(section, group, mode.removeprefix("service:"), groups)
         elif mode.startswith("container:"):
             section.error(
                 "network_mode",
-                "containers are called as their tasks, which come and go",
-                "write service:NAME, with the name of the other service",
+                "names a container that is not a service of this project",
+                "add that service to this file, and write service:NAME",
             )
         elif mode not in ("bridge", "default"):
             group.put("docker.network_mode", mode, section.at("network_mode"))

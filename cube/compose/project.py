@@ -189,6 +189,7 @@ def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
     known = ProjectDefinitions(
         project=project,
         groups=groups,
+        containers=_container_names({name: services[name][1] for name in active_services}),
         left_out={
             name: _profiles_of(services[name][1])
             for name in services
@@ -303,6 +304,15 @@ def _active_services(reading: Reading, services: dict[str, tuple[str, object]]) 
     return active_services
 
 
+def _container_names(services: dict[str, object]) -> dict[str, str]:
+    """Map each `container_name` to the name of its service."""
+    return {
+        str(tree["container_name"]): name
+        for name, tree in services.items()
+        if isinstance(tree, dict) and tree.get("container_name")
+    }
+
+
 def _profiles_of(service: object) -> tuple[str, ...]:
     profiles = service.get("profiles") if isinstance(service, dict) else None
     return tuple(map(str, profiles[:8])) if isinstance(profiles, list) else ()
@@ -326,6 +336,7 @@ def _type(
     for name, (path, tree) in services.items():
         inner = tree.get("deploy") if isinstance(tree, dict) else None
         mode = inner.get("mode") if isinstance(inner, dict) else None
+        mode = None if mode == "" else mode  # an unset variable
         where = f"{path}.deploy.mode"
         if mode is not None and (not isinstance(mode, str) or mode not in deploy.MODES):
             accepted = f"accepted: {', '.join(deploy.MODES)}"

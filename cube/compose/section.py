@@ -26,9 +26,10 @@ TEXT_CHARS_MAX = 64 * 1024
 NOTES_MAX = 200  # maximum number of notes per compose file
 
 _WHOLE = re.compile(r"[-+]?[0-9]+(?:_[0-9]+)*")
-_DURATION_PART = re.compile(rf"{units.NUMBER}(us|µs|ms|s|m|h|d|w)")
+_DURATION_PART = re.compile(rf"{units.NUMBER}(ns|us|µs|ms|s|m|h|d|w)")
 _DURATION = re.compile(f"(?:{_DURATION_PART.pattern})+")
 _DURATION_US = {
+    "ns": 0.001,
     "us": 1,
     "µs": 1,
     "ms": 1_000,
@@ -40,6 +41,11 @@ _DURATION_US = {
 }
 _SIZE = re.compile(rf"{units.NUMBER} ?([kmgtp]?)(?:i?b)?", re.IGNORECASE | re.ASCII)
 _SIZE_SHIFT = {"": 0, "k": 10, "m": 20, "g": 30, "t": 40, "p": 50}
+# The part of a command line before its first unquoted shell operator. Compose ignores the rest,
+# including the file descriptor in a redirection such as 2>&1.
+_BEFORE_OPERATOR = re.compile(
+    r"""((?:[^'"\\;&|<>]|\\.|'[^']*'|"(?:[^"\\]|\\.)*+")*+)([;&|<>])""", re.DOTALL
+)
 _TRUE = frozenset({"true", "yes", "y", "on", "1"})
 _FALSE = frozenset({"false", "no", "n", "off", "0"})
 _INVALID_JOB_NAME_CHARS = re.compile(r"[^a-z0-9-]+")
@@ -319,11 +325,19 @@ class ComposeSection:
         if len(value) > TEXT_CHARS_MAX:
             self.error(key, f"is {len(value)} characters long; at most {TEXT_CHARS_MAX} are read")
             return None
+        if cut := _BEFORE_OPERATOR.match(value):
+            self.reading.note(
+                self.at(key),
+                f"ends at {shown(cut[2])}, as in Docker Compose, because no shell runs it; "
+                "to run all of it, write sh -c '…'",
+            )
         try:
-            return shlex.split(value)
+            words = shlex.split(cut[1] if cut else value)
         except ValueError as error:
             self.error(key, f"cannot be split into words: {error}", "write a list of words")
             return None
+        has_descriptor = cut and cut[2] == ">" and cut[1][-1:].isdigit() and words[-1].isdigit()
+        return words[:-1] if has_descriptor else words
 
     def pairs(self, key: str, separators: str = "=") -> dict[str, str | None] | None:
         """Read a map or a list of NAME=VALUE strings. A name without a value maps to None."""

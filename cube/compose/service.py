@@ -11,7 +11,6 @@ from cube.compose import deploy, hooks, mounts, network
 from cube.compose.builds import default_image_name, read_build
 from cube.compose.dotenv import read_dotenv
 from cube.compose.name_resolution import read_resolver, read_templates
-from cube.compose.notes import Weight
 from cube.compose.section import (
     ComposeSection,
     GroupDraft,
@@ -53,6 +52,7 @@ class ProjectDefinitions(msgspec.Struct, frozen=True):
 
     project: str
     groups: dict[str, str]  # maps service names to group names
+    containers: dict[str, str]  # maps each container_name to its service's name
     left_out: dict[str, tuple[str, ...]]  # maps each inactive service to its profiles
     volumes: dict[str, str]  # maps volume keys in the file to volume names
     # maps keys in the file to stored names, with one map for secrets and one for configs
@@ -93,7 +93,7 @@ def read_service(
     deploy.read_platform(section, group)
     mounts.read_mounts(section, group, known.volumes, known.stored)
     mounts.read_devices(section, group)
-    network.read_networks(section, group, known.networks, known.groups)
+    network.read_networks(section, group, known.networks, known.groups, known.containers)
     network.read_ports(section, group)
     return network.read_names(section, group, known.groups, service, known.networks)
 
@@ -171,7 +171,6 @@ def _env_files(section: ComposeSection) -> list[tuple[str, str, bool, bool]]:
 def _copy_simple_keys(section: ComposeSection, group: GroupDraft) -> None:
     """Copy the keys that mean the same in Compose and in Cube."""
     for key, target in (
-        ("user", "user"),
         ("working_dir", "working_dir"),
         ("stop_signal", "stop_signal"),
         ("hostname", "docker.hostname"),
@@ -184,6 +183,8 @@ def _copy_simple_keys(section: ComposeSection, group: GroupDraft) -> None:
     ):
         if text := section.text(key):
             group.put(target, text, section.at(key))
+    if user := _user(section.text("user") or ""):
+        group.put("user", user, section.at("user"))
     for key in ("init", "privileged", "read_only", "tty", "stdin_open"):
         flag = section.flag(key)
         if flag is None and key == "init" and not is_process(section):
@@ -193,7 +194,8 @@ def _copy_simple_keys(section: ComposeSection, group: GroupDraft) -> None:
         if flag is not None:
             group.put(f"docker.{key}", flag, section.at(key))
     for key in _LISTS:
-        entries = section.words(key)
+        # An unset variable leaves an empty entry.
+        entries = [entry for entry in section.words(key) or () if entry]
         if entries:
             group.put(f"docker.{key}", entries, section.at(key))
     grace_ms = section.duration_ms("stop_grace_period")
@@ -211,10 +213,37 @@ def _copy_simple_keys(section: ComposeSection, group: GroupDraft) -> None:
     if sysctls := section.pairs("sysctls"):
         values = {name: value or "" for name, value in sysctls.items()}
         group.put("docker.sysctls", values, section.at("sysctls"))
-    hosts = section.pairs("extra_hosts", "=:")
-    if hosts:
-        entries = [f"{name}:{(address or '').strip('[]')}" for name, address in hosts.items()]
-        group.put("docker.extra_hosts", entries, section.at("extra_hosts"))
+    if hosts := _extra_hosts(section):
+        group.put("docker.extra_hosts", hosts, section.at("extra_hosts"))
+
+
+def _user(text: str) -> str:
+    """Normalize USER:GROUP, either part of which is empty if it comes from an unset variable.
+
+    As in Docker Engine, an empty user means root, and an empty group means the user's own.
+    """
+    user, _, group = text.partition(":")
+    if group:
+        return f"{user or 0}:{group}"
+    return user or ("0" if text else "")
+
+
+def _extra_hosts(section: ComposeSection) -> list[str]:
+    """Return the `extra_hosts` entries as NAME:ADDRESS. A name may have several addresses."""
+    value = section.raw("extra_hosts")
+    if isinstance(value, dict):
+        pairs = [
+            (name, as_text(address))
+            for _, name, addresses in section.named("extra_hosts")
+            for address in (addresses if isinstance(addresses, list) else [addresses])
+        ]
+    else:
+        pairs = [pair(entry, "=:") for entry in section.words("extra_hosts") or ()]
+    return [
+        f"{name}:{address.strip('[]')}"
+        for name, addresses in pairs
+        for address in (addresses or "").split(",")
+    ]
 
 
 def _new_privileges(section: ComposeSection, group: GroupDraft) -> None:
@@ -364,9 +393,10 @@ def _check_command(inner: ComposeSection) -> list[str] | None:
     """Return the health check's command, or None if it is missing or invalid."""
     value = inner.raw("test")
     if value is None:
-        if not inner.flag("disable"):
+        times = ("interval", "timeout", "retries", "start_period")
+        if not inner.flag("disable") and any(map(inner.has, times)):
             problem = "the image's HEALTHCHECK is used, with its own times; to set them, add a test"
-            inner.reading.note(inner.path, problem, Weight.QUIET)
+            inner.reading.note(inner.path, problem)
         return None
     if value == "NONE":
         return None
@@ -382,7 +412,10 @@ def _check_command(inner: ComposeSection) -> list[str] | None:
         return None
     if first == "CMD" and rest:
         return rest
-    if first == "CMD-SHELL" and len(rest) == 1:
-        return [*SHELL, rest[0]]
+    if first == "CMD-SHELL" and rest:
+        return [*SHELL, *rest]  # the shell runs the first word, and the others become $0, $1, …
+    if first in ("CMD", "CMD-SHELL"):
+        inner.error("test", f"has no command after {first}", f'write ["{first}", "true"]')
+        return None
     inner.error("test", f"{shown(first)} does not begin a test", "accepted: CMD, CMD-SHELL, NONE")
     return None

@@ -35,6 +35,7 @@ _LEGACY_LINE_BREAKS = "\x85\u2028\u2029"
 _PLAIN_TAGS = {f"tag:yaml.org,2002:{word}" for word in ("int", "float", "bool", "null")}
 _TEXT_TAGS = {"tag:yaml.org,2002:str", "!"}
 _SHAPE_TAGS = {"tag:yaml.org,2002:map", "tag:yaml.org,2002:seq", "!"}
+_MERGE_KEY_TAG = "tag:yaml.org,2002:merge"  # yq writes merge keys as `!!merge <<`
 _MERGE_TAGS = ("!reset", "!override")
 
 
@@ -165,7 +166,7 @@ class _Builder:
         frame = self._frames[-1] if self._frames else None
         if frame is not None and frame.is_map and frame.key is None:
             if anchor is not None:
-                _reject(f"has an anchor on a key {_at(event)}")
+                self._anchors[anchor] = _Anchored(text, 1, len(text))
             self._key(event, frame, text)
             return
         self._add(event, _Anchored(self._value(event, text), 1, len(text)), anchor)
@@ -185,7 +186,7 @@ class _Builder:
         if (tag := getattr(event, "tag", None)) in _MERGE_TAGS:
             _reject(f"has {tag} on a key: it belongs before the value {_at(event)}")
         is_plain, _ = getattr(event, "implicit", (False, False))
-        frame.is_merge = is_plain and text == "<<"
+        frame.is_merge = text == "<<" and (is_plain or tag == _MERGE_KEY_TAG)
         if is_plain and text in _NULL:
             _reject(f"has an empty key {_at(event)}")
         if text in frame.tree or (frame.is_merge and frame.merges):
@@ -202,7 +203,10 @@ class _Builder:
             )
         frame = self._frames[-1] if self._frames else None
         if frame is not None and frame.is_map and frame.key is None:
-            _reject(f"has an alias as a key {_at(event)}")
+            if not isinstance(anchored.value, str):
+                _reject(f"has an alias as a key, and its value is not text {_at(event)}")
+            self._key(event, frame, anchored.value)
+            return
         self._add(event, anchored, None)
 
     def _add(self, event: object, node: _Anchored, anchor: str | None) -> None:

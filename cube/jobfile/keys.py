@@ -320,7 +320,8 @@ CRON = Section(
     Key(
         "schedule",
         type=Text(chars_max=CRON_CHARS_MAX, required=True),
-        help="A cron expression: minute, hour, day, month and weekday.",
+        help="A cron expression: minute, hour, day, month and weekday. `@hourly`, `@daily`, "
+        "`@weekly`, `@monthly` and `@yearly` are also accepted.",
         example='"30 6 * * *"',
     ),
     Key("timezone", type=Text(chars_max=TIMEZONE_CHARS_MAX), help="The time zone of the schedule."),

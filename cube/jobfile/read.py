@@ -38,6 +38,16 @@ META_MAX = 64
 META_KEY_CHARS_MAX = 128
 # cronsim accepts seconds as a sixth field, but the scheduler is not that precise.
 CRON_FIELDS = ("minute", "hour", "day of the month", "month", "day of the week")
+# From crontab(5). They are expanded on reading, so that older nodes understand the schedule.
+SCHEDULE_NICKNAMES = {
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+    "@monthly": "0 0 1 * *",
+    "@weekly": "0 0 * * 0",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@hourly": "0 * * * *",
+}
 SCHEDULE_ACCEPTED = "write minute hour day month weekday: 0 3 * * MON is every Monday at 3:00"
 
 _SYNONYMS = {"group": "groups", "kind": "type", "id": "name", "tasks": "groups", "labels": "meta"}
@@ -121,7 +131,10 @@ def _cron(root: Table, type_: JobType) -> CronSpec | None:
         )
         return None
     table = root.table("cron")
-    cron = CronSpec(**CRON.read_all(table))
+    fields = CRON.read_all(table)
+    schedule = fields["schedule"]
+    fields["schedule"] = SCHEDULE_NICKNAMES.get(schedule.strip().lower(), schedule)
+    cron = CronSpec(**fields)
     if table.ok("schedule") and (problem := _schedule_problem(cron.schedule)):
         table.error("schedule", problem, SCHEDULE_ACCEPTED)
     if table.ok("timezone") and not _is_timezone(cron.timezone):
@@ -135,6 +148,8 @@ def _cron(root: Table, type_: JobType) -> CronSpec | None:
 def _schedule_problem(schedule: str) -> str:
     from cronsim import CronSim, CronSimError  # imported lazily, as most jobs have no schedule
 
+    if schedule.lstrip().startswith("@"):
+        return f"{shown(schedule)} is not one of {', '.join(SCHEDULE_NICKNAMES)}"
     fields = schedule.split()
     if len(fields) != len(CRON_FIELDS):
         return f"{shown(schedule)} has {len(fields)} fields, not {len(CRON_FIELDS)}"

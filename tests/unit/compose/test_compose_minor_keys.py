@@ -47,10 +47,9 @@ def test_engine_options_are_passed_to_docker_without_warnings(
 @pytest.mark.parametrize(
     "tree",
     [
-        {"oom_score_adj": -500}, {"mem_swappiness": 10}, {"cpu_shares": 512}, {"expose": [80]},
-        {"container_name": "web"}, {"annotations": {"a": "b"}}, {"cgroup_parent": "x"},
+        {"oom_score_adj": 0}, {"cpu_shares": 1024}, {"expose": [80]}, {"container_name": "web"},
         {"logging": {"driver": "json-file", "options": {"max-size": "10m"}}},
-        {"healthcheck": {"disable": False}}, {"healthcheck": {"interval": "1m"}},
+        {"healthcheck": {"disable": False}},
         {"healthcheck": {"test": "NONE"}}, {"healthcheck": {"test": ["NONE"]}}, {"isolation": "hyperv"},
         {"memswap_limit": -1}, {"pids_limit": -1}, {"develop": {"watch": []}}, {"x-mine": 1},
         {"deploy": {"update_config": {"failure_action": "continue", "delay": "10s"}}},

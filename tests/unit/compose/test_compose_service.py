@@ -65,7 +65,7 @@ WEB: dict[str, Any] = {"image": "nginx", "mem_limit": "64m"}
         ({"depends_on": {"web": {"condition": "x"}}}, "depends_on.web.condition", "is not accepted"),
         ({"healthcheck": {"test": []}}, "healthcheck.test", "is required"),
         ({"healthcheck": {"test": ["curl", "x"]}}, "healthcheck.test", '"curl" does not begin a test'),
-        ({"healthcheck": {"test": ["CMD-SHELL"]}}, "healthcheck.test", "does not begin a test"),
+        ({"healthcheck": {"test": ["CMD-SHELL"]}}, "healthcheck.test", "has no command"),
         ({"healthcheck": {"test": "a", "interval": "1ms"}}, "healthcheck.interval", "must be at least"),
         ({"healthcheck": {"test": "a", "retries": -1}}, "healthcheck.retries", "must be between"),
         ({"healthcheck": []}, "healthcheck", "must be a map, not a list"),
