@@ -84,8 +84,8 @@ _PATTERNS = tuple(
 # one message is embedded in another, so everything from the start of the quotation onwards is
 # redacted.
 _QUOTE = (
-    r"(\bcheck [^\n]+?: |\bexit code -?\d+: |(?:exited with code|killed by signal) \d+ (?=\()"
-    r"|\[FATAL tini[^\]]*\] )"
+    r"(\bcheck [^\n]+?: |\bexit(?:ed with)? code -?\d+: "
+    r"|(?:exited with code|killed by signal) \d+ (?=\()|\[FATAL tini[^\]]*\] )"
 )
 _QUOTED_IN_MESSAGE, _QUOTED_IN_LOG = re.compile(_QUOTE + ".*", re.DOTALL), re.compile(_QUOTE + ".*")
 # Redacted values shorter than this are not removed from other text, because strings such as `sh`

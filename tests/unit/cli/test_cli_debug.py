@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cube.cli.commands.debug_redaction import HIDDEN, Redactor, without_output
+from cube.cli.commands.debug_redaction import HIDDEN, Redactor, log_without_output, without_output
 from cube.jobfile.read import parse_toml
 from cube.jobfile.render import render
 from cube.model.security.trust import ApiToken, JoinToken, format_api_token, format_join_token
@@ -170,11 +170,22 @@ def test_debug_bundle_redacts_env_values_unless_they_are_common_words_ports_or_p
 
 @pytest.mark.parametrize(
     "start",
-    ["last failure: check db: ", "check db login: ", "check db:5432: ", "exited with code 127 "],
+    [
+        "last failure: check db: ",
+        "check db login: ",
+        "check db:5432: ",
+        "exited with code 127 ",
+        "post_start: hook 1 exited with code 1: ",
+    ],
 )
 def test_debug_bundle_redacts_task_output_in_nested_json_fields(start: str) -> None:
     tree = [{"history": [{"message": f"{start}(first\nsecond)"}]}]
     assert without_output(tree) == [{"history": [{"message": start + HIDDEN}]}]
+
+
+def test_debug_bundle_redacts_the_output_of_a_hook_in_the_log() -> None:
+    start = "pre_stop_failed task=t1 'hook 2 exited with code 1: "
+    assert log_without_output(f"{start}hunter2'\nnext") == f"{start}{HIDDEN}\nnext"
 
 
 @pytest.mark.parametrize("name", ["env", "labels", "path", "value"])
