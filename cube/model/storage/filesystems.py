@@ -18,8 +18,15 @@ TMPFS_OPTION = re.compile(
 _HOST_FLAG = re.compile(r"r?(bind|shared|slave|private|unbindable)|remount|move")
 # CIFS writes a comma in a password as two commas, and also accepts `username=NAME%PASSWORD`.
 _CREDENTIAL = re.compile(
-    r"(?:^|,)\s*((?:(?:pass|password2?|secret)=|user(?:name)?=[^,%]*%)(?:[^,]|,,)+)", re.IGNORECASE
+    r"(?:^|,)\s*((?:(?:pass(?:word)?2?|secret)=|user(?:name)?=[^,%]*%)(?:[^,]|,,)+)", re.IGNORECASE
 )
+# Options that decide which files a mount shows: the server, or a part of the file system.
+_LOCATION = re.compile(r"(addr|ip|mon_addr|mds_namespace|subvol|subvolid|upperdir)=.*")
+
+
+def location_options(options: str) -> list[str]:
+    """Return the options that select a mount's data, in sorted order."""
+    return sorted(filter(_LOCATION.fullmatch, map(str.strip, options.split(","))))
 
 
 def host_flag(options: str) -> str:

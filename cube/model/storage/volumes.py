@@ -20,6 +20,7 @@ import msgspec
 
 from cube.model.ids import JobId, NodeId
 from cube.model.job import DriverName, GroupSpec, JobSpec, MountSpec, MountType
+from cube.model.storage.filesystems import location_options
 
 
 class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -84,7 +85,8 @@ def volumes_of(group: GroupSpec) -> tuple[str, ...]:
 def written_by(group: GroupSpec) -> tuple[str, ...]:
     """Return the distinct volume names and host paths that the group's tasks can write to.
 
-    Sockets, devices and the host's root are excluded, because tasks are expected to share them.
+    Sockets, devices and the host's root are excluded, because tasks are expected to share them. A
+    device whose file system the group mounts is included.
     """
     if not group.mounts and not group.working_dir:
         return ()
@@ -95,9 +97,8 @@ def written_by(group: GroupSpec) -> tuple[str, ...]:
     ]
     if group.driver is DriverName.PROCESS and group.working_dir:
         sources.append(plain_path(group.working_dir))
-    return tuple(
-        dict.fromkeys(source for source in sources if not _COMMON_HOST_PATHS.fullmatch(source))
-    )
+    devices = {plain_path(m.source) for m in group.mounts if m.type is MountType.FILESYSTEM}
+    return tuple(dict.fromkeys(s for s in sources if s in devices or not is_common_host_path(s)))
 
 
 _STORAGE = (MountType.VOLUME, MountType.BIND, MountType.FILESYSTEM)
@@ -186,7 +187,7 @@ def _hidden_by(added: MountSpec, old: Sequence[MountSpec]) -> MountSpec | None:
     outer = max(above, key=lambda mount: len(plain_path(mount.target)), default=None)
     if outer is None or plain_path(outer.target) == target or outer.read_only:
         return None
-    return outer if outer.is_sticky and (added.is_sticky or added.is_network) else None
+    return outer if all(mount.is_sticky or mount.is_network for mount in (outer, added)) else None
 
 
 def _loses_data(before: MountSpec, after: MountSpec | None, mounts: Sequence[MountSpec]) -> bool:
@@ -204,6 +205,6 @@ def _storage(mount: MountSpec | None) -> str:
     if mount is None:
         return "no mount"
     kinds = {MountType.TMPFS: "a tmpfs", MountType.BIND: "the node's directory"}
-    servers = [option for option in mount.options.split(",") if option.startswith("addr=")]
+    location = location_options(mount.options)
     source = f"{mount.source}/{mount.subpath}" if mount.subpath else mount.source
-    return " ".join([kinds.get(mount.type, mount.type.value), source, *servers]).rstrip()
+    return " ".join([kinds.get(mount.type, mount.type.value), source, *location]).rstrip()

@@ -14,7 +14,7 @@ from cube.model.levels import SINCE, features_used
 from cube.model.security.app_names import names_in
 from cube.model.security.apps import NameKind
 from cube.model.security.privileges import required_privileges
-from cube.model.storage.volumes import storage_changes, volumes_of
+from cube.model.storage.volumes import storage_changes, volumes_of, written_by
 from tests.unit.compose.composing import around, composed, errors, service, service_errors
 
 NFS = {"type": "nfs", "o": "addr=192.0.2.1,rw", "device": ":/uploads"}
@@ -61,7 +61,9 @@ def test_local_file_system_needs_bind_and_stays_on_its_node(options: dict[str, s
     assert volumes_of(web) == ("/srv/x",)
 
 
-@pytest.mark.parametrize("login", ["password=hunter2", "pass=hun,,ter2", "user=ann%hunter2"])
+@pytest.mark.parametrize(
+    "login", ["password=hunter2", "pass=hun,,ter2", "pass2=hunter2", "user=ann%hunter2"]
+)
 def test_password_in_options_is_stored_as_a_secret(login: str) -> None:
     options = {"type": "cifs", "device": "//nas/share", "o": f"uid=1,{login},vers=3.0"}
     found = composed(project(options, web=["data:/a"]))
@@ -84,6 +86,37 @@ def test_change_of_storage_is_reported(old: dict[str, str] | None) -> None:
     assert storage_changes(before, after)
     assert storage_changes(after, before)
     assert not storage_changes(after, after)
+
+
+@pytest.mark.parametrize(
+    ("fs_type", "option"),
+    [
+        ("cifs", "ip"),
+        ("ceph", "mon_addr"),
+        ("ceph", "mds_namespace"),
+        ("btrfs", "subvol"),
+        ("btrfs", "subvolid"),
+        ("overlay", "upperdir"),
+    ],
+)
+def test_change_of_an_option_that_selects_the_data_is_reported(fs_type: str, option: str) -> None:
+    before, tuned, after = (
+        composed(project({"type": fs_type, "device": "/x", "o": o}, web=["data:/a"])).spec
+        for o in (f"{option}=1", f"noatime,{option}=1", f"{option}=2")
+    )
+    assert storage_changes(before, after)
+    assert not storage_changes(before, tuned)
+
+
+def test_new_volume_that_hides_part_of_a_network_volume_is_reported() -> None:
+    before = composed(project(NFS, web=["data:/a"])).spec
+    after = composed(project(NFS, web=["data:/a", "other:/a/in"])).spec
+    assert "would hide its files in /a/in" in storage_changes(before, after)[0]
+
+
+def test_file_system_on_a_device_is_storage_that_a_new_task_waits_for() -> None:
+    spec = composed(project({"type": "ext4", "device": "/dev/sdb"}, db=["data:/a"])).spec
+    assert written_by(spec.groups["db"]) == ("/dev/sdb",)
 
 
 def test_backup_options_of_network_volume_are_rejected() -> None:
