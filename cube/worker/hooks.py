@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
@@ -32,17 +34,27 @@ async def run_post_start(
 
 
 async def stop_after_hooks(
-    stop: Stop, driver: Driver, clock: Clock, hide: Callable[[TaskId, str], str]
+    stop: Stop,
+    driver: Driver,
+    clock: Clock,
+    hide: Callable[[TaskId, str], str],
+    slot: AbstractAsyncContextManager[None],
 ) -> Observation:
     """Run the pre_stop hooks, if there are any, and stop the attempt whatever their outcome.
 
     The hooks and the program each get half of the timeout, because leases and volume moves rely on
-    the total.
+    the total. The hooks hold `slot`. Their half includes the wait for it and for a busy engine, and
+    a hook that is still running then ends with its container.
     """
     timeout_ms = stop.timeout_ms
     if stop.hooks:
         deadline_ms = clock.monotonic_ms() + timeout_ms
-        problem = await _run(stop, stop.hooks, timeout_ms // 2, driver, clock)
+        hooks_ms = timeout_ms // 2
+        try:
+            async with asyncio.timeout(hooks_ms / 1000), slot:
+                problem = await _run(stop, stop.hooks, hooks_ms, driver, clock)
+        except TimeoutError:
+            problem = f"the hooks did not finish within {format_duration(hooks_ms)}"
         if problem:
             _log.warning("pre_stop_failed task=%s %r", stop.task_id, hide(stop.task_id, problem))
         timeout_ms = max(0, min(timeout_ms // 2, deadline_ms - clock.monotonic_ms()))

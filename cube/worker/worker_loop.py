@@ -366,13 +366,19 @@ class WorkerLoop:
         self, instruction: do.DriverInstruction | do.Probe
     ) -> contextlib.AbstractAsyncContextManager[None]:
         """Return a context manager that enforces the concurrency limit of the task's application."""
-        state, job = self._states.state, ""
         if isinstance(instruction, do.Prepare | do.Start):
-            job = instruction.launch.job
-        elif isinstance(instruction, do.Probe) and instruction.check.type is CheckType.EXEC:
-            task = state.tasks.get(instruction.task_id)
-            job = "" if task is None else task.job
-        app, kind = job and owner_of(state.apps, NameKind.JOB.of(job)), type(instruction)
+            return self._slot_of_job(instruction.launch.job, type(instruction))
+        if isinstance(instruction, do.Probe) and instruction.check.type is CheckType.EXEC:
+            return self._exec_slot(instruction.task_id)
+        return contextlib.nullcontext()
+
+    def _exec_slot(self, task_id: TaskId) -> contextlib.AbstractAsyncContextManager[None]:
+        """Return the slot for an exec check or for hooks, which share their application's limit."""
+        task = self._states.state.tasks.get(task_id)
+        return self._slot_of_job("" if task is None else task.job, do.Probe)
+
+    def _slot_of_job(self, job: str, kind: type) -> contextlib.AbstractAsyncContextManager[None]:
+        app = job and owner_of(self._states.state.apps, NameKind.JOB.of(job))
         if not app:
             return contextlib.nullcontext()
         return self._app_slots.setdefault((app, kind), asyncio.Semaphore(_APP_SLOTS[kind]))
@@ -453,7 +459,8 @@ class WorkerLoop:
             case do.Inspect():
                 return await driver.inspect(instruction.task_id, instruction.attempt)
             case do.Stop():
-                return await stop_after_hooks(instruction, driver, self._clock, self._hide)
+                slot = self._exec_slot(instruction.task_id)
+                return await stop_after_hooks(instruction, driver, self._clock, self._hide, slot)
             case do.Kill():
                 return await driver.stop(instruction.task_id, instruction.attempt, "SIGKILL", 0)
             case do.Remove():
