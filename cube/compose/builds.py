@@ -87,10 +87,10 @@ def _flags(section: ComposeSection, context: str) -> list[str]:
     elif file:
         flags += ["--file", file if is_remote(context) else posixpath.join(context, file)]
     flags += _build_args(section)
-    for key, flag, separators in (("labels", "--label", "="), ("extra_hosts", "--add-host", "=:")):
-        sign = separators[-1]
-        for name, value in (section.pairs(key, separators) or {}).items():
-            flags += [flag, f"{name}{sign}{value or ''}"]
+    for name, value in (section.pairs("labels") or {}).items():
+        flags += ["--label", f"{name}={value or ''}"]
+    for entry in section.extra_hosts():
+        flags += ["--add-host", entry]
     for key in ("target", "network", "provenance", "sbom"):
         if (text := section.text(key)) is not None:
             flags += [f"--{key}", text]

@@ -118,7 +118,8 @@ def _own_mounts(
     """Return the mounts for a path, apart from the `inner` names that have their own volumes."""
     mounted = reading.inputs.mounted[path]
     is_read_only = mount.get("read_only") is True and not _is_written(reading, path)
-    cover: Mounts = [{"type": "tmpfs", "target": str(mount["target"]).rstrip("/")}]
+    # Older runtimes cannot create mount points in a read-only tmpfs, so only its mode protects it.
+    cover: Mounts = [{"type": "tmpfs", "target": str(mount["target"]).rstrip("/"), "mode": "0755"}]
     if mounted is None:
         if not is_read_only:
             return _volume(reading, at, mount, path)

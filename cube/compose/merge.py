@@ -26,11 +26,10 @@ _PAIRS: dict[Path, str] = {
     ("build", "args"): "=",
     ("build", "labels"): "=",
     ("build", "additional_contexts"): "=",
-    ("build", "extra_hosts"): "=:",
     ("deploy", "labels"): "=",
-    ("extra_hosts",): "=:",
     ("storage_opt",): "=",
 }
+_HOSTS: frozenset[Path] = frozenset({("extra_hosts",), ("build", "extra_hosts")})
 _BY_NAME: frozenset[Path] = frozenset({("depends_on",), ("networks",), ("models",)})
 # For these keys, a single string stands for a one-item list.
 _STRING_OR_LIST: frozenset[Path] = frozenset(
@@ -104,6 +103,8 @@ def _value(old: YamlNode, new: YamlNode, path: Path) -> YamlNode:
     separators = "=" if path == ("top", "labels") else _PAIRS.get(path)
     if separators is not None:
         old, new = _as_map(old, separators), _as_map(new, separators)
+    elif path in _HOSTS:
+        old, new = _as_hosts(old), _as_hosts(new)
     elif path in _BY_NAME:
         old, new = _as_map(old, ""), _as_map(new, "")
     elif path in _STRING_OR_LIST:
@@ -151,6 +152,22 @@ def _as_map(node: YamlNode, separators: str) -> YamlNode:
         name, value = pair(item.value, separators)
         merged[name] = YamlNode(value, item.at, item.tag)
     return YamlNode(merged, node.at)
+
+
+def _as_hosts(node: YamlNode) -> YamlNode:
+    """Convert `extra_hosts` to a map from each name to the list of its addresses."""
+    hosts: Tree = {}
+    if isinstance(node.value, dict):
+        for name, inner in node.value.items():
+            hosts[name] = inner if inner.tag else YamlNode(_as_list(inner), inner.at)
+    elif isinstance(node.value, list) and all(isinstance(item.value, str) for item in node.value):
+        for item in node.value:
+            name, address = pair(item.value, "=:")
+            addresses = _as_list(hosts.setdefault(name, YamlNode([], item.at)))
+            addresses.append(YamlNode(address, item.at, item.tag))
+    else:
+        return node
+    return YamlNode(hosts, node.at)
 
 
 def _drivers_differ(old: YamlNode, new: YamlNode) -> bool:

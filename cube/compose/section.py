@@ -339,7 +339,7 @@ class ComposeSection:
         has_descriptor = cut and cut[2] == ">" and cut[1][-1:].isdigit() and words[-1].isdigit()
         return words[:-1] if has_descriptor else words
 
-    def pairs(self, key: str, separators: str = "=") -> dict[str, str | None] | None:
+    def pairs(self, key: str) -> dict[str, str | None] | None:
         """Read a map or a list of NAME=VALUE strings. A name without a value maps to None."""
         value = self._tree.get(key)
         if value is None:
@@ -359,9 +359,26 @@ class ComposeSection:
             if not isinstance(item, str):
                 self.reading.errors.add(path, f"must be NAME=VALUE, not {kind(item)}")
                 continue
-            name, inner = pair(item, separators)
+            name, inner = pair(item, "=")
             result[name] = inner
         return result
+
+    def extra_hosts(self) -> list[str]:
+        """Return the `extra_hosts` entries as NAME:ADDRESS. A name may have several addresses."""
+        value = self.raw("extra_hosts")
+        if isinstance(value, dict):
+            pairs = [
+                (name, as_text(address))
+                for _, name, addresses in self.named("extra_hosts")
+                for address in (addresses if isinstance(addresses, list) else [addresses])
+            ]
+        else:
+            pairs = [pair(entry, "=:") for entry in self.words("extra_hosts") or ()]
+        return [
+            f"{name}:{address.strip('[]')}"
+            for name, addresses in pairs
+            for address in (addresses or "").split(",")
+        ]
 
     def section(self, key: str, name: str) -> ComposeSection:
         """Return the section under this key, or an empty section if it is missing."""

@@ -213,7 +213,7 @@ def _copy_simple_keys(section: ComposeSection, group: GroupDraft) -> None:
     if sysctls := section.pairs("sysctls"):
         values = {name: value or "" for name, value in sysctls.items()}
         group.put("docker.sysctls", values, section.at("sysctls"))
-    if hosts := _extra_hosts(section):
+    if hosts := section.extra_hosts():
         group.put("docker.extra_hosts", hosts, section.at("extra_hosts"))
 
 
@@ -226,24 +226,6 @@ def _user(text: str) -> str:
     if group:
         return f"{user or 0}:{group}"
     return user or ("0" if text else "")
-
-
-def _extra_hosts(section: ComposeSection) -> list[str]:
-    """Return the `extra_hosts` entries as NAME:ADDRESS. A name may have several addresses."""
-    value = section.raw("extra_hosts")
-    if isinstance(value, dict):
-        pairs = [
-            (name, as_text(address))
-            for _, name, addresses in section.named("extra_hosts")
-            for address in (addresses if isinstance(addresses, list) else [addresses])
-        ]
-    else:
-        pairs = [pair(entry, "=:") for entry in section.words("extra_hosts") or ()]
-    return [
-        f"{name}:{address.strip('[]')}"
-        for name, addresses in pairs
-        for address in (addresses or "").split(",")
-    ]
 
 
 def _new_privileges(section: ComposeSection, group: GroupDraft) -> None:

@@ -35,6 +35,7 @@ def built(tree: object, **service: Any) -> Build:
         ({"args": ["A=b=c"]}, ["--build-arg", "A=b=c"]),
         ({"labels": {"a": "b"}}, ["--label", "a=b"]),
         ({"extra_hosts": ["a=10.0.0.1"]}, ["--add-host", "a:10.0.0.1"]),
+        ({"extra_hosts": ["a=::1", "a=::2"]}, ["--add-host", "a:::1", "--add-host", "a:::2"]),
         ({"target": "t", "network": "none"}, ["--target", "t", "--network", "none"]),
         ({"shm_size": "1m"}, ["--shm-size", "1048576"]),
         ({"no_cache": True, "pull": "true"}, ["--no-cache", "--pull"]),

@@ -142,7 +142,8 @@ def test_later_mount_at_one_target_wins() -> None:
 
 def test_missing_read_only_directory_is_empty() -> None:
     found = composed(project(web=["./extras:/extras:ro"]))
-    assert found.spec.groups["web"].mounts == (MountSpec(MountType.TMPFS, "/extras", "", True),)
+    empty = MountSpec(MountType.TMPFS, "/extras", "", True, mode=0o755)
+    assert found.spec.groups["web"].mounts == (empty,)
     assert "empty directory" in found.warnings[0]
 
 

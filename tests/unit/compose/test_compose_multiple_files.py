@@ -425,7 +425,7 @@ def test_compose_override_appends_new_list_items_and_replaces_matching_ones() ->
     docker = found.docker
     assert docker.cap_add == ("NET_ADMIN", "SYS_TIME")
     assert docker.dns == ("10.0.0.1", "10.0.0.2")
-    assert docker.extra_hosts == ("h:10.0.0.9", "i:10.0.0.2")
+    assert docker.extra_hosts == ("h:10.0.0.1", "h:10.0.0.9", "i:10.0.0.2")
     assert [(one.source, one.target) for one in found.mounts] == [
         ("/c", "/x"), ("/b", "/y"), ("/d", "/z"), ("", "/a"), ("", "/b"),
     ]  # fmt: skip
