@@ -52,7 +52,7 @@ _V1_OPTION = re.compile(
     r"(rule|entrypoints|priority|passhostheader|redirect\.permanent|headers\.sslredirect)=.*"
     r"|redirect\.entrypoint=https"
 )
-_V1_KEY = re.compile(r"traefik\.(?:([^.]+)\.)?frontend\.rule")
+_V1_KEY = re.compile(r"traefik\.(?:([^.]+)\.)?frontend\.")
 
 _Options = dict[str, str]
 _Middlewares = dict[str, set[str]]  # maps each name to its OPTION=VALUE settings
@@ -165,6 +165,8 @@ def _router(service: Service, options: _Options, middlewares: _Middlewares) -> R
         guard = f"Cube does not implement the middleware {shown(', '.join(names))}"
     elif unknown := _unknown(options, _ROUTER_OPTION):
         guard = f"Cube does not implement the router option {unknown}"
+    elif _has_service_middleware(service):
+        guard = "Cube does not implement the middlewares of a Traefik service"
     port, problem = _backend(service, options)
     rule = options.get("rule")
     return Route(
@@ -176,6 +178,11 @@ def _router(service: Service, options: _Options, middlewares: _Middlewares) -> R
         guard,
         problem if rule else "a router has no rule",
     )
+
+
+def _has_service_middleware(service: Service) -> bool:
+    defined = by_name(service.labels, "traefik.http.services.")
+    return any("middlewares" in options for options in defined.values())
 
 
 def _entry_point_guard(options: _Options) -> str:
@@ -218,9 +225,11 @@ def _backend(service: Service, router: _Options) -> tuple[int, str]:
 def _frontends(service: Service) -> Iterator[Route]:
     """Yield the routes of Traefik 1. A named segment inherits the labels that have no segment."""
     common = under(service.labels, "traefik.")
-    for found in filter(None, map(_V1_KEY.fullmatch, service.labels)):
-        labels = common | (under(common, f"{found[1]}.") if found[1] else {})
+    for segment in dict.fromkeys(m[1] for m in map(_V1_KEY.match, service.labels) if m):
+        labels = common | (under(common, f"{segment}.") if segment else {})
         options = under(labels, "frontend.")
+        if "rule" not in options:
+            continue
         guard = _entry_point_guard(options)
         if unknown := _unknown(options, _V1_OPTION):
             guard = f"Cube does not implement the frontend option {unknown}"

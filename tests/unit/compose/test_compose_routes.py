@@ -132,6 +132,8 @@ V1 = ["traefik.frontend.rule=Host:a.org", "traefik.port=80"]
         ({"labels": ["traefik.tcp.routers.r.rule=HostSNI(`*`)"]}, "tcp router"),
         ({"labels": [*V1, "traefik.frontend.auth.basic.users=ann:x"]}, "auth.basic"),
         ({"labels": [*V1, "traefik.frontend.whiteList.sourceRange=10.0.0.0/8"]}, "whitelist"),
+        ({"labels": [*V1, "traefik.ui.frontend.auth.basic.users=ann:x"]}, "auth.basic"),
+        ({"labels": [*V1, "traefik.ui.frontend.entryPoints=vpn"]}, "may be private"),
         ({"labels": [*CADDY, "caddy.basicauth.ann=x"]}, "basicauth"),
         ({"labels": [*CADDY, "caddy.tls.client_auth.mode=require"]}, "client_auth"),
         (
@@ -162,6 +164,16 @@ def test_site_does_not_expose_a_protected_path(rule: str) -> None:
     protected = router("admin", rule, middlewares="login")
     assert not served(project(web=labelled(*router(), *protected)))
     assert not served(project(web=labelled(*router()), admin=labelled(*protected)))
+
+
+def test_site_does_not_expose_a_path_whose_traefik_service_has_a_middleware() -> None:
+    web = labelled(
+        *router(service="s"),
+        *router("admin", f"{HOST} && PathPrefix(`/admin`)", service="locked"),
+        "traefik.http.services.locked.loadbalancer.server.port=80",
+        "traefik.http.services.locked.middlewares=login",
+    )
+    assert not served(project(web=web))
 
 
 def test_open_path_below_a_protected_host_is_served_only_if_it_comes_first() -> None:
