@@ -177,7 +177,7 @@ class NameTable:
         if match is None and name.endswith(_DOMAIN_SUFFIX):
             match = _lookup(self._entry_in_any_job, name.removesuffix(_DOMAIN_SUFFIX))
         if match is None and is_task:
-            match = _lookup(self._entry_in_any_job, name)
+            match = _lookup(self._entry_with_one_label, name)
         return match
 
     def _lookup_in_own_job(self, name: str, address: str, client: DnsClient) -> _Records | None:
@@ -235,6 +235,13 @@ class NameTable:
         group, _, job = name.rpartition(".")
         job_id = self._jobs.get(job)
         return None if job_id is None else self._own[job_id].get(group)
+
+    def _entry_with_one_label(self, name: str) -> _Entry | None:
+        """Look up a `GROUP.JOB` name, but not an alias with dots.
+
+        Otherwise, a job named `com` could take api.github.com with the alias `api.github`.
+        """
+        return self._entry_in_any_job(name) if name.count(".") == 1 else None
 
     def _reverse(self, name: str) -> tuple[_Records | None, bool]:
         """Return the result of a reverse lookup and whether the address is in the cluster's range."""

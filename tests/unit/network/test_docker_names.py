@@ -72,6 +72,14 @@ def test_dotted_alias_of_another_job_never_hides_a_public_name(code: int, is_loc
     run_virtual(main())
 
 
+def test_dotted_alias_followed_by_the_name_of_its_job_does_not_hide_a_public_name() -> None:
+    names = Names()
+    names.cluster.submit(job("org", {"g": container(networks=("shop",), aliases=("api.example",))}))
+    names.refresh()
+    assert names.ask(names.web, "api.example.org") == "upstream"
+    assert names.ask(names.web, "api.example.org.cube") == [names.vip("org", "g")]
+
+
 def test_silent_and_failing_servers_are_skipped_before_musl_gives_up() -> None:
     class Flaky(Server):
         async def ask(self, server: str, packet: bytes, *, is_tcp: bool) -> bytes:
