@@ -151,12 +151,22 @@ class Planner:
     def _port_ranges(
         self, state: ClusterState, published: tuple[PublishedPort, ...]
     ) -> tuple[PortRange, ...]:
-        """Return the parts of each range that its job owns, without overlaps."""
+        """Return the parts of each range that its job owns, without overlaps.
+
+        A port that was assigned to another job's task before the range existed stays with the task.
+        """
         wanted = [(id_, e) for id_, (_, part) in self._parts.items() for e in part.port_ranges]
-        inputs = (wanted, published)
+        assigned = {
+            port_key(port.host, port.protocol)
+            for task in (state.tasks_of_node(self._node_id) if wanted else ())
+            if not task.released
+            for port in task.ports
+            if _is_published_by_other(state, port_key(port.host, port.protocol), task.job_id)
+        }
+        inputs = (wanted, published, assigned)
         if self._ranges[0] is state.published and self._ranges[1] == inputs:
             return self._ranges[2]
-        used = {port_key(entry.port, entry.protocol) for entry in published}
+        used = assigned | {port_key(entry.port, entry.protocol) for entry in published}
         found: list[PortRange] = []
         for job_id, entry in wanted:
             keys = {port_key(number, entry.protocol) for number in entry.numbers} - used
@@ -165,6 +175,11 @@ class Planner:
             found += split(entry, {key // 2 for key in own}.__contains__)
         self._ranges = (state.published, inputs, tuple(found))
         return self._ranges[2]
+
+
+def _is_published_by_other(state: ClusterState, key: int, job_id: JobId) -> bool:
+    owners, job = state.published.get(key, ()), state.jobs.get(job_id)
+    return bool(owners) and owners[0] not in (job_id, job and job.parent)
 
 
 def _is_member(node: Node) -> bool:

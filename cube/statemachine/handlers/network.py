@@ -128,10 +128,10 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
     if not new:
         return None
     for node in draft.every_node():
-        used = _agent_ports(node)
-        for key, path in new.items():
-            if key // 2 in used:
-                return _port_conflict(key, path, f"is used by the agent of node {node.name}")
+        # A range has thousands of ports, so look up the agent's few ports in it.
+        for key in sorted(port_key(n, kind) for n in _agent_ports(node) for kind in Protocol):
+            if key in new:
+                return _port_conflict(key, new[key], f"is used by the agent of node {node.name}")
     for job in draft.jobs_in_order():
         if own_job is not None and job.id == own_job.id:
             continue

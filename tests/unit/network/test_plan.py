@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 import pytest
 
@@ -12,6 +14,7 @@ from cube.model.job import (
     CheckSpec,
     CheckType,
     CronSpec,
+    GroupSpec,
     JobType,
     OnCheckFailure,
     PortSpec,
@@ -311,6 +314,23 @@ def test_range_is_one_entry_and_no_other_job_can_use_a_port_inside_it() -> None:
     for port in (PortSpec(1, 0, UDP, 50_000), PortSpec(1, 39_990, UDP, count=11)):
         outcome = cluster.submit(job("other", {"db": container(ports={"in": port})}))
         assert "is published by job pbx" in str(outcome)
+
+
+@pytest.mark.parametrize("make_group", [group, container])
+def test_range_leaves_out_a_port_that_was_assigned_to_another_jobs_task(
+    make_group: Callable[..., GroupSpec],
+) -> None:
+    cluster = MeshCluster("n1", "n2")
+    cluster.submit(job("victim", {"g": make_group(ports={"in": PortSpec(80)})}))
+    taken = cluster.run("victim", "g", "n1")[0].ports[0].host
+    ports = {"wide": PortSpec(taken - 2, 0, TCP, taken - 2, count=3)}
+    cluster.submit(job("thief", {"g": container(ports=ports)}))
+    cluster.run("thief", "g", "n2")
+    forwarded = {
+        node: [number for entry in cluster.plan(node).port_ranges for number in entry.numbers]
+        for node in ("n1", "n2")
+    }
+    assert forwarded == {"n1": [taken - 2, taken - 1], "n2": [taken - 2, taken - 1, taken]}
 
 
 def test_host_ports_forward_to_containers_on_the_same_node() -> None:
