@@ -93,7 +93,7 @@ class LaunchNetworks:
         if not launch.dns_search:
             launch = msgspec.structs.replace(launch, dns_search=self._search_domains())
         if wants_network and launch.network is None:
-            self._check_may_use_bridge()
+            self._check_may_use_bridge(launch)
         if launch.network is not None and launch.network.address and self._loop is not None:
             await self._loop.wait_until_connected(launch.network.address)
         return launch if self._sites is None else self._sites.ready(launch)
@@ -109,16 +109,19 @@ class LaunchNetworks:
                 )
                 raise DriverFailed(PORT_TAKEN, message, transient=False)
 
-    def _check_may_use_bridge(self) -> None:
+    def _check_may_use_bridge(self, launch: Launch) -> None:
         """Raise DriverFailed unless a container without an address may use the default bridge.
 
         Every container on the node can reach that bridge. Without this check, an application could
         use up the node's addresses in order to force other jobs' new containers onto the bridge,
-        where they would be exposed.
+        where they would be exposed. An internal group would reach the internet from there.
         """
         state = self._states.state
-        node = state.nodes.get(self._node_id)
-        if state.apps and node is not None and in_mesh(state.settings, node):
+        node, task = state.nodes.get(self._node_id), state.tasks.get(launch.task_id)
+        job = None if task is None else state.jobs.get(task.job_id)
+        group = None if job is None else job.spec.groups.get(launch.group)
+        needs_isolation = bool(state.apps) or (group is not None and group.internal)
+        if needs_isolation and node is not None and in_mesh(state.settings, node):
             message = (
                 "this task got no address in the network between tasks; if its replacement gets "
                 f"none either, run fewer containers on node {node.name}"

@@ -21,7 +21,7 @@ from cube.model.resources import Resources
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.task import Task
 from cube.worker.launch_networks import LaunchNetworks
-from tests.fakes.mesh_cluster import ON, MeshCluster
+from tests.fakes.mesh_cluster import ON, MeshCluster, container
 from tests.fakes.network import ME, World, in_mesh, networked, switched
 from tests.support.builders import group, job
 
@@ -114,5 +114,17 @@ async def test_container_without_an_ip_address_fails_to_start_once_apps_are_isol
     networks = LaunchNetworks(node_id=ME, states=machine, loop=None, parent_of=str)
     assert (await networks.ready(launch_of(task))).network is None
     machine.do(ChangeApp("many", AppAction.ASSIGN, ("job=many",)))
+    with pytest.raises(DriverFailed, match="no address"):
+        await networks.ready(launch_of(task))
+
+
+async def test_internal_container_without_an_ip_address_fails_to_start() -> None:
+    machine = networked("a")
+    count = TASK_NUMBER_MAX - TASK_NUMBER_MIN + 2
+    shut_in = container(count=count, resources=Resources(0, 0, 0), internal=True)
+    machine.submit(job("many", {"g": shut_in}))
+    machine.place("many", "g", *((slot, "a", ()) for slot in range(count)))
+    task = next(one for one in machine.state.tasks.values() if one.job == "many" and not one.number)
+    networks = LaunchNetworks(node_id=ME, states=machine, loop=None, parent_of=str)
     with pytest.raises(DriverFailed, match="no address"):
         await networks.ready(launch_of(task))
