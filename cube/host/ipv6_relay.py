@@ -138,8 +138,9 @@ class Ipv6Relay:
 
     def _open_upstream(self, kind: int, source: str) -> socket.socket | None:
         """Return a counted socket for one more flow from `source`, or None if there is no room."""
-        is_full = self._counts[kind, ""] >= min(FLOWS_MAX, descriptors.limit() // 16)
-        if not source or is_full or self._counts[kind, source] >= FLOWS_PER_CLIENT_MAX:
+        total = min(FLOWS_MAX, descriptors.limit() // 16)
+        share = min(FLOWS_PER_CLIENT_MAX, total // 4)
+        if not source or self._counts[kind, ""] >= total or self._counts[kind, source] >= share:
             return None
         sock = socket.socket(socket.AF_INET, kind | socket.SOCK_NONBLOCK)
         try:

@@ -10,7 +10,7 @@ from ipaddress import IPv4Address
 
 import pytest
 
-from cube.host import ipv6_relay
+from cube.host import descriptors, ipv6_relay
 from cube.host.reserving import reserve
 from cube.model.job import Protocol
 from cube.worker.adapters import held_ports
@@ -60,6 +60,22 @@ def test_relay_passes_on_a_half_close_and_resets_clients_beyond_its_limit(
             writer.write_eof()
             assert await reader.read() == b"1000000"
             writer.close()
+
+    asyncio.run(main())
+
+
+def test_one_client_cannot_fill_the_relay_of_an_agent_with_few_descriptors(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(descriptors, "limit", lambda: 1_024)
+
+    async def main() -> None:
+        with contextlib.closing(ipv6_relay.Ipv6Relay()) as relay, contextlib.ExitStack() as stack:
+            while greedy := relay._open_upstream(socket.SOCK_STREAM, "127.192.0.1"):
+                stack.enter_context(greedy)
+            other = relay._open_upstream(socket.SOCK_STREAM, "127.192.0.2")
+            assert other is not None
+            other.close()
 
     asyncio.run(main())
 
