@@ -214,7 +214,7 @@ def _trusted_proxies(text: str) -> tuple[str, ...]:
     key, words = "ingress_trusted_proxies", text.replace(",", " ").split()
     if len(words) > TRUSTED_PROXIES_MAX:
         raise invalid(key, f"must list at most {TRUSTED_PROXIES_MAX} networks")
-    problem = "must list addresses or networks, such as 192.0.2.7,10.0.0.0/8"
+    problem = "must list addresses or networks, such as 192.0.2.7,10.0.0.0/24"
     if "%" in text:  # Python accepts an IPv6 zone, but the proxy would reject its configuration
         raise invalid(key, problem)
     try:
