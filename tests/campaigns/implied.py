@@ -1,4 +1,4 @@
-"""Infer the connections between a job's groups, since compose files do not declare them.
+"""Infer the connections between a project's services, since compose files do not declare them.
 
 Connections are derived from `depends_on`, and from the hosts and ports that appear in environment
 variables, commands and configs.
@@ -10,7 +10,8 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from cube.model.job import GroupSpec, JobSpec, MountType, Protocol
+from tests.campaigns.config import Project, Service
+from tests.campaigns.expected import names, route_ports
 
 # Default ports of well-known images, keyed by a substring of the image name. The first match wins.
 KNOWN_PORTS = {
@@ -34,9 +35,9 @@ _TASKS = "tasks."
 
 
 class Connection(NamedTuple):
-    """A connection from a task in `group` to the group `target`, using the host name `host`."""
+    """A connection from the service `client` to the service `target`, using the name `host`."""
 
-    group: str
+    client: str
     host: str
     port: int
     target: str
@@ -46,84 +47,64 @@ def known_ports(image: str) -> tuple[int, ...]:
     return next((ports for part, ports in KNOWN_PORTS.items() if part in image), ())
 
 
-def connections(spec: JobSpec, configs: Mapping[str, str]) -> list[Connection]:
-    """Return the sorted connections that the job implies. `configs` maps config names to text."""
+def connections(project: Project, texts: Mapping[str, Iterable[str]]) -> list[Connection]:
+    """Return the sorted connections that the project implies.
+
+    `texts` maps a service's name to the contents of its configuration files.
+    """
     found = set()
-    for name, group in spec.groups.items():
-        names = {
-            alias: other
-            for other, target in spec.groups.items()
-            if other != name and _may_talk(spec, group, target)
-            for alias in (other, *target.aliases)
-        }
-        if not names:
+    all_names = names(project)
+    for name, service in project.services.items():
+        targets = {one.host: one.target for one in all_names if one.client == name}
+        if not targets:
             continue
-        for host, port in _mentioned_hosts(group, names, configs):
-            target = names[host.removeprefix(_TASKS)]
-            for one in (port,) if port else _first_port(spec.groups[target]):
+        mentioned = list(_mentioned_hosts(service, targets, texts.get(name, ())))
+        mentioned += [(other, 0) for other in service.depends_on if other in targets]
+        for host, port in mentioned:
+            target = targets[host.removeprefix(_TASKS)]
+            for one in (port,) if port else _first_port(project.services[target]):
                 found.add(Connection(name, host, one, target))
-        for other in group.depends_on:
-            if other in names and not spec.groups[other].one_shot:
-                found |= {
-                    Connection(name, other, port, other) for port in _first_port(spec.groups[other])
-                }
     return sorted(found)
 
 
-def listening(spec: JobSpec, implied: Iterable[Connection]) -> dict[str, set[int]]:
+def listening(project: Project, implied: Iterable[Connection]) -> dict[str, set[int]]:
     """Return a mapping from each image name to the ports that the image should listen on."""
     found: dict[str, set[int]] = {}
-    for group in spec.groups.values():
-        ports = found.setdefault(group.image, set())
-        ports |= {port.target for port in group.ports.values() if port.protocol is Protocol.TCP}
-        ports.update(known_ports(group.image))
-        for check in group.checks:
-            ports |= {int(port or 80) for port in _LOCALHOST.findall(" ".join(check.command))}
+    for service in project.services.values():
+        ports = found.setdefault(service.image, set())
+        ports.update(service.tcp_ports, known_ports(service.image), route_ports(service))
+        ports |= {int(port or 80) for port in _LOCALHOST.findall(" ".join(service.check))}
     for connection in implied:
-        found[spec.groups[connection.target].image].add(connection.port)
+        found[project.services[connection.target].image].add(connection.port)
     return found
 
 
-def _may_talk(spec: JobSpec, one: GroupSpec, other: GroupSpec) -> bool:
-    if one.docker.network_mode or other.docker.network_mode:
-        return False
-    return bool(set(one.networks or (spec.name,)) & set(other.networks or (spec.name,)))
-
-
-def _first_port(group: GroupSpec) -> tuple[int, ...]:
-    """Return the group's default port as a 1-tuple, or an empty tuple if it has none.
+def _first_port(service: Service) -> tuple[int, ...]:
+    """Return the service's default port as a 1-tuple, or an empty tuple if it has none.
 
     The default applies when a client specifies only a host name.
     """
-    own = [port.target for port in group.ports.values() if port.protocol is Protocol.TCP]
-    return (known_ports(group.image) or tuple(own))[:1]
+    return (known_ports(service.image) or tuple(service.tcp_ports))[:1]
 
 
 def _mentioned_hosts(
-    group: GroupSpec, names: Mapping[str, str], configs: Mapping[str, str]
+    service: Service, hosts: Mapping[str, str], files: Iterable[str]
 ) -> Iterator[tuple[str, int]]:
-    """Yield each host and port that the group's settings mention. The port is 0 if not given."""
-    alternatives = "|".join(sorted(map(re.escape, names), key=len, reverse=True))
+    """Yield each host and port that the service's settings mention. The port is 0 if not given."""
+    alternatives = "|".join(sorted(map(re.escape, hosts), key=len, reverse=True))
     host_pattern = re.compile(
         rf"(?:(?P<scheme>[a-z]+)://(?:[^\s/@]*@)?|(?<![\w./@-])|@(?:tcp\()?)"
         rf"(?P<host>(?:tasks\.)?(?:{alternatives}))(?::(?P<port>[0-9]{{2,5}}))?(?![\w.:-])"
     )
-    env = {key: value for key, value in group.env.items() if isinstance(value, str)}
+    env = {key: value for key, value in service.environment.items() if isinstance(value, str)}
     for key, value in env.items():
-        if value.removeprefix(_TASKS) in names and _HOST_VARIABLE.search(key):
+        if value.removeprefix(_TASKS) in hosts and _HOST_VARIABLE.search(key):
             port_variable = re.sub("(?i)host(name)?$", "PORT", key)
             port = next(
                 (env[one] for one in (port_variable, port_variable.lower()) if one in env), ""
             )
             yield value, int(port) if port.isdigit() else 0
-    mounted = [m.source for m in group.mounts if m.type is MountType.CONFIG]
-    texts = [
-        *env.values(),
-        *group.command,
-        *group.entrypoint,
-        *(configs.get(m, "") for m in mounted),
-    ]
-    for text in texts:
+    for text in (*env.values(), *(service.command or ()), *(service.entrypoint or ()), *files):
         for match in host_pattern.finditer(text):
             if match["port"]:
                 yield match["host"], int(match["port"])

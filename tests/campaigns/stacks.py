@@ -1,7 +1,6 @@
 """Run unmodified compose files on three hosts, each with its own engine, and check the result.
 
-A file works if all its groups run, the groups can connect to each other as required, and the
-published ports respond on every host.
+The expectations come from Docker Compose. `probes` checks them before and after a restart.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ import socket
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -25,14 +24,16 @@ import msgspec
 
 from cube.cli.exits import CommandError
 from cube.cli.files.compose import read_compose
-from cube.compose.yamltext import yaml_tree
-from cube.model.job import JobSpec, Protocol
+from cube.model.network.ingress import INGRESS_JOB
 from cube.model.security.privileges import ALLOW_WORDS, required_privileges
+from tests.campaigns import expected
+from tests.campaigns.config import InvalidProjectError, Project, read_project
 from tests.campaigns.implied import Connection, connections, listening
+from tests.campaigns.probes import Container, Probes
 from tests.campaigns.standins import StandIns
 from tests.faults.cluster import FaultCluster
 from tests.faults.engines import CHECKOUT, HostsWithEngines
-from tests.faults.networks import inside
+from tests.faults.test_sites import IMAGE, import_proxy
 
 NAMES = ("compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml")
 # specifies which compose file to run when a directory contains several
@@ -43,7 +44,10 @@ CONNECT_S = 30
 # Digests are stripped, because a placeholder image does not have the real image's digest.
 _DIGEST = re.compile(rb"@sha256:[0-9a-f]{64}")
 _LIMIT = re.compile(rb"\b(soft|hard|nofile): *([0-9]+)")
-_LABEL = "node.labels."
+_LABEL = re.compile(r"node\.labels\.([^\s=!]+)\s*==\s*(\S+)")
+# bounds on the configuration files that are searched for host names
+_FILES_MAX = 32
+_FILE_MAX_BYTES = 512 * 1024
 # Standard Docker host paths that compose files commonly mount.
 _ON_HOSTS = ("/run/docker.sock", "/var/lib/docker/volumes", "/var/lib/docker/containers")
 # Host directories that compose files mount. Writes to them are discarded after the test run.
@@ -63,9 +67,8 @@ class Result(msgspec.Struct, kw_only=True):
     builds: list[str] = []  # services that have `build` but no image
     # whether the compose file works once images are specified for its build-only services
     works_with_images: bool = False
-    groups: int = 0
-    connections: int = 0
-    ports: int = 0
+    checked: dict[str, int] = {}  # the number of expectations of each kind
+    unchecked: list[str] = []  # writable mounts that the campaign must not write to
     asks: list[str] = []  # the `allow` permissions that the file needs
     seconds: float = 0
 
@@ -87,6 +90,10 @@ class Stacks:
             self._cluster.form(HOSTS)
             engines = [self._network.engine(number) for number in range(1, HOSTS + 1)]
             self._engines = [StandIns(engine) for engine in engines]
+            for engine in engines:
+                import_proxy(engine)
+            code, output = self._cube(None, "cluster", "settings", f"ingress_image={IMAGE}")
+            assert code == 0, output
         except BaseException:
             self.close()
             raise
@@ -101,33 +108,35 @@ class Stacks:
         directory = self._directory / "files" / name
         shutil.copytree(file.parent, directory, symlinks=True)
         copy = directory / file.name
-        files = [copy]
         copy.write_bytes(_adapt_to_machine(copy.read_bytes()))
         result = Result(file=f"{name}/{file.name}")
-        result.builds = _services_to_build(copy)
-        if result.builds:
-            images = {one: {"image": f"{name}-{one}".lower()} for one in result.builds}
-            files.append(directory / "images.json.yaml")
-            files[1].write_bytes(msgspec.json.encode({"services": images}))
         try:
-            spec, configs = _read(files)
+            files, result.builds = _with_images(copy)
+            project = read_project(files)
+            result.asks = _permissions(files)
+        except InvalidProjectError as error:
+            result.reasons = [f"Docker Compose rejects the file: {error}"]
+            return result
         except CommandError as error:
             result.reasons = (error.why or str(error)).splitlines()
             return result
-        result.accepted, result.groups = not result.builds, len(spec.groups)
-        permissions = {
-            word
-            for one in spec.groups.values()
-            for word in required_privileges(one.docker, one.mounts)
-        }
-        result.asks = sorted(permissions)
-        wanted = connections(spec, configs)
-        result.connections = len(wanted)
-        made = self._prepare(spec, wanted)
+        result.accepted = not result.builds
+        wanted = connections(project, _configuration_texts(project, directory))
+        mounts = []
+        for mount in expected.mounts(project):
+            if _is_disposable(mount.source, directory):
+                mounts.append(mount)
+            elif mount.writable:
+                result.unchecked.append(f"{mount.service}: {mount.source}")
+        probes = Probes(self._network, self._engines, project, wanted, mounts)
+        result.checked = probes.counts()
+        made = self._prepare(project, wanted)
         try:
-            result.reasons = self._run_and_check(files, spec, wanted, result)
+            result.reasons = self._run_and_check(files, project, probes)
         finally:
-            self._cube(copy, "rm", "-y", spec.name)
+            # The proxy would otherwise keep ports 80 and 443 from the next project.
+            for job in (_in_cube(project.name), INGRESS_JOB):
+                self._cube(copy, "rm", "-y", job)
             self._on_engines(lambda engine: engine.remove(made))
         result.works_with_images = not result.reasons
         result.works = result.works_with_images and not result.builds
@@ -136,21 +145,19 @@ class Stacks:
         result.seconds = round(time.monotonic() - started, 1)
         return result
 
-    def _prepare(self, spec: JobSpec, wanted: list[Connection]) -> list[str]:
-        """Create the placeholder images and node labels that the job needs. Return the image names."""
-        ports = listening(spec, wanted)
+    def _prepare(self, project: Project, wanted: list[Connection]) -> list[str]:
+        """Create the project's placeholder images and node labels. Return the image names."""
+        ports = listening(project, wanted)
+        services = project.services.values()
 
         def make(engine: StandIns) -> None:
             for image, numbers in ports.items():
-                groups = [group for group in spec.groups.values() if group.image == image]
-                engine.make(image, numbers, groups)
+                engine.make(image, numbers, [one for one in services if one.image == image])
 
         self._on_engines(make)
-        for group in spec.groups.values():
-            for one in group.placement.constraints:
-                if one.attribute.startswith(_LABEL):
-                    label = f"{one.attribute.removeprefix(_LABEL)}={one.value}"
-                    self._cube(None, "node", "label", "n1", label)
+        for service in services:
+            for key, value in _LABEL.findall(" ".join(service.deploy.placement.constraints)):
+                self._cube(None, "node", "label", "n1", f"{key}={value}")
         return sorted(ports)
 
     def _on_engines(self, do: Any) -> None:
@@ -183,87 +190,67 @@ class Stacks:
             return 124, f"not healthy within {RUN_S} s\n{output[-2000:]}"
         return done.returncode, done.stdout[-2000:] + done.stderr[-3000:]
 
-    def _run_and_check(
-        self, files: list[Path], spec: JobSpec, wanted: list[Connection], result: Result
-    ) -> list[str]:
-        """Run the job, and return a list of the problems found."""
-        code, output = self._cube(files[0], "run", *(f"--filename={file.name}" for file in files))
-        if code:
-            _, why = self._cube(files[0], "why", spec.name)
-            lines = [line for line in output.splitlines() if not line.startswith("warning:")]
-            return [f"cube run: exit {code}", *lines[-12:], *why.splitlines()[:12]]
-        deadline = time.monotonic() + CONNECT_S
-        while True:
-            tasks = self._tasks(spec)
-            running = {task["group"] for task in tasks}
-            problems = [
-                f"{name} does not run"
-                for name, group in spec.groups.items()
-                if not group.one_shot and name not in running
-            ]
-            problems += [
-                *self._connection_errors(tasks, wanted),
-                *self._port_errors(spec, tasks, result),
-            ]
-            if not problems or time.monotonic() > deadline:
-                return problems
-            time.sleep(0.5)
+    def _run_and_check(self, files: list[Path], project: Project, probes: Probes) -> list[str]:
+        """Run the project, write to its mounts and restart it. Return the problems found."""
+        job = _in_cube(project.name)
+        options = [f"--filename={file.name}" for file in files]
+        if failure := self._deploy(files[0], job, "run", *options):
+            return failure
+        problems = _until_none(lambda: probes.problems(self._containers(project)))
+        old = self._containers(project)
+        markers, unwritten = probes.write(old)
+        if problems or unwritten:
+            return problems + unwritten
+        if failure := self._deploy(files[0], job, "restart", job):
+            return failure
 
-    def _tasks(self, spec: JobSpec) -> list[dict[str, Any]]:
-        found = self._cluster.agents[0].try_get(f"/v1/tasks?job={spec.name}&limit=1000") or {}
-        return [one for one in found.get("items", []) if one["state"] == "running"]
+        def after_restart() -> list[str]:
+            new = self._containers(project)
+            kept = [f"{one.name} has its old container" for one in new if one in old]
+            return kept or probes.problems(new)
 
-    def _number(self, task: dict[str, Any]) -> int:
-        return int(task["node_name"].removeprefix("n"))
+        problems = _until_none(after_restart) + probes.lost(self._containers(project), markers)
+        return [f"after a restart, {problem}" for problem in problems]
 
-    def _connection_errors(
-        self, tasks: list[dict[str, Any]], wanted: list[Connection]
-    ) -> list[str]:
-        problems = []
-        for task in tasks:
-            places = {f"{one.host} {one.port}" for one in wanted if one.group == task["group"]}
-            if not places:
-                continue
-            script = "\n".join(
-                f"nc -w 3 {place} </dev/null >/dev/null 2>&1 || echo {place}"
-                for place in sorted(places)
-            )
-            output = self._engines[self._number(task) - 1].run(task["handle"], script)
-            problems += [f"{task['name']} does not reach {line}" for line in output.splitlines()]
-        return problems
+    def _deploy(self, file: Path, job: str, *args: str) -> list[str]:
+        """Run a command that waits for the job. Return its explanation if it fails."""
+        code, output = self._cube(file, *args)
+        if not code:
+            return []
+        _, why = self._cube(file, "why", job)
+        lines = [line for line in output.splitlines() if not line.startswith("warning:")]
+        return [f"cube {args[0]}: exit {code}", *lines[-12:], *why.splitlines()[:12]]
 
-    def _port_errors(
-        self, spec: JobSpec, tasks: list[dict[str, Any]], result: Result
-    ) -> Iterator[str]:
-        """Yield an error for each published TCP port that is unreachable. UDP is not tested."""
-        result.ports = 0
-        for name, group in spec.groups.items():
-            own = [self._number(task) for task in tasks if task["group"] == name]
-            for port in group.ports.values():
-                if port.protocol is not Protocol.TCP or not (port.publish or port.host):
-                    continue
-                result.ports += 1
-                for number in range(1, HOSTS + 1) if port.publish else own:
-                    if not self._responds(number, port.publish or port.host, port.address):
-                        yield f"port {port.publish or port.host} does not answer on n{number}"
+    def _containers(self, project: Project) -> list[Container]:
+        """Return the running containers of the services that should keep running."""
+        path = f"/v1/tasks?job={_in_cube(project.name)}&limit=1000"
+        tasks = (self._cluster.agents[0].try_get(path) or {}).get("items", [])
+        return [
+            Container(service, task["name"], int(task["node_name"][1:]), task["handle"])
+            for service in project.replicas
+            for task in tasks
+            if task["group"] == _in_cube(service) and task["state"] == "running"
+        ]
 
-    def _responds(self, number: int, port: int, loopback: str) -> bool:
-        """Return True if the port answers an HTTP request, as every placeholder image does.
 
-        A successful connection is not enough, because a forwarding rule without a backend could
-        accept the connection.
-        """
-        try:
-            if loopback:
-                with inside(self._network._namespace(number)):
-                    connection = socket.create_connection((loopback, port), 2)
-            else:
-                connection = self._network.dial(self._network.address(number), port, 2)
-            with contextlib.closing(connection):
-                connection.sendall(b"GET /passwd HTTP/1.0\r\n\r\n")
-                return connection.recv(4) == b"HTTP"
-        except OSError:
-            return False
+def _in_cube(name: str) -> str:
+    """Return the name of the job or group for a project or service."""
+    return re.sub("[^a-z0-9-]+", "-", name.lower()).strip("-")
+
+
+def _until_none(problems: Callable[[], list[str]]) -> list[str]:
+    """Poll until there are no problems. Return those that remain after CONNECT_S."""
+    deadline = time.monotonic() + CONNECT_S
+    while (found := problems()) and time.monotonic() < deadline:
+        time.sleep(0.5)
+    return found
+
+
+def _is_disposable(source: str, directory: Path) -> bool:
+    """Return True if what is written to a mount's source is discarded after the campaign."""
+    return not source.startswith("/") or expected.is_below(
+        os.path.realpath(source), (str(directory), *_WRITTEN_TO)
+    )
 
 
 def _adapt_to_machine(text: bytes) -> bytes:
@@ -283,27 +270,47 @@ def _within_limit(match: re.Match[bytes]) -> bytes:
     return b"%s: %d" % (match[1], min(int(match[2]), limit))
 
 
-def _services_to_build(file: Path) -> list[str]:
-    """Return the services that have `build` but no image, ignoring those with profiles."""
-    tree = yaml_tree(file.read_bytes())
-    services = tree.get("services") if isinstance(tree, dict) else None
-    found = services.items() if isinstance(services, dict) else ()
-    return [
-        name
-        for name, one in found
-        if "build" in one and "image" not in one and "profiles" not in one
-    ]
+def _with_images(file: Path) -> tuple[list[Path], list[str]]:
+    """Give an image to each service that only has `build`, in an override file.
 
-
-def _read(files: list[Path]) -> tuple[JobSpec, dict[str, str]]:
-    """Parse the compose files as `cube run` would, but without printing anything.
-
-    Return the job spec and the text of each config.
+    Return the files to run and the names of those services.
     """
+    builds = [name for name, one in read_project([file]).services.items() if not one.image]
+    if not builds:
+        return [file], []
+    images = {one: {"image": f"{file.parent.name}-{one}".lower()} for one in builds}
+    override = file.with_name("images.json.yaml")
+    override.write_bytes(msgspec.json.encode({"services": images}))
+    return [file, override], builds
+
+
+def _permissions(files: list[Path]) -> list[str]:
+    """Return the `allow` permissions that the files need. Raise CommandError if Cube rejects them."""
     with contextlib.redirect_stderr(io.StringIO()):
         composed = read_compose([(str(file), file.read_bytes()) for file in files])
-    texts = {one.ref.name: one.data.decode(errors="replace") for one in composed.to_store}
-    return composed.spec, texts
+    groups = composed.spec.groups.values()
+    return sorted({word for one in groups for word in required_privileges(one.docker, one.mounts)})
+
+
+def _configuration_texts(project: Project, directory: Path) -> dict[str, list[str]]:
+    """Return the text of each service's configs, and of the project files that it mounts."""
+    found = {}
+    for name, service in project.services.items():
+        configs = [project.configs[one["source"]] for one in service.configs]
+        sources = [one.source for one in service.volumes] + [one.get("file", "") for one in configs]
+        tops = [Path(one) for one in sources if expected.is_below(one, [str(directory)])]
+        files = [path for top in tops for path in (top, *sorted(top.rglob("*"))) if path.is_file()]
+        found[name] = [one.get("content", "") for one in configs] + [
+            file.read_text(errors="replace")
+            for file in files[:_FILES_MAX]
+            if file.stat().st_size <= _FILE_MAX_BYTES
+        ]
+    return found
+
+
+def exit_code(results: list[Result]) -> int:
+    """Return 0 if at least one file ran and none had a problem, or else 1."""
+    return 0 if results and all(one.works_with_images for one in results) else 1
 
 
 def files_in(directory: Path) -> list[Path]:

@@ -54,7 +54,7 @@ case " $me $* " in
 *migrate* | *createdb* | *" --install "* | *" --upgrade "* | *" add "*) exit 0 ;;
 esac
 for port in $(cat /stand-in.ports); do
-  httpd -p "$port" -h /etc
+  httpd -p "$port" -h /etc -c /stand-in.conf
 done
 trap 'exit 0' TERM INT QUIT USR1 WINCH HUP
 for word; do :; done

@@ -16,7 +16,7 @@ from pathlib import Path
 import docker
 import docker.errors
 
-from cube.model.job import GroupSpec
+from tests.campaigns.config import Service
 
 BASE = "busybox:latest"
 SCRIPT = Path(__file__).with_name("stand-in.sh")
@@ -42,10 +42,10 @@ _PROGRAM = re.compile(r"(?:^|&&|\|\||[;|(]|\bthen\b|\bdo\b)\s*(?:exec\s+)?([\w./
 _IN_SHELL = re.compile(r"(?:.*/)?(?:ba)?sh")
 
 
-def programs(group: GroupSpec) -> set[str]:
-    """Return the programs that the group's command and health checks call."""
+def programs(service: Service) -> set[str]:
+    """Return the programs that the service's command and health checks call."""
     found = set()
-    for argv in (group.entrypoint or group.command, *(check.command for check in group.checks)):
+    for argv in (service.entrypoint or service.command, service.check):
         if argv and _IN_SHELL.fullmatch(argv[0]):
             found |= {name for text in argv[1:] for name in _PROGRAM.findall(text)}
         elif argv:
@@ -70,10 +70,10 @@ class StandIns:
             self._base_paths = {f"/{name}" for name in new.getnames()}
         self._base = filtered.getvalue()
 
-    def make(self, image: str, ports: Iterable[int], groups: Iterable[GroupSpec]) -> None:
-        """Import a placeholder image that can run the given groups of a job."""
+    def make(self, image: str, ports: Iterable[int], services: Iterable[Service]) -> None:
+        """Import a placeholder image that can run the given services."""
         buffer = io.BytesIO(self._base)
-        used = list(groups)
+        used = list(services)
         with tarfile.open(fileobj=buffer, mode="a", format=tarfile.GNU_FORMAT) as tar:
             # the `crontab` command needs this directory
             folder = tarfile.TarInfo("var/spool/cron/crontabs")
@@ -81,13 +81,15 @@ class StandIns:
             tar.addfile(folder)
             _add(tar, SCRIPT_IN_IMAGE, SCRIPT.read_bytes(), 0o755)
             _add(tar, f"{SCRIPT_IN_IMAGE}.ports", " ".join(map(str, sorted(ports))).encode(), 0o644)
+            # The answer to any unknown path tells the client which container it has reached.
+            _add(tar, f"{SCRIPT_IN_IMAGE}.conf", b"E404:/etc/hostname\n", 0o644)
             for page in PAGES:
                 _add(tar, f"/etc/{page}", b"OK\n", 0o644)
-            users = {part for group in used for part in group.user.split(":") if part.isalpha()}
+            users = {part for one in used for part in one.user.split(":") if part.isalpha()}
             for number, file in enumerate(ACCOUNTS):
                 _add(tar, file, _accounts(users - {"root"}, is_group=bool(number)), 0o644)
             for name in sorted(set(PROBES).union(*map(programs, used))):
-                self._link(tar, name, {group.working_dir for group in used})
+                self._link(tar, name, {one.working_dir for one in used})
         name, _, tag = image.rpartition(":") if ":" in image.rsplit("/", 1)[-1] else (image, "", "")
         self._client.import_image_from_data(
             buffer.getvalue(), repository=name, tag=tag or "latest", changes=_CHANGES
@@ -116,9 +118,12 @@ class StandIns:
                 self._client.remove_image(image, force=True)
 
     def run(self, container: str, script: str) -> str:
-        """Run a shell script in the container and return its output."""
-        created = self._client.exec_create(container, ["/bin/sh", "-c", script])
-        return bytes(self._client.exec_start(created["Id"])).decode()
+        """Run a shell script in the container as root, and return its output or the engine's error."""
+        try:
+            created = self._client.exec_create(container, ["/bin/sh", "-c", script], user="0")
+            return bytes(self._client.exec_start(created["Id"])).decode(errors="replace")
+        except docker.errors.APIError as error:
+            return str(error)
 
 
 def _add(tar: tarfile.TarFile, name: str, data: bytes, mode: int) -> None:
