@@ -17,6 +17,7 @@ import docker
 import docker.errors
 
 from tests.campaigns.config import Service
+from tests.support.engine_exec import exec_output
 
 BASE = "busybox:latest"
 SCRIPT = Path(__file__).with_name("stand-in.sh")
@@ -121,7 +122,7 @@ class StandIns:
         """Run a shell script in the container as root, and return its output or the engine's error."""
         try:
             created = self._client.exec_create(container, ["/bin/sh", "-c", script], user="0")
-            return bytes(self._client.exec_start(created["Id"])).decode(errors="replace")
+            return exec_output(self._client, created["Id"]).decode(errors="replace")
         except docker.errors.APIError as error:
             return str(error)
 

@@ -21,6 +21,7 @@ import docker
 from tests.application.base_images import MARIADB, POSTGRES, REDIS, SQLITE
 from tests.faults.engines import HostsWithEngines
 from tests.faults.networked import TASK_LABEL
+from tests.support.engine_exec import exec_output
 
 JOB, VOLUME = "bank", "bank_data"
 NUMBERS_PER_SESSION = 1_000_000
@@ -151,7 +152,7 @@ class Server:
         """Run a shell script in the container, and return its output, or None if it fails."""
         with contextlib.suppress(*ENGINE_ERRORS), connect(self.engine) as client:
             process = client.exec_create(self.container, ["sh", "-c", script])
-            output = client.exec_start(process["Id"])
+            output = exec_output(client, process["Id"])
             if client.exec_inspect(process["Id"])["ExitCode"] == 0:
                 return output.decode()
             if output:

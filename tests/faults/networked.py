@@ -24,6 +24,7 @@ from tests.faults.cluster import Agent, FaultCluster
 from tests.faults.engines import CHECKOUT, HostsWithEngines, why_no_engines
 from tests.faults.networks import inside
 from tests.raft.disks import directory_for_disks
+from tests.support.engine_exec import exec_output
 
 TASK_LABEL = "cube.task_name"
 SERVER = "server"  # name of both the image and its program; see server.c
@@ -112,8 +113,10 @@ class Container:
         client = docker.APIClient(base_url=self._engine)
         with contextlib.closing(client):
             exec_instance = client.exec_create(self._id, ["sh", "-c", script])
-            output: Any = client.exec_start(exec_instance["Id"], detach=detach)
-        return "" if detach else output.decode()
+            if detach:
+                client.exec_start(exec_instance["Id"], detach=True)
+                return ""
+            return exec_output(client, exec_instance["Id"]).decode()
 
     def rules(self) -> str:
         """Return the nftables rules of the container's own network namespace."""
