@@ -122,7 +122,7 @@ async def test_parser_gets_a_limited_amount_of_any_data_at_a_time() -> None:
 
 
 async def test_aiohttp_gets_no_more_data_after_a_parse_error() -> None:
-    """It would queue another error for each call, while the request waits for its body."""
+    """Further data would make aiohttp queue more errors while the request awaits its body."""
     is_waiting = asyncio.Event()
 
     async def read_body(request: web.BaseRequest) -> web.Response:
