@@ -25,7 +25,7 @@ from cube.compose.keys import KINDS, SECTIONS
 from cube.compose.merge import Tree, comparable, merged_file
 from cube.compose.placed import YamlNode, beneath, named, placed, settled, size
 from cube.compose.section import Reading
-from cube.compose.yamltext import NODES_MAX, yaml_tree
+from cube.compose.yamltext import NODES_MAX, yaml_documents
 from cube.model.errors import BadConfig
 from cube.model.parsing.tree_reader import join, kind, shown, spelling_hint
 from cube.model.parsing.tree_text import FILE
@@ -93,12 +93,10 @@ class Assembly:
         root: YamlNode | None = None
         for number, file in enumerate(project.files):
             is_named = bool(project.chain[1:]) or number > 0
-            found = self._read(file.data, f"{named(file.name)}:" if is_named else "")
-            if found is None:
-                continue
-            source = Source(file.path, project.directory, {})
-            ready = self._resolve_extends(_interpolated(found, interpolation), source, opened)
-            root = ready if root is None else settled(merged_file(root, ready))
+            for found in self._read(file.data, f"{named(file.name)}:" if is_named else ""):
+                source = Source(file.path, project.directory, {})
+                ready = self._resolve_extends(_interpolated(found, interpolation), source, opened)
+                root = ready if root is None else settled(merged_file(root, ready))
         self._note_unset(interpolation)
         if root is not None:
             root = settled(root)
@@ -113,31 +111,33 @@ class Assembly:
         self._errors.add(at, problem, hint)
         self.is_whole = False
 
-    def _read(self, data: bytes, at: str) -> YamlNode | None:
-        """Parse a file and return its tree, or None if it is invalid.
+    def _read(self, data: bytes, at: str) -> list[YamlNode]:
+        """Parse a file and return the trees of its documents, or none if it is invalid.
 
         `at` is the prefix for error locations. It is "" for the first file, whose parse errors are
         raised instead of recorded.
         """
         try:
-            tree = yaml_tree(data)
+            documents = yaml_documents(data)
         except BadConfig as bad:
             if not at:
                 raise
             for error in bad.errors:
                 where = at[:-1] if error.path == FILE else f"{at} {error.path}"
                 self._reject(where, error.problem, error.hint)
-            return None
-        if not isinstance(tree, dict):
-            problem = f"is not a compose file: it holds {kind(tree)}"
-            self._reject(at[:-1], problem, "write services: …")
-            return None
-        root = placed(tree, at)
-        self._nodes += size(root)
-        if self._nodes > READ_NODES_MAX:
-            self._reject(at[:-1], "with it, all files together are too large")
-            return None
-        return root
+            return []
+        roots = []
+        for tree in documents:
+            if not isinstance(tree, dict):
+                problem = f"is not a compose file: it holds {kind(tree)}"
+                self._reject(at[:-1], problem, "write services: …")
+                return []
+            roots.append(placed(tree, at))
+            self._nodes += size(roots[-1])
+            if self._nodes > READ_NODES_MAX:
+                self._reject(at[:-1], "with it, all files together are too large")
+                return []
+        return roots
 
     def _resolve_extends(self, root: YamlNode, source: Source, opened: SourceOpener) -> YamlNode:
         """Return one file's tree with `extends` resolved, ready to be merged."""
@@ -166,7 +166,10 @@ class Assembly:
         if data is None:
             return None
         if path not in self._parsed:
-            self._parsed[path] = self._read(data, f"{named(path)}:")
+            roots = self._read(data, f"{named(path)}:")
+            if len(roots) > 1:
+                self._reject(named_at, "names a file with several documents", "merge them")
+            self._parsed[path] = roots[0] if len(roots) == 1 else None
         root = self._parsed[path]
         services = None if root is None else root.inner("services")
         if root is None or services is None or not isinstance(services.value, dict):

@@ -20,6 +20,7 @@ from cube.model.parsing.tree_text import FILE, INT_DIGITS_MAX, decoded
 DEPTH_MAX = 48  # maximum nesting depth; the Compose specification needs only ten levels
 NODES_MAX = 20_000  # maximum number of scalars, lists and maps after aliases are expanded
 CHARS_MAX = 1 << 20  # maximum total length of all scalars after aliases are expanded
+DOCUMENTS_MAX = 16
 PROBLEM_CHARS_MAX = 200
 
 _NULL = frozenset({"", "~", "null", "Null", "NULL"})
@@ -68,11 +69,12 @@ class _Anchored(msgspec.Struct, frozen=True):
     chars: int
 
 
-def yaml_tree(data: bytes) -> object:
-    """Parse one YAML document and apply its merge keys (`<<`).
+def yaml_documents(data: bytes) -> list[object]:
+    """Parse the documents of a YAML file and apply their merge keys (`<<`).
 
-    The result consists of dicts, lists and scalars. Any value except the root may be wrapped in
-    Tagged. Raise BadConfig, with line and column, if the document is invalid.
+    Each document consists of dicts, lists and scalars, and an empty file has the document None. Any
+    value except a root may be wrapped in Tagged. As in Docker Compose, an alias may refer to an
+    earlier document. Raise BadConfig, with line and column, if the file is invalid.
     """
     import yaml  # imported lazily because the import takes 40 ms
 
@@ -113,18 +115,15 @@ class _Builder:
         self._frames: list[_Frame] = []
         self._anchors: dict[str, _Anchored] = {}
         self._errors: list[ConfigError] = []
-        self._root: object = None
-        self._documents = 0
+        self._documents: list[object] = []
 
-    def build(self, events: Iterable[object]) -> object:
+    def build(self, events: Iterable[object]) -> list[object]:
         import yaml
 
         for event in events:
             match event:
-                case yaml.DocumentStartEvent():
-                    self._documents += 1
-                    if self._documents > 1:
-                        _reject(f"has more than one document {_at(event)}")
+                case yaml.DocumentStartEvent() if len(self._documents) == DOCUMENTS_MAX:
+                    _reject(f"has more than {DOCUMENTS_MAX} documents {_at(event)}")
                 case yaml.MappingStartEvent() | yaml.SequenceStartEvent():
                     self._open(event, isinstance(event, yaml.MappingStartEvent))
                 case yaml.MappingEndEvent() | yaml.SequenceEndEvent():
@@ -133,13 +132,11 @@ class _Builder:
                     self._scalar(event)
                 case yaml.AliasEvent():
                     self._alias(event)
-                # ignore the events for the start and end of the stream and for the end of a
-                # document
-                case _:
+                case _:  # the start or end of the stream or of a document
                     pass
         if self._errors:
             raise BadConfig(self._errors[:ERRORS_MAX])
-        return self._root
+        return self._documents or [None]
 
     def _open(self, event: object, is_map: bool) -> None:
         tag, anchor = getattr(event, "tag", None), getattr(event, "anchor", None)
@@ -213,7 +210,7 @@ class _Builder:
         if anchor is not None:
             self._anchors[anchor] = node
         if not self._frames:
-            self._root = node.value
+            self._documents.append(node.value)
             return
         frame = self._frames[-1]
         self._grow(event, frame, node.nodes, node.chars)
@@ -265,11 +262,13 @@ def scalar(text: str) -> object:
         return None
     if text in _BOOLEANS:
         return _BOOLEANS[text]
+    # Docker Compose's parser also accepts the underscores of YAML 1.1, as in 1_000.
+    number = text if text.startswith(("_", "._")) else text.replace("_", "")
     # keep a very long integer as text, since it cannot be a real quantity
-    if _INTEGER.fullmatch(text):
-        return _integer(text) if len(text) <= INT_DIGITS_MAX else text
-    if _FLOAT.fullmatch(text):
-        return float(text)
+    if _INTEGER.fullmatch(number):
+        return _integer(number) if len(number) <= INT_DIGITS_MAX else text
+    if _FLOAT.fullmatch(number):
+        return float(number)
     if infinite := _INFINITE.fullmatch(text):
         return float(f"{infinite[1]}inf")
     return float("nan") if text in (".nan", ".NaN", ".NAN") else text

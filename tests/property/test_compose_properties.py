@@ -15,7 +15,7 @@ from cube.compose.assemble import ComposeFile
 from cube.compose.keys import SECTIONS
 from cube.compose.project import Composed, FilesWanted, parse_project
 from cube.compose.surroundings import ProjectInputs
-from cube.compose.yamltext import yaml_tree
+from cube.compose.yamltext import yaml_documents
 from cube.jobfile.read import parse_toml, parse_tree
 from cube.jobfile.render import render
 from cube.jobfile.toml import job_toml
@@ -23,7 +23,7 @@ from cube.model.errors import BadConfig
 from tests.support.examples import examples
 
 FILES = sorted((Path(__file__).parents[1] / "unit" / "compose" / "files").glob("*.yaml"))
-TREES: list[Any] = [yaml_tree(path.read_bytes()) for path in FILES]
+TREES: list[Any] = [yaml_documents(path.read_bytes())[0] for path in FILES]
 KEYS = sorted({key for keys in SECTIONS.values() for key in keys})
 TEXTS = st.one_of(
     st.sampled_from(

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from cube.compose import yamltext
-from cube.compose.yamltext import DEPTH_MAX, NODES_MAX, yaml_tree
+from cube.compose.yamltext import DEPTH_MAX, NODES_MAX, yaml_documents
 from cube.model.errors import BadConfig
 from cube.model.parsing.tree_text import TEXT_BYTES_MAX
 from tests.unit.compose.composing import composed, errors
@@ -17,12 +17,13 @@ from tests.unit.compose.composing import composed, errors
 def problems(text: str | bytes) -> list[tuple[str, str]]:
     data = text.encode() if isinstance(text, str) else text
     with pytest.raises(BadConfig) as caught:
-        yaml_tree(data)
+        yaml_documents(data)
     return [(error.path, error.problem) for error in caught.value.errors]
 
 
 def tree(text: str) -> object:
-    return yaml_tree(text.encode())
+    [document] = yaml_documents(text.encode())
+    return document
 
 
 @pytest.fixture(params=["libyaml", "python"], autouse=True)
@@ -40,7 +41,7 @@ def parser(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> N
     ("text", "value"),
     [
         ("a: yes", "yes"), ("a: on", "on"), ("a: NO", "NO"), ("a: true", True), ("a: False", False),
-        ("a: 22:22", "22:22"), ("a: 8080:80", "8080:80"), ("a: 1_000", "1_000"), ("a: ~", None),
+        ("a: 22:22", "22:22"), ("a: 8080:80", "8080:80"), ("a: 1_000", 1000), ("a: ~", None),
         ("a:", None), ("a: null", None), ("a: 'null'", "null"), ('a: "1"', "1"), ("a: 12", 12),
         ("a: -3", -3), ("a: 0o17", 15), ("a: 0777", 511), ("a: 08", 8.0), ("a: 0x1f", 31),
         ("a: 1.10", 1.1), ("a: 1e3", 1000.0), ("a: .5", 0.5), ("a: 2024-01-01", "2024-01-01"),
@@ -54,6 +55,45 @@ def test_yaml_scalars_get_the_same_types_as_in_docker_compose(text: str, value: 
     assert found == {"a": value}
     assert isinstance(found, dict)
     assert type(found["a"]) is type(value)
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        ("1__0", 10),
+        ("1_", 1),
+        ("-_1", -1),
+        ("0x_1F", 31),
+        ("0_7", 7),
+        ("1_0.5", 10.5),
+        (".5_0", 0.5),
+        ("2024_01_01", 20240101),
+        ("_1", "_1"),
+        ("._5", "._5"),
+        ("1_a", "1_a"),
+    ],
+)
+def test_underscores_in_numbers_are_ignored_as_in_docker_compose(text: str, value: object) -> None:
+    assert tree(f"a: {text}") == {"a": value}
+
+
+def test_documents_of_one_file_are_merged_as_in_docker_compose() -> None:
+    text = """
+x-base: &base {image: x, user: first, hostname: h}
+services: {a: {<<: *base, environment: [A=1]}}
+---
+services:
+  a: {user: second, hostname: !reset null, environment: [B=2]}
+  b: *base
+"""
+    groups = composed(text).spec.groups
+    assert (groups["a"].user, groups["b"].user) == ("second", "first")
+    assert groups["a"].env == {"A": "1", "B": "2"}
+    assert not groups["a"].docker.hostname
+
+
+def test_empty_document_is_rejected_as_in_docker_compose() -> None:
+    assert "is not a compose file" in str(errors("services: {a: {image: x}}\n---\n"))
 
 
 def test_yaml_nan_is_parsed_as_float() -> None:
@@ -105,7 +145,7 @@ def test_yaml_anchor_can_be_redefined() -> None:
         ("? {a: b}\n: c", "has a list or a map as a key"),
         ("a: &x [k]\n*x : b", "has an alias as a key"),
         ("~: a", "has an empty key"),
-        ("a: b\n---\nc: d", "has more than one document"),
+        ("---\na: b\n" * 17, "has more than 16 documents"),
         ("a: [b", "is not YAML"),
         ("a: b: c", "is not YAML"),
         ("\tb", "is not YAML"),
@@ -170,7 +210,7 @@ def test_yaml_just_within_size_and_depth_limits_is_accepted() -> None:
 
 
 def test_yaml_numbers_reach_the_task_command_without_losing_precision() -> None:
-    values = "18446744073709551616, -9223372036854775809, 1e3, 0x10, 22:22, 1_000, " + "7" * 60
+    values = "18446744073709551616, -9223372036854775809, 1e3, 0x10, 22:22, " + "7" * 60
     text = f"services: {{a: {{image: i, command: [{values}]}}}}"
     found = composed(text).spec.groups["a"].command
     assert ", ".join(found) == values.replace("1e3", "1000").replace("0x10", "16")
