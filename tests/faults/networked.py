@@ -108,6 +108,12 @@ class Container:
             found = client.inspect_container(id_)
         self._pid = found["State"]["Pid"]
         self.host_name = str(found["Config"]["Hostname"])
+        self.name = str(found["Name"]).removeprefix("/")
+
+    def restart(self) -> None:
+        """Restart the container through the engine, without involving Cube."""
+        with contextlib.closing(docker.APIClient(base_url=self._engine)) as client:
+            client.restart(self._id, timeout=0)
 
     def run(self, script: str, *, detach: bool = False) -> str:
         client = docker.APIClient(base_url=self._engine)
@@ -120,7 +126,10 @@ class Container:
 
     def rules(self) -> str:
         """Return the nftables rules of the container's own network namespace."""
-        command = ["nsenter", f"--net=/proc/{self._pid}/ns/net", "nft", "list", "ruleset"]
+        return self.nft("list ruleset")
+
+    def nft(self, arguments: str) -> str:
+        command = ["nsenter", f"--net=/proc/{self._pid}/ns/net", "nft", arguments]
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout
 
     def start_connect_loop(self, port: int) -> None:

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
+import socket
 from pathlib import Path
 
+import docker.errors
 import pytest
 
+from tests.e2e.harness import wait_for
 from tests.faults.engines import why_no_engines
-from tests.faults.networked import networked
+from tests.faults.networked import Container, networked
 
 pytestmark = [
     pytest.mark.e2e,
@@ -54,3 +58,73 @@ def test_compose_names_resolve_as_in_docker(tmp_path: Path) -> None:
         assert one.run("hostname -i").strip() in one.run("nslookup -type=a one.")
         settings = app.run("cat /etc/resolv.conf")
         assert "search corp.example\noptions ndots:0 timeout:3 attempts:3" in settings
+
+
+ISOLATED = COMMON.replace("default: { name: front, external: true }", "own: {}")
+THIEF = """
+name: thief
+services:
+  db: { <<: *web, networks: [own], hostname: DB }
+  late: { <<: *web, networks: [own], hostname: api }
+"""
+VICTIM = """
+name: victim
+services:
+  db: { <<: *web }
+  api: { <<: *web }
+  gate:
+    <<: *web
+    command: sh -c 'nslookup -type=a db. 127.0.0.11 >/first; exec sleep 1000'
+    depends_on: [db]
+"""
+
+
+def query_over_tcp(container: Container, name: str) -> str:
+    """Return the last address in the reply of 127.0.0.11 to an A query (RFC 1035, 4.2.2)."""
+    query = b"\0\1\1\0\0\1\0\0\0\0\0\0%c%s\0\0\1\0\1" % (len(name), name.encode())
+    with container.dial("127.0.0.11", 53) as sock, sock.makefile("rb") as stream:
+        sock.sendall(len(query).to_bytes(2, "big") + query)
+        return socket.inet_ntoa(stream.read(int.from_bytes(stream.read(2), "big"))[-4:])
+
+
+def test_engine_resolver_address_gives_only_the_answers_of_cube(tmp_path: Path) -> None:
+    with networked(1) as cluster:
+
+        def run(text: str) -> None:
+            (tmp_path / "compose.yaml").write_text(text)
+            cluster.cube("run", str(tmp_path / "compose.yaml"))
+
+        def container(name: str) -> Container:
+            [found] = cluster.containers(cluster.agents[0], name)
+            return found
+
+        run(ISOLATED + THIEF.partition("  late:")[0])
+        run(COMMON + VICTIM)
+        run(ISOLATED + THIEF)
+        gate, thief = container("victim.gate"), container("thief.late")
+        db, api = (cluster.address_of(f"victim.{name}") for name in ("db", "api"))
+        stolen = thief.run("hostname -i").strip()
+
+        def ask(query: str) -> list[str]:
+            return gate.run(f"nslookup {query} 127.0.0.11").split()
+
+        assert db in gate.run("cat /first").split()
+        assert db in ask("-type=a Db.")
+        assert api in ask("-type=a api.")
+        assert query_over_tcp(gate, "api") == api
+        assert "NXDOMAIN" in ask(stolen)
+        assert stolen not in ask(f"-type=a {thief.name}.")
+
+        gate.nft("delete table ip cube")  # as in the moment after a start
+        assert db in ask("-type=a db.")
+        assert stolen in ask("-type=a api.")
+
+        gate.restart()
+
+        def is_protected() -> bool:
+            found = cluster.containers(cluster.agents[0], "victim.gate")
+            with contextlib.suppress(OSError, docker.errors.APIError):
+                return any(query_over_tcp(one, "api") == api for one in found)
+            return False
+
+        wait_for("the restarted container gets Cube's answers", is_protected)

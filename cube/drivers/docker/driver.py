@@ -16,6 +16,7 @@ from functools import partial
 import msgspec
 
 from cube.drivers.docker import containers, image_store, mesh, networks
+from cube.drivers.docker.confinement import Confinement, Identities
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.engine.failures import engine_down
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
@@ -38,7 +39,7 @@ from cube.drivers.docker.storage.files import open_files
 from cube.drivers.docker.usage import UsageReader
 from cube.drivers.process.host import boot_id
 from cube.drivers.task_files import TaskFiles
-from cube.model.errors import DriverFailed, Unavailable
+from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.images.references import ImagePulled, ImageSeen
 from cube.model.job import Hook, Protocol
@@ -87,7 +88,7 @@ class DockerDriver:
         files: TaskFiles | None = None,
         registry: OwnRegistry = OwnRegistry(),  # noqa: B008 - frozen
         on_answer: Callable[[str, float], None] = lambda _operation, _seconds: None,
-        identities: mesh.Identities | None = None,
+        identities: Identities | None = None,
     ) -> None:
         """Create the driver.
 
@@ -95,7 +96,7 @@ class DockerDriver:
         request, on any thread.
         """
         self._on_answer = on_answer
-        self._identities = identities
+        self._confinement = Confinement(lambda: self._engine, identities)
         self._settings, self._registry = settings, registry
         self._files = files or TaskFiles(node_id, self.name)
         self._clock = clock
@@ -165,6 +166,7 @@ class DockerDriver:
                 await asyncio.wait({task})
         await self._networks.close()
         await self._revived.close()
+        await self._confinement.close()
         await self._parent_group.close()
         if self._events is not None:
             await self._events.close()
@@ -209,10 +211,7 @@ class DockerDriver:
             seen, inspected = containers.recover(client, self._labels, item)
             if inspected is not None and seen.state is RunState.RUNNING:
                 leftovers.extend(left_over(client, inspected, self._engine.commands))
-                # The previous agent may not have restricted this container to its assigned IP
-                # address.
-                if self._identities is not None:
-                    mesh.confine(self._identities, inspected)
+                self._confinement.confine(inspected)  # the previous agent may not have done so
             return seen
 
         async def inspect(item: Found) -> Observation:
@@ -308,27 +307,23 @@ class DockerDriver:
         if launch.partner:
             restrict = partial(containers.restrict_for_partner, launch=launch)
             launch = await self._engine.call(restrict)
-        has_address = launch.network is not None and launch.network.address
-        identities = self._identities if has_address else None
-        try:
-            mac = "" if identities is None else identities.mac_address(launch.task_id)
-        except Unavailable as error:
-            raise DriverFailed("network_not_ready", str(error), transient=True) from error
-        config = container_config(launch, self._labels, self._settings, facts["log_driver"], mac)
-        config["Image"] = image
         parent = self._parent_group.name(facts)
 
-        def start(client: Client) -> Observation:
+        def start(client: Client, endpoint: mesh.Endpoint) -> Observation:
             def start_with(request: Raw) -> Observation:
                 return containers.start(client, self._labels, launch, request, is_first=is_first)
 
-            seen = start_below(parent, config, start_with)
-            if identities is not None:
+            log_driver = facts["log_driver"]
+            config = container_config(launch, self._labels, self._settings, log_driver, endpoint)
+            seen = start_below(parent, config | {"Image": image}, start_with)
+            if endpoint.mac_address:
                 inspected = containers.find(client, self._labels, launch.task_id, launch.attempt)
-                mesh.confine(identities, inspected)
+                self._confinement.confine(inspected)
             return seen
 
-        return await self._ends.with_exit_cause(await self._engine.call(start))
+        async with self._confinement.starting(launch) as endpoint:
+            seen = await self._engine.call(partial(start, endpoint=endpoint))
+        return await self._ends.with_exit_cause(seen)
 
     async def _restore_missing(self, launch: Launch, code: str) -> bool:
         """Restore an image or network that was removed after prepare() ran.
@@ -395,6 +390,7 @@ class DockerDriver:
                 self._rescan_soon()
                 raise
             self._files.remove(task_id)
+            self._confinement.forget(task_id)
             self._networks.sweep_soon()
             if not keep_logs:
                 self._attempts.pop(task_id, None)
@@ -517,6 +513,8 @@ class DockerDriver:
         runs, _ = self._reported.get((task_id, attempt), (True, None))
         if is_kept or not runs:
             self._revived.end(task_id, container_id)
+        if (task_id, attempt) not in self._starting:
+            self._confinement.renew_soon(container_id)
 
     async def _observe(self) -> None:
         """Call on_change with the current state after each event and each reconnection."""

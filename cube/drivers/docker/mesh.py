@@ -9,15 +9,13 @@ keep working while the engine is down.
 from __future__ import annotations
 
 import logging
-from typing import Protocol
 
 import docker.errors
 import msgspec
 from docker.types import IPAMConfig, IPAMPool
 
 from cube.drivers.docker.engine.engine import Client
-from cube.drivers.docker.labels import LABEL_CLUSTER, LABEL_NETWORK, Raw
-from cube.model.ids import TaskId
+from cube.drivers.docker.labels import LABEL_CLUSTER, LABEL_NETWORK
 from cube.model.launch import Launch, LaunchFile, LaunchNetwork, LaunchValue
 from cube.model.storage.stored_values import StoredKind, StoredRef
 
@@ -28,6 +26,7 @@ RESOLV_CONF = "/etc/resolv.conf"
 # the agent restarts. It is then retried, and the next node answers it.
 RESOLVER_OPTIONS = "ndots:0 timeout:2 attempts:3"
 CONFLICT = 409
+NO_CONTAINER = "_masked"  # neither a container name nor a host name can start with an underscore
 
 
 def make(client: Client, launch: Launch, network: LaunchNetwork) -> None:
@@ -88,31 +87,20 @@ def _resolv_conf(launch: Launch, resolver: str) -> str:
     return f"nameserver {resolver}\n{search}options {' '.join(by_name.values())}\n"
 
 
-class Identities(Protocol):
-    """A network filter that stops containers from using addresses other than their own.
+class Endpoint(msgspec.Struct, frozen=True):
+    """The settings that confine a container's interface. See the `confinement` module."""
 
-    Its methods may block. See network.adapters.linux.identity.
-    """
+    mac_address: str = ""
+    masked_names: frozenset[str] = frozenset()
 
-    def mac_address(self, task_id: TaskId) -> str: ...
+    def config(self, network: LaunchNetwork) -> dict[str, object]:
+        """Return the EndpointsConfig of the create request.
 
-    def confine(self, container_id: str, pid: int, address: str) -> None: ...
-
-
-def endpoint(network: LaunchNetwork, mac_address: str) -> dict[str, object]:
-    """Return the task's addresses for the create request.
-
-    Engine versions before 25 ignore the MacAddress given here.
-    """
-    hardware = {"MacAddress": mac_address} if mac_address else {}
-    return {network.parent: {"IPAMConfig": {"IPv4Address": network.address}, **hardware}}
-
-
-def confine(identities: Identities, inspected: Raw | None) -> None:
-    """Restrict a running container's interface to its address in the cluster's network."""
-    if inspected is None or not inspected["State"]["Running"]:
-        return
-    networks = inspected["NetworkSettings"]["Networks"] or {}
-    own = networks.get(inspected["HostConfig"]["NetworkMode"]) or {}
-    if address := (own.get("IPAMConfig") or {}).get("IPv4Address"):
-        identities.confine(inspected["Id"], inspected["State"]["Pid"], address)
+        Engine versions before 25 ignore the MacAddress given here.
+        """
+        optional = {
+            "MacAddress": self.mac_address,
+            "Links": [f"{NO_CONTAINER}:{name}" for name in sorted(self.masked_names)],
+        }
+        fields = {key: value for key, value in optional.items() if value}
+        return {network.parent: {"IPAMConfig": {"IPv4Address": network.address}, **fields}}

@@ -75,7 +75,7 @@ def container_config(
     node_labels: NodeLabels,
     settings: DockerSettings,
     log_driver: str,
-    mac_address: str = "",
+    endpoint: mesh.Endpoint = mesh.Endpoint(),  # noqa: B008 - frozen
 ) -> dict[str, object]:
     """Return the body of POST /containers/create.
 
@@ -100,8 +100,8 @@ def container_config(
         "StopSignal": launch.stop_signal,
         "Healthcheck": {} if options.healthcheck else {"Test": ["NONE"]},
         "Hostname": options.hostname,
-        "NetworkingConfig": _networking(launch, mac_address),
-        "MacAddress": mac_address,
+        "NetworkingConfig": _networking(launch, endpoint),
+        "MacAddress": endpoint.mac_address,
         "Domainname": options.domainname,
         "Tty": options.tty,
         "OpenStdin": options.stdin_open,
@@ -114,7 +114,7 @@ def container_config(
     return config
 
 
-def _networking(launch: Launch, mac_address: str) -> dict[str, object]:
+def _networking(launch: Launch, endpoint: mesh.Endpoint) -> dict[str, object]:
     """Return the endpoint config for the task's first network.
 
     Before API 1.44, the engine accepts only one network at creation. networks.join adds the others.
@@ -122,7 +122,7 @@ def _networking(launch: Launch, mac_address: str) -> dict[str, object]:
     if launch.network is None:
         return {}
     if launch.network.address:
-        return {"EndpointsConfig": mesh.endpoint(launch.network, mac_address)}
+        return {"EndpointsConfig": endpoint.config(launch.network)}
     aliases = {"Aliases": list(launch.network.names)}
     endpoints = {name: aliases for name in network_names(launch)[:1]}
     return {"EndpointsConfig": endpoints} if endpoints else {}
@@ -139,7 +139,8 @@ def _network_mode(launch: Launch) -> str:
 def _name_servers(launch: Launch) -> list[str]:
     """Return the servers to which the engine's resolver, 127.0.0.11, forwards queries.
 
-    Many nginx configurations name that address, so it must lead to Cube's resolver.
+    Many nginx configurations name that address, so it must lead to Cube's resolver even before the
+    container is confined.
     """
     if launch.network is not None and launch.network.address:
         return [launch.network.gateway]

@@ -5,6 +5,8 @@ host accepts an IP address only together with its task's MAC address. Other cont
 see nor guess that MAC address, and the host never learns it by ARP. Second, a filter on the task's
 own interface drops frames with any other source. The filter alone is not enough, because it can
 only be installed after the container has started, and it needs Linux 5.16.
+
+Further rules in the container send queries for the engine's resolver to the node's resolver.
 """
 
 from __future__ import annotations
@@ -15,9 +17,11 @@ import logging
 import os
 import secrets
 import threading
+from collections.abc import Callable
 
 from cube.model.errors import Unavailable
 from cube.model.ids import TaskId
+from cube.model.network.addressing import GATEWAY_NUMBER
 from cube.network.adapters.linux.tools import run
 from cube.ports.disk import Disk
 
@@ -26,6 +30,7 @@ log = logging.getLogger(__name__)
 KEY = "mac-addresses.key"
 KEY_BYTES = 32
 INTERFACE = "eth0"  # the engine's name for a container's first interface
+ENGINE_RESOLVER = "127.0.0.11"
 
 
 class TaskIdentities:
@@ -38,7 +43,7 @@ class TaskIdentities:
         self._disk = disk
         self._key = b""
         self._lock = threading.Lock()
-        self._has_warned = False
+        self._warned: set[str] = set()
 
     def mac_address(self, task_id: TaskId) -> str:
         """Return the task's locally administered unicast MAC address, or raise Unavailable."""
@@ -53,10 +58,21 @@ class TaskIdentities:
         return key
 
     def confine(self, container_id: str, pid: int, address: str) -> None:
-        """Install the source address filter in a running container.
+        """Install the source address filter and the DNS redirection in a running container.
 
-        This method does not raise on failure, and logs only the first failure.
+        This method does not raise on failure, and logs only the first failure of each.
         """
+        self._install(redirect_queries, "dns_redirection_missing", container_id, pid, address)
+        self._install(install_filter, "interface_filter_missing", container_id, pid, address)
+
+    def _install(
+        self,
+        install: Callable[[str, str], None],
+        warning: str,
+        container_id: str,
+        pid: int,
+        address: str,
+    ) -> None:
         try:
             with contextlib.ExitStack() as stack:
                 process = os.open(f"/proc/{pid}", os.O_RDONLY | os.O_DIRECTORY)
@@ -66,13 +82,40 @@ class TaskIdentities:
                         return  # the container has ended, and its pid was reused
                 namespace = os.open("ns/net", os.O_RDONLY, dir_fd=process)
                 stack.callback(os.close, namespace)
-                install_filter(f"/proc/{os.getpid()}/fd/{namespace}", address)
+                install(f"/proc/{os.getpid()}/fd/{namespace}", address)
         except (FileNotFoundError, ProcessLookupError):
             return  # the container has ended
         except (OSError, Unavailable) as error:
-            if not self._has_warned:
-                log.warning("interface_filter_missing cause=%s", error)
-            self._has_warned = True
+            if warning not in self._warned:
+                log.warning("%s cause=%s", warning, error)
+            self._warned.add(warning)
+
+
+def redirect_queries(namespace: str, address: str) -> None:
+    """Send a network namespace's queries for the engine's resolver to the gateway of `address`.
+
+    The source is rewritten without NAT, because the kernel does not route packets from 127.0.0.1.
+    This also diverts sockets that have already talked to the engine. Raise Unavailable on failure.
+    """
+    gateway = f"{address.rpartition('.')[0]}.{GATEWAY_NUMBER}"
+    query = f"ip daddr {ENGINE_RESOLVER} meta l4proto {{ tcp, udp }} th dport 53"
+    reply = f"ip saddr {ENGINE_RESOLVER} meta l4proto {{ tcp, udp }} th sport 53"
+    # The priorities are before connection tracking, before the engine's NAT, and after all NAT.
+    rules = f"""table ip cube
+delete table ip cube
+table ip cube {{
+  chain query_source {{ type filter hook output priority -300;
+    {query} ip saddr set {address}
+  }}
+  chain query_destination {{ type nat hook output priority -110;
+    {query} dnat to {gateway}
+  }}
+  chain reply_destination {{ type filter hook input priority 200;
+    {reply} ip daddr {address} ip daddr set 127.0.0.1
+  }}
+}}
+"""
+    run("nsenter", f"--net={namespace}", "nft", "-f", "-", text=rules)
 
 
 def install_filter(namespace: str, address: str) -> None:

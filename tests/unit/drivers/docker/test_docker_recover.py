@@ -114,6 +114,6 @@ async def test_recovered_container_is_restricted_to_its_assigned_ip_address() ->
             }
 
     driver = driver_on(NetworkedEngine(old="running"))
-    identities = driver._identities = Mock()
+    identities = driver._confinement._identities = Mock()
     await driver.recover()
     identities.confine.assert_called_once_with("old", 42, "10.212.1.2")

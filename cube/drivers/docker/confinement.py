@@ -1,0 +1,117 @@
+"""Confine the containers in the cluster's network to their own address and to Cube's resolver.
+
+The engine's resolver, 127.0.0.11, answers for the host names of all containers on the node, which
+jobs choose freely. Rules in each container's network namespace therefore send its queries to Cube.
+
+Those rules can be installed only after the container has started. Until then, the other containers'
+host names are masked: the engine forwards queries for a name that is linked to a missing container.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from typing import Protocol
+
+import docker.errors
+
+from cube.drivers.docker import mesh
+from cube.drivers.docker.engine.engine import Client, Engine
+from cube.drivers.docker.labels import LABEL_TASK, Raw
+from cube.model.errors import DriverFailed, Unavailable
+from cube.model.ids import TaskId
+from cube.model.launch import Launch
+
+log = logging.getLogger(__name__)
+
+SHORT_ID_CHARS = 12
+
+
+class Identities(Protocol):
+    """A network filter that stops containers from using addresses other than their own.
+
+    Its methods may block. See network.adapters.linux.identity.
+    """
+
+    def mac_address(self, task_id: TaskId) -> str: ...
+
+    def confine(self, container_id: str, pid: int, address: str) -> None: ...
+
+
+class Confinement:
+    """The rules and masks of a node's containers. Without `identities`, it does nothing."""
+
+    def __init__(self, engine: Callable[[], Engine], identities: Identities | None) -> None:
+        self._engine = engine
+        self._identities = identities
+        self._host_names: dict[TaskId, str] = {}
+        self._starts: dict[asyncio.Event, mesh.Endpoint] = {}  # set when the start is over
+        self._renewals: set[asyncio.Task[None]] = set()
+
+    @contextlib.asynccontextmanager
+    async def starting(self, launch: Launch) -> AsyncIterator[mesh.Endpoint]:
+        """Yield the endpoint for a container that the block starts and then passes to confine().
+
+        A new host name first waits for the starts in progress, because they do not mask it.
+        """
+        if self._identities is None or launch.network is None or not launch.network.address:
+            yield mesh.Endpoint()
+            return
+        try:
+            mac_address = self._identities.mac_address(launch.task_id)
+        except Unavailable as error:
+            raise DriverFailed("network_not_ready", str(error), transient=True) from error
+        if name := launch.docker.hostname.lower():
+            self._host_names[launch.task_id] = name
+        exposed = [over for over, other in self._starts.items() if name not in other.masked_names]
+        own = asyncio.Event()
+        self._starts[own] = mesh.Endpoint(mac_address, frozenset(self._host_names.values()))
+        try:
+            for over in exposed if name else ():
+                await over.wait()
+            yield self._starts[own]
+        finally:
+            del self._starts[own]
+            own.set()
+
+    def confine(self, inspected: Raw | None) -> None:
+        """Install the rules in a running container. This method blocks, so run it on a thread."""
+        if self._identities is None or inspected is None or not inspected["State"]["Running"]:
+            return
+        networks = inspected["NetworkSettings"]["Networks"] or {}
+        own = networks.get(inspected["HostConfig"]["NetworkMode"]) or {}
+        if address := (own.get("IPAMConfig") or {}).get("IPv4Address"):
+            config = inspected["Config"]
+            # The container may be the previous agent's. By default, its host name is its short id.
+            if (name := config.get("Hostname")) and name != inspected["Id"][:SHORT_ID_CHARS]:
+                self._host_names[TaskId(config["Labels"][LABEL_TASK])] = name.lower()
+            self._identities.confine(inspected["Id"], inspected["State"]["Pid"], address)
+
+    def renew_soon(self, container_id: str) -> None:
+        """Confine a container again, because a restart gives it a new network namespace."""
+        if self._identities is not None:
+            task = asyncio.create_task(self._renew(container_id), name="docker confinement")
+            self._renewals.add(task)
+            task.add_done_callback(self._renewals.discard)
+
+    async def _renew(self, container_id: str) -> None:
+        try:
+            await self._engine().call(partial(self._confine_by_id, container_id))
+        except DriverFailed as failure:
+            log.warning("docker_not_confined container=%s code=%s", container_id[:12], failure.code)
+
+    def _confine_by_id(self, container_id: str, client: Client) -> None:
+        with contextlib.suppress(docker.errors.NotFound):
+            self.confine(client.inspect_container(container_id))
+
+    def forget(self, task_id: TaskId) -> None:
+        self._host_names.pop(task_id, None)
+
+    async def close(self) -> None:
+        for task in self._renewals:
+            task.cancel()
+        if self._renewals:
+            await asyncio.wait(self._renewals)
