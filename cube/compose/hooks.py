@@ -10,7 +10,7 @@ import copy
 from collections.abc import Container
 
 from cube.compose.section import ComposeSection, GroupDraft, Reading, is_process
-from cube.model.job import NAME_CHARS_MAX, GroupSpec
+from cube.model.job import NAME_CHARS_MAX, PIDS_MAX, GroupSpec
 from cube.model.units import format_duration
 
 # What a pre_start hook takes from its service. Docker Compose 5.5 passes on neither the user nor the
@@ -25,10 +25,8 @@ _INHERITED = (
     "depends_on_started",
     "docker.init",
     "docker.network_mode",
-    "docker.new_privileges",
     "docker.pull",
     "docker.registry_secret",
-    "resources.pids",
 )
 
 
@@ -102,6 +100,9 @@ def _fill(group: GroupDraft, service: GroupDraft, hook: ComposeSection) -> None:
     for key in _INHERITED:
         if (value := service.get(key)) is not None:
             group.put(key, copy.deepcopy(value), _origin(reading, service, key))
+    # The hook gets Docker's defaults, whatever limits its service has.
+    group.put("docker.new_privileges", True, hook.path)
+    group.put("resources.pids", PIDS_MAX, hook.path)
     mounts = service.get("mounts")
     if isinstance(mounts, list):
         kept = [dict(m) for m in mounts if isinstance(m, dict) and m.get("type") != "tmpfs"]

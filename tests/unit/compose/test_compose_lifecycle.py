@@ -57,3 +57,11 @@ def test_pre_start_hook_is_confined_to_the_internal_network_of_its_service() -> 
     web = {"image": "a", "networks": ["back"], "pre_start": [{"command": "b"}]}
     file = {"services": {"web": web}, "networks": {"back": {"internal": True}}}
     assert composed(file).spec.groups["web-pre-start-1"].internal
+
+
+def test_pre_start_hook_has_the_default_user_and_limits_of_docker() -> None:
+    confined = {"user": "5", "cap_drop": ["ALL"], "read_only": True, "pids_limit": 50}
+    web = {"image": "a", "security_opt": ["no-new-privileges"], "pre_start": [{"command": "b"}]}
+    hook = composed({"services": {"web": web | confined}}).spec.groups["web-pre-start-1"]
+    assert (hook.user, hook.docker.cap_drop, hook.docker.read_only) == ("", (), False)
+    assert (hook.pids, hook.docker.new_privileges) == (PIDS_MAX, True)
