@@ -7,6 +7,7 @@ from collections.abc import Collection, Sequence
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId
 from cube.model.job import GroupSpec, JobSpec, JobType
+from cube.model.lifecycle import Health
 from cube.model.network.service_names import NoAddress, split
 from cube.model.parsing.tree_reader import NAME_HINTS_MAX, closest_name, join
 from cube.model.task import Task
@@ -101,7 +102,7 @@ def _problem(state: ClusterState, job: Job, dependent: GroupSpec, name: str) -> 
         return f"job {other.name} is stopped"
     tasks = _tasks.of(state, other, group_name)
     if name in dependent.depends_on_started and other.spec.type is not JobType.CRON:
-        if not spec.count or any(map(_has_started, tasks)):
+        if not spec.count or any(_has_started(task, spec) for task in tasks):
             return None
         return "not started yet" + _last_failure(other, tasks)
     if other.spec.is_everywhere(spec):
@@ -123,7 +124,10 @@ def _problem(state: ClusterState, job: Job, dependent: GroupSpec, name: str) -> 
             return shortfall and shortfall + _last_failure(other, tasks)
 
 
-def _has_started(task: Task) -> bool:
+def _has_started(task: Task, group: GroupSpec) -> bool:
+    # As in Docker Compose, the hooks are part of the start. The health is unknown until they end.
+    if group.docker.post_start and not task.ended and task.health is Health.UNKNOWN:
+        return False
     # A task that exits at once is never reported as running, so it has no start time.
     return bool(task.started_at_ms) or task.exit_code is not None or task.attempt > 1
 

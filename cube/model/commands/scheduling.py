@@ -102,8 +102,8 @@ class TaskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A node's status report for one of its tasks.
 
     `released` means that nothing of the task remains on the node. `image_checked` means that
-    `health` comes from a health check built into the image. Only the node knows whether the image
-    has such a check.
+    `health` comes from a health check built into the image, or from post_start hooks. Only the
+    node knows whether the image has such a check, and when the hooks have finished.
     """
 
     task_id: TaskId

@@ -153,9 +153,11 @@ class LocalTask:
     ) -> None:
         """Update the status to report for the task. Reason and message are cleared unless given."""
         is_image_checked = self.view.image_checked or IMAGE_CHECK in self.checks
+        # Without this flag, the cluster ignores the health of a task that has no checks.
+        has_own_health = is_image_checked or bool(self.group.docker.post_start)
         self.view = msgspec.structs.replace(
             self.view,
-            image_checked=is_image_checked and not self.group.checks,
+            image_checked=has_own_health and not self.group.checks,
             attempt=self.attempt,
             state=self.view.state if state is None else state,
             reason=reason,

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
+
 from cube.model import commands as c
 from cube.model.deployment import DeploymentStatus
 from cube.model.job import (
     CheckSpec,
     CheckType,
     Constraint,
+    DockerOptions,
+    Hook,
     JobType,
     OnUpdateFailure,
     Operator,
@@ -20,7 +24,7 @@ from cube.model.job import (
     RestartPolicy,
     UpdatePolicy,
 )
-from cube.model.lifecycle import Desired, NodeStatus
+from cube.model.lifecycle import Desired, Health, NodeStatus
 from cube.model.resources import Resources
 from cube.scheduler.plan_draft import Plan
 from cube.scheduler.why.explain import explain
@@ -427,6 +431,22 @@ def test_task_waits_for_its_dependency_on_first_start_but_not_when_rescheduled()
     cluster.now_ms += 5_000
     cluster.plan()
     assert sorted(cluster.live("shop", "web")) == [0, 1]
+
+
+@pytest.mark.parametrize("health", [Health.NONE, Health.UNHEALTHY])
+def test_task_waits_for_the_post_start_hooks_of_a_plain_dependency(health: Health) -> None:
+    db = group(docker=DockerOptions(post_start=(Hook(("seed",)),)))
+    app = group(depends_on=("db",), depends_on_started=("db",))
+    cluster = Cluster("a")
+    cluster.submit(job("shop", {"db": db, "web": app}))
+    cluster.plan()
+    task_id = cluster.live("shop", "db")[0].id
+    cluster.report(task_id, "running", health=Health.UNKNOWN, image_checked=True)
+    cluster.plan()
+    assert cluster.live("shop", "web") == {}
+    cluster.report(task_id, "running", health=health, image_checked=True)
+    cluster.plan()
+    assert sorted(cluster.live("shop", "web")) == [0]
 
 
 def test_task_that_references_a_service_waits_until_the_service_has_an_address() -> None:

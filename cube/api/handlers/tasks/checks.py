@@ -43,7 +43,8 @@ async def check_views(call: Call, row: Task | Unplaced) -> tuple[CheckView, ...]
     if row.state is not TaskState.RUNNING:
         return views
     if not views:
-        return _image_check_views(row)
+        may_be_hooks = found.docker.post_start and row.health is Health.UNKNOWN
+        return () if may_be_hooks else _image_check_views(row)
     if row.node_id == call.api.cluster.node_id():
         return tuple(_with_last_result(call, row, view) for view in views)
     # The request was forwarded here, but the task has since moved. Do not forward the request a
