@@ -103,6 +103,10 @@ def _is_below(path: str, top: str) -> bool:
     return path.startswith(f"{top}/") and not path.removeprefix(f"{top}/").startswith("..")
 
 
+def _is_within(name: str, tops: tuple[str, ...]) -> bool:
+    return any(f"{name}/".startswith(f"{top}/") for top in tops)
+
+
 def _is_written(reading: Reading, path: str) -> bool:
     """Return True if a service writes to the path, or to a directory above this directory."""
     mounted = reading.inputs.mounted[path]
@@ -132,9 +136,15 @@ def _own_mounts(
     files = {
         name: file
         for name, file in mounted.files.items()
-        if name not in _PLACEHOLDER_FILES
-        and not any(f"{name}/".startswith(f"{top}/") for top in inner)
+        if name not in _PLACEHOLDER_FILES and not _is_within(name, inner)
     }
+    if empty := [name for name in mounted.empty_directories if not _is_within(name, inner)]:
+        more = f" and {len(empty) - 1} more" if len(empty) > 1 else ""
+        reading.note(
+            at,
+            f"empty directories are left out: {shown(f'{path}/{empty[0]}')}{more}; "
+            "add a file such as .gitkeep to those that tasks need",
+        )
     if not files and not mounted.trouble:
         return cover if is_read_only and inner else _volume(reading, at, mount, path)
     if is_read_only and any(_is_below(path, top) for top in reading.writable_paths):

@@ -23,6 +23,7 @@ class LocalFiles(msgspec.Struct, frozen=True):
     files: Mapping[str, LocalFile]
     is_directory: bool = False
     trouble: str = ""
+    empty_directories: tuple[str, ...] = ()  # relative paths, like the keys of `files`
 
 
 class ProjectInputs(msgspec.Struct, frozen=True):

@@ -32,11 +32,15 @@ def files_at(path: Path) -> LocalFiles | None:
 
 def _directory(top: Path) -> LocalFiles:
     files: dict[str, LocalFile] = {}
+    empty: list[str] = []
     entries = 0
     pending = [top]
     while pending:
         directory = pending.pop()
-        for child in sorted(os.scandir(directory), key=lambda entry: entry.name):
+        children = sorted(os.scandir(directory), key=lambda entry: entry.name)
+        if not children and directory != top:
+            empty.append(str(directory.relative_to(top)))
+        for child in children:
             entries += 1
             name = str(Path(child.path).relative_to(top))
             if child.is_dir(follow_symlinks=False):
@@ -49,7 +53,7 @@ def _directory(top: Path) -> LocalFiles:
                 return LocalFiles(files, True, f"has {name!r}, which is not a file")
             if len(files) > FILES_MAX or entries > ENTRIES_MAX:
                 return LocalFiles(files, True, f"has more than {FILES_MAX} files")
-    return LocalFiles(files, is_directory=True)
+    return LocalFiles(files, is_directory=True, empty_directories=tuple(sorted(empty)))
 
 
 def _file(path: Path, mode: int) -> LocalFile:

@@ -215,3 +215,19 @@ def test_volume_mounted_by_several_services_is_marked_as_shared(source: str) -> 
     everywhere = {name: {**one, "deploy": {"mode": "global"}} for name, one in services.items()}
     for group in composed({**file, "services": everywhere}).spec.groups.values():
         assert [mount.shared for mount in group.mounts] == [False, False]
+
+
+@pytest.mark.parametrize("mode", ["ro", "rw"])
+@pytest.mark.parametrize("files", [{}, {"a": LocalFile(b"a")}])
+def test_empty_directory_that_is_left_out_is_reported(
+    mode: str, files: dict[str, LocalFile]
+) -> None:
+    there = LocalFiles(files, is_directory=True, empty_directories=("cache", "logs"))
+    found = composed(web(f"./data:/data:{mode}"), mounted(data=there))
+    assert any('"data/cache" and 1 more' in note for note in found.notes)
+
+
+def test_empty_directory_with_a_mount_of_its_own_is_not_reported() -> None:
+    there = LocalFiles({}, is_directory=True, empty_directories=("logs",))
+    found = composed(web("./data:/data", "./data/logs:/logs"), mounted(data=there))
+    assert not any("empty director" in note for note in found.notes)

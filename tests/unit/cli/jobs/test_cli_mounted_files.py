@@ -7,6 +7,7 @@ from pathlib import Path
 
 from cube.cli.files.mounted_files import ENTRIES_MAX, files_at
 from cube.compose.hostpaths import FILES_MAX
+from cube.compose.surroundings import LocalFiles
 from cube.model.storage.stored_values import CONFIG_BYTES_MAX
 
 
@@ -42,3 +43,13 @@ def test_reading_a_mounted_directory_stops_at_the_file_limit(tmp_path: Path) -> 
         (many / f"{number}").mkdir()
     found = files_at(many)
     assert found is not None and found.trouble
+
+
+def test_empty_directories_below_a_mounted_directory_are_listed(tmp_path: Path) -> None:
+    assert files_at(tmp_path) == LocalFiles({}, is_directory=True)
+    (tmp_path / "cache/pages").mkdir(parents=True)
+    (tmp_path / "logs").mkdir()
+    (tmp_path / "logs/.gitkeep").touch()
+    found = files_at(tmp_path)
+    assert found is not None
+    assert found.empty_directories == ("cache/pages",)
