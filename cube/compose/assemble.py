@@ -97,7 +97,7 @@ class Assembly:
                 source = Source(file.path, project.directory, {})
                 ready = self._resolve_extends(_interpolated(found, interpolation), source, opened)
                 root = ready if root is None else settled(merged_file(root, ready))
-        self._note_unset(interpolation)
+        interpolation.note_unset(self._reading.note)
         if root is not None:
             root = settled(root)
             self._include(root, project)
@@ -152,11 +152,6 @@ class Assembly:
         return YamlNode(
             {**root.value, "services": YamlNode(extended, services.at, services.tag)}, root.at
         )
-
-    def _note_unset(self, interpolation: Interpolation) -> None:
-        for name, paths in interpolation.unset.items():
-            more = f" and {len(paths) - 1} more" if len(paths) > 1 else ""
-            self._reading.note(f"{paths[0]}{more}", f"{name} is not set, and is taken as empty")
 
     # -- other files --------------------------------------------------------------------------
 
@@ -305,7 +300,7 @@ class Assembly:
             data = self._file(path, at, required=required)
             if data is None:
                 continue
-            found = read_dotenv(named(path), data, {**own, **outer}, self._errors)
+            found = read_dotenv(named(path), data, outer, self._errors, earlier=own)
             own |= {name: value for name, value in found.items() if value is not None}
         return {**own, **outer}
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections import ChainMap
+from collections.abc import Callable, Mapping
 
 from cube.compose.interpolate import Interpolation
 from cube.model.errors import BadConfig
@@ -30,14 +31,17 @@ def read_dotenv(
     variables: Mapping[str, str] | None,
     errors: Errors,
     *,
+    earlier: Mapping[str, str] | None = None,
     is_raw: bool = False,
+    note: Callable[[str, str], None] | None = None,
 ) -> dict[str, str | None]:
     """Parse a dotenv file and return its values by name.
 
     If a line has only a name, its value is None, meaning that it should be taken from the
-    environment. Values that are not single-quoted may refer to `variables` and to earlier lines.
-    With `is_raw` (format: raw), each value is the rest of its line, verbatim. Errors are reported
-    at `path:line`.
+    environment. Values that are not single-quoted may refer to `variables`, to earlier lines and to
+    the values of `earlier` files, in this order of precedence. With `is_raw` (format: raw), each
+    value is the rest of its line, verbatim. Errors are reported at `path:line`, and so are unset
+    variables, through `note`.
     """
     variables_read: dict[str, str | None] = {}
     if len(data) > FILE_BYTES_MAX:
@@ -48,7 +52,9 @@ def read_dotenv(
     except BadConfig as bad:
         errors.add(path, bad.errors[0].problem)
         return variables_read
-    known = dict(variables or {})
+    assigned = dict(earlier or {})
+    known = ChainMap(dict(variables or {}), assigned)
+    interpolation = Interpolation(errors, known)
     number = 0
     while number < len(lines):
         line, location = lines[number].lstrip(), f"{path}:{number + 1}"
@@ -71,11 +77,13 @@ def read_dotenv(
         else:
             value, literal = (text if is_raw else _COMMENT.sub("", text).rstrip(_BLANKS)), is_raw
         if not literal and "$" in value:
-            value = Interpolation(errors, known).text(location, value)
-        variables_read[name] = known[name] = value
+            value = interpolation.text(location, value)
+        variables_read[name] = assigned[name] = value
         if len(variables_read) > NAMES_MAX:
             errors.add(path, f"has more than {NAMES_MAX} names")
             break
+    if note is not None:
+        interpolation.note_unset(note)
     return variables_read
 
 

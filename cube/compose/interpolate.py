@@ -7,7 +7,7 @@ name.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from cube.model.parsing.tree_reader import Errors, join, shown
 
@@ -79,6 +79,12 @@ class Interpolation:
             )
             return ""
         return result
+
+    def note_unset(self, note: Callable[[str, str], None]) -> None:
+        """Call `note` with a location and a message for each variable that was not set."""
+        for name, paths in self.unset.items():
+            more = f" and {len(paths) - 1} more" if len(paths) > 1 else ""
+            note(f"{paths[0]}{more}", f"{name} is not set, and is taken as empty")
 
     def _substitute(self, path: str, text: str, depth: int) -> str:
         if depth > NESTED_MAX:

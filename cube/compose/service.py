@@ -120,15 +120,20 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
     reading = section.reading
     env: dict[str, str] = {}
     origins: dict[str, str] = {}
+    inline = section.pairs("environment") or {}
+    variables = {name: value for name, value in inline.items() if value is not None}
+    variables |= reading.inputs.variables or {}
     for path, file, required, is_raw in _env_files(section):
         data = reading.file(file, path, required=required)
         if data is None:
             continue
-        found = read_dotenv(file, data, reading.inputs.variables, reading.errors, is_raw=is_raw)
+        found = read_dotenv(
+            file, data, variables, reading.errors, earlier=env, is_raw=is_raw, note=reading.note
+        )
         for name, value in found.items():
             if value is not None:
                 env[name], origins[name] = value, path
-    for name, value in (section.pairs("environment") or {}).items():
+    for name, value in inline.items():
         if not name:
             section.error("environment", "has a variable without a name")
             continue
@@ -143,6 +148,8 @@ def _environment(section: ComposeSection, group: GroupDraft) -> None:
             )
         elif name in reading.inputs.variables:
             env[name] = reading.inputs.variables[name]
+        else:
+            env.pop(name, None)
     for name, text in env.items():
         reading.put(("groups", group.name, "env", name), text, origins[name])
 
@@ -254,9 +261,11 @@ def _labels(section: ComposeSection, group: GroupDraft) -> None:
         path = section.at("label_file")
         data = section.reading.file(file, path)
         if data is not None:
-            variables = section.reading.inputs.variables
-            found = read_dotenv(file, data, variables, section.reading.errors)
-            labels |= {name: value or "" for name, value in found.items()}
+            # As in Docker Compose, a label file sees other labels, but not the environment.
+            found = read_dotenv(
+                file, data, labels, section.reading.errors, note=section.reading.note
+            )
+            labels |= {name: value for name, value in found.items() if value is not None}
     for name, value in (section.pairs("labels") or {}).items():
         labels[name] = value or ""
     if labels:

@@ -1,0 +1,50 @@
+"""Tests for the variables that env files and label files can refer to.
+
+The expected values come from `docker compose config`, version 5.5.
+"""
+
+import pytest
+
+from tests.unit.compose.composing import around, composed, service
+
+
+@pytest.mark.parametrize(
+    ("second", "value"),
+    [
+        ("X=$FILE", "first"),
+        ("FILE=second\nX=$FILE", "second"),
+        ("X=$INLINE", "inline"),
+        ("INLINE=second\nX=$INLINE", "inline"),
+        ("X=$SHELL", "shell"),
+        ("SHELL=second\nX=$SHELL", "shell"),
+    ],
+)
+def test_env_file_prefers_the_shell_then_environment_then_earlier_lines(
+    second: str, value: str
+) -> None:
+    files = {"1.env": "FILE=first\nINLINE=first\nSHELL=first", "2.env": second}
+    tree = {"env_file": list(files), "environment": {"INLINE": "inline", "SHELL": "inline"}}
+    assert service(tree, around({"SHELL": "shell"}, files)).env["X"] == value
+
+
+def test_dotenv_prefers_the_shell_to_its_earlier_lines() -> None:
+    where = around({"TAG": "shell"}, {".env": "TAG=file\nIMAGE=app:$TAG"})
+    assert service({"image": "$IMAGE"}, where).image == "app:shell"
+
+
+def test_unset_name_in_environment_removes_the_value_of_an_env_file() -> None:
+    tree = {"env_file": "a.env", "environment": ["A"]}
+    assert service(tree, around({}, {"a.env": "A=1\nB=2"})).env == {"B": "2"}
+
+
+def test_label_file_sees_earlier_label_files_but_not_the_shell() -> None:
+    files = {"1": "a=first", "2": "b=$a\na\nc=$SHELL\nbare"}
+    group = service({"label_file": list(files)}, around({"a": "shell", "SHELL": "shell"}, files))
+    assert group.docker.labels == {"a": "first", "b": "first", "c": ""}
+
+
+@pytest.mark.parametrize("key", ["env_file", "label_file"])
+def test_unset_variable_in_a_file_is_reported(key: str) -> None:
+    file = {"services": {"web": {"image": "a", key: "a.env"}}}
+    found = composed(file, around({}, {"a.env": "A=1\nURL=db://$ACCOUNT@db"}))
+    assert "a.env:2: ACCOUNT is not set, and is taken as empty" in found.notes
