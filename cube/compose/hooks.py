@@ -19,6 +19,7 @@ _INHERITED = (
     "image",
     "env",
     "networks",
+    "links",
     "internal",
     "placement",
     "depends_on",

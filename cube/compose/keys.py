@@ -112,7 +112,7 @@ SERVICE = {
     "develop": _noted("only docker compose watch reads it"),
     "device_cgroup_rules": _honoured("docker.device_cgroup_rules"),
     "devices": _honoured("docker.devices"),
-    "dns": _honoured("docker.dns"),
+    "dns": _honoured("docker.dns; loopback addresses are treated differently, with a warning"),
     "dns_opt": _honoured("docker.dns_opt"),
     "dns_search": _honoured("docker.dns_search"),
     "domainname": _honoured("docker.domainname"),
@@ -140,7 +140,7 @@ SERVICE = {
     "isolation": _noted(_NO_WINDOWS),
     "label_file": _honoured("docker.labels; `cube run` reads the file, labels wins over it"),
     "labels": _honoured("docker.labels; routes for Traefik or Caddy also become `ingress`"),
-    "links": _honoured("depends_on; `db:x` is also one of the aliases of db"),
+    "links": _honoured("depends_on; `db:x` is also one of the links"),
     "logging": _honoured("see below"),
     "mac_address": _refused("a MAC address is not set"),
     "mem_limit": _honoured("resources.memory_max; without it there is no limit"),
@@ -408,7 +408,7 @@ SECTIONS: dict[str, dict[str, Key]] = {
     },
     "service networks": {
         "aliases": _honoured(
-            "aliases; network_aliases if it means another service on another network"
+            "aliases; network_aliases unless it is on all networks of the service"
         ),
         "driver_opts": _honoured(_SINGLE_INTERFACE),
         "gw_priority": _honoured(_SINGLE_INTERFACE),

@@ -7,7 +7,6 @@ import re
 from cube.compose.notes import Weight
 from cube.compose.section import ComposeSection, GroupDraft, Reading
 from cube.model.network.templates import PLACEHOLDER
-from cube.model.parsing.addresses import is_loopback
 from cube.model.parsing.tree_reader import join
 
 
@@ -17,9 +16,6 @@ def read_resolver(section: ComposeSection, group: GroupDraft) -> None:
         entries = [entry for entry in section.words(key) or () if entry]
         if entries:
             group.put(f"docker.{key}", entries, section.at(key))
-        if key == "dns" and any(map(is_loopback, entries)) and not section.has("network_mode"):
-            message = "a loopback address is skipped; write the address of another name server"
-            section.reading.note(section.at(key), message)
     external = section.words("external_links") or ()
     if links := [
         link for link in external if link.partition(":")[2] not in ("", link.partition(":")[0])

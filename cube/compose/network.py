@@ -22,6 +22,7 @@ from cube.compose.section import (
 from cube.jobfile.keys import ALIAS, ALIAS_ACCEPTED
 from cube.jobfile.network import BARE_ADDRESS
 from cube.model.job import PARTNER_MODE, PORT_RANGE_MAX, PORTS_MAX
+from cube.model.network.addressing import ALIASES_MAX
 from cube.model.parsing.addresses import is_host_ipv4, is_loopback
 from cube.model.parsing.tree_reader import join, kind, shown
 from cube.model.units import whole_number
@@ -389,7 +390,7 @@ def read_names(
     service: str,
     declared: dict[str, ComposeNetwork],
 ) -> list[Name]:
-    """Return the service's aliases, and the aliases it gives other services through `links`."""
+    """Set the group's links, and return the service's aliases and any that it gives to others."""
     names = [Name(group.name, service, section.path)]
     if container := section.text("container_name"):
         names.append(Name(group.name, container, section.at("container_name")))
@@ -402,14 +403,31 @@ def read_names(
             continue
         word = declared[network].word if network in declared else ""
         names += [Name(group.name, str(alias), path, word) for alias in (aliases or [])[:ITEMS_MAX]]
-    for other, alias in links(section):
-        if other in groups and alias:
-            names.append(Name(groups[other], alias, section.at("links")))
+    names += _read_links(section, group, groups)
     hostname = section.text("hostname")
     # The resolver knows the other host names as names of single tasks.
     if hostname and "." not in hostname and ALIAS.fullmatch(hostname):
         names.append(Name(group.name, hostname, section.at("hostname")))
     return names
+
+
+def _read_links(section: ComposeSection, group: GroupDraft, groups: dict[str, str]) -> list[Name]:
+    """Set the group's links. Return those that cannot be links, as aliases of their targets."""
+    at, external = section.at("links"), group.get("links")
+    entries = list(external) if isinstance(external, list) else []
+    rest = []
+    for other, alias in dict.fromkeys(links(section)):
+        if other not in groups or alias in ("", other):
+            continue
+        is_in_network = not group.get("docker.network_mode")
+        if is_in_network and ALIAS.fullmatch(alias) and len(entries) < ALIASES_MAX:
+            entries.append(f"{groups[other]}:{alias}")
+            group.put("links", entries, at)
+            continue
+        rest.append(Name(groups[other], alias, at))
+        if ALIAS.fullmatch(alias):
+            section.reading.note(at, f"{alias} becomes an alias, which other services also resolve")
+    return rest
 
 
 def links(section: ComposeSection) -> list[tuple[str, str]]:
@@ -419,21 +437,29 @@ def links(section: ComposeSection) -> list[tuple[str, str]]:
 
 
 def _put_network_aliases(reading: Reading, names: list[Name]) -> list[Name]:
-    """Set the aliases that mean different services on different networks, and return the rest."""
-    claims: dict[str, list[Name]] = {}
+    """Set the aliases that must be limited to one network, and return the rest."""
+    claims: dict[str, set[tuple[str, str]]] = {}
     for entry in names:
-        claims.setdefault(entry.text.lower(), []).append(entry)
+        claims.setdefault(entry.text.lower(), set()).add((entry.group, entry.network))
     rest = []
     for entry in names:
-        rivals = claims[entry.text.lower()]
-        networks = {rival.network for rival in rivals} - {""}
-        if len(networks) < len(rivals) or all(rival.group == entry.group for rival in rivals):
-            rest.append(entry)
-            continue
-        group = GroupDraft(reading, entry.group)
-        known = group.get("network_aliases")
+        group, rivals = GroupDraft(reading, entry.group), claims[entry.text.lower()]
+        given, known = group.get("networks"), group.get("network_aliases")
+        joined = given if isinstance(given, list) else [reading.job.get("name")]
         earlier = known if isinstance(known, list) else []
-        group.put("network_aliases", [*earlier, f"{entry.network}:{entry.text}"], entry.path)
+        scoped = f"{entry.network}:{entry.text}"
+        is_contested = len({network for _, network in rivals} - {""}) < len(rivals)
+        is_everywhere = rivals == {(entry.group, str(network)) for network in joined}
+        is_valid = entry.network in joined and ALIAS.fullmatch(entry.text)
+        if is_contested or is_everywhere or not is_valid:
+            rest.append(entry)
+        elif scoped in earlier:
+            continue
+        elif len(earlier) < ALIASES_MAX:
+            group.put("network_aliases", [*earlier, scoped], entry.path)
+        else:
+            reading.note(entry.path, f"{entry.text} applies to all networks of the service")
+            rest.append(entry)
     return rest
 
 

@@ -76,6 +76,7 @@ class LaunchFile(msgspec.Struct, frozen=True, kw_only=True):
     gid: int | None = None
     data: bytes = b""
     copy_to: str = ""
+    is_writable: bool = False  # only for files that the driver adds
 
     def __repr__(self) -> str:
         return f"LaunchFile({self.value.ref}, {self.target})"

@@ -93,7 +93,7 @@ class NetworkLoop:
         on_ports_taken: Callable[[], None] = lambda: None,
     ) -> None:
         """Set up the loop. `on_ports_taken` is called whenever `ports_taken` changes."""
-        self._node_id = node_id
+        self.node_id = node_id
         self._network = network
         self._states = states
         self._holder = holder
@@ -207,7 +207,7 @@ class NetworkLoop:
         Do nothing while the node's tasks still have addresses, unless the node was removed from the
         cluster.
         """
-        if self.has_left or (state.task_numbers.get(self._node_id) and not self._is_removed):
+        if self.has_left or (state.task_numbers.get(self.node_id) and not self._is_removed):
             return
         await self._network.take_down()  # a previous agent may have created the network
         self._is_first = False

@@ -8,7 +8,10 @@ from collections.abc import Callable
 
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
+from cube.model.job import DriverName
 from cube.model.network.addressing import gateway
+from cube.model.parsing.addresses import is_node_loopback
+from cube.model.security import privileges
 from cube.model.security.apps import NameKind, owner_of
 from cube.network.core import dns
 from cube.network.core.dns_interface import NameServer
@@ -124,5 +127,19 @@ class Resolver:
         job = None if task is None else self._state().jobs.get(task.job_id)
         group = None if job is None or task is None else job.spec.groups.get(task.group)
         chosen = () if group is None else group.docker.dns
-        group_servers = tuple(server for server in chosen if table.may_forward(client, server))
+        group_servers = tuple(
+            server
+            for server in chosen
+            if table.may_forward(client, server)
+            or (is_node_loopback(server) and job and self._may_use_host(job.name))
+        )
         return group_servers or self._upstreams or self._server.upstreams()
+
+    def _may_use_host(self, job: str) -> bool:
+        """Return True if the job could reach the host's loopback addresses anyway."""
+        state = self._state()
+        node = state.nodes.get(self._loop.node_id)
+        docker = None if node is None else node.facts.drivers.get(DriverName.DOCKER)
+        allowed = "" if docker is None else docker.attributes.get(privileges.ALLOW, "")
+        is_in_app = owner_of(state.apps, NameKind.JOB.of(job))
+        return not is_in_app and not privileges.missing_privileges(("host_network",), allowed)

@@ -17,6 +17,7 @@ from cube.model.network.addressing import MeshKind, gateway, task_address
 from cube.model.network.service_names import NoAddress
 from cube.model.parsing.addresses import is_host_ipv4, join_address
 from cube.model.task import Task
+from cube.network.core.job_plan import networks_of
 from cube.network.core.service_address import address_of, client_of, variables
 from cube.network.network_loop import NetworkLoop
 from cube.sites.site_loop import SiteLoop
@@ -79,7 +80,9 @@ class LaunchNetworks:
             )
             return msgspec.structs.replace(launch, network=network)
         if settings.enabled and mesh.kind is MeshKind.ENGINE:
-            return launch
+            names = dict.fromkeys((*launch.network.names, *_engine_names(state, task)))
+            network = msgspec.structs.replace(launch.network, names=tuple(names))
+            return msgspec.structs.replace(launch, network=network)
         return msgspec.structs.replace(launch, network=None)
 
     async def ready(self, launch: Launch) -> Launch:
@@ -150,6 +153,22 @@ class LaunchNetworks:
                 raise DriverFailed("network_missing", message, transient=False)
             env[name] = join_address(*address)
         return msgspec.structs.replace(launch, env=env | launch.env, env_services={})
+
+
+def _engine_names(state: ClusterState, task: Task) -> list[str]:
+    """Return the aliases that stand in for links and SERVICE.NETWORK on the engine's networks."""
+    job, group = state.jobs.get(task.job_id), state.group_of(task)
+    if job is None or group is None:
+        return []
+    links = [link.partition(":") for other in job.spec.groups.values() for link in other.links]
+    own = (task.group, *group.aliases)
+    domains = [
+        f"{name}_default" if state.job_named(name) else name for name in networks_of(job, group)
+    ]
+    return [
+        *(alias for target, _, alias in links if target in own),
+        *(f"{name}.{domain}" for name in own for domain in domains),
+    ]
 
 
 def _partner_options(state: ClusterState, task: Task) -> DockerOptions:

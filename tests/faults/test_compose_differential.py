@@ -42,6 +42,7 @@ NAMES = (
     *SERVERS,
     *("WEB", "www", "www.shop.test", "web-back", "storefront", "shop-web-1", "web.shop_default"),
     *("database", "shop-database", "primary", "box", "store", "localhost"),
+    *("db.shop_back", "web-back.shop_back", "www.shop_back", "web.front"),
 )
 PORTS = (8080, 8081, 8083, 8084, 8090, 8091)
 

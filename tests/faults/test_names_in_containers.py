@@ -58,6 +58,7 @@ def test_compose_names_resolve_as_in_docker(tmp_path: Path) -> None:
         assert one.run("hostname -i").strip() in one.run("nslookup -type=a one.")
         settings = app.run("cat /etc/resolv.conf")
         assert "search corp.example\noptions ndots:0 timeout:3 attempts:3" in settings
+        assert "edited" in app.run("echo '# edited' >>/etc/resolv.conf && cat /etc/resolv.conf")
 
 
 ISOLATED = COMMON.replace("default: { name: front, external: true }", "own: {}")

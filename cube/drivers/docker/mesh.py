@@ -74,7 +74,11 @@ def with_resolver(launch: Launch) -> Launch:
         return launch
     text = _resolv_conf(launch, resolver)
     value = LaunchValue(StoredRef(StoredKind.CONFIG, "resolv.conf"), 0)
-    file = LaunchFile(value=value, target=RESOLV_CONF, mode=0o444, data=text.encode())
+    # Some entry points edit the file. An application must not be able to fill the host's /run.
+    is_writable = not launch.docker.read_only and not launch.app
+    file = LaunchFile(
+        value=value, target=RESOLV_CONF, mode=0o644, data=text.encode(), is_writable=is_writable
+    )
     return msgspec.structs.replace(launch, files=(*launch.files, file))
 
 

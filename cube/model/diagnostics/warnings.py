@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from cube.model.job import DriverName, GroupSpec, JobSpec, SecretRef, UpdateOrder
+from cube.model.parsing.addresses import is_loopback, is_node_loopback
 from cube.model.parsing.tree_reader import join
 from cube.model.storage.volumes import shared_by, volumes_of
 from cube.model.units import listed
@@ -50,7 +51,7 @@ def warnings(spec: JobSpec) -> list[str]:
                 f"{base}.update.order: updates stop the old task first: a node has one task of it"
             )
         if group.driver is DriverName.DOCKER:
-            messages += _secrets_in_env(base, group)
+            messages += _secrets_in_env(base, group) + _loopback_name_servers(base, group)
         if group.driver is DriverName.PROCESS:
             for port_name, port in group.ports.items():
                 if port.target not in (0, port.host):
@@ -70,6 +71,18 @@ def _hidden_domains(spec: JobSpec) -> list[str]:
     return [
         f"name: {spec.name} is a top-level domain, so for tasks in this job's networks "
         f"{min(spec.groups)}.{spec.name} leads to this job, not to the internet"
+    ]
+
+
+def _loopback_name_servers(base: str, group: GroupSpec) -> list[str]:
+    """Warn about loopback name servers, which Docker would look for in the container."""
+    servers = () if group.docker.network_mode else filter(is_loopback, group.docker.dns)
+    return [
+        f"{base}.docker.dns: {server} means the node, not the container, and is skipped unless the "
+        "node allows host_network and the job is in no application"
+        if is_node_loopback(server)
+        else f"{base}.docker.dns: {server} is skipped; write the address of another name server"
+        for server in servers
     ]
 
 

@@ -21,6 +21,14 @@ def is_host_ipv4(text: str) -> bool:
     return not (address.is_unspecified or address.is_multicast or address.is_reserved)
 
 
+def is_node_loopback(name_server: str) -> bool:
+    """Return True if a job that names this server means a loopback address of its node.
+
+    The exceptions stand for the container itself and for the engine's resolver.
+    """
+    return name_server.startswith("127.") and name_server not in ("127.0.0.1", "127.0.0.11")
+
+
 def is_loopback(host: str) -> bool:
     """Return True if the host is a loopback address or `localhost`."""
     address = _ip(host)

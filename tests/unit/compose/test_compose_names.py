@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from cube.compose.older_clusters import for_level
+from cube.model.diagnostics.warnings import warnings
+from cube.model.levels import SINCE, features_used
 from tests.unit.compose.composing import composed, service
 
 
@@ -23,3 +26,29 @@ def test_fixed_address_that_another_service_names_gets_a_warning() -> None:
         "db": {"image": "i", "networks": {"default": {"ipv4_address": "172.29.7.2"}}},
     }
     assert any("app names 172.29.7.2" in note for note in composed({"services": services}).notes)
+
+
+def test_network_aliases_and_links_become_aliases_while_the_cluster_is_being_upgraded() -> None:
+    networks = {"default": {"aliases": ["all"]}, "back": {"aliases": ["all", "inner"]}}
+    services = {
+        "db": {"image": "i", "networks": networks},
+        "web": {"image": "i", "links": ["db:sql"]},
+    }
+    spec = composed({"services": services, "networks": {"back": {}}}).spec
+    db = spec.groups["db"]
+    assert (db.aliases, db.network_aliases) == (("all",), ("shop_back:inner",))
+    older, _ = for_level(spec, 3)
+    assert older.groups["db"].aliases == ("all", "inner", "sql")
+    assert not list(features_used(older, SINCE))
+
+
+def test_loopback_name_servers_get_warnings() -> None:
+    tree = {"image": "i", "dns": ["127.0.0.1", "127.0.53.1", "192.0.2.1"]}
+    own, node = warnings(composed({"services": {"web": tree}}).spec)
+    assert "127.0.0.1 is skipped" in own
+    assert "127.0.53.1 means the node" in node
+
+
+def test_project_whose_service_names_hide_public_names_gets_a_warning() -> None:
+    [warning] = warnings(composed({"name": "com", "services": {"api": {"image": "i"}}}).spec)
+    assert "api.com leads to this job, not to the internet" in warning

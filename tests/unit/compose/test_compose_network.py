@@ -113,9 +113,7 @@ def test_service_on_a_named_docker_network_publishes_ports_on_its_node_only() ->
     )
 
 
-def test_container_names_hostnames_and_link_names_in_a_compose_file_become_network_aliases() -> (
-    None
-):
+def test_container_names_and_hostnames_become_aliases_and_link_names_stay_private() -> None:
     found, notes = groups(
         {
             "my_db": {
@@ -126,7 +124,8 @@ def test_container_names_hostnames_and_link_names_in_a_compose_file_become_netwo
             "web": {"links": ["my_db:store", "my_db"], "hostname": "www.example.com"},
         }
     )
-    assert found["my-db"].aliases == ("my_db", "Shop-DB", "database", "pg", "store")
+    assert found["my-db"].aliases == ("my_db", "Shop-DB", "database", "pg")
+    assert found["web"].links == ("my-db:store",)
     assert found["web"].aliases == ()
     assert found["web"].depends_on == ("my-db",)
     assert notes == ("services.my_db: is called my-db in Cube",)

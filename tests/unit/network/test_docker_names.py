@@ -99,3 +99,23 @@ def test_silent_and_failing_servers_are_skipped_before_musl_gives_up() -> None:
             await asyncio.sleep(5)
 
     run_virtual(main())
+
+
+def test_name_followed_by_a_network_resolves_only_on_that_network() -> None:
+    names = Names()
+    queue = container(networks=("my-mq", "shop", "Back.end"), network_aliases=("Back.end:far",))
+    names.cluster.submit(job("my-mq", {"g": queue}))
+    client = address(names.cluster.run("my-mq", "g", "n1")[0], 1)
+    names.refresh()
+    vip = [names.vip("my-mq", "g")]
+    for name in ("g.my_mq_default", "g.back.end", "far.back.end", "g.shop_default"):
+        assert names.ask(client, name) == vip, name
+    assert names.ask(client, "far.shop_default") == names.ask(names.web, "g.back.end") == "upstream"
+
+
+def test_name_followed_by_a_job_does_not_lead_to_a_guest_on_its_network() -> None:
+    names = Names()
+    names.cluster.submit(job("guest", {"db": container(networks=("shop",))}))
+    guest = address(names.cluster.run("guest", "db", "n1")[0], 1)
+    names.refresh()
+    assert names.ask(guest, "db.shop") == [names.vip("shop", "db")]

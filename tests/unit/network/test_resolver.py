@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 
+import msgspec
 import pytest
 
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
 from cube.model.job import DockerOptions
+from cube.model.launch import DriverInfo
 from cube.model.network.addressing import service_address
+from cube.model.security.apps import App
 from cube.network.core.dns_interface import Answer
 from cube.network.resolver import Resolver
-from tests.fakes.mesh_cluster import ON, MeshCluster, address, container
+from tests.fakes.mesh_cluster import ON, MeshCluster, address, container, mesh_facts
 from tests.fakes.network import World, networked
 from tests.support.builders import job
 from tests.support.virtual_time import run_virtual
@@ -172,5 +175,32 @@ def test_custom_dns_server_of_a_group_is_used_only_if_the_task_is_allowed_to_rea
         await asyncio.sleep(1)
         await world.resolver.answer(question("example.org"), address(task, 1), False)
         assert world.server.asked == [chosen if is_used else "10.0.0.53"]
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize(
+    ("server", "allow", "owned", "is_used"),
+    [
+        ("127.0.53.1", "bind,host_network", "job=other", True),
+        ("127.0.53.1", "bind", "job=other", False),
+        ("127.0.53.1", "host_network", "job=asker", False),
+        ("127.0.0.1", "host_network", "job=other", False),
+    ],
+)
+def test_loopback_name_server_needs_host_network_and_no_application(
+    server: str, allow: str, owned: str, is_used: bool
+) -> None:
+    async def main() -> None:
+        docker = DriverInfo("docker", healthy=True, attributes={"allow": allow})
+        cluster = MeshCluster(mesh_facts("a", drivers={"docker": docker}))
+        cluster.submit(job("asker", {"web": container(docker=DockerOptions(dns=(server,)))}))
+        cluster.run("asker", "web", "a")
+        world = ResolverWorld(cluster)
+        await asyncio.sleep(1)
+        state = msgspec.structs.replace(cluster.state, apps={"shop": App(owned=(owned,))})
+        resolver = Resolver(world.loop, world.server, lambda: state, ())
+        await resolver.answer(question("example.org"), world.asker(), False)
+        assert world.server.asked == [server if is_used else "10.0.0.53"]
 
     run_virtual(main())

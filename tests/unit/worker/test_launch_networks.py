@@ -67,12 +67,22 @@ def test_task_placed_before_the_network_was_enabled_gets_no_network() -> None:
 
 def test_node_without_mesh_uses_docker_networks_only_if_it_supports_them() -> None:
     machine = networked("a", settings=NetworkSettings())
-    for kind, expected in ((MeshKind.ENGINE, REQUESTED), (MeshKind.NONE, None)):
+    on_engine = LaunchNetwork(("db", "db.shop_default"), ("shop",))
+    for kind, expected in ((MeshKind.ENGINE, on_engine), (MeshKind.NONE, None)):
         machine.do(c.RegisterNode(msgspec.structs.replace(in_mesh("a"), mesh=Mesh(kind))))
         assert launch_network(machine) is None
         machine.do(switched(ON, on=True))
         assert launch_network(machine) == expected
         machine.do(switched(ON, on=False))
+
+
+def test_link_becomes_an_alias_of_its_target_on_docker_networks() -> None:
+    machine = MeshCluster(msgspec.structs.replace(in_mesh("a"), mesh=Mesh(MeshKind.ENGINE)))
+    machine.submit(job("shop", {"db": container(), "web": container(links=("db:sql",))}))
+    machine.run("shop", "db", "a")
+    found = launch_network(machine)
+    assert found is not None
+    assert "sql" in found.names
 
 
 async def test_task_does_not_start_until_the_network_is_ready(

@@ -63,7 +63,7 @@ class FileMounts:
         mode = TRAVERSE_ALL if userns else TRAVERSE_OWNER
         written = await asyncio.to_thread(self._files.write, launch, owner, mode=mode)
         mounts = tuple(
-            MountSpec(MountType.BIND, file.target, str(path), read_only=True)
+            MountSpec(MountType.BIND, file.target, str(path), read_only=not file.is_writable)
             for file, path in written
         )
         return msgspec.structs.replace(launch, mounts=launch.mounts + mounts)

@@ -86,6 +86,17 @@ def test_task_on_the_cluster_network_uses_gateway_for_dns_unless_it_mounts_resol
     assert mesh.with_resolver(LAUNCH) is LAUNCH
 
 
+def test_resolv_conf_is_writable_except_in_applications_and_read_only_containers() -> None:
+    launch = msgspec.structs.replace(LAUNCH, network=MESH)
+    variants: list[dict[str, Any]] = [
+        {},
+        {"app": "shop"},
+        {"docker": DockerOptions(read_only=True)},
+    ]
+    files = [mesh.with_resolver(msgspec.structs.replace(launch, **v)).files[0] for v in variants]
+    assert [file.is_writable for file in files] == [True, False, False]
+
+
 def test_container_is_created_on_its_first_network_with_its_aliases() -> None:
     network = LaunchNetwork(("db", "db.shop"), ("shop", "back end"))
     first, second = network_names(msgspec.structs.replace(LAUNCH, network=network))
