@@ -210,6 +210,11 @@ def _describe_unsettled(group_pass: GroupPass, version: int) -> str:
     text = f"{group_pass.progress.unsettled} of {group_pass.name}"
     stuck = [found.task for found in group_pass.draft.misplaced if found.is_stuck]
     if not tasks_with_message:
+        if group_pass.group.docker.post_start and any(
+            task.state is TaskState.RUNNING and task.health is Health.UNKNOWN
+            for task in group_pass.tasks
+        ):
+            return f"{text} (its post_start hooks may still be running)"
         return text + (f" (no other node fits {stuck[0].name})" if stuck else "")
     first = min(tasks_with_message, key=lambda task: (task.slot, -task.created_at_ms, task.id))
     return f"{text} ({first.name}: {status_message(first)})"

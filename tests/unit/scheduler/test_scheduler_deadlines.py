@@ -11,6 +11,8 @@ from cube.model.deployment import DeploymentStatus
 from cube.model.job import (
     CheckSpec,
     CheckType,
+    DockerOptions,
+    Hook,
     MountSpec,
     MountType,
     PortSpec,
@@ -207,3 +209,12 @@ def test_waiting_for_a_lease_to_expire_does_not_fail_the_rollout() -> None:
     cluster.roll()
     assert cluster.deployment().version == 2
     assert cluster.deployment().status is DeploymentStatus.SUCCESSFUL
+
+
+def test_missed_deadline_names_unfinished_post_start_hooks() -> None:
+    cluster = Cluster("a")
+    cluster.submit(web(1, update=UPDATE, docker=DockerOptions(post_start=(Hook(("hang",)),))))
+    cluster.plan()
+    cluster.report(cluster.live("web")[0].id, "running", health=Health.UNKNOWN, image_checked=True)
+    pass_ms(cluster, 2 * DEADLINE_MS)
+    assert "post_start" in cluster.deployment().message
