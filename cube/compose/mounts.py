@@ -140,6 +140,20 @@ def listed_sources(service: object) -> list[tuple[str, bool]]:
     return sources
 
 
+def sources_by_user(reading: Reading) -> list[set[str]]:
+    """Return the sources that each service lists, and again for each `volumes_from` that names it."""
+    trees = [tree for _, tree in reading.services.values()]
+    for _, tree in reading.services.values():
+        items = tree.get("volumes_from") if isinstance(tree, dict) else None
+        names = [str(item).partition(":")[0] for item in items] if isinstance(items, list) else []
+        trees += [
+            reading.services[name][1]
+            for name in names[:VOLUMES_FROM_MAX]
+            if name in reading.services
+        ]
+    return [{source for source, _ in listed_sources(tree)} for tree in trees]
+
+
 def collect_local_paths(reading: Reading) -> None:
     """Record which relative paths the services mount, and which of them they can write to."""
     for _, service in reading.services.values():
@@ -206,10 +220,16 @@ def _apply_option(reading: Reading, path: str, mount: Mount, option: str) -> Non
 def _anonymous_volume_name(reading: Reading, path: str, target: str) -> str:
     """Return a name of the form PROJECT_SERVICE-PATH for an anonymous volume.
 
-    The stable name lets the service's next task reuse the volume.
+    The stable name lets the service's next task reuse the volume. Report an error if another
+    mount has that name too, because they would overwrite each other's data.
     """
     service = path.split(".")[1] if path.startswith("services.") else ""
-    return storage_name(f"{reading.job.get('name', '')}_{service}{target}").rstrip("-")
+    name = storage_name(f"{reading.job.get('name', '')}_{service}{target}").rstrip("-")
+    owner = f"{path.rpartition('[')[0]}:{plain_path(target)}"
+    if reading.volume_owners.setdefault(name, owner) != owner:
+        problem = f"would be the volume {name}, which belongs to another mount"
+        reading.errors.add(path, problem, "write NAME:/path, and list NAME under volumes")
+    return name
 
 
 # System directories. A missing path under one of these is not application data, so creating an

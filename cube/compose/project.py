@@ -14,7 +14,7 @@ from cube.compose.assemble import DOTENV, Assembly, ComposeFile
 from cube.compose.builds import order_builds
 from cube.compose.dotenv import read_dotenv
 from cube.compose.hooks import add_pre_start_groups
-from cube.compose.mounts import collect_local_paths, listed_sources
+from cube.compose.mounts import collect_local_paths, sources_by_user
 from cube.compose.name_resolution import note_fixed_addresses
 from cube.compose.network import Name, put_names, read_top_networks
 from cube.compose.notes import Weight, summarize_notes
@@ -376,7 +376,7 @@ def _groups(reading: Reading, names: list[str]) -> dict[str, str]:
 def _volumes(root: ComposeSection, project: str, job: str) -> dict[str, str]:
     """Map the file's volume keys to volume names, using Docker Compose's PROJECT_NAME format."""
     volumes = {}
-    used = [dict(listed_sources(service)) for _, service in root.reading.services.values()]
+    used = sources_by_user(root.reading)
     for path, name, tree in root.named("volumes"):
         inner = ComposeSection(root.reading, path, "volume", tree)
         given, is_external = inner.name()
@@ -387,6 +387,8 @@ def _volumes(root: ComposeSection, project: str, job: str) -> dict[str, str]:
         users = sum(name in sources for sources in used)
         if users and (mount := driver_mount(inner, name, users)):
             root.reading.driver_mounts[name] = mount
+        elif users:
+            root.reading.volume_owners[volumes[name]] = name
         if not given and not is_external and project != job:
             root.reading.former_volumes[volumes[name]] = storage_name(f"{job}_{name}")
     return volumes

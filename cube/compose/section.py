@@ -69,6 +69,8 @@ class Reading:
         ] = {}  # mounted paths that the caller must inspect before conversion can continue
         # maps each volume name to the local path that the volume replaces
         self.volumes: dict[str, str] = {}
+        # maps the name of each named or anonymous volume to the key or mount that it stands for
+        self.volume_owners: dict[str, str] = {}
         self.writable_paths: set[str] = set()  # local paths that any service mounts read-write
         self.local_paths: set[str] = set()  # local paths that any service mounts
         # maps the key of each volume with `driver_opts` to the mount that they describe

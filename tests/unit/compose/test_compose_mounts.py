@@ -187,3 +187,30 @@ def test_volumes_from_shares_named_and_anonymous_volumes() -> None:
 def test_docker_socket_gets_a_warning() -> None:
     found = composed(project(web=["/var/run/docker.sock:/s:ro"]))
     assert "only the containers of its own node" in found.warnings[0]
+
+
+@pytest.mark.parametrize(
+    "services",
+    [
+        {"search.a": ["/data"], "search.b": ["/data"]},
+        {"db": ["/old/data"], "db-old": [{"type": "volume", "target": "/data"}]},
+        {"db": ["/a/b", "/a-b"]},
+        {"web": ["db-data:/data"], "db": ["/data"]},
+    ],
+)
+def test_anonymous_volume_is_never_shared_by_accident(services: dict[str, list[object]]) -> None:
+    file = project(None, **services) | {"volumes": {"db-data": None}}
+    [message] = errors(file).values()
+    assert "belongs to another mount" in message
+
+
+def test_anonymous_volume_may_have_the_name_of_an_unused_volume() -> None:
+    file = project(db=["/data", "/data/"]) | {"volumes": {"db-data": None}}
+    assert [source for source, _ in places(composed(file), "db")] == ["shop_db-data"]
+
+
+def test_tmpfs_volume_is_shared_through_volumes_from() -> None:
+    file = project({"type": "tmpfs", "device": "tmpfs"}, app=["data:/a"], web=[])
+    file["services"]["web"]["volumes_from"] = ["app"]
+    found = composed(file)
+    assert places(found, "web") == places(found, "app") == [("shop_data", "/a")]
