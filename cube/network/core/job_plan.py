@@ -67,7 +67,8 @@ class JobPart(msgspec.Struct, frozen=True, gc=False):
     """One job's services, ports and task addresses in a node's network plan (NodeNetwork).
 
     `nodes` holds the nodes that run the job's tasks. If any of these nodes changes, the part must
-    be recomputed. `published` is keyed by port_key.
+    be recomputed. `published` is keyed by port_key. `loopback_range_ports` holds all but the first
+    port of each range that is limited to one address.
     """
 
     nodes: frozenset[NodeId]
@@ -76,6 +77,7 @@ class JobPart(msgspec.Struct, frozen=True, gc=False):
     port_ranges: tuple[PortRange, ...]
     host_ports: tuple[HostPort, ...]
     loopback_ports: tuple[HostPort, ...]
+    loopback_range_ports: tuple[HostPort, ...]
     process_ports: tuple[tuple[Protocol, int], ...]
     awaited_ports: tuple[tuple[Protocol, int], ...]
     local_tasks: tuple[TaskAddress, ...]
@@ -201,6 +203,7 @@ class _JobPartBuilder:
         self._port_ranges: list[PortRange] = []
         self._host_ports: list[HostPort] = []
         self._loopback_ports: list[HostPort] = []
+        self._loopback_range_ports: list[HostPort] = []
         self._process_ports: list[tuple[Protocol, int]] = []
         self._awaited_ports: list[tuple[Protocol, int]] = []
         self._local_tasks: list[TaskAddress] = []
@@ -293,9 +296,12 @@ class _JobPartBuilder:
                 # accepted addresses with a trailing bracket, which would be a syntax error in the
                 # rules.
                 at = "127.0.0.1" if ":" in port.address else port.address.removesuffix("]")
-                self._loopback_ports += [
+                self._loopback_ports.append(
+                    HostPort(port.protocol, port.host, host_port.endpoint, at)
+                )
+                self._loopback_range_ports += [
                     HostPort(port.protocol, port.host + n, Endpoint(address, port.target + n), at)
-                    for n in range(min(count, PORT_MAX + 1 - port.target))
+                    for n in range(1, min(count, PORT_MAX + 1 - port.target))
                 ]
             elif count > 1 and port.target + count - 1 <= PORT_MAX:
                 self._port_ranges.append(
@@ -404,6 +410,7 @@ class _JobPartBuilder:
             port_ranges=tuple(sorted(self._port_ranges, key=lambda entry: entry.endpoint is None)),
             host_ports=tuple(self._host_ports),
             loopback_ports=tuple(self._loopback_ports),
+            loopback_range_ports=tuple(self._loopback_range_ports),
             process_ports=tuple(self._process_ports),
             awaited_ports=tuple(self._awaited_ports),
             local_tasks=tuple(self._local_tasks),

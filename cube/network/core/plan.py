@@ -8,6 +8,7 @@ in a job file apply to all of a group's tasks at once, regardless of each task's
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import NamedTuple
 
 import immutables
 
@@ -19,10 +20,17 @@ from cube.model.network.addressing import gateway
 from cube.model.network.ingress import INGRESS_JOB
 from cube.network.core.job_plan import JobPart, MeshNode, ingress_network, part_of, replaced_spec
 from cube.network.core.port_ranges import split
-from cube.network.core.values import NodeNetwork, Peer, PortRange, PublishedPort
+from cube.network.core.values import HostPort, NodeNetwork, Peer, PortRange, PublishedPort
 
 _ABSENT_STATUSES = (NodeStatus.DOWN, NodeStatus.LEFT)
 _NO_SUSPECTS: frozenset[NodeId] = frozenset()
+
+
+class _Ranges(NamedTuple):
+    """The ranges that a node forwards at all addresses, and the ports of those at one address."""
+
+    everywhere: tuple[PortRange, ...] = ()
+    loopback: tuple[HostPort, ...] = ()
 
 
 def plan(
@@ -54,7 +62,7 @@ class Planner:
         self._parts: dict[JobId, tuple[tuple[object, ...], JobPart]] = {}
         self._last: NodeNetwork | None = None
         # the inputs and the result of _port_ranges(), which looks at every port
-        self._ranges: tuple[object, object, tuple[PortRange, ...]] = (None, None, ())
+        self._ranges: tuple[object, object, _Ranges] = (None, None, _Ranges())
 
     def plan(
         self, state: ClusterState, suspects: frozenset[NodeId] = _NO_SUSPECTS
@@ -93,6 +101,8 @@ class Planner:
         for part in parts:
             clients.update(part.clients)
         published = self._published(state)
+        ranges = self._port_ranges(state, published)
+        loopback = [port for part in parts for port in part.loopback_ports]
         return NodeNetwork(
             range=settings.range,
             number=me.number,
@@ -102,10 +112,10 @@ class Planner:
             peers=peers_of(state.nodes.values(), me),
             services=tuple([service for part in parts for service in part.services]),
             published=published,
-            port_ranges=self._port_ranges(state, published),
+            port_ranges=ranges.everywhere,
             host_ports=tuple([port for part in parts for port in part.host_ports]),
             outside_nodes=_outside_nodes(state.nodes.values()),
-            loopback_ports=tuple([port for part in parts for port in part.loopback_ports]),
+            loopback_ports=(*loopback, *ranges.loopback),
             process_ports=tuple(sorted([port for part in parts for port in part.process_ports])),
             awaited_ports=tuple(sorted([port for part in parts for port in part.awaited_ports])),
             local_tasks=tuple([task for part in parts for task in part.local_tasks]),
@@ -140,41 +150,58 @@ class Planner:
         return parts
 
     def _published(self, state: ClusterState) -> tuple[PublishedPort, ...]:
+        """Return the published ports, except those at which another job's task has its clients."""
         ports = {
             key: port
             for job_id, (_, part) in self._parts.items()
             for key, port in part.published.items()
-            if state.published.get(key, ())[:1] == (job_id,)
+            if _is_owner(state, key, job_id)
         }
+        for job_id, (_, part) in self._parts.items():
+            public = [(port.protocol, port.port) for port in part.host_ports if not port.is_private]
+            for protocol, number in (*public, *part.process_ports, *part.awaited_ports):
+                if not _is_owner(state, key := port_key(number, protocol), job_id):
+                    ports.pop(key, None)
         return tuple([ports[key] for key in sorted(ports)])
 
-    def _port_ranges(
-        self, state: ClusterState, published: tuple[PublishedPort, ...]
-    ) -> tuple[PortRange, ...]:
+    def _port_ranges(self, state: ClusterState, published: tuple[PublishedPort, ...]) -> _Ranges:
         """Return the parts of each range that its job owns, without overlaps.
 
         A port that was assigned to another job's task before the range existed stays with the task.
         """
-        wanted = [(id_, e) for id_, (_, part) in self._parts.items() for e in part.port_ranges]
+        parts = [(id_, part) for id_, (_, part) in self._parts.items()]
+        wanted = [(id_, entry) for id_, part in parts for entry in part.port_ranges]
+        limited = [(id_, ports) for id_, part in parts if (ports := part.loopback_range_ports)]
         assigned = {
             port_key(port.host, port.protocol)
-            for task in (state.tasks_of_node(self._node_id) if wanted else ())
+            for task in (state.tasks_of_node(self._node_id) if wanted or limited else ())
             if not task.released
             for port in task.ports
             if _is_published_by_other(state, port_key(port.host, port.protocol), task.job_id)
         }
-        inputs = (wanted, published, assigned)
+        inputs = (wanted, limited, published, assigned)
         if self._ranges[0] is state.published and self._ranges[1] == inputs:
             return self._ranges[2]
         used = assigned | {port_key(entry.port, entry.protocol) for entry in published}
         found: list[PortRange] = []
         for job_id, entry in wanted:
             keys = {port_key(number, entry.protocol) for number in entry.numbers} - used
-            own = {key for key in keys if state.published.get(key, ())[:1] == (job_id,)}
+            own = {key for key in keys if _is_owner(state, key, job_id)}
             used |= own
             found += split(entry, {key // 2 for key in own}.__contains__)
-        self._ranges = (state.published, inputs, tuple(found))
+        loopback = [
+            port
+            for job_id, ports in limited
+            for port in ports
+            if (key := port_key(port.port, port.protocol)) not in assigned
+            and _is_owner(state, key, job_id)
+        ]
+        self._ranges = (state.published, inputs, _Ranges(tuple(found), tuple(loopback)))
         return self._ranges[2]
+
+
+def _is_owner(state: ClusterState, key: int, job_id: JobId) -> bool:
+    return state.published.get(key, ())[:1] == (job_id,)
 
 
 def _is_published_by_other(state: ClusterState, key: int, job_id: JobId) -> bool:

@@ -12,13 +12,16 @@ import msgspec
 
 from cube.model.cluster import Job, Node, in_mesh, port_key, published_keys
 from cube.model.job import DriverName, GroupSpec, JobSpec, Protocol
+from cube.model.levels import OWNERSHIP
 from cube.model.network.addressing import (
     NODE_NUMBER_MAX,
     TASK_NUMBER_MAX,
     TASK_NUMBER_MIN,
     first_service_number,
 )
+from cube.model.network.ingress import is_private_port
 from cube.model.outcome import Rejected, RejectReason
+from cube.model.task import Task
 from cube.model.units import whole_number
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.apps import shown_job
@@ -111,7 +114,7 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
     """Return a rejection if a fixed host port of the job is unavailable, or None otherwise.
 
     A port is unavailable if another job publishes it. In addition, a job cannot publish an agent's
-    port or another job's host port.
+    port, another job's host port, or a single port that was assigned to another job's task.
     """
     own_job = draft.job_named(spec.name)
     wanted = tuple(_fixed_ports(spec))
@@ -140,7 +143,48 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
                 return _port_conflict(
                     key, new[key], f"is a host port of job {shown_job(draft, job.name)}"
                 )
+    return _assigned_port_conflict(draft, spec, new) if draft.level >= OWNERSHIP else None
+
+
+def _assigned_port_conflict(draft: Draft, spec: JobSpec, new: dict[int, str]) -> Rejected | None:
+    """Reject a newly published port at which another job's task already has its clients.
+
+    One of the two jobs would get the other's clients on that node. Ranges are accepted, because a
+    wide range would rarely be free on all nodes.
+    """
+    singles = new.keys() & {
+        port_key(port.publish, port.protocol)
+        for group in spec.groups.values()
+        for port in group.ports.values()
+        if port.count == 1
+    }
+    holders = sorted(
+        (key, task_id)
+        for used in (draft.base.ports.values() if singles else ())
+        for key, task_id in used.items()
+        if key in singles
+    )
+    for key, task_id in holders:
+        task = draft.base.tasks[task_id]
+        if task.job != spec.name and task.live and _is_open_at(draft, task, key):
+            by = (
+                f"was assigned to a task of job {shown_job(draft, task.job)}; publish another "
+                "port, or replace that task first"
+            )
+            return _port_conflict(key, new[key], by)
     return None
+
+
+def _is_open_at(draft: Draft, task: Task, key: int) -> bool:
+    """Return True if the scheduler chose this port for the task, and other hosts can reach it."""
+    group = draft.base.group_of(task)
+    for port in task.ports:
+        if group is not None and port_key(port.host, port.protocol) == key:
+            wanted = group.ports.get(port.name)
+            is_chosen = wanted is not None and port.host not in (wanted.host, wanted.publish)
+            is_private = port.address or (task.number and is_private_port(group, port.name))
+            return is_chosen and not is_private
+    return False
 
 
 def _fixed_ports(spec: JobSpec) -> Iterator[tuple[int, str, bool]]:
