@@ -56,6 +56,59 @@ NIGHTLY = {
     "name": "nightly", "type": "cron", "cron": {"schedule": "0 3 1 1 *"},
     "groups": {"x": {"driver": "process", "command": ["true"]}},
 }  # fmt: skip
+_HOOK = {
+    "command": ["true"],
+    "user": "root",
+    "privileged": True,
+    "working_dir": "/srv",
+    "env": {"A": "a"},
+}
+# A job that is generated from the schema is rarely valid, so it seldom gets past the parser. This
+# one is valid, and is sent with one value changed at a time.
+CONTAINERS = {
+    "name": "containers",
+    "type": "service",
+    "groups": {
+        "db": {
+            "image": "busybox",
+            "internal": True,
+            "networks": ["back"],
+            "network_aliases": ["back:sql"],
+            "mounts": [
+                {
+                    "type": "filesystem",
+                    "fs_type": "cifs",
+                    "source": "//127.0.0.1/share",
+                    "target": "/share",
+                    "options": "vers=3.0",
+                    "options_secret": "db-password",
+                },
+                {"type": "volume", "source": "db", "target": "/v", "no_copy": True, "subpath": "a"},
+                {"type": "bind", "source": "/srv", "target": "/srv", "options": "rslave"},
+                {"type": "tmpfs", "target": "/t", "mode": "0700", "uid": 1, "options": "noatime"},
+            ],
+        },
+        "web": {
+            "image": "busybox",
+            "networks": ["back"],
+            "links": ["db:database"],
+            "depends_on": ["db"],
+            "depends_on_started": ["db"],
+            "templates": True,
+            "ports": {
+                "rtp": {"target": 10_000, "publish": 10_000, "count": 100, "protocol": "udp"},
+                "ftp": {"target": 21, "host": 2_100, "count": 10, "address": "192.0.2.1"},
+            },
+            "docker": {
+                "hostname": "web-{{.Task.Slot}}",
+                "new_privileges": True,
+                "post_start": [_HOOK],
+                "pre_stop": [_HOOK],
+            },
+        },
+    },
+}
+JOB_OPERATIONS = ("POST /v1/jobs", "POST /v1/jobs/validate", "POST /v1/jobs/plan")
 # Names of existing resources, keyed by the preceding URL path segment. Random names are tried too.
 NAMES = {
     "apps": "fuzzed",
@@ -115,6 +168,7 @@ class Target:
         self.ask("PUT", "/v1/nodes/n1/eligibility", {"eligible": True})
         self.ask("PUT", "/v1/secrets/db-password", {"value": "x"})
         self.ask("PUT", "/v1/configs/motd", {"value": "x"})
+        self.ask("POST", "/v1/jobs/plan", CONTAINERS)  # check that the job is still valid
         self.ask("POST", "/v1/jobs", NIGHTLY)
         self.ask("POST", "/v1/jobs", SHOP)
         if self.ask("GET", "/v1/jobs/shop")["status"] == "stopped":
@@ -238,9 +292,24 @@ def _cases(operation: Any, known: dict[str, str]) -> st.SearchStrategy[Any]:
     found = [operation.as_strategy(path_parameters=known) if known else operation.as_strategy()]
     if known:
         found.append(operation.as_strategy())
+    if operation.label in JOB_OPERATIONS:
+        bodies = _mutations(CONTAINERS)
+        found.append(st.builds(operation.Case, body=bodies, media_type=st.just("application/json")))
     with contextlib.suppress(Exception):  # Some operations have no invalid inputs.
         found.append(operation.as_strategy(generation_mode=GenerationMode.NEGATIVE))
     return st.one_of(found)
+
+
+def _mutations(tree: Any) -> st.SearchStrategy[Any]:
+    """Return a strategy for copies of a JSON value in which one scalar is replaced."""
+    if isinstance(tree, dict):
+        return st.sampled_from(list(tree)).flatmap(
+            lambda key: _mutations(tree[key]).map(lambda new: tree | {key: new})
+        )
+    if isinstance(tree, list):
+        return _mutations(dict(enumerate(tree))).map(lambda items: list(items.values()))
+    suffixed = st.text(",:=/.%{} \n\0a1", max_size=4).map(lambda end: f"{tree}{end}")
+    return st.none() | st.booleans() | st.integers(-1, 70_000) | st.text() | suffixed
 
 
 def _names(at: Target, path: str) -> dict[str, str]:

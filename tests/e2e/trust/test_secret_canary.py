@@ -7,6 +7,7 @@ output are then searched for those values.
 from __future__ import annotations
 
 import base64
+import contextlib
 import hashlib
 import json
 import os
@@ -25,6 +26,7 @@ from cube.api.call import Kind
 from cube.api.routes import ROUTES
 from cube.drivers.task_files import ROOTS
 from tests.e2e.harness import ROOT, Node, TestCluster, wait_for
+from tests.e2e.jobs.test_names_on_one_engine import form_cluster
 
 pytestmark = pytest.mark.e2e
 
@@ -157,6 +159,65 @@ def test_secret_values_never_appear_in_files_responses_or_logs(
         "the files in memory are gone",
         lambda: not any(in_memory(node_id) for node_id in node_ids),
     )
+
+
+@pytest.mark.docker
+def test_secret_values_are_hidden_in_the_failures_of_hooks_and_mounts(
+    docker_cluster: TestCluster, tmp_path: Path
+) -> None:
+    cluster = docker_cluster
+    cluster.environment |= {
+        "CUBE_LOGS_LEVEL": "debug",
+        "CUBE_DRIVERS_DOCKER_ALLOW": "network_volumes",
+    }
+    form_cluster(cluster, 1)
+    (node,) = cluster.nodes
+    set_secret(node, "env", "env")
+    # The engine quotes a mount's options in its error, and masks only the first password, if any.
+    login = f"password={CANARIES['one']},ro,password2={CANARIES['two']}"
+    send(node, "PUT", "/v1/secrets/db", login.encode(), "application/octet-stream")
+    leak = [{"command": ["sh", "-c", 'echo "$A $P"; exit 1'], "user": "root", "env": {"A": "a"}}]
+    share = {
+        "type": "filesystem",
+        "fs_type": "cifs",
+        "source": "//127.0.0.1/share",
+        "target": "/data",
+        "options": "port=1",
+        "options_secret": "db",
+        "no_copy": True,
+    }
+    base = {
+        "image": "busybox",
+        "command": ["sleep", "1000"],
+        "env": {"P": {"secret": "env"}, "SLOT": "{{.Task.Slot}}"},
+        "templates": True,
+        "restart": {"attempts": 0},
+    }
+    ports = {"wide": {"target": 80, "host": 19_310, "count": 2, "address": "127.0.0.1"}}
+    groups = {
+        "g": base | {"docker": {"pre_stop": leak}, "internal": True, "ports": ports},
+        "hook": base | {"docker": {"post_start": leak, "new_privileges": True}},
+        "mount": base | {"mounts": [share]},
+    }
+    node.call("POST", "/v1/jobs", {"name": "app", "type": "service", "groups": groups})
+    wait_for("the hook has failed", lambda: b"code 1: a (hidden)" in node.read("/v1/tasks"))
+    wait_for("the mount has failed", lambda: b"port=1(hidden)" in node.read("/v1/tasks"))
+    wait_for("the task runs", lambda: node.get("/v1/tasks/app.g.0")["state"] == "running")
+    for what, data in all_outputs(cluster):
+        assert found_in(data) == [], what
+    cluster.cube("stop", "app")
+    wait_for("the hook's failure is logged", lambda: b"pre_stop_failed" in files_in(tmp_path))
+    assert found_in(files_in(tmp_path)) == []
+
+
+def files_in(directory: Path) -> bytes:
+    """Return the contents of all regular files below a directory that agents are writing to."""
+    contents = []
+    for path in directory.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):
+            if path.is_file() and not path.is_symlink():
+                contents.append(path.read_bytes())
+    return b"\n".join(contents)
 
 
 def in_memory(node_id: str) -> list[Path]:
