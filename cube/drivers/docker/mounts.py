@@ -14,7 +14,7 @@ from cube.drivers.docker.labels import NodeLabels, Raw
 from cube.model.errors import DriverFailed
 from cube.model.job import MountSpec, MountType
 from cube.model.launch import Launch
-from cube.model.storage.filesystems import host_flag
+from cube.model.storage.filesystems import host_flag, location_options
 
 SUBPATH_API_VERSION = (1, 45)  # Docker Engine 26
 
@@ -49,7 +49,8 @@ def check_subpaths(launch: Launch, api_version: str) -> None:
 def with_secret_options(launch: Launch) -> Launch:
     """Move the secret options of file systems from the launch spec's files into its mounts.
 
-    Raise DriverFailed if the options would turn a mount into a bind mount.
+    Raise DriverFailed if the options would turn a mount into a bind mount, or if a secret selects
+    the data. Nobody is asked before a new version of a secret is rolled out.
     """
     if not any(mount.type is MountType.FILESYSTEM for mount in launch.mounts):
         return launch
@@ -58,6 +59,12 @@ def with_secret_options(launch: Launch) -> Launch:
     for index, mount in enumerate(mounts):
         if mount.options_secret:
             secret = files.pop(mount.target).data.decode(errors="replace").strip()
+            if location := location_options(secret):
+                message = (
+                    f"secret {mount.options_secret} has {location[0].partition('=')[0]}=, so "
+                    f"changing it could hide the data at {mount.target}; move that to options"
+                )
+                raise DriverFailed("not_allowed", message, transient=False)
             options = ",".join(filter(None, [mount.options, secret]))
             mounts[index] = msgspec.structs.replace(mount, options=options)
         if mount.type is MountType.FILESYSTEM and host_flag(mounts[index].options):

@@ -21,7 +21,11 @@ _CREDENTIAL = re.compile(
     r"(?:^|,)\s*((?:(?:pass(?:word)?2?|secret)=|user(?:name)?=[^,%]*%)(?:[^,]|,,)+)", re.IGNORECASE
 )
 # Options that decide which files a mount shows: the server, or a part of the file system.
-_LOCATION = re.compile(r"(addr|ip|mon_addr|mds_namespace|subvol|subvolid|upperdir)=.*")
+_LOCATION = re.compile(
+    r"(addr|ip|port|mountaddr|mounthost|mon_addr|source|unc|path|target|prefixpath|snapshot"
+    r"|mds_namespace|fs|subvol|subvolid|lowerdir|upperdir)=.*",
+    re.DOTALL,
+)
 
 
 def location_options(options: str) -> list[str]:

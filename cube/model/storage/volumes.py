@@ -169,36 +169,57 @@ def storage_changes(old: JobSpec, new: JobSpec) -> list[str]:
                 changes.append(
                     f"{name} has {_storage(before)} at {before.target}, and would have {_storage(after)}"
                 )
-        changes += [
-            f"{name} has {_storage(outer)} at {outer.target}, and {_storage(added)} would hide "
-            f"its files in {added.target}"
-            for added in mounts
-            if (outer := _hidden_by(added, group.mounts)) in mounts and outer is not None
-        ]
+            if _holds_data(before):
+                changes += [
+                    f"{name} has {_storage(before)} at {before.target}, and {_storage(added)} "
+                    f"would hide its files in {added.target}"
+                    for added in _newly_covering(before, group.mounts, mounts)
+                ]
     return changes
 
 
-def _hidden_by(added: MountSpec, old: Sequence[MountSpec]) -> MountSpec | None:
-    """Return the writable volume of which a new storage mount would cover a part."""
-    target = plain_path(added.target)
-    above = [
-        m for m in old if not m.copy_to and f"{target}/".startswith(f"{plain_path(m.target)}/")
+def _holds_data(mount: MountSpec) -> bool:
+    return mount.is_sticky or (mount.type in _STORAGE and not mount.read_only)
+
+
+def _newly_covering(
+    before: MountSpec, old: Sequence[MountSpec], new: Sequence[MountSpec]
+) -> list[MountSpec]:
+    """Return the new mounts that cover a part of `before` which tasks could see until now."""
+    same = [mount for mount in new if _storage(mount) == _storage(before)]
+    if not same or (before.type is MountType.BIND and is_common_host_path(before.source)):
+        return []
+    # The storage may have moved to another target.
+    after = next((m for m in same if plain_path(m.target) == plain_path(before.target)), same[0])
+    covered, covering = _inside(before, old), _inside(after, new)
+    return [
+        mount
+        for path, mount in covering.items()
+        if path not in covered and not any(path.startswith(f"{top}/") for top in covered | covering)
     ]
-    outer = max(above, key=lambda mount: len(plain_path(mount.target)), default=None)
-    if outer is None or plain_path(outer.target) == target or outer.read_only:
-        return None
-    return outer if all(mount.is_sticky or mount.is_network for mount in (outer, added)) else None
+
+
+def _inside(outer: MountSpec, mounts: Sequence[MountSpec]) -> dict[str, MountSpec]:
+    """Return the mounts that show other files inside `outer`, keyed by their relative paths."""
+    top = f"{plain_path(outer.target)}/"
+    return {
+        path: mount
+        for mount in mounts
+        if not mount.copy_to and plain_path(mount.target).startswith(top)
+        for path in [plain_path(mount.target).removeprefix(top)]
+        if _storage(mount) != f"{_storage(outer)}/{path}"
+    }
 
 
 def _loses_data(before: MountSpec, after: MountSpec | None, mounts: Sequence[MountSpec]) -> bool:
     if before.type is MountType.TMPFS:
         return after is not None and after.is_sticky  # its contents are not carried over
-    if not before.is_sticky and (before.type not in _STORAGE or before.read_only):
+    if not _holds_data(before):
         return False
     if after is not None:
         return _storage(after) != _storage(before)
-    is_moved = any((other.type, other.source) == (before.type, before.source) for other in mounts)
-    return before.is_sticky and not before.read_only and not is_moved
+    is_moved = any(_storage(other) == _storage(before) for other in mounts)
+    return (before.is_sticky or before.is_network) and not before.read_only and not is_moved
 
 
 def _storage(mount: MountSpec | None) -> str:

@@ -60,10 +60,10 @@ async def test_file_system_gets_secret_options_and_outlives_its_container(
         "/data",
         "/overlay",
         fs_type="overlay",
-        options=f"lowerdir={tmp_path}/lower,workdir={tmp_path}/work",
+        options=f"lowerdir={tmp_path}/lower,upperdir={tmp_path}/upper",
         options_secret="login",
     )
-    secret = f"upperdir={tmp_path}/upper\n"
+    secret = f"workdir={tmp_path}/work\n"
     await output(rig, launch_of(rig, "echo kept > /data/file", mount, secret=secret))
     (container,) = rig.containers()
     (volume,) = rig.client.inspect_container(container["Id"])["Mounts"]
@@ -76,6 +76,14 @@ async def test_secret_cannot_turn_network_volume_into_bind_mount(rig: DockerRig)
     mount = MountSpec(MountType.FILESYSTEM, "/data", "/etc", fs_type="nfs", options_secret="login")
     with pytest.raises(DriverFailed, match="bind mount"):
         await run(rig, launch_of(rig, "true", mount, secret="password=a,,rbind"))
+
+
+@pytest.mark.parametrize("option", ["addr=192.0.2.2", " ip=192.0.2.2", "prefixpath=192"])
+async def test_secret_cannot_select_the_data_of_a_volume(rig: DockerRig, option: str) -> None:
+    mount = MountSpec(MountType.FILESYSTEM, "/data", ":/a", fs_type="nfs", options_secret="login")
+    with pytest.raises(DriverFailed, match="move that to options") as caught:
+        await run(rig, launch_of(rig, "true", mount, secret=f"password=a,{option}"))
+    assert "192" not in str(caught.value)
 
 
 async def test_volumes_mount_inside_an_empty_read_only_directory(rig: DockerRig) -> None:

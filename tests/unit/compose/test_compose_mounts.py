@@ -92,6 +92,10 @@ def test_change_of_storage_is_reported(old: dict[str, str] | None) -> None:
     ("fs_type", "option"),
     [
         ("cifs", "ip"),
+        ("cifs", "unc"),
+        ("cifs", "prefixpath"),
+        ("nfs", "port"),
+        ("overlay", "lowerdir"),
         ("ceph", "mon_addr"),
         ("ceph", "mds_namespace"),
         ("btrfs", "subvol"),
@@ -214,3 +218,52 @@ def test_tmpfs_volume_is_shared_through_volumes_from() -> None:
     file["services"]["web"]["volumes_from"] = ["app"]
     found = composed(file)
     assert places(found, "web") == places(found, "app") == [("shop_data", "/a")]
+
+
+TMPFS_INSIDE = {"type": "tmpfs", "target": "/a/in"}
+
+
+@pytest.mark.parametrize("outer", ["data:/a", "data:/a:ro", "/srv/d:/a", "/etc/d:/a/"])
+@pytest.mark.parametrize("added", [TMPFS_INSIDE, "/srv/x:/a/in:ro", "./none:/a/in:ro"])
+def test_any_new_mount_inside_stored_data_is_reported(outer: str, added: object) -> None:
+    before, after = (composed(project(web=v)).spec for v in ([outer], [outer, added]))
+    [change] = storage_changes(before, after)
+    assert "would hide its files in /a/in" in change
+    assert not storage_changes(after, after)
+
+
+def test_new_read_only_files_inside_a_volume_are_reported_once() -> None:
+    file = LocalFile(b"text")
+    mounted = {"d": LocalFiles({"a": file, "b": file}, True), "f": LocalFiles({"": file})}
+    inputs = msgspec.structs.replace(around(), mounted=mounted)
+    before = composed(project(web=["data:/a"])).spec
+    for added in ("./d:/a/in:ro", "./f:/a/in:ro"):
+        assert len(storage_changes(before, composed(project(web=["data:/a", added]), inputs).spec)) == 1
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_reported"),
+    [
+        (["data:/a"], ["data:/a:nocopy", TMPFS_INSIDE], True),
+        (["data:/b"], ["data:/a", TMPFS_INSIDE], True),
+        (["data:/a", "/x:/a/in/x:ro"], ["data:/a", "/x:/a/in/x:ro", TMPFS_INSIDE], True),
+        (["data:/a", TMPFS_INSIDE], ["data:/a", TMPFS_INSIDE, "/x:/a/in/x:ro"], False),
+        (["data:/a", "other:/a/in"], ["data:/b", "other:/b/in"], False),
+        (["data:/a"], ["data:/a", "/x:/ab:ro"], False),
+        (["/srv/d:/a"], ["/srv/d:/a", "/srv/d/in:/a/in:ro"], False),
+        (["/dev:/a"], ["/dev:/a", TMPFS_INSIDE], False),
+    ],
+)
+def test_mount_is_reported_only_if_it_hides_files_that_were_visible(
+    old: list[object], new: list[object], is_reported: bool
+) -> None:
+    before, after = (composed(project(web=mounts)).spec for mounts in (old, new))
+    assert bool(storage_changes(before, after)) == is_reported
+
+
+def test_network_volume_that_is_dropped_or_replaced_at_another_target_is_reported() -> None:
+    before = composed(project(NFS, web=["data:/a"])).spec
+    elsewhere = project(NFS | {"o": "addr=192.0.2.2"}, web=["data:/b"])
+    assert storage_changes(before, composed(elsewhere).spec)
+    assert storage_changes(before, composed(project(NFS, web=[])).spec)
+    assert not storage_changes(before, composed(project(NFS, web=["data:/b"])).spec)
