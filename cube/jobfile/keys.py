@@ -264,18 +264,21 @@ GROUP = Section(
     Key(
         "network_aliases",
         type=Texts(ALIASES_MAX, _NAMED_ALIAS, 'write "NETWORK:ALIAS"'),
+        applies=lambda group: group.network_aliases,
         help="Aliases that only the tasks on one of the group's networks can use.",
         example='["back:store"]',
     ),
     Key(
         "links",
         type=Texts(ALIASES_MAX, _NAMED_ALIAS, 'write "NAME:ALIAS"'),
+        applies=lambda group: group.links,
         help="Other names for services, which only this group's tasks can use.",
         example='["db.stock:stock"]',
     ),
     Key(
         "templates",
         type=Boolean(),
+        applies=lambda group: group.templates,
         help="`true` expands placeholders such as `{{.Task.Slot}}` in `env` and `docker.hostname`.",
         more="network.md#names",
     ),
@@ -290,6 +293,7 @@ GROUP = Section(
     Key(
         "internal",
         type=Boolean(),
+        applies=lambda group: group.internal,
         help="`true` keeps the tasks from reaching anything outside the cluster, including DNS.",
         process_help=ONLY_CONTAINERS,
         more="network.md#internal-groups",

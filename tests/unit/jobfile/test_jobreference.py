@@ -28,6 +28,11 @@ ports.http.target = 80
 depends_on = ["stock/api"]
 depends_on_started = ["stock/api"]
 docker = { new_privileges = true, post_start = [{ command = ["a"] }], pre_stop = [{ command = ["b"] }] }
+networks = ["a"]
+network_aliases = ["a:b"]
+links = ["c:d"]
+templates = true
+internal = true
 ports.rtp = { target = 5000, publish = 5000, count = 100, protocol = "udp" }
 mounts = [
   { type = "volume", source = "data", target = "/h", subpath = "h" },

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from cube.model.network.addressing import Mesh, MeshKind
-from cube.network.core.egress import internal_if_supported, without_egress
+from cube.network.core.egress import without_egress
 from tests.fakes.mesh_cluster import MeshCluster, mesh_facts
-from tests.support.builders import group, job
 
 # The Linux network adapter reports this status for a host without wireguard-tools. Tasks on such a
 # host still get addresses.
@@ -24,11 +23,3 @@ def test_hosts_without_wireguard_are_reported_only_in_multi_host_clusters() -> N
     ]
     healthy = [mesh_facts(f"n{n}", advertise=f"10.0.0.{n}") for n in (1, 2)]
     assert without_egress(MeshCluster(*healthy).state) == []
-
-
-def test_internal_group_deploys_with_a_warning_during_an_upgrade() -> None:
-    spec = job("shop", {"db": group(internal=True)})
-    assert internal_if_supported(spec, 4) == (spec, [])
-    older, [warning] = internal_if_supported(spec, 3)
-    assert not older.groups["db"].internal
-    assert "can still reach the internet" in warning

@@ -43,7 +43,7 @@ from cube.model.views.answers import Page
 from cube.model.views.jobs import JobChanged, JobTree, JobValid, JobVersionView, JobView
 from cube.model.views.why import WhyView
 from cube.model.volume_claims import volume_names_of
-from cube.network.core import egress, service_address
+from cube.network.core import service_address
 from cube.ports.cluster import Proposed
 from cube.scheduler import dependencies, ports
 from cube.sites.core import proxy_job
@@ -202,8 +202,6 @@ async def read_job(call: Call) -> _ReadJob:
 
     def read() -> _ReadJob:
         spec, notes = _job_of(kind, data, state)
-        spec, level_notes = for_level(spec, state.level)
-        notes += level_notes
         if is_edit:
             newest = find_job(state, spec.name).versions[-1]
             edits = edits_of(newest.edits, newest.spec, spec)
@@ -225,10 +223,10 @@ def _job_of(kind: str, data: bytes, state: ClusterState) -> tuple[JobSpec, tuple
         spec, notes = composed.spec, (*composed.warnings, *composed.conversions)
     else:
         spec, notes = parse_tree(tree_of(data, toml_tree if kind == TOML else json_tree)), ()
-    spec, not_internal = egress.internal_if_supported(spec, state.level)
+    spec, level_notes = for_level(spec, state.level)
     return spec, (
         *notes,
-        *not_internal,
+        *level_notes,
         *warnings(spec),
         *dependencies.warnings(state, spec),
         *ports.warnings(state, spec),
