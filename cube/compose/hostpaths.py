@@ -7,7 +7,7 @@ job and mounted individually.
 
 A mounted path below another one has a volume of its own, which is also mounted at its place in the
 outer path. All services therefore see the same files, without a host path that a task could
-replace with a link.
+replace with a link. In an application's job, which cannot nest volumes, the two stay separate.
 
 A file is shipped as a config, or as a secret if only its owner may read it. A path is rejected if
 it has too many files or if they are too large. It is also rejected if it is writable and contains
@@ -19,6 +19,7 @@ from __future__ import annotations
 import posixpath
 from collections.abc import Mapping
 
+from cube.compose.notes import Weight
 from cube.compose.preparation import ValueToStore
 from cube.compose.section import Reading, storage_name
 from cube.compose.stored_values import add_value
@@ -45,12 +46,12 @@ _WEB_ASSET_SUFFIXES = (
     ".woff",
     ".woff2",
 )
+READ_ALL = 0o444
 _OTHERS_READ = 0o044
 # A temporary key that marks the per-file mounts generated for a directory. It is removed once all
 # mounts are known.
 _PART = "part"
 _NESTED = "nested"  # likewise marks the mounts of a path below another one, and holds their target
-_OWNER_EXECUTE = 0o100
 
 Mounts = list[dict[str, object]]
 Files = Mapping[str, LocalFile]
@@ -79,6 +80,14 @@ def mounts_of(reading: Reading, at: str, mount: dict[str, object], source: str) 
     inner = {
         other: other.removeprefix(f"{path}/") for other in below if _is_written(reading, other)
     }
+    if inner and _is_written(reading, path) and not reading.inputs.may_nest_volumes:
+        reading.note(
+            at,
+            f"does not show the data in {shown(min(inner))}, because an application's job cannot "
+            f"nest volumes; to share it, let all services mount {shown(path)}",
+            Weight.DANGER,
+        )
+        inner = {}
     if inner and mount.get("read_only") and _is_written(reading, path):
         # The engine cannot create a mount point in a read-only volume.
         problem = f"is read-only, but services write to it and to {shown(min(inner))} separately"
@@ -233,8 +242,9 @@ def _files(
         ref = StoredRef(kind, path_name(reading.project, file_path))
         if not add_value(reading, at, ValueToStore(ref, file.data, file_path, is_file=True)):
             return []
-        mode = 0o400 if kind is StoredKind.SECRET else 0o444
-        mode |= (0o111 if file.mode & _OWNER_EXECUTE else 0) | (0o200 if is_copied else 0)
+        # The file's group means nothing in a container, so what the group may read, all may read.
+        mode = file.mode & 0o777 | (0o400 if kind is StoredKind.SECRET else READ_ALL)
+        mode |= 0o200 if is_copied else 0
         tree: dict[str, object] = {
             "type": kind.value,
             "source": ref.name,

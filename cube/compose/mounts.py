@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import posixpath
+import stat
 
-from cube.compose.hostpaths import mounts_of, settle_parts
+from cube.compose.hostpaths import READ_ALL, mounts_of, settle_parts
 from cube.compose.section import ComposeSection, GroupDraft, Reading, storage_name
 from cube.compose.tmpfs import long_syntax_mode, read_tmpfs_options
+from cube.model.job import DriverName
 from cube.model.parsing.tree_reader import kind, shown, spelling_hint
 from cube.model.storage.filesystems import PROPAGATIONS
 from cube.model.storage.volumes import plain_path
@@ -52,7 +54,7 @@ def read_mounts(
         files = [
             (path, file)
             for path, item in section.items(key)
-            if (file := _secret_or_config_mount(reading, path, key, item, names)) is not None
+            if (file := _secret_or_config_mount(section, path, key, item, names)) is not None
         ]
         for path, mount in _last_at_each_target(reading, files):
             mounts.append(mount)
@@ -336,9 +338,10 @@ def _mount_for_source(
 
 
 def _secret_or_config_mount(
-    reading: Reading, path: str, kind: str, item: object, names: dict[str, str]
+    service: ComposeSection, path: str, kind: str, item: object, names: dict[str, str]
 ) -> dict[str, object] | None:
     """Return the file mount for a secret or a config."""
+    reading = service.reading
     tree = {"source": item} if isinstance(item, str) else item
     inner = ComposeSection(reading, path, f"service {kind}", tree)
     if not isinstance(tree, dict):
@@ -359,7 +362,22 @@ def _secret_or_config_mount(
     mode = inner.raw("mode")
     if mode is not None:  # YAML parses 0440 as an octal integer
         mount["mode"] = f"{mode:04o}" if type(mode) is int and mode >= 0 else inner.text("mode")
+    elif not _is_process(service):  # other accounts may share a process's group
+        bits = reading.stored_modes.get((str(mount["type"]), source), READ_ALL)
+        bits |= stat.S_IRUSR if kind == "secrets" else READ_ALL
+        mount["mode"] = f"{bits:04o}"
+        if not bits & stat.S_IROTH and "uid" not in mount and not service.has("user"):
+            reading.note(
+                path,
+                f"has the mode of its file, {bits:04o}, but belongs to the image's user; if the "
+                "image switches to another user to read it, set uid, or mode: 0444",
+            )
     return mount
+
+
+def _is_process(service: ComposeSection) -> bool:
+    overrides = service.raw("x-cube")
+    return isinstance(overrides, dict) and overrides.get("driver") == DriverName.PROCESS
 
 
 def _node_path(reading: Reading, path: str, source: str) -> str | None:

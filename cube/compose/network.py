@@ -25,6 +25,7 @@ from cube.model.job import PARTNER_MODE, PORT_RANGE_MAX, PORTS_MAX
 from cube.model.network.addressing import ALIASES_MAX
 from cube.model.parsing.addresses import is_host_ipv4, is_loopback
 from cube.model.parsing.tree_reader import join, kind, shown
+from cube.model.security.privileges import NET_RAW, capability
 from cube.model.units import whole_number
 
 _SHORT = re.compile(
@@ -369,6 +370,20 @@ def read_networks(
     elif [entry.word for entry in joined] != [str(section.reading.job.get("name"))]:
         network_names = list(dict.fromkeys(entry.word for entry in joined))
         group.put("networks", network_names, section.at("networks"))
+
+
+def note_missing_net_raw(section: ComposeSection, group: GroupDraft) -> None:
+    """Warn if the service is in the host's network and says nothing about NET_RAW."""
+    named = {
+        capability(word) for key in ("cap_add", "cap_drop") for word in section.words(key) or ()
+    }
+    is_settled = named & {NET_RAW, "ALL"} or group.get("docker.privileged")
+    if group.get("docker.network_mode") == "host" and not is_settled:
+        section.reading.note(
+            section.at("network_mode" if section.has("network_mode") else "networks"),
+            "in the host's network, a task has no NET_RAW, which packet capture, ARP scans and some "
+            "builds of ping need; write cap_add: [NET_RAW], or cap_drop: [NET_RAW] if it needs none",
+        )
 
 
 def _share_service_network(

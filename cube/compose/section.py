@@ -87,6 +87,8 @@ class Reading:
         self.one_shots: dict[str, str] = {}
         # groups converted from services without a restart policy
         self.without_restart: set[str] = set()
+        # maps the kind and key of each secret or config with a `file` to that file's permission bits
+        self.stored_modes: dict[tuple[str, str], int] = {}
         self.to_store: dict[StoredRef, ValueToStore] = {}
         self.builds: list[Build] = []
         self.dependencies: dict[str, set[str]] = {}  # by service name

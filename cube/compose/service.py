@@ -95,6 +95,7 @@ def read_service(
     mounts.read_devices(section, group)
     network.read_networks(section, group, known.networks, known.groups, known.containers)
     network.read_ports(section, group)
+    network.note_missing_net_raw(section, group)
     return network.read_names(section, group, known.groups, service, known.networks)
 
 

@@ -34,6 +34,9 @@ def stored_names(root: ComposeSection, kind: StoredKind, project: str) -> dict[s
             inner.error("external", f"has no value: {accepted} or external: true is required")
         elif len(sources) > 1:
             inner.error(sources[1], f"conflicts with {sources[0]}", "keep one of the two")
+        file = tree.get("file") if isinstance(tree, dict) else None
+        if (mode := root.reading.inputs.file_modes.get(str(file))) is not None:
+            root.reading.stored_modes[kind.value, name] = mode
         names[name] = given or (name if is_external else storage_name(f"{project}_{name}"))
     return names
 

@@ -42,5 +42,7 @@ class ProjectInputs(msgspec.Struct, frozen=True):
     variables: Mapping[str, str] | None = None
     files: Mapping[str, bytes | None] = {}
     mounted: Mapping[str, LocalFiles | None] = {}
+    file_modes: Mapping[str, int] = {}  # the permission bits of the entries in `files`
+    may_nest_volumes: bool = True  # nodes refuse nested volumes in an application's job
     # active profiles; if this is empty, COMPOSE_PROFILES is used instead
     profiles: tuple[str, ...] = ()

@@ -4,8 +4,8 @@
 
 Only the agent's user can write there. For a process, the process's group can traverse the attempt's
 directory. For a container, the directory is private, because the engine runs as root. If the
-engine's root user is not the host's root user, all users can traverse the directory. In every case,
-each file's own mode controls who can read it.
+engine's root user is not the host's root user, an ACL lets that one account traverse it. A file that
+all users of a container can read is therefore still closed to the host's other accounts.
 
 Like tasks, the files do not survive a reboot. They can be swapped out like any other memory.
 """
@@ -16,6 +16,7 @@ import os
 import re
 import shutil
 import stat
+import struct
 import threading
 from collections.abc import Callable, Sequence, Set
 from pathlib import Path
@@ -52,13 +53,20 @@ class TaskFiles:
         self._path_parts = (f"cube-{os.geteuid()}", node_id, driver)
 
     def write(
-        self, launch: Launch, owner: Owner | None, *, mode: int = TRAVERSE_ALL, group: int = -1
+        self,
+        launch: Launch,
+        owner: Owner | None,
+        *,
+        mode: int = TRAVERSE_ALL,
+        group: int = -1,
+        engine_uid: int = 0,
     ) -> list[tuple[LaunchFile, Path]]:
         """Write the attempt's files, and remove the files of the task's other attempts.
 
-        `owner` applies to files that do not specify an owner; None means the agent's user. `mode`
-        and `group` apply to the attempt's directory, so they restrict access regardless of the
-        files' own modes. Raise DriverFailed on failure.
+        `owner` applies to files that do not specify an owner, unless all users can read them; None
+        means the agent's user. `mode` and `group` apply to the attempt's directory, so they
+        restrict access regardless of the files' own modes. If `engine_uid` is another account, only
+        it and the agent can traverse the directory. Raise DriverFailed on failure.
         """
         if not launch.files:
             self.remove(launch.task_id)
@@ -73,6 +81,8 @@ class TaskFiles:
                 _make_directory(directory)
             os.chown(attempt, -1, group)
             attempt.chmod(mode)
+            if engine_uid not in (0, os.geteuid()):
+                _admit(attempt, engine_uid)
             paths = [
                 attempt / FOLDER[file.value.ref.kind] / _name(number, file)
                 for number, file in enumerate(launch.files)
@@ -182,6 +192,14 @@ def _make_directory(directory: Path) -> None:
     directory.chmod(TRAVERSE_ALL)  # override the umask
 
 
+def _admit(directory: Path, uid: int) -> None:
+    """Let only the owner and `uid` traverse the directory. See <linux/posix_acl_xattr.h>."""
+    version, owner, user, group, mask, others = 2, 0x01, 0x02, 0x04, 0x10, 0x20
+    entries = ((owner, 0o7, 0), (user, 0o1, uid), (group, 0, 0), (mask, 0o1, 0), (others, 0, 0))
+    acl = struct.pack("<I", version) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
+    os.setxattr(directory, "system.posix_acl_access", acl)
+
+
 def _name(number: int, file: LaunchFile) -> str:
     """Return the name under which the file is stored.
 
@@ -193,9 +211,10 @@ def _name(number: int, file: LaunchFile) -> str:
 def _write(file: LaunchFile, path: Path, owner: Owner | None) -> None:
     assert _NAME.fullmatch(path.name), path.name
     uid, gid = agent_ids = (os.geteuid(), os.getegid())
-    # A non-root agent can remain the owner of a world-readable file, because the task can read it
-    # anyway.
-    if agent_ids[0] == 0 or not file.mode & 0o004:
+    # The agent can remain the owner of a world-readable file, because the task can read it anyway.
+    # Programs such as cron and logrotate ignore files that do not belong to root.
+    has_owner = file.uid is not None or file.gid is not None
+    if not file.mode & 0o004 or (agent_ids[0] == 0 and has_owner):
         uid, gid = owner or agent_ids
     uid, gid = uid if file.uid is None else file.uid, gid if file.gid is None else file.gid
     if agent_ids[0] != 0 and (uid, gid) != agent_ids:

@@ -251,7 +251,7 @@ MOUNT = Section(
         type=Integer(0, ID_MAX),
         applies=lambda mount: _is_file(mount) or mount.uid is not None,
         help="`secret`, `config`, `tmpfs`: the owner. Defaults to the task's user, or to root for "
-        "a tmpfs.",
+        "a tmpfs and for a read-only file that all users can read.",
         example="101",
     ),
     Key(
@@ -259,7 +259,7 @@ MOUNT = Section(
         type=Integer(0, ID_MAX),
         applies=lambda mount: _is_file(mount) or mount.gid is not None,
         help="`secret`, `config`, `tmpfs`: the group. Defaults to the task's group, or to root "
-        "for a tmpfs.",
+        "for a tmpfs and for a read-only file that all users can read.",
         example="101",
     ),
     # The following keys are omitted unless they are set, because older agents reject them.

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import os
 import stat
+import subprocess
 from pathlib import Path
 
 import msgspec
 import pytest
 
 from cube.drivers import task_files
-from cube.drivers.docker.storage.file_mounts import numeric_owner
+from cube.drivers.docker.storage.file_mounts import engine_uid, numeric_owner
 from cube.drivers.task_files import TaskFiles
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
-from cube.model.launch import Launch, LaunchFile, LaunchValue
+from cube.model.launch import ROOT_FACT, Launch, LaunchFile, LaunchValue
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from tests.support.descriptors import no_descriptors
 
@@ -149,6 +150,36 @@ def test_agent_running_as_root_gives_each_file_the_requested_owner(memory: str) 
     )
     owners = [(path.stat().st_uid, path.stat().st_gid) for _, path in written]
     assert owners == [(101, 102), (7, 102), (7, 8)]
+
+
+@pytest.mark.skipif(not IS_ROOT, reason="only root gives files away")
+def test_file_that_all_users_can_read_belongs_to_root_unless_it_has_an_owner(memory: str) -> None:
+    files = launch(file("/a", mode=0o644), file("/b", mode=0o444, uid=7))
+    written = TaskFiles(NODE, "docker", [memory]).write(files, (101, 102))
+    assert [path.stat().st_uid for _, path in written] == [0, 7]
+
+
+@pytest.mark.skipif(not IS_ROOT, reason="only root can act as other users")
+@pytest.mark.parametrize(("uid", "can_read"), [(165_536, True), (165_537, False), (1, False)])
+def test_only_the_root_of_a_remapped_engine_reaches_a_readable_secret(
+    uid: int, can_read: bool
+) -> None:
+    facts = {"userns": "userns", ROOT_FACT: "/var/lib/docker/165536.165536"}
+    files = TaskFiles(NodeId(f"node-{os.getpid()}"), "docker")
+    secret = launch(file("/a", mode=0o444))
+    try:
+        ((_, path),) = files.write(secret, None, mode=0o700, engine_uid=engine_uid(facts))
+        done = subprocess.run(
+            ["cat", path], user=uid, group=0, extra_groups=[], capture_output=True, check=False
+        )
+    finally:
+        files.remove(TASK)
+    assert (done.stdout == b"value") == can_read
+
+
+def test_root_of_a_rootless_engine_is_the_owner_of_its_directory(tmp_path: Path) -> None:
+    assert engine_uid({"userns": "rootless", ROOT_FACT: str(tmp_path)}) == os.geteuid()
+    assert engine_uid({"userns": "", ROOT_FACT: "/srv/1.2"}) == 0
 
 
 def test_unprivileged_agent_rejects_files_that_must_be_owned_by_another_user(

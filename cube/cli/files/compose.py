@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from cube.cli.exits import USAGE, CommandError
 from cube.cli.files.origin import directory_of
 from cube.cli.files.read_gate import ReadGate, project_environment, real_path
@@ -17,6 +19,7 @@ if TYPE_CHECKING:
     from cube.client.client import Client
     from cube.compose.project import Composed
     from cube.compose.surroundings import LocalFiles
+    from cube.model.job import JobSpec
     from cube.model.views.jobs import JobView
 
 
@@ -26,12 +29,13 @@ def read_compose(
     project: str = "",
     *,
     show_all_notes: bool = False,
+    client: Client | None = None,
 ) -> Composed:
     """Convert compose files to a job, merging each file over the previous ones.
 
     Warnings about unsupported features go to stderr, abbreviated unless `show_all_notes` is True.
-    Paths in all files are relative to the first file's directory. Raise CommandError if the files
-    are invalid.
+    Paths in all files are relative to the first file's directory. With `client`, the job is adapted
+    to the application that owns it. Raise CommandError if the files are invalid.
     """
     from cube.cli.files.mounted_files import files_at
     from cube.compose.assemble import ComposeFile
@@ -53,6 +57,7 @@ def read_compose(
         for file, data in named
     )
     files: dict[str, bytes | None] = {}
+    modes: dict[str, int] = {}
     mounted: dict[str, LocalFiles | None] = {}
     try:
         # Parse repeatedly until all required files are loaded. One pass reads .env, and each later
@@ -64,10 +69,13 @@ def read_compose(
                 project=directory.name,
                 variables=variables,
                 files=files,
+                file_modes=modes,
                 mounted=mounted,
                 profiles=profiles,
             )
             parsed = parse_project(composed, surroundings)
+            if isinstance(parsed, Composed) and client and _nests_in_app(client, parsed.spec):
+                parsed = parse_project(composed, replace(surroundings, may_nest_volumes=False))
             if isinstance(parsed, Composed):
                 for sentence in parsed.notes if show_all_notes else parsed.warnings:
                     note(f"warning: {sentence}")
@@ -75,7 +83,7 @@ def read_compose(
                     note(f"note: {sentence}")
                 return parsed
             for path in parsed.paths:
-                files[path] = _read(gate, directory, path)
+                files[path], modes[path] = _read(gate, directory, path)
             for path in parsed.mounted:
                 gate.check(directory / path)
                 mounted[path] = files_at(directory / path)
@@ -84,6 +92,24 @@ def read_compose(
         over = "".join(f", and over it {file}," for file, _ in named[1:])
         raise CommandError(USAGE, f"{first}{over} has errors", problems, HINT) from None
     raise AssertionError(f"{first} includes files endlessly")
+
+
+def _nests_in_app(client: Client, spec: JobSpec) -> bool:
+    """Return True if the job has a volume inside another, and an application has or gets the job."""
+    from cube.client.errors import ApiProblem, NoAgent
+    from cube.model.security.apps import NameKind
+    from cube.model.storage.volumes import nests_volumes
+
+    if not any(map(nests_volumes, spec.groups.values())):
+        return False
+    try:
+        caller = client.status().caller
+        if caller is not None and caller.app:
+            return True
+        return any(NameKind.JOB.of(spec.name) in app.owned for app in client.apps())
+    # 0.2.0 has no applications. Submitting the job will report any other problem.
+    except (ApiProblem, NoAgent):
+        return False
 
 
 def _check_directory(files: Sequence[str]) -> None:
@@ -145,17 +171,13 @@ def with_free_sites(client: Client, composed: Composed) -> Composed:
 
 def for_oldest_node(client: Client, composed: Composed) -> Composed:
     """Return the job without the defaults that an agent of an older release would reject."""
-    from msgspec.structs import replace
-
     from cube.client.errors import ApiProblem, NoAgent
     from cube.compose.older_clusters import for_level
     from cube.model.levels import LEVEL
 
     try:
         level = min((node.level for node in client.nodes()), default=LEVEL)
-    # An application's token cannot list nodes, but implies a recent level. Submitting the job will
-    # report any other problem.
-    except (ApiProblem, NoAgent):
+    except (ApiProblem, NoAgent):  # submitting the job will report the problem
         return composed
     spec, warnings = for_level(composed.spec, level)
     for sentence in warnings:
@@ -166,8 +188,8 @@ def for_oldest_node(client: Client, composed: Composed) -> Composed:
 HINT = "docs/compose.md lists every key and what becomes of it"
 
 
-def _read(gate: ReadGate, directory: Path, path: str) -> bytes | None:
-    """Return a file's contents, or None if it does not exist.
+def _read(gate: ReadGate, directory: Path, path: str) -> tuple[bytes | None, int]:
+    """Return a file's contents and permission bits. The contents are None if it does not exist.
 
     One byte beyond the size limit is read, so that the parser can detect an oversized file.
     """
@@ -177,9 +199,9 @@ def _read(gate: ReadGate, directory: Path, path: str) -> bytes | None:
         file = directory / Path(path).expanduser()
         gate.check_file(file)
         with file.open("rb") as opened:
-            return opened.read(TEXT_BYTES_MAX + 1)
+            return opened.read(TEXT_BYTES_MAX + 1), os.fstat(opened.fileno()).st_mode & 0o777
     except FileNotFoundError:
-        return None
+        return None, 0
     except OSError as error:
         raise CommandError(USAGE, f"cannot read {path}: {error.strerror}") from None
     # the path contains a NUL byte, or starts with ~USER for an unknown user

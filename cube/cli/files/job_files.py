@@ -205,7 +205,7 @@ def read_job(files: JobFiles, client: Client | None = None) -> ReadJob:
     from cube.jobfile.render import render
     from cube.model.job import DriverName
 
-    composed = read_compose(found, files.profiles, files.project)
+    composed = read_compose(found, files.profiles, files.project, client=client)
     if client is not None:
         composed = with_free_sites(client, with_existing_volumes(client, composed))
         composed = for_oldest_node(client, composed)

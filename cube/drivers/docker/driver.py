@@ -302,7 +302,7 @@ class DockerDriver:
     async def _try_start(self, launch: Launch, *, is_first: bool) -> Observation:
         facts, image = await self._engine.facts(), await self._images.name_of(launch)
         launch = await self._file_mounts.provide(
-            self._engine, mesh.with_resolver(launch), image, facts["userns"]
+            self._engine, mesh.with_resolver(launch), image, facts
         )
         if launch.partner:
             restrict = partial(containers.restrict_for_partner, launch=launch)

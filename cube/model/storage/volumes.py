@@ -211,6 +211,12 @@ def _inside(outer: MountSpec, mounts: Sequence[MountSpec]) -> dict[str, MountSpe
     }
 
 
+def nests_volumes(group: GroupSpec) -> bool:
+    """Return True if the group mounts a volume inside another volume."""
+    volumes = [mount for mount in group.mounts if mount.is_engine_volume]
+    return any(_inside(outer, volumes) for outer in volumes)
+
+
 def _loses_data(before: MountSpec, after: MountSpec | None, mounts: Sequence[MountSpec]) -> bool:
     if before.type is MountType.TMPFS:
         return after is not None and after.is_sticky  # its contents are not carried over

@@ -43,12 +43,13 @@ class CallerView(msgspec.Struct, frozen=True):
 
     `role` is viewer, deployer or operator; in a cluster without tokens, every caller is an
     operator. `name` is the token's description, or empty. `actor` is the caller's name in events
-    and job versions.
+    and job versions. `app` is the application that the token is limited to, or empty.
     """
 
     name: str
     role: str
     actor: str
+    app: str = ""
 
 
 class StatusView(msgspec.Struct, frozen=True, kw_only=True):

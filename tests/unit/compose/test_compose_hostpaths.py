@@ -74,9 +74,9 @@ def test_bind_mounted_file_becomes_a_secret_if_private_and_a_config_otherwise() 
     ]
     mounts = found.spec.groups["web"].mounts
     assert [(one.type, one.target, one.mode) for one in mounts] == [
-        (MountType.CONFIG, "/etc/nginx/nginx.conf", 0o444),
-        (MountType.SECRET, "/key", 0o400),
-        (MountType.CONFIG, "/run.sh", 0o555),
+        (MountType.CONFIG, "/etc/nginx/nginx.conf", 0o644),
+        (MountType.SECRET, "/key", 0o600),
+        (MountType.CONFIG, "/run.sh", 0o755),
     ]
     assert not any("volumes" in note for note in found.notes)
 

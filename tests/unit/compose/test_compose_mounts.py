@@ -226,7 +226,8 @@ TMPFS_INSIDE = {"type": "tmpfs", "target": "/a/in"}
 @pytest.mark.parametrize("outer", ["data:/a", "data:/a:ro", "/srv/d:/a", "/etc/d:/a/"])
 @pytest.mark.parametrize("added", [TMPFS_INSIDE, "/srv/x:/a/in:ro", "./none:/a/in:ro"])
 def test_any_new_mount_inside_stored_data_is_reported(outer: str, added: object) -> None:
-    before, after = (composed(project(web=v)).spec for v in ([outer], [outer, added]))
+    before = composed(project(web=[outer])).spec
+    after = composed(project(web=[outer, added])).spec
     [change] = storage_changes(before, after)
     assert "would hide its files in /a/in" in change
     assert not storage_changes(after, after)
@@ -238,7 +239,10 @@ def test_new_read_only_files_inside_a_volume_are_reported_once() -> None:
     inputs = msgspec.structs.replace(around(), mounted=mounted)
     before = composed(project(web=["data:/a"])).spec
     for added in ("./d:/a/in:ro", "./f:/a/in:ro"):
-        assert len(storage_changes(before, composed(project(web=["data:/a", added]), inputs).spec)) == 1
+        assert (
+            len(storage_changes(before, composed(project(web=["data:/a", added]), inputs).spec))
+            == 1
+        )
 
 
 @pytest.mark.parametrize(
@@ -267,3 +271,48 @@ def test_network_volume_that_is_dropped_or_replaced_at_another_target_is_reporte
     assert storage_changes(before, composed(elsewhere).spec)
     assert storage_changes(before, composed(project(NFS, web=[])).spec)
     assert not storage_changes(before, composed(project(NFS, web=["data:/b"])).spec)
+
+
+@pytest.mark.parametrize(
+    ("kind", "source", "mode", "expected"),
+    [
+        ("secrets", {"file": "f"}, 0o644, 0o644),
+        ("secrets", {"file": "f"}, 0o600, 0o600),
+        ("secrets", {"environment": "A"}, 0o600, 0o444),
+        ("secrets", {"external": True}, 0o600, 0o444),
+        ("configs", {"file": "f"}, 0o755, 0o755),
+        ("configs", {"file": "f"}, 0o600, 0o644),
+        ("configs", {"content": "f"}, 0o755, 0o444),
+    ],
+)
+def test_secret_or_config_has_the_mode_of_its_file(
+    kind: str, source: dict[str, object], mode: int, expected: int
+) -> None:
+    inputs = msgspec.structs.replace(around({"A": "a"}, {"f": "a"}), file_modes={"f": mode})
+    found = composed(
+        {"services": {"web": {"image": "a", kind: ["x"]}}, kind: {"x": source}}, inputs
+    )
+    assert found.spec.groups["web"].mounts[0].mode == expected
+    assert any("mode: 0444" in warning for warning in found.warnings) == (expected == 0o600)
+
+
+def test_secret_of_a_process_is_not_readable_by_its_group() -> None:
+    web = {"command": "a", "secrets": ["x"], "x-cube": {"driver": "process"}}
+    found = composed({"services": {"web": web}, "secrets": {"x": {"external": True}}})
+    assert found.spec.groups["web"].mounts[0].mode == 0o400
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_warned"),
+    [
+        ({}, True),
+        ({"cap_add": ["NET_ADMIN"]}, True),
+        ({"cap_add": ["cap_net_raw"]}, False),
+        ({"cap_drop": ["ALL"]}, False),
+        ({"privileged": True}, False),
+        ({"network_mode": "none"}, False),
+    ],
+)
+def test_host_network_without_net_raw_is_reported(keys: dict[str, object], is_warned: bool) -> None:
+    found = composed({"services": {"web": {"image": "a", "network_mode": "host", **keys}}})
+    assert any("cap_add: [NET_RAW]" in warning for warning in found.warnings) == is_warned

@@ -384,7 +384,7 @@ def test_external_secrets_and_configs_become_file_mounts() -> None:
         configs={"site": {"external": {"name": "nginx.conf"}}},
     )
     assert [(m.type.value, m.source, m.target, m.mode, m.uid, m.gid) for m in group.mounts] == [
-        ("secret", "db", "/run/secrets/db", 0o400, None, None),
+        ("secret", "db", "/run/secrets/db", 0o444, None, None),
         ("secret", "tls-key", "/etc/key.pem", 0o440, 7, None),
         ("config", "nginx.conf", "/site", 0o444, None, None),
         ("config", "nginx.conf", "/etc/site", 0o400, None, 9),

@@ -56,7 +56,7 @@ _ROLES = {CallerKind.TRUSTED: CallerKind.OPERATOR, CallerKind.NODE: CallerKind.V
 def _caller(call: Call) -> CallerView:
     actor, kind = call.actor, call.identity.kind
     role = _ROLES.get(kind, kind)
-    return CallerView(render.name_of(call.state, actor), role.value, actor)
+    return CallerView(render.name_of(call.state, actor), role.value, actor, call.identity.app)
 
 
 async def livez(call: Call) -> Reply[ReadyView]:

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import os
 import re
+from collections.abc import Mapping
 from functools import partial
 
 import msgspec
@@ -16,9 +19,9 @@ from cube.drivers.docker.storage.files import owner_of, read_accounts
 from cube.drivers.docker.storage.image_checks import check_image
 from cube.drivers.docker.storage.scratch import scratch_container
 from cube.drivers.docker.storage.volumes import check_copies_exist
-from cube.drivers.task_files import TRAVERSE_ALL, TRAVERSE_OWNER, Owner, TaskFiles
+from cube.drivers.task_files import TRAVERSE_OWNER, Owner, TaskFiles
 from cube.model.job import ID_MAX, MountSpec, MountType
-from cube.model.launch import Launch
+from cube.model.launch import ROOT_FACT, Launch
 from cube.model.storage.copies import is_file_volume
 
 _IDS = re.compile(r"([0-9]{1,10})(?::([0-9]{1,10}))?")
@@ -36,11 +39,13 @@ class FileMounts:
         self._owners: dict[tuple[str, str], Owner] = {}  # cached uid and gid, by image id and user
         self._checked: set[tuple[object, ...]] = set()  # an image id, followed by volumes
 
-    async def provide(self, engine: Engine, launch: Launch, image: str, userns: str) -> Launch:
+    async def provide(
+        self, engine: Engine, launch: Launch, image: str, facts: Mapping[str, str]
+    ) -> Launch:
         """Write the launch spec's files, and return the spec with mounts added for those files.
 
         Pass the result only to the engine, because the added bind mounts bypass the node's rules.
-        `userns` is the value of the engine's `userns` attribute. Raise DriverFailed on failure.
+        `facts` holds the engine's attributes. Raise DriverFailed on failure.
         """
         if launch.volume_copies:
             await engine.call(partial(check_copies_exist, launch=launch))
@@ -60,8 +65,11 @@ class FileMounts:
             )
             async with self._scratch:
                 launch = await engine.call(copy)
-        mode = TRAVERSE_ALL if userns else TRAVERSE_OWNER
-        written = await asyncio.to_thread(self._files.write, launch, owner, mode=mode)
+        written = await asyncio.to_thread(
+            lambda: self._files.write(
+                launch, owner, mode=TRAVERSE_OWNER, engine_uid=engine_uid(facts)
+            )
+        )
         mounts = tuple(
             MountSpec(MountType.BIND, file.target, str(path), read_only=not file.is_writable)
             for file, path in written
@@ -100,6 +108,17 @@ class FileMounts:
                     self._owners.clear()
                 self._owners[key] = owner
             return self._owners[key]
+
+
+def engine_uid(facts: Mapping[str, str]) -> int:
+    """Return the host's uid of the containers' root user, or 0 if it cannot be found."""
+    # With userns-remap, the engine's directory is named UID.GID. A rootless engine owns it.
+    if facts["userns"] == "userns" and (ids := re.search(r"/([0-9]+)\.[0-9]+$", facts[ROOT_FACT])):
+        return int(ids[1])
+    if facts["userns"] == "rootless":
+        with contextlib.suppress(OSError):
+            return os.stat(facts[ROOT_FACT]).st_uid
+    return 0
 
 
 def _inspect(client: Client, image: str) -> Raw:

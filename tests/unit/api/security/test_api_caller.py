@@ -30,7 +30,7 @@ async def test_status_reports_the_role_and_description_of_the_token_used_by_the_
         api.world.do(create)
         found: Json = await api.get("/v1/status", 200, **bearer(IDS[role]))
         actor = f"token:{IDS[role]}"
-        assert found["caller"] == {"name": "ana", "role": role.value, "actor": actor}
+        assert found["caller"] == {"name": "ana", "role": role.value, "actor": actor, "app": ""}
 
 
 async def test_status_reports_the_viewer_role_for_nodes_and_the_operator_role_if_auth_is_disabled() -> (
@@ -38,10 +38,15 @@ async def test_status_reports_the_viewer_role_for_nodes_and_the_operator_role_if
 ):
     async with served(access=Access(tokens=True, node_of=node_of)) as api:
         found: Json = await api.get("/v1/status", 200, **{NODE_HEADER: "some-node"})
-        assert found["caller"] == {"name": "", "role": "viewer", "actor": "node:some-node"}
+        assert found["caller"] == {
+            "name": "",
+            "role": "viewer",
+            "actor": "node:some-node",
+            "app": "",
+        }
     async with served() as api:
         found = await api.get("/v1/status")
-        assert found["caller"] == {"name": "", "role": "operator", "actor": "anonymous"}
+        assert found["caller"] == {"name": "", "role": "operator", "actor": "anonymous", "app": ""}
 
 
 async def test_versions_and_events_name_the_user_who_made_the_change() -> None:

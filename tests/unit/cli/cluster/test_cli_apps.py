@@ -112,6 +112,31 @@ async def test_application_scoped_token_can_run_a_compose_project_with_files_and
     await succeed(api, "rm shop --yes --detach")
 
 
+async def test_project_path_below_another_is_not_nested_in_an_applications_job(
+    api: Served, tmp_path: Path
+) -> None:
+    file = tmp_path / "compose.yaml"
+    file.write_text(
+        "services: {web: {image: x, volumes: [./d:/d]}, app: {image: x, volumes: [./d/in:/in]}}"
+    )
+
+    def targets(name: str) -> list[str]:
+        job = api.world.state.job_named(name)
+        assert job is not None
+        return [mount.target for mount in job.spec.groups["web"].mounts]
+
+    done = await as_shop(api, f"run --detach --project shop {file}")
+    assert done.code == 0, done.err
+    assert targets("shop") == ["/d"]
+    assert 'let all services mount "d"' in done.err
+    operator = ApiToken("0000000b", b"o" * 32)
+    api.world.do(c.CreateToken(operator.id, secret_hash(operator.secret), TokenRole.OPERATOR))
+    for name, expected in (("shop", ["/d"]), ("free", ["/d", "/d/in"])):
+        line = f"run --detach --project {name} {file}"
+        done = await cube(api, line, CUBE_TOKEN=format_api_token(operator))
+        assert (done.code, targets(name)) == (0, expected)
+
+
 @pytest.mark.parametrize(
     ("line", "stdin", "code"),
     [
