@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from cube.compose.routes.withdraw import withdraw
 from cube.model.job import GroupSpec, JobSpec, MountSpec, MountType
 from cube.model.levels import SINCE
 from cube.model.network.addressing import ALIASES_MAX
@@ -24,7 +25,8 @@ Groups = dict[str, GroupSpec]
 
 def for_level(spec: JobSpec, level: int) -> tuple[JobSpec, tuple[str, ...]]:
     """Return the job without the settings that `level` lacks, and a warning for each kind."""
-    groups, warnings = spec.groups, []
+    spec, warnings = _without_new_sites(spec, level)
+    groups = spec.groups
     for feature, remove, effect in _REMOVALS:
         if level < SINCE[feature] and (older := remove(groups)) != groups:
             names = [name for name in sorted(groups) if older[name] != groups[name]]
@@ -34,6 +36,17 @@ def for_level(spec: JobSpec, level: int) -> tuple[JobSpec, tuple[str, ...]]:
             )
             groups = older
     return replace(spec, groups=groups) if warnings else spec, tuple(warnings)
+
+
+def _without_new_sites(spec: JobSpec, level: int) -> tuple[JobSpec, list[str]]:
+    """Remove whole sites, because a site without its middlewares could expose too much."""
+    refused = {
+        site: "it needs the cluster's upgrade to be complete; run the file again afterwards"
+        for group in (spec.groups.values() if level < SINCE["GroupSpec.middlewares"] else ())
+        if group.ingress_image_port or group.ingress_tls or group.middlewares
+        for site in group.ingress
+    }
+    return withdraw(spec, refused) if refused else (spec, [])
 
 
 def _each_group(change: Callable[[GroupSpec], GroupSpec]) -> Callable[[Groups], Groups]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Container, Sequence
 from functools import reduce
 from itertools import accumulate
 
@@ -21,6 +21,7 @@ from cube.compose.notes import Weight, summarize_notes
 from cube.compose.placed import places, plain
 from cube.compose.preparation import Build, ValueToStore
 from cube.compose.routes.sites import add_sites
+from cube.compose.routes.withdraw import SiteRights, withdraw
 from cube.compose.section import ComposeSection, GroupDraft, Reading, job_name, storage_name
 from cube.compose.service import ProjectDefinitions, group_name, read_service
 from cube.compose.stored_values import read_values, stored_names
@@ -56,7 +57,7 @@ class Composed(msgspec.Struct, frozen=True):
     # maps each volume name to its legacy name; see keep_volume_names()
     former_volumes: dict[str, str] = {}
     conversions: tuple[str, ...] = ()  # the routes that became sites, as `path: sentence`
-    # maps each group whose sites come from routes to the ports that it has without them
+    # maps each group with converted sites to the ports that it has without them
     routed: dict[str, dict[str, PortSpec]] = {}
 
 
@@ -436,25 +437,21 @@ def keep_volume_names(composed: Composed, existing: Container[str]) -> Composed:
     return msgspec.structs.replace(composed, spec=spec)
 
 
-def yield_taken_sites(composed: Composed, owners: Mapping[str, str]) -> tuple[Composed, list[str]]:
-    """Return the job without the converted sites that other jobs have, and a warning for each.
+def yield_taken_sites(composed: Composed, rights: SiteRights) -> tuple[Composed, list[str]]:
+    """Return the job without the converted sites that it may not have, and a warning for each.
 
-    `owners` maps sites to job names. The cluster would reject the job because of such a site.
+    The cluster would reject the whole job because of such a site.
     """
-    groups, warnings = dict(composed.spec.groups), []
-    for name, ports in composed.routed.items():
-        group, job = groups[name], composed.spec.name
-        kept = tuple(site for site in group.ingress if owners.get(site, job) == job)
-        warnings += [
-            f"{site} does not lead to service {name} after all: job {owners[site]} has that site"
-            for site in group.ingress
-            if site not in kept
-        ]
-        # Without a site, the port that was added for it would be open on the host.
-        groups[name] = msgspec.structs.replace(
-            group, ingress=kept, ports=group.ports if kept else ports
-        )
-    spec = msgspec.structs.replace(composed.spec, groups=groups)
+    job = composed.spec
+    sites = [site for name in composed.routed for site in job.groups[name].ingress]
+    refused = {site: why for site in sites if (why := rights.refusal(job.name, site))}
+    spec, warnings = withdraw(job, refused)
+    groups = spec.groups | {
+        name: msgspec.structs.replace(spec.groups[name], ports=ports)
+        for name, ports in composed.routed.items()
+        if not spec.groups[name].ingress
+    }
+    spec = msgspec.structs.replace(spec, groups=groups)
     return msgspec.structs.replace(composed, spec=spec), warnings
 
 

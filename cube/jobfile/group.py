@@ -14,6 +14,7 @@ from cube.jobfile.command_keys import ARGV_ACCEPTED
 from cube.jobfile.docker import ENV_NAME, ID_TOO_HIGH, is_id_too_high, read_docker
 from cube.jobfile.group_keys import RESCHEDULE, RESOURCES, RESTART, UPDATE
 from cube.jobfile.keys import ENV_SECRET, ENV_SERVICE, GROUP
+from cube.jobfile.middlewares import read_middleware
 from cube.jobfile.network import (
     check_network_conflicts,
     read_ingress,
@@ -90,6 +91,7 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
     update = _update(table, None if everywhere else count, checks)
     at_most_one = GROUP.read(table, "at_most_one")
     one_shot = GROUP.read(table, "one_shot")
+    image_port = GROUP.read(table, "ingress_image_port")
     env, env_services = _env(table.table("env"))
     fields = GROUP.read_all(
         table,
@@ -110,7 +112,7 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
         working_dir=lambda: _working_dir(table, driver),
         stop_signal=lambda: _signal(table, driver),
         shutdown_delay=lambda: GROUP.read(
-            table, "shutdown_delay", SHUTDOWN_DELAY_MS if ports else 0
+            table, "shutdown_delay", SHUTDOWN_DELAY_MS if ports or image_port else 0
         ),
         depends_on=lambda: read_names(table, "depends_on"),
         depends_on_started=lambda: read_names(table, "depends_on_started"),
@@ -125,6 +127,8 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
         aliases=lambda: read_names(table, "aliases"),
         networks=lambda: read_names(table, "networks"),
         ingress=lambda: read_ingress(table),
+        ingress_image_port=image_port,
+        middlewares=lambda: tuple(map(read_middleware, GROUP.read(table, "middlewares"))),
     )
     group = GroupSpec(**fields, **limits, env_services=env_services)
     _check_conflicts(table, group, job_type)

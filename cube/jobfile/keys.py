@@ -22,6 +22,7 @@ from cube.jobfile.group_keys import (
     RESTART,
     UPDATE,
 )
+from cube.jobfile.middlewares import MIDDLEWARE
 from cube.jobfile.section import (
     ONLY_CONTAINERS,
     REQUIRED,
@@ -64,8 +65,10 @@ from cube.model.job import (
     Overlap,
     SecretRef,
 )
+from cube.model.middlewares import MIDDLEWARES_MAX
 from cube.model.network import service_names
 from cube.model.network.addressing import ALIASES_MAX, NETWORKS_MAX
+from cube.model.network.ingress import INGRESS_MAX
 from cube.model.storage import stored_values
 
 NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
@@ -77,7 +80,6 @@ _NAMED_ALIAS = re.compile(rf"[A-Za-z0-9_][A-Za-z0-9_.-]{{0,252}}:{ALIAS.pattern}
 ALIAS_ACCEPTED = "accepted: letters, digits, - and _, with 1 to 63 characters between dots"
 CRON_CHARS_MAX = 256
 TIMEZONE_CHARS_MAX = 64
-INGRESS_MAX = 16  # maximum number of `ingress` entries per group
 
 ENV_SECRET = Text(stored_values.NAME, stored_values.NAME_ACCEPTED, required=True)
 ENV_SERVICE = Text(service_names.NAME, service_names.NAME_ACCEPTED)
@@ -306,10 +308,31 @@ GROUP = Section(
         example='["shop.example.com"]',
         more="network.md#sites",
     ),
+    Key(
+        "ingress_image_port",
+        type=Boolean(),
+        applies=lambda group: group.ingress_image_port,
+        help="`true` sends the sites' requests to the lowest TCP port that the image exposes, "
+        "unless the group has a port called `http` or exactly one TCP port.",
+        process_help=ONLY_CONTAINERS,
+        more="network.md#sites",
+    ),
+    Key(
+        "ingress_tls",
+        type=Boolean(),
+        applies=lambda group: group.ingress_tls,
+        help="`true` sends the sites' requests to the tasks over HTTPS, without verifying their "
+        "certificates.",
+    ),
     Key("resources", type=Subtable(RESOURCES), inline=True),
     Key("ports", type=NamedSubtables(PORT, NAME)),
     Key("mounts", type=Subtables(MOUNT, MOUNTS_MAX)),
     Key("checks", type=Subtables(CHECK, CHECKS_MAX)),
+    Key(
+        "middlewares",
+        type=Subtables(MIDDLEWARE, MIDDLEWARES_MAX),
+        applies=lambda group: group.middlewares,
+    ),
     Key("restart", type=Subtable(RESTART)),
     Key("reschedule", type=Subtable(RESCHEDULE)),
     Key("update", type=Subtable(UPDATE)),
@@ -381,6 +404,7 @@ SECTIONS = {
     "groups.X.ports.X": PORT,
     "groups.X.mounts[]": MOUNT,
     "groups.X.checks[]": CHECK,
+    "groups.X.middlewares[]": MIDDLEWARE,
     "groups.X.restart": RESTART,
     "groups.X.reschedule": RESCHEDULE,
     "groups.X.update": UPDATE,

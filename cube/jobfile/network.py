@@ -153,5 +153,16 @@ def check_network_conflicts(table: Table, group: GroupSpec) -> None:
             if port.publish and mode != "none" and not mode.startswith("container:"):
                 path = f"{table.at('ports')}.{name}.publish"
                 table.errors.add(path, problem, "write host instead of publish")
-    if group.ingress and table.ok("ports") and not site_port(group):
+    _check_sites(table, group)
+
+
+def _check_sites(table: Table, group: GroupSpec) -> None:
+    if group.ingress_image_port:
+        if group.driver is DriverName.PROCESS or group.docker.network_mode:
+            table.error("ingress_image_port", "is for containers in the network between tasks")
+    elif group.ingress and table.ok("ports") and not site_port(group):
         table.error("ingress", "requires a tcp port that is called http, or the only one")
+    for position, step in enumerate(group.middlewares if table.ok("ingress") else ()):
+        for site in sorted(set(step.sites) - set(group.ingress)):
+            path = f"{table.at('middlewares')}[{position}].sites"
+            table.errors.add(path, f"{shown(site)} is not in the group's ingress")

@@ -59,6 +59,9 @@ _OPTIONAL = {
         f'type = "{CheckType.TCP}"',
         f'type = "{CheckType.EXEC}"\ncommand = ["test", "-e", "/tmp/ready"]',
     ],
+    "groups.X.middlewares[]": [
+        'redirect_from = "^https://www[.](.*)"\nredirect_to = "https://${1}"'
+    ],
     "groups.X.docker.post_start[]": ['command = ["touch", "/tmp/started"]'],
     "groups.X.docker.pre_stop[]": ['command = ["nginx", "-s", "quit"]'],
     "volumes.X": [""],

@@ -11,6 +11,7 @@ import enum
 
 import msgspec
 
+from cube.model.middlewares import Middleware
 from cube.model.resources import Resources
 
 # maximum length of a DNS label, since these names are used in host and container names
@@ -426,6 +427,9 @@ class GroupSpec(msgspec.Struct, frozen=True):
     internal: bool = False  # the tasks reach nothing outside the cluster
     # the entries of `depends_on` that only have to have started, rather than be healthy
     depends_on_started: tuple[str, ...] = ()
+    ingress_image_port: bool = False  # sites lead to each task's `image_port`
+    ingress_tls: bool = False  # sites connect to the tasks over HTTPS
+    middlewares: tuple[Middleware, ...] = ()
 
     @property
     def partner(self) -> str:
@@ -522,6 +526,8 @@ IN_PLACE_FIELDS = frozenset(
         "shutdown_delay_ms",
         "placement",
         "ingress",
+        "ingress_tls",
+        "middlewares",
         "internal",
         "one_shot",
         "everywhere",

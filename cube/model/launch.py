@@ -208,6 +208,7 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True):
     finished_at_ms: int = 0
     health: Health = Health.NONE
     health_message: str = ""
+    image_port: int = 0  # the lowest TCP port that a running container exposes
 
 
 # Names of driver attributes that other parts of Cube rely on.

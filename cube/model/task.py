@@ -99,6 +99,9 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     # Exec commands are stored separately, so that a flood of them cannot push entries out of
     # `history`.
     execs: tuple[HistoryEntry, ...] = ()
+    # The lowest TCP port that the image exposes, or 0 if it has none. The node reports it when the
+    # task starts, and only if the group has `ingress_image_port`.
+    image_port: int = 0
 
     @property
     def name(self) -> str:

@@ -109,6 +109,15 @@ on_failure = "ignore"
 target = 80
 """,
     ),
+    "groups.X.middlewares[]": (
+        "[[groups.X.middlewares]]",
+        """
+[[groups.web.middlewares]]
+strip_prefixes = ["/shop"]
+response_headers = { Strict-Transport-Security = "max-age=31536000" }
+compress = true
+""",
+    ),
     "groups.X.restart": (
         "[groups.X.restart]",
         """

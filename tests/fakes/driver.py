@@ -11,6 +11,7 @@ A test selects the behavior through environment variables in the job that it sub
     FAKE_PREPARE_ERROR, FAKE_START_ERROR    fail with "code" (permanent) or "code:transient"
     FAKE_PREPARE_BLOCK_MS, FAKE_START_BLOCK_MS    block this long first
     FAKE_HEALTHCHECK      if "1", the image has its own health check; see FakeHost.set_health
+    FAKE_IMAGE_PORT       the lowest TCP port that the image exposes
     FAKE_START_ANSWER_MS  start the task at once, but delay the return of start() this long
     FAKE_EXEC_EXIT_CODE   exit code of execute() for commands other than `say` and `hang`
 
@@ -261,6 +262,7 @@ class FakeDriver:
                 handle=str(host.next_handle),
                 started_at_ms=now_ms,
                 health=Health.UNKNOWN if launch.env.get("FAKE_HEALTHCHECK") == "1" else Health.NONE,
+                image_port=int(launch.env.get("FAKE_IMAGE_PORT", "0")),
             ),
         )
         host.attempts[self._node_id, launch.task_id] = attempt

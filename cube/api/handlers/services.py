@@ -17,7 +17,7 @@ from cube.model.cluster import ClusterState, Job, in_mesh
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec
 from cube.model.network.addressing import service_address
-from cube.model.network.ingress import is_private_port, site_name, site_port
+from cube.model.network.ingress import is_private_port, site_name, site_port, uses_image_port
 from cube.model.parsing.addresses import join_address
 from cube.model.task import Task, TaskPort
 from cube.model.views.answers import Page
@@ -87,10 +87,10 @@ class _Services:
                 names=names[group],
                 networks=networks_of(job, spec),
             )
-            if (
-                number and not spec.ports
-            ):  # a group without ports is still reachable by name, on any port
-                yield replace(base_view, endpoints=self._by_address(serving))
+            # A group without ports is still reachable by name, on any port.
+            if (number and not spec.ports) or uses_image_port(spec):
+                sites = site_views(self._state, spec, now_ms)
+                yield replace(base_view, endpoints=self._by_address(serving), sites=sites)
             for port, port_spec in spec.ports.items():
                 yield replace(
                     base_view,

@@ -18,6 +18,7 @@ from cube.cli.output import note
 if TYPE_CHECKING:
     from cube.client.client import Client
     from cube.compose.project import Composed
+    from cube.compose.routes.withdraw import SiteRights
     from cube.compose.surroundings import LocalFiles
     from cube.model.job import JobSpec
     from cube.model.views.jobs import JobView
@@ -157,16 +158,32 @@ def with_existing_volumes(client: Client, composed: Composed) -> Composed:
 
 
 def with_free_sites(client: Client, composed: Composed) -> Composed:
-    """Return the job without the converted routes that other jobs already serve."""
+    """Return the job without the converted routes that the cluster would reject."""
     if not composed.routed:
         return composed
     from cube.compose.project import yield_taken_sites
 
-    owners = {site.name: service.job for service in client.services() for site in service.sites}
-    composed, warnings = yield_taken_sites(composed, owners)
+    composed, warnings = yield_taken_sites(composed, _site_rights(client, composed.spec.name))
     for warning in warnings:
         note(f"warning: {warning}")
     return composed
+
+
+def _site_rights(client: Client, job: str) -> SiteRights:
+    from cube.client.errors import ApiProblem
+    from cube.compose.routes.withdraw import SiteRights
+    from cube.model.security.apps import App, NameKind, owner_of
+
+    owners = {site.name: service.job for service in client.services() for site in service.sites}
+    try:
+        apps = {app.name: App(app.owned, app.granted) for app in client.apps()}
+    except ApiProblem:  # an agent of an older release has neither applications nor host owners
+        return SiteRights(owners)
+    caller = client.status().caller
+    if caller is None:
+        return SiteRights(owners)
+    app = caller.app or owner_of(apps, NameKind.JOB.of(job))
+    return SiteRights(owners, caller.role == "operator", app, apps.get(app, App()))
 
 
 def for_oldest_node(client: Client, composed: Composed) -> Composed:

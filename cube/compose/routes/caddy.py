@@ -8,9 +8,18 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 
-from cube.compose.routes.route import ALWAYS_FIRST, Match, Route, Service, scheme_problem, under
+from cube.compose.routes.route import (
+    ALWAYS_FIRST,
+    Match,
+    Route,
+    Service,
+    is_https,
+    scheme_problem,
+    under,
+)
 from cube.model.parsing.tree_reader import shown
 
+_UNVERIFIED = "Caddy would verify the service's certificate, and sites do not"
 _BLOCK = re.compile(r"caddy(_[0-9]+)?")
 _ADDRESS = re.compile(r"(?:https?://)?([^:/]*)(?::80|:443)?(.*)")
 _PROXY_KEY = re.compile(r"([0-9]+_)?reverse_proxy(_[0-9]+)?")
@@ -54,7 +63,9 @@ def caddy_routes(service: Service) -> Iterator[Route]:
                 tuple(_match(address, path) for address in addresses),
                 service.port(found["port"] or "80"),
                 len(path),
-                problem=scheme_problem(found["scheme"]),
+                problem=_UNVERIFIED
+                if is_https(found["scheme"])
+                else scheme_problem(found["scheme"]),
             )
 
 

@@ -11,9 +11,10 @@ from collections.abc import Container, Mapping, Sequence
 
 import msgspec
 
-from cube.compose.routes.route import Match, Route
-from cube.jobfile.keys import INGRESS_MAX, SITE
-from cube.model.network.ingress import SiteName, has_valid_punycode
+from cube.compose.routes.route import Match, Route, port_name
+from cube.jobfile.keys import SITE
+from cube.model.middlewares import Middleware
+from cube.model.network.ingress import INGRESS_MAX, SiteName, has_valid_punycode
 from cube.model.parsing.tree_reader import shown
 
 _ADDRESS = re.compile(r"[0-9.]+")
@@ -27,8 +28,13 @@ class Choice(msgspec.Struct):
     refusal: str
 
     @property
-    def backend(self) -> tuple[str, int]:
-        return self.route.group, self.route.port
+    def backend(self) -> tuple[str, int, bool]:
+        return self.route.group, self.route.port, self.route.is_tls
+
+    @property
+    def treatment(self) -> tuple[object, tuple[Middleware, ...]]:
+        """Return a value that is equal for choices that handle a request in the same way."""
+        return self.backend, self.route.middlewares
 
 
 def choose(
@@ -73,7 +79,7 @@ def _refusal(route: Route, match: Match) -> str:
         is_unset = "" in match.host.split(".")
         hint = " (is a variable not set?)" if is_unset else ""
         return f"{shown(str(match.site))} is not a name for a site{hint}"
-    return "" if route.port else "the file does not say which port it leads to"
+    return "" if route.port else "the file does not give a valid port for it"
 
 
 def _limit_groups(choices: list[Choice]) -> None:
@@ -81,15 +87,15 @@ def _limit_groups(choices: list[Choice]) -> None:
 
     The port with the shortest path and host is kept, because it is most likely the main one.
     """
-    ports: dict[str, int] = {}
+    ports: dict[str, tuple[int, bool]] = {}
     sites: dict[str, set[SiteName]] = {}
     for choice in sorted(choices, key=lambda c: (len(c.match.site.path), len(c.match.site.host))):
         if choice.refusal:
             continue
-        group, port = choice.backend
+        group, port, is_tls = choice.backend
         taken = sites.setdefault(group, set())
-        if ports.setdefault(group, port) != port:
-            choice.refusal = f"all sites of a service lead to one port, here {ports[group]}"
+        if ports.setdefault(group, (port, is_tls)) != (port, is_tls):
+            choice.refusal = f"all sites of a service lead to {port_name(*ports[group])}"
         elif len(taken | {choice.match.site}) > INGRESS_MAX:
             choice.refusal = f"a service has at most {INGRESS_MAX} sites"
         else:
@@ -107,8 +113,15 @@ def _conflict(choice: Choice, other: Choice) -> str:
     if other.route.guard:
         is_exposed = is_first or is_inside or mine == theirs
         return f"its requests could bypass the restrictions of {name}" if is_exposed else ""
-    if other.backend == choice.backend:
+    if other.treatment == choice.treatment:
         return ""
+    # A site for /admin does not match /admin.php, so the outer site would get that request.
+    is_shared = is_inside and other.route.group == choice.route.group
+    if is_shared and any(
+        step.may_restrict and step not in choice.route.middlewares
+        for step in other.route.middlewares
+    ):
+        return f"its requests could bypass the middlewares of {name}"
     if other.refusal:
         # On a tie, a site with a longer path is assumed to come first.
         is_tie = other.route.priority == choice.route.priority

@@ -7,7 +7,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from cube.compose.routes.route import Match, Route, Service, scheme_problem, split_list, under
+from cube.compose.routes.route import (
+    Match,
+    Route,
+    Service,
+    is_https,
+    scheme_problem,
+    split_list,
+    under,
+)
 
 
 def nginx_proxy_routes(service: Service) -> Iterator[Route]:
@@ -43,4 +51,5 @@ def nginx_proxy_routes(service: Service) -> Iterator[Route]:
     port, remark = service.port(env.get("VIRTUAL_PORT")), ""
     if not port and not env.get("VIRTUAL_PORT"):
         port, remark = 80, "set VIRTUAL_PORT if that is the wrong port"
-    yield Route(service.group, path, matches, port, len(prefix.rstrip("/")), guard, problem, remark)
+    priority, is_tls = len(prefix.rstrip("/")), is_https(env.get("VIRTUAL_PROTO"))
+    yield Route(service.group, path, matches, port, priority, guard, problem, remark, is_tls)

@@ -6,11 +6,13 @@ import math
 
 import msgspec
 
+from cube.model.middlewares import Middleware
 from cube.model.network.ingress import SiteName, site_name
 from cube.model.parsing.addresses import PORT_MAX
 from cube.model.parsing.tree_reader import shown
 from cube.model.units import whole_number
 
+IMAGE_PORT = -1  # stands for the lowest TCP port that the image exposes
 ALWAYS_FIRST = math.inf  # the priority of a route that may take precedence over any other
 
 
@@ -62,6 +64,10 @@ class Service(msgspec.Struct, frozen=True):
         number = whole_number(written, 5) or 0
         return number if number <= PORT_MAX else 0
 
+    def lowest_port(self, written: str | None) -> int:
+        """Return the port that was written, or else the lowest in the file, or else IMAGE_PORT."""
+        return self.port(written) if written else min(self.ports, default=IMAGE_PORT)
+
 
 class Route(msgspec.Struct, frozen=True):
     """A route to a group's port, declared at `path` in the compose file.
@@ -79,6 +85,12 @@ class Route(msgspec.Struct, frozen=True):
     guard: str = ""
     problem: str = ""
     remark: str = ""  # an assumption that the user should check
+    is_tls: bool = False  # whether the service expects HTTPS
+    middlewares: tuple[Middleware, ...] = ()
+
+    @property
+    def may_restrict(self) -> bool:
+        return bool(self.guard) or any(step.may_restrict for step in self.middlewares)
 
 
 def under(labels: dict[str, str], prefix: str) -> dict[str, str]:
@@ -100,8 +112,18 @@ def split_list(text: str) -> list[str]:
     return [item.strip() for item in text.split(",") if item.strip()]
 
 
+def is_https(scheme: str | None) -> bool:
+    return (scheme or "").lower() == "https"
+
+
 def scheme_problem(scheme: str | None) -> str:
     """Return the reason why a site cannot use this protocol to reach a service, or ""."""
-    if not scheme or scheme.lower() == "http":
+    if not scheme or scheme.lower() in ("http", "https"):
         return ""
-    return f"the service expects {shown(scheme)}, and sites send plain HTTP"
+    return f"the service expects {shown(scheme)}, and sites send only HTTP or HTTPS"
+
+
+def port_name(port: int, is_tls: bool) -> str:
+    """Describe where a route leads, for a message."""
+    name = "the lowest port that the image exposes" if port == IMAGE_PORT else f"port {port}"
+    return f"{name} (HTTPS, with any certificate)" if is_tls else name

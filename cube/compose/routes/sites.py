@@ -10,9 +10,10 @@ from cube.compose.notes import Weight
 from cube.compose.routes.caddy import caddy_routes
 from cube.compose.routes.choice import Choice, choose, is_site
 from cube.compose.routes.nginx_proxy import nginx_proxy_routes
-from cube.compose.routes.route import Route, Service
+from cube.compose.routes.route import IMAGE_PORT, Route, Service, port_name
 from cube.compose.routes.traefik import traefik_routes
 from cube.compose.section import ITEMS_MAX, GroupDraft, Reading, as_text, pair
+from cube.jobfile.middlewares import MIDDLEWARE
 from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig
 from cube.model.job import GroupSpec, JobSpec, Protocol
@@ -73,7 +74,7 @@ def _service(path: str, tree: object, name: str, group: GroupSpec) -> Service:
         # An index, as in `middlewares[0]`, is another way to write a list.
         key = re.sub(r"\[[0-9]+\]$", "", label.strip().lower())
         text = (as_text(value) or "").strip()
-        is_list = key in labels and key.endswith((".middlewares", ".entrypoints"))
+        is_list = key in labels and key.endswith((".middlewares", ".entrypoints", ".prefixes"))
         labels[key] = f"{labels[key]},{text}" if is_list else text
     ports = {port.target for port in group.ports.values() if port.protocol is Protocol.TCP}
     for item in expose[:ITEMS_MAX] if isinstance(expose, list) else ():
@@ -128,6 +129,8 @@ def _obstacle(
 def _exclusion(group: GroupSpec) -> str:
     if group.docker.network_mode:
         return "the service has a network_mode"
+    if group.middlewares:
+        return "x-cube.middlewares requires x-cube.ingress"
     return "the service runs only once" if group.one_shot else ""
 
 
@@ -137,12 +140,18 @@ def _with_sites(reading: Reading, spec: JobSpec, accepted: list[Choice]) -> JobS
         return spec
     original = copy.deepcopy(reading.job)
     refusal = ""
-    for name, port in dict.fromkeys(choice.backend for choice in accepted):
+    for name, port, is_tls in dict.fromkeys(choice.backend for choice in accepted):
         own = [choice for choice in accepted if choice.route.group == name]
         draft, origin = GroupDraft(reading, name), own[0].route.path
         draft.put("ingress", sorted({str(choice.match.site) for choice in own}), origin)
+        if is_tls:
+            draft.put("ingress_tls", True, origin)
+        if steps := _middlewares(own):
+            draft.put("middlewares", steps, origin)
         existing = spec.groups[name].ports.get("http")
-        if existing is None:
+        if port == IMAGE_PORT:
+            draft.put("ingress_image_port", True, origin)
+        elif existing is None:
             draft.put("ports.http", {"target": port}, origin)
         elif (existing.target, existing.protocol) != (port, Protocol.TCP):
             refusal = (
@@ -159,13 +168,24 @@ def _with_sites(reading: Reading, spec: JobSpec, accepted: list[Choice]) -> JobS
     return spec
 
 
+def _middlewares(choices: list[Choice]) -> list[dict[str, object]]:
+    """Return a group's middlewares as job file tables. Sites with the same chain share them."""
+    chains = {str(choice.match.site): choice.route.middlewares for choice in choices}
+    tables: list[dict[str, object]] = []
+    for site, chain in sorted(chains.items()):
+        sites = sorted(other for other in chains if chains[other] == chain)
+        if site == sites[0]:
+            tables += [MIDDLEWARE.render(step) | {"sites": sites} for step in chain]
+    return tables
+
+
 def _report(reading: Reading, choices: list[Choice]) -> None:
-    served = {choice.match.site: choice.backend for choice in choices if not choice.refusal}
+    served = {choice.match.site: choice.treatment for choice in choices if not choice.refusal}
     outcomes: dict[tuple[str, str], list[Choice]] = {}
     for choice in choices:
         site = choice.match.site
         # A refused route needs no warning if a site sends its requests to the same place.
-        is_covered = not choice.route.guard and choice.backend in (
+        is_covered = not choice.route.guard and choice.treatment in (
             served.get(site),
             served.get(site._replace(path="")),
         )
@@ -177,9 +197,8 @@ def _report(reading: Reading, choices: list[Choice]) -> None:
         if refusal:
             _warn(reading, route, sites, refusal)
             continue
-        parts = [
-            f"Cube serves {', '.join(f'https://{site}' for site in sites)} from port {route.port}"
-        ]
+        urls = ", ".join(f"https://{site}" for site in sites)
+        parts = [f"Cube serves {urls} from {port_name(route.port, route.is_tls)}"]
         if any(_LOCAL_NAME.fullmatch(choice.match.site.host) for choice in found):
             parts.append("a name that is not public gets a certificate from the cluster")
         parts += [route.remark, "x-cube: {ingress: []} turns this off"]
@@ -190,8 +209,10 @@ def _report(reading: Reading, choices: list[Choice]) -> None:
 
 def _warn(reading: Reading, route: Route, sites: list[str], why: str) -> None:
     names = ", ".join(sites)
-    port = f"ports: {{http: {{target: {route.port or 'PORT'}}}}}"
+    port = f"ports: {{http: {{target: {max(route.port, 0) or 'PORT'}}}}}"
     advice = f"x-cube: {{ingress: [{names or 'HOST'}], {port}}}"
     without = " without that, open to everyone" if route.guard else ", open to everyone"
+    if route.middlewares and not route.guard:
+        without = f" without the route's middlewares{without}"
     sentence = f"{names or 'a route'} is not served: {why}; {advice} adds a site{without}"
     reading.note(route.path, sentence, Weight.DANGER)

@@ -16,37 +16,38 @@ from cube.compose.routes.route import (
     Route,
     Service,
     by_name,
+    is_https,
     scheme_problem,
     split_list,
     under,
 )
+from cube.compose.routes.traefik_middlewares import (
+    OWN_PROVIDER,
+    TRUE,
+    Definitions,
+    definitions_in,
+    expand,
+    middleware_names,
+    translate,
+)
 from cube.compose.routes.traefik_rule import parse_rule, parse_v1_rule
 from cube.model.parsing.tree_reader import shown
 from cube.model.units import whole_number
-
-CHAIN_DEPTH_MAX = 4  # maximum nesting of chain middlewares
 
 # Entry points are defined in Traefik's own configuration, so only their names show whether they are
 # the public ports 80 and 443.
 _HTTP = re.compile(r"web|http|(web|http)[-_]?(80|insecure)|insecure")
 _HTTPS = re.compile(r"https|(web|http)[-_]?secured?|(web|https)[-_]?443|secure")
 _PRIVATE = re.compile(r"internal|private|intranet|local|vpn|\blan\b")
-_TRUE = ("true", "1", "t")
-_OWN_PROVIDER = re.compile(r"@(docker|swarm)$")
-# The next four patterns are matched against OPTION=VALUE, in lower case.
+# The next three patterns are matched against OPTION=VALUE, in lower case.
 _ROUTER_OPTION = re.compile(
     r"(rule|rulesyntax|entrypoints|middlewares|service|priority|tls|tls\.certresolver"
     r"|(tls\.domains|observability)[^=]*)=.*|tls\.options=(default)?",
     re.DOTALL,
 )
 _SERVICE_OPTION = re.compile(
-    r"loadbalancer\.(server\.port=.*|server\.scheme=http|passhostheader=true"
+    r"loadbalancer\.(server\.port=.*|server\.scheme=https?|passhostheader=true"
     r"|(healthcheck|responseforwarding|sticky)\b.*)"
-)
-# what every site does: redirect to HTTPS, and tell the service that the client used HTTPS
-_MIDDLEWARE_OPTION = re.compile(
-    r"redirectscheme\.(scheme=https|permanent=.*|port=443)|headers\.sslredirect=true"
-    r"|headers\.(customrequestheaders|sslproxyheaders)\.x-forwarded-proto=https"
 )
 _V1_OPTION = re.compile(
     r"(rule|entrypoints|priority|passhostheader|redirect\.permanent|headers\.sslredirect)=.*"
@@ -55,19 +56,15 @@ _V1_OPTION = re.compile(
 _V1_KEY = re.compile(r"traefik\.(?:([^.]+)\.)?frontend\.")
 
 _Options = dict[str, str]
-_Middlewares = dict[str, set[str]]  # maps each name to its OPTION=VALUE settings
 
 
 def traefik_routes(services: Sequence[Service]) -> list[Route]:
     """Return the routes of all services. A service may use a middleware that another defines."""
-    middlewares: _Middlewares = {}
-    for service in services:
-        for name, options in by_name(service.labels, "traefik.http.middlewares.").items():
-            middlewares.setdefault(name, set()).update(_settings(options))
+    middlewares = definitions_in(services)
     routes: list[Route] = []
     for service in services:
         enable = service.labels.get("traefik.enable")
-        if enable is not None and enable.lower() not in _TRUE:
+        if enable is not None and enable.lower() not in TRUE:
             continue
         found = [*_routers(service, middlewares), *_frontends(service), *_streams(service)]
         wants_route = bool(under(service.labels, "traefik.http.routers.")) or (
@@ -100,7 +97,7 @@ def _instance_guard(service: Service) -> str:
     return ""
 
 
-def _routers(service: Service, middlewares: _Middlewares) -> Iterator[Route]:
+def _routers(service: Service, middlewares: Definitions) -> Iterator[Route]:
     """Yield the routes that decide what happens to HTTPS requests.
 
     Sites redirect HTTP to HTTPS, so an HTTP router is skipped if it only redirects, or if an HTTPS
@@ -110,15 +107,19 @@ def _routers(service: Service, middlewares: _Middlewares) -> Iterator[Route]:
     routes = {name: _router(service, options, middlewares) for name, options in routers.items()}
     secure = {m for name in routers if _is_secure(routers[name]) for m in routes[name].matches}
     # A router without a rule gets Traefik's default rule, which may match the same requests.
-    shared_guard = next((r.guard for r in routes.values() if r.guard and not r.matches), "")
+    ruleless = [route for route in routes.values() if route.may_restrict and not route.matches]
+    shared_guard = next(
+        (r.guard or "a router without a rule has a middleware" for r in ruleless), ""
+    )
     for name, options in routers.items():
         route = routes[name]
         if not _is_secure(options):
-            if not route.guard and _redirects(options, middlewares):
-                continue
             entry_points = _entry_points(options)
             is_http = bool(entry_points) and all(map(_HTTP.fullmatch, entry_points))
-            if route.matches and (is_http or not route.guard):
+            is_plain = not route.guard and (is_http or not route.middlewares)
+            if is_plain and _redirects(options, middlewares):
+                continue
+            if route.matches and (is_http or not route.may_restrict):
                 rest = tuple(match for match in route.matches if match not in secure)
                 if not rest:
                     continue
@@ -131,53 +132,49 @@ def _entry_points(options: _Options) -> list[str]:
 
 
 def _is_secure(options: _Options) -> bool:
-    has_tls = options.get("tls", "").lower() in _TRUE or bool(under(options, "tls."))
+    has_tls = options.get("tls", "").lower() in TRUE or bool(under(options, "tls."))
     return has_tls or any(map(_HTTPS.fullmatch, _entry_points(options)))
 
 
-def _middleware_names(text: str) -> list[str]:
-    return [_OWN_PROVIDER.sub("", name) for name in split_list(text.lower())]
-
-
 def _used_middlewares(options: _Options) -> list[str]:
-    return _middleware_names(options.get("middlewares", ""))
+    return middleware_names(options.get("middlewares", ""))
 
 
-def _expanded(names: list[str], middlewares: _Middlewares) -> set[str]:
-    """Return the settings of these middlewares, following chains. Unknown ones appear as "?"."""
-    settings: set[str] = set()
-    for _ in range(CHAIN_DEPTH_MAX):
-        found = {setting for name in set(names) for setting in middlewares.get(name, {"?"})}
-        chains = {setting for setting in found if setting.startswith("chain.middlewares=")}
-        settings |= found - chains
-        names = [name for chain in chains for name in _middleware_names(chain.partition("=")[2])]
-    return settings | {"?"} if names else settings
+def _redirects(options: _Options, middlewares: Definitions) -> bool:
+    used = expand(_used_middlewares(options), middlewares)
+    return any(one.get("redirectscheme.scheme", "").lower() == "https" for one in used)
 
 
-def _redirects(options: _Options, middlewares: _Middlewares) -> bool:
-    return "redirectscheme.scheme=https" in _expanded(_used_middlewares(options), middlewares)
-
-
-def _router(service: Service, options: _Options, middlewares: _Middlewares) -> Route:
+def _router(service: Service, options: _Options, middlewares: Definitions) -> Route:
     guard = _entry_point_guard(options)
     names = _used_middlewares(options)
-    if not all(map(_MIDDLEWARE_OPTION.fullmatch, _expanded(names, middlewares))):
-        guard = f"Cube does not implement the middleware {shown(', '.join(names))}"
+    steps = translate(expand(names, middlewares))
+    if steps is None:
+        lacking = (n for n in names if translate(expand([n], middlewares)) is None)
+        guard = f"Cube does not implement the middleware {shown(next(lacking, names[0]))}"
     elif unknown := _unknown(options, _ROUTER_OPTION):
         guard = f"Cube does not implement the router option {unknown}"
     elif _has_service_middleware(service):
         guard = "Cube does not implement the middlewares of a Traefik service"
-    port, problem = _backend(service, options)
-    rule = options.get("rule")
+    backend, problem = _backend(service, options)
+    rule, port = options.get("rule"), backend.get("loadbalancer.server.port")
     return Route(
         service.group,
         service.labels_path,
         parse_rule(rule) if rule else (),
-        port,
+        0 if problem and not backend else service.lowest_port(port),
         _priority(options),
         guard,
         problem if rule else "a router has no rule",
+        _port_remark(service, port),
+        is_https(backend.get("loadbalancer.server.scheme")),
+        steps or (),
     )
+
+
+def _port_remark(service: Service, written: str | None) -> str:
+    is_assumed = not written and len(service.ports) > 1
+    return "that is its lowest port, so name another in a label if needed" if is_assumed else ""
 
 
 def _has_service_middleware(service: Service) -> bool:
@@ -203,23 +200,26 @@ def _priority(options: _Options) -> float:
     return (-number if text.startswith("-") else number) or len(options.get("rule", ""))
 
 
-def _backend(service: Service, router: _Options) -> tuple[int, str]:
-    """Return the port that a router leads to, and the reason why a site cannot, if there is one."""
+def _backend(service: Service, router: _Options) -> tuple[_Options, str]:
+    """Return the options of a router's Traefik service, and any reason why a site cannot use it."""
     defined = by_name(service.labels, "traefik.http.services.")
-    name = _OWN_PROVIDER.sub("", router.get("service", "").lower())
+    name = OWN_PROVIDER.sub("", router.get("service", "").lower())
     if name and name not in defined:
-        return 0, f"it leads to {shown(name)}, which this service's labels do not define"
+        return {}, f"it leads to {shown(name)}, which this service's labels do not define"
     if not name and len(defined) > 1:
-        return 0, "the router does not say which Traefik service it leads to"
+        return {}, "the router does not say which Traefik service it leads to"
     options = defined[name] if name else next(iter(defined.values()), {})
-    port = service.port(options.get("loadbalancer.server.port"))
-    if problem := scheme_problem(options.get("loadbalancer.server.scheme")):
-        return 0, problem
+    scheme = options.get("loadbalancer.server.scheme")
+    if problem := scheme_problem(scheme):
+        return {}, problem
+    if is_https(scheme):
+        # A transport is how Traefik is told to accept the service's certificate, as sites do.
+        options.pop("loadbalancer.serverstransport", None)
     if unknown := _unknown(options, _SERVICE_OPTION):
-        return port, f"Cube does not implement the option {unknown}"
+        return options, f"Cube does not implement the option {unknown}"
     if service.is_replicated and under(options, "loadbalancer.sticky"):
-        return port, "sites have no sticky sessions"
-    return port, ""
+        return options, "sites have no sticky sessions"
+    return options, ""
 
 
 def _frontends(service: Service) -> Iterator[Route]:
@@ -240,10 +240,12 @@ def _frontends(service: Service) -> Iterator[Route]:
             service.group,
             service.labels_path,
             parse_v1_rule(options["rule"]),
-            service.port(labels.get("port")),
+            service.lowest_port(labels.get("port")),
             _priority(options),
             guard,
             problem,
+            _port_remark(service, labels.get("port")),
+            is_https(labels.get("protocol")),
         )
 
 

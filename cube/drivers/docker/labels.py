@@ -17,6 +17,8 @@ from cube.drivers.docker.health import ContainerStatus, health_of, listed_health
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import PAUSED, Launch, Observation, RunState
 from cube.model.lifecycle import Health
+from cube.model.parsing.addresses import PORT_MAX
+from cube.model.units import whole_number
 
 LABEL_CLUSTER = "cube.cluster"
 LABEL_NODE = "cube.node"
@@ -206,6 +208,7 @@ def observe(inspected: Raw, task_id: TaskId, attempt: int) -> Observation:
             started_at_ms=time_ms(state["StartedAt"]),
             health=health,
             health_message=health_message,
+            image_port=_lowest_port(inspected),
         )
     if status not in ("exited", "dead"):
         return gone(task_id, attempt)
@@ -226,6 +229,13 @@ def observe(inspected: Raw, task_id: TaskId, attempt: int) -> Observation:
         # it starts.
         finished_at_ms=max(started_at_ms, time_ms(state["FinishedAt"])),
     )
+
+
+def _lowest_port(inspected: Raw) -> int:
+    """Return the lowest exposed TCP port, or 0. An image can list any text as a port."""
+    exposed = (inspected.get("Config") or {}).get("ExposedPorts") or ()
+    numbers = [whole_number(text.removesuffix("/tcp"), 5) for text in exposed]
+    return min((number for number in numbers if number and number <= PORT_MAX), default=0)
 
 
 def _partner(inspected: Raw) -> str:

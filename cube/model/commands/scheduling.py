@@ -119,6 +119,7 @@ class TaskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     image_digest: str = ""
     oom_kills: int = 0
     image_checked: bool = False
+    image_port: int = 0
 
 
 class ReportTasks(msgspec.Struct, frozen=True, tag="report"):

@@ -29,6 +29,7 @@ DIRECTORY, ADMIN_DIRECTORY = "/run/cube", "/run/cube-admin"
 # higher than the uids of human and systemd accounts, and lower than those of process tasks
 PROXY_UID = 69_999
 CONFIG_FILE, SOCKET = "caddy.json", "admin.sock"
+INGRESS_MAX = 16  # maximum number of `ingress` entries per group
 TRUSTED_PROXIES_MAX = 256  # enough for the address ranges of a large CDN
 CHALLENGES = "challenges"  # subdirectory with one answer file per pending ACME challenge
 
@@ -106,6 +107,11 @@ def site_port(group: GroupSpec) -> str:
     if "http" in ports:
         return "http"
     return ports[0] if len(ports) == 1 else ""
+
+
+def uses_image_port(group: GroupSpec) -> bool:
+    """Return True if the group's sites lead to the port of its image, for lack of a named port."""
+    return group.ingress_image_port and not site_port(group)
 
 
 def ingress_job(image: str) -> JobSpec:

@@ -17,6 +17,7 @@ from cube.model.derived import Derived, are_same
 from cube.model.ids import JobId, NodeId
 from cube.model.job import GroupSpec
 from cube.model.lifecycle import Desired
+from cube.model.middlewares import Middleware
 from cube.model.network.addressing import gateway, service_address, task_address
 from cube.model.network.ingress import (
     ADMIN_DIRECTORY,
@@ -29,10 +30,12 @@ from cube.model.network.ingress import (
     has_valid_punycode,
     site_port,
     sites_of,
+    uses_image_port,
 )
 from cube.model.parsing.addresses import join_address
 from cube.model.task import Task
 from cube.network.core.job_plan import replaced_spec
+from cube.sites.core.middleware_config import handlers, proxy_headers
 
 ADMIN_HOST = "cube"  # Host header for requests to the proxy's admin socket
 CHALLENGES_PATH = "/.well-known/acme-challenge/"
@@ -52,6 +55,8 @@ class Site(msgspec.Struct, frozen=True):
     job: str
     group: str
     upstreams: tuple[str, ...]
+    is_tls: bool = False  # whether the backends expect HTTPS
+    middlewares: tuple[Middleware, ...] = ()
 
 
 class Certificate(msgspec.Struct, frozen=True):
@@ -117,7 +122,8 @@ def _sites(
     for site, (job, group) in wanted.items():
         if not has_valid_punycode(site.host):  # earlier releases accepted such names
             continue
-        backends = upstreams(state, node, job, group, job.spec.groups[group])
+        spec = job.spec.groups[group]
+        backends = upstreams(state, node, job, group, spec)
         replaced = replaced_spec(job)
         old = "" if replaced is job.spec else sites_of(replaced).get(site, "")
         if old and old not in job.spec.groups and _serving(state, job, old):
@@ -125,7 +131,8 @@ def _sites(
             # then serve it until the old tasks stop.
             backends = backends if _serving(state, job, group) else ()
             backends += upstreams(state, node, job, old, replaced.groups[old])
-        yield Site(site.host, site.path, job.name, group, backends)
+        steps = tuple(step for step in spec.middlewares if step.applies_to(str(site)))
+        yield Site(site.host, site.path, job.name, group, backends, spec.ingress_tls, steps)
 
 
 def _serving(state: ClusterState, job: Job, name: str) -> list[Task]:
@@ -141,17 +148,46 @@ def upstreams(
     Normally this is just the service's address. If the service has no address, or each task has its
     own port, return the addresses of the healthy tasks instead.
     """
+    is_in_mesh = node is not None and in_mesh(state.settings, node)
+    if uses_image_port(group):
+        return _image_upstreams(state, job, name) if is_in_mesh else ()
     port_name = site_port(group)
     port = group.ports.get(port_name)
     if port is None:
         return ()
     network, number = state.settings.network, job.addresses.get(name, 0)
-    is_in_mesh = node is not None and in_mesh(state.settings, node)
     if is_in_mesh and number and port.service_number:
         return (f"{service_address(network.range, number)}:{port.service_number}",)
     serving = _serving(state, job, name)
     found = {_task_upstream(state, task, port_name, is_in_mesh) for task in serving}
     return tuple(sorted(found - {""}))
+
+
+def _image_upstreams(state: ClusterState, job: Job, name: str) -> tuple[str, ...]:
+    """Return the service's address with the port that the tasks' image exposes.
+
+    While a rollout changes that port, return the addresses of the healthy tasks instead. If no task
+    is healthy, the other tasks supply the port, so that a restart does not reload the proxy.
+    """
+    range_, number = state.settings.network.range, job.addresses.get(name, 0)
+    serving = _serving(state, job, name)
+    tasks = serving or [t for t in state.tasks_of_job(job.id) if t.group == name and t.image_port]
+    ports = {_image_port(state, task) for task in tasks}
+    if number and len(ports) == 1 and 0 not in ports:
+        return (f"{service_address(range_, number)}:{ports.pop()}",)
+    found = [
+        f"{task_address(range_, state.nodes[task.node_id].number, task.number)}:{port}"
+        for task in serving
+        if task.number and task.node_id in state.nodes and (port := _image_port(state, task))
+    ]
+    return tuple(sorted(found))
+
+
+def _image_port(state: ClusterState, task: Task) -> int:
+    """Return the port for sites. A task of an earlier version may still have a named port."""
+    group = state.group_of(task)
+    named = None if group is None else group.ports.get(site_port(group))
+    return task.image_port or (named.target if named and group and group.ingress else 0)
 
 
 def _task_upstream(state: ClusterState, task: Task, port_name: str, is_in_mesh: bool) -> str:
@@ -262,11 +298,15 @@ def _route(site: Site, trusted_proxies: Sequence[str]) -> dict[str, object]:
             "protocol": "http",
             "dial_timeout": DIAL_TIMEOUT,
             "keep_alive": {"enabled": False},
+            # Tasks are reached by address, so their certificates cannot be verified.
+            **({"tls": {"insecure_skip_verify": True}} if site.is_tls else {}),
         },
     }
+    if headers := proxy_headers(site.middlewares, is_tls=site.is_tls):
+        proxy["headers"] = headers
     if trusted_proxies:
         proxy["trusted_proxies"] = list(trusted_proxies)
-    return {"match": [match], "handle": [proxy], "terminal": True}
+    return {"match": [match], "handle": [*handlers(site.middlewares), proxy], "terminal": True}
 
 
 def _policy(host: str) -> dict[str, object]:

@@ -10,16 +10,19 @@ from cube.model.diagnostics.explain import Explanation, ExplanationKind, Reason
 from cube.model.ids import JobId
 from cube.model.images.references import canonical
 from cube.model.job import SPECS_BYTES_MAX, JobSpec, JobType, Protocol
-from cube.model.lifecycle import NodeStatus
+from cube.model.levels import NAMES_SHOWN_MAX
+from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.network.ingress import (
     HTTP_PORT,
     HTTPS_PORT,
     INGRESS_GROUP,
     INGRESS_JOB,
     ingress_job,
+    uses_image_port,
 )
 from cube.model.parsing.addresses import is_loopback
 from cube.model.proxy_trust import is_trusted
+from cube.model.units import listed
 from cube.sites.core.proxy_config import owners
 
 ACTOR = "leader"  # the actor recorded for versions that the leader submits automatically
@@ -103,14 +106,46 @@ def explain_sites(state: ClusterState, job_name: str) -> list[Explanation]:
             suggestions=hints,
         )
         for group in groups
-        for summary, reasons, hints in problems
+        for summary, reasons, hints in (*_port_problems(state, job, group), *problems)
     ]
+
+
+def _port_problems(state: ClusterState, job: Job, name: str) -> list[_Problem]:
+    """Explain why the sites of a group cannot use the port of its image."""
+    if not uses_image_port(job.spec.groups[name]):
+        return []
+    hints = (
+        "name the port: `expose: [PORT]` in a compose file, or ports.http.target in a job file",
+    )
+    if outside := _outside_network(state):
+        return [(outside, (), hints)]
+    tasks = [t for t in state.tasks_of_job(job.id) if t.group == name and t.version == job.version]
+    if any(task.state is TaskState.RUNNING and not task.image_port for task in tasks):
+        return [(f"not served: image {job.spec.groups[name].image} exposes no TCP port", (), hints)]
+    return []
+
+
+def _outside_network(state: ClusterState) -> str:
+    """Return a message if some nodes can reach tasks only through host ports, or else ""."""
+    names = sorted(
+        node.name
+        for node in state.nodes.values()
+        if node.status is not NodeStatus.LEFT and not in_mesh(state.settings, node)
+    )
+    if not names:
+        return ""
+    return (
+        f"not served on {listed(names, NAMES_SHOWN_MAX)}: without the network between tasks, a site "
+        "needs a port number instead of the image's port"
+    )
 
 
 def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
     """Return a `path: message` warning for each group whose sites this cluster cannot serve."""
     if not _is_unreachable(state):
-        return []
+        names = sorted(name for name, group in spec.groups.items() if uses_image_port(group))
+        why = _outside_network(state) if names else ""
+        return [f"groups.{name}.ingress: {why}" for name in names if why]
     return [
         f"groups.{name}.ingress: {_UNREACHABLE}"
         for name, group in sorted(spec.groups.items())

@@ -25,6 +25,7 @@ from cube.model.lifecycle import (
     may_move,
 )
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason, TaskStopped
+from cube.model.parsing.addresses import PORT_MAX
 from cube.model.reasons import StopReason
 from cube.model.sessions import CALLER_CHARS_MAX, PROGRAM_CHARS_MAX, is_one_line
 from cube.model.task import EXECS_MAX, HISTORY_MAX, HistoryEntry, Task
@@ -256,6 +257,7 @@ def _apply_report(draft: Draft, task: Task, item: c.TaskReport) -> bool:
             health=health,
             health_at_ms=draft.now_ms if health is not task.health else task.health_at_ms,
             handle=item.handle,
+            image_port=item.image_port if 0 < item.image_port <= PORT_MAX else 0,
             image_digest=item.image_digest if is_digest(item.image_digest) else "",
             restarts=max(task.restarts, item.attempt - 1),
             exit_code=item.exit_code,

@@ -106,6 +106,7 @@ def on_running(local: LocalTask, observation: Observation, checks: dict[str, Che
         reason=reason,
         message=message,
         handle=observation.handle,
+        image_port=observation.image_port if local.group.ingress_image_port else 0,
         health=overall(checks),
         exit_code=None,
         oom_killed=False,

@@ -199,6 +199,7 @@ def view_of(task: Task, group: GroupSpec) -> TaskReport:
         message=task.message,
         released=task.released,
         image_digest=task.image_digest,
+        image_port=task.image_port,
         image_checked=task.health is not Health.NONE and not group.checks,
     )
 

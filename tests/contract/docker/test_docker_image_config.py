@@ -31,6 +31,7 @@ IMAGE_CONFIG = {
     },
     "StopSignal": "SIGQUIT",
     "Volumes": {"/data": {}},
+    "ExposedPorts": {"53/udp": {}, "443/tcp": {}, "80/tcp": {}},
     "Labels": {"traefik.enable": "true"},
 }
 SCRIPT = (
@@ -59,6 +60,12 @@ def tidy(rig: DockerRig, image: str) -> object:
 def launch_from_image(rig: DockerRig, image: str, stop_signal: str = "") -> Launch:
     launch = shell(rig.launch(new_task_id()), SCRIPT)
     return msgspec.structs.replace(launch, image=image, stop_signal=stop_signal)
+
+
+async def test_lowest_exposed_tcp_port_is_reported(rig: DockerRig, image: str) -> None:
+    assert (await run(rig, launch_from_image(rig, image))).image_port == 80
+    await rig.restart()
+    assert [found.image_port for found in await rig.driver.recover()] == [80]
 
 
 async def test_image_health_check_changes_are_reported(rig: DockerRig, image: str) -> None:

@@ -6,12 +6,19 @@ from typing import Any
 
 import pytest
 
+from cube.compose.older_clusters import for_level
 from cube.compose.project import Composed, yield_taken_sites
+from cube.compose.routes.withdraw import SiteRights
+from cube.jobfile.read import parse_tree
+from cube.jobfile.render import render
+from cube.model.levels import SINCE, features_used
 from cube.model.network.ingress import site_port, sites_of
+from cube.model.security.apps import App
 from tests.unit.compose.composing import composed
 
 HOST = "Host(`a.org`)"
 PORT = "traefik.http.services.s.loadbalancer.server.port=80"
+SCHEME = "traefik.http.services.s.loadbalancer.server.scheme"
 REDIRECT = "traefik.http.middlewares.up.redirectscheme.scheme=https"
 LOGIN = "traefik.http.middlewares.login.basicauth.users=ann:x"
 CADDY = ["caddy=a.org", "caddy.reverse_proxy={{upstreams 80}}"]
@@ -26,6 +33,14 @@ def router(name: str = "r", rule: str = HOST, **options: str) -> list[str]:
 
 def labelled(*labels: str, **more: Any) -> dict[str, Any]:
     return {"labels": [PORT, *labels], **more}
+
+
+def middleware(name: str, *settings: str) -> list[str]:
+    return [f"traefik.http.middlewares.{name}.{setting}" for setting in settings]
+
+
+def using(*settings: str) -> dict[str, Any]:
+    return labelled(*router(middlewares="m"), *middleware("m", *settings))
 
 
 def project(**services: dict[str, Any]) -> Composed:
@@ -78,6 +93,7 @@ def test_rule_becomes_sites(rule: str, sites: list[str]) -> None:
         {"labels": CADDY},
         {"labels": {"caddy_1": "https://a.org", "caddy_1.reverse_proxy": "{{ upstreams }}"}},
         {"environment": {"VIRTUAL_HOST": "a.org"}},
+        {"labels": router(), "expose": [443, 80]},
         {"environment": {"VIRTUAL_HOST": "a.org", "VIRTUAL_PORT": 80}, "expose": [9000]},
     ],
 )
@@ -121,14 +137,22 @@ V1 = ["traefik.frontend.rule=Host:a.org", "traefik.port=80"]
         (labelled(*router(rule="Host(`app.${UNSET}`)")), "variable"),
         (labelled(*router(rule="Host(``)")), "variable"),
         (labelled(*router(rule="Host(`10.0.0.1`)")), "not a name"),
-        (
-            labelled(*router(), "traefik.http.services.s.loadbalancer.server.scheme=https"),
-            "plain HTTP",
-        ),
+        (labelled(*router(), f"{SCHEME}=h2c"), "only HTTP"),
+        (using("headers.accesscontrolalloworiginlist=*"), "middleware"),
+        (using("headers.framedeny=true", "headers.allowedhosts=a.org"), "middleware"),
+        (using("compress=true", "basicauth.users=ann:x"), "middleware"),
+        (using("ipallowlist.sourcerange=10.0.0.0/8"), "middleware"),
+        (using("headers.customresponseheaders.a={env.HOME}"), "middleware"),
+        (using("headers.customrequestheaders.{file./key}=a"), "middleware"),
+        (using("headers.customrequestheaders.connection=upgrade"), "middleware"),
+        (using("stripprefix.prefixes=/{env.HOME}"), "middleware"),
+        (using("redirectregex.regex=a", "redirectregex.replacement={file./key}"), "middleware"),
+        (using("redirectregex.regex=(?!a)", "redirectregex.replacement=b"), "middleware"),
+        (using("redirectregex.regex=a"), "middleware"),
         (labelled(*router(), network_mode="host"), "network_mode"),
         (labelled(*router(), ports=[{"name": "http", "target": 81}]), "called http"),
         (labelled(*router(), ports=["443:8443"]), "port 443"),
-        ({"labels": router(), "expose": [80, 81]}, "which port"),
+        ({"labels": [*router(), f"{PORT}x"]}, "valid port"),
         ({"labels": ["traefik.tcp.routers.r.rule=HostSNI(`*`)"]}, "tcp router"),
         ({"labels": [*V1, "traefik.frontend.auth.basic.users=ann:x"]}, "auth.basic"),
         ({"labels": [*V1, "traefik.frontend.whiteList.sourceRange=10.0.0.0/8"]}, "whitelist"),
@@ -140,7 +164,7 @@ V1 = ["traefik.frontend.rule=Host:a.org", "traefik.port=80"]
             {"environment": {"VIRTUAL_HOST": "a.org", "NETWORK_ACCESS": "internal"}},
             "NETWORK_ACCESS",
         ),
-        ({"environment": {"VIRTUAL_HOST": "a.org", "VIRTUAL_PROTO": "fastcgi"}}, "plain HTTP"),
+        ({"environment": {"VIRTUAL_HOST": "a.org", "VIRTUAL_PROTO": "fastcgi"}}, "only HTTP"),
     ],
 )
 def test_route_that_a_site_cannot_replace_is_reported(web: dict[str, Any], why: str) -> None:
@@ -239,8 +263,93 @@ def test_malformed_deploy_labels_are_accepted(labels: object) -> None:
 
 def test_converted_site_of_another_job_is_dropped_with_its_port() -> None:
     found = project(web=labelled(*router()))
-    assert yield_taken_sites(found, {"a.org": "shop"}) == (found, [])
-    found, warnings = yield_taken_sites(found, {"a.org": "blog"})
+    assert yield_taken_sites(found, SiteRights({"a.org": "shop"})) == (found, [])
+    found, warnings = yield_taken_sites(found, SiteRights({"a.org": "blog"}))
     assert not served(found)
     assert not found.spec.groups["web"].ports
     assert "job blog" in warnings[0]
+
+
+@pytest.mark.parametrize("labels", [router(), V1[:1]])
+def test_route_without_a_port_leads_to_the_port_of_the_image(labels: list[str]) -> None:
+    found = project(web={"labels": labels})
+    web = found.spec.groups["web"]
+    assert (web.ingress, web.ingress_image_port, web.ports) == (("a.org",), True, {})
+    assert not found.warnings
+
+
+@pytest.mark.parametrize(
+    "web",
+    [
+        labelled(*router(), f"{SCHEME}=https"),
+        {"labels": [*V1, "traefik.protocol=https"]},
+        {"environment": {"VIRTUAL_HOST": "a.org", "VIRTUAL_PROTO": "https"}},
+    ],
+)
+def test_service_that_expects_https_gets_it(web: dict[str, Any]) -> None:
+    found = project(web=web)
+    assert served(found) == {"a.org": "web:80"}
+    assert found.spec.groups["web"].ingress_tls
+
+
+def test_middleware_applies_only_to_the_sites_of_its_router() -> None:
+    api = router("api", f"{HOST} && PathPrefix(`/api`)", middlewares="m")
+    found = project(web=labelled(*router(), *api, *middleware("m", "stripprefix.prefixes=/api")))
+    [step] = found.spec.groups["web"].middlewares
+    assert (step.sites, step.strip_prefixes) == (("a.org/api",), ("/api",))
+    assert list(served(found)) == ["a.org", "a.org/api"]
+    assert parse_tree(render(found.spec)) == found.spec
+
+
+def test_middleware_with_two_definitions_is_not_converted() -> None:
+    other = {"labels": middleware("m", "basicauth.users=ann:x")}
+    assert not served(project(web=using("compress=true"), other=other))
+
+
+CLEARS_USER = middleware("m", "headers.customrequestheaders.X-User=")
+ADMIN = router("admin", f"{HOST} && PathPrefix(`/admin`)", middlewares="m")
+
+
+def test_site_does_not_bypass_a_middleware_that_may_restrict_access() -> None:
+    assert "a.org" not in served(project(web=labelled(*router(), *ADMIN, *CLEARS_USER)))
+    both = router("admin", f"{HOST} && PathPrefix(`/admin`)", middlewares="up,m")
+    assert "a.org" not in served(project(web=labelled(*router(), *both, REDIRECT, *CLEARS_USER)))
+    exact = router("admin", f"{HOST} && Path(`/admin`)", middlewares="m")
+    assert not served(project(web=labelled(*router(), *exact, *CLEARS_USER)))
+
+
+def test_dropping_a_restricted_site_also_drops_the_site_around_it() -> None:
+    found = project(web=labelled(*router()), admin=labelled(*ADMIN, *CLEARS_USER))
+    assert len(served(found)) == 2
+    assert not served(yield_taken_sites(found, SiteRights({"a.org/admin": "blog"}))[0])
+
+
+@pytest.mark.parametrize(
+    ("rights", "why"),
+    [
+        (SiteRights({}, False, "shop"), "cube app grant shop site=a.org"),
+        (SiteRights({}, False, "shop", App(granted=("site=a.org",))), ""),
+        (SiteRights({"a.org": "blog"}, False, "shop", App(granted=("site=a.org",))), "another job"),
+        (SiteRights({"a.org/x": "blog"}, False), "belongs to job blog"),
+        (SiteRights({"a.org/x": "blog"}), ""),
+    ],
+)
+def test_converted_site_that_the_caller_may_not_have_is_dropped(
+    rights: SiteRights, why: str
+) -> None:
+    found, warnings = yield_taken_sites(project(web=using("compress=true")), rights)
+    assert bool(served(found)) != bool(why)
+    assert why in "".join(warnings)
+    assert parse_tree(render(found.spec)) == found.spec
+
+
+@pytest.mark.parametrize(
+    "web", [{"labels": router()}, using("compress=true"), labelled(*router(), f"{SCHEME}=https")]
+)
+def test_site_with_a_new_feature_is_dropped_until_the_cluster_is_upgraded(
+    web: dict[str, Any],
+) -> None:
+    spec, warnings = for_level(project(web=web).spec, 3)
+    assert not list(features_used(spec, SINCE))
+    assert (spec.groups["web"].ingress, spec.groups["web"].ports) == ((), {})
+    assert "a.org" in warnings[0]

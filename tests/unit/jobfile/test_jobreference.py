@@ -44,6 +44,12 @@ mounts = [
 ]
 checks = [{ type = "http" }, { type = "exec", command = ["true"] }]
 placement.affinities = [{ attribute = "node.name", value = "n1" }]
+[groups.site]
+image = "nginx"
+ingress = "a.org"
+ingress_image_port = true
+ingress_tls = true
+middlewares = [{ compress = true }]
 [volumes.data]
 move = false
 """
@@ -69,6 +75,7 @@ def test_job_file_reference_documents_exactly_the_keys_in_the_model() -> None:
         "resources", "ports", "mounts", "checks", "restart", "reschedule", "update", "placement", "docker",
     )}  # fmt: skip
     sections |= {("groups.X.docker", "post_start"), ("groups.X.docker", "pre_stop")}
+    sections.add(("groups.X", "middlewares"))
     documented = {(path, key) for path, section in SECTIONS.items() for key in section.documented}
     assert model - sections == documented, "each key needs a help text"
 

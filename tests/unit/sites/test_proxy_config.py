@@ -16,7 +16,7 @@ from cube.model.network.addressing import Mesh, MeshKind, gateway, service_addre
 from cube.model.network.ingress import INGRESS_JOB, ingress_job, site_name
 from cube.model.outcome import JobAccepted, Rejected
 from cube.sites.core.proxy_config import Certificate, SitePlanner, document
-from tests.fakes.mesh_cluster import RANGE, SQL, MeshCluster, container, mesh_facts
+from tests.fakes.mesh_cluster import RANGE, SQL, MeshCluster, address, container, mesh_facts
 from tests.support.builders import job
 
 HTTP = PortSpec(target=8000)
@@ -225,3 +225,16 @@ def test_stored_site_with_invalid_punycode_is_left_out_of_the_configuration(host
     cluster.submit(job("shop", {"web": web(host, "xn--bcher-kva.org/xn--0")}))
     assert list(upstreams(cluster)) == ["xn--bcher-kva.org/xn--0"]
     assert host.lower() not in json.dumps(proxy_document(cluster))
+
+
+def test_site_follows_the_port_that_the_tasks_report_for_their_image() -> None:
+    cluster = MeshCluster("a", "b")
+    cluster.submit(job("shop", {"web": web("shop.org", ports={}, ingress_image_port=True)}))
+    first, second = cluster.run("shop", "web", "a", "b", state="scheduled")
+    assert upstreams(cluster) == {"shop.org": ()}
+    cluster.report(first, "running", image_port=80)
+    service = cluster.service("a", "shop", "web").address
+    assert upstreams(cluster) == {"shop.org": (f"{service}:80",)}
+    cluster.report(second, "running", image_port=8080)
+    expected = (f"{address(first, 1)}:80", f"{address(second, 2)}:8080")
+    assert upstreams(cluster) == {"shop.org": expected}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+import pytest
 
 from cube.model import commands as c
 from cube.model.cluster import port_key
@@ -149,3 +150,23 @@ def test_user_is_warned_that_sites_are_not_served_by_loopback_nodes_without_a_me
         f"groups.web.ingress: {explanation.removeprefix('shop.org: ')}"
         for explanation in cluster.why()
     ] == [warning]
+
+
+@pytest.mark.parametrize(
+    ("kind", "port", "why"),
+    [
+        (MeshKind.KERNEL, 80, ""),
+        (MeshKind.KERNEL, 0, "exposes no TCP port"),
+        (MeshKind.ENGINE, 80, "needs a port number"),
+    ],
+)
+def test_why_explains_a_site_that_cannot_use_the_port_of_its_image(
+    kind: MeshKind, port: int, why: str
+) -> None:
+    facts = mesh_facts("a", mesh=Mesh(kind, "key", 7703, 1420), advertise="10.0.0.1")
+    cluster = ProxyManagingCluster(facts)
+    cluster.submit(job("shop", {"web": container(ingress=("a.org",), ingress_image_port=True)}))
+    [task] = cluster.run("shop", "web", "a", state="scheduled")
+    cluster.report(task, "running", image_port=port)
+    found = [summary for summary in cluster.why() if INGRESS_JOB not in summary]
+    assert [why in summary for summary in found] == [True] * bool(why)

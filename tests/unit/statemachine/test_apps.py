@@ -19,6 +19,7 @@ from cube.model.deployment import DeploymentAction, DeploymentStatus, Deployment
 from cube.model.events import ConfigEvent
 from cube.model.ids import JobId
 from cube.model.images.repository import Blob, PushedImage, digest_of
+from cube.model.middlewares import Middleware
 from cube.model.network.addressing import RANGES, SERVICE_NUMBER_MAX, NetworkSettings
 from cube.model.outcome import Outcome, Rejected, RejectReason
 from cube.model.security.apps import AppAction, ChangeApp, has_prefix
@@ -41,7 +42,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
         """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms
         at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
         reschedule update placement aliases internal one_shot everywhere depends_on_started
-        network_aliases links templates""",
+        network_aliases links templates ingress_image_port ingress_tls middlewares""",
     ),
     s.DockerOptions: (
         """privileged network_mode cap_add devices gpus security_opt labels registry_secret sysctls
@@ -58,6 +59,11 @@ FIELDS: dict[Any, tuple[str, str]] = {
         "",
         """name type port path command interval_ms timeout_ms start_period_ms healthy_after
         unhealthy_after on_failure""",
+    ),
+    Middleware: (
+        "",
+        """sites redirect_from redirect_to redirect_permanent strip_prefixes request_headers
+        response_headers compress""",
     ),
     s.Hook: ("privileged", "command user working_dir env"),
     s.Placement: ("", "policy spread_over max_per_node constraints affinities"),

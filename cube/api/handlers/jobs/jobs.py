@@ -26,7 +26,8 @@ from cube.api.handlers.jobs.deployments import RollBackBody
 from cube.api.lookup import find_job, shown
 from cube.api.slots import JobStatus, JobSummary
 from cube.compose.older_clusters import for_level
-from cube.compose.project import Composed, keep_volume_names, parse_compose
+from cube.compose.project import Composed, keep_volume_names, parse_compose, yield_taken_sites
+from cube.compose.routes.withdraw import SiteRights
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render as render_spec
 from cube.jobfile.update import edits_of, reverted_edits
@@ -36,9 +37,12 @@ from cube.model.deployment import deployment_id
 from cube.model.diagnostics.warnings import warnings
 from cube.model.ids import JobId
 from cube.model.job import COUNT_MAX, NAME_CHARS_MAX, SPECS_BYTES_MAX, JobSpec, JobType
+from cube.model.levels import OWNERSHIP
 from cube.model.origin import API, is_origin
 from cube.model.outcome import Done, JobAccepted
 from cube.model.parsing.tree_text import TEXT_BYTES_MAX, json_tree, toml_tree
+from cube.model.proxy_trust import is_operator
+from cube.model.security.apps import App, NameKind, owner_of
 from cube.model.views.answers import Page
 from cube.model.views.jobs import JobChanged, JobTree, JobValid, JobVersionView, JobView
 from cube.model.views.why import WhyView
@@ -47,6 +51,7 @@ from cube.network.core import service_address
 from cube.ports.cluster import Proposed
 from cube.scheduler import dependencies, ports
 from cube.sites.core import proxy_job
+from cube.sites.core.proxy_config import owners as site_owners
 
 # number of tasks to process before yielding to the event loop (takes a few milliseconds)
 TASKS_PER_YIELD = 10_000
@@ -201,7 +206,7 @@ async def read_job(call: Call) -> _ReadJob:
     kind, state, is_edit = media_type(call), call.state, query.flag(call.query, "edit")
 
     def read() -> _ReadJob:
-        spec, notes = _job_of(kind, data, state)
+        spec, notes = _job_of(call, kind, data, state)
         if is_edit:
             newest = find_job(state, spec.name).versions[-1]
             edits = edits_of(newest.edits, newest.spec, spec)
@@ -215,12 +220,23 @@ async def read_job(call: Call) -> _ReadJob:
     return await call.in_thread(read, len(data))
 
 
-def _job_of(kind: str, data: bytes, state: ClusterState) -> tuple[JobSpec, tuple[str, ...]]:
+def _site_rights(call: Call, job: str) -> SiteRights:
+    state = call.api.cluster.state()  # includes the sites that an application's token cannot see
+    owners = {str(site): owner.name for site, (owner, _) in site_owners(state.jobs).items()}
+    app = call.identity.app or owner_of(state.apps, NameKind.JOB.of(job))
+    may_share = state.level < OWNERSHIP or is_operator(state.trust, call.actor)
+    return SiteRights(owners, may_share, app, state.apps.get(app, App()))
+
+
+def _job_of(
+    call: Call, kind: str, data: bytes, state: ClusterState
+) -> tuple[JobSpec, tuple[str, ...]]:
     if kind in _YAML:
         composed = parse_compose(data)
         assert isinstance(composed, Composed), "without a directory no files are wanted"
         composed = keep_volume_names(composed, volume_names_of(state, composed.spec.name))
-        spec, notes = composed.spec, (*composed.warnings, *composed.conversions)
+        composed, left_out = yield_taken_sites(composed, _site_rights(call, composed.spec.name))
+        spec, notes = composed.spec, (*composed.warnings, *composed.conversions, *left_out)
     else:
         spec, notes = parse_tree(tree_of(data, toml_tree if kind == TOML else json_tree)), ()
     spec, level_notes = for_level(spec, state.level)

@@ -85,3 +85,25 @@ async def test_stream_opened_with_an_app_token_ends_when_the_job_is_removed_from
             api.world.do(release)
             _, is_whole = await rest_of(response)
             assert not is_whole
+
+
+ROUTED = """
+name: %s
+services: {web: {image: nginx, environment: {VIRTUAL_HOST: a.org}}}
+"""
+
+
+async def test_route_that_the_job_may_not_have_is_left_out_with_a_warning() -> None:
+    async with served(access=Access(tokens=True)) as api:
+        api.world.do(c.CreateToken("0000000a", secret_hash(SECRET), TokenRole.DEPLOYER, app="shop"))
+        headers = bearer("0000000a") | {"Content-Type": "application/yaml"}
+
+        async def submit(name: str) -> str:
+            async with api.client.post("/v1/jobs", data=ROUTED % name, headers=headers) as response:
+                assert response.status == 201, await response.text()
+                return "\n".join((await response.json())["warnings"])
+
+        assert "cube app grant shop site=a.org" in await submit("shop")
+        api.world.do(ChangeApp("shop", AppAction.GRANT, ("site=a.org",)))
+        assert "after all" not in await submit("shop-new")
+        assert "job shop-new has that site" in await submit("shop-late")

@@ -137,6 +137,21 @@ async def test_project_path_below_another_is_not_nested_in_an_applications_job(
         assert (done.code, targets(name)) == (0, expected)
 
 
+async def test_route_without_a_grant_is_left_out_with_a_warning(
+    api: Served, tmp_path: Path
+) -> None:
+    file = tmp_path / "compose.yaml"
+    file.write_text(
+        "name: shop\nservices: {web: {image: nginx, environment: [VIRTUAL_HOST=a.org]}}"
+    )
+    for sites in ((), ("a.org",)):
+        code, _, err = await as_shop(api, f"run --detach {file}")
+        assert (code, "cube app grant shop site=a.org" in err) == (0, not sites), err
+        job = api.world.state.job_named("shop")
+        assert job is not None and job.spec.groups["web"].ingress == sites
+        api.world.do(ChangeApp("shop", AppAction.GRANT, ("site=a.org",)))
+
+
 @pytest.mark.parametrize(
     ("line", "stdin", "code"),
     [

@@ -132,3 +132,15 @@ def test_task_falls_back_to_the_tag_when_its_pinned_digest_is_unavailable() -> N
         assert world.host.attempts[NODE, id_].launch.image_digest == second
 
     in_world(scenario)
+
+
+@pytest.mark.parametrize(("is_needed", "port"), [(True, 80), (False, 0)])
+def test_task_reports_the_port_of_its_image_only_for_a_site(is_needed: bool, port: int) -> None:
+    async def scenario(world: World) -> None:
+        [id_] = world.run(env={"FAKE_IMAGE_PORT": "80"}, ingress_image_port=is_needed)
+        assert (await world.until_state(id_, S.RUNNING)).image_port == port
+        await world.restart_agent()
+        await world.pass_ms(120_000)
+        assert world.task(id_).image_port == port
+
+    in_world(scenario)

@@ -1,0 +1,89 @@
+"""Leave out the converted sites that a cluster would reject, so that the job can still run."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from cube.model.job import GroupSpec, JobSpec, PortSpec
+from cube.model.network.ingress import site_name, sites_of
+from cube.model.security.apps import App, NameKind
+
+Sites = Mapping[str, str]  # maps sites to reasons, or to job names
+
+
+class SiteRights(msgspec.Struct, frozen=True):
+    """What decides which sites a job may have. The state machine enforces the same rules.
+
+    `owners` maps the cluster's sites to their jobs. `app` is the job's application, if it has one.
+    """
+
+    owners: Sites
+    is_operator: bool = True
+    app: str = ""
+    grants: App = App()
+
+    def refusal(self, job: str, site: str) -> str:
+        """Return the reason why the job cannot have the site, or ""."""
+        name = NameKind.SITE.of(site)
+        if self.app and not self.grants.may_use(name):
+            return f"an operator must first run `cube app grant {self.app} {name}`"
+        if owner := self.owners.get(site):
+            return "" if owner == job else f"{self._shown(owner)} has that site"
+        host = site_name(site).host
+        users = [user for other, user in self.owners.items() if site_name(other).host == host]
+        owner = self.owners.get(host) or (job if job in users else min(users, default=job))
+        if owner == job or self.is_operator or self.app:
+            return ""
+        return f"{host} belongs to job {owner}, and only an operator can share it"
+
+    def _shown(self, job: str) -> str:
+        is_hidden = self.app and NameKind.JOB.of(job) not in self.grants.owned
+        return "another job" if is_hidden else f"job {job}"
+
+
+def withdraw(spec: JobSpec, refused: Sites) -> tuple[JobSpec, list[str]]:
+    """Return the job without these sites, and a warning for each.
+
+    If such a site has a middleware that may restrict access, the sites that would get its requests
+    are removed too.
+    """
+    reasons, sites = dict(refused), sites_of(spec)
+    for site in refused:
+        steps = spec.groups[sites[site_name(site)]].middlewares
+        if any(step.may_restrict and step.applies_to(site) for step in steps):
+            for outer in (str(other) for other in sites if site.startswith(f"{other}/")):
+                reasons.setdefault(outer, f"it would also get the requests for {site}")
+    warnings = [
+        f"{site} does not lead to service {name} after all: {reasons[site]}"
+        for name, group in spec.groups.items()
+        for site in group.ingress
+        if site in reasons
+    ]
+    groups = {name: _without(group, reasons) for name, group in spec.groups.items()}
+    return replace(spec, groups=groups), warnings
+
+
+def _without(group: GroupSpec, removed: Sites) -> GroupSpec:
+    kept = tuple(site for site in group.ingress if site not in removed)
+    if kept == group.ingress:
+        return group
+    if kept:
+        steps = tuple(
+            replace(step, sites=tuple(site for site in step.sites if site in kept))
+            for step in group.middlewares
+            if any(map(step.applies_to, kept))
+        )
+        return replace(group, ingress=kept, middlewares=steps)
+    # Without a site, the port that was added for it would be open on the host.
+    checked = {check.port for check in group.checks}
+    ports = {
+        name: port
+        for name, port in group.ports.items()
+        if name != "http" or name in checked or port != PortSpec(target=port.target)
+    }
+    return replace(
+        group, ingress=(), ingress_image_port=False, ingress_tls=False, middlewares=(), ports=ports
+    )

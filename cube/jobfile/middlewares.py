@@ -1,0 +1,127 @@
+"""Declare and parse the middlewares of a group's sites.
+
+One proxy serves all jobs and holds all site keys. These checks keep out values that it would
+reject along with its whole configuration, and placeholders such as `{file.PATH}`, which it would
+expand.
+"""
+
+from __future__ import annotations
+
+import re
+from itertools import accumulate
+
+from cube.jobfile.section import Key, Section
+from cube.jobfile.values import TEXT_MAPPING, Boolean, Text, Texts
+from cube.model.middlewares import Middleware
+from cube.model.network.ingress import INGRESS_MAX, site_name
+from cube.model.parsing.tree_reader import Table, as_text
+
+PREFIXES_MAX = 16
+HEADERS_MAX = 32  # maximum number of request or response headers per middleware
+REDIRECT_CHARS_MAX = 256
+
+_PREFIX = re.compile(r"/[A-Za-z0-9._~/-]{0,200}")
+_HEADER_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}")
+_HEADER_VALUE = re.compile(r"[ -\[\]-z|~]{0,4096}")  # printable ASCII except \, { and }
+# These headers describe the connection or the length of the body, so the proxy must set them.
+_FRAMING_HEADERS = ("connection", "upgrade", "content-length", "transfer-encoding")
+_LOCATION = re.compile(r"(\$\{[0-9]{1,2}\}|[!-\[\]-z|~])*")
+# Python cannot validate the proxy's regular expressions (RE2), so only a subset is accepted.
+_ATOM = (
+    r"[A-Za-z0-9./:_~=&%#@,;-]|\\[./?+*()$&=:dwsS-]|\)"
+    r"|\[\^?(?:a-z|A-Z|0-9|[A-Za-z0-9./_?#&=:]|\\[./dw])+-?\]"
+)
+_REGEX_TOKEN = re.compile(rf"(?:{_ATOM})(?:[*+?]\??)?|\((?:\?:)?|[|^$]")
+
+MIDDLEWARE = Section(
+    Key(
+        "sites",
+        type=Texts(INGRESS_MAX),
+        help="The entries of `ingress` that the middleware applies to. By default, all of them.",
+        example="[]",
+    ),
+    Key(
+        "redirect_from",
+        type=Text(chars_max=REDIRECT_CHARS_MAX),
+        nullable=True,
+        help="A regular expression. A request whose whole URL contains a match is redirected. "
+        "Groups, alternatives, simple classes, `^`, `$`, `*`, `+` and `?` are supported.",
+        example='"^https://www[.](.*)"',
+    ),
+    Key(
+        "redirect_to",
+        type=Text(_LOCATION, "write a URL; braces are only for ${1}", chars_max=REDIRECT_CHARS_MAX),
+        nullable=True,
+        help="The text that replaces the match. `${1}` stands for its first group.",
+        example='"https://${1}"',
+    ),
+    Key(
+        "redirect_permanent",
+        type=Boolean(),
+        help="`true` redirects with status 301 instead of 302, or with 308 instead of 307 if the "
+        "method is not GET.",
+    ),
+    Key(
+        "strip_prefixes",
+        type=Texts(PREFIXES_MAX, _PREFIX, 'write a path such as "/api"'),
+        help="The first of these prefixes that matches is removed from the path, and sent in "
+        "`X-Forwarded-Prefix`.",
+        example='["/api"]',
+    ),
+    Key(
+        "request_headers",
+        type=TEXT_MAPPING,
+        help="Headers to set in requests. An empty value removes the header. Values cannot contain "
+        "braces or backslashes.",
+        example='{ X-Script-Name = "/api" }',
+    ),
+    Key(
+        "response_headers",
+        type=TEXT_MAPPING,
+        help="Headers to set in the group's responses, written like `request_headers`.",
+        example='{ X-Frame-Options = "DENY" }',
+    ),
+    Key("compress", type=Boolean(), help="`true` compresses text responses with gzip or zstd."),
+    defaults=Middleware(),
+    intro="Steps that the proxy applies, in order, to the requests for the group's "
+    "[sites](network.md#sites). Changing them does not restart tasks.",
+)
+
+
+def read_middleware(table: Table) -> Middleware:
+    """Parse one middleware, recording every error in `table`."""
+    step = Middleware(
+        **MIDDLEWARE.read_all(
+            table,
+            sites=tuple(str(site_name(site)) for site in MIDDLEWARE.read(table, "sites")),
+            request_headers=lambda: _headers(table.table("request_headers")),
+            response_headers=lambda: _headers(table.table("response_headers")),
+        )
+    )
+    if not _is_simple_regex(step.redirect_from):
+        hint = "accepted: text, groups, |, simple classes, ^, $, *, + and ?"
+        table.error("redirect_from", "is not a supported regular expression", hint)
+    is_incomplete = bool(step.redirect_from) != bool(step.redirect_to)
+    if is_incomplete and table.ok("redirect_from", "redirect_to"):
+        table.error("redirect_to", "must be set together with redirect_from")
+    table.close()
+    return step
+
+
+def _headers(table: Table) -> dict[str, str]:
+    headers: dict[str, str] = {}
+    for name, value in table.entries(HEADERS_MAX, "headers"):
+        text = as_text(value)
+        if not _HEADER_NAME.fullmatch(name) or name.lower() in _FRAMING_HEADERS:
+            table.error(name, "is not a header that a site can set")
+        elif text is None or not _HEADER_VALUE.fullmatch(text):
+            table.error(name, "must be at most 4096 ASCII characters, without {, } or \\")
+        else:
+            headers[name] = text
+    return headers
+
+
+def _is_simple_regex(text: str) -> bool:
+    tokens = _REGEX_TOKEN.findall(text)
+    depths = [0, *accumulate({"(": 1, ")": -1}.get(token[0], 0) for token in tokens)]
+    return "".join(tokens) == text and min(depths) == depths[-1] == 0

@@ -1,0 +1,103 @@
+"""Translate a site's middlewares to Caddy handlers.
+
+The job file parser has already rejected values that contain placeholders.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+
+from cube.model.middlewares import Middleware
+
+Handler = dict[str, object]
+
+# Caddy can match and replace text in a header, so redirects use this one as a variable.
+_URL_HEADER = "Cube-Url"
+# A replacement can multiply a URL's length, so URLs of 8,000 characters or more are rejected. RE2
+# limits each repetition to 1,000.
+_LONG_URL = "^" + ".{1000}" * 8
+_COMPRESS: Handler = {
+    "handler": "encode",
+    "encodings": {"gzip": {}, "zstd": {}},
+    "prefer": ["gzip", "zstd"],
+    "minimum_length": 1024,
+}
+
+
+def handlers(steps: Sequence[Middleware]) -> Iterator[Handler]:
+    """Yield the handlers that precede the site's `reverse_proxy` handler."""
+    for number, step in enumerate(steps):
+        if step.redirect_from:
+            yield _redirect(step)
+        if step.strip_prefixes:
+            yield {
+                "handler": "subroute",
+                "routes": _strip_routes(step.strip_prefixes, f"strip{number}"),
+            }
+        if step.compress:
+            yield _COMPRESS
+
+
+def proxy_headers(steps: Sequence[Middleware], *, is_tls: bool) -> dict[str, object]:
+    """Return the `headers` option of the site's `reverse_proxy` handler.
+
+    The option takes precedence over the X-Forwarded-* headers that the handler sets. Responses pass
+    through the steps in reverse order.
+    """
+    # Caddy 2.11 would otherwise send the address of an HTTPS upstream as the host.
+    host = {"host": "{http.request.hostport}"} if is_tls else {}
+    changes = {
+        "request": _changes([host, *(step.request_headers for step in steps)]),
+        "response": _changes([step.response_headers for step in reversed(steps)]),
+    }
+    return {side: change for side, change in changes.items() if change}
+
+
+def _changes(tables: Sequence[Mapping[str, str]]) -> dict[str, object]:
+    final = {name.lower(): value for table in tables for name, value in table.items()}
+    changes = {
+        "set": {name: [value] for name, value in final.items() if value},
+        "delete": [name for name, value in final.items() if not value],
+    }
+    return {kind: change for kind, change in changes.items() if change}
+
+
+def _strip_routes(prefixes: Sequence[str], group: str) -> list[dict[str, object]]:
+    """Return routes that strip the first matching prefix, and leave a leading slash."""
+    patterns = [f"^{re.escape(prefix)}" for prefix in prefixes]
+    return [
+        {
+            "group": group,  # at most one route of a group runs
+            "match": [{"path_regexp": {"pattern": pattern}}],
+            "handle": [
+                {"handler": "headers", "request": {"set": {"X-Forwarded-Prefix": [prefix]}}},
+                {"handler": "rewrite", "path_regexp": [{"find": f"{pattern}/?", "replace": "/"}]},
+            ],
+        }
+        for prefix, pattern in zip(prefixes, patterns, strict=True)
+    ]
+
+
+def _redirect(step: Middleware) -> Handler:
+    url = "https://{http.request.hostport}{http.request.uri}"
+    replacement = {"search_regexp": step.redirect_from, "replace": step.redirect_to}
+    location = {"Location": [f"{{http.request.header.{_URL_HEADER}}}"]}
+    answer = {"handler": "static_response", "headers": location}
+    for_get, for_others = (301, 308) if step.redirect_permanent else (302, 307)
+    matched = [
+        {"handle": [{"handler": "headers", "request": {"replace": {_URL_HEADER: [replacement]}}}]},
+        {"match": [{"method": ["GET"]}], "handle": [answer | {"status_code": for_get}]},
+        {"handle": [answer | {"status_code": for_others}]},
+    ]
+    routes = [
+        {"handle": [{"handler": "headers", "request": {"set": {_URL_HEADER: [url]}}}]},
+        _if_url_matches(_LONG_URL, {"handler": "static_response", "status_code": 414}),
+        _if_url_matches(step.redirect_from, {"handler": "subroute", "routes": matched}),
+        {"handle": [{"handler": "headers", "request": {"delete": [_URL_HEADER]}}]},
+    ]
+    return {"handler": "subroute", "routes": routes}
+
+
+def _if_url_matches(pattern: str, handler: Handler) -> dict[str, object]:
+    return {"match": [{"header_regexp": {_URL_HEADER: {"pattern": pattern}}}], "handle": [handler]}
