@@ -300,7 +300,9 @@ class Assembly:
             data = self._file(path, at, required=required)
             if data is None:
                 continue
-            found = read_dotenv(named(path), data, outer, self._errors, earlier=own)
+            found = read_dotenv(
+                named(path), data, outer, self._errors, earlier=own, note=self._reading.note
+            )
             own |= {name: value for name, value in found.items() if value is not None}
         return {**own, **outer}
 

@@ -95,7 +95,7 @@ def parse_project(
     assert files
     if inputs.directory and DOTENV not in inputs.files:
         return FilesWanted((DOTENV,))
-    inputs = _with_dotenv(inputs)
+    inputs, unset = _with_dotenv(inputs)
     reading, tree = _assemble(files, inputs)
     if inputs.variables is not None and not inputs.variables.get(PROJECT_VARIABLE):
         # As in Docker Compose, the files can refer to COMPOSE_PROJECT_NAME no matter how the
@@ -105,6 +105,8 @@ def parse_project(
         variables = {**inputs.variables, PROJECT_VARIABLE: compose_name(name)}
         if any(PROJECT_VARIABLE.encode() in data for data in _texts(files, inputs)):
             reading, tree = _assemble(files, msgspec.structs.replace(inputs, variables=variables))
+    for path, sentence in unset:
+        reading.note(path, sentence)
     _read(reading, tree, (inputs.variables or {}).get(PROJECT_VARIABLE, ""))
     if reading.wanted or reading.paths_to_inspect:
         missing = tuple(reading.wanted)
@@ -157,16 +159,22 @@ def _texts(files: tuple[ComposeFile, ...], inputs: ProjectInputs) -> list[bytes]
     return [*(file.data for file in files), *filter(None, inputs.files.values())]
 
 
-def _with_dotenv(inputs: ProjectInputs) -> ProjectInputs:
-    """Add the variables from `.env` to the inputs. The environment takes precedence."""
+def _with_dotenv(inputs: ProjectInputs) -> tuple[ProjectInputs, list[tuple[str, str]]]:
+    """Return the inputs with the variables from `.env`, and notes on its unset variables.
+
+    The environment takes precedence over the file.
+    """
+    unset: list[tuple[str, str]] = []
     data = inputs.files.get(DOTENV)
     if data is None:
-        return inputs
+        return inputs, unset
     reading = Reading(inputs)
-    found = read_dotenv(DOTENV, data, inputs.variables, reading.errors)
+    found = read_dotenv(
+        DOTENV, data, inputs.variables, reading.errors, note=lambda *note: unset.append(note)
+    )
     reading.errors.raise_if_any()
     below = {name: value for name, value in found.items() if value is not None}
-    return msgspec.structs.replace(inputs, variables={**below, **(inputs.variables or {})})
+    return msgspec.structs.replace(inputs, variables={**below, **(inputs.variables or {})}), unset
 
 
 def _read(reading: Reading, tree: dict[str, object], chosen_name: str) -> None:
