@@ -9,6 +9,9 @@ from typing import NamedTuple
 
 from tests.campaigns.config import Project, Service
 
+# Without a port, Traefik uses one that the image exposes. This one is not 80, so that a guess fails.
+IMAGE_PORT = 8123
+
 _TRAEFIK_RULE = re.compile(r"traefik\.(?:http\.routers\.[^.]+|(?:[^.]+\.)?frontend)\.rule", re.I)
 _TRAEFIK_PORT = re.compile(
     r"traefik\.(?:http\.services\.[^.]+\.loadbalancer\.server\.|[^.]+\.)?port", re.I
@@ -133,7 +136,8 @@ def route_ports(service: Service) -> set[int]:
     found += _UPSTREAM_PORT.findall(" ".join(labels.values()))
     found.append(service.environment.get("VIRTUAL_PORT") or "")
     ports = {int(one) for one in found if one.isdigit()}
-    return ports or (set(service.tcp_ports or [80]) if any(_routes(service)) else set())
+    default = IMAGE_PORT if any(map(_TRAEFIK_RULE.fullmatch, labels)) else 80
+    return ports or (set(service.tcp_ports or [default]) if any(_routes(service)) else set())
 
 
 def mounts(project: Project) -> list[Mount]:

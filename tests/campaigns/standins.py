@@ -10,7 +10,7 @@ import contextlib
 import io
 import re
 import tarfile
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
 import docker
@@ -71,7 +71,7 @@ class StandIns:
             self._base_paths = {f"/{name}" for name in new.getnames()}
         self._base = filtered.getvalue()
 
-    def make(self, image: str, ports: Iterable[int], services: Iterable[Service]) -> None:
+    def make(self, image: str, ports: Collection[int], services: Iterable[Service]) -> None:
         """Import a placeholder image that can run the given services."""
         buffer = io.BytesIO(self._base)
         used = list(services)
@@ -93,7 +93,10 @@ class StandIns:
                 self._link(tar, name, {one.working_dir for one in used})
         name, _, tag = image.rpartition(":") if ":" in image.rsplit("/", 1)[-1] else (image, "", "")
         self._client.import_image_from_data(
-            buffer.getvalue(), repository=name, tag=tag or "latest", changes=_CHANGES
+            buffer.getvalue(),
+            repository=name,
+            tag=tag or "latest",
+            changes=[*_CHANGES, *(f"EXPOSE {port}" for port in ports)],
         )
 
     def _link(self, tar: tarfile.TarFile, name: str, folders: set[str]) -> None:

@@ -103,6 +103,10 @@ def test_virtual_host_is_a_route_to_port_80_by_default() -> None:
     assert expected.route_ports(service) == {80}
 
 
+def test_traefik_route_without_a_port_leads_to_the_port_of_the_image() -> None:
+    assert expected.route_ports(Service(labels={RULE: "Host(`a.org`)"})) == {expected.IMAGE_PORT}
+
+
 @pytest.mark.parametrize("name", ["a directory", "a file"])
 def test_marker_is_found_only_after_it_is_written(tmp_path: Path, name: str) -> None:
     def succeeds(script: str) -> bool:
