@@ -74,6 +74,21 @@ CONTAINERS = {
             "internal": True,
             "networks": ["back"],
             "network_aliases": ["back:sql"],
+            "ingress": ["db.example.com/api"],
+            "ingress_image_port": True,
+            "ingress_tls": True,
+            "middlewares": [
+                {
+                    "sites": ["db.example.com/api"],
+                    "redirect_from": "/old/(.*)",
+                    "redirect_to": "/new/${1}",
+                    "redirect_permanent": True,
+                    "strip_prefixes": ["/api"],
+                    "request_headers": {"X-Tier": "gold"},
+                    "response_headers": {"Server": ""},
+                    "compress": True,
+                }
+            ],
             "mounts": [
                 {
                     "type": "filesystem",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import http.client
 import io
+import json
 import shutil
 import socket
 import ssl
@@ -43,6 +44,39 @@ update.min_healthy = "0s"
 update.order = "start-first"
 ports.http.target = 80
 checks = [{{ name = "up", type = "http", port = "http", interval = "200ms" }}]
+"""
+
+# Both services run Caddy, and answer with what they received. Only the image names port 8080.
+ROUTED = """
+name: routed
+x-service: &service
+  image: exposing:test
+  command: [sh, -c, 'cd /tmp; echo "$$PEM" >pem; echo "$$SITE" >Caddyfile; HOME=/tmp exec caddy run']
+services:
+  plain:
+    <<: *service
+    environment:
+      SITE: |
+        :8080
+        respond "{uri} {header.X-Forwarded-Prefix} {header.X-Tier}"
+    labels:
+      traefik.http.routers.plain.rule: Host(`routed.example.com`) && PathPrefix(`/api`)
+      traefik.http.routers.plain.middlewares: strip,mark
+      traefik.http.middlewares.strip.stripprefix.prefixes: /api
+      traefik.http.middlewares.mark.headers.customrequestheaders.X-Tier: gold
+      traefik.http.middlewares.mark.headers.customresponseheaders.Location: /marked
+  secure:
+    <<: *service
+    environment:
+      PEM: PEM_TEXT
+      SITE: |
+        :8443
+        tls pem pem
+        respond "{scheme} {host}"
+    labels:
+      traefik.http.routers.secure.rule: Host(`routed.example.com`)
+      traefik.http.services.secure.loadbalancer.server.port: 8443
+      traefik.http.services.secure.loadbalancer.server.scheme: https
 """
 
 
@@ -202,6 +236,26 @@ def test_every_node_serves_site_and_redirects_http_to_https(shop: Shop) -> None:
 def test_site_answers_over_ipv6(shop: Shop) -> None:
     options = ("-sSk", "--noproxy", "*", "--resolve", f"{HOST}:443:[::1]")
     assert shop.cluster.run(1, "curl", *options, f"https://{HOST}/").strip() == shop.text
+
+
+def test_traefik_routes_with_image_port_middlewares_and_https_are_served(shop: Shop) -> None:
+    cluster, host = shop.cluster, "routed.example.com"
+    for agent in cluster.agents:
+        engine = docker.APIClient(base_url=cluster.network.engine(agent.number))
+        with contextlib.closing(engine):
+            made = engine.create_container(IMAGE, "true", ports=[8080, 9090])
+            engine.commit(made["Id"], "exposing", "test")
+            engine.remove_container(made["Id"])
+    file = shop.directory / "compose.yaml"
+    file.write_text(ROUTED.replace("PEM_TEXT", json.dumps(signed(host).decode())))
+    assert f"https://{host}/api" in cluster.cube("run", str(file))
+    wanted = [(200, "/a?b /api gold", "/marked"), (200, f"https {host}", "")]
+    sites = [Site(cluster, agent, host) for agent in cluster.agents]
+    cluster.wait_for(
+        "every node serves both routes",
+        lambda: all([site.try_ask("/api/a?b"), site.try_ask()] == wanted for site in sites),
+    )
+    cluster.cube("rm", "--yes", "routed")
 
 
 def test_no_ingress_request_fails_while_tasks_or_proxies_are_replaced(shop: Shop) -> None:

@@ -194,7 +194,14 @@ def test_secret_values_are_hidden_in_the_failures_of_hooks_and_mounts(
         "restart": {"attempts": 0},
     }
     ports = {"wide": {"target": 80, "host": 19_310, "count": 2, "address": "127.0.0.1"}}
+    site = {
+        "ingress": ["app.example.com"],
+        "ingress_image_port": True,
+        "ingress_tls": True,
+        "middlewares": [{"strip_prefixes": ["/api"], "request_headers": {"X-Key": "$P"}}],
+    }
     groups = {
+        "site": base | site,
         "g": base | {"docker": {"pre_stop": leak}, "internal": True, "ports": ports},
         "hook": base | {"docker": {"post_start": leak, "new_privileges": True}},
         "mount": base | {"mounts": [share]},
