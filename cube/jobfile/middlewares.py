@@ -8,10 +8,14 @@ expand.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from itertools import accumulate
+
+import msgspec
 
 from cube.jobfile.section import Key, Section
 from cube.jobfile.values import TEXT_MAPPING, Boolean, Text, Texts
+from cube.model.job import JOB_BYTES_MAX, GroupSpec
 from cube.model.middlewares import Middleware
 from cube.model.network.ingress import INGRESS_MAX, site_name
 from cube.model.parsing.tree_reader import Table, as_text
@@ -19,6 +23,7 @@ from cube.model.parsing.tree_reader import Table, as_text
 PREFIXES_MAX = 16
 HEADERS_MAX = 32  # maximum number of request or response headers per middleware
 REDIRECT_CHARS_MAX = 256
+PATTERNS_MAX = 256  # maximum number of redirects and prefixes per job, counted once for each site
 
 _PREFIX = re.compile(r"/[A-Za-z0-9._~/-]{0,200}")
 _HEADER_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,127}")
@@ -84,7 +89,9 @@ MIDDLEWARE = Section(
     Key("compress", type=Boolean(), help="`true` compresses text responses with gzip or zstd."),
     defaults=Middleware(),
     intro="Steps that the proxy applies, in order, to the requests for the group's "
-    "[sites](network.md#sites). Changing them does not restart tasks.",
+    "[sites](network.md#sites). Changing them does not restart tasks. "
+    f"Counted once for each site, a job can have {PATTERNS_MAX} redirects and prefixes, and "
+    f"{JOB_BYTES_MAX >> 10} KiB of middlewares.",
 )
 
 
@@ -106,6 +113,30 @@ def read_middleware(table: Table) -> Middleware:
         table.error("redirect_to", "must be set together with redirect_from")
     table.close()
     return step
+
+
+def check_proxy_load(root: Table, groups: Iterable[GroupSpec]) -> None:
+    """Record an error if a job's middlewares would take too much of the proxy's time and memory.
+
+    The proxy has a copy of a middleware for each site, so a small job can multiply its size.
+    """
+    patterns = size_bytes = 0
+    for group in groups:
+        for step in group.middlewares:
+            copies = sum(map(step.applies_to, group.ingress))
+            patterns += copies * (bool(step.redirect_from) + len(step.strip_prefixes))
+            size_bytes += copies * len(msgspec.json.encode(step))
+    for found, limit, unit in (
+        (patterns, PATTERNS_MAX, "redirects and prefixes"),
+        (size_bytes, JOB_BYTES_MAX, "bytes"),
+    ):
+        if found > limit:
+            root.errors.add(
+                "groups",
+                f"the middlewares have {found} {unit}, counted once for each site; "
+                f"at most {limit} are accepted",
+                "use fewer middlewares, or list the sites that need each one in its `sites`",
+            )
 
 
 def _headers(table: Table) -> dict[str, str]:

@@ -9,6 +9,7 @@ import msgspec
 
 from cube.jobfile.group import read_group
 from cube.jobfile.keys import CRON, JOB, NAME, NAME_ACCEPTED, TIMEZONE_CHARS_MAX
+from cube.jobfile.middlewares import check_proxy_load
 from cube.jobfile.volumes import read_volumes
 from cube.model.errors import BadConfig
 from cube.model.job import (
@@ -98,6 +99,7 @@ def read_job(root: Table) -> JobSpec:
                 f"groups.{group_name}.at_most_one",
                 'conflicts with cron.overlap = "allow", which briefly runs two tasks',
             )
+    check_proxy_load(root, job.groups.values())
     root.close(_SYNONYMS)
     return job
 

@@ -155,3 +155,38 @@ async def test_proxy_accepts_every_regular_expression_that_a_job_may_have(
     steps = [step for text in sorted(texts) for step in translate([redirect(text, "a")]) or ()]
     assert len(steps) > 500
     await load(caddy, "127.0.0.1:9", tuple(steps))
+
+
+# Traefik 3 discards these headers unless the client is a trusted proxy.
+FORGED = ["X-Real-Ip", "X-Forwarded-Prefix", "X-Forwarded-Uri", "X-Forwarded-Tls-Client-Cert"]
+
+
+@pytest.mark.parametrize(
+    ("trusted", "expected"),
+    [
+        ((), ["127.0.0.1", None, None, None]),
+        (("10.0.0.0/8",), ["127.0.0.1", None, None, None]),
+        (("127.0.0.1/32",), ["forged"] * 4),
+    ],
+)
+async def test_only_a_trusted_proxy_can_send_the_headers_that_traefik_guards(
+    caddy: CaddyProcess, backends: list[str], trusted: tuple[str, ...], expected: list[str | None]
+) -> None:
+    site = Site("shop.org", "", "shop", "web", (backends[0],))
+    assert await caddy.proxy.load(caddy.document(site, trusted=trusted)) == ""
+    headers = {"Host": "shop.org"} | dict.fromkeys(FORGED, "forged")
+    async with (
+        aiohttp.ClientSession(headers=headers) as client,
+        client.get(f"https://127.0.0.1:{caddy.ports[1]}/", **TO_SHOP) as answer,
+    ):
+        assert [answer.headers.get(f"Got-{name}") for name in FORGED] == expected
+
+
+async def test_redirect_does_not_limit_the_urls_of_another_site_on_its_host(
+    caddy: CaddyProcess, backends: list[str]
+) -> None:
+    other = Site("shop.org", "/blog", "blog", "web", (backends[0],))
+    site = Site("shop.org", "", "shop", "web", (backends[0],), False, translate([MOVE]) or ())
+    assert await caddy.proxy.load(caddy.document(other, site)) == ""
+    found = await ask(caddy.ports[1], f"GET /blog/{'a' * 8000}", "Status", "Got-Cube-Url")
+    assert found == {"Status": "200", "Got-Cube-Url": None}

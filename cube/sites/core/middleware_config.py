@@ -17,6 +17,12 @@ _URL_HEADER = "Cube-Url"
 # A replacement can multiply a URL's length, so URLs of 8,000 characters or more are rejected. RE2
 # limits each repetition to 1,000.
 _LONG_URL = "^" + ".{1000}" * 8
+_IS_LONG_URL = "cube_long_url"  # the name of a request's variable
+_SET_URL: Handler = {
+    "handler": "headers",
+    "request": {"set": {_URL_HEADER: ["https://{http.request.hostport}{http.request.uri}"]}},
+}
+_DELETE_URL: Handler = {"handler": "headers", "request": {"delete": [_URL_HEADER]}}
 _COMPRESS: Handler = {
     "handler": "encode",
     "encodings": {"gzip": {}, "zstd": {}},
@@ -37,6 +43,16 @@ def handlers(steps: Sequence[Middleware]) -> Iterator[Handler]:
             }
         if step.compress:
             yield _COMPRESS
+
+
+def long_url_route(hosts: Sequence[str]) -> dict[str, object]:
+    """Return the route that marks long URLs. It must precede the routes of sites with redirects.
+
+    All sites share this route, because its pattern takes 0.5 MB of the proxy's memory.
+    """
+    mark = _if_url_matches(_LONG_URL, {"handler": "vars", _IS_LONG_URL: "yes"})
+    steps = [_SET_URL, {"handler": "subroute", "routes": [mark]}, _DELETE_URL]
+    return {"match": [{"host": list(hosts)}], "handle": steps}
 
 
 def proxy_headers(steps: Sequence[Middleware], *, is_tls: bool) -> dict[str, object]:
@@ -80,7 +96,7 @@ def _strip_routes(prefixes: Sequence[str], group: str) -> list[dict[str, object]
 
 
 def _redirect(step: Middleware) -> Handler:
-    url = "https://{http.request.hostport}{http.request.uri}"
+    too_long = {"handler": "static_response", "status_code": 414}
     replacement = {"search_regexp": step.redirect_from, "replace": step.redirect_to}
     location = {"Location": [f"{{http.request.header.{_URL_HEADER}}}"]}
     answer = {"handler": "static_response", "headers": location}
@@ -91,10 +107,10 @@ def _redirect(step: Middleware) -> Handler:
         {"handle": [answer | {"status_code": for_others}]},
     ]
     routes = [
-        {"handle": [{"handler": "headers", "request": {"set": {_URL_HEADER: [url]}}}]},
-        _if_url_matches(_LONG_URL, {"handler": "static_response", "status_code": 414}),
+        {"match": [{"vars": {_IS_LONG_URL: ["yes"]}}], "handle": [too_long]},
+        {"handle": [_SET_URL]},
         _if_url_matches(step.redirect_from, {"handler": "subroute", "routes": matched}),
-        {"handle": [{"handler": "headers", "request": {"delete": [_URL_HEADER]}}]},
+        {"handle": [_DELETE_URL]},
     ]
     return {"handler": "subroute", "routes": routes}
 

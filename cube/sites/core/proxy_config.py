@@ -35,13 +35,27 @@ from cube.model.network.ingress import (
 from cube.model.parsing.addresses import join_address
 from cube.model.task import Task
 from cube.network.core.job_plan import replaced_spec
-from cube.sites.core.middleware_config import handlers, proxy_headers
+from cube.sites.core.middleware_config import handlers, long_url_route, proxy_headers
 
 ADMIN_HOST = "cube"  # Host header for requests to the proxy's admin socket
 CHALLENGES_PATH = "/.well-known/acme-challenge/"
 # How long the proxy retries a request while all of the site's tasks are unreachable, such as while
 # a task is being replaced.
 TRY_FOR, TRY_EVERY, DIAL_TIMEOUT = "5s", "100ms", "3s"
+# Traefik discards these headers of a client, so applications that were written for it trust them.
+# Caddy itself guards only X-Forwarded-For, -Host and -Proto.
+_PROXY_ONLY_HEADERS = tuple(
+    f"X-Forwarded-{name}"
+    for name in (
+        "Method",
+        "Port",
+        "Prefix",
+        "Server",
+        "Tls-Client-Cert",
+        "Tls-Client-Cert-Info",
+        "Uri",
+    )
+)
 
 
 class Site(msgspec.Struct, frozen=True):
@@ -221,7 +235,11 @@ def document(
 ) -> dict[str, object]:
     """Build the Caddy configuration for these sites. `certificates` is keyed by host name."""
     hosts = list(dict.fromkeys(site.host for site in sites))
-    routes = [_route(site, trusted_proxies) for site in sites]
+    routes = [_untrusted_client_route(trusted_proxies)]
+    redirecting = {site.host for site in sites for step in site.middlewares if step.redirect_from}
+    if redirecting:
+        routes.append(long_url_route(sorted(redirecting)))
+    routes += [_route(site, trusted_proxies) for site in sites]
     servers: dict[str, object] = {
         "http": _server(HTTP_PORT, [_challenge_route(), *_redirect(hosts), _NOT_FOUND_ROUTE]),
         "https": _server(HTTPS_PORT, [*routes, _NOT_FOUND_ROUTE])
@@ -282,6 +300,18 @@ def _redirect(hosts: list[str]) -> list[dict[str, object]]:
     location = "https://{http.request.host}{http.request.uri}"
     answer = {"handler": "static_response", "status_code": 308, "headers": {"Location": [location]}}
     return [{"match": [{"host": hosts}], "handle": [answer], "terminal": True}]
+
+
+def _untrusted_client_route(trusted_proxies: Sequence[str]) -> dict[str, object]:
+    """Return the route that replaces or removes the headers that only a proxy may send."""
+    changes = {
+        "set": {"X-Real-Ip": ["{http.request.remote.host}"]},
+        "delete": list(_PROXY_ONLY_HEADERS),
+    }
+    route: dict[str, object] = {"handle": [{"handler": "headers", "request": changes}]}
+    if trusted_proxies:
+        route["match"] = [{"not": [{"remote_ip": {"ranges": list(trusted_proxies)}}]}]
+    return route
 
 
 def _route(site: Site, trusted_proxies: Sequence[str]) -> dict[str, object]:

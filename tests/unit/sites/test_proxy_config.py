@@ -142,7 +142,7 @@ def test_longer_paths_match_first_and_unknown_hosts_get_404() -> None:
     cluster = MeshCluster("a")
     cluster.submit(job("shop", {"web": web("a.org", "a.org/x/y", "a.org/x", "b.org")}))
     routes = servers(proxy_document(cluster))["https"]["routes"]
-    matches = [route["match"][0] for route in routes[:-1]]
+    matches = [route["match"][0] for route in routes[1:-1]]
     assert matches == [
         {"host": ["a.org"], "path": ["/x/y", "/x/y/*"]},
         {"host": ["a.org"], "path": ["/x", "/x/*"]},
