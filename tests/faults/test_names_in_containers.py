@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import socket
 from pathlib import Path
 
@@ -33,6 +34,7 @@ services:
   one:
     <<: *web
     container_name: blog
+    cap_add: [NET_ADMIN]
     healthcheck: { test: "wget -qO- one/passwd search.main/passwd", interval: 1s, retries: 30 }
   search.main:
     <<: *web
@@ -47,7 +49,7 @@ services:
 
 
 def test_compose_names_resolve_as_in_docker(tmp_path: Path) -> None:
-    with networked(1) as cluster:
+    with networked(1, CUBE_DRIVERS_DOCKER_ALLOW="cap_add") as cluster:
         for name, text in (("peers", PEERS), ("gate", GATE)):
             (tmp_path / f"{name}.yaml").write_text(COMMON + text)
             cluster.cube("run", str(tmp_path / f"{name}.yaml"))
@@ -58,7 +60,9 @@ def test_compose_names_resolve_as_in_docker(tmp_path: Path) -> None:
         assert one.run("hostname -i").strip() in one.run("nslookup -type=a one.")
         settings = app.run("cat /etc/resolv.conf")
         assert "search corp.example\noptions ndots:0 timeout:3 attempts:3" in settings
-        assert "edited" in app.run("echo '# edited' >>/etc/resolv.conf && cat /etc/resolv.conf")
+        edit = "echo '# edited' >>/etc/resolv.conf; cat /etc/resolv.conf"
+        assert "edited" in one.run(edit)
+        assert "edited" not in app.run(edit)
 
 
 ISOLATED = COMMON.replace("default: { name: front, external: true }", "own: {}")
@@ -115,6 +119,9 @@ def test_engine_resolver_address_gives_only_the_answers_of_cube(tmp_path: Path) 
         assert query_over_tcp(gate, "api") == api
         assert "NXDOMAIN" in ask(stolen)
         assert stolen not in ask(f"-type=a {thief.name}.")
+        # The engine really listens on another port, which the container can look up.
+        [port] = re.findall(r"0B00007F:(\w{4})", gate.run("cat /proc/net/udp"))
+        assert thief.name not in gate.run(f"nslookup {stolen} 127.0.0.11:{int(port, 16)}")
 
         gate.nft("delete table ip cube")  # as in the moment after a start
         assert db in ask("-type=a db.")

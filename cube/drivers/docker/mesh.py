@@ -17,6 +17,7 @@ from docker.types import IPAMConfig, IPAMPool
 from cube.drivers.docker.engine.engine import Client
 from cube.drivers.docker.labels import LABEL_CLUSTER, LABEL_NETWORK
 from cube.model.launch import Launch, LaunchFile, LaunchNetwork, LaunchValue
+from cube.model.security.privileges import capability
 from cube.model.storage.stored_values import StoredKind, StoredRef
 
 log = logging.getLogger(__name__)
@@ -74,12 +75,22 @@ def with_resolver(launch: Launch) -> Launch:
         return launch
     text = _resolv_conf(launch, resolver)
     value = LaunchValue(StoredRef(StoredKind.CONFIG, "resolv.conf"), 0)
-    # Some entry points edit the file. An application must not be able to fill the host's /run.
-    is_writable = not launch.docker.read_only and not launch.app
+    is_writable = _may_edit_resolv_conf(launch)
     file = LaunchFile(
         value=value, target=RESOLV_CONF, mode=0o644, data=text.encode(), is_writable=is_writable
     )
     return msgspec.structs.replace(launch, files=(*launch.files, file))
+
+
+def _may_edit_resolv_conf(launch: Launch) -> bool:
+    """Return True if the container is trusted to manage its network, as VPN clients are.
+
+    Whoever can write the file can fill the host's /run, and then no container starts on the node.
+    """
+    options = launch.docker
+    added = {capability(name) for name in options.cap_add}
+    is_trusted = options.privileged or not added.isdisjoint(("NET_ADMIN", "ALL"))
+    return is_trusted and not options.read_only and not launch.app
 
 
 def _resolv_conf(launch: Launch, resolver: str) -> str:

@@ -4,7 +4,7 @@
                              else in the only other job that has it on a shared network
     shop-db-1, 3f2a9c1d7b40  the address of a task, by its name in Compose or its host name
     db.shop, db.shop.cube    the address of a service in another job
-    db.shop_default, db.back the same as `db`, but only on that network
+    db.shop_default          the same as `db`, but only on that network
     tasks.db…                the addresses of the service's healthy tasks
     0.db…                    the address of the task in slot 0, even if it is unhealthy
     _http._tcp.db…           the SRV records of the named port
@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import enum
 import ipaddress
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Sequence
 from functools import cached_property
 
 import msgspec
@@ -187,7 +187,7 @@ class NameTable:
             # A program can listen only on its own address, and most take the first one.
             return _Records(own.networks, own.seen_from(address))
         match = _lookup(self._own.get(client.job_id, {}).get, name)
-        return match or _lookup_among(self._of_job.get(client.job_id, ()), name, client, self._jobs)
+        return match or _lookup_among(self._of_job.get(client.job_id, ()), name, client)
 
     def _offers(self, name: str, client: DnsClient) -> dict[str, _Records]:
         """Return the records that the other jobs on the client's networks have for a name."""
@@ -196,9 +196,7 @@ class NameTable:
             for entry in self._on_network.get(network, ()):
                 if entry.service.job_id != client.job_id:
                     by_job.setdefault(entry.service.job, []).append(entry)
-        found = {
-            job: _lookup_among(entries, name, client, self._jobs) for job, entries in by_job.items()
-        }
+        found = {job: _lookup_among(entries, name, client) for job, entries in by_job.items()}
         return {job: records for job, records in found.items() if records is not None}
 
     def _find_in_other_jobs(
@@ -324,28 +322,26 @@ def _lookup(get: Callable[[str], _Entry | None], name: str) -> _Records | None:
     return _Records(entry.networks, (record,) if record else (), is_there=record is not None)
 
 
-def _lookup_among(
-    entries: Sequence[_Entry], name: str, client: DnsClient, jobs: Container[str]
-) -> _Records | None:
+def _lookup_among(entries: Sequence[_Entry], name: str, client: DnsClient) -> _Records | None:
     """Look up NAME or NAME.NETWORK in those of one job's services that the client can reach."""
     records = _lookup_on(entries, name, client.networks)
     for network in client.networks if "." in name else ():
-        if records is None and (short := _without_network(name, network, jobs)):
+        if records is None and (short := _without_network(name, network)):
             records = _lookup_on(entries, short, (network,))
     return records
 
 
-def _without_network(name: str, network: str, jobs: Container[str]) -> str:
+def _without_network(name: str, network: str) -> str:
     """Remove Docker's name of the network from the end of a name. Return "" if it is not there."""
     # Compose calls a job's own network PROJECT_default, and a project's name can have underscores.
     short, _, last = name.rpartition(".")
     if last.endswith("_default") and last.removesuffix("_default").replace("_", "-") == network:
         return short
-    # GROUP.JOB must not lead to another job's service that has joined that job's network.
+    # A job can have any name without these signs, and would then take the name as GROUP.JOB.
+    if "_" not in network and "." not in network:
+        return ""
     suffix = f".{network.lower()}"
-    return (
-        name.removesuffix(suffix) if network.lower() not in jobs and name.endswith(suffix) else ""
-    )
+    return name.removesuffix(suffix) if name.endswith(suffix) else ""
 
 
 def _lookup_on(entries: Sequence[_Entry], name: str, networks: tuple[str, ...]) -> _Records | None:

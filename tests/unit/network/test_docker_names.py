@@ -119,3 +119,25 @@ def test_name_followed_by_a_job_does_not_lead_to_a_guest_on_its_network() -> Non
     guest = address(names.cluster.run("guest", "db", "n1")[0], 1)
     names.refresh()
     assert names.ask(guest, "db.shop") == [names.vip("shop", "db")]
+
+
+@pytest.mark.parametrize("network", ["evil-net", "Evil-Net"])
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_job_named_after_a_network_cannot_take_or_hide_a_name_of_another_job(
+    network: str, is_shared: bool
+) -> None:
+    names = Names()
+    on_network = container(networks=(network,))
+    names.cluster.submit(job("victim", {"db": on_network, "web": on_network}))
+    web = address(names.cluster.run("victim", "web", "n1")[0], 1)
+
+    def own_names() -> list[str]:
+        names.refresh()
+        own = [names.vip("victim", "db")]
+        return [name for name in ("db", "db.victim", "db.evil-net") if names.ask(web, name) == own]
+
+    before = own_names()
+    names.cluster.submit(
+        job("evil-net", {"db": on_network if is_shared else container(networks=("other",))})
+    )
+    assert own_names() == before

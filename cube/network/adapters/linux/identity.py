@@ -99,6 +99,8 @@ def redirect_queries(namespace: str, address: str) -> None:
     """
     gateway = f"{address.rpartition('.')[0]}.{GATEWAY_NUMBER}"
     query = f"ip daddr {ENGINE_RESOLVER} meta l4proto {{ tcp, udp }} th dport 53"
+    # The engine's resolver really listens on random ports, which a container can look up.
+    direct = f"ip daddr {ENGINE_RESOLVER} meta l4proto {{ tcp, udp }} th dport != 53"
     reply = f"ip saddr {ENGINE_RESOLVER} meta l4proto {{ tcp, udp }} th sport 53"
     # The priorities are before connection tracking, before the engine's NAT, and after all NAT.
     rules = f"""table ip cube
@@ -106,6 +108,7 @@ delete table ip cube
 table ip cube {{
   chain query_source {{ type filter hook output priority -300;
     {query} ip saddr set {address}
+    {direct} drop
   }}
   chain query_destination {{ type nat hook output priority -110;
     {query} dnat to {gateway}

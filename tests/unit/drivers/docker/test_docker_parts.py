@@ -86,15 +86,23 @@ def test_task_on_the_cluster_network_uses_gateway_for_dns_unless_it_mounts_resol
     assert mesh.with_resolver(LAUNCH) is LAUNCH
 
 
-def test_resolv_conf_is_writable_except_in_applications_and_read_only_containers() -> None:
-    launch = msgspec.structs.replace(LAUNCH, network=MESH)
-    variants: list[dict[str, Any]] = [
-        {},
-        {"app": "shop"},
-        {"docker": DockerOptions(read_only=True)},
-    ]
-    files = [mesh.with_resolver(msgspec.structs.replace(launch, **v)).files[0] for v in variants]
-    assert [file.is_writable for file in files] == [True, False, False]
+@pytest.mark.parametrize(
+    ("app", "options", "is_writable"),
+    [
+        ("", DockerOptions(), False),
+        ("", DockerOptions(cap_add=("CHOWN",)), False),
+        ("", DockerOptions(cap_add=("cap_net_admin",)), True),
+        ("", DockerOptions(cap_add=("ALL",)), True),
+        ("", DockerOptions(privileged=True), True),
+        ("", DockerOptions(privileged=True, read_only=True), False),
+        ("shop", DockerOptions(cap_add=("NET_ADMIN",)), False),
+    ],
+)
+def test_resolv_conf_is_writable_only_in_containers_that_manage_their_network(
+    app: str, options: DockerOptions, is_writable: bool
+) -> None:
+    launch = msgspec.structs.replace(LAUNCH, network=MESH, app=app, docker=options)
+    assert mesh.with_resolver(launch).files[0].is_writable is is_writable
 
 
 def test_container_is_created_on_its_first_network_with_its_aliases() -> None:
