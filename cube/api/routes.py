@@ -29,7 +29,7 @@ from cube.api.handlers import (
     volumes,
 )
 from cube.api.handlers.cluster import cluster, join_tokens, keys, raft_snapshot, settings
-from cube.api.handlers.jobs import deployments, jobs, plans, rebalance, runs, tags
+from cube.api.handlers.jobs import deployments, jobs, plans, purge, rebalance, runs, tags
 from cube.api.handlers.storage import operations, snapshots, space
 from cube.api.handlers.tasks import exec_sessions, stats, tasks
 from cube.api.limits.shares import Lane
@@ -109,15 +109,17 @@ _JOBS = (
     _route("GET", "/v1/jobs", _VIEWER, _PAGE, jobs.list_jobs, "type", "status", "prefix"),
     _route(
         "POST", "/v1/jobs", _DEPLOYER, _WRITE, jobs.submit_job, "format", "origin", "edit",
-        "image", versioned=True, body=jobs.BODY, statuses=(201, 200),
+        "image", "project", versioned=True, body=jobs.BODY, statuses=(201, 200),
     ),
     _route("POST", "/v1/jobs/validate", _VIEWER, _WRITE, jobs.validate_job, body=jobs.BODY),
     _route(
         "POST", "/v1/jobs/plan", _VIEWER, _READ, plans.plan_job, "stored", "edit", "image",
-        body=jobs.BODY,
+        "origin", "project", body=jobs.BODY,
     ),
     _route("GET", "/v1/jobs/{job}", _VIEWER, _READ, jobs.show_job),
     _route("DELETE", "/v1/jobs/{job}", _DEPLOYER, _WRITE, jobs.delete_job, statuses=(202,)),
+    _route("GET", "/v1/jobs/{job}/belongings", _VIEWER, _READ, purge.list_belongings),
+    _route("POST", "/v1/jobs/{job}/purge", _DEPLOYER, _WRITE, purge.purge_job, body=purge.PurgeBody),
     _route(
         "POST", "/v1/jobs/{job}/scale", _DEPLOYER, _WRITE, jobs.scale_job, versioned=True,
         body=jobs.ScaleBody,

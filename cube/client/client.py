@@ -30,6 +30,7 @@ from cube.model.views.access import (
 )
 from cube.model.views.answers import Page
 from cube.model.views.apps import AppView
+from cube.model.views.belongings import BelongingsView, JobPurged
 from cube.model.views.cluster import (
     CaView,
     KeyRotation,
@@ -297,6 +298,13 @@ class Client(VolumeClient):
 
     def delete_job(self, name: str) -> JobChanged:
         return self._write("DELETE", _job(name), JobChanged)
+
+    def belongings(self, name: str) -> BelongingsView:
+        return self._get(_job(name, "/belongings"), BelongingsView, {"consistent": "1"})
+
+    def purge_job(self, name: str, version: int, keys: list[str]) -> JobPurged:
+        body = {"version": version, "keys": keys}
+        return self._write_json("POST", _job(name, "/purge"), JobPurged, body)
 
     def scale(self, name: str, group: str, count: int) -> JobChanged:
         body = {"group": group, "count": count}

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from cube.compose.routes.withdraw import withdraw
-from cube.model.job import GroupSpec, JobSpec, MountSpec, MountType
+from cube.model.job import GroupSpec, JobSpec, MountSpec, MountType, VolumeOptions
 from cube.model.levels import SINCE
 from cube.model.network.addressing import ALIASES_MAX
 from cube.model.network.templates import PLACEHOLDER
@@ -25,6 +25,10 @@ Groups = dict[str, GroupSpec]
 
 def for_level(spec: JobSpec, level: int) -> tuple[JobSpec, tuple[str, ...]]:
     """Return the job without the settings that `level` lacks, and a warning for each kind."""
+    if level < SINCE["JobSpec.volumes"]:  # such a cluster cannot purge, so no warning is needed
+        only_external = VolumeOptions(external=True)
+        volumes = {name: one for name, one in spec.volumes.items() if one != only_external}
+        spec = replace(spec, volumes=volumes)
     spec, warnings = _without_new_sites(spec, level)
     groups = spec.groups
     for feature, remove, effect in _REMOVALS:

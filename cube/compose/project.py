@@ -393,6 +393,8 @@ def _volumes(root: ComposeSection, project: str, job: str) -> dict[str, str]:
             problem = "a node that lacks it gets a new one, which is empty"
             root.reading.note(path, problem, Weight.DANGER)
         volumes[name] = given or (name if is_external else storage_name(f"{project}_{name}"))
+        if is_external:
+            root.reading.external_volumes.add(volumes[name])
         users = sum(name in sources for sources in used)
         if users and (mount := driver_mount(inner, name, users)):
             root.reading.driver_mounts[name] = mount
@@ -410,6 +412,8 @@ def _read_volume_options(root: ComposeSection, volumes: dict[str, str]) -> None:
     for path, name, tree in root.named("volumes"):
         x_cube = tree.get("x-cube") if isinstance(tree, dict) else None
         if volumes[name] in mounted:
+            if volumes[name] in reading.external_volumes:
+                reading.put(("volumes", volumes[name], "external"), True, f"{path}.external")
             _merge_x_cube(reading, ("volumes", volumes[name]), x_cube, f"{path}.x-cube")
         elif x_cube and name in reading.driver_mounts:
             problem = "Cube neither backs up nor moves a volume with driver_opts"

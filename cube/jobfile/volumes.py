@@ -95,6 +95,7 @@ VOLUME = Section(
         example='["redis-cli", "save"]',
     ),
     Key("move", type=Boolean(), help="`false` leaves the volume on a node that is being drained."),
+    Key("external", type=Boolean(), help="`true` keeps the volume when the job is purged."),
     defaults=VolumeOptions(),
     intro="Options for the named volume `X`, which a group must mount. Changing them restarts no "
     "task. Volumes that are backed up together get the shortest interval and the longest retention "

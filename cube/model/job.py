@@ -481,6 +481,7 @@ class VolumeOptions(msgspec.Struct, frozen=True, kw_only=True):
     pause_max_ms: int = 30_000  # a backup that would freeze the tasks for longer is abandoned
     before: tuple[str, ...] = ()  # a command that runs in the task before each backup
     move: bool = True  # if False, a drain leaves the volume on its node
+    external: bool = False  # if True, a purge of the job keeps the volume
 
 
 class JobSpec(msgspec.Struct, frozen=True, weakref=True):

@@ -37,6 +37,8 @@ KEPT_DATA = 3
 OWNERSHIP = 4
 # From this level on, the secrets of the backup repository can be stored.
 BACKUPS = 4
+# From this level on, volume records say whether a purge must keep the volume.
+PURGE = 4
 # The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER`. The default is 1.
 SINCE: dict[str, int] = {
     "ApplyPlan.seen_index": 2,
@@ -69,6 +71,8 @@ SINCE: dict[str, int] = {
     "PathReport": 4,
     "PortSpec.count": 4,
     "GroupSpec.internal": 4,
+    "PurgeJob": 4,
+    "Volume.is_external": 4,
     "RelocateVolume": 3,
     "RevokeTokens": 4,
     "RemoveNode.compromised": 4,

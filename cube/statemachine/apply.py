@@ -43,6 +43,7 @@ from cube.statemachine.handlers import (
     nodes,
     plans,
     proxy_job,
+    purge,
     repositories,
     rotation,
     runs,
@@ -143,6 +144,8 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return runs.trigger(draft, body)
         case c.DeleteJob():
             return jobs.delete(draft, body)
+        case c.PurgeJob():
+            return purge.purge(draft, body)
         case c.RestartTask() | c.StopTask() | c.NoteExec():
             return tasks.handle_user_command(draft, body)
         case c.CorrectTime():

@@ -42,6 +42,7 @@ GET /v1/jobs
 POST /v1/jobs/validate
 POST /v1/jobs/plan
 GET /v1/jobs/{job}
+GET /v1/jobs/{job}/belongings
 GET /v1/jobs/{job}/runs
 GET /v1/jobs/{job}/versions
 GET /v1/jobs/{job}/why
@@ -90,6 +91,7 @@ PUT /v2/{name}/blobs/uploads/{upload}
 DELETE /v2/{name}/blobs/uploads/{upload}
 POST /v1/jobs
 DELETE /v1/jobs/{job}
+POST /v1/jobs/{job}/purge
 POST /v1/jobs/{job}/scale
 POST /v1/jobs/{job}/restart
 POST /v1/jobs/{job}/rollback

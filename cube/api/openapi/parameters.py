@@ -106,6 +106,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     "at": ("Use the newest backup that is not after this time (RFC 3339).", _TEXT),
     "snapshot": ("Use the backup whose id begins with this text.", _TEXT),
     "volumes": ("Measure only the volumes with these names in the engine: `NAME,NAME`.", _TEXT),
+    "project": ("The job's name, if a compose file has none.", {"type": "string"}),
     "origin": (
         "Where the job comes from: `command`, `api` or `files PROJECT`.",
         {"type": "string", "default": "api", "examples": ["files shop"]},

@@ -31,6 +31,7 @@ ACTIONS: Mapping[tuple[str, str], str] = {
     ("POST", "/v1/jobs"): "run job",
     ("POST", "/v1/jobs/validate"): "",
     ("DELETE", "/v1/jobs/{job}"): "remove job",
+    ("POST", "/v1/jobs/{job}/purge"): "purge job",
     ("POST", "/v1/jobs/{job}/scale"): "scale job",
     ("POST", "/v1/jobs/{job}/restart"): "restart job",
     ("POST", "/v1/jobs/{job}/rollback"): "roll back job",

@@ -24,6 +24,7 @@ from cube.model.commands.cluster import (
 from cube.model.commands.jobs import (
     DeleteJob,
     NoteExec,
+    PurgeJob,
     RestartJob,
     RestartTask,
     RollBackJob,
@@ -111,6 +112,7 @@ __all__ = [
     "NoteExec",
     "OwnSecret",
     "PlannedStop",
+    "PurgeJob",
     "PushImage",
     "RaiseLevel",
     "RegisterNode",
@@ -180,6 +182,7 @@ Body = (
     | StartJob
     | TriggerJob
     | DeleteJob
+    | PurgeJob
     | RestartTask
     | StopTask
     | NoteExec

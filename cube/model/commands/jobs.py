@@ -96,6 +96,17 @@ class DeleteJob(msgspec.Struct, frozen=True, tag="delete_job"):
     job: str
 
 
+class PurgeJob(msgspec.Struct, frozen=True, tag="purge_job"):
+    """A command to delete a job and those of its secrets, configs and images that are in `keys`.
+
+    `expected_version` is 0 for a job that has been deleted. See cube.model.belongings.
+    """
+
+    job: str
+    expected_version: int
+    keys: tuple[str, ...] = ()
+
+
 class RestartTask(msgspec.Struct, frozen=True, tag="restart_task"):
     """A command to restart a task on the same node, skipping any pending restart delay."""
 

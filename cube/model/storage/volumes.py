@@ -38,6 +38,7 @@ class Volume(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     slot: int
     created_at_ms: int = 0
     lost_with: str = ""
+    is_external: bool = False  # the job does not own the volume, so a purge keeps it
 
     @property
     def is_retired(self) -> bool:

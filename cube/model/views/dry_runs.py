@@ -88,6 +88,8 @@ class JobPlanView(msgspec.Struct, frozen=True, kw_only=True):
     index: int
     # images in the job spec that are stored in the cluster's own registry
     cluster_images: tuple[str, ...] = ()
+    # what submitting would discard, and so the reasons to ask the user first
+    losses: tuple[str, ...] = ()
 
 
 class VolumeSetView(msgspec.Struct, frozen=True, kw_only=True):

@@ -150,7 +150,7 @@ def not_owned(app: str, name: str) -> str:
 
 def _changed_names(draft: Draft, body: c.Body, app: str) -> list[str] | None:
     """Return the names that a command modifies, or None if applications may not issue the command."""
-    if isinstance(body, _Starting | c.SteerDeployment | c.StopJob | c.DeleteJob):
+    if isinstance(body, _Starting | c.SteerDeployment | c.StopJob | c.DeleteJob | c.PurgeJob):
         return [NameKind.JOB.of(body.job)]
     match body:
         case c.SubmitJob():

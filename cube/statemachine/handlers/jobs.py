@@ -13,7 +13,7 @@ from cube.model.reasons import StopReason
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import cycles, deployments, images, network, runs, sites, stored
 from cube.statemachine.handlers.tasks import set_desired
-from cube.statemachine.handlers.volumes import follow_spec, moved_volumes, retire
+from cube.statemachine.handlers.volumes import follow_spec, mark_external, moved_volumes, retire
 
 
 def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
@@ -262,6 +262,7 @@ def delete(draft: Draft, body: c.DeleteJob) -> Outcome:
     if job is None:
         return _missing(body.job)
     draft.put_job(msgspec.structs.replace(job, deleted=True, stopped=True), "deleted")
+    mark_external(draft, job)
     retire(draft, draft.volumes_under(job.id))
     runs.forget_all(draft, job)
     runs.remove_tasks(draft, job)

@@ -12,10 +12,11 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
+from cube.model.belongings import external_volumes
 from cube.model.cluster import Job, Node
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobSpec
-from cube.model.levels import BACKUPS, KEPT_DATA
+from cube.model.levels import BACKUPS, KEPT_DATA, PURGE
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.apps import App, NameKind
 from cube.model.storage.operations import data_key
@@ -78,6 +79,7 @@ def follow_spec(draft: Draft, job: Job) -> None:
     """
     if draft.level >= KEPT_DATA:
         _inherit(draft, job)
+    mark_external(draft, job)
     runs = () if job.cron is None else [draft.job(run.job_id) for run in job.cron.runs]
     specs = [
         version.spec for owner in (job, *runs) if owner is not None for version in owner.versions
@@ -96,6 +98,15 @@ def follow_spec(draft: Draft, job: Job) -> None:
             if (volume.group, volume.name) not in used
         ],
     )
+
+
+def mark_external(draft: Draft, job: Job) -> None:
+    """Mark the records of the job's external volumes, because the records outlive its versions."""
+    records = draft.volumes_under(job.id) if draft.level >= PURGE else ()
+    external = external_volumes(job) if records else set()
+    for record in records:
+        if record.name in external and not record.is_external:
+            draft.put_volume(msgspec.structs.replace(record, is_external=True))
 
 
 def _inherit(draft: Draft, job: Job) -> None:

@@ -151,3 +151,35 @@ def test_services_sharing_a_volume_run_on_the_same_node(
     after = cluster.serving("together", 2)
     assert {task["node_name"] for task in after} == {node}
     assert not {task["id"] for task in after} & {task["id"] for task in before}
+
+
+PURGED = """
+name: purged
+services:
+  app:
+    image: busybox
+    command: ["sleep", "1000"]
+    stop_grace_period: 1s
+    volumes: ["data:/data", "purged_external:/external"]
+    secrets: [password]
+volumes: { data: {}, purged_external: { external: true } }
+secrets: { password: { file: ./password } }
+"""
+
+
+def test_purge_of_a_running_job_deletes_its_volume_and_secret(
+    docker_cluster: TestCluster, engine: docker.APIClient, tmp_path: Path
+) -> None:
+    cluster = docker_cluster
+    (tmp_path / "compose.yaml").write_text(PURGED)
+    (tmp_path / "password").write_text("two")
+    cluster.form(2)
+    wait_for("the engine answers", lambda: docker_ready(cluster))
+    cluster.run(str(tmp_path / "compose.yaml"))
+    cluster.serving("purged", 1)
+    assert "secret purged_password" in cluster.cube("rm", "purged", "--purge", code=2).stderr
+    assert "deleted volume purged_data" in cluster.cube("rm", "purged", "--purge", "-y").stderr
+    with pytest.raises(docker.errors.NotFound):
+        engine.inspect_volume("purged_data")
+    assert "purged" not in cluster.cube("secret", "ls").stdout
+    engine.remove_volume("purged_external")  # raises NotFound if the purge has deleted it

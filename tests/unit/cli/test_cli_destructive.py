@@ -107,6 +107,7 @@ DESTRUCTIVE_ROUTES = {
     "POST /v1/cluster/revoke-tokens": "cluster rotate-ca",
     "POST /v1/cluster/rotate-ca": "cluster rotate-ca",
     "POST /v1/jobs": "run",
+    "POST /v1/jobs/{job}/purge": "rm",
     "POST /v1/jobs/{job}/rollback": "rollback",
     "POST /v1/volumes/recover": "volume recover",
     "POST /v1/volumes/{volume}/restore": "volume restore",

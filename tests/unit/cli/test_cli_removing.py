@@ -5,11 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from cube.cli.commands.jobs.job import volumes_left
 from cube.cli.job_state import stop_s
 from cube.cli.waiting.rollout import tasks_gone
 from cube.model.views.jobs import GroupCounts, JobView
-from cube.model.views.volumes import VolumeView
 from tests.fakes.client import FakeClient
 from tests.unit.cli.jobs.test_cli_progress_output import TASK
 
@@ -48,28 +46,3 @@ def test_stop_command_waits_for_the_group_with_the_longest_shutdown_time() -> No
         modified_index=1,
     )
     assert stop_s(job) == 302.5
-
-
-def test_job_removal_lists_the_nodes_that_keep_its_volumes() -> None:
-    def volume(job: str, name: str, node: str, slot: int = 0) -> VolumeView:
-        return VolumeView(
-            name=name,
-            node_id=node,
-            node_name=node,
-            node_status="ready",
-            job=job,
-            group="db",
-            slot=slot,
-            tasks=(),
-            created_at=None,
-        )
-
-    one, twice, others = (
-        volume("j", "data", "n2"),
-        volume("j", "data", "n2", 1),
-        volume("k", "x", "n1"),
-    )
-    assert volumes_left([others], "j") == ""
-    assert volumes_left([one, twice, others], "j") == "; its data stays: data on n2"
-    many = [volume("j", "data", f"n{number}") for number in range(5)]
-    assert volumes_left(many, "j").endswith("data on n0, data on n1, data on n2 and 2 more")

@@ -28,6 +28,7 @@ from cube.api.slots import JobStatus, JobSummary
 from cube.compose.older_clusters import for_level
 from cube.compose.project import Composed, keep_volume_names, parse_compose, yield_taken_sites
 from cube.compose.routes.withdraw import SiteRights
+from cube.compose.surroundings import ProjectInputs
 from cube.jobfile.read import parse_tree
 from cube.jobfile.render import render as render_spec
 from cube.jobfile.update import edits_of, reverted_edits
@@ -120,7 +121,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     Submitting an unchanged job has no effect and creates no new version.
     """
     expected = call.expected_version()
-    format_, origin = _format(call), _origin(call)
+    format_, origin = _format(call), origin_of(call)
     spec, data, notes, edited = await read_job(call)
     edits: tuple[str, ...] = ()
     same: tuple[str, ...] = ()
@@ -146,7 +147,7 @@ async def submit_job(call: Call) -> Reply[JobChanged]:
     return _changed(call, spec.name, proposed, (*notes, *resolved.notes))
 
 
-def _origin(call: Call) -> str:
+def origin_of(call: Call) -> str:
     """Return the submission method that the client reports: `command`, `api` or `files PROJECT`."""
     text = call.query.get("origin", API)
     if not is_origin(text):
@@ -232,7 +233,7 @@ def _job_of(
     call: Call, kind: str, data: bytes, state: ClusterState
 ) -> tuple[JobSpec, tuple[str, ...]]:
     if kind in _YAML:
-        composed = parse_compose(data)
+        composed = parse_compose(data, ProjectInputs(project=call.query.get("project", "")))
         assert isinstance(composed, Composed), "without a directory no files are wanted"
         composed = keep_volume_names(composed, volume_names_of(state, composed.spec.name))
         composed, left_out = yield_taken_sites(composed, _site_rights(call, composed.spec.name))

@@ -17,10 +17,11 @@ from cube.api.bodies import Duration, read_json
 from cube.api.call import Call, Reply, View
 from cube.api.errors import Problem, invalid, refused
 from cube.api.handlers.jobs import tags
-from cube.api.handlers.jobs.jobs import read_job
+from cube.api.handlers.jobs.jobs import origin_of, read_job
 from cube.api.handlers.storage.plans import drained_volumes
 from cube.api.lookup import find_node
 from cube.jobfile.diff import spec_changes
+from cube.jobfile.losses import losses
 from cube.model import commands
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.diagnostics.dry_run import DryRun, GroupEffect, JobEffect, Move
@@ -71,9 +72,18 @@ async def plan_job(call: Call) -> Reply[JobPlanView]:
     state = _with_stored(call.state, call.query.get("stored", ""))
     if call.identity.app:
         state = _with_new_names(call, state, spec)
+    lost = () if edited is not None else _losses(call, spec)
     return await _dry_run_reply(
-        call, state, command, lambda found: _job_plan(state, spec, notes, found)
+        call, state, command, lambda found: _job_plan(state, spec, notes, lost, found)
     )
+
+
+def _losses(call: Call, spec: JobSpec) -> tuple[str, ...]:
+    origin, job = origin_of(call), call.state.job_named(spec.name)
+    if job is None:
+        return ()
+    view = render.job_view(call.state, job, call.api.slots.summary(call.state, job))
+    return tuple(losses(view, job.spec, spec, origin if "origin" in call.query else ""))
 
 
 def _with_new_names(call: Call, state: ClusterState, spec: JobSpec) -> ClusterState:
@@ -118,7 +128,7 @@ def _with_stored(state: ClusterState, text: str) -> ClusterState:
 
 
 def _job_plan(
-    state: ClusterState, spec: JobSpec, notes: tuple[str, ...], found: DryRun
+    state: ClusterState, spec: JobSpec, notes: tuple[str, ...], lost: tuple[str, ...], found: DryRun
 ) -> JobPlanView:
     assert isinstance(found.outcome, JobAccepted), found.outcome
     assert found.submitted is not None
@@ -142,6 +152,7 @@ def _job_plan(
         ),
         others=tuple(_effect(effect) for effect in found.jobs if effect is not own),
         warnings=notes,
+        losses=lost,
         fails=own.fails,
         cut=found.cut,
         index=found.index,

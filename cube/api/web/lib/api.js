@@ -2,9 +2,9 @@
 import { setServerTime } from "./clock.js";
 import { home, moveFrom } from "./failover.js";
 import { effect } from "./html.js";
+import { hasToken, token } from "./token.js";
 import { isSeen, untilSeen } from "./visibility.js";
 
-const TOKEN = "cube-token"; // key in sessionStorage; the browser would send a cookie automatically
 const READ_MS = 10_000; // timeout for the start of a response
 const WRITE_MS = 30_000; // allows time for a leader change
 const WHOLE_MS = 60_000; // timeout for the whole response, which may be slow on a phone
@@ -20,15 +20,11 @@ export class Problem extends Error {
   }
 }
 
-export const keepToken = (token) => (token ? sessionStorage.setItem(TOKEN, token) : sessionStorage.removeItem(TOKEN));
-export const hasToken = () => Boolean(sessionStorage.getItem(TOKEN));
-
 const random = () => [...crypto.getRandomValues(new Uint8Array(12))].map((byte) => byte.toString(16).padStart(2, "0")).join("");
 
 function headersOf(method, body, more) {
-  const token = sessionStorage.getItem(TOKEN);
   return {
-    ...(token && { Authorization: `Bearer ${token}` }),
+    ...(hasToken() && { Authorization: `Bearer ${token()}` }),
     ...(body !== undefined && { "Content-Type": "application/json" }),
     ...(method !== "GET" && { "Idempotency-Key": random() }), // a retry on another node must not repeat the write
     ...more,
@@ -36,7 +32,7 @@ function headersOf(method, body, more) {
 }
 
 async function ask(path, { method = "GET", body, more, signal, within } = {}) {
-  const options = { method, headers: headersOf(method, body, more), body: body === undefined ? undefined : JSON.stringify(body) };
+  const options = { method, headers: headersOf(method, body, more), body: body === undefined || body instanceof Blob ? body : JSON.stringify(body) };
   for (let tries = 1; ; tries++) {
     const from = home.value;
     const late = new AbortController();
@@ -60,7 +56,8 @@ async function read(answer) {
   if (answer.ok) return answer;
   const problem = await answer.json().catch(() => ({}));
   const details = (problem.errors ?? []).map((one) => `${one.path || one.pointer}: ${one.detail}`);
-  throw new Problem(answer.status, [problem.detail ?? answer.statusText, ...details].join("\n"), problem.hint);
+  const lines = details.length && problem.detail?.startsWith(details[0]) ? details : [problem.detail ?? answer.statusText, ...details];
+  throw new Problem(answer.status, lines.join("\n"), problem.hint);
 }
 
 async function send(method, path, body, more) {
@@ -180,8 +177,7 @@ export async function wholeLog(path) {
 
 // Run a command in a task. onText receives its output and its exit status.
 export function exec(task, argv, onText, size) {
-  const token = sessionStorage.getItem(TOKEN);
-  const proof = token ? [`cube.token.${btoa(token).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "")}`] : [];
+  const proof = hasToken() ? [`cube.token.${btoa(token()).replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "")}`] : [];
   const socket = new WebSocket(`${home.value.replace(/^http/, "ws")}/v1/tasks/${task.id}/exec`, ["cube.exec", ...proof]);
   const decoder = new TextDecoder();
   const say = (text) => onText(`\r\n\x1b[2m${text}\x1b[0m\r\n`);

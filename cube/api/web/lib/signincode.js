@@ -2,9 +2,10 @@
 //
 //   const error = await arrive();   // before the router reads the URL and before any API request
 //
-// Returns "" if there was no code or the token is now in sessionStorage, where lib/api.js reads it. Otherwise returns an
+// Returns "" if there was no code or the token is now kept by lib/token.js. Otherwise returns an
 // error message for the sign-in page. The code is always removed from the address bar and the tab's history at once.
-const TOKEN = "cube-token";
+import { keepToken } from "./token.js";
+
 const CODE = /^#sign-in=([\w-]+)$/;
 
 export async function arrive() {
@@ -16,6 +17,6 @@ export async function arrive() {
   if (!answer) return "This node is not responding";
   const said = await answer.json().catch(() => ({}));
   if (!answer.ok) return `${said.detail ?? "This link is not valid"}; run cube ui again, or sign in with a token`;
-  sessionStorage.setItem(TOKEN, said.token);
+  keepToken(said.token);
   return "";
 }

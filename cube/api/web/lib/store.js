@@ -1,10 +1,11 @@
 // The cluster's state, kept current by one event stream. Objects named in events are fetched again in batches.
-import { api, followEvents, hasToken, keepToken } from "./api.js";
+import { api, followEvents } from "./api.js";
 import { now } from "./clock.js";
 import { events, forget, loadPast, news, remember } from "./feed.js";
 import { comeBack, home, know, moveFrom } from "./failover.js";
 import { batch, computed, signal } from "./html.js";
 import { NO_TASKS, withTasks } from "./tasks.js";
+import { hasToken, keepToken } from "./token.js";
 
 export { events, news };
 
@@ -203,7 +204,7 @@ document.addEventListener("visibilitychange", look);
 export function signOut(why = "") {
   visit += 1;
   unfollow();
-  keepToken("");
+  if (hasToken()) keepToken(""); // a tab without a token goes on waiting for another tab's
   batch(() => {
     status.value = null;
     link.value = { state: "signed-out", why };

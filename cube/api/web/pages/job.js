@@ -8,7 +8,7 @@ import { by, isStep } from "../lib/eventtext.js";
 import { events, jobs, may, rollouts, tasksByJob } from "../lib/store.js";
 import { cores, moment, plural, size } from "../lib/text.js";
 import { act } from "../parts/confirm.js";
-import { Ago, Command, Mark, Panel, Progress } from "../parts/widgets.js";
+import { Ago, Change, Command, Mark, Panel, Progress } from "../parts/widgets.js";
 import { GroupActions, JobActions, rollBack } from "../parts/jobactions.js";
 import { Addresses, EventList, TaskTable } from "../parts/lists.js";
 import { Logs } from "../parts/logs.js";
@@ -46,8 +46,6 @@ const Runs = ({ job }) => html`<${Panel} title="Runs" id="runs" first note=${job
   ${job.runs.slice(0, 15).map((run) => html`<li key=${run.run + run.scheduled_at}><${Mark} look=${RUN_LOOKS[run.status] ?? "leave"} />
     <div>${run.run && `#${run.run} `}${run.status}${run.trigger === "hand" && ", on request"}${run.message && html`<div class="soft small">${run.message}</div>`}</div><small class="soft"><${Ago} at=${run.started_at ?? run.scheduled_at} /></small></li>`)}
   ${!job.runs.length && html`<li class="soft">No run yet.</li>`}</ol><//>`;
-
-const Change = ({ one }) => html`<li><span>${one.path}</span><span>${one.before != null && html`<del>${one.before}</del>`} ${one.after != null && html`<ins>${one.after}</ins>`}</span></li>`;
 
 const Versions = ({ job, versions }) => html`<${Panel} title="Versions" id="versions"><ol class="lines">
   ${versions.map((one, at) => {

@@ -1,7 +1,7 @@
-import { keepToken } from "../lib/api.js";
 import { file } from "../lib/files.js";
 import { html, useState } from "../lib/html.js";
 import { link, start } from "../lib/store.js";
+import { keepToken } from "../lib/token.js";
 import { Command } from "../parts/widgets.js";
 
 export function SignIn() {

@@ -18,9 +18,11 @@ export async function act(done, run) {
   }
 }
 
-// { title, text, command, fields: [{ name, label, value, type, options }], button, danger, done, run(values) }
+// { title, text, command, fields: [{ name, label, value, type, options }], details(values), button, danger, done, run(values) }
 export const ask = (one) => (question.value = one);
 effect(() => status.value || (question.value = null)); // close the dialog on sign-out, so that the next user does not see it
+
+const Check = ({ field, value, onInput }) => html`<label class="check"><input type="checkbox" checked=${Boolean(value)} onChange=${onInput} />${field.label}</label>`;
 
 const Field = ({ field, value, onInput }) => html`<label>${field.label}
   ${field.options
@@ -35,10 +37,11 @@ function Question({ one }) {
     close();
     act(one.done, () => one.run(values));
   };
-  const set = (name) => (event) => setValues({ ...values, [name]: event.target.value });
+  const set = (name) => (event) => setValues({ ...values, [name]: event.target.type === "checkbox" ? event.target.checked : event.target.value });
   return html`<${Dialog} title=${one.title} onClose=${close}><form onSubmit=${submit}>
     ${one.text && html`<div>${one.text}</div>`}
-    ${one.fields?.map((field) => html`<${Field} key=${field.name} field=${field} value=${values[field.name]} onInput=${set(field.name)} />`)}
+    ${one.fields?.map((field) => html`<${field.type === "checkbox" ? Check : Field} key=${field.name} field=${field} value=${values[field.name]} onInput=${set(field.name)} />`)}
+    ${one.details?.(values)}
     ${one.command && html`<div class="row small soft">On a terminal <${Command} text=${typeof one.command === "function" ? one.command(values) : one.command} /></div>`}
     <div class="row">
       <button class="main ${one.danger ? "danger" : ""}">${one.button}</button>

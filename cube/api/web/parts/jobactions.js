@@ -1,10 +1,10 @@
 // Actions on a job and its groups, shown only if the user's role allows them.
 import { api } from "../lib/api.js";
 import { html } from "../lib/html.js";
-import { go } from "../lib/router.js";
 import { may, status } from "../lib/store.js";
 import { plural } from "../lib/text.js";
 import { ask } from "./confirm.js";
+import { remove } from "./removal.js";
 
 const isName = (text) => /^[A-Za-z_][A-Za-z0-9_]*$/.test(text);
 
@@ -75,14 +75,6 @@ function stop(job, count) {
   });
 }
 
-function remove(job) {
-  ask({
-    title: `Remove ${job.name}`, danger: true, button: `Remove ${job.name}`, done: `${job.name} was removed.`,
-    text: html`<p>The job and its versions will be gone from <b>${status.value.cluster_name}</b>. Its volumes stay on their nodes.</p>`,
-    command: `cube rm ${job.name}`, run: async () => (await api.remove(`/v1/jobs/${job.name}`), go("jobs")),
-  });
-}
-
 export function JobActions({ job, tasks, stable }) {
   if (!may("deployer")) return null;
   const removal = html`<button class="danger" onClick=${() => remove(job)}>Remove…</button>`;
@@ -91,5 +83,5 @@ export function JobActions({ job, tasks, stable }) {
   return html`
     <button onClick=${() => restart(job)}>Restart</button>
     ${stable && html`<button onClick=${() => rollBack(job, stable)}>Roll back</button>`}
-    <button class="danger" onClick=${() => stop(job, tasks.length)}>Stop…</button>`;
+    <button class="danger" onClick=${() => stop(job, tasks.length)}>Stop…</button>${removal}`;
 }

@@ -46,8 +46,8 @@ function Found({ text, word }) {
   return at < 0 ? text : html`${text.slice(0, at)}<mark>${text.slice(at, at + word.length)}</mark>${text.slice(at + word.length)}`;
 }
 
-const Line = still(({ line, who, word }) => html`<p>
-  <span class="at">${line.at && time(line.at)}</span>${who && html`<span class="who cut" title=${line.task}>${who}</span>`}
+const Line = still(({ line, who, word }) => html`<p class=${line.task ? undefined : "notice"}>
+  <span class="at">${line.at && time(line.at)}</span>${!line.task && line.node && html`<span class="who">${line.node}</span>`}${who && html`<span class="who cut" title=${line.task}>${who}</span>`}
   <span class=${line.stream === "cube" ? "soft" : TROUBLE.test(line.text) ? "error" : ""}>${pieces(line.text).map(({ text, look }) => html`<span class=${look}><${Found} text=${text} word=${word} /></span>`)}</span></p>`);
 
 // `path` is the log's URL. `job` is the job's name if the log covers all its tasks.

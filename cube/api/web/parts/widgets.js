@@ -70,6 +70,9 @@ export const Progress = ({ done, of, label }) => html`
 export const Facts = ({ rows }) => html`<dl class="facts">
   ${rows.filter((row) => row[1] != null && row[1] !== "" && row[1] !== false).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl>`;
 
+// One line of a diff.
+export const Change = ({ one }) => html`<li><span>${one.path}</span><span>${one.before != null && html`<del>${one.before}</del>`} ${one.after != null && html`<ins>${one.after}</ins>`}</span></li>`;
+
 // A native modal dialog, which traps the focus and closes on Escape.
 export function Dialog({ title, onClose, children }) {
   const box = useRef();

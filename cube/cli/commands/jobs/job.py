@@ -11,6 +11,7 @@ import click
 
 from cube.cli.commands.jobs.job_init import job_init
 from cube.cli.commands.jobs.job_runs import job_runs, job_trigger
+from cube.cli.commands.jobs.purge import belongings_of, kept_lines, purge
 from cube.cli.commands.jobs.run import follow
 from cube.cli.confirm import confirm, yes_option
 from cube.cli.context import Settings, command, group
@@ -33,13 +34,11 @@ from cube.cli.output import (
 from cube.cli.waiting.rollout import tasks_gone, wait_until
 from cube.cli.waiting.watching import retry_during_outages
 from cube.client.client import Client
-from cube.model.units import listed, plural, whole_number
+from cube.model.units import plural, whole_number
 from cube.model.views.jobs import JobVersionView, JobView
 from cube.model.views.nodes import DriverView
-from cube.model.views.volumes import VolumeView
 
 QUIET_S = 2.0  # print a message if a wait takes longer than this
-VOLUMES_SHOWN_MAX = 3
 # extra time added to stop_timeout, to allow for Docker Engine delays and unresponsive nodes
 STOP_WAIT_S = 60.0
 
@@ -157,35 +156,48 @@ def start(settings: Settings, job_name: str, detach: bool) -> None:
 
 @command("rm")
 @click.argument("job_name", metavar="JOB")
+@click.option(
+    "--purge",
+    "is_purge",
+    is_flag=True,
+    help="Also delete the volumes, secrets, configs and images that nothing else uses.",
+)
 @yes_option
 @click.option("--detach", is_flag=True, help="Return immediately.")
-def rm(settings: Settings, job_name: str, yes: bool, detach: bool) -> None:
-    """Remove a job with its versions and history, and wait until its tasks have stopped."""
+def rm(settings: Settings, job_name: str, is_purge: bool, yes: bool, detach: bool) -> None:
+    """Remove a job with its versions and history, and wait until its tasks have stopped.
+
+    Its volumes, secrets, configs and images stay, unless you pass --purge. A purge lists them and
+    asks first, and can be repeated if it was interrupted.
+    """
+    if is_purge and detach:
+        raise CommandError(
+            USAGE,
+            "--purge cannot be combined with --detach",
+            "volumes can be deleted only after the tasks have stopped",
+            f"cube rm {job_name} --purge",
+        )
+    if is_purge:
+        purge(settings, job_name, lambda job: _wait_until_removed(settings, job), yes)
+        return
     client = settings.client
     view = client.job(job_name)
     running = plural(sum(group.running for group in view.groups.values()), "running task")
     confirm(f"remove job {job_name}{settings.at_cluster} and stop its {running}", yes=yes)
-    left = volumes_left(client.volumes(), job_name)
+    left = belongings_of(client, job_name)
     print_json_result(settings, client.delete_job(job_name))
-    note(f"removed job {job_name}{left}")
+    note(f"removed job {job_name}")
+    for line in kept_lines(left):
+        note(line)
     if not detach:
-        _wait_until_stopped(settings, view, desired="remove")
-    note(f"next: cube {'volume' if left else 'job'} ls")
+        _wait_until_removed(settings, view)
+    is_purgeable = any(not item.kept for item in left)
+    note(f"next: cube rm {job_name} --purge" if is_purgeable else "next: cube job ls")
 
 
-def volumes_left(volumes: Sequence[VolumeView], job: str) -> str:
-    """Return a note that lists where a removed job's volumes are stored.
-
-    Return an empty string if the job has no volumes.
-    """
-    places = sorted(
-        {
-            f"{volume.name} on {volume.node_name}"
-            for volume in volumes
-            if volume.job == job and not volume.lost
-        }
-    )
-    return f"; its data stays: {listed(places, VOLUMES_SHOWN_MAX)}" if places else ""
+def _wait_until_removed(settings: Settings, job: JobView | None) -> None:
+    if job is not None:
+        _wait_until_stopped(settings, job, desired="remove")
 
 
 @group("job")

@@ -21,8 +21,7 @@ from cube.cli.files.stored_values import PendingValue, compare, overwritten, sto
 from cube.cli.job_state import spec_of
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
-from cube.model.origin import describe_origin, origins_differ
-from cube.model.units import plural
+from cube.model.origin import origins_differ
 from cube.model.views.jobs import JobChanged, JobView
 
 if TYPE_CHECKING:
@@ -126,29 +125,14 @@ def _signs_of_unrelated_job(
     job: JobView, new: Submission, tree: Mapping[str, Any], *, is_same: bool
 ) -> list[str]:
     """Return any evidence that the submitted job is unrelated to the existing job of that name."""
-    if is_same or (job.type == "batch" and job.status in ("completed", "failed")):
+    from cube.jobfile.losses import is_finished, removed_groups, signs_of_unrelated_job
+
+    if is_same or is_finished(job):
         return []
-    removed_groups = [
-        name
-        for name, group in sorted(job.groups.items())
-        if name not in tree["groups"] and group.count
-    ]
-    signs = []
-    if origins_differ(job.origin, new.origin):
-        signs.append(
-            f"v{job.version} came from {describe_origin(job.origin)}, this run comes from "
-            f"{describe_origin(new.origin)}"
-        )
-    if not new.is_named and not removed_groups and (program := _other_program(job.spec, tree)):
+    signs = signs_of_unrelated_job(job, new.origin, tree["groups"])
+    removes_groups = removed_groups(job, tree["groups"])
+    if not new.is_named and not removes_groups and (program := _other_program(job.spec, tree)):
         signs.append(f"it runs {program}, and this run has no name of its own")
-    if removed_groups:
-        each = [
-            f"{name} ({plural(running, 'running task')})" if running else name
-            for name, running in ((item, job.groups[item].running) for item in removed_groups)
-        ]
-        signs.append(
-            f"this run removes {'group' if len(each) == 1 else 'groups'} {', '.join(each)}"
-        )
     return signs
 
 

@@ -1,0 +1,12 @@
+// Recognises the format of a pasted job, and formats the changes in its plan.
+import { diff } from "./diff.js";
+
+// Return the media type of a compose file, or of a job file in TOML or JSON.
+export function mediaTypeOf(text) {
+  const first = text.split("\n").map((line) => line.trim()).find((line) => line && !line.startsWith("#")) ?? "";
+  if (first.startsWith("{")) return /"services"\s*:/.test(text) && !/"groups"\s*:/.test(text) ? "application/yaml" : "application/json";
+  return /^(\[|[\w."' -]+=)/.test(first) ? "application/toml" : "application/yaml";
+}
+
+// Return [{ path, before, after }], as `diff` does.
+export const changesOf = (plan) => plan.changes.flatMap(({ path, old, new: fresh }) => diff({ [path]: old ?? undefined }, { [path]: fresh ?? undefined }));

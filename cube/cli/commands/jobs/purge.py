@@ -1,0 +1,143 @@
+"""List what a removed job leaves behind, and remove it for `cube rm --purge`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from cube.cli.confirm import confirm
+from cube.cli.context import Settings
+from cube.cli.exits import FAILED, CommandError, clean
+from cube.cli.output import note, raw
+from cube.cli.waiting.rollout import wait_until
+from cube.client.client import Client
+from cube.client.errors import ApiProblem
+from cube.model.units import plural
+from cube.model.views.belongings import BelongingsView, BelongingView
+from cube.model.views.jobs import JobView
+
+RELEASE_WAIT_S = 20.0  # how long a node may take to remove the containers of ended tasks
+
+
+def belongings_of(client: Client, job: str) -> Sequence[BelongingView]:
+    """Return the job's belongings. There are none if the agent is too old to list them."""
+    found = _find(client, job)
+    return () if found is None else found.items
+
+
+def _find(client: Client, job: str) -> BelongingsView | None:
+    try:
+        return client.belongings(job)
+    except ApiProblem as problem:
+        if problem.status != 404:
+            raise
+        return None
+
+
+def kept_lines(items: Sequence[BelongingView]) -> list[str]:
+    lines = [f"  {item.label}{f': {item.kept}' if item.kept else ''}" for item in items]
+    return [clean(line) for line in ("these stay:", *lines)] if lines else []
+
+
+def purge(settings: Settings, name: str, wait: Callable[[JobView | None], None], yes: bool) -> None:
+    """Ask, then remove the job and what only it uses. `wait` returns when the tasks have stopped."""
+    client = settings.client
+    found = client.belongings(name)
+    job = client.job(name) if found.version else None
+    doomed = [item for item in found.items if not item.kept]
+    kept = [item for item in found.items if item.kept]
+    if job is not None or doomed:
+        lines = [f"  {item.label}" for item in doomed]
+        if job is not None:
+            running = plural(sum(group.running for group in job.groups.values()), "running task")
+            lines.insert(0, f"  job {name} with its {running}")
+        consequences = ["these will be deleted permanently:", *lines, *kept_lines(kept)]
+        confirm(f"purge {name}{settings.at_cluster}", consequences, yes=yes)
+    removed, failed = _remove(client, name, found.version, doomed, kept, lambda: wait(job))
+    for line in kept_lines(kept):
+        note(line)
+    if settings.output == "json":
+        result = {"name": name, "removed": removed, "kept": kept}
+        raw(json.dumps(msgspec.to_builtins(result)).encode())
+    if failed:
+        raise CommandError(
+            FAILED,
+            f"{plural(failed, 'volume')} could not be deleted",
+            hint=f"cube rm {name} --purge",
+        )
+    note("next: cube job ls")
+
+
+def _remove(
+    client: Client,
+    name: str,
+    version: int,
+    doomed: Sequence[BelongingView],
+    kept: list[BelongingView],
+    wait: Callable[[], None],
+) -> tuple[list[BelongingView], int]:
+    """Remove the job and `doomed`. Return what was removed, and the number of failures.
+
+    Whatever turns out to stay is added to `kept`.
+    """
+    removed: list[BelongingView] = []
+
+    def record(item: BelongingView, why_kept: str) -> None:
+        if why_kept:
+            kept.append(msgspec.structs.replace(item, kept=why_kept))
+        else:
+            removed.append(item)
+            note(clean(f"deleted {item.label}"))
+
+    stored = [item for item in doomed if item.kind != "volume"]
+    volumes = [item for item in doomed if item.kind == "volume"]
+    if version or stored:
+        purged = client.purge_job(name, version, [item.key for item in stored])
+        if version:
+            note(f"removed job {name}")
+        for item in stored:
+            record(item, "something else has begun to use it" if item.key in purged.kept else "")
+    wait()
+    failed = 0
+    for item in volumes:
+        why_kept, is_failure = _delete_volume(client, name, item)
+        failed += is_failure
+        record(item, why_kept)
+    return removed, failed
+
+
+def _delete_volume(client: Client, job: str, item: BelongingView) -> tuple[str, bool]:
+    """Delete a volume. Return why it stays (or ""), and whether that is a failure."""
+    result = "", False
+
+    def attempt() -> bool:
+        nonlocal result
+        result = "", False
+        if why_kept := _new_use(client, job, item):
+            result = why_kept, False
+            return True
+        try:
+            client.remove_volume(item.node, item.name)
+        except ApiProblem as problem:
+            if problem.status != 404:
+                result = problem.detail, True
+            return problem.code != "refused"
+        return True
+
+    wait_until(attempt, RELEASE_WAIT_S)
+    return result
+
+
+def _new_use(client: Client, job: str, item: BelongingView) -> str:
+    """Return why a volume must stay after all, or "".
+
+    The node refuses only if a slot has claimed the volume, not if a job merely mounts it.
+    """
+    now = _find(client, job)
+    if now is None:
+        return ""
+    if now.version:
+        return f"a new job {job} exists"
+    return next((one.kept for one in now.items if one.label == item.label), "")

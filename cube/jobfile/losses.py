@@ -1,0 +1,50 @@
+"""Describe what replacing a job would lose. The command line and the dashboard ask about it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from cube.jobfile.update import reverted_edits
+from cube.model.job import JobSpec
+from cube.model.origin import describe_origin, origins_differ
+from cube.model.storage.volumes import storage_changes
+from cube.model.units import plural
+from cube.model.views.jobs import JobView
+
+
+def is_finished(job: JobView) -> bool:
+    return job.type == "batch" and job.status in ("completed", "failed")
+
+
+def removed_groups(job: JobView, groups: Mapping[str, object]) -> list[str]:
+    """Return the job's groups that have tasks and are missing from `groups`."""
+    return [name for name, one in sorted(job.groups.items()) if name not in groups and one.count]
+
+
+def signs_of_unrelated_job(job: JobView, origin: str, groups: Mapping[str, object]) -> list[str]:
+    """Return any evidence that a submission with this origin and these groups is another job."""
+    signs = []
+    if origins_differ(job.origin, origin):
+        signs.append(
+            f"v{job.version} came from {describe_origin(job.origin)}, this run comes from "
+            f"{describe_origin(origin)}"
+        )
+    each = [
+        f"{name} ({plural(running, 'running task')})" if running else name
+        for name, running in ((one, job.groups[one].running) for one in removed_groups(job, groups))
+    ]
+    if each:
+        signs.append(
+            f"this run removes {'group' if len(each) == 1 else 'groups'} {', '.join(each)}"
+        )
+    return signs
+
+
+def losses(job: JobView, old: JobSpec, new: JobSpec, origin: str) -> list[str]:
+    """Return the reasons to ask before `new` replaces the job, whose spec is `old`."""
+    is_harmless = old == new or is_finished(job)
+    return [
+        *(() if is_harmless else signs_of_unrelated_job(job, origin, new.groups)),
+        *reverted_edits(job.edits, old, new),
+        *storage_changes(old, new),
+    ]

@@ -1,0 +1,238 @@
+"""Find what belongs to a job, and decide which of it a purge may remove.
+
+A removed job leaves only its volume records behind. Its secrets and configs are then recognised by
+the names that compose files give them, and its images are not recognised at all.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator, Sequence
+
+import msgspec
+
+from cube.model.cluster import ClusterState, Job
+from cube.model.ids import NodeId
+from cube.model.images.references import digest_in
+from cube.model.images.repository import Repository, split_own
+from cube.model.job import JobSpec, MountType
+from cube.model.lifecycle import NodeStatus
+from cube.model.security.app_names import names_in
+from cube.model.security.apps import NameKind, has_prefix, owner_of, split_name
+from cube.model.storage.stored_values import CERT, FROM_FILES, StoredKind, StoredRef, is_reserved
+from cube.model.storage.volumes import Volume, volumes_of, written_by
+
+
+class Kind(enum.StrEnum):
+    VOLUME = "volume"
+    SECRET = "secret"
+    CONFIG = "config"
+    IMAGE = "image"
+    PATH = "path"  # a host's directory or device, or a file server's export
+    BACKUP = "backup"
+
+
+class Kept(enum.StrEnum):
+    """The reason why a purge keeps something."""
+
+    USED = "used"
+    OTHER_APP = "other_app"
+    EXTERNAL = "external"
+    RESERVED = "reserved"
+    UNPROVEN = "unproven"  # only its name suggests that it belongs to the job
+    NODE_DOWN = "node_down"
+    NODE_UNKNOWN = "node_unknown"
+    UNMANAGED = "unmanaged"
+
+
+class Belonging(msgspec.Struct, frozen=True):
+    """Something that outlives a job. A purge removes it unless `kept` is set.
+
+    An image's `name` is REPOSITORY@DIGEST. `users` names the other jobs that use it.
+    """
+
+    kind: Kind
+    name: str
+    kept: Kept | None = None
+    users: tuple[str, ...] = ()
+    node_id: NodeId = NodeId("")
+
+    @property
+    def key(self) -> str:
+        return f"{self.kind.value}={self.name}"
+
+
+def belongings(state: ClusterState, job: str) -> list[Belonging]:
+    """Return everything that the current or removed job of this name would leave behind."""
+    return [*_Survey(state, job).data(), *stored_belongings(state, job)]
+
+
+def stored_belongings(state: ClusterState, job: str) -> list[Belonging]:
+    """Return the job's secrets, configs and images."""
+    survey = _Survey(state, job)
+    return [*survey.values(), *survey.images()]
+
+
+def external_volumes(job: Job) -> set[str]:
+    """Return the volumes that any version of the job mounts but does not own.
+
+    Older releases did not record `external`, so a compose job's volume also counts as external if
+    it is not named after the project.
+    """
+    names: set[str] = set()
+    for entry in job.versions:
+        names.update(name for name, options in entry.spec.volumes.items() if options.external)
+        if entry.format == "compose":
+            names.update(name for name in _mounted(entry.spec) if not _is_prefixed(job.name, name))
+    return names
+
+
+def _mounted(spec: JobSpec) -> set[str]:
+    mounts = (mount for group in spec.groups.values() for mount in group.mounts)
+    return {mount.source for mount in mounts if mount.type is MountType.VOLUME}
+
+
+def _is_prefixed(job: str, name: str) -> bool:
+    return has_prefix(job, NameKind.VOLUME.of(name.replace("_", "-")))
+
+
+def _is_from_project(job: str, name: str) -> bool:
+    """Return True for a name that a compose file gives. No job's name has either separator."""
+    return name.startswith((f"{job}_", f"{job}."))
+
+
+class _Survey:
+    """The uses of names by one job and by all others, in every version that is kept."""
+
+    def __init__(self, state: ClusterState, job: str) -> None:
+        self.state, self.job = state, job
+        self.app = owner_of(state.apps, NameKind.JOB.of(job))
+        self.own = [one for one in state.jobs.values() if one.name == job and not one.deleted]
+        self.others = [one for one in state.jobs.values() if one.name != job and not one.deleted]
+        self.specs = [entry.spec for one in self.own for entry in one.versions]
+        self.names = {name for spec in self.specs for name in names_in(spec)}
+        self.users: dict[str, set[str]] = {}
+        for other in self.others:
+            for entry in other.versions:
+                for name in names_in(entry.spec):
+                    self.users.setdefault(name, set()).add(other.name)
+
+    def _is_apps(self, name: str) -> bool:
+        """Return True if the name and the job have the same application, or both have none."""
+        return owner_of(self.state.apps, name) == self.app
+
+    def _judge(self, item: Belonging, name: str, users: set[str] | None) -> Belonging:
+        """Return the item, marked as kept if another job or application has a claim to `name`."""
+        if users:
+            return msgspec.structs.replace(item, kept=Kept.USED, users=tuple(sorted(users)))
+        is_granted = any(
+            name in record.granted for app, record in self.state.apps.items() if app != self.app
+        )
+        if is_granted or not self._is_apps(name):
+            return msgspec.structs.replace(item, kept=Kept.OTHER_APP)
+        return item
+
+    def values(self) -> Iterator[Belonging]:
+        sites = (value for kind, value in map(split_name, self.names) if kind is NameKind.SITE)
+        certificates = {StoredRef(StoredKind.SECRET, CERT + one.partition("/")[0]) for one in sites}
+        for _, stored in sorted(self.state.stored.items()):
+            item = Belonging(Kind(stored.kind.value), stored.name)
+            if is_reserved(stored.name):
+                if stored.ref in certificates and stored.is_user_provided:
+                    yield msgspec.structs.replace(item, kept=Kept.RESERVED)
+            elif item.key in self.names:
+                yield self._judge(item, item.key, self.users.get(item.key))
+            elif _is_from_project(self.job, stored.name) and self._is_apps(item.key):
+                if stored.newest.origin != FROM_FILES:
+                    item = msgspec.structs.replace(item, kept=Kept.UNPROVEN)
+                yield self._judge(item, item.key, self.users.get(item.key))
+
+    def images(self) -> Iterator[Belonging]:
+        proxy = split_own(self.state.settings.ingress.source)
+        for _, repository in sorted(self.state.repositories.items()):
+            name = NameKind.IMAGE.of(repository.name)
+            is_alone = has_prefix(self.job, name) and name not in self.users
+            if name not in self.names and not (is_alone and self._is_apps(name)):
+                continue
+            own, others = _image_users(repository, self.own), _image_users(repository, self.others)
+            for image in repository.versions():
+                item = Belonging(Kind.IMAGE, f"{repository.name}@{image.digest}")
+                if proxy is not None and proxy[0] == repository.name:
+                    yield msgspec.structs.replace(item, kept=Kept.RESERVED)
+                elif name not in self.names:
+                    yield msgspec.structs.replace(item, kept=Kept.UNPROVEN)
+                # The earlier builds in the job's own repository go too.
+                elif image.digest in own or (is_alone and self._is_apps(name)):
+                    users = {job for blob in image.blobs for job in others.get(blob.digest, ())}
+                    yield self._judge(item, name, users)
+
+    def data(self) -> Iterator[Belonging]:
+        """Yield the volumes, each after its set-aside copies, and then the paths and backups."""
+        state = self.state
+        records = [one for of_job in state.volumes.values() for one in of_job.values()]
+        own = [one for one in records if one.job == self.job]
+        external = {one.name for one in own if one.is_external}
+        external.update(name for one in self.own for name in external_volumes(one))
+        places = self._places(own)
+        holders: dict[str, set[str]] = {}
+        for record in records:
+            if record.job != self.job:
+                holders.setdefault(record.name, set()).add(record.job)
+        copies = sorted(state.storage.set_aside, key=lambda copy: copy.reference)
+        names = {*places, *(one.name for one in copies if _is_from_project(self.job, one.name))}
+        paths = {
+            path for spec in self.specs for g in spec.groups.values() for path in written_by(g)
+        }
+        paths = {path for path in paths if path not in names} | {n for n in names if "/" in n}
+        for name in sorted(names - paths):
+            key = NameKind.VOLUME.of(name)
+            found = [
+                (c.reference, c.node_id) for c in copies if c.name == name and self._is_apps(key)
+            ]
+            found += [(name, node_id) for node_id in sorted(places.get(name, ()))]
+            users = self.users.get(key, set()) | holders.get(name, set())
+            for reference, node_id in found:
+                kept = Kept.EXTERNAL if name in external else self._obstacle(node_id)
+                yield self._judge(Belonging(Kind.VOLUME, reference, kept, (), node_id), key, users)
+        for path in sorted(paths):
+            for node_id in sorted(places.get(path) or [NodeId("")]):
+                yield Belonging(Kind.PATH, path, Kept.UNMANAGED, node_id=node_id)
+        for name, nodes in sorted(places.items()):
+            if any(state.storage.data_of(node_id, name).backup for node_id in nodes):
+                yield Belonging(Kind.BACKUP, name, Kept.UNMANAGED)
+
+    def _places(self, records: Sequence[Volume]) -> dict[str, set[NodeId]]:
+        """Map the name of each volume to its nodes. An empty id stands for unknown nodes."""
+        places: dict[str, set[NodeId]] = {name: set() for s in self.specs for name in _mounted(s)}
+        for record in records:
+            places.setdefault(record.name, set()).add(record.node_id)
+        # A group that runs on every node has no records, so its tasks tell where it has run.
+        for job in self.own:
+            tasks = self.state.tasks_under(job)
+            for entry in job.versions:
+                for name, group in entry.spec.groups.items():
+                    if entry.spec.is_everywhere(group):
+                        nodes = {task.node_id for task in tasks if task.group == name}
+                        for volume in volumes_of(group):
+                            places.setdefault(volume, set()).update(nodes or {NodeId("")})
+        return places
+
+    def _obstacle(self, node_id: NodeId) -> Kept | None:
+        node = self.state.nodes.get(node_id)
+        if node is None or node.status is NodeStatus.LEFT:
+            return Kept.NODE_UNKNOWN
+        return Kept.NODE_DOWN if node.status is NodeStatus.DOWN else None
+
+
+def _image_users(repository: Repository, jobs: Sequence[Job]) -> dict[str, set[str]]:
+    """Map digests to the jobs that have pinned them or name one of their tags in `repository`."""
+    users: dict[str, set[str]] = {}
+    for job in jobs:
+        for entry in job.versions:
+            for group in entry.spec.groups.values():
+                own = split_own(group.image)
+                if own is not None and own[0] == repository.name:
+                    pinned = entry.digests.get(group.image) or digest_in(group.image)
+                    for digest in {pinned, repository.tags.get(own[1], "")} - {""}:
+                        users.setdefault(digest, set()).add(job.name)
+    return users

@@ -1,0 +1,41 @@
+"""API views of what a job leaves behind. See cube.model.views for the conventions."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class BelongingView(msgspec.Struct, frozen=True, kw_only=True):
+    """A volume, secret, config, image, host path or backup of a job.
+
+    `key` identifies a secret, config or image in a purge request. `node` is empty unless the data
+    is on a known node. `kept` explains why the caller's purge would keep the item, and is empty if
+    it would remove it.
+    """
+
+    kind: str
+    name: str
+    key: str
+    node: str = ""
+    kept: str = ""
+
+    @property
+    def label(self) -> str:
+        return f"{self.kind} {self.name}{f' on {self.node}' if self.node else ''}"
+
+
+class BelongingsView(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that outlives a job. `version` is 0 if the job has been removed."""
+
+    name: str
+    version: int
+    items: tuple[BelongingView, ...]
+    index: int
+
+
+class JobPurged(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a purge. `kept` has the requested keys that still exist."""
+
+    name: str
+    kept: tuple[str, ...]
+    index: int

@@ -1,0 +1,35 @@
+"""Remove a job together with its secrets, configs and images, in one log entry.
+
+Nothing can therefore start to use one of them between the check and the removal, and an interrupted
+client cannot leave them behind without the job that identifies them.
+"""
+
+from __future__ import annotations
+
+from cube.model import commands as c
+from cube.model.belongings import Kind, stored_belongings
+from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.storage.stored_values import StoredKind
+from cube.statemachine.draft import Draft
+from cube.statemachine.handlers import jobs, repositories, stored
+
+
+def purge(draft: Draft, body: c.PurgeJob) -> Outcome:
+    """Remove the job if it exists, and those of `body.keys` that only this job has a claim to."""
+    job = draft.job_named(body.job)
+    if (0 if job is None else job.version) != body.expected_version:
+        return Rejected(
+            RejectReason.REFUSED, f"job {body.job} has changed since its belongings were listed"
+        )
+    outcomes = [] if job is None else [jobs.delete(draft, c.DeleteJob(body.job))]
+    confirmed = set(body.keys)
+    for item in stored_belongings(draft.base, body.job):
+        if item.kept is not None or item.key not in confirmed:
+            continue
+        if item.kind is Kind.IMAGE:
+            repository, _, digest = item.name.partition("@")
+            outcomes.append(repositories.change(draft, c.RemoveImage(repository, digest)))
+        else:
+            kind = StoredKind(item.kind.value)
+            outcomes.append(stored.remove(draft, c.RemoveStored(kind, item.name)))
+    return Done(changed=any(isinstance(outcome, Done) for outcome in outcomes))

@@ -1,0 +1,198 @@
+"""Tests for `cube rm --purge`, from the command line down to the state machine."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator
+
+import msgspec
+import pytest
+
+from cube.api.security.auth import Access
+from cube.cli.commands.jobs import purge
+from cube.compose.older_clusters import for_level
+from cube.compose.project import Composed, parse_compose
+from cube.model import commands as c
+from cube.model.belongings import Kept, belongings
+from cube.model.errors import DriverFailed
+from cube.model.ids import JobId
+from cube.model.job import JobSpec
+from cube.model.lifecycle import NodeStatus
+from cube.model.outcome import Rejected
+from cube.model.security.apps import AppAction, ChangeApp
+from cube.model.security.trust import TokenRole, secret_hash
+from cube.model.storage.stored_values import StoredKind
+from tests.fakes.served import Served, served
+from tests.support.builders import TERM, Machine, World, job_spec
+from tests.support.command_line import cube
+from tests.support.volume_operations import complete
+from tests.unit.api.security.test_api_auth import SECRET, bearer
+from tests.unit.cli.images.test_cli_images import ONE, TWO, push
+
+SHOP = b"""
+name: shop
+services:
+  db:
+    image: shop/web:1
+    volumes: ["data:/data", "shop_old:/old", {type: bind, source: /srv/uploads, target: /up}]
+    configs: [shop_settings, motd]
+volumes: {data: {}, shop_old: {external: true}}
+configs: {shop_settings: {external: true}, motd: {external: true}}
+"""
+
+
+def shop_spec() -> JobSpec:
+    composed = parse_compose(SHOP)
+    assert isinstance(composed, Composed)
+    return composed.spec
+
+
+def with_shop(world: Machine) -> None:
+    """Add the job, with volumes on n1 and no running task."""
+    push(world, ONE, "1")
+    push(world, TWO, "2")
+    world.do(c.StoreVersion(StoredKind.CONFIG, "shop_settings", b"a", 1, except_job="shop"))
+    world.do(c.StoreVersion(StoredKind.CONFIG, "motd", b"a", 1))
+    world.do(c.SubmitJob(shop_spec(), JobId("shop-id"), format="compose"))
+    (task,) = world.assign("shop", "db", [0], "n1")
+    world.do(c.StopJob("shop"))
+    world.report(task, "completed", released=True)
+
+
+def blog(image: str = "nginx", **mounts: str) -> JobSpec:
+    listed = [{"type": kind, "source": name, "target": f"/{kind}"} for kind, name in mounts.items()]
+    group: dict[str, object] = {"driver": "docker", "image": image, "ports": {}, "mounts": listed}
+    return job_spec("blog", web=group)
+
+
+def left(api: Served) -> set[str]:
+    state = api.world.state
+    tags = (f"{one.name}:{tag}" for one in state.repositories.values() for tag in one.tags)
+    return {*state.job_names, *state.stored, *tags, *api.local_tasks.volumes}
+
+
+@pytest.fixture
+async def api() -> AsyncIterator[Served]:
+    async with served() as found:
+        with_shop(found.world)
+        found.local_tasks.volumes |= {"shop_data": True, "shop_old": True}
+        yield found
+
+
+async def test_purge_asks_and_then_removes_all_but_external_volumes_and_paths(api: Served) -> None:
+    before = left(api)
+    code, _, err = await cube(api, "rm shop --purge")
+    assert (code, left(api)) == (2, before)
+    for name in ("volume shop_data on n1", "config motd", "image shop/web:1", "image shop/web:2"):
+        assert err.index("deleted permanently") < err.index(name) < err.index("these stay")
+    assert (await cube(api, "rm shop --purge --yes --detach"))[0] == 2
+
+    code, out, err = await cube(api, "rm shop --purge --yes -o json")
+    assert (code, left(api)) == (0, {"shop_old"})
+    assert [item["name"] for item in json.loads(out)["kept"]] == ["shop_old", "/srv/uploads"]
+    assert "volume shop_old on n1: it is external" in err
+    assert (await cube(api, "rm shop --purge --yes"))[0] == 0
+    assert left(api) == {"shop_old"}
+    assert (await cube(api, "rm nope --purge --yes"))[0] == 4
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_purge_keeps_what_an_old_version_of_a_stopped_job_uses(
+    api: Served, monkeypatch: pytest.MonkeyPatch, is_late: bool
+) -> None:
+    def use(*_: object, **__: object) -> None:
+        api.world.submit(blog("shop/web:1", volume="shop_data", config="motd"))
+        api.world.submit(blog())
+        api.world.submit(blog("httpd"))
+        api.world.do(c.StopJob("blog"))
+
+    if is_late:  # while the question is on the screen
+        monkeypatch.setattr(purge, "confirm", use)
+    else:
+        use()
+    code, _, err = await cube(api, "rm shop --purge --yes")
+    assert code == 0
+    assert left(api) - {"shop/web:2"} == {
+        "blog",
+        "config/motd",
+        "shop/web:1",
+        "shop_data",
+        "shop_old",
+    }
+    assert "volume shop_data on n1: also used by blog" in err
+    assert "deleted config motd" not in err
+
+
+async def test_purge_changes_nothing_if_the_job_was_deployed_during_the_question(
+    api: Served, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = left(api)
+    api.world.do(c.DeleteJob("shop"))
+    monkeypatch.setattr(purge, "confirm", lambda *_, **__: api.world.submit(shop_spec()))
+    assert (await cube(api, "rm shop --purge --yes"))[0] == 5
+    assert left(api) == before
+
+
+async def test_plain_removal_names_what_stays_and_a_purge_can_follow(api: Served) -> None:
+    _, _, err = await cube(api, "rm shop --yes")
+    for name in ("volume shop_data on n1", "config motd", "image shop/web:1", "path /srv/uploads"):
+        assert name in err
+    _, _, err = await cube(api, "rm shop --purge --yes")
+    assert left(api) == {"config/motd", "shop/web:1", "shop/web:2", "shop_old"}
+    assert "image shop/web:1: only its name" in err
+
+
+async def test_purge_that_cannot_delete_a_volume_fails_and_can_be_repeated(api: Served) -> None:
+    api.local_tasks.failure = DriverFailed("engine_down", "no answer", transient=True)
+    assert (await cube(api, "rm shop --purge --yes"))[0] == 1
+    api.local_tasks.failure = None
+    assert (await cube(api, "rm shop --purge --yes"))[0] == 0
+    assert left(api) == {"shop_old"}
+
+
+def test_set_aside_copies_are_purged_and_a_volume_on_a_dead_node_stays() -> None:
+    world = World()
+    with_shop(world)
+    complete(world, "move", "n1", "n2", ("shop_data", "shop_old"))
+    world.do(c.SetNodeStatus(TERM, world.state.node_names["n2"], NodeStatus.DOWN))
+    world.do(c.DeleteJob("shop"))
+    found = [
+        (item.name.partition(".")[0], world.state.name_of_node(item.node_id), item.kept)
+        for item in belongings(world.state, "shop")
+        if item.kind == "volume"
+    ]
+    assert found == [
+        ("shop_data", "n1", None),
+        ("shop_data", "n2", Kept.NODE_DOWN),
+        ("shop_old", "n1", Kept.EXTERNAL),
+        ("shop_old", "n2", Kept.EXTERNAL),
+    ]
+
+
+async def test_app_token_purges_only_names_that_its_application_owns_alone() -> None:
+    async with served(access=Access(tokens=True)) as api:
+        world, headers = api.world, bearer("0000000a")
+        with_shop(world)
+        world.submit(blog(volume="shop_old"))
+        world.do(c.CreateToken("0000000a", secret_hash(SECRET), TokenRole.DEPLOYER, app="shop"))
+        grants = ("config=motd", "allow=bind", "volume=shop_old")
+        world.do(ChangeApp("shop", AppAction.GRANT, grants))
+        owned = ("job=shop", "config=shop_settings", "image=shop/web", "volume=shop_data")
+        assert not isinstance(world.do(ChangeApp("shop", AppAction.ASSIGN, owned)), Rejected)
+        world.do(ChangeApp("bank", AppAction.GRANT, ("image=shop/web",)))
+
+        text = json.dumps(await api.get("/v1/jobs/shop/belongings", 200, **headers))
+        assert "only an operator" in text and "blog" not in text and "bank" not in text
+        await api.get("/v1/jobs/blog/belongings", 404, **headers)
+        await api.problem("POST", "/v1/jobs/blog/purge", 403, json={"version": 1}, headers=headers)
+        keys = ["config=motd", "config=shop_settings", f"image=shop/web@{ONE}"]
+        body = {"version": 1, "keys": keys}
+        async with api.client.post("/v1/jobs/shop/purge", json=body, headers=headers) as response:
+            assert (await response.json())["kept"] == [keys[0], keys[2]]
+        assert left(api) == {"blog", "config/motd", "shop/web:1", "shop/web:2"}
+
+
+def test_external_volume_does_not_stop_a_compose_file_on_an_older_cluster() -> None:
+    spec = shop_spec()
+    assert for_level(spec, 3)[0].volumes == {}
+    assert msgspec.to_builtins(for_level(spec, 4)[0].volumes)["shop_old"]["external"]
