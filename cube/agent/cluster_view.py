@@ -20,6 +20,7 @@ from cube.manager.dry_run import Foreseeable, dry_run
 from cube.manager.leader_loop import LeaderLoop
 from cube.manager.suggestions import why
 from cube.manager.voter_loop import VoterLoop
+from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterState, Node
 from cube.model.commands import Body
 from cube.model.derived import Derived
@@ -132,6 +133,7 @@ class JoinedNode(Protocol):
     def node_gc(self) -> NodeGc: ...
     def members(self) -> Sequence[MemberView]: ...
     def leader_http(self) -> str | None: ...
+    async def cpu_samples(self) -> tuple[CpuSample, ...]: ...
 
 
 class ClusterView:

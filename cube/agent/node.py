@@ -32,8 +32,10 @@ from cube.cluster.readiness import Readiness
 from cube.cluster.silent_voters import without_quorum
 from cube.config import Config
 from cube.gossip.swim import Swim
+from cube.manager.autoscale_loop import AutoscaleLoop
 from cube.manager.leader_loop import LeaderLoop
 from cube.manager.voter_loop import VoterLoop
+from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterState, NodeFacts
 from cube.model.cluster import Node as ClusterNode
 from cube.model.errors import Unavailable
@@ -207,6 +209,18 @@ class Node:
             is_unfit=self._is_unfit,
         )
 
+    def _make_autoscale_loop(self) -> AutoscaleLoop:
+        return AutoscaleLoop(
+            node_id=self.id,
+            log_status=self.log.status,
+            states=self._feed,
+            clock=self._outside.clock,
+            cluster_ms=self.leader_clock.now_ms,
+            remote=self._outside.remote,
+            own_samples=self.cpu_samples,
+            propose=self.proposer.propose,
+        )
+
     def _make_follower(self) -> LogFollower:
         return LogFollower(
             node_id=self.id,
@@ -271,6 +285,9 @@ class Node:
 
     def state(self) -> ClusterState:
         return self._feed.state
+
+    async def cpu_samples(self) -> tuple[CpuSample, ...]:
+        return await self.local_tasks.cpu_samples(self.state(), self.id)
 
     def members(self) -> list[MemberView]:
         return self._member_list.members()
@@ -382,6 +399,7 @@ class Node:
             "gossip": self.gossip.wait(),
             "leader": self.supervisor.keep_running("leader", self.leader_loop.run),
             "voters": self.supervisor.keep_running("voters", self.voter_loop.run),
+            "autoscale": self.supervisor.keep_running("autoscale", self._make_autoscale_loop().run),
             "worker": self._worker_loop.run(),
             "usage": self.local_tasks.usage.run(lambda: self.state().tasks_of_node(self.id)),
             "heartbeats": self._heartbeats.run(),

@@ -8,6 +8,7 @@ import msgspec
 
 from cube.agent.cluster_view import ClusterView
 from cube.cluster.state_digests import StateDigests
+from cube.model.autoscaling import CpuSample
 from cube.model.errors import BadPacket, Unavailable
 from cube.model.ids import NodeId
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
@@ -120,6 +121,9 @@ class PeerRequestHandler:
     async def transfer(self, node_id: NodeId | None) -> None:
         self._log_as_leader()
         await self._cluster.node.voter_loop.transfer(node_id)
+
+    async def cpu_samples(self) -> tuple[CpuSample, ...]:
+        return await self._cluster.node.cpu_samples()
 
     def progress(self) -> tuple[Progress, ...]:
         self._log_as_leader()

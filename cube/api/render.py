@@ -13,6 +13,7 @@ import msgspec
 from cube.api.slots import JobSummary
 from cube.cluster.core.voter_selection import LAG_ENTRIES_MAX
 from cube.jobfile.render import render as render_spec
+from cube.model.autoscaling import describe, describe_policy
 from cube.model.cluster import ClusterState, Job, JobVersion, Node
 from cube.model.cron_runs import RUNS_ACTIVE_MAX, RUNS_KEPT, Run
 from cube.model.diagnostics.explain import Explanation, Reason
@@ -32,7 +33,13 @@ from cube.model.views.cluster import (
 )
 from cube.model.views.jobs import JobVersionView, JobView, RunView
 from cube.model.views.nodes import DriverView, MeshView, NodeView, ResourcesView
-from cube.model.views.why import ExplanationView, NodeReasons, ReasonView
+from cube.model.views.why import (
+    ExplanationView,
+    NodeReasons,
+    ReasonView,
+    ScaleDecisionView,
+    ScalingView,
+)
 from cube.ports.cluster import MemberStats, MemberView
 from cube.ports.log import LogStatus, Progress, RaftRole
 from cube.scheduler import cron
@@ -123,6 +130,31 @@ def version_view(state: ClusterState, version: JobVersion) -> JobVersionView:
         version.reason,
         version.digests,
         name_of(state, version.actor),
+    )
+
+
+def scaling_views(job: Job) -> tuple[ScalingView, ...]:
+    return tuple(
+        ScalingView(
+            group=name,
+            count=group.count,
+            min=policy.min,
+            max=policy.max,
+            summary=describe_policy(policy, group.resources.cpu_milli),
+            decisions=tuple(
+                ScaleDecisionView(
+                    at=rfc3339(decision.at_ms),
+                    reason=decision.reason.value,
+                    before=decision.before,
+                    count=decision.count,
+                    cpu=decision.cpu_permille / 1000 if decision.measured else None,
+                    message=describe(decision, policy),
+                )
+                for decision in job.scaling.get(name, ())
+            ),
+        )
+        for name, group in sorted(job.spec.groups.items())
+        if (policy := group.autoscale) is not None
     )
 
 

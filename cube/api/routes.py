@@ -317,6 +317,7 @@ _PEERS = (
     _route("POST", "/v1/internal/remove_vote", _NODE, _PEER, internal.remove_vote),
     _route("POST", "/v1/internal/transfer", _NODE, _PEER, internal.transfer),
     _route("GET", "/v1/internal/progress", _NODE, _PEER, internal.progress),
+    _route("GET", "/v1/internal/cpu", _NODE, _PEER, internal.cpu_samples),
     _route("POST", "/v1/internal/heartbeat", _NODE, _PEER, internal.heartbeat),
     _route("GET", "/v1/internal/state", _NODE, _PEER, raft_snapshot.save_state),
     _route("POST", "/v1/internal/cluster_key", _NODE, _PEER, internal.cluster_key),

@@ -54,6 +54,13 @@ def read_deploy(section: ComposeSection, group: GroupDraft) -> None:
 
 def _count(section: ComposeSection, inner: ComposeSection, group: GroupDraft) -> None:
     replicas, scale = inner.whole("replicas"), section.whole("scale")
+    x_cube = section.raw("x-cube")
+    if (
+        isinstance(x_cube, dict)
+        and x_cube.get("autoscale") is not None
+        and 0 not in (replicas, scale)
+    ):
+        replicas = scale = None  # the file may keep them for Docker Compose
     if replicas is not None and scale is not None and replicas != scale:
         section.error("scale", f"{scale} conflicts with deploy.replicas = {replicas}")
     if scale is not None:

@@ -209,7 +209,7 @@ DEPLOY = {
         "(global, global-job) and `one_shot` (replicated-job, global-job) of the group"
     ),
     "placement": _honoured("placement"),
-    "replicas": _honoured("count"),
+    "replicas": _honoured("count, unless `x-cube.autoscale` is set"),
     "resources": _honoured("resources"),
     "restart_policy": _honoured("restart"),
     "rollback_config": _honoured(

@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from cube.jobfile.autoscale import check_autoscale, read_autoscale
 from cube.jobfile.command_keys import ARGV_ACCEPTED
 from cube.jobfile.docker import ENV_NAME, ID_TOO_HIGH, is_id_too_high, read_docker
 from cube.jobfile.group_keys import RESCHEDULE, RESOURCES, RESTART, UPDATE
@@ -67,7 +68,7 @@ SYNONYMS = {
     "workdir": "working_dir", "cwd": "working_dir", "kill_timeout": "stop_timeout",
     "stop_grace_period": "stop_timeout", "singleton": "at_most_one", "network": "networks",
     "site": "ingress", "domain": "ingress", "global": "everywhere", "system": "everywhere",
-    "every_node": "everywhere",
+    "every_node": "everywhere", "scaling": "autoscale", "hpa": "autoscale",
 }  # fmt: skip
 
 
@@ -88,6 +89,8 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
     resources, limits = _resources(table.table("resources"), driver)
     everywhere = GROUP.read(table, "everywhere")
     checks = read_checks(table, ports)
+    autoscale = read_autoscale(table)
+    count = count if autoscale is None else autoscale.min
     update = _update(table, None if everywhere else count, checks)
     at_most_one = GROUP.read(table, "at_most_one")
     one_shot = GROUP.read(table, "one_shot")
@@ -96,6 +99,7 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
     fields = GROUP.read_all(
         table,
         count=count,
+        autoscale=autoscale,
         driver=driver,
         image=image,
         command=command,
@@ -132,6 +136,7 @@ def read_group(table: Table, job_type: JobType) -> GroupSpec:
     )
     group = GroupSpec(**fields, **limits, env_services=env_services)
     _check_conflicts(table, group, job_type)
+    check_autoscale(table, group, job_type)
     table.close(SYNONYMS)
     return group
 

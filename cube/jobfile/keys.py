@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 
+from cube.jobfile.autoscale import AUTOSCALE
 from cube.jobfile.command_keys import ABSOLUTE_PATH, ARGV, POST_START, PRE_STOP, USER
 from cube.jobfile.docker_keys import DOCKER, ULIMITS
 from cube.jobfile.group_keys import (
@@ -173,7 +174,12 @@ GROUP = Section(
         "its own directory.",
         example='"/srv"',
     ),
-    Key("count", type=Integer(0, COUNT_MAX), help="The number of tasks."),
+    Key(
+        "count",
+        type=Integer(0, COUNT_MAX),
+        applies=lambda group: not group.autoscale,
+        help="The number of tasks.",
+    ),
     Key(
         "everywhere",
         type=Boolean(),
@@ -333,6 +339,7 @@ GROUP = Section(
         type=Subtables(MIDDLEWARE, MIDDLEWARES_MAX),
         applies=lambda group: group.middlewares,
     ),
+    Key("autoscale", type=Subtable(AUTOSCALE), applies=lambda group: group.autoscale),
     Key("restart", type=Subtable(RESTART)),
     Key("reschedule", type=Subtable(RESCHEDULE)),
     Key("update", type=Subtable(UPDATE)),
@@ -405,6 +412,7 @@ SECTIONS = {
     "groups.X.mounts[]": MOUNT,
     "groups.X.checks[]": CHECK,
     "groups.X.middlewares[]": MIDDLEWARE,
+    "groups.X.autoscale": AUTOSCALE,
     "groups.X.restart": RESTART,
     "groups.X.reschedule": RESCHEDULE,
     "groups.X.update": UPDATE,

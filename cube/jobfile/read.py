@@ -221,7 +221,9 @@ def _groups(root: Table, type_: JobType, job: str) -> dict[str, GroupSpec]:
 
 def _check_limits(groups: dict[str, GroupSpec], table: Table) -> None:
     """Check the job-wide limits that bound the leader's scheduling work."""
-    count = sum(group.count for group in groups.values())
+    count = sum(
+        group.autoscale.max if group.autoscale else group.count for group in groups.values()
+    )
     if count > COUNT_MAX:
         table.errors.add(table.path, f"have {count} tasks in all; at most {COUNT_MAX} are accepted")
     rules: list[Constraint | Affinity] = []
@@ -356,6 +358,9 @@ def _check_shared_networks(groups: dict[str, GroupSpec], tables: dict[str, Table
             lone = name if group.everywhere else group.partner
             problem = f"of the two, only {lone} runs on every node"
             hint = "each task has the network of the one beside it: write everywhere = true in both"
+        elif group.autoscale or partner.autoscale:
+            problem = f"{name if group.autoscale else group.partner} is autoscaled"
+            hint = "each task has the network of the one in its slot: give both a fixed count"
         elif group.count > partner.count:
             problem = f"the group has {group.count} tasks, and {group.partner} has {partner.count}"
             hint = "each task has the network of the one in its slot: give both the same count"

@@ -64,6 +64,7 @@ _OPTIONAL = {
     ],
     "groups.X.docker.post_start[]": ['command = ["touch", "/tmp/started"]'],
     "groups.X.docker.pre_stop[]": ['command = ["nginx", "-s", "quit"]'],
+    "groups.X.autoscale": ["max = 10"],
     "volumes.X": [""],
 }
 # The mount that precedes [volumes.X], because only a mounted volume can have options.
@@ -108,7 +109,7 @@ def _with_table(job: Tree, path: str, table: Tree) -> Tree:
         mount = tomllib.loads(_VOLUME_MOUNT)
         return _with_table(tree, "groups.X.mounts[]", mount) | {"volumes": {"state": table}}
     above, _, key = path.removesuffix("[]").rpartition(".")
-    _table_at(tree, above)[key] = [table]
+    _table_at(tree, above)[key] = [table] if path.endswith("[]") else table
     return tree
 
 

@@ -31,6 +31,7 @@ class GroupUpdate(msgspec.Struct, frozen=True, kw_only=True):
     env: Mapping[str, str] = {}
     env_rm: Sequence[str] = ()
     count: int | None = None
+    autoscale: Mapping[str, int] = {}  # keys are min and max
     resources: Mapping[str, str | float] = {}  # keys are cpu, cpu_max, memory and memory_max
 
     def __bool__(self) -> bool:
@@ -49,6 +50,8 @@ def updated(tree: Mapping[str, object], group: str, update: GroupUpdate) -> dict
         group_tree["command"] = list(update.command)
     if update.count is not None:
         group_tree["count"] = update.count
+    if update.autoscale:
+        group_tree["autoscale"] = {**group_tree["autoscale"], **update.autoscale}
     group_tree["env"] = {
         **{name: value for name, value in group_tree["env"].items() if name not in update.env_rm},
         **update.env,

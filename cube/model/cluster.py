@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator
 import immutables
 import msgspec
 
+from cube.model.autoscaling import ScaleDecision
 from cube.model.cron_runs import CronState
 from cube.model.deployment import Deployment
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
@@ -243,6 +244,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     # For each group, the number that selects its virtual IP address in the service range. Assigned
     # by apply() when the group first appears.
     addresses: dict[str, int] = {}
+    # For each autoscaled group, the last change of its count and the last decision since then.
+    scaling: dict[str, tuple[ScaleDecision, ...]] = {}
 
     @property
     def volumes_id(self) -> JobId:

@@ -54,10 +54,11 @@ class JobEvent(msgspec.Struct, frozen=True, tag="job", tag_field="topic"):
     # submitted | scaled | restarted | rolled_back | secret_changed | config_changed | stopped |
     # started | deleted | removed | volume_recovered | volume_emptied. For cron jobs: run_skipped.
     # For their runs: run_started | run_stopping | run_stopped | run_completed | run_failed |
-    # run_removed.
+    # run_removed. For autoscaled groups: autoscaled | scale_limited.
     kind: str
     version: int
     run: int = 0  # cron run number, or 0 if the event is not about a run
+    message: str = ""  # the decision, for autoscaled and scale_limited
 
 
 class DeploymentEvent(msgspec.Struct, frozen=True, tag="deployment", tag_field="topic"):

@@ -1,4 +1,4 @@
-"""Job specs, which describe what a user requested. Any change creates a new job version.
+"""Job specs, which describe what a user requested. Any change by a user creates a new job version.
 
 The types mirror the job file's tables (docs/job-file.md), with all defaults filled in and all
 quantities as integers. cube.jobfile converts between these types and job file trees. Mappings are
@@ -11,6 +11,7 @@ import enum
 
 import msgspec
 
+from cube.model.autoscaling import Autoscale
 from cube.model.middlewares import Middleware
 from cube.model.resources import Resources
 
@@ -430,6 +431,7 @@ class GroupSpec(msgspec.Struct, frozen=True):
     ingress_image_port: bool = False  # sites lead to each task's `image_port`
     ingress_tls: bool = False  # sites connect to the tasks over HTTPS
     middlewares: tuple[Middleware, ...] = ()
+    autoscale: Autoscale | None = None  # if set, the leader changes `count` within a version
 
     @property
     def partner(self) -> str:
@@ -517,6 +519,7 @@ class JobSpec(msgspec.Struct, frozen=True, weakref=True):
 IN_PLACE_FIELDS = frozenset(
     {
         "count",
+        "autoscale",
         "restart",
         "reschedule",
         "update",

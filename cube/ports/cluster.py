@@ -11,6 +11,7 @@ from typing import Protocol
 
 import msgspec
 
+from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterState
 from cube.model.commands import (
     BeginCaRotation,
@@ -449,6 +450,10 @@ class Peers(Protocol):
 
         Raise Unavailable if this node is not the leader.
         """
+        ...
+
+    async def cpu_samples(self) -> tuple[CpuSample, ...]:
+        """Return the CPU time of this node's tasks in autoscaled groups."""
         ...
 
     def leader_http(self) -> str | None:

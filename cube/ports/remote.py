@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from cube.model.autoscaling import CpuSample
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
@@ -35,6 +36,10 @@ class RemoteNodes(Protocol):
         ...
 
     async def progress(self, address: str) -> tuple[Progress, ...]: ...
+
+    async def cpu_samples(self, address: str) -> tuple[CpuSample, ...]:
+        """Return the CPU time of the peer's tasks in autoscaled groups."""
+        ...
 
     async def heartbeat(
         self, address: str, node_id: NodeId, log_index: int, *, wants_lease: bool = False

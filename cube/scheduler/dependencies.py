@@ -120,7 +120,10 @@ def _problem(state: ClusterState, job: Job, dependent: GroupSpec, name: str) -> 
             return shortfall and shortfall + _last_failure(other, tasks)
         case JobType.SERVICE | JobType.SYSTEM:
             slots = {task.slot for task in tasks if task.live and task.serving}
-            shortfall = _shortfall("healthy", sum(slot < spec.count for slot in slots), spec.count)
+            # The tasks that an autoscaled group has added may be starting or have no room.
+            needed = spec.autoscale.min if spec.autoscale else spec.count
+            healthy = min(needed, sum(slot < spec.count for slot in slots))
+            shortfall = _shortfall("healthy", healthy, needed)
             return shortfall and shortfall + _last_failure(other, tasks)
 
 

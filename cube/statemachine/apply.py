@@ -33,6 +33,7 @@ from cube.statemachine.actors import announce, announce_leader
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import (
     apps,
+    autoscaling,
     backup_repository,
     certificates,
     deployments,
@@ -117,7 +118,9 @@ def _shortened(rejection: Rejected) -> Rejected:
     return Rejected(rejection.reason, data[:REJECTION_BYTES_MAX].decode(errors="ignore") + "…")
 
 
-_ClusterCommand = c.InitCluster | c.ChangeSettings | c.RaiseLevel | c.StartRebalance | c.Noop
+_ClusterCommand = (
+    c.AutoscaleGroup | c.InitCluster | c.ChangeSettings | c.RaiseLevel | c.StartRebalance | c.Noop
+)
 
 
 def _dispatch(draft: Draft, body: c.Body) -> Outcome:
@@ -202,6 +205,8 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
             return _change_settings(draft, body)
         case c.RaiseLevel():
             return levels.raise_level(draft, body)
+        case c.AutoscaleGroup():
+            return autoscaling.autoscale(draft, body)
         case c.StartRebalance():
             return _start_rebalance(draft)
         case c.Noop():

@@ -8,8 +8,13 @@ import logging
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping
 
+from cube.asyncutil.timeouts import within
+from cube.model.autoscaling import CpuSample
+from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed
+from cube.model.ids import NodeId
 from cube.model.launch import LogChunk, TaskStats
+from cube.model.lifecycle import TaskState
 from cube.model.sessions import ExecCaller, ExecOrder
 from cube.model.task import Task
 from cube.ports.clock import Clock
@@ -28,6 +33,7 @@ SESSIONS_MAX = 32
 # Maximum number of concurrent stats requests per driver. They may use only half of a driver's
 # threads, so that tasks can still start. A remote engine takes a second per request.
 STATS_REQUESTS_MAX = 4
+CPU_SAMPLES_TIMEOUT_S = 2.0  # the leader waits a second longer
 ARGV_CHARS_MAX = 500  # maximum length of a command in the node's log
 
 
@@ -71,6 +77,27 @@ class DriverTasks:
             found = await driver.stats(task.id, task.attempt)
         self.usage.note(task, found)
         return found
+
+    async def cpu_samples(self, state: ClusterState, node_id: NodeId) -> tuple[CpuSample, ...]:
+        """Sample the node's running tasks of autoscaled groups. Omit any that fail or are late."""
+        samples: list[CpuSample] = []
+
+        async def sample(task: Task) -> None:
+            with contextlib.suppress(DriverFailed):
+                stats = await self.stats(task)
+                if stats.cpu_ms is not None:
+                    samples.append(CpuSample(task.id, task.attempt, stats.at_ms, stats.cpu_ms))
+
+        tasks = [
+            task
+            for task in state.tasks_of_node(node_id)
+            if task.live
+            and task.state is TaskState.RUNNING
+            and (group := state.jobs[task.job_id].spec.groups.get(task.group))
+            and group.autoscale
+        ]
+        await within(CPU_SAMPLES_TIMEOUT_S, asyncio.gather(*map(sample, tasks)))
+        return tuple(samples)
 
     def past_stats(self, task: Task) -> tuple[PastStats, ...]:
         return self.usage.of(task)

@@ -118,6 +118,15 @@ response_headers = { Strict-Transport-Security = "max-age=31536000" }
 compress = true
 """,
     ),
+    "groups.X.autoscale": (
+        "[groups.X.autoscale]",
+        """
+[groups.web]
+image = "nginx:1.27"
+resources.cpu = 0.5
+autoscale = { min = 2, max = 10, cpu = 0.7 }   # aim at 0.35 cores a task
+""",
+    ),
     "groups.X.restart": (
         "[groups.X.restart]",
         """

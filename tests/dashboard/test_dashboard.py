@@ -13,6 +13,7 @@ from playwright.async_api import Page, expect
 
 from cube.api.security.auth import Access
 from cube.model import commands as c
+from cube.model.autoscaling import ScaleDecision, ScaleReason
 from cube.model.errors import Unavailable
 from cube.model.launch import LogChunk
 from cube.model.lifecycle import Health, TaskState
@@ -20,7 +21,7 @@ from cube.model.security.trust import ApiToken, TokenRole, format_api_token, sec
 from tests.dashboard import sample
 from tests.dashboard.browser import DashboardBrowser, launch_browser
 from tests.fakes.served import Served, served
-from tests.support.builders import START_MS
+from tests.support.builders import START_MS, job_spec
 
 pytestmark = [pytest.mark.root]
 MARKUP = '<img src=x onerror="document.title=1">'
@@ -208,3 +209,26 @@ async def test_dashboard_hides_actions_that_the_users_role_does_not_allow(
             assert await page.get_by_role("button", name=button).count() == 0
         await page.get_by_role("button", name="Sign out").click()
         await expect_headline(page, re.compile("Sign in to"))
+
+
+async def test_job_page_explains_autoscaling_and_offers_no_fixed_count(tmp_path: Path) -> None:
+    world = sample.calm()
+    world.submit(job_spec("elastic", web={"autoscale": {"min": 2, "max": 5}}))
+    job_id = world.state.job_names["elastic"]
+    async with open_dashboard(world, tmp_path) as (api, browser):
+        page = await browser.open(f"http://{api.address}/ui/jobs/elastic")
+        scaling = page.get_by_label("Autoscaling of web")
+        await expect(scaling).to_contain_text("2 to 5 tasks, aiming at 0.07 cores each")
+        decision = ScaleDecision(
+            reason=ScaleReason.AT_MAX,
+            before=2,
+            count=5,
+            wanted=6,
+            cpu_permille=2_000,
+            target_permille=700,
+        )
+        world.do(c.AutoscaleGroup(world.term, job_id, 1, "web", decision))
+        message = "scaled from 2 to 5 tasks: CPU at 200% (target 70%) calls for 6, but max is 5"
+        await expect(scaling).to_contain_text(message)
+        await expect(page.locator("section", has=page.locator("#events"))).to_contain_text(message)
+        assert await page.get_by_role("button", name="Scale…").count() == 0

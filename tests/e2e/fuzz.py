@@ -121,6 +121,10 @@ CONTAINERS = {
                 "pre_stop": [_HOOK],
             },
         },
+        "elastic": {
+            "image": "busybox",
+            "autoscale": {"min": 2, "max": 4, "cpu": 0.7, "scale_down_after": "1m"},
+        },
     },
 }
 JOB_OPERATIONS = ("POST /v1/jobs", "POST /v1/jobs/validate", "POST /v1/jobs/plan")

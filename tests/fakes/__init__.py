@@ -7,6 +7,7 @@ tests/support/builders.py builds the jobs, groups and nodes that the fakes work 
   a command's effect on the state           Machine                     tests/support/builders.py
   the scheduler's plans                     Cluster                     scheduler_cluster.py
   cron jobs                                 Crontab, a Cluster          cron_cluster.py
+  autoscaling                               AutoscaledCluster           autoscaled_cluster.py
   the task network and sites                MeshCluster, a Machine      mesh_cluster.py
   the API                                   served(), over any Machine  served.py
   a CLI command                             cube(), cube_alone()        tests/support/command_line.py

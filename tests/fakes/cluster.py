@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Sequence
 
 from cube.manager.dry_run import Foreseeable, dry_run
 from cube.model import commands as c
+from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation
@@ -349,6 +350,9 @@ class FakePeers:
         self.asked: list[LogRequest] = []
         self.answer: bytes | Exception = b"entries"
         self.votes_removed: list[NodeId] = []
+
+    async def cpu_samples(self) -> tuple[CpuSample, ...]:
+        return ()
 
     async def join(self, request: JoinRequest) -> JoinGrant:
         self._check()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeVar
 
+from cube.model.autoscaling import CpuSample
 from cube.model.errors import Unavailable
 from cube.model.ids import NodeId
 from cube.ports.cluster import BootstrapView, JoinGrant, JoinRequest, LogRequest
@@ -32,6 +33,7 @@ class FakeRemote:
         self.views: dict[str, Callable[[], BootstrapView]] = {}
         self.transfers: dict[str, Callable[[NodeId | None], None]] = {}
         self.progresses: dict[str, Callable[[], tuple[Progress, ...]]] = {}
+        self.samples: dict[str, Callable[[], tuple[CpuSample, ...]]] = {}
         self.asked: list[tuple[str, str]] = []
 
     def _handler_for(self, verb: str, address: str, answers: Mapping[str, T]) -> T:
@@ -51,6 +53,9 @@ class FakeRemote:
 
     async def progress(self, address: str) -> tuple[Progress, ...]:
         return self._handler_for("progress", address, self.progresses)()
+
+    async def cpu_samples(self, address: str) -> tuple[CpuSample, ...]:
+        return self._handler_for("cpu", address, self.samples)()
 
     async def heartbeat(
         self, address: str, node_id: NodeId, log_index: int, *, wants_lease: bool = False

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from functools import cache
 
+import msgspec
 from hypothesis import strategies as st
 
 from cube.model import commands as c
+from cube.model.autoscaling import Autoscale, ScaleDecision, ScaleReason
 from cube.model.cluster import ClusterState, NodeFacts
 from cube.model.cron_runs import RunStatus, run_id
 from cube.model.deployment import DeploymentAction
@@ -113,6 +115,8 @@ def specs() -> st.SearchStrategy[JobSpec]:
 
     def build(name: str, g: GroupSpec, h: GroupSpec, overlap: Overlap, minute: int) -> JobSpec:
         if name != "c":
+            if h.count and h.resources.cpu_milli and not h.forbids_overlap:
+                h = msgspec.structs.replace(h, autoscale=Autoscale(h.count, 4))
             return job(name, {"g": g, "h": h})
         cron = CronSpec(f"{minute} * * * *", overlap=overlap)
         return job(name, {"g": g, "h": h}, type=JobType.CRON, cron=cron)
@@ -487,6 +491,19 @@ def bodies() -> st.SearchStrategy[c.Body]:
         ),
         st.builds(
             c.ScaleJob, NAMES, st.dictionaries(GROUPS, st.integers(-1, 4), max_size=2), expected
+        ),
+        st.builds(
+            c.AutoscaleGroup,
+            term,
+            st.sampled_from([JobId("job-a"), JobId("job-b")]),
+            st.integers(1, 2),
+            GROUPS,
+            st.builds(
+                ScaleDecision,
+                reason=st.sampled_from(ScaleReason),
+                before=st.integers(1, 3),
+                count=st.integers(0, 5),
+            ),
         ),
         st.builds(c.RestartJob, NAMES, expected, st.booleans()),
         st.builds(c.SteerDeployment, NAMES, st.integers(1, 3), st.sampled_from(DeploymentAction)),

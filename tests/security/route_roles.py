@@ -154,6 +154,7 @@ GET /v1/internal/log
 POST /v1/internal/remove_vote
 POST /v1/internal/transfer
 GET /v1/internal/progress
+GET /v1/internal/cpu
 POST /v1/internal/heartbeat
 GET /v1/internal/state
 POST /v1/internal/cluster_key

@@ -10,6 +10,7 @@ from cube.agent.cluster_view import ClusterView
 from cube.agent.peers import PeerRequestHandler
 from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.cluster.adapters.http_peers import (
+    CPU_SAMPLES_TIMEOUT_S,
     HEARTBEAT_TIMEOUT_S,
     JOIN_TIMEOUT_S,
     LOG_LATE_S,
@@ -19,6 +20,7 @@ from cube.cluster.adapters.http_peers import (
 )
 from cube.cluster.cluster_clock import ClusterClock
 from cube.cluster.state_digests import StateDigests
+from cube.model.autoscaling import CpuSample
 from cube.model.encoding.saved_state import encode_head
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
@@ -97,6 +99,14 @@ class Peers:
             return handler.progress()
 
         return await self._ask(address, answer, PROGRESS_TIMEOUT_S)
+
+    async def cpu_samples(self, address: str) -> tuple[CpuSample, ...]:
+        return await self._ask(
+            address,
+            lambda handler: handler.cpu_samples(),
+            CPU_SAMPLES_TIMEOUT_S,
+            is_for_leader=False,
+        )
 
     async def heartbeat(
         self, address: str, node_id: NodeId, log_index: int, *, wants_lease: bool = False

@@ -101,6 +101,10 @@ async def progress(call: Call) -> web.Response:
         raise _redirect_to_leader(call, str(error)) from None
 
 
+async def cpu_samples(call: Call) -> web.Response:
+    return call.json(await call.api.peers.cpu_samples())
+
+
 async def heartbeat(call: Call) -> web.Response:
     """Record a node's heartbeat on the leader.
 

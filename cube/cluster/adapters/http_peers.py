@@ -9,6 +9,7 @@ from typing import TypeVar
 import aiohttp
 import msgspec
 
+from cube.model.autoscaling import CpuSample
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId
 from cube.model.parsing.addresses import split_address
@@ -24,6 +25,7 @@ HEARTBEAT_TIMEOUT_S = 0.9
 JOIN_TIMEOUT_S = 5.0
 # The timeout is short because a user is waiting for a listing and the progress data is optional.
 PROGRESS_TIMEOUT_S = 2.0
+CPU_SAMPLES_TIMEOUT_S = 3.0  # shorter than a round of the autoscaler
 # A membership change must wait for earlier changes to finish and then be committed itself.
 VOTE_TIMEOUT_S = 20.0
 # extra time to allow after the requested long-poll duration before trying another voter
@@ -111,6 +113,10 @@ class HttpPeers:
     async def progress(self, address: str) -> tuple[Progress, ...]:
         body = await self._call("GET", address, "progress", None, PROGRESS_TIMEOUT_S)
         return decoded(body, tuple[Progress, ...], address)
+
+    async def cpu_samples(self, address: str) -> tuple[CpuSample, ...]:
+        body = await self._call("GET", address, "cpu", None, CPU_SAMPLES_TIMEOUT_S)
+        return decoded(body, tuple[CpuSample, ...], address)
 
     async def heartbeat(
         self, address: str, node_id: NodeId, log_index: int, *, wants_lease: bool = False

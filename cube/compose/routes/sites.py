@@ -89,7 +89,7 @@ def _service(path: str, tree: object, name: str, group: GroupSpec) -> Service:
         labels_path=f"{path}.deploy.labels" if in_deploy else f"{path}.labels",
         env={key: text for key, text in group.env.items() if isinstance(text, str)},
         ports=tuple(sorted(ports)),
-        is_replicated=group.count > 1 or group.everywhere,
+        is_replicated=group.count > 1 or group.everywhere or group.autoscale is not None,
     )
 
 

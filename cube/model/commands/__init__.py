@@ -40,6 +40,7 @@ from cube.model.commands.scheduling import (
     PLACEMENTS_MAX,
     REPORTS_MAX,
     ApplyPlan,
+    AutoscaleGroup,
     GroupPlacement,
     PlannedStop,
     ReportTasks,
@@ -92,6 +93,7 @@ __all__ = [
     "REPORTS_MAX",
     "AdvanceCertificate",
     "ApplyPlan",
+    "AutoscaleGroup",
     "BeginCaRotation",
     "Body",
     "ChangeSettings",
@@ -175,6 +177,7 @@ Body = (
     | RecordRepositoryCheck
     | SubmitJob
     | ScaleJob
+    | AutoscaleGroup
     | RestartJob
     | RollBackJob
     | SteerDeployment

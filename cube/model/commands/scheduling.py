@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.model.autoscaling import ScaleDecision
 from cube.model.cron_runs import RunStatus
 from cube.model.deployment import DeploymentStep
 from cube.model.ids import JobId, NodeId, TaskId
@@ -96,6 +97,16 @@ class ApplyPlan(msgspec.Struct, frozen=True, tag="plan"):
     deployments: tuple[DeploymentStep, ...] = ()
     is_balanced: bool = False  # True if the rebalancing round is complete
     seen_index: int = 0
+
+
+class AutoscaleGroup(msgspec.Struct, frozen=True, tag="autoscale"):
+    """The leader's decision about an autoscaled group in the given version of a job."""
+
+    term: int
+    job_id: JobId
+    version: int
+    group: str
+    decision: ScaleDecision
 
 
 class TaskReport(msgspec.Struct, frozen=True, array_like=True, gc=False):

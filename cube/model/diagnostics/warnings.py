@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from cube.model.autoscaling import TOLERANCE_PERCENT
 from cube.model.job import DriverName, GroupSpec, JobSpec, SecretRef, UpdateOrder
 from cube.model.parsing.addresses import is_loopback, is_node_loopback
 from cube.model.parsing.tree_reader import join
@@ -50,6 +51,7 @@ def warnings(spec: JobSpec) -> list[str]:
             messages.append(
                 f"{base}.update.order: updates stop the old task first: a node has one task of it"
             )
+        messages += _autoscale_target(base, group)
         if group.driver is DriverName.DOCKER:
             messages += _secrets_in_env(base, group) + _loopback_name_servers(base, group)
         if group.driver is DriverName.PROCESS:
@@ -62,6 +64,27 @@ def warnings(spec: JobSpec) -> list[str]:
                         "group's own address"
                     )
     return messages
+
+
+def _autoscale_target(base: str, group: GroupSpec) -> list[str]:
+    """Warn about a target that the tasks cannot exceed, or that rests on the default reservation."""
+    if group.autoscale is None:
+        return []
+    reserved_milli = group.resources.cpu_milli
+    target_milli = reserved_milli * group.autoscale.cpu_permille / 1000
+    threshold_milli = target_milli * (100 + TOLERANCE_PERCENT) / 100
+    if 0 < group.cpu_max_milli <= threshold_milli:
+        return [
+            f"{base}.autoscale.cpu: no task is ever added, because that takes more than "
+            f"{threshold_milli / 1000:g} cores a task and the limit is {group.cpu_max_milli / 1000:g}"
+        ]
+    if reserved_milli == GroupSpec().resources.cpu_milli:
+        return [
+            f"{base}.autoscale.cpu: a task reserves only {reserved_milli / 1000:g} cores, so the "
+            f"target is {target_milli / 1000:g} cores; reserve what a busy task should use, with "
+            "resources.cpu or deploy.resources.reservations.cpus"
+        ]
+    return []
 
 
 def _hidden_domains(spec: JobSpec) -> list[str]:

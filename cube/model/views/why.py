@@ -30,6 +30,28 @@ class ExplanationView(msgspec.Struct, frozen=True, kw_only=True):
     since: str | None
 
 
+class ScaleDecisionView(msgspec.Struct, frozen=True, kw_only=True):
+    """A decision about an autoscaled group. `cpu` is the tasks' use as a fraction of their reservation."""
+
+    at: str | None
+    reason: str
+    before: int
+    count: int
+    cpu: float | None
+    message: str
+
+
+class ScalingView(msgspec.Struct, frozen=True, kw_only=True):
+    """An autoscaled group. `decisions` holds the last change and the last decision since then."""
+
+    group: str
+    count: int
+    min: int
+    max: int
+    summary: str
+    decisions: tuple[ScaleDecisionView, ...]
+
+
 class WhyView(msgspec.Struct, frozen=True):
     """The explanations for a job's status. The list is empty if all tasks are in the desired state."""
 
@@ -37,3 +59,4 @@ class WhyView(msgspec.Struct, frozen=True):
     status: str
     explanations: tuple[ExplanationView, ...]
     index: int
+    autoscaling: tuple[ScalingView, ...] = ()

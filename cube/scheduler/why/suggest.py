@@ -397,7 +397,7 @@ class _Search:
             spec = job.spec.groups.get(group)
             if spec is None or job.deleted or job.spec.type is not JobType.SERVICE:
                 continue
-            if spec.everywhere:
+            if spec.everywhere or spec.autoscale:
                 continue
             fewer = self._slots_to_remove(job, group, crowded)
             if fewer:

@@ -27,7 +27,7 @@ from cube.model.job import VERSIONS_MAX, JobType
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.statemachine import specs
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers import apps, images, network
+from cube.statemachine.handlers import apps, autoscaling, images, network
 
 
 def add_version(
@@ -44,7 +44,7 @@ def add_version(
     In addition to the newest versions, the job keeps the rollback target and any version that a
     task still uses. Only the pinned digests in `wanted` are carried over.
     """
-    job = _settle(draft, job)
+    job, wanted = _settle(draft, job), autoscaling.with_current_counts(job, wanted)
     from_version = last_stable(job)
     in_use = {task.version for task in draft.tasks_of_job(job.id) if not task.released}
     in_use.add(from_version)
@@ -66,6 +66,7 @@ def add_version(
         looked_up=images.looked_up(draft, pins),
     )
     after = msgspec.structs.replace(job, versions=(*kept, entry), stopped=False)
+    after = autoscaling.without_stale_decisions(after)
     after = network.with_addresses(draft, images.with_inherited_digests(after), entry.spec)
     return begin(draft, after, from_version, rolls_back, may_restore_groups)
 

@@ -12,6 +12,7 @@ from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReaso
 from cube.model.reasons import StopReason
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers import cycles, deployments, images, network, runs, sites, stored
+from cube.statemachine.handlers.autoscaling import with_current_counts
 from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volumes import follow_spec, mark_external, moved_volumes, retire
 
@@ -62,7 +63,7 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         follow_spec(draft, job)
         return JobAccepted(job.id, job.name, 1, changed=True, created=True)
     wanted = msgspec.structs.replace(
-        wanted, generation=job.versions[-1].generation, edits=body.edits
+        with_current_counts(job, wanted), generation=job.versions[-1].generation, edits=body.edits
     )
     if _is_same(wanted, job.versions[-1]) and not job.stopped:
         return JobAccepted(job.id, job.name, job.version, changed=False, created=False)
@@ -155,6 +156,13 @@ def scale(draft: Draft, body: c.ScaleJob) -> Outcome:
                 RejectReason.REFUSED,
                 f"{job.name}/{group} runs one task on each node; it has no count to set",
             )
+        if (policy := groups[group].autoscale) is not None:
+            name = f"{job.name}/{group}"
+            return Rejected(
+                RejectReason.REFUSED,
+                f"{name} is autoscaled between {policy.min} and {policy.max} tasks; change the "
+                f"limits with `cube update {name} --min N --max N`, or remove autoscale from its file",
+            )
         if groups[group].at_most_one and count > 1:
             return Rejected(RejectReason.REFUSED, f"{job.name}/{group} is at_most_one")
         groups[group] = msgspec.structs.replace(groups[group], count=count)
@@ -213,7 +221,9 @@ def roll_back(draft: Draft, body: c.RollBackJob) -> Outcome:
             RejectReason.REFUSED,
             f"version {entry.version} of {job.name} uses {missing}, which is gone",
         )
-    wanted = msgspec.structs.replace(entry, format=job.versions[-1].format)
+    wanted = msgspec.structs.replace(
+        with_current_counts(job, entry), format=job.versions[-1].format
+    )
     return _new_version(draft, job, wanted, "rolled_back")
 
 

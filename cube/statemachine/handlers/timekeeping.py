@@ -18,6 +18,7 @@ import immutables
 import msgspec
 
 from cube.model import commands as c
+from cube.model.autoscaling import ScaleDecision
 from cube.model.cluster import TIME_OFF_MS, ClusterState, Job, JobVersion, Node
 from cube.model.cron_runs import CronState, Run
 from cube.model.deployment import Deployment
@@ -59,6 +60,7 @@ STAMPS: dict[type, tuple[str, ...]] = {
     Run: ("started_at_ms", "finished_at_ms"),
     SetAsideCopy: ("at_ms",),
     SiteCertificate: ("since_ms",),
+    ScaleDecision: ("at_ms",),
     Stored: ("created_at_ms",),
     StoredVersion: ("created_at_ms",),
     Task: ("created_at_ms", "health_at_ms", "started_at_ms", "finished_at_ms", "state_at_ms"),

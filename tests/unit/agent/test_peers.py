@@ -20,6 +20,7 @@ from cube.cluster.state_feed import StateFeed
 from cube.manager.leader_loop import LeaderLoop
 from cube.manager.voter_loop import VoterLoop
 from cube.model import commands as c
+from cube.model.autoscaling import CpuSample
 from cube.model.cluster import ClusterState
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId, CommandId, NodeId
@@ -101,6 +102,9 @@ class Node(LogNode):
 
     def _bootstrap_view(self) -> BootstrapView:
         return BootstrapView(node_id=ME, cluster_id=None, expect=0, vouches_for=None)
+
+    async def cpu_samples(self) -> tuple[CpuSample, ...]:
+        return ()
 
     def members(self) -> tuple[MemberView, ...]:
         return ()

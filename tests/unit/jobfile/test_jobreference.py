@@ -71,11 +71,13 @@ def keys_of_the_model(tree: dict[str, object], path: str = "") -> Iterator[tuple
 
 def test_job_file_reference_documents_exactly_the_keys_in_the_model() -> None:
     model = set(keys_of_the_model(render(parse_toml(WITH_ALL.encode()))))
+    autoscaled = b'name = "a"\ntype = "service"\ngroups.b = { image = "c", autoscale.max = 2 }'
+    model |= set(keys_of_the_model(render(parse_toml(autoscaled))))
     sections = {("", "cron"), ("", "groups"), ("", "volumes")} | {("groups.X", name) for name in (
         "resources", "ports", "mounts", "checks", "restart", "reschedule", "update", "placement", "docker",
     )}  # fmt: skip
     sections |= {("groups.X.docker", "post_start"), ("groups.X.docker", "pre_stop")}
-    sections.add(("groups.X", "middlewares"))
+    sections |= {("groups.X", "middlewares"), ("groups.X", "autoscale")}
     documented = {(path, key) for path, section in SECTIONS.items() for key in section.documented}
     assert model - sections == documented, "each key needs a help text"
 
@@ -128,6 +130,7 @@ CONFLICTING_KEYS = (
     "#uts",
     "#ulimits = { nofile = 1024 }",
     "#[cron]",
+    "#[groups.web.autoscale]",
     "#lost_after",
     "#everywhere",
     "#name",

@@ -14,6 +14,7 @@ import pytest
 from cube.api.security.app_scope import shows_event
 from cube.model import commands as c
 from cube.model import job as s
+from cube.model.autoscaling import Autoscale
 from cube.model.cluster import Job
 from cube.model.deployment import DeploymentAction, DeploymentStatus, DeploymentStep
 from cube.model.events import ConfigEvent
@@ -42,7 +43,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
         """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms
         at_most_one on_partition lost_after_ms resources cpu_max_milli memory_max_bytes pids checks restart
         reschedule update placement aliases internal one_shot everywhere depends_on_started
-        network_aliases links templates ingress_image_port ingress_tls middlewares""",
+        network_aliases links templates ingress_image_port ingress_tls middlewares autoscale""",
     ),
     s.DockerOptions: (
         """privileged network_mode cap_add devices gpus security_opt labels registry_secret sysctls
@@ -60,6 +61,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
         """name type port path command interval_ms timeout_ms start_period_ms healthy_after
         unhealthy_after on_failure""",
     ),
+    Autoscale: ("", "min max cpu_permille scale_down_after_ms"),
     Middleware: (
         "",
         """sites redirect_from redirect_to redirect_permanent strip_prefixes request_headers
@@ -74,7 +76,7 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     SetNodeStatus AnnounceRestart SetEligibility SetDrain SetLabels RemoveNode RelocateVolume ApplyPlan
     ReportTasks InitTrust RotateJoinToken CreateJoinToken UseJoinToken RemoveJoinToken CreateToken
     KeepTokenKey RemoveToken InstallGossipKey UseGossipKey RemoveGossipKey BeginCaRotation ResealSecrets
-    EndRotationPhase AdvanceCertificate ForgetCertificates ChangeApp RevokeTokens
+    EndRotationPhase AdvanceCertificate ForgetCertificates ChangeApp RevokeTokens AutoscaleGroup
     StartVolumeOperation AdvanceVolumeOperation ForgetVolumeCopy ClaimRepository
     RecordNewRepository
     RecordRepositoryCheck"""

@@ -357,7 +357,9 @@ async def explain_job(call: Call) -> Reply[WhyView]:
         found = await call.api.cluster.why(call.state, job.name)
     explanations = tuple(render.explanation_view(explanation) for explanation in found)
     status = (await call.slots_of(job)).status.value
-    return call.json(WhyView(job.name, status, explanations, call.state.index))
+    return call.json(
+        WhyView(job.name, status, explanations, call.state.index, render.scaling_views(job))
+    )
 
 
 def find_job_version(call: Call, name: str) -> int:

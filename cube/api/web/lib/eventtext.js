@@ -7,6 +7,7 @@ const JOB = {
   secret_changed: "has a new secret", config_changed: "has a new config", run_started: "run started", run_completed: "run completed", run_failed: "run failed", run_skipped: "run was skipped",
   run_stopping: "run is stopping", run_stopped: "run was stopped", volume_recovered: "has a lost volume back", volume_emptied: "starts again with an empty volume",
   volume_moved: "has its volume on another node", volume_restored: "has its volume back from a backup",
+  autoscaled: "was autoscaled", scale_limited: "needs more tasks than it may have",
 };
 const JOB_STEPS = new Set(["removed", "run_removed"]); // consequences of other events, which add no information
 const DEPLOYMENT = { running: "is rolling out", paused: "is paused", successful: "is running", failed: "failed", rolled_back: "was rolled back" };
@@ -60,7 +61,7 @@ const TOPICS = {
   task: ofTask,
   node: ofNode,
   cluster: ofCluster,
-  job: (event) => ({ look: event.kind === "run_failed" ? "bad" : "ok", text: `${event.job}${event.version && !event.run ? ` v${event.version}` : ""} ${JOB[event.kind] ?? event.kind}${by(event)}`, to: event.kind === "deleted" ? "jobs" : `jobs/${event.job}` }),
+  job: (event) => ({ look: event.kind === "run_failed" ? "bad" : event.kind === "scale_limited" ? "warn" : "ok", ...(event.message && { detail: event.message }), text: `${event.job}${event.version && !event.run ? ` v${event.version}` : ""} ${JOB[event.kind] ?? event.kind}${by(event)}`, to: event.kind === "deleted" ? "jobs" : `jobs/${event.job}` }),
   deployment: (event) => ({ look: { failed: "bad", rolled_back: "bad", running: "wait" }[event.status] ?? "ok", text: `${event.job} v${event.version} ${DEPLOYMENT[event.status]}`, detail: event.message, to: `jobs/${event.job}` }),
   exec: (event) => ({ look: "ok", text: `${event.program || "A command"} was run in ${event.task}${by(event)}`, to: `tasks/${event.task}` }),
   secret: stored("secret"),

@@ -1,5 +1,6 @@
 // The job page: diagnosis, slots, rollout and versions. On a wide screen the logs are always visible.
 import { api } from "../lib/api.js";
+import { second } from "../lib/clock.js";
 import { useAsked } from "../lib/fetching.js";
 import { diff } from "../lib/diff.js";
 import { html } from "../lib/html.js";
@@ -58,6 +59,15 @@ const Versions = ({ job, versions }) => html`<${Panel} title="Versions" id="vers
     </li>`;
   })}</ol><//>`;
 
+const SCALING_REFRESH_S = 10; // a decision that keeps the count causes no event
+function Scaling({ job, name }) {
+  const again = `${job.modified_index} ${Math.floor(second.value / SCALING_REFRESH_S)}`;
+  const found = useAsked(`/v1/jobs/${job.name}/why`, again).value?.autoscaling.find((one) => one.group === name);
+  return found && html`<ul class="lines small" aria-label="Autoscaling of ${name}">
+    <li>Autoscaled: ${found.summary}</li>
+    ${found.decisions.map((one) => html`<li key=${one.at}><p><span class="soft"><${Ago} at=${one.at} />,</span> ${one.message}</p></li>`)}</ul>`;
+}
+
 const Group = ({ job, name, tasks }) => {
   const spec = job.spec.groups[name];
   const each = `${cores(spec.resources?.cpu ?? 0.1)} CPU and ${size(spec.resources?.memory ?? 64 * 2 ** 20)} each`;
@@ -65,6 +75,7 @@ const Group = ({ job, name, tasks }) => {
   const note = job.type === "cron" ? each : `${job.groups[name].healthy} of ${plural(job.groups[name].count, "task")} healthy, ${each}`;
   return html`<${Panel} title=${name} id="group-${name}" note=${note} actions=${html`<${GroupActions} job=${job} name=${name} />`}>
     <p class="body soft small cut" title=${spec.image || spec.command?.join(" ")}><code>${spec.image || spec.command?.join(" ")}</code></p>
+    ${spec.autoscale && html`<${Scaling} job=${job} name=${name} />`}
     ${mine.length > 0 && html`<${TaskTable} tasks=${mine} most=${12} />`}<//>`;
 };
 

@@ -49,7 +49,7 @@ function scale(job, name) {
 
 export const GroupActions = ({ job, name }) =>
   may("deployer") && !["stopped", "stopping"].includes(job.status) &&
-  html`<button onClick=${() => update(job, name)}>Change…</button>${job.type === "service" && !job.spec.groups[name].everywhere && html`<button onClick=${() => scale(job, name)}>Scale…</button>`}`;
+  html`<button onClick=${() => update(job, name)}>Change…</button>${job.type === "service" && !job.spec.groups[name].everywhere && !job.spec.groups[name].autoscale && html`<button onClick=${() => scale(job, name)}>Scale…</button>`}`;
 
 export function rollBack(job, version) {
   ask({

@@ -37,6 +37,8 @@ EXAMPLES = (
 @click.option("--cpu", type=float, metavar="CORES", help="Cores reserved for each task, e.g. 0.5.")
 @click.option("--cpu-max", type=float, metavar="CORES", help="CPU limit of each task.")
 @click.option("--count", "--replicas", type=int, metavar="N", help="Number of tasks.")
+@click.option("--min", "min_", type=int, metavar="N", help="Fewest tasks, if autoscaled.")
+@click.option("--max", "max_", type=int, metavar="N", help="Most tasks, if autoscaled.")
 @click.option("--plan", is_flag=True, help="Show what would change, and change nothing.")
 @click.option("--detach", is_flag=True, help="Return immediately.")
 @click.option("--check-version", type=int, metavar="N", help="Only if the job is at version N.")
@@ -53,6 +55,8 @@ def update(
     cpu: float | None,
     cpu_max: float | None,
     count: int | None,
+    min_: int | None,
+    max_: int | None,
     plan: bool,
     detach: bool,
     check_version: int | None,
@@ -70,6 +74,7 @@ def update(
         env=_variables(env),
         env_rm=env_rm,
         count=count,
+        autoscale={key: n for key, n in (("min", min_), ("max", max_)) if n is not None},
         resources={key: value for key, value in resources.items() if value is not None},
     )
     if len(names) != 1:
@@ -139,6 +144,14 @@ def _target(client: Client, text: str, change: GroupUpdate) -> tuple[JobView, st
     if change.image is not None and spec_of(view, group).get("driver") == "process":
         what = f"{name}/{group} runs a process, which has no image"
         raise CommandError(USAGE, what, hint=f"cube update {name}/{group} -- CMD...")
+    if change.autoscale and "autoscale" not in spec_of(view, group):
+        hint = "add autoscale = { min = 2, max = 10, cpu = 0.7 } to the group, or to its x-cube"
+        raise CommandError(USAGE, f"{name}/{group} is not autoscaled", hint=hint)
+    if change.count is not None and "autoscale" in spec_of(view, group):
+        hint = f"cube update {name}/{group} --min {max(1, change.count)}"
+        raise CommandError(
+            USAGE, f"{name}/{group} is autoscaled, so it has no fixed count", hint=hint
+        )
     return view, group
 
 
@@ -154,6 +167,8 @@ def _options(change: GroupUpdate) -> list[str]:
         options += ["--env-rm", name]
     for key, amount in change.resources.items():
         options += [f"--{key.replace('_', '-')}", str(amount)]
+    for key, limit in change.autoscale.items():
+        options += [f"--{key}", str(limit)]
     if change.count is not None:
         options += ["--count", str(change.count)]
     return [*options, "--", *change.command] if change.command else options

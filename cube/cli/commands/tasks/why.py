@@ -13,8 +13,10 @@ from cube.cli.files.compose import advice_translator
 from cube.cli.job_state import display_state, serves
 from cube.cli.names import job_of
 from cube.cli.output import Style, age, out, raw, table
+from cube.model.autoscaling import ScaleReason
 from cube.model.diagnostics.explain import ExplanationKind
 from cube.model.views.jobs import JobView
+from cube.model.views.why import ScalingView
 
 
 @command("why")
@@ -40,6 +42,8 @@ def why(settings: Settings, name: str) -> None:
     if has_no_problems and task_id is None:
         out(_status_line(settings, found, answer.status))
     print_explanations(explanations, lambda line: out(advice(line)))
+    for scaling in answer.autoscaling if task_id is None else ():
+        _print_scaling(job, scaling)
     if has_no_problems and task_id is None:
         out(f"next: cube ps {job}")
 
@@ -56,6 +60,16 @@ def _status_line(settings: Settings, job: JobView, status: str) -> str:
         return summary
     states = {display_state(task) for task in settings.client.tasks(job.name) if serves(task)}
     return f"{summary}; all tasks are {'healthy' if states == {'healthy'} else 'running'}"
+
+
+def _print_scaling(job: str, scaling: ScalingView) -> None:
+    name = f"{job}/{scaling.group}"
+    out(f"{name} is autoscaled: {clean(scaling.summary)}")
+    for decision in scaling.decisions:
+        out(f"  {age(decision.at)} ago, {clean(decision.message)}")
+    last = scaling.decisions[-1] if scaling.decisions else None
+    if last is not None and last.reason == ScaleReason.AT_MAX and last.count == scaling.max:
+        out(f"  try: cube update {name} --max {2 * scaling.max}")
 
 
 def _print_task(settings: Settings, task: Any) -> None:

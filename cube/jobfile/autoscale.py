@@ -1,0 +1,129 @@
+"""The keys of [groups.X.autoscale], and the rules about which groups can be autoscaled."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from cube.jobfile.section import REQUIRED, Key, Section
+from cube.jobfile.values import Duration, Integer, Schema, ValueType
+from cube.model.autoscaling import WINDOW_MS_MAX, Autoscale
+from cube.model.job import COUNT_MAX, GroupSpec, JobType
+from cube.model.parsing.tree_reader import Table
+from cube.model.units import format_duration
+
+SHARE_MIN = 0.01
+SHARE_MAX = 10  # a task may use more than it reserves, but 70 is meant as a percentage
+
+_SYNONYMS = {
+    "min_replicas": "min",
+    "minReplicas": "min",
+    "max_replicas": "max",
+    "maxReplicas": "max",
+    "target": "cpu",
+    "cooldown": "scale_down_after",
+}
+
+
+@dataclass
+class _Share(ValueType):
+    """A fraction, which the model stores in thousandths."""
+
+    description = f"number from {SHARE_MIN} to {SHARE_MAX}"
+
+    def read(self, table: Table, name: str, default: Any) -> Any:
+        value = table.raw(name)
+        if value is None:
+            return default
+        if isinstance(value, int | float) and value is not True and SHARE_MIN <= value <= SHARE_MAX:
+            return round(value * 1000)
+        table.error(name, f"must be a {self.description}", "0.7 means 70% of resources.cpu")
+        return default
+
+    def render(self, value: Any) -> object:
+        return value / 1000
+
+    def schema(self) -> Schema:
+        return {"type": "number", "minimum": SHARE_MIN, "maximum": SHARE_MAX}
+
+
+AUTOSCALE = Section(
+    Key("min", type=Integer(1, COUNT_MAX), help="The lowest number of tasks, and the first."),
+    Key(
+        "max",
+        type=Integer(1, COUNT_MAX),
+        help="The highest number of tasks.",
+        example="10",
+        default_note=REQUIRED,
+        default_varies=True,
+    ),
+    Key(
+        "cpu",
+        field="cpu_permille",
+        type=_Share(),
+        help="The CPU that a task should use on average, as a fraction of `resources.cpu`.",
+    ),
+    Key(
+        "scale_down_after",
+        field="scale_down_after_ms",
+        type=Duration(),
+        help="How long the load must stay low before tasks are removed.",
+    ),
+    defaults=Autoscale(),
+    intro="Lets the number of tasks follow their CPU use, instead of `count`. See "
+    "[Scale with the load](production.md#scale-with-the-load).",
+)
+
+
+def read_autoscale(group: Table) -> Autoscale | None:
+    """Read a group's policy, or return None if it has none."""
+    if not group.has("autoscale"):
+        return None
+    table = group.table("autoscale")
+    policy = Autoscale(**AUTOSCALE.read_all(table))
+    if group.ok("autoscale") and not table.has("max"):
+        table.error("max", "is required", "write the highest number of tasks, such as max = 10")
+    elif policy.min > policy.max and table.has("max") and table.ok("min", "max"):
+        table.error("min", f"{policy.min} is more than max = {policy.max}")
+    if policy.scale_down_after_ms > WINDOW_MS_MAX:
+        table.error("scale_down_after", f"must be at most {format_duration(WINDOW_MS_MAX)}")
+    table.close(_SYNONYMS)
+    return policy
+
+
+def check_autoscale(table: Table, group: GroupSpec, job_type: JobType) -> None:
+    """Record an error if the group is autoscaled but its count cannot follow its load."""
+    if group.autoscale is None:
+        return
+    if table.has("count"):
+        hint = "leave count out, and raise autoscale.min to get more tasks"
+        table.error("count", "conflicts with autoscale, which sets the count", hint)
+    if obstacle := _obstacle(group, job_type):
+        table.error("autoscale", *obstacle)
+
+
+def _obstacle(group: GroupSpec, job_type: JobType) -> tuple[str, str] | None:
+    """Return the problem and a hint, or None if the group can be autoscaled."""
+    remove = "leave autoscale out"
+    if group.everywhere or job_type is JobType.SYSTEM:
+        return "has no effect in a group that runs one task on every node", remove
+    if group.one_shot or job_type is not JobType.SERVICE:
+        return "has no effect on tasks that run to completion", remove
+    if group.at_most_one:
+        return "conflicts with at_most_one", remove
+    if mount := next((mount for mount in group.mounts if mount.is_sticky), None):
+        return (
+            f"conflicts with the local volume at {mount.target}, whose data is on one node",
+            "use a network volume or a tmpfs, or leave autoscale out",
+        )
+    if port := next((port for port in group.ports.values() if port.host), None):
+        return (
+            f"conflicts with the fixed host port {port.host}, which only one task on a node can have",
+            "use publish instead of host",
+        )
+    if not group.resources.cpu_milli:
+        return (
+            "needs a CPU reservation, because its target is a fraction of it",
+            "set resources.cpu",
+        )
+    return None
