@@ -132,6 +132,7 @@ class Node:
             outside.drivers, outside.clock, measuring.execs.note, outside.values.login
         )
         self._worker_loop = self._make_worker_loop()
+        self.local_tasks.attachments = self._worker_loop.attachments
         self._leases = LeaseKeeper(outside.write_lease, self._worker_loop.on_leased)
         self._heartbeats = self._make_heartbeats()
         self.registration = Registration(

@@ -10,6 +10,7 @@ from cube.api.slots import SlotsOfJobs, Unplaced, place_of
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.derived import Derived
 from cube.model.ids import NodeId, TaskId
+from cube.model.one_offs import one_off_id
 from cube.model.task import Task
 from cube.model.units import whole_number
 
@@ -145,6 +146,9 @@ def _by_name(state: ClusterState, reference: str) -> tuple[list[Task], Job | Non
     job_name, _, rest = reference.partition(".")
     group, _, slot_text = rest.rpartition(".")
     slot, job = whole_number(slot_text, 9), state.job_named(job_name)
+    if job is not None and slot_text.startswith("run"):
+        found = state.tasks_of_job(one_off_id(job.id, whole_number(slot_text[3:], 18) or 0))
+        return [task for task in found if task.name == reference], None
     if slot is None or job is None:
         return [], None
     tasks = [t for t in state.tasks_under(job) if t.group == group and t.slot == slot]

@@ -76,6 +76,7 @@ def task_view(task: Task, node: Node | None, group: GroupSpec | None, range_: st
         started_at=rfc3339(task.started_at_ms),
         finished_at=rfc3339(task.finished_at_ms),
         history=tuple(_history(entry) for entry in _by_time(task)),
+        one_off=bool(task.one_off),
     )
 
 

@@ -31,7 +31,7 @@ from cube.api.handlers import (
 from cube.api.handlers.cluster import cluster, join_tokens, keys, raft_snapshot, settings
 from cube.api.handlers.jobs import deployments, jobs, plans, purge, rebalance, runs, tags
 from cube.api.handlers.storage import operations, snapshots, space
-from cube.api.handlers.tasks import exec_sessions, stats, tasks
+from cube.api.handlers.tasks import exec_sessions, one_offs, stats, tasks
 from cube.api.limits.shares import Lane
 from cube.api.logs import job_logs, task_logs
 from cube.api.openapi.handler import document_of
@@ -133,6 +133,10 @@ _JOBS = (
     _route("POST", "/v1/jobs/{job}/start", _DEPLOYER, _WRITE, jobs.start_job),
     _route("GET", "/v1/jobs/{job}/runs", _VIEWER, _READ, runs.list_runs),
     _route("POST", "/v1/jobs/{job}/run", _DEPLOYER, _WRITE, runs.trigger_run, statuses=(201,)),
+    _route(
+        "POST", "/v1/jobs/{job}/tasks", _OPERATOR, _WRITE, one_offs.start_one_off,
+        body=one_offs.OneOffBody, statuses=(201,),
+    ),
     _route("GET", "/v1/jobs/{job}/versions", _VIEWER, _READ, jobs.list_versions),
     _route("GET", "/v1/jobs/{job}/why", _VIEWER, _READ, jobs.explain_job),
     _route("GET", "/v1/jobs/{job}/tags", _VIEWER, _READ, tags.show_tags),

@@ -68,7 +68,7 @@ EXAMPLES: dict[str, str] = {
         """,
     "exec": """
         cube exec shop.web.0  # a shell in the task
-        cube exec shop.web.0 -- ls -l /etc
+        cube exec shop/web -- ls -l /etc  # in any healthy task of the group
         cube exec shop.web.0 -- sh -c 'cat > /tmp/notes' < notes.txt
         """,
     "cp": """
@@ -182,6 +182,10 @@ EXAMPLES: dict[str, str] = {
         """,
     "task show": "cube task show shop.web.0",
     "task restart": "cube task restart shop.web.0",
+    "task run": """
+        cube task run shop/web -- ls -l /etc
+        cube task run --detach shop/web -- sleep 5
+        """,
     "task stop": "cube task stop shop.web.0",
     "task signal": """
         cube task signal shop.web.0  # SIGHUP: many programs read their settings again

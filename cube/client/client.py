@@ -349,11 +349,34 @@ class Client(VolumeClient):
     # Task operations
 
     def tasks(
-        self, job: str = "", group: str = "", node: str = "", state: str = ""
+        self,
+        job: str = "",
+        group: str = "",
+        node: str = "",
+        state: str = "",
+        *,
+        one_offs: bool = False,
     ) -> list[TaskView]:
-        """List the tasks that match the filters. `state` may be a comma-separated list."""
+        """List the tasks that match the filters. `state` may be a comma-separated list.
+
+        One-off tasks are included only with `one_offs` or `node`.
+        """
         path = "/v1/tasks"
-        return self._all(path, Page[TaskView], job=job, group=group, node=node, state=state)
+        found = self._all(path, Page[TaskView], job=job, group=group, node=node, state=state)
+        return [task for task in found if one_offs or node or not task.one_off]
+
+    def start_one_off(
+        self,
+        job: str,
+        group: str,
+        command: Sequence[str],
+        entrypoint: Sequence[str],
+        *,
+        slot: int,
+        attach: bool,
+    ) -> TaskView:
+        body = {"command": command, "entrypoint": entrypoint, "slot": slot, "attach": attach}
+        return self._write_json("POST", _job(job, "/tasks"), TaskView, {"group": group, **body})
 
     def task(self, task: str) -> TaskView:
         """Return the task with the given id, unique id prefix or name."""

@@ -61,6 +61,7 @@ class ExecSession:
         self._size: tuple[int, int] | None = None
         self._ended: ExecResult | None = None
         self.is_started = False
+        self.on_start: Callable[[], None] | None = None  # called once, before any output
 
     def close(self) -> None:
         with contextlib.suppress(OSError):
@@ -203,6 +204,8 @@ class ExecSession:
                 raise ApiProblem(msgspec.convert(control.problem, ProblemView))
         except msgspec.MsgspecError as error:
             raise BadAnswer(f"the agent's answer is not understood: {error}") from None
+        if control.started and not self.is_started and self.on_start is not None:
+            self.on_start()
         self.is_started = self.is_started or control.started
         if control.ended:
             self._ended = ExecResult(control.exit_code, control.reason)

@@ -216,6 +216,12 @@ class JobVersion(msgspec.Struct, frozen=True):
                 yield own[0], digest
 
 
+class OneOff(msgspec.Struct, frozen=True):
+    """The mark of a job that runs a one-off command. See cube.model.one_offs."""
+
+    is_attached: bool  # the task runs only while a client is connected to it
+
+
 class Job(msgspec.Struct, frozen=True, kw_only=True):
     """A job and its version history. Only commands from users or the leader change a job.
 
@@ -246,6 +252,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     addresses: dict[str, int] = {}
     # For each autoscaled group, the last change of its count and the last decision since then.
     scaling: dict[str, tuple[ScaleDecision, ...]] = {}
+    one_off: OneOff | None = None  # if set, `parent` and `run` are set as for a cron run
 
     @property
     def volumes_id(self) -> JobId:

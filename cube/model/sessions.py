@@ -53,6 +53,9 @@ class ExecOrder(
 
     With `tty`, the command gets a terminal of the given size and type, and all output goes to
     stdout. `files` describes the file operation that `argv` performs, if any.
+
+    With `attach`, the session starts a one-off task that is waiting for its client, and `argv` is
+    passed to the task's entrypoint. If `argv` is empty, the group's own command runs.
     """
 
     argv: tuple[str, ...]
@@ -61,10 +64,13 @@ class ExecOrder(
     rows: int = ROWS_DEFAULT
     columns: int = COLUMNS_DEFAULT
     term: str = ""
+    attach: bool = False
 
     def validation_error(self) -> str:
         """Return a sentence that explains why the request is invalid, or an empty string."""
-        if not self.argv or not self.argv[0]:
+        if self.attach and self.files is not None:
+            return "files do not come from a one-off command"
+        if not (self.argv[0] if self.argv else self.attach):
             return "argv is empty: there is no command"
         if any("\0" in argument for argument in (*self.argv, self.term)):
             return "a command cannot contain a NUL"
@@ -116,6 +122,8 @@ def program_of(order: ExecOrder) -> str:
     keep them. For a file operation, both the program and the operation are shown, because the
     driver may perform the operation without running the program.
     """
+    if not order.argv:
+        return "the group's command"
     if order.files is None:
         return one_line(order.argv[0], PROGRAM_CHARS_MAX)
     name, path = order.argv[0][:_COPY_PROGRAM_CHARS_MAX], order.files.path

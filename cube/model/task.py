@@ -102,9 +102,12 @@ class Task(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     # The lowest TCP port that the image exposes, or 0 if it has none. The node reports it when the
     # task starts, and only if the group has `ingress_image_port`.
     image_port: int = 0
+    one_off: int = 0  # the number of the one-off command that the task runs (cube.model.one_offs)
 
     @property
     def name(self) -> str:
+        if self.one_off:
+            return f"{self.job}.{self.group}.run{self.one_off}"
         return task_name(self.job, self.group, self.slot)
 
     @property

@@ -21,6 +21,7 @@ from cube.scheduler.deployments import evaluate_deployment
 from cube.scheduler.failures import failing_nodes
 from cube.scheduler.group_pass import NEW, GroupPass, Vacancy, count_by_node, placed_reason
 from cube.scheduler.locality import pin_to_partners, pin_to_volumes
+from cube.scheduler.one_offs import reconcile_one_off
 from cube.scheduler.slots import Slot, reap_surplus, reap_unwanted_slot, slots_of
 from cube.scheduler.volume_drains import spare_moving_tasks
 from cube.scheduler.work import (
@@ -51,6 +52,9 @@ def reconcile(
     tasks_of_job = state.tasks_of_job(job.id)
     for task in tasks_of_job:
         by_group.setdefault(task.group, []).append(task)
+    if job.one_off is not None:
+        reconcile_one_off(draft, tasks_of_job, is_attached=job.one_off.is_attached or job.deleted)
+        return draft.done()
     if job.spec.type is JobType.CRON:
         _reconcile_cron(draft)
         return draft.done()

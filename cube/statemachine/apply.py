@@ -42,6 +42,7 @@ from cube.statemachine.handlers import (
     levels,
     network,
     nodes,
+    one_offs,
     plans,
     proxy_job,
     purge,
@@ -123,6 +124,20 @@ _ClusterCommand = (
 )
 
 
+def _start_or_stop(
+    draft: Draft, body: c.StopJob | c.StartJob | c.TriggerJob | c.StartOneOff
+) -> Outcome:
+    match body:
+        case c.StopJob():
+            return jobs.stop(draft, body)
+        case c.StartJob():
+            return jobs.start(draft, body)
+        case c.TriggerJob():
+            return runs.trigger(draft, body)
+        case c.StartOneOff():
+            return one_offs.start(draft, body)
+
+
 def _dispatch(draft: Draft, body: c.Body) -> Outcome:
     match body:
         case c.ApplyPlan():
@@ -139,12 +154,8 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return jobs.roll_back(draft, body)
         case c.SteerDeployment():
             return deployments.steer(draft, body)
-        case c.StopJob():
-            return jobs.stop(draft, body)
-        case c.StartJob():
-            return jobs.start(draft, body)
-        case c.TriggerJob():
-            return runs.trigger(draft, body)
+        case c.StopJob() | c.StartJob() | c.TriggerJob() | c.StartOneOff():
+            return _start_or_stop(draft, body)
         case c.DeleteJob():
             return jobs.delete(draft, body)
         case c.PurgeJob():

@@ -370,10 +370,12 @@ class Draft:
         self.drop_job_if_over(task.job_id)
 
     def drop_job_if_over(self, job_id: JobId) -> None:
-        """Remove a deleted job once it has no tasks left."""
+        """Remove a deleted job or a one-off once it has no tasks left."""
         job = self._jobs.get(job_id)
-        if job is not None and job.deleted and not self._by_job.of(job_id):
-            self._drop_job(job)
+        if job is not None and (job.deleted or job.one_off) and not self._by_job.of(job_id):
+            if not job.deleted:
+                self.put_job(msgspec.structs.replace(job, deleted=True), "")
+            self._drop_job(self._jobs[job_id])
 
     def _index_ending(self, task: Task, *, is_ending: bool) -> None:
         """Update the index from volumes and directories to the stopping tasks that write to them.

@@ -173,7 +173,7 @@ class ExecAudit:
             remote=one_line(caller.remote, CALLER_CHARS_MAX),
             through=one_line(caller.through, CALLER_CHARS_MAX),
             program=program_of(order),
-            arguments=len(order.argv) - 1,
+            arguments=len(order.argv[1:]),
             tty=order.tty,
             begun_at_ms=self._clock.now_ms(),
         )

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from cube.cluster.state_feed import States
-from cube.model.cluster import ClusterState, in_mesh
+from cube.model.cluster import ClusterState, Job, in_mesh
 from cube.model.diagnostics.refusals import PORT_TAKEN
 from cube.model.errors import DriverFailed
 from cube.model.ids import NodeId
@@ -135,7 +135,7 @@ class LaunchNetworks:
         """Return the launch spec with environment variables added for stable service addresses."""
         state = self._states.state
         node, task = state.nodes.get(self._node_id), state.tasks.get(launch.task_id)
-        job = None if task is None else state.jobs.get(task.job_id)
+        job = None if task is None else _whole_job(state, task)
         if node is None or task is None or job is None:
             return launch
         env = variables(state, node, job) if task.driver == DriverName.PROCESS else {}
@@ -155,10 +155,16 @@ class LaunchNetworks:
         return msgspec.structs.replace(launch, env=env | launch.env, env_services={})
 
 
+def _whole_job(state: ClusterState, task: Task) -> Job | None:
+    """Return the task's job, or its parent for a one-off, whose own job has only one group."""
+    job = state.jobs.get(task.job_id)
+    return state.jobs.get(job.parent, job) if job is not None and job.one_off else job
+
+
 def _engine_names(state: ClusterState, task: Task) -> list[str]:
     """Return the aliases that stand in for links and SERVICE.NETWORK on the engine's networks."""
     job, group = state.jobs.get(task.job_id), state.group_of(task)
-    if job is None or group is None:
+    if job is None or group is None or task.one_off:
         return []
     links = [link.partition(":") for other in job.spec.groups.values() for link in other.links]
     own = (task.group, *group.aliases)
@@ -173,6 +179,6 @@ def _engine_names(state: ClusterState, task: Task) -> list[str]:
 
 def _partner_options(state: ClusterState, task: Task) -> DockerOptions:
     """Return the Docker options of the group whose network the task shares."""
-    job, group = state.jobs.get(task.job_id), state.group_of(task)
+    job, group = _whole_job(state, task), state.group_of(task)
     partner = None if job is None or group is None else job.spec.groups.get(group.partner)
     return DockerOptions() if partner is None else partner.docker

@@ -23,6 +23,7 @@ from cube.ports.driver import Driver
 from cube.ports.images import ImageStore
 from cube.ports.session import Session
 from cube.ports.volumes import VolumeStore
+from cube.worker.attachments import Attachments
 from cube.worker.checks import CheckAnswers
 from cube.worker.usage_history import UsageHistory
 
@@ -35,6 +36,10 @@ SESSIONS_MAX = 32
 STATS_REQUESTS_MAX = 4
 CPU_SAMPLES_TIMEOUT_S = 2.0  # the leader waits a second longer
 ARGV_CHARS_MAX = 500  # maximum length of a command in the node's log
+
+
+async def _not_logged(task: Task) -> AsyncIterator[LogChunk]:
+    yield LogChunk("stderr", f"cube: the output of {task.name} goes only to its client\n".encode())
 
 
 class DriverTasks:
@@ -52,6 +57,7 @@ class DriverTasks:
         `login_of` returns the registry credentials stored in a secret, and may raise DriverFailed.
         """
         self._login_of = login_of
+        self.attachments: Attachments | None = None  # set once the worker loop exists
         self._drivers = drivers
         self._clock = clock
         self._on_exec = on_exec
@@ -67,6 +73,8 @@ class DriverTasks:
     def logs(
         self, task: Task, *, streams: tuple[str, ...], tail: int | None, since_ms: int, follow: bool
     ) -> AsyncIterator[LogChunk]:
+        if self.attachments is not None and self.attachments.is_attached(task.id):
+            return _not_logged(task)
         return self._driver(task).logs(
             task.id, streams=streams, tail=tail, since_ms=since_ms, follow=follow
         )
@@ -128,7 +136,7 @@ class DriverTasks:
             )
         self._sessions += 1
         try:
-            session = await self._driver(task).open_exec(task.id, task.attempt, order)
+            session = await self._open_session(task, order)
         except BaseException as error:
             self._sessions -= 1
             # The caller disconnected while the command was starting, so the command may have run.
@@ -159,6 +167,12 @@ class DriverTasks:
             self._closing.add(closing)
             closing.add_done_callback(self._closing.discard)
             await asyncio.shield(closing)
+
+    async def _open_session(self, task: Task, order: ExecOrder) -> Session:
+        if not order.attach:
+            return await self._driver(task).open_exec(task.id, task.attempt, order)
+        assert self.attachments is not None
+        return await self.attachments.open(self._driver(task), task, order)
 
     async def _close_session(
         self, session: Session, number: int, actor: str, started_ms: int

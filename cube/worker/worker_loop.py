@@ -29,6 +29,7 @@ from cube.ports.driver import Driver
 from cube.ports.host_ports import HostPorts
 from cube.ports.prober import Prober
 from cube.trust.stored_values import StoredValues
+from cube.worker.attachments import Attachments
 from cube.worker.checks import named, reconsider, run_check
 from cube.worker.core import inputs as i
 from cube.worker.core import instructions as do
@@ -111,6 +112,7 @@ class WorkerLoop:
         soon. `on_checked` receives each health check result and its duration in milliseconds.
         """
         self._on_started = on_started
+        self.attachments = Attachments(states)
         self._worker = worker
         self._node_id = node_id
         self._drivers = drivers
@@ -333,6 +335,8 @@ class WorkerLoop:
         if name not in self._recovered_once:
             _log.info("recovered driver=%s found=%d", name, len(observations))
         self._note_recovery(name, None)
+        for seen in filter(self.attachments.is_abandoned, observations):
+            _ = self._spawn(self.attachments.stop(self._drivers[name], seen.task_id, seen.attempt))
         self._inputs.put_nowait(
             i.Recovered(instruction.token, tuple(map(self._hide_secrets, observations)))
         )
@@ -399,6 +403,8 @@ class WorkerLoop:
         slots = self._slots.setdefault((instruction.driver, kind), asyncio.Semaphore(_SLOTS[kind]))
         answer: i.Input
         try:
+            if isinstance(instruction, do.Prepare):
+                await self.attachments.wait_for_client(instruction.launch.task_id)
             async with self._app_slot(instruction), slots:
                 started_ms = self._clock.monotonic_ms()
                 seen = await self._call(instruction)
@@ -473,7 +479,7 @@ class WorkerLoop:
             await self._port_tests.check(launch, instruction.driver)
         launch = await self._networks.ready(launch)
         try:
-            return await driver.start(self._values.complete(launch))
+            return await self.attachments.start(driver, self._values.complete(launch))
         except DriverFailed as failure:
             raise await self._port_tests.explained(failure, launch) from failure
 

@@ -338,7 +338,9 @@ def _runs(state: ClusterState) -> list[str]:
             if not run.active and any(not state.tasks[task_id].ended for task_id in ids):
                 problems.append(f"run {run.run} of job {job.name} is over, and a task of it is not")
     for job in state.jobs.values():
-        if job.parent and not job.deleted and job.id not in claimed:
+        if job.one_off and len(state.ids_of_job(job.id)) != 1:
+            problems.append(f"one-off {job.id} does not have exactly one task")
+        if job.parent and not job.one_off and not job.deleted and job.id not in claimed:
             problems.append(f"job {job.id} is a run that no job knows")
         if job.parent and (len(job.versions) != 1 or job.spec.type is not JobType.BATCH):
             problems.append(f"run {job.id} is no batch job of one version")

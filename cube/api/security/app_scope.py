@@ -25,6 +25,7 @@ V = TypeVar("V")
 Outer = TypeVar("Outer")
 
 EXEC = "GET /v1/tasks/{task}/exec"
+ONE_OFF = "POST /v1/jobs/{job}/tasks"
 # All other routes are rejected. Other nodes do not filter forwarded reads. Therefore, add a route
 # here only if it looks up its objects in `Call.state` before forwarding the request or calling a
 # driver.
@@ -36,7 +37,7 @@ _OPEN_TO_APPS = """
     POST /v1/jobs/{job}/rollback, POST /v1/jobs/{job}/stop, POST /v1/jobs/{job}/start,
     GET /v1/jobs/{job}/belongings, POST /v1/jobs/{job}/purge,
     GET /v1/jobs/{job}/runs, POST /v1/jobs/{job}/run, GET /v1/jobs/{job}/versions, GET /v1/jobs/{job}/why,
-    GET /v1/jobs/{job}/tags, GET /v1/jobs/{job}/logs, GET /v1/deployments,
+    GET /v1/jobs/{job}/tags, GET /v1/jobs/{job}/logs, POST /v1/jobs/{job}/tasks, GET /v1/deployments,
     GET /v1/deployments/{deployment}, POST /v1/deployments/{deployment}/promote,
     POST /v1/deployments/{deployment}/pause, POST /v1/deployments/{deployment}/resume,
     POST /v1/deployments/{deployment}/fail, GET /v1/tasks, GET /v1/tasks/{task}, DELETE /v1/tasks/{task},
@@ -61,7 +62,7 @@ def role_for_apps(method: str, path: str, role: Role) -> Role | None:
     route = f"{method} {path}"
     if route not in APP_ROUTES:
         return None
-    return Role.DEPLOYER if route == EXEC else role
+    return Role.DEPLOYER if route in (EXEC, ONE_OFF) else role
 
 
 def view_for(state: ClusterState, app: str) -> ClusterState:

@@ -38,6 +38,7 @@ ACTIONS: Mapping[tuple[str, str], str] = {
     ("POST", "/v1/jobs/{job}/stop"): "stop job",
     ("POST", "/v1/jobs/{job}/start"): "start job",
     ("POST", "/v1/jobs/{job}/run"): "run cron job now",
+    ("POST", "/v1/jobs/{job}/tasks"): "run one-off command",
     ("POST", "/v1/deployments/{deployment}/promote"): "promote deployment",
     ("POST", "/v1/deployments/{deployment}/pause"): "pause deployment",
     ("POST", "/v1/deployments/{deployment}/resume"): "resume deployment",

@@ -124,7 +124,7 @@ def _print_job(settings: Settings, client: Client, job: JobView) -> None:
         f"{style.state(job.status)}   created {age(job.created_at)} ago"
     )
     runs_to_completion = job.type in ("batch", "cron")
-    tasks = present(client.tasks(job.name))
+    tasks = present(client.tasks(job.name, one_offs=True))
     if not runs_to_completion:
         _print_rollout(client, job)
     rows = [

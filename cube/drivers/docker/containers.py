@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
+import typing
 
 import docker.errors
 import msgspec
@@ -48,6 +49,14 @@ NAME_RETRY_S = 0.1
 NOT_EXECUTED = (126, 127)
 INIT_FATAL = "[FATAL tini"
 INIT_LINES = 5
+
+
+class Attachable(typing.Protocol):
+    """A session that must be connected before its container starts. See attach.py."""
+
+    def configured(self, config: Raw) -> Raw: ...
+
+    def connect(self, container_id: str, api_version: str) -> None: ...
 
 
 def find(client: Client, node_labels: NodeLabels, task_id: TaskId, attempt: int) -> Raw | None:
@@ -197,7 +206,13 @@ def _is_copy(client: Client, listed: Raw) -> bool:
 
 
 def start(
-    client: Client, node_labels: NodeLabels, launch: Launch, config: Raw, *, is_first: bool
+    client: Client,
+    node_labels: NodeLabels,
+    launch: Launch,
+    config: Raw,
+    *,
+    is_first: bool,
+    session: Attachable | None = None,
 ) -> Observation:
     """Start the attempt unless it has already been started, and return its state.
 
@@ -207,7 +222,13 @@ def start(
     older = [] if is_first else _earlier_attempts(client, node_labels, launch)
     if launch.clears_image_labels:
         config = with_image_labels_cleared(client, config)
+    if session is not None:
+        config = session.configured(config)
     container_id, status = _create(client, node_labels, launch, config)
+    if session is not None:
+        if status != "created":
+            raise DriverFailed("attempt_superseded", "the command has already run", transient=False)
+        session.connect(container_id, client.api_version)
     if status == "created":
         _retire(client, older)
         _start_created(client, container_id, launch)

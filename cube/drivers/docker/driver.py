@@ -15,13 +15,14 @@ from functools import partial
 
 import msgspec
 
-from cube.drivers.docker import containers, image_store, mesh, networks
+from cube.drivers.docker import attach, containers, image_store, mesh, networks
 from cube.drivers.docker.confinement import Confinement, Identities
+from cube.drivers.docker.containers import Attachable
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.engine.failures import engine_down
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
 from cube.drivers.docker.events import EventStream, report_if_crashed
-from cube.drivers.docker.exec import Prepared, execute, kill_exec, left_over
+from cube.drivers.docker.exec import Prepared, execute, kill_leftovers, left_over
 from cube.drivers.docker.exit_causes import ExitTracker
 from cube.drivers.docker.health import ContainerStatus, container_status
 from cube.drivers.docker.images import Images
@@ -234,22 +235,9 @@ class DockerDriver:
             raise failures.exceptions[0] from None
         if leftovers and (self._ending is None or self._ending.done()):
             self._ending = asyncio.create_task(
-                self._kill_leftover_execs(leftovers), name="docker leftovers"
+                kill_leftovers(self._engine, leftovers), name="docker leftovers"
             )
         return [seen for task in inspections if (seen := task.result()).state is not RunState.GONE]
-
-    async def _kill_leftover_execs(self, leftovers: list[Prepared]) -> None:
-        """Kill leftover exec processes in the background, so task supervision is not delayed.
-
-        Any exec process that this pass misses will be found later.
-        """
-        for leftover in leftovers:
-            log.warning(
-                "docker_exec_left_over exec=%s container=%s",
-                leftover.exec_id,
-                leftover.container_id,
-            )
-            await kill_exec(self._engine, leftover)
 
     # -- attempts ---------------------------------------------------------------------------------
 
@@ -270,14 +258,17 @@ class DockerDriver:
             await self._engine.call(partial(networks.make, launch=launch))
         return digest
 
-    async def start(self, launch: Launch) -> Observation:
+    async def start_attached(self, launch: Launch, order: ExecOrder) -> tuple[Observation, Session]:
+        return await attach.start_attached(self._engine, order, partial(self.start, launch))
+
+    async def start(self, launch: Launch, session: Attachable | None = None) -> Observation:
         check_allowed(launch, self._settings.allow)
         identity = (launch.task_id, launch.attempt)
         async with self._lock(launch.task_id):
             await self._revived.over(launch.task_id)
             self._starting.add(identity)
             try:
-                seen = await self._start(launch)
+                seen = await self._start(launch, session)
             finally:
                 self._starting.discard(identity)
                 self._parent_group.update_soon()
@@ -286,12 +277,12 @@ class DockerDriver:
             self._attempts[launch.task_id] = launch.attempt
         return seen
 
-    async def _start(self, launch: Launch) -> Observation:
+    async def _start(self, launch: Launch, session: Attachable | None) -> Observation:
         is_first = self._is_listed and launch.task_id not in self._attempts
         restored: set[str] = set()
         while True:
             try:
-                return await self._try_start(launch, is_first=is_first)
+                return await self._try_start(launch, session, is_first=is_first)
             except DriverFailed as failure:
                 if failure.code in restored or not await self._restore_missing(
                     launch, failure.code
@@ -299,7 +290,9 @@ class DockerDriver:
                     raise
                 restored.add(failure.code)
 
-    async def _try_start(self, launch: Launch, *, is_first: bool) -> Observation:
+    async def _try_start(
+        self, launch: Launch, session: Attachable | None, *, is_first: bool
+    ) -> Observation:
         facts, image = await self._engine.facts(), await self._images.name_of(launch)
         launch = await self._file_mounts.provide(
             self._engine, mesh.with_resolver(launch), image, facts
@@ -311,7 +304,9 @@ class DockerDriver:
 
         def start(client: Client, endpoint: mesh.Endpoint) -> Observation:
             def start_with(request: Raw) -> Observation:
-                return containers.start(client, self._labels, launch, request, is_first=is_first)
+                return containers.start(
+                    client, self._labels, launch, request, is_first=is_first, session=session
+                )
 
             log_driver = facts["log_driver"]
             config = container_config(launch, self._labels, self._settings, log_driver, endpoint)

@@ -276,3 +276,12 @@ async def _kill_inside(engine: Engine, prepared: Prepared, pid: int) -> None:
         client.exec_start(created["Id"], detach=True)
 
     await engine.call(kill, timeout_ms=int(KILL_S * 1000))
+
+
+async def kill_leftovers(engine: Engine, leftovers: list[Prepared]) -> None:
+    """Kill the exec processes of an earlier agent. Any that this pass misses are found later."""
+    for leftover in leftovers:
+        log.warning(
+            "docker_exec_left_over exec=%s container=%s", leftover.exec_id, leftover.container_id
+        )
+        await kill_exec(engine, leftover)

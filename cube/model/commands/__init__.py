@@ -30,6 +30,7 @@ from cube.model.commands.jobs import (
     RollBackJob,
     ScaleJob,
     StartJob,
+    StartOneOff,
     SteerDeployment,
     StopJob,
     StopTask,
@@ -138,6 +139,7 @@ __all__ = [
     "SetLabels",
     "SetNodeStatus",
     "StartJob",
+    "StartOneOff",
     "StartRebalance",
     "SteerDeployment",
     "StopJob",
@@ -184,6 +186,7 @@ Body = (
     | StopJob
     | StartJob
     | TriggerJob
+    | StartOneOff
     | DeleteJob
     | PurgeJob
     | RestartTask

@@ -92,6 +92,19 @@ class TriggerJob(msgspec.Struct, frozen=True, tag="trigger"):
     job: str
 
 
+class StartOneOff(msgspec.Struct, frozen=True, kw_only=True, tag="start_one_off"):
+    """A command to run a one-off task on a node. See cube.model.one_offs."""
+
+    job: str
+    group: str
+    slot: int
+    node_id: NodeId
+    task_id: TaskId
+    command: tuple[str, ...] = ()
+    entrypoint: tuple[str, ...] = ()
+    is_attached: bool = False
+
+
 class DeleteJob(msgspec.Struct, frozen=True, tag="delete_job"):
     job: str
 

@@ -71,6 +71,7 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
     finished_at: str | None
     history: tuple[HistoryView, ...]
     checks: tuple[CheckView, ...] | msgspec.UnsetType = msgspec.UNSET
+    one_off: bool = False  # the task runs a one-off command, and is not one of its group's replicas
 
 
 class TaskSignalled(msgspec.Struct, frozen=True):

@@ -231,7 +231,7 @@ class _JobPartBuilder:
                 self._clients[address] = client
             if place.is_mine:
                 self._add_local(task, address, networks, group)
-            if task.ended:
+            if task.ended or task.one_off:  # a one-off has no names and receives no traffic
                 continue
             if task.number:
                 hostnames[address] = self._hostnames(task, group, place)

@@ -48,7 +48,7 @@ from cube.statemachine.draft import Draft
 NAMED_MAX = 5  # maximum number of names listed in a message
 # These commands start a job's tasks, so the job's spec must pass the ownership checks. Stopping or
 # deleting a job is always allowed.
-_Starting = c.ScaleJob | c.RestartJob | c.RollBackJob | c.StartJob | c.TriggerJob
+_Starting = c.ScaleJob | c.RestartJob | c.RollBackJob | c.StartJob | c.TriggerJob | c.StartOneOff
 _ADVANCING = (DeploymentAction.PROMOTE, DeploymentAction.RESUME)
 
 

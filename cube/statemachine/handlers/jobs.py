@@ -11,7 +11,16 @@ from cube.model.lifecycle import Desired
 from cube.model.outcome import Done, JobAccepted, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers import cycles, deployments, images, network, runs, sites, stored
+from cube.statemachine.handlers import (
+    cycles,
+    deployments,
+    images,
+    network,
+    one_offs,
+    runs,
+    sites,
+    stored,
+)
 from cube.statemachine.handlers.autoscaling import with_current_counts
 from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volumes import follow_spec, mark_external, moved_volumes, retire
@@ -232,8 +241,9 @@ def stop(draft: Draft, body: c.StopJob) -> Outcome:
     job = draft.job_named(body.job)
     if job is None:
         return _missing(body.job)
+    had_one_offs = one_offs.stop_all(draft, job)
     if job.stopped:
-        return Done(changed=False)
+        return Done(changed=had_one_offs)
     job = deployments.close(draft, runs.stop_all(draft, job), "the job was stopped")
     draft.put_job(msgspec.structs.replace(job, stopped=True), "stopped")
     for task in draft.tasks_of_job(job.id):
@@ -275,5 +285,6 @@ def delete(draft: Draft, body: c.DeleteJob) -> Outcome:
     mark_external(draft, job)
     retire(draft, draft.volumes_under(job.id))
     runs.forget_all(draft, job)
+    one_offs.forget_all(draft, job)
     runs.remove_tasks(draft, job)
     return Done()

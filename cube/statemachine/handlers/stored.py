@@ -306,7 +306,7 @@ def _needs(draft: Draft, job: Job, key: str) -> bool:
         return False
     if not job.parent and not using.isdisjoint({job.version, deployments.last_stable(job)}):
         return True
-    if job.parent:
+    if job.parent and not job.one_off:
         parent = draft.job(job.parent)
         if parent is not None and parent.cron is not None:
             return any(run.job_id == job.id for run in parent.cron.active)

@@ -82,6 +82,8 @@ def restart(draft: Draft, body: c.RestartTask) -> Outcome:
     task = draft.task(body.task_id)
     if task is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no task {body.task_id}")
+    if task.one_off:
+        return Rejected(RejectReason.REFUSED, f"{task.name} is a one-off command, which runs once")
     if not task.live:
         state = "has ended" if task.ended else "is being stopped"
         return Rejected(RejectReason.REFUSED, f"{task.name} {state}: it is not restarted")

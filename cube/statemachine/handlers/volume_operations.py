@@ -199,6 +199,10 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
         return f"the volumes {', '.join(volume_set.named_volumes)} must be handled together"
     if request.kind is OperationKind.BACKUP:
         return ""
+    # A drain waits for one-offs by itself, and would take a refusal as final.
+    for task in () if request.as_name or request.for_drain else tasks_of_set(state, volume_set):
+        if task.one_off and not task.ended:
+            return f"the one-off command {task.name} is using the volume; wait for it, or stop it"
     target = state.nodes[request.target]
     if not request.as_name and not target.accepts_tasks:
         return f"node {target.name} takes no new tasks"

@@ -189,7 +189,8 @@ def conclude(local: LocalTask, cause: Cause, step: StepContext) -> None:
         )
         _remove(local)
         return
-    if cause.reason in NO_FAILURES:
+    # A one-off command never runs twice, even if it was interrupted.
+    if cause.reason in NO_FAILURES and not (local.task is not None and local.task.one_off):
         pause_ms = INTERRUPTION_PAUSE_MS if cause.reason in (INTERRUPTED, VANISHED) else 0
         message = f"{cause.message} (attempt {local.attempt + 1})"
         _schedule_next_attempt(local, cause, message, step.now_ms + pause_ms)

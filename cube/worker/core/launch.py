@@ -201,6 +201,8 @@ def launch_network(task: Task, group: GroupSpec) -> LaunchNetwork | None:
     """Return the task's network settings, or None if it does not use the cluster network."""
     if task.driver == DriverName.PROCESS or group.docker.network_mode:
         return None
+    if task.one_off:
+        return LaunchNetwork((), group.networks or (task.job,))
     scoped = [entry.partition(":")[2] for entry in group.network_aliases]
     short = (task.group, *group.aliases, *scoped)
     names = (

@@ -16,11 +16,13 @@ from cube.worker.core.local_task import LocalTask, Phase
 def is_partner(other: LocalTask, follower: LocalTask) -> bool:
     """Return True if `other` is the task that should provide the network for `follower`."""
     follower_task, other_task = follower.task, other.task
-    if (
-        follower_task is None
-        or other_task is None
-        or (follower_task.job_id, follower.group.partner) != (other_task.job_id, other_task.group)
-    ):
+    if follower_task is None or other_task is None or other_task.one_off:
+        return False
+    # A one-off is a separate job with the name of its parent.
+    is_same_job = follower_task.job_id == other_task.job_id or (
+        follower_task.one_off and follower_task.job == other_task.job
+    )
+    if not is_same_job or follower.group.partner != other_task.group:
         return False
     is_everywhere = follower.group.everywhere or follower.job_type is JobType.SYSTEM
     return is_everywhere or follower_task.slot == other_task.slot

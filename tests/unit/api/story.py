@@ -124,6 +124,7 @@ STORY: list[Any] = [
     lambda api: api.cluster.explanations.append(NO_ROOM), ("GET", "/v1/jobs/shop/why"),
     ("POST", "/v1/jobs/shop/rollback", {"version": 1}), ("POST", "/v1/jobs/shop/restart"),
     ("POST", "/v1/tasks/shop.web.0/restart"), ("DELETE", "/v1/tasks/shop.web.1"),
+    ("POST", "/v1/jobs/shop/tasks", {"group": "web", "command": ["./manage.py", "migrate"]}),
     ("POST", "/v1/jobs/shop/stop"), ("POST", "/v1/jobs/shop/start"), ("GET", "/v1/jobs/shop/belongings"),
     ("DELETE", "/v1/jobs/shop"), ("POST", "/v1/jobs/shop/purge", {"version": 0, "keys": ["secret=db"]}),
     ("DELETE", "/v1/secrets/db-user"), ("DELETE", "/v1/configs/motd"),
@@ -210,7 +211,7 @@ def finish_restore(api: Served) -> None:
 def with_volumes(api: Served) -> None:
     """Add a volume used by the cron run's task, an unused volume and some garbage to collect."""
     state = api.world.state
-    child = next(job for job in state.jobs.values() if job.parent)
+    child = next(job for job in state.jobs.values() if job.parent and not job.one_off)
     placement = c.GroupPlacement(child.id, child.version, "dump", (0,), (0,), ((),))
     api.world.do(c.ApplyPlan(TERM, "run", (state.node_names["n1"],), (placement,)))
     api.local_tasks.volumes |= {"backup": True, "old": True}

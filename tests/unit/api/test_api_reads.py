@@ -47,7 +47,7 @@ async def test_task_node_and_job_responses_have_the_documented_fields() -> None:
             "id", "name", "job", "group", "slot", "version", "attempt", "node_id", "node_name",
             "state", "desired", "health", "driver", "image", "handle", "address", "ports",
             "restarts", "exit_code", "oom_killed", "reason", "message", "created_at", "started_at",
-            "finished_at", "history", "fence", "image_digest", "ip", "oom_kills", "checks",
+            "finished_at", "history", "fence", "image_digest", "ip", "oom_kills", "checks", "one_off",
         }  # fmt: skip
         assert found["name"] == "shop.web.0" and found["node_name"] == "n1"
         assert found["address"] == "10.0.0.1" and found["health"] is None

@@ -88,7 +88,7 @@ DOES_NOT_ASK = {
         cluster join-token rm, cluster settings, context use, deployment pause, deployment resume,
         node cordon, node label, node uncordon, node undrain, raft transfer, start""",
     "it removes only caches and keys that Cube replaces by itself": "cluster rotate-keys, node gc",
-    "the user names the program that it runs": "exec",
+    "the user names the program that it runs": "exec, task run",
 }
 # The API never asks for confirmation, so each destructive route is mapped to the CLI command that
 # prompts the user before calling it.
@@ -120,7 +120,7 @@ HARMLESS_ROUTES = """
     POST /v1/cluster/rotate-keys, POST /v1/configs, POST /v1/deployments/{deployment}/fail,
     POST /v1/deployments/{deployment}/pause, POST /v1/deployments/{deployment}/promote,
     POST /v1/deployments/{deployment}/resume, POST /v1/jobs/plan, POST /v1/jobs/validate,
-    POST /v1/jobs/{job}/restart, POST /v1/jobs/{job}/run,
+    POST /v1/jobs/{job}/restart, POST /v1/jobs/{job}/run, POST /v1/jobs/{job}/tasks,
     POST /v1/jobs/{job}/scale, POST /v1/jobs/{job}/start, POST /v1/jobs/{job}/stop,
     POST /v1/nodes/{node}/gc, POST /v1/nodes/{node}/plan,
     POST /v1/raft/snapshot, POST /v1/raft/transfer, POST /v1/rebalance,

@@ -28,6 +28,7 @@ node ls | node show n1 | node cordon n1 | node uncordon n1 | node label n1 zone=
 node rm n1 | node gc n1 --plan
 rebalance --plan | rebalance
 task show shop.web.0 | task show nix | task stop shop.web.0 | task restart shop.web.1
+task run --detach shop/web
 service ls | service ls shop | service resolve nix
 events | events --topic secret
 raft members | raft transfer

@@ -9,7 +9,7 @@ import pytest
 
 from cube.api.handlers.services import services_of
 from cube.model import commands as c
-from cube.model.ids import NodeId
+from cube.model.ids import NodeId, TaskId
 from cube.model.job import (
     CheckSpec,
     CheckType,
@@ -115,6 +115,17 @@ def test_unhealthy_task_gets_connections_only_if_no_task_is_healthy() -> None:
     assert cluster.service("n1", "shop", "db").endpoints == (Endpoint(address(one, 1)),)
     cluster.report(two.id, "running", health=Health.HEALTHY)
     assert cluster.service("n1", "shop", "db").endpoints == (Endpoint(address(two, 1)),)
+
+
+def test_one_off_can_use_the_network_but_has_no_name_and_gets_no_connections() -> None:
+    cluster = shop("n1")
+    [db] = cluster.run("shop", "db", "n1")
+    before, task_id = cluster.service("n1", "shop", "db"), TaskId("0" * 16)
+    cluster.do(c.StartOneOff(job="shop", group="db", slot=0, node_id=db.node_id, task_id=task_id))
+    task = cluster.report(task_id, "running")
+    assert cluster.service("n1", "shop", "db") == before
+    clients = cluster.plan("n1").clients
+    assert clients[address(task, 1)] == clients[address(db, 1)]
 
 
 def test_task_is_removed_from_endpoints_as_soon_as_it_is_asked_to_stop() -> None:

@@ -24,7 +24,7 @@ from cube.api.security.browsers import EXEC_PROTOCOL, protocols_of
 from cube.api.streams import access_problem, client_is_gone, is_still_authorised
 from cube.model.cluster import Node
 from cube.model.errors import CubeError
-from cube.model.lifecycle import NodeStatus
+from cube.model.lifecycle import Desired, NodeStatus
 from cube.model.sessions import (
     MESSAGE_BYTES_MAX,
     STREAM_BYTES,
@@ -147,7 +147,7 @@ async def _serve(call: Call, task: Task, socket: web.WebSocketResponse) -> None:
                 lambda: False,
                 call,
                 _pump_input(socket, session),
-                _pump_output(call, task, socket, session),
+                _pump_output(call, task, socket, session, is_attached=order.attach),
             )
     except Problem as problem:
         await _send_problem(call, socket, problem)
@@ -222,7 +222,9 @@ async def _pump_input(socket: Socket, session: Session) -> None:
                 return
 
 
-async def _pump_output(call: Call, task: Task, socket: Socket, session: Session) -> None:
+async def _pump_output(
+    call: Call, task: Task, socket: Socket, session: Session, *, is_attached: bool
+) -> None:
     """Send the command's output to the client, followed by its exit code."""
     async for piece in session.output():
         await socket.send_bytes(STREAM_BYTES[piece.stream] + piece.data)
@@ -230,7 +232,9 @@ async def _pump_output(call: Call, task: Task, socket: Socket, session: Session)
     code = await session.exit_code()
     now = call.api.cluster.state().tasks.get(task.id)
     is_over = now is None or now.ended or now.attempt != task.attempt
-    reason = "the task has finished" if code is None or is_over else ""
+    reason = "the task has finished" if code is None or (is_over and not is_attached) else ""
+    if is_attached and now is not None and now.desired is not Desired.RUN:
+        reason = f"the command was stopped ({now.desired_reason.replace('_', ' ')})"
     await _send(socket, FromCommand(ended=True, exit_code=code, reason=reason))
 
 

@@ -45,6 +45,7 @@ function Known({ task, name }) {
   const checks = useAsked(`/v1/tasks/${name}`, again).value?.checks ?? [];
   const stats = useUsage(task);
   const restart = () => ask({ title: `Restart ${name}`, text: "It ends and starts again on the same node.", button: "Restart", done: `${name} restarts.`, command: `cube task restart ${name}`, run: () => api.post(`/v1/tasks/${task.id}/restart`) });
+  const stop = () => ask({ title: `Stop ${name}`, text: "This one-off command ends, and does not run again.", button: "Stop", done: `${name} is stopping.`, command: `cube task stop ${name}`, run: () => api.remove(`/v1/tasks/${task.id}`) });
   const look = lookOf(task);
   const ports = Object.entries(task.ports).map(([port, { host, target }]) => html`<div><a href="http://${task.address}:${host}/" target="_blank" rel="noreferrer">${task.address}:${host}</a> <span class="soft">→ ${target} ${port}</span></div>`);
   return html`
@@ -53,7 +54,7 @@ function Known({ task, name }) {
         <h1><${Mark} look=${look} label=${wordOf(task)} />${task.name}</h1>
         <p class="row dots"><span class="state ${look}">${wordOf(task)}</span><span><${NodeLink} name=${task.node_name} /></span><span>v${task.version}</span>${task.state === "running" && html`<span>up <${Age} at=${task.started_at} /></span>`}</p>
         ${task.message && look !== "ok" && html`<p class="state ${look}">${task.message}</p>`}</div>
-      <div class="row">${may("deployer") && html`<button onClick=${restart}>Restart</button>`}</div>
+      <div class="row">${may("deployer") && (task.one_off ? html`<button class="danger" onClick=${stop}>Stop…</button>` : html`<button onClick=${restart}>Restart</button>`)}</div>
     </header>
     <div class="split">
       <div>${task.node_id && html`<${Logs} key=${task.id} name=${task.name} path=${`/v1/tasks/${task.id}/logs?format=json`} />`}${stats.at.length > 1 && html`<${Charts} stats=${stats} />`}${task.node_id && may("operator") && html`<${TerminalPanel} task=${task} />`}</div>

@@ -244,6 +244,8 @@ class DrainWatch:
         Batch tasks stay because they may finish on their own. A task also stays if it cannot move,
         because its volumes stay or because its group runs on every node.
         """
+        if task.one_off:
+            return task.desired == "run"
         if self._volumes is not None and self._volumes.takes_along(task.name):
             return False
         key = f"{task.job}/{task.group}"

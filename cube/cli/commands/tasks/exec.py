@@ -9,84 +9,115 @@ import signal
 import sys
 import termios
 import tty
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from cube.cli.context import Settings, command
 from cube.cli.exits import CONFLICT, FAILED, NOT_FOUND, USAGE, CommandError, clean
-from cube.cli.names import job_of
+from cube.cli.names import find_group, job_of, names_group
 from cube.cli.output import note
 from cube.client.client import Client
 from cube.model.sessions import COLUMNS_DEFAULT, ROWS_DEFAULT, ExecOrder
+
+if TYPE_CHECKING:
+    from cube.client.conversation import ExecSession
 
 SHELL = ("sh",)  # default command for a terminal session
 REASON_CHARS_MAX = 500  # maximum length of the agent's message explaining why the command ended
 _EXIT_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
 
+def session_options(function: Callable[..., int]) -> Callable[..., int]:
+    """Add the options that control a command's terminal and input."""
+    options = (
+        click.option(
+            "-t/-T",
+            "--tty/--no-tty",
+            "is_terminal",
+            default=None,
+            help="Allocate a terminal, or not (default: if standard input and output are terminals).",
+        ),
+        click.option(
+            "-i",
+            "interactive",
+            is_flag=True,
+            hidden=True,
+            expose_value=False,
+            help="Accepted for compatibility; input is always passed on.",
+        ),
+        click.option("-n", "--no-stdin", is_flag=True, help="Do not pass standard input on."),
+    )
+    for option in reversed(options):
+        function = option(function)
+    return function
+
+
 @command("exec", context_settings={"allow_interspersed_args": False})
-@click.option(
-    "-t/-T",
-    "--tty/--no-tty",
-    "is_terminal",
-    default=None,
-    help="Allocate a terminal, or not (default: if standard input and output are terminals).",
-)
-@click.option(
-    "-i",
-    "interactive",
-    is_flag=True,
-    hidden=True,
-    help="Accepted for compatibility; input is always passed on.",
-)
-@click.option("-n", "--no-stdin", is_flag=True, help="Do not pass standard input on.")
+@session_options
 @click.argument("name", metavar="TASK")
 @click.argument("argv", metavar="[--] COMMAND...", nargs=-1, type=click.UNPROCESSED)
 def exec_command(
-    settings: Settings,
-    is_terminal: bool | None,
-    interactive: bool,
-    no_stdin: bool,
-    name: str,
-    argv: tuple[str, ...],
+    settings: Settings, is_terminal: bool | None, no_stdin: bool, name: str, argv: tuple[str, ...]
 ) -> int:
     """Run a command in a running task, on any node.
 
     Standard input and the exit code are passed through. On a terminal, the command defaults to
-    `sh`. If a job has only one running task, you can give the job's name instead of the task's.
+    `sh`. Instead of a task, you can name JOB/GROUP to use one of the group's healthy tasks, or a
+    job that has only one running task.
     """
     if argv[:1] == ("--",):
         argv = argv[1:]
-    has_terminal = sys.stdin.isatty() and sys.stdout.isatty() and not no_stdin
-    with_terminal = has_terminal if is_terminal is None else is_terminal
-    if not argv and not with_terminal:
+    order = order_for(argv or SHELL, is_terminal, no_stdin)
+    if not argv and not order.tty:
         raise CommandError(
             USAGE, "nothing to run: name a command", hint=f"cube exec {name} -- COMMAND"
         )
+    client = settings.client
+    task_id = _task_in_group(client, name) if names_group(name) else _task_of(client, name)
+    return converse(client.exec(task_id, order), order, no_stdin)
+
+
+def order_for(
+    argv: tuple[str, ...], is_terminal: bool | None, no_stdin: bool, *, attach: bool = False
+) -> ExecOrder:
+    """Return the order to run `argv` with this process's terminal. May raise CommandError."""
+    has_terminal = sys.stdin.isatty() and sys.stdout.isatty() and not no_stdin
+    with_terminal = has_terminal if is_terminal is None else is_terminal
     rows, columns = _terminal_size()
     order = ExecOrder(
-        argv=argv or SHELL,
+        argv=argv,
         tty=with_terminal,
         rows=rows,
         columns=columns,
         term=os.environ.get("TERM", "")[:64] if with_terminal else "",
+        attach=attach,
     )
     if problem := order.validation_error():
         raise CommandError(USAGE, problem)
-    client = settings.client
-    task_id = _task_of(client, name)
-    conversation = client.exec(task_id, order)
+    return order
+
+
+def converse(conversation: ExecSession, order: ExecOrder, no_stdin: bool) -> int:
+    """Connect the session to this process's streams until it ends, and return the exit code."""
     with contextlib.closing(conversation), _resize_wakeup_fd() as wake:
 
         def on_wake() -> None:
-            if with_terminal:
+            if order.tty:
                 conversation.resize(*_terminal_size())
 
         outs = {1: sys.stdout.fileno(), 2: sys.stderr.fileno()}
         stdin = None if no_stdin else sys.stdin.fileno()
-        with _raw_terminal(with_terminal and sys.stdin.isatty()):
+        with contextlib.ExitStack() as terminal:
+
+            def on_start() -> None:
+                # Until now, Ctrl-C must interrupt this process, because an image pull can be slow.
+                terminal.enter_context(_raw_terminal(order.tty and sys.stdin.isatty()))
+
+            if not order.attach:
+                on_start()
+            conversation.on_start = on_start if order.attach else None
             ended = conversation.run(stdin, outs, wake, on_wake)
     reason = ended.reason[:REASON_CHARS_MAX]
     if ended.exit_code is None:
@@ -94,6 +125,16 @@ def exec_command(
     if reason:
         note(f"cube: {clean(reason)}")
     return ended.exit_code
+
+
+def _task_in_group(client: Client, name: str) -> str:
+    """Return a running task of the group, preferring healthy ones that are not being stopped."""
+    job, group = find_group(client, name)
+    running = client.tasks(job.name, group, state="running")
+    if not running:
+        hint = f"cube task run {job.name}/{group} -- COMMAND\ncube why {job.name}"
+        raise CommandError(NOT_FOUND, f"{job.name}/{group} has no running task", hint=hint)
+    return min(running, key=lambda t: (t.desired != "run", t.health not in (None, "healthy"))).id
 
 
 def _task_of(client: Client, name: str) -> str:

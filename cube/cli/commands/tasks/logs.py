@@ -130,7 +130,7 @@ def _parse_selector(client: Client, name: str) -> Wanted:
         return Wanted(job)
     task = client.task(task_id)
     # A task name identifies a slot, so it also selects future tasks in that slot.
-    if task.name == name:
+    if task.name == name and not task.one_off:
         return Wanted(job, task.group, task.slot)
     return Wanted(job, task_id=task.id)
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 import click
 
+from cube.cli.commands.tasks.one_off import task_run
 from cube.cli.context import Settings, command, group
 from cube.cli.exits import clean
 from cube.cli.job_state import ENDED
@@ -39,7 +40,7 @@ def ps(settings: Settings, job: str | None, all_: bool, node: str, state: str) -
     job_view = client.job(job) if job else None
 
     def read() -> list[TaskView]:
-        tasks = client.tasks(job or "", "", node, state)
+        tasks = client.tasks(job or "", "", node, state, one_offs=True)
         return tasks if all_ or state else present(tasks)
 
     shown = listing(settings, client, "/v1/tasks", read, job=job or "", node=node, state=state)
@@ -201,5 +202,5 @@ def task_signal(settings: Settings, name: str, signal: str) -> None:
     note(f"sent {result.signal} to {result.name}")
 
 
-for item in (task_show, task_restart, task_stop, task_signal):
+for item in (task_run, task_show, task_restart, task_stop, task_signal):
     task.add_command(item)

@@ -29,7 +29,28 @@ CLOSED_TO_APPS = """GET /metrics, GET /v1/rebalance, GET /v1/nodes/{node}/stats,
 def test_every_viewer_and_deployer_route_explicitly_allows_or_denies_app_tokens() -> None:
     routes = {f"{r.method} {r.path}" for r in ROUTES if r.role in (Role.VIEWER, Role.DEPLOYER)}
     assert routes - APP_ROUTES == {one.strip() for one in CLOSED_TO_APPS.split(",")}
-    assert APP_ROUTES - routes == {"GET /v1/tasks/{task}/exec"}
+    assert APP_ROUTES - routes == {"GET /v1/tasks/{task}/exec", "POST /v1/jobs/{job}/tasks"}
+
+
+async def test_app_token_runs_valid_one_offs_only_in_its_own_jobs() -> None:
+    async with served(access=Access(tokens=True)) as api:
+        api.world.do(c.CreateToken("0000000a", secret_hash(SECRET), TokenRole.DEPLOYER, app="shop"))
+        api.world.do(ChangeApp("shop", AppAction.GRANT, ("allow=process",)))
+        api.world.do(ChangeApp("shop", AppAction.ASSIGN, ("job=shop",)))
+        api.world.submit(job_spec("shop"))
+        api.world.submit(job_spec("bank"))
+
+        async def status(job: str, **changes: object) -> int:
+            path, body = f"/v1/jobs/{job}/tasks", {"group": "web", **changes}
+            async with api.client.post(path, json=body, headers=bearer("0000000a")) as response:
+                return response.status
+
+        assert [await status("bank"), await status("shop", group="wep")] == [404, 404]
+        assert [await status("shop", slot=99), await status("shop", command=["\0"])] == [422, 422]
+        assert not api.world.state.tasks
+        assert await status("shop") == 201
+        api.world.do(ChangeApp("shop", AppAction.REVOKE, ("allow=process",)))
+        assert await status("shop") == 403
 
 
 async def test_app_token_cannot_read_jobs_of_another_application() -> None:

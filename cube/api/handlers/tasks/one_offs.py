@@ -1,0 +1,87 @@
+"""The handler that starts a one-off command. See cube.model.one_offs."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from cube.api import render_tasks
+from cube.api.bodies import read_json, within
+from cube.api.call import Call, Reply
+from cube.api.errors import Problem, did_you_mean
+from cube.api.lookup import find_job, shown
+from cube.model import commands
+from cube.model.ids import TaskIds
+from cube.model.job import ARGV_BYTES_MAX, ARGV_MAX, COUNT_MAX, DriverName, GroupSpec
+from cube.model.outcome import RunStarted
+from cube.model.views.tasks import TaskView
+from cube.scheduler.one_offs import node_for
+
+
+class OneOffBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A one-off command. An empty `command` or `entrypoint` means the group's own.
+
+    `slot` selects whose volumes are mounted. The entrypoint `[""]` removes the image's entrypoint.
+    """
+
+    group: str
+    command: tuple[str, ...] = ()
+    entrypoint: tuple[str, ...] = ()
+    slot: Annotated[int, within(0, COUNT_MAX)] = 0
+    attach: bool = False
+
+
+async def start_one_off(call: Call) -> Reply[TaskView]:
+    """Run a command once, in a new task with a group's image, environment, volumes and networks.
+
+    With `attach`, the task waits up to 30 seconds for an exec session whose order has `attach` set
+    and names the command. The task then ends with that session, and is removed. Without `attach`,
+    it runs in the background, and its output is kept for a day.
+    """
+    body, data = await read_json(call, OneOffBody)
+    job = await call.find(lambda state: find_job(state, call.path("job")))
+    group = job.spec.groups.get(body.group)
+    if group is None:
+        hint = did_you_mean(body.group, job.spec.groups) or f"it has {', '.join(job.spec.groups)}"
+        raise Problem("not_found", f"{job.name} has no group {shown(body.group)}", hint=hint)
+    _check(body, group, len(call.state.nodes) if job.spec.is_everywhere(group) else group.count)
+    node = node_for(call.state, job, body.group, body.slot)
+    if isinstance(node, str):
+        message = f"cannot run a command in {job.name}/{body.group}: {node}"
+        raise Problem("refused", message, hint=f"cube why {job.name}")
+    order = commands.StartOneOff(
+        job=job.name,
+        group=body.group,
+        slot=body.slot,
+        node_id=node.id,
+        task_id=TaskIds(call.api.new_id()).at(0),
+        command=body.command,
+        entrypoint=body.entrypoint,
+        is_attached=body.attach,
+    )
+    outcome = (await call.propose(order, data)).outcome
+    assert isinstance(outcome, RunStarted), outcome
+    state = call.state
+    for task in state.tasks_of_job(outcome.job_id):
+        view = render_tasks.task_view(
+            task, state.nodes.get(task.node_id), state.group_of(task), state.settings.network.range
+        )
+        return call.json(view, status=201)
+    raise Problem("refused", "the command was started earlier, and its task has been removed")
+
+
+def _check(body: OneOffBody, group: GroupSpec, count: int) -> None:
+    """Raise Problem if the request does not suit a group with `count` slots."""
+    argv = (*body.entrypoint, *body.command)
+    if len(argv) > ARGV_MAX or sum(len(word.encode()) for word in argv) > ARGV_BYTES_MAX:
+        message = f"a command has at most {ARGV_MAX} arguments and {ARGV_BYTES_MAX} bytes"
+        raise Problem("invalid", message)
+    if any("\0" in word for word in argv):
+        raise Problem("invalid", "a command cannot contain a NUL")
+    if body.entrypoint and group.driver is DriverName.PROCESS:
+        raise Problem(
+            "invalid", "only images have an entrypoint; put it at the front of the command"
+        )
+    if body.slot >= max(count, 1):
+        raise Problem("invalid", f"the highest slot of {body.group} is {max(count - 1, 0)}")

@@ -1,0 +1,88 @@
+"""The `cube task run` command, which runs a one-off command in a new task."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+
+import click
+
+from cube.cli.commands.tasks.exec import converse, order_for, session_options
+from cube.cli.context import Settings, command
+from cube.cli.exits import USAGE, CommandError
+from cube.cli.names import find_group, names_group
+from cube.cli.output import note, out, print_json_result
+from cube.client.client import Client
+from cube.client.errors import ClientError
+
+
+@command("run")
+@click.option("-d", "--detach", is_flag=True, help="Run in the background, and keep the output.")
+@click.option(
+    "--entrypoint", metavar="COMMAND", help="Replace the entrypoint, or remove it with ''."
+)
+@click.option(
+    "--slot", type=click.IntRange(0), default=0, metavar="N", help="Use the volumes of this slot."
+)
+@click.option("--rm", is_flag=True, hidden=True, expose_value=False, help="Always in effect.")
+@session_options
+@click.argument("name", metavar="JOB/GROUP")
+@click.argument("argv", metavar="[-- COMMAND...]", nargs=-1, type=click.UNPROCESSED)
+def task_run(
+    settings: Settings,
+    detach: bool,
+    entrypoint: str | None,
+    slot: int,
+    is_terminal: bool | None,
+    no_stdin: bool,
+    name: str,
+    argv: tuple[str, ...],
+) -> int:
+    """Run a one-off command in a new task, like `docker compose run --rm`.
+
+    The task has the group's image, environment, secrets, volumes and networks, but receives no
+    traffic. Standard input and the exit code are passed through, and the task is removed when the
+    command exits or you disconnect. Without a command, the group's own command runs.
+    """
+    if detach and is_terminal:
+        raise CommandError(USAGE, "a detached command has no terminal", hint="leave out --tty")
+    order = order_for(argv, is_terminal, no_stdin, attach=True)
+    client = settings.client
+    job, group = _group_of(client, name)
+    # The command of an attached task travels only in its session, so its arguments are not stored.
+    task = client.start_one_off(
+        job, group, argv if detach else (), _split(entrypoint), slot=slot, attach=not detach
+    )
+    if detach:
+        print_json_result(settings, task)
+        if settings.output != "json":
+            out(task.name)
+        note(f"next: cube logs -f {task.name}, or cube task stop {task.name}")
+        return 0
+    try:
+        session = client.exec(task.id, order)
+    except ClientError:
+        with contextlib.suppress(ClientError):  # otherwise, the task gives up after 30 seconds
+            client.stop_task(task.id)
+        raise
+    return converse(session, order, no_stdin)
+
+
+def _group_of(client: Client, name: str) -> tuple[str, str]:
+    """Resolve `JOB/GROUP`, or the name of a job that has only one group."""
+    if names_group(name):
+        view, group = find_group(client, name)
+        return view.name, group
+    view = client.job(name)
+    first, *others = view.groups
+    if others:
+        hint = f"cube task run {name}/{first} -- COMMAND"
+        raise CommandError(USAGE, f"{name} has several groups", ", ".join(view.groups), hint)
+    return view.name, first
+
+
+def _split(entrypoint: str | None) -> tuple[str, ...]:
+    try:
+        return () if entrypoint is None else tuple(shlex.split(entrypoint)) or ("",)
+    except ValueError as error:
+        raise CommandError(USAGE, f"invalid --entrypoint: {str(error).lower()}") from None

@@ -1,0 +1,77 @@
+"""One-off commands, which run once in a new task that is modelled on one of a job's groups.
+
+Like a cron run, a one-off is a batch Job with `parent` set, so rollouts and the parent's status
+never see it. It has exactly one task, which is placed when the job is created and is never
+replaced. The job is dropped together with that task.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from cube.model.cluster import Job
+from cube.model.ids import JobId
+from cube.model.job import (
+    GroupSpec,
+    JobSpec,
+    JobType,
+    OnPartition,
+    RestartCondition,
+    RestartPolicy,
+)
+
+ONE_OFFS_ACTIVE_MAX = 10  # per job
+# The output of finished detached commands is kept this long, for this many commands per job.
+ONE_OFFS_KEPT, ONE_OFF_KEPT_MS = 10, 24 * 3_600_000
+
+
+def one_off_id(parent: JobId, number: int) -> JobId:
+    return JobId(f"{parent}.run{number}")
+
+
+def one_offs_of(jobs: Iterable[Job], parent: JobId) -> list[Job]:
+    """Return the job's one-offs that have not been deleted, oldest first."""
+    found = [job for job in jobs if job.one_off and job.parent == parent and not job.deleted]
+    return sorted(found, key=lambda job: job.run)
+
+
+def one_off_spec(
+    spec: JobSpec, name: str, command: tuple[str, ...], entrypoint: tuple[str, ...]
+) -> JobSpec:
+    """Return the spec of a one-off in the group `name`. Empty arguments keep the group's values.
+
+    Everything that would attract traffic, check the task or start it again is removed. The count is
+    0, because the task fills no slot.
+    """
+    group: GroupSpec = spec.groups[name]
+    # A proxy that watches the engine would route requests by the labels.
+    docker = msgspec.structs.replace(
+        group.docker, labels={}, healthcheck=False, post_start=(), pre_stop=()
+    )
+    group = msgspec.structs.replace(
+        group,
+        count=0,
+        autoscale=None,
+        # As in Docker, a new entrypoint discards the default command.
+        command=command or (() if entrypoint else group.command),
+        entrypoint=entrypoint or group.entrypoint,
+        docker=docker,
+        restart=RestartPolicy(RestartCondition.NEVER),
+        on_partition=OnPartition.KEEP,
+        at_most_one=False,
+        one_shot=False,
+        everywhere=False,
+        shutdown_delay_ms=0,
+        depends_on=(),
+        depends_on_started=(),
+        checks=(),
+        ports={},
+        aliases=(),
+        network_aliases=(),
+        ingress=(),
+        ingress_image_port=False,
+        middlewares=(),
+    )
+    return JobSpec(spec.name, JobType.BATCH, {name: group}, spec.priority)

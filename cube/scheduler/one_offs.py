@@ -1,0 +1,74 @@
+"""Choose a node for a one-off command, and clean up after it. See cube.model.one_offs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cube.model.cluster import ClusterState, Job, Node
+from cube.model.ids import NodeId
+from cube.model.lifecycle import NodeStatus, TaskState
+from cube.model.one_offs import ONE_OFF_KEPT_MS
+from cube.model.reasons import StopReason
+from cube.model.task import Task
+from cube.scheduler import filters
+from cube.scheduler.locality import describe_location, local_volumes
+from cube.scheduler.work import WorkDraft
+
+UNSTARTED_KEPT_MS = 10_000  # lets the waiting client learn why its task did not start
+
+
+def node_for(state: ClusterState, job: Job, name: str, slot: int) -> Node | str:
+    """Return the node for a one-off in a slot of the group `name`, or the reason why there is none.
+
+    The slot's volumes or network decide, even if their node is cordoned. Otherwise, the node of the
+    slot's newest task is preferred, because it has the image and the same host directories.
+    """
+    group = job.spec.groups[name]
+    tasks = [task for task in state.tasks_under(job) if task.slot == slot]
+    tasks.sort(key=lambda task: -task.fence)
+    if group.partner:
+        for task in tasks:
+            if task.group == group.partner and task.live and task.state is TaskState.RUNNING:
+                return _ready(state, task.node_id) or f"the node of {task.name} is not ready"
+        return f"{job.name}.{group.partner}.{slot}, whose network it uses, is not running"
+    if volumes := local_volumes(state, job, name, group, slot):
+        if volumes[0].lost_with:
+            return f"its volume {volumes[0].name} was lost with node {volumes[0].lost_with}"
+        return _ready(state, volumes[0].node_id) or describe_location(state, volumes[:1])
+    usual = next((task.node_id for task in tasks if task.group == name), None)
+    nodes = [
+        node
+        for node in state.nodes.values()
+        if node.accepts_tasks
+        and filters.is_suitable_for(group, node)
+        and (driver := node.facts.drivers.get(group.driver)) is not None
+        and driver.healthy
+    ]
+    if not nodes:
+        return "no node that accepts tasks has its driver and meets its constraints"
+    return min(nodes, key=lambda node: (node.id != usual, -state.free(node).memory_bytes, node.id))
+
+
+def _ready(state: ClusterState, node_id: NodeId) -> Node | None:
+    node = state.nodes.get(node_id)
+    return node if node is not None and node.status is NodeStatus.READY else None
+
+
+def reconcile_one_off(draft: WorkDraft, tasks: Sequence[Task], *, is_attached: bool) -> None:
+    """Stop the task at its node's drain deadline, and forget it once it has finished."""
+    for task in tasks:
+        node = draft.state.nodes.get(task.node_id)
+        if task.released:
+            attached_ms = (
+                UNSTARTED_KEPT_MS if task.exit_code is None and not draft.job.deleted else 0
+            )
+            due_ms = task.finished_at_ms + (attached_ms if is_attached else ONE_OFF_KEPT_MS)
+            if due_ms <= draft.now_ms:
+                draft.reaps.append(task.id)
+            else:
+                draft.wake(due_ms)
+        elif task.live and node is not None and node.drain_deadline_ms is not None:
+            if node.drain_deadline_ms <= draft.now_ms:
+                draft.stops.append((task.id, StopReason.DRAIN_DEADLINE))
+            else:
+                draft.wake(node.drain_deadline_ms)

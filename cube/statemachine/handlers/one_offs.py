@@ -1,0 +1,139 @@
+"""Start, stop and delete one-off commands. See cube.model.one_offs."""
+
+from __future__ import annotations
+
+from cube.model import commands as c
+from cube.model.cluster import Job, JobVersion, Node, OneOff
+from cube.model.job import GroupSpec
+from cube.model.lifecycle import Desired, NodeStatus, TaskState
+from cube.model.network.ingress import INGRESS_JOB
+from cube.model.one_offs import (
+    ONE_OFFS_ACTIVE_MAX,
+    ONE_OFFS_KEPT,
+    one_off_id,
+    one_off_spec,
+    one_offs_of,
+)
+from cube.model.outcome import Outcome, Rejected, RejectReason, RunStarted
+from cube.model.reasons import StopReason
+from cube.model.storage.volumes import volumes_of
+from cube.model.task import HistoryEntry, Task
+from cube.statemachine.draft import Draft
+from cube.statemachine.handlers import runs, stored
+from cube.statemachine.handlers.network import task_number
+from cube.statemachine.handlers.tasks import set_desired
+from cube.statemachine.handlers.volumes import assign_to_node, is_on_other_node, sticky
+
+
+def start(draft: Draft, body: c.StartOneOff) -> Outcome:
+    """Create a one-off from the job's newest version, and place its task."""
+    job, node = draft.job_named(body.job), draft.node(body.node_id)
+    group = None if job is None else job.spec.groups.get(body.group)
+    if job is None or group is None:
+        return Rejected(RejectReason.NOT_FOUND, f"there is no group {body.job}/{body.group}")
+    if node is None or node.status is not NodeStatus.READY:
+        name = draft.base.name_of_node(body.node_id)
+        return Rejected(RejectReason.REFUSED, f"node {name} is not ready")
+    if body.slot < 0 or draft.task(body.task_id) is not None:
+        return Rejected(RejectReason.INVALID, "the slot or the task id is invalid")
+    if job.name == INGRESS_JOB:  # its tasks receive the private keys of all sites
+        return Rejected(RejectReason.REFUSED, "the site proxy cannot run one-off commands")
+    spec = one_off_spec(job.spec, body.group, body.command, body.entrypoint)
+    refusal = stored.refusal(draft, spec) or _take_volumes(draft, job, group, body)
+    if refusal := refusal or _make_room(draft, job):
+        return refusal
+    newest = job.versions[-1]
+    version = JobVersion(
+        job.version,
+        spec,
+        draft.now_ms,
+        draft.actor,
+        uses=stored.uses_of(draft, spec),
+        digests=newest.digests,
+        pinned=newest.pinned,
+        format=newest.format,
+    )
+    child = Job(
+        id=one_off_id(job.id, draft.index),
+        name=job.name,
+        versions=(version,),
+        created_at_ms=draft.now_ms,
+        parent=job.id,
+        run=draft.index,  # never reused, so a name cannot come to mean a later command
+        one_off=OneOff(body.is_attached),
+    )
+    draft.put_job(child, "")
+    _place(draft, child, node, body)
+    return RunStarted(child.id, child.name, child.run)
+
+
+def _take_volumes(draft: Draft, job: Job, group: GroupSpec, body: c.StartOneOff) -> Rejected | None:
+    """Record the slot's new volumes on the node, or return why the volumes cannot be used there."""
+    records = sticky(job, body.group, group, body.slot)
+    if is_on_other_node(draft, job, records, body.node_id):
+        return Rejected(RejectReason.REFUSED, "the group's volumes are on another node")
+    for operation in draft.storage.active():
+        for name in volumes_of(group):
+            if operation.uses(body.node_id, name):
+                kind = operation.request.kind.value
+                return Rejected(
+                    RejectReason.REFUSED,
+                    f"a {kind} of volume {name} is in progress; try again when it has finished",
+                )
+    assign_to_node(draft, job, records, body.node_id)
+    return None
+
+
+def _make_room(draft: Draft, job: Job) -> Rejected | None:
+    """Delete the oldest finished one-offs, or return a rejection if too many are running."""
+    known = one_offs_of(draft.base.jobs.values(), job.id)
+    finished = [one for one in known if all(task.ended for task in draft.tasks_of_job(one.id))]
+    if len(known) - len(finished) >= ONE_OFFS_ACTIVE_MAX:
+        return Rejected(
+            RejectReason.LIMIT,
+            f"{job.name} is running {ONE_OFFS_ACTIVE_MAX} one-off commands, its limit; "
+            f"`cube ps {job.name}` lists them",
+        )
+    for one in finished[:-ONE_OFFS_KEPT]:
+        runs.forget(draft, one.id)
+    return None
+
+
+def _place(draft: Draft, child: Job, node: Node, body: c.StartOneOff) -> None:
+    """Add the one-off's task.
+
+    It reserves no resources, because it must be able to run next to a database that fills its node.
+    """
+    group = child.spec.groups[body.group]
+    task = Task(
+        id=body.task_id,
+        job_id=child.id,
+        job=child.name,
+        group=body.group,
+        slot=body.slot,
+        version=child.version,
+        node_id=node.id,
+        address=node.facts.advertise,
+        driver=group.driver,
+        number=task_number(draft, node, group, 0),
+        created_at_ms=draft.now_ms,
+        fence=draft.index,
+        state_at_ms=draft.now_ms,
+        history=(HistoryEntry(TaskState.SCHEDULED, draft.now_ms, 1),),
+        one_off=child.run,
+    )
+    draft.hold(task, draft.reserved(node.id))
+    draft.add_tasks(child.id, [task])
+
+
+def stop_all(draft: Draft, job: Job) -> bool:
+    """Stop the job's one-offs, and return True if any was running."""
+    children = one_offs_of(draft.base.jobs.values(), job.id)
+    tasks = [task for child in children for task in draft.tasks_of_job(child.id)]
+    return any([set_desired(draft, task, Desired.STOP, StopReason.JOB_STOPPED) for task in tasks])
+
+
+def forget_all(draft: Draft, job: Job) -> None:
+    """Delete the one-offs of a deleted job."""
+    for child in one_offs_of(draft.base.jobs.values(), job.id):
+        runs.forget(draft, child.id)

@@ -1,0 +1,152 @@
+"""Tests for `cube task run` and `cube exec JOB/GROUP` with real agents and both drivers."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import pty
+import signal
+import struct
+import subprocess
+import sys
+import termios
+import uuid
+from collections.abc import Iterator
+from typing import Any
+
+import docker
+import psutil
+import pytest
+
+from tests.e2e.harness import ROOT, WAIT_S, Node, TestCluster, wait_for
+from tests.e2e.jobs.test_docker_walkthroughs import docker_ready
+
+pytestmark = pytest.mark.e2e
+
+CONTAINERS = """
+name = "{job}"
+type = "service"
+[groups.db]
+image = "busybox"
+command = ["sh", "-c", "echo rows > /data/index.html; httpd -f -p 80 -h /data"]
+mounts = [{{ type = "volume", source = "{job}-data", target = "/data" }}]
+[groups.web]
+count = 0
+image = "busybox"
+entrypoint = ["env", "VIA=entrypoint"]
+command = ["echo", "default"]
+env = {{ PASSWORD = {{ secret = "{job}-password" }} }}
+"""
+PROCESSES = """
+name = "tools"
+type = "service"
+[groups.web]
+count = 0
+driver = "process"
+command = ["echo", "default"]
+env = { VIA = "entrypoint", PASSWORD = { secret = "tools-password" } }
+"""
+WAITS = ("sh", "-c", "echo ready; exec sleep 7654321")
+
+
+@contextlib.contextmanager
+def client(cluster: TestCluster, at: Node, *words: str, **streams: Any) -> Iterator[Any]:
+    """Run `cube task run` in the background."""
+    command = [sys.executable, "-m", "cube", "--addr", at.address, "task", "run", *words]
+    env = {**os.environ, "PYTHONPATH": str(ROOT), "CUBE_DATA_DIR": str(at.trusted)}
+    env = {key: value for key, value in env.items() if key not in ("LINES", "COLUMNS")}
+    streams = streams or {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen(command, cwd=cluster.directory, env=env, **streams) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def wait_until_gone(cluster: TestCluster, job: str) -> None:
+    def is_gone() -> bool:
+        tasks = cluster.running()[0].get(f"/v1/tasks?job={job}")["items"]
+        commands = [one.info["cmdline"] for one in psutil.process_iter(["cmdline"])]
+        return not any(task["one_off"] for task in tasks) and ["sleep", "7654321"] not in commands
+
+    wait_for("no one-off is left", is_gone)
+
+
+def check_streams(cluster: TestCluster, group: str) -> None:
+    script = "echo $VIA $PASSWORD; cat; echo warning >&2; exit 7"
+    done = cluster.cube("task", "run", group, "--", "sh", "-c", script, stdin=b"input", code=7)
+    assert (done.stdout, done.stderr) == ("entrypoint hunter2\ninput", "warning\n")
+    assert cluster.cube("task", "run", group).stdout == "default\n"
+
+    controller, terminal = pty.openpty()
+    fcntl.ioctl(controller, termios.TIOCSWINSZ, struct.pack("HHHH", 30, 100, 0, 0))
+    script = "trap 'exit 9' INT; while sleep 0.1; do stty size; done"
+    words = (group, "--", "sh", "-c", script)
+    with client(cluster, cluster.nodes[0], *words, stdin=terminal, stdout=terminal) as process:
+        os.close(terminal)
+        wait_for("the terminal has its size", lambda: b"30 100" in os.read(controller, 999))
+        fcntl.ioctl(controller, termios.TIOCSWINSZ, struct.pack("HHHH", 40, 120, 0, 0))
+        process.send_signal(signal.SIGWINCH)
+        wait_for("the terminal is resized", lambda: b"40 120" in os.read(controller, 999))
+        os.write(controller, b"\x03")
+        assert process.wait(WAIT_S) == 9
+    os.close(controller)
+
+
+def test_process_runs_once_and_ends_when_the_node_that_relays_it_dies(cluster: TestCluster) -> None:
+    cluster.form(3)
+    leader = cluster.leader()
+    runner = next(node for node in cluster.nodes if node is not leader)
+    cluster.cube("secret", "set", "tools-password", stdin=b"hunter2")
+    for node in cluster.nodes:
+        if node is not runner:
+            cluster.cube("node", "cordon", node.name)
+    cluster.cube("run", "--detach", "-", stdin=PROCESSES.encode())
+    check_streams(cluster, "tools/web")
+    assert "cube task run" in cluster.cube("exec", "tools/web", "--", "true", code=None).stderr
+
+    script = "echo begun; exec sleep 7654321"
+    name = cluster.cube("task", "run", "-d", "tools/web", "--", "sh", "-c", script).stdout.strip()
+    with client(cluster, leader, "tools/web", "--", *WAITS) as process:
+        assert process.stdout.readline() == b"ready\n"
+        leader.kill()
+        assert process.wait(WAIT_S) != 0
+    cluster.leader()
+    wait_for("the detached one is left", lambda: [t["name"] for t in cluster.tasks()] == [name])
+    assert name in cluster.cube("ps", "tools").stdout
+    cluster.cube("task", "stop", name)
+    wait_for("it has stopped", lambda: not cluster.tasks())
+    assert cluster.cube("logs", name).stdout == "begun\n"
+    cluster.cube("rm", "tools", "--yes")
+    wait_until_gone(cluster, "tools")
+
+
+@pytest.mark.docker
+def test_container_has_the_groups_surroundings_and_never_outlives_its_client(
+    docker_cluster: TestCluster, engine: docker.APIClient
+) -> None:
+    cluster, job = docker_cluster, f"once-{uuid.uuid4().hex[:8]}"
+    cluster.form(1)
+    [node] = cluster.nodes
+    wait_for("the engine answers", lambda: docker_ready(cluster))
+    cluster.cube("secret", "set", f"{job}-password", stdin=b"hunter2")
+    cluster.run("-", stdin=CONTAINERS.format(job=job).encode())
+    web, db = f"{job}/web", f"{job}/db"
+    check_streams(cluster, web)
+    assert cluster.cube("task", "run", web, "--", "wget", "-qO-", "http://db").stdout == "rows\n"
+    cluster.cube("task", "run", db, "--", "touch", "/data/new")
+    assert "new" in cluster.cube("exec", db, "--", "ls", "/data").stdout
+    missing = cluster.cube("task", "run", "--entrypoint=", web, "--", "nothing", code=127)
+    assert "nothing" in missing.stderr
+
+    with client(cluster, node, web, "--", *WAITS) as process:
+        assert process.stdout.readline() == b"ready\n"
+    wait_until_gone(cluster, job)
+    with client(cluster, node, web, "--", *WAITS) as process:
+        assert process.stdout.readline() == b"ready\n"
+        node.kill()
+    cluster.wait_ready(cluster.start(node))
+    wait_until_gone(cluster, job)
+    ours = {"label": f"cube.job={job}"}
+    wait_for("only db is left", lambda: len(engine.containers(all=True, filters=ours)) == 1)
