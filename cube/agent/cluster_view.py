@@ -36,6 +36,7 @@ from cube.model.security.audit import AuditNote
 from cube.model.volume_claims import lost_volume_warnings
 from cube.network.core.egress import without_egress
 from cube.ports.cluster import AppliedEvents, LocalTasks, MemberView, Proposed, failing
+from cube.ports.failures import LocalFailures
 from cube.ports.log import Log, LogStatus, Progress, RaftRole
 from cube.ports.node_gc import NodeGc
 from cube.scheduler.liveness import brake_warning
@@ -131,6 +132,8 @@ class JoinedNode(Protocol):
     def local_tasks(self) -> LocalTasks: ...
     @property
     def node_gc(self) -> NodeGc: ...
+    @property
+    def failures(self) -> LocalFailures: ...
     def members(self) -> Sequence[MemberView]: ...
     def leader_http(self) -> str | None: ...
     async def cpu_samples(self) -> tuple[CpuSample, ...]: ...
@@ -345,3 +348,7 @@ class ClusterView:
     @property
     def node_gc(self) -> NodeGc:
         return self.node.node_gc
+
+    @property
+    def failures(self) -> LocalFailures:
+        return self.node.failures

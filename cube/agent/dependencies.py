@@ -21,6 +21,7 @@ from cube.ports.cluster import MemberStats
 from cube.ports.datagrams import Datagrams
 from cube.ports.disk import Disk
 from cube.ports.driver import Driver
+from cube.ports.failures import FailureStore
 from cube.ports.host_ports import HostPorts
 from cube.ports.log import Log
 from cube.ports.prober import Prober
@@ -78,6 +79,7 @@ class Outside:
     launches: LaunchNetworks
     values: StoredValues
     backups: Backups | None = None  # None if backups are disabled
+    failures: FailureStore | None = None  # None if failed attempts are not kept
     # start time of the most recent lease that this node saved to disk
     leased_from_ms: int | None = None
     write_lease: Callable[[int], None]  # saves a lease's start time to disk; may raise OSError

@@ -18,7 +18,7 @@ import msgspec
 import cube
 from cube.agent.dependencies import Outside
 from cube.agent.metrics import NodeTelemetry
-from cube.agent.node_gc import image_settings, make_node_gc
+from cube.agent.node_gc import image_settings, make_node_gc, retention_of
 from cube.api.handlers.cluster.raft_snapshot import encoded
 from cube.asyncutil.loop_supervisor import LoopSupervisor
 from cube.cluster.backups import BackupLoop
@@ -51,6 +51,7 @@ from cube.trust.joining.registration import Registration
 from cube.worker.core.machine import Worker
 from cube.worker.core.settings import WorkerSettings
 from cube.worker.driver_facts import DriverFacts
+from cube.worker.failure_archive import FailureArchive
 from cube.worker.lease_keeper import LeaseKeeper
 from cube.worker.local_tasks import DriverTasks
 from cube.worker.orphans import Orphans
@@ -118,6 +119,7 @@ class Node:
         self._follower = self._make_follower()
         # Local task services
         self._driver_facts = DriverFacts(outside.drivers, outside.host.mark_low_disk)
+        self.failures = self._make_failure_archive()
         self.node_gc = make_node_gc(
             config=config.gc,
             node_id=self.id,
@@ -126,6 +128,7 @@ class Node:
             feed=self._feed,
             drivers=outside.drivers,
             facts=self._driver_facts,
+            failures=self.failures,
             disk_space=outside.host.disk_space,
         )
         self.local_tasks = DriverTasks(
@@ -235,6 +238,16 @@ class Node:
             on_removed=self.removed.set,
         )
 
+    def _make_failure_archive(self) -> FailureArchive:
+        return FailureArchive(
+            store=self._outside.failures,
+            limits=retention_of(self._config.gc),
+            drivers=self._outside.drivers,
+            clock=self._outside.clock,
+            states=self._feed,
+            is_caught_up=self._feed.caught_up.is_set,
+        )
+
     def _make_worker_loop(self) -> WorkerLoop:
         outside, bind, measuring = self._outside, self._config.bind, self._measuring
         worker = Worker(
@@ -257,6 +270,7 @@ class Node:
             ports=outside.ports,
             values=outside.values,
             networks=outside.launches,
+            archive=self.failures,
             on_started=measuring.measures.started,
             on_lease_wanted=self._on_lease_wanted,
             on_checked=self.local_tasks.checks.note,
@@ -281,6 +295,7 @@ class Node:
         """Apply the settings in `config` that can be changed while the node is running."""
         self._config = config
         self.node_gc.images.set(image_settings(config.gc))
+        self.failures.limits = retention_of(config.gc)
 
     # Status reporting
 
@@ -411,6 +426,7 @@ class Node:
             "registration": self.registration.run(),
             "drivers": self._watch_drivers(opening),
             "orphans": Orphans(self._feed, self.id, self._outside.drivers).run(),
+            "failures": self.supervisor.keep_running("failures", self.failures.run),
             "node_gc": self.node_gc.run(),
             "catch_up": self._catch_up(on_ready),
         }

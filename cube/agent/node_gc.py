@@ -15,7 +15,9 @@ from cube.model.launch import ROOT_FACT
 from cube.ports.clock import Clock
 from cube.ports.disk import Disk
 from cube.ports.driver import Driver
+from cube.worker.core.retention import Retention
 from cube.worker.driver_facts import DriverFacts
+from cube.worker.failure_archive import FailureArchive
 from cube.worker.node_gc import GarbageCollector
 from cube.worker.output_gc import OutputGc
 
@@ -29,6 +31,7 @@ def make_node_gc(
     feed: StateFeed,
     drivers: Mapping[str, Driver],
     facts: DriverFacts,
+    failures: FailureArchive,
     disk_space: Callable[[str], DiskSpace | None],
 ) -> GarbageCollector:
     """Create the node's garbage collector. Call this before the drivers are opened."""
@@ -56,7 +59,16 @@ def make_node_gc(
         disk_space=disk_space,
         settings=image_settings(config),
     )
-    return GarbageCollector(images, OutputGc(state, is_caught_up, drivers), state, is_caught_up)
+    output = OutputGc(state, is_caught_up, drivers)
+    return GarbageCollector(images, output, state, is_caught_up, failures)
+
+
+def retention_of(config: GcSection) -> Retention:
+    return Retention(
+        for_ms=config.failed_for_ms,
+        size_bytes=config.failed_size_bytes,
+        free_min_bytes=config.disk_free_min_bytes,
+    )
 
 
 def image_settings(config: GcSection) -> ImageSettings:

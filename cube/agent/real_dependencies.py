@@ -32,6 +32,7 @@ from cube.raft.settings import RaftSettings
 from cube.trust.adapters.gossip_seal import AesSeal
 from cube.trust.adapters.tickets import Ed25519Tickets
 from cube.trust.joining.record import NodeRecord
+from cube.worker.adapters.failure_files import FailureFiles
 from cube.worker.adapters.prober import SocketProber
 
 
@@ -121,6 +122,7 @@ def make_outside(
         launches=networking.launches,
         values=base.values,
         backups=_backup_files(base),
+        failures=FailureFiles(base.data_dir),
         leased_from_ms=read_lease(lease_file),
         write_lease=functools.partial(write_lease, lease_file),
         new_id=entropy.short_id,

@@ -29,7 +29,7 @@ from cube.api.handlers import (
     volumes,
 )
 from cube.api.handlers.cluster import cluster, join_tokens, keys, raft_snapshot, settings
-from cube.api.handlers.jobs import deployments, jobs, plans, purge, rebalance, runs, tags
+from cube.api.handlers.jobs import deployments, failures, jobs, plans, purge, rebalance, runs, tags
 from cube.api.handlers.storage import operations, snapshots, space
 from cube.api.handlers.tasks import exec_sessions, one_offs, stats, tasks
 from cube.api.limits.shares import Lane
@@ -139,11 +139,12 @@ _JOBS = (
     ),
     _route("GET", "/v1/jobs/{job}/versions", _VIEWER, _READ, jobs.list_versions),
     _route("GET", "/v1/jobs/{job}/why", _VIEWER, _READ, jobs.explain_job),
+    _route("GET", "/v1/jobs/{job}/failures", _VIEWER, _READ, failures.list_failures),
     _route("GET", "/v1/jobs/{job}/tags", _VIEWER, _READ, tags.show_tags),
     _route(
         "GET", "/v1/jobs/{job}/logs", _VIEWER, _STREAM, job_logs.show_job_logs, "stream", "tail",
         "task_tail", "since", "follow", "until_done", "group", "slot", "version", "current_at",
-        lane=Lane.LOGS, media=_LINES,
+        "failed", "failure", lane=Lane.LOGS, media=_LINES,
     ),
 )  # fmt: skip
 

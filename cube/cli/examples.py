@@ -65,6 +65,7 @@ EXAMPLES: dict[str, str] = {
         cube logs shop -f  # all tasks of a job, as lines come
         cube logs shop.web.0 --tail 20
         cube logs shop/web --since 10m --stream stderr
+        cube logs shop --failed  # crashes of the last seven days
         """,
     "exec": """
         cube exec shop.web.0  # a shell in the task

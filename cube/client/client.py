@@ -42,6 +42,7 @@ from cube.model.views.cluster import (
     StatusView,
 )
 from cube.model.views.dry_runs import JobPlanView, NodePlanView
+from cube.model.views.failures import FailuresView
 from cube.model.views.images import ImageRemoved, ImageView, RepositoryView
 from cube.model.views.jobs import DeploymentView, JobChanged, JobVersionView, JobView, RunTriggered
 from cube.model.views.node_gc import GcDoneView, GcPlanView
@@ -418,6 +419,9 @@ class Client(VolumeClient):
         """Stream a task's output in batches of lines. `filters` are query parameters."""
         query = given(format="json", follow="1" if follow else "", **filters)
         return read_log_lines(self._transport, Request("GET", _task(task, "/logs"), query), follow)
+
+    def failures(self, job: str) -> FailuresView:
+        return self._get(_job(job, "/failures"), FailuresView)
 
     def job_log_lines(self, job: str, *, follow: bool, **filters: str) -> Iterator[list[LogLine]]:
         """Stream the merged output of a job's tasks. `filters` are query parameters."""

@@ -179,6 +179,8 @@ class GcSection(msgspec.Struct, frozen=True, kw_only=True):
     disk_free_min_bytes: int = 1 << 30
     image_disk_percent: int = 80
     image_unused_for_ms: int = 86_400_000
+    failed_for_ms: int = 7 * 86_400_000
+    failed_size_bytes: int = 256 << 20
     finished_per_slot: int = 5
     finished_for_ms: int = 0
     finished_beyond_ms: int = 600_000

@@ -39,6 +39,8 @@ OWNERSHIP = 4
 BACKUPS = 4
 # From this level on, volume records say whether a purge must keep the volume.
 PURGE = 4
+# A node that supports this level keeps its failed attempts, whatever the cluster's level is.
+KEPT_FAILURES = 4
 # The level that introduced each `Struct`, `Struct.field` or `Enumeration.MEMBER`. The default is 1.
 SINCE: dict[str, int] = {
     "ApplyPlan.seen_index": 2,

@@ -32,6 +32,7 @@ from cube.model.security.audit import AuditNote
 from cube.model.security.trust import ApiToken, JoinToken
 from cube.model.sessions import ExecCaller, ExecOrder
 from cube.model.task import Task
+from cube.ports.failures import LocalFailures
 from cube.ports.log import LogPosition, LogStatus, Progress
 from cube.ports.node_gc import NodeGc
 from cube.ports.session import Session
@@ -185,6 +186,11 @@ class Cluster(Protocol):
     @property
     def local_tasks(self) -> LocalTasks:
         """Return this node's tasks. Raise Unavailable until the node has joined a cluster."""
+        ...
+
+    @property
+    def failures(self) -> LocalFailures:
+        """Return this node's failed attempts. Raise Unavailable until the node has joined a cluster."""
         ...
 
     @property

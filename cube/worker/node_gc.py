@@ -10,6 +10,7 @@ from cube.images.image_gc_loop import ImageGc
 from cube.model.cluster import ClusterState
 from cube.model.diagnostics.node_gc import Cleaned, ImageVerdict, OutputVerdict, Waste
 from cube.model.errors import DriverFailed
+from cube.worker.failure_archive import FailureArchive
 from cube.worker.output_gc import OutputGc
 
 # maximum time to wait for a cleanup before responding; well below the timeouts of clients and other
@@ -33,9 +34,11 @@ class GarbageCollector:
         forgotten: OutputGc,
         state: Callable[[], ClusterState],
         is_caught_up: Callable[[], bool],
+        failures: FailureArchive | None = None,
     ) -> None:
         self.images = images
         self._output_gc = forgotten
+        self._failures = failures
         self._state = state
         self._is_caught_up = is_caught_up
         self._cleaning: asyncio.Task[None] | None = None
@@ -69,6 +72,7 @@ class GarbageCollector:
         return Waste(
             images=tuple(image_verdicts),
             outputs=tuple(await self._outputs(problems)),
+            failures=None if self._failures is None else self._failures.usage(),
             path=path,
             room=space,
             room_wanted_bytes=wanted_bytes,
@@ -105,6 +109,8 @@ class GarbageCollector:
         return {path: space.free_bytes for path, space, _ in spaces if space is not None}
 
     async def _clean(self) -> None:
+        if self._failures is not None:
+            await self._failures.sweep()
         for name in self.images.drivers:
             for verdict in await self._images(name, self._problems):
                 if verdict.keep:

@@ -35,6 +35,7 @@ from cube.worker.core import inputs as i
 from cube.worker.core import instructions as do
 from cube.worker.core.launch import with_app_limits
 from cube.worker.core.machine import Worker
+from cube.worker.failure_archive import FailureArchive
 from cube.worker.hooks import run_post_start, stop_after_hooks
 from cube.worker.launch_networks import LaunchNetworks
 from cube.worker.port_checks import PortTests
@@ -95,6 +96,7 @@ class WorkerLoop:
         ports: HostPorts,
         values: StoredValues,
         networks: LaunchNetworks,
+        archive: FailureArchive | None = None,
         on_started: Callable[[str, str, float], None] = lambda _driver, _step, _seconds: None,
         on_lease_wanted: Callable[[], None] = lambda: None,
         on_checked: Callable[[do.Probe, i.ProbeResult, int], None] = lambda *_: None,
@@ -124,6 +126,7 @@ class WorkerLoop:
         self._port_tests = PortTests(ports, drivers)
         self._values = values
         self._networks = networks
+        self._archive = archive
         self.on_lease_wanted = on_lease_wanted
         self.wants_lease = False
         self.on_checked = on_checked
@@ -185,6 +188,7 @@ class WorkerLoop:
                     self.recent.append((now_ms, inputs))
                     for instruction in self._worker.step(inputs, now_ms):
                         self._carry_out(instruction)
+                    self._keep_failures()
                     self._update_lease_demand()
                     self._update_holds()
         finally:
@@ -285,6 +289,22 @@ class WorkerLoop:
         if self._settled_holds != before:
             self._holds_changed.set()
             self._holds_changed.clear()
+
+    # Failed attempts
+
+    def _keep_failures(self) -> None:
+        if self._archive is not None:
+            for driver, failure in self._worker.failures:
+                self._archive.add(driver, failure)
+
+    async def _wait_for_archive(self, instruction: do.DriverInstruction) -> None:
+        """Let the archive copy a failed attempt's output before it is extended or removed."""
+        if self._archive is None:
+            return
+        if isinstance(instruction, do.Start):
+            await self._archive.wait_until_copied(instruction.launch.task_id)
+        elif isinstance(instruction, do.Remove):
+            await self._archive.wait_until_copied(instruction.task_id)
 
     # Instructions
 
@@ -402,6 +422,7 @@ class WorkerLoop:
         kind = type(instruction)
         slots = self._slots.setdefault((instruction.driver, kind), asyncio.Semaphore(_SLOTS[kind]))
         answer: i.Input
+        await self._wait_for_archive(instruction)
         try:
             if isinstance(instruction, do.Prepare):
                 await self.attachments.wait_for_client(instruction.launch.task_id)

@@ -40,6 +40,7 @@ from cube.ports.log import LogStatus, Progress, RaftRole, Voter
 from cube.ports.session import Session
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest, RefusalCode
 from cube.statemachine.divergence import Judged, StateDigest
+from tests.fakes.failures import FakeFailures
 from tests.fakes.sessions import FakeSession
 from tests.support.builders import START_MS, Machine
 
@@ -99,6 +100,7 @@ class FakeCluster:
         self.failing = ""
         self.local_tasks = FakeLocalTasks()
         self.node_gc = FakeNodeGc()
+        self.failures = FakeFailures()
 
     def state(self) -> ClusterState:
         return self.behind or self.world.state

@@ -28,10 +28,10 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from cube.drivers.last_lines import last_lines
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.images.references import ImagePulled, ImageSeen, pinned
+from cube.model.last_lines import last_lines
 from cube.model.launch import (
     END_OF_PAST,
     DriverInfo,

@@ -12,6 +12,8 @@ from typing import Any
 
 import msgspec
 
+from cube.agent.node_gc import retention_of
+from cube.config.settings import GcSection
 from cube.model import commands as c
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.ids import ClusterId, NodeId, TaskId
@@ -23,9 +25,11 @@ from cube.ports.prober import Probed
 from cube.trust.stored_values import StoredValues
 from cube.worker.core.machine import Worker
 from cube.worker.core.settings import WorkerSettings
+from cube.worker.failure_archive import FailureArchive
 from cube.worker.launch_networks import LaunchNetworks
 from cube.worker.worker_loop import WorkerLoop
 from tests.fakes.driver import FakeDriver, FakeHost
+from tests.fakes.failures import FakeFailures
 from tests.fakes.keys import stored_values
 from tests.fakes.network import FakePorts
 from tests.fakes.scheduler_cluster import Cluster
@@ -77,6 +81,7 @@ class World:
         self.host = FakeHost()
         self.prober = FakeProber()
         self.ports = FakePorts()
+        self.failures = FakeFailures()
         self.leased_from_ms: int | None = None
         self.caught_up = True
         self.leader = True
@@ -113,7 +118,16 @@ class World:
             drivers=names,
             leased_from_ms=self.leased_from_ms,
         )
+        archive = FailureArchive(
+            store=self.failures,
+            limits=retention_of(GcSection()),
+            drivers=drivers,
+            clock=clock,
+            states=self.states,
+            is_caught_up=lambda: self.caught_up,
+        )
         self.loop = WorkerLoop(
+            archive=archive,
             worker=self.worker,
             node_id=NODE,
             drivers=drivers,
@@ -129,6 +143,8 @@ class World:
             ),
         )
         self._agent = asyncio.get_running_loop().create_task(self.loop.run())
+        archiving = asyncio.get_running_loop().create_task(archive.run())
+        self._agent.add_done_callback(lambda _: archiving.cancel())
 
     async def kill_agent(self) -> None:
         """Kill the agent abruptly, leaving its current work unfinished."""

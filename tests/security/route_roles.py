@@ -47,6 +47,7 @@ GET /v1/jobs/{job}/runs
 GET /v1/jobs/{job}/versions
 GET /v1/jobs/{job}/why
 GET /v1/jobs/{job}/tags
+GET /v1/jobs/{job}/failures
 GET /v1/jobs/{job}/logs
 GET /v1/deployments
 GET /v1/deployments/{deployment}

@@ -22,6 +22,8 @@ APPLIED = frozenset(
         "drivers.process.users",
         "drivers.process.user",
         "gc.disk_free_min",
+        "gc.failed_for",
+        "gc.failed_size",
         "gc.image_disk_percent",
         "gc.image_unused_for",
     )

@@ -8,7 +8,14 @@ from cube.api.call import Call, Reply
 from cube.api.lookup import find_node
 from cube.api.render import rfc3339
 from cube.model.diagnostics.node_gc import ImageVerdict, OutputVerdict, Waste
-from cube.model.views.node_gc import GcDiskView, GcDoneView, GcImageView, GcOutputView, GcPlanView
+from cube.model.views.node_gc import (
+    GcDiskView,
+    GcDoneView,
+    GcFailuresView,
+    GcImageView,
+    GcOutputView,
+    GcPlanView,
+)
 
 
 async def plan_gc(call: Call) -> Reply[GcPlanView]:
@@ -25,6 +32,7 @@ async def plan_gc(call: Call) -> Reply[GcPlanView]:
             images=tuple(_image(verdict) for verdict in waste.images),
             outputs=tuple(_output(verdict) for verdict in waste.outputs),
             problems=waste.problems,
+            failures=_failures(waste),
         )
     )
 
@@ -61,6 +69,18 @@ def _disk(waste: Waste) -> GcDiskView | None:
         total_bytes=space.total_bytes,
         free_bytes=space.free_bytes,
         wanted_free_bytes=waste.room_wanted_bytes or None,
+    )
+
+
+def _failures(waste: Waste) -> GcFailuresView | None:
+    kept = waste.failures
+    if kept is None:
+        return None
+    return GcFailuresView(
+        count=kept.count,
+        size_bytes=kept.size_bytes,
+        max_size_bytes=kept.size_bytes_max,
+        kept_for=kept.for_ms / 1000,
     )
 
 

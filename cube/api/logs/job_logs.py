@@ -19,10 +19,12 @@ from aiohttp import web
 from cube.api import forwarding, query
 from cube.api.call import Call
 from cube.api.errors import Problem, did_you_mean
+from cube.api.handlers.jobs.failures import ask_nodes
 from cube.api.limits.shares import Lane
+from cube.api.logs.kept_output import by_source, read_kept
 from cube.api.logs.lines import CUBE, LINE_BYTES_MAX, Newest, drain_as_json
 from cube.api.logs.merge import MergedLines
-from cube.api.logs.selection import Selection
+from cube.api.logs.selection import Failed, Selection
 from cube.api.logs.task_logs import (
     HEARTBEAT,
     NDJSON,
@@ -41,6 +43,7 @@ from cube.api.render import rfc3339
 from cube.api.security.auth import FORWARDED
 from cube.api.streams import relay
 from cube.model.cluster import ClusterState, Job, Node
+from cube.model.diagnostics.failures import Failure
 from cube.model.errors import Unavailable
 from cube.model.ids import JobId, NodeId, TaskId
 from cube.model.lifecycle import NodeStatus
@@ -85,6 +88,8 @@ class Wanted(msgspec.Struct, frozen=True):
     tasks: Selection
     current_at_ms: int
     until_done: bool
+    failed: Failed
+    failure: str  # the id of a failure or of its task, or empty for all
 
 
 async def show_job_logs(call: Call) -> web.StreamResponse:
@@ -107,13 +112,27 @@ def _read_wanted(call: Call, job: Job) -> Wanted:
     tail = total
     if parameters.get("task_tail"):
         tail = query.integer(parameters, "task_tail", 0, 0, TAIL_MAX)
+    failed = _read_failed(call, log)
+    follow = log.follow and failed is not Failed.ONLY
     return Wanted(
-        msgspec.structs.replace(log, tail=tail, marks_past=True),
+        msgspec.structs.replace(log, tail=tail, follow=follow, marks_past=True),
         total,
         _read_selection(call, job),
         read_since_ms(parameters.get("current_at", ""), call.api.host_clock.now_ms(), "current_at"),
         query.flag(parameters, "until_done"),
+        failed,
+        parameters.get("failure", ""),
     )
+
+
+def _read_failed(call: Call, log: LogQuery) -> Failed:
+    if text := call.query.get("failed"):
+        if text not in tuple(Failed):
+            hint = f"expected one of: {', '.join(Failed)}"
+            raise Problem("bad_parameter", f"failed: unknown value {shown(text)}", hint=hint)
+        return Failed(text)
+    is_for_node = FORWARDED in call.request.headers
+    return Failed.INCLUDE if log.since_ms and not is_for_node else Failed.OMIT
 
 
 def _read_selection(call: Call, job: Job) -> Selection:
@@ -141,11 +160,14 @@ class _Output:
         self._known: set[str] = set()
         self._has_warned = False  # whether the client was warned that some tasks are omitted
         self._outdated: set[TaskId] = set()
+        self._with_failures: set[NodeId] = set()  # the nodes that keep failed attempts of the job
         if wanted.current_at_ms:
             tasks = call.state.tasks_under(job)
             self._outdated = wanted.tasks.outdated(tasks, wanted.current_at_ms)
 
     def _takes(self, task: Task) -> bool:
+        if self._wanted.failed is Failed.ONLY:
+            return False
         return self._wanted.tasks.takes(task) and task.id not in self._outdated
 
     def _notice(self, node: str, text: str) -> LogLine:
@@ -154,7 +176,9 @@ class _Output:
     async def pieces(self) -> AsyncGenerator[bytes, None]:
         sources, log = self._sources, self._wanted.log
         try:
+            failures = await self._find_failures()
             self._update_sources(log, is_first=True)
+            self._add_failures(failures)
             async with contextlib.aclosing(self._past()) as past:
                 async for batch in past:
                     for piece in drain_as_json(batch):
@@ -168,6 +192,44 @@ class _Output:
                     yield piece
         finally:
             await sources.close()
+
+    async def _find_failures(self) -> list[Failure]:
+        """Return the wanted failures of this node, and find the other nodes that have any."""
+        wanted, state = self._wanted, self._cluster.state()
+        if wanted.failed is Failed.OMIT:
+            return []
+        if not self._is_for_node:
+            answers, missing = await ask_nodes(self._call, self._job, wanted.log.since_ms)
+            read_anyway = self._other_nodes(state, self._ids(state).values())
+            for node_id, why in missing.items():
+                if node_id not in read_anyway or not _may_answer(state.nodes.get(node_id)):
+                    text = f"{why}; any failed attempts on it are missing"
+                    self._sources.add_notice(state.name_of_node(node_id), text)
+            self._with_failures = set(answers)
+            if self._here not in answers:
+                return []
+        try:
+            failures = await self._cluster.failures.of_job(self._job.id)
+        except Unavailable as error:
+            self._sources.add_notice(state.name_of_node(self._here), str(error))
+            return []
+        return [
+            failure
+            for failure in failures
+            if wanted.tasks.takes(failure)
+            and wanted.failure in ("", failure.id, failure.task_id)
+            and failure.at_ms >= wanted.log.since_ms
+        ]
+
+    def _add_failures(self, failures: list[Failure]) -> None:
+        log = msgspec.structs.replace(self._wanted.log, follow=False)
+        if log.tail == 0:
+            return
+        here = self._cluster.state().name_of_node(self._here)
+        read_tasks = {one.task_id for one in failures if self._sources.is_reading(one.task_id)}
+        for number, part in enumerate(by_source(failures)):
+            source = partial(read_kept, self._call, part, read_tasks)
+            self._sources.add(f"failures {number}", here, source, log)
 
     async def _past(self) -> AsyncGenerator[list[LogLine], None]:
         timeout_s = PATIENCE_S if self._wanted.log.follow else HISTORY_TIMEOUT_S
@@ -279,9 +341,10 @@ class _Output:
         return is_first or not left_out
 
     def _other_nodes(self, state: ClusterState, jobs: Iterable[JobTaskIds]) -> set[NodeId]:
-        """Return the other nodes that have tasks matching the request."""
+        """Return the other nodes that have failures, or tasks matching the request."""
         tasks = (state.tasks[task_id] for ids in jobs for task_id in ids)
-        return {task.node_id for task in tasks if self._takes(task)} - {self._here}
+        with_tasks = {task.node_id for task in tasks if self._takes(task)}
+        return (with_tasks | self._with_failures) - {self._here}
 
     async def _read_node(self, node_id: NodeId, log_query: LogQuery) -> AsyncGenerator[Batch, None]:
         """Yield the output of the job's tasks on another node.
@@ -294,8 +357,11 @@ class _Output:
         if node.status is NodeStatus.DOWN:
             raise Unavailable("the node is down; the output of its tasks cannot be read")
         path = f"/v1/jobs/{quote(self._job.name, safe='')}/logs"
+        parameters = self._parameters(log_query)
+        if node_id in self._with_failures:  # a node of an older release would reject these
+            parameters |= {"failed": self._wanted.failed, "failure": self._wanted.failure}
         opening = forwarding.opened(
-            self._call, node, path, parameters=self._parameters(log_query), lasts=log_query.follow
+            self._call, node, path, parameters=parameters, lasts=log_query.follow
         )
         async with contextlib.AsyncExitStack() as stack:
             stack.enter_context(reserve(self._call, Lane.HOPS))

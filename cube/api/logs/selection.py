@@ -2,17 +2,27 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Sequence
 
 import msgspec
 
 from cube.api.slots import JobStatus
 from cube.model.cluster import Job
+from cube.model.diagnostics.failures import Failure
 from cube.model.ids import TaskId
 from cube.model.lifecycle import TaskState
 from cube.model.task import Task
 
 _FINAL_STATUSES = (JobStatus.COMPLETED, JobStatus.FAILED, JobStatus.STOPPED)
+
+
+class Failed(enum.StrEnum):
+    """Whether a stream has the output that nodes keep of failed attempts."""
+
+    OMIT = "omit"
+    INCLUDE = "include"
+    ONLY = "only"
 
 
 class Selection(msgspec.Struct, frozen=True):
@@ -22,7 +32,7 @@ class Selection(msgspec.Struct, frozen=True):
     slot: int | None = None
     version: int = 0
 
-    def takes(self, task: Task) -> bool:
+    def takes(self, task: Task | Failure) -> bool:
         return (
             self.group in ("", task.group)
             and self.slot in (None, task.slot)

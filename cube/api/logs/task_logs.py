@@ -190,7 +190,7 @@ async def _chunks(
     while True:
         last_progress = _progress_of(call, task)
         is_split = wanted.marks_past and wanted.follow and wanted.tail is None
-        read = _past_then_live if is_split else _from_driver
+        read = _past_then_live if is_split else from_driver
         async with contextlib.aclosing(read(call, task, wanted)) as chunks:
             async for chunk in chunks:
                 latest_ms = max(latest_ms, chunk.at_ms + 1)
@@ -202,7 +202,8 @@ async def _chunks(
         wanted = msgspec.structs.replace(wanted, tail=None, since_ms=latest_ms, marks_past=False)
 
 
-async def _from_driver(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator[LogChunk, None]:
+async def from_driver(call: Call, task: Task, wanted: LogQuery) -> AsyncGenerator[LogChunk, None]:
+    """Yield the output that the task's driver has. May raise DriverFailed."""
     chunks = call.api.cluster.local_tasks.logs(
         task,
         streams=wanted.streams,
@@ -232,7 +233,7 @@ async def _past_then_live(
     # the live output returns these bytes again.
     sent: Counter[str] = Counter()
     past = msgspec.structs.replace(wanted, follow=False)
-    async with contextlib.aclosing(_from_driver(call, task, past)) as chunks:
+    async with contextlib.aclosing(from_driver(call, task, past)) as chunks:
         async for chunk in chunks:
             if chunk.at_ms > latest_ms:
                 latest_ms, sent = chunk.at_ms, Counter()
@@ -241,7 +242,7 @@ async def _past_then_live(
             yield chunk
     yield END_OF_PAST
     live = msgspec.structs.replace(wanted, since_ms=latest_ms)
-    async with contextlib.aclosing(_from_driver(call, task, live)) as chunks:
+    async with contextlib.aclosing(from_driver(call, task, live)) as chunks:
         async for chunk in chunks:
             skipped = min(sent[chunk.stream], len(chunk.data)) if chunk.at_ms == latest_ms else 0
             sent[chunk.stream] -= skipped

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from cube.api.handlers.events import TOPICS
+from cube.api.logs.selection import Failed
 from cube.api.logs.task_logs import FORMATS as LOG_FORMATS
 from cube.api.logs.task_logs import STREAMS, TAIL_MAX
 from cube.api.openapi.schemas import Schema, enum_list_schema
@@ -80,6 +81,11 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         _FLAG,
     ),
     "except": ("Do not update this job, though it uses the value.", _TEXT),
+    "failed": (
+        "The kept output of failed attempts. The default is `include` with `since`, or else `omit`.",
+        {"type": "string", "enum": [member.value for member in Failed]},
+    ),
+    "failure": ("Only the failed attempt with this id, or those of the task with this id.", _TEXT),
     "follow": ("1: stay connected for new output.", _FLAG),
     "events.follow": ("0: end after the events that this node remembers.", {**_FLAG, "default": 1}),
     "services.format": (

@@ -15,9 +15,9 @@ from cube.drivers.docker.engine.connection import STREAM_ERRORS, open_stream
 from cube.drivers.docker.engine.engine import Engine, describe
 from cube.drivers.docker.engine.failures import engine_down, refusal
 from cube.drivers.docker.labels import Found, NodeLabels, time_ms, time_ns
-from cube.drivers.last_lines import CHUNK_COST_BYTES, TAIL_BYTES_MAX, last_lines
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
+from cube.model.last_lines import CHUNK_COST_BYTES, TAIL_BYTES_MAX, last_lines
 from cube.model.launch import END_OF_PAST, LogChunk
 
 # total memory limit for all log tail readers, because one request may read many tasks at once

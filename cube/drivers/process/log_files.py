@@ -17,8 +17,8 @@ from typing import TypeVar
 
 import msgspec
 
-from cube.drivers.last_lines import CHUNK_COST_BYTES, TAIL_BYTES_MAX
 from cube.drivers.process.output import INDEX_BYTES, segment_numbers, segment_path
+from cube.model.last_lines import CHUNK_COST_BYTES, TAIL_BYTES_MAX
 from cube.model.launch import LogChunk
 
 CHUNK_BYTES = 64 * 1024  # maximum size of a LogChunk

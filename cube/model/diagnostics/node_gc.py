@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from cube.model.diagnostics.failures import KeptFailures
 from cube.model.ids import TaskId
 
 
@@ -51,6 +52,7 @@ class Waste(msgspec.Struct, frozen=True, kw_only=True):
 
     images: tuple[ImageVerdict, ...] = ()
     outputs: tuple[OutputVerdict, ...] = ()
+    failures: KeptFailures | None = None
     path: str = ""
     room: DiskSpace | None = None
     room_wanted_bytes: int = 0  # free space to maintain; 0 disables automatic image removal

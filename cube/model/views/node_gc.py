@@ -45,6 +45,15 @@ class GcDiskView(msgspec.Struct, frozen=True, kw_only=True):
     wanted_free_bytes: int | None
 
 
+class GcFailuresView(msgspec.Struct, frozen=True, kw_only=True):
+    """The failed attempts that a node keeps, for `kept_for` seconds and up to `max_size_bytes`."""
+
+    count: int
+    size_bytes: int
+    max_size_bytes: int
+    kept_for: float
+
+
 class GcPlanView(msgspec.Struct, frozen=True, kw_only=True):
     """A preview of garbage collection on a node.
 
@@ -57,6 +66,7 @@ class GcPlanView(msgspec.Struct, frozen=True, kw_only=True):
     images: tuple[GcImageView, ...]
     outputs: tuple[GcOutputView, ...]
     problems: tuple[str, ...]
+    failures: GcFailuresView | None = None
 
 
 class GcDoneView(msgspec.Struct, frozen=True, kw_only=True):

@@ -11,8 +11,8 @@ from cube.model.backoff import doubling_ms
 from cube.model.commands import TaskReport
 from cube.model.job import GroupSpec, JobType
 from cube.model.launch import Observation, RunState
-from cube.model.lifecycle import ENDED, Health, TaskState
-from cube.model.reasons import TaskReason
+from cube.model.lifecycle import ENDED, NO_FAILURES, Health, TaskState
+from cube.model.reasons import TaskReason, cause_in
 from cube.model.task import Task
 from cube.worker.core.answers import apply_observation, on_running
 from cube.worker.core.endings import fail_attempt
@@ -101,6 +101,7 @@ def adopt(
     assert task is not None
     assert local.phase is Phase.HELD
     local.restarts_ms = restart_times(task, leader_now_ms, step.now_ms)
+    _note_reported_failure(local, task, found, step)
     is_over = task.ended and not (task.state is TaskState.LOST and local.is_wanted)
     if is_over or local.end is not None:
         _adopt_ended(local, task, found)
@@ -124,6 +125,18 @@ def adopt(
     if subject is not None and subject.state is RunState.RUNNING:
         local.leftovers.append(subject.attempt)
     _adopt_missing(local, task, leader_now_ms, step)
+
+
+def _note_reported_failure(
+    local: LocalTask, task: Task, found: Sequence[Observation], step: StepContext
+) -> None:
+    """Note the last reported failure again, because its agent may have died before keeping it."""
+    is_restarting = task.state is TaskState.PENDING and task.reason not in NO_FAILURES
+    attempt = task.attempt - is_restarting
+    is_on_host = any(observation.attempt == attempt for observation in found)
+    if is_on_host and (is_restarting or task.state is TaskState.FAILED):
+        cause = Cause(task.reason, cause_in(task.message), task.exit_code)
+        step.note_failure(local, attempt, cause)
 
 
 def _may_have_unfinished_hooks(local: LocalTask, task: Task) -> bool:

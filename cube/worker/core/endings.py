@@ -201,6 +201,8 @@ def conclude(local: LocalTask, cause: Cause, step: StepContext) -> None:
     verdict = after_end(
         policy, local.job_type, cause.is_success, len(local.restarts_ms), local.id, local.attempt
     )
+    if verdict != Final(TaskState.COMPLETED):
+        step.note_failure(local, local.attempt, cause)
     if isinstance(verdict, Final):
         message = cause.message
         if verdict.exhausted:

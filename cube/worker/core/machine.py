@@ -17,6 +17,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from cube.model.backoff import doubling_ms
+from cube.model.diagnostics.failures import Failure
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import DriverName
 from cube.model.launch import Observation, RunState
@@ -93,7 +94,7 @@ class Worker:
         context.now_ms = now_ms
         if context.lease.boot_ms is None:
             context.lease.boot_ms = now_ms
-        context.instructions = []
+        context.instructions, context.failures = [], []
         if self._wake_at_ms is not None and now_ms >= self._wake_at_ms:
             self._wake_at_ms = None  # the wake-up timer has fired
         for item in inputs:
@@ -109,6 +110,14 @@ class Worker:
             context.instructions.append(report)
         self._schedule_wakeup()
         return context.instructions
+
+    @property
+    def failures(self) -> list[tuple[str, Failure]]:
+        """Return the attempts that the last step found to have failed, each with its driver.
+
+        After an agent restart, a failure may be returned a second time.
+        """
+        return self._context.failures
 
     @property
     def wants_lease(self) -> bool:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from cube.model.cluster import MESSAGE_CHARS_MAX
+from cube.model.diagnostics.failures import Failure
 from cube.model.ids import TaskId
 from cube.worker.core.health import CheckState
 from cube.worker.core.instructions import DriverInstruction, Instruction, Probe, Recover
 from cube.worker.core.launch import LocalNode
 from cube.worker.core.lease import Lease
-from cube.worker.core.local_task import LocalTask
+from cube.worker.core.local_task import Cause, LocalTask
 from cube.worker.core.settings import WorkerSettings
 
 
@@ -29,6 +31,7 @@ class StepContext:
         self.holds: dict[str, tuple[str, ...]] = {}  # see Assignments.holds
         self.now_ms = 0
         self.instructions: list[Instruction] = []
+        self.failures: list[tuple[str, Failure]] = []  # see Worker.failures
         self.operations: dict[int, TaskId] = {}
         self.probes: dict[int, tuple[TaskId, str]] = {}
         self.recoveries: dict[int, str] = {}
@@ -51,6 +54,24 @@ class StepContext:
         check.token = self.token()
         self.probes[check.token] = (local.id, check.spec.name)
         self.instructions.append(make(check.token))
+
+    def note_failure(self, local: LocalTask, attempt: int, cause: Cause) -> None:
+        """Record that an attempt has failed, so that its output is kept."""
+        task = local.task
+        assert task is not None
+        failure = Failure(
+            task_id=task.id,
+            attempt=attempt,
+            job_id=task.job_id,
+            job=task.job,
+            group=task.group,
+            slot=task.slot,
+            version=task.version,
+            reason=cause.reason[:MESSAGE_CHARS_MAX],
+            message=cause.message[:MESSAGE_CHARS_MAX],
+            exit_code=cause.exit_code,
+        )
+        self.failures.append((local.driver, failure))
 
     def issue_recover(self, driver: str) -> None:
         token = self.token()

@@ -102,6 +102,7 @@ def all_outputs(cluster: TestCluster) -> Iterator[tuple[str, bytes]]:
         "deployment show app",
         "why app",
         "logs app",
+        "logs app --failed",
     ):
         yield command, cluster.cube(*command.split(), at=node).stdout.encode()
 

@@ -36,6 +36,7 @@ from cube.trust.joining.keyring import Keyring
 from cube.worker.local_tasks import DriverTasks
 from tests.fakes.cluster import FakeNodeGc
 from tests.fakes.disk import FakeDisk
+from tests.fakes.failures import FakeFailures
 from tests.fakes.log import FakeLog, FakeLogCluster
 from tests.fakes.log_node import LogNode
 from tests.fakes.remote import FakeRemote
@@ -98,6 +99,7 @@ class Node(LogNode):
             liveness=Liveness,
         )
         self.local_tasks = DriverTasks({}, clock)
+        self.failures = FakeFailures()
         self.node_gc = FakeNodeGc()
 
     def _bootstrap_view(self) -> BootstrapView:

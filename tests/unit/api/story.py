@@ -33,6 +33,7 @@ from cube.model.storage.operations import (
 )
 from cube.ports.log import Progress
 from cube.ports.volumes import CopyProgress, VolumeSnapshot
+from tests.fakes.failures import failure
 from tests.fakes.local_volumes import FakeLocalVolumes
 from tests.fakes.served import Served, served
 from tests.support.builders import START_MS, TERM, World, job_spec, node_facts
@@ -109,6 +110,7 @@ STORY: list[Any] = [
     ("GET", "/v1/jobs?prefix=sh"), ("GET", "/v1/jobs/shop"), ("GET", "/v1/jobs/shop/versions"),
     ("GET", "/v1/jobs/shop/tags"), ("GET", "/v1/tasks?job=shop&limit=1"), ("GET", "/v1/tasks/shop.web.0"),
     ("GET", "/v1/tasks/shop.web.0/stats"), ("GET", "/v1/tasks/shop.web.0/logs?tail=10"),
+    lambda api: keep_failure(api, "shop"), ("GET", "/v1/jobs/shop/failures"),
     ("GET", "/v1/jobs/shop/logs?group=web&slot=1&task_tail=1"),
     ("POST", "/v1/tasks/shop.web.0/signal", {"signal": "SIGHUP"}), ("GET", "/v1/nodes/n1/stats"),
     ("GET", "/v1/services"), ("GET", "/v1/services/shop.web.http"),
@@ -170,6 +172,11 @@ def mark_down(world: World, node: str) -> None:
 def run(api: Served, job: str, group: str, count: int = 2) -> None:
     for task in api.world.assign(job, group, range(count)):
         api.world.report(task, TaskState.RUNNING, health=Health.HEALTHY, handle="4242")
+
+
+def keep_failure(api: Served, job: str) -> None:
+    job_id = api.world.state.job_names[job]
+    api.cluster.failures.kept[failure(job_id=job_id, task_id=OUTPUT.task_id, at_ms=START_MS)] = []
 
 
 def replace_canary(api: Served) -> None:

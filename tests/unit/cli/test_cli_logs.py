@@ -24,12 +24,14 @@ from cube.model.lifecycle import TaskState
 from cube.model.security.trust import TokenRole
 from cube.model.views.answers import ProblemView
 from cube.model.views.tasks import LogLine
+from tests.fakes.failures import failure
 from tests.fakes.served import Served, served
 from tests.support import command_line
 from tests.support.builders import START_MS, job_spec
 from tests.support.waiting import until
 from tests.unit.api.passing import create_token, forwarding_access
 from tests.unit.api.security.test_api_auth import IDS, bearer
+from tests.unit.api.test_api_streams import two_nodes
 
 ROOT = Path(__file__).resolve().parents[3]
 TIMEOUT_S = 30
@@ -208,3 +210,24 @@ async def test_log_bytes_that_are_not_valid_utf8_are_written_to_a_pipe_unchanged
             subprocess.check_output, cube(api, "shop"), timeout=TIMEOUT_S, cwd=ROOT
         )
         assert output == b"shop.web.0@n1 caf\xe9\n"
+
+
+async def test_crash_of_a_forgotten_task_is_found_with_ps_and_logs() -> None:
+    async with two_nodes() as (api, _):
+        [task] = api.world.running(job_spec())
+        api.local_tasks.chunks = [LogChunk("stdout", b"ok\n" * 150, START_MS + 99)]
+        assert await logs(api, "shop", "--failed") == ""
+        for number in range(10):
+            one = failure(job_id=task.job_id, attempt=number + 1, earlier=number, at_ms=START_MS)
+            api.cluster.failures.kept[one] = [LogChunk("stderr", b"boom\n", START_MS)]
+        for name in ("shop", "shop/web", "shop.web.0"):
+            shown = await logs(api, name, "--since", "24h")
+            assert (shown.count("boom\n"), shown.count("ok\n")) == (10, 150)
+        shown = await logs(api, "shop", "--failed")
+        assert (shown.count("boom\n"), shown.count("ok\n")) == (10, 0)
+        assert await logs(api, task.id, "--failed") == ""
+        assert "cannot be followed" in await logs(api, "shop", "--failed", "-f", code=2)
+        listed = await command_line.cube(api, "ps", "shop", "--all")
+        rows = [row.split() for row in listed.out.splitlines() if "exited with code 3" in row]
+        assert [row[3] for row in rows] == ["1", "2", "3", "10"]
+        assert "10 failed attempts" in listed.err

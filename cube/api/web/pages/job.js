@@ -10,6 +10,7 @@ import { events, jobs, may, rollouts, tasksByJob } from "../lib/store.js";
 import { cores, moment, plural, size } from "../lib/text.js";
 import { act } from "../parts/confirm.js";
 import { Ago, Change, Command, Mark, Panel, Progress } from "../parts/widgets.js";
+import { Failures } from "../parts/failures.js";
 import { GroupActions, JobActions, rollBack } from "../parts/jobactions.js";
 import { Addresses, EventList, TaskTable } from "../parts/lists.js";
 import { Logs } from "../parts/logs.js";
@@ -106,6 +107,7 @@ function Known({ job, name }) {
       </div>
       <div>
         <${Logs} name=${name} job=${name} path=${`/v1/jobs/${name}/logs`} />
+        <${Failures} job=${name} again=${tasks.map((task) => `${task.attempt}${task.state}`).join()} />
         ${versions.length > 0 && html`<${Versions} job=${job} versions=${versions} />`}
         ${mine.length > 0 && html`<${Panel} title="Events" id="events"><${EventList} events=${mine} /><//>`}
       </div>

@@ -9,7 +9,7 @@ from cube.cli.exits import FAILED, CommandError, clean
 from cube.cli.output import age, note, out, print_json_result, raw, table
 from cube.client.client import Client
 from cube.client.errors import ApiProblem
-from cube.model.units import format_size, plural
+from cube.model.units import format_duration, format_size, plural
 from cube.model.views.node_gc import GcDiskView, GcDoneView, GcImageView, GcOutputView
 from cube.model.views.nodes import NodeView
 
@@ -101,6 +101,13 @@ def _plan(
             f"{plan.node}: output of {plural(kept_outputs, 'finished task')} is kept as long as "
             "the task's "
             "record (cube cluster settings)"
+        )
+    if (failures := plan.failures) is not None and failures.count:
+        notes.append(
+            f"{plan.node}: output of {plural(failures.count, 'failed attempt')} is kept for "
+            f"{format_duration(round(failures.kept_for * 1000))}, in "
+            f"{format_size(failures.size_bytes)} of {format_size(failures.max_size_bytes)} "
+            "([gc] failed_for, failed_size)"
         )
     if removable_images or removable_outputs:
         what = _format_counts(len(removable_images), len(removable_outputs))

@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from cube.cli.context import Count, Settings, command
-from cube.cli.exits import FAILED, NOT_FOUND, CommandError, clean
+from cube.cli.exits import FAILED, NOT_FOUND, USAGE, CommandError, clean
 from cube.cli.job_state import version_number
 from cube.cli.names import find_group, job_of, names_group
 from cube.cli.output import PALETTE, Style, note
@@ -19,6 +19,7 @@ from cube.client.errors import ApiProblem, ClientError
 from cube.client.logs import is_refusal
 from cube.model.views.tasks import LogLine, TaskView
 
+TAIL_DEFAULT = 100
 PREFIXES_MAX = 10_000  # maximum number of tasks whose colour is remembered
 
 
@@ -55,14 +56,19 @@ class Wanted(msgspec.Struct, frozen=True):
     "-n",
     "--tail",
     type=Count(0),
-    default=100,
-    help="Number of past lines of each task (default: 100).",
+    help=f"Number of past lines of each task (default: {TAIL_DEFAULT}; all with --since or --failed).",
 )
 @click.option("--all", "all_", is_flag=True, help="Print all stored lines.")
 @click.option(
     "--version", metavar="N", help="Tasks of this version of the job, including finished ones."
 )
-@click.option("--since", metavar="TIME", default="", help="Only lines newer than this, e.g. 10m.")
+@click.option(
+    "--since",
+    metavar="TIME",
+    default="",
+    help="Only lines newer than this, e.g. 24h, including those of failed attempts.",
+)
+@click.option("--failed", is_flag=True, help="Only failed attempts, also of earlier versions.")
 @click.option("-t", "--timestamps", is_flag=True, help="Show when each line was printed.")
 @click.option(
     "--stream", type=click.Choice(["stdout", "stderr"]), help="Only stdout or only stderr."
@@ -75,9 +81,10 @@ def logs(
     settings: Settings,
     name: str,
     follow: bool,
-    tail: int,
+    tail: int | None,
     all_: bool,
     since: str,
+    failed: bool,
     timestamps: bool,
     stream: str | None,
     no_prefix: bool,
@@ -85,22 +92,22 @@ def logs(
     version: str | None,
 ) -> None:
     """Print the output of a task, or of all tasks of a job or group, merged by time."""
+    if failed and follow:
+        raise CommandError(USAGE, "--failed cannot be followed", hint=f"cube logs {name} --failed")
+    if tail is None:
+        tail, all_ = TAIL_DEFAULT, all_ or failed or bool(since)
     client = settings.client
     selector = _parse_selector(client, name)
     if version is not None:
         number = version_number(version, selector.job)
         selector = msgspec.structs.replace(selector, version=number)
     tasks = _tasks_of(client, selector)
-    if not tasks and selector.version is not None:
-        what = f"no tasks of {selector.job} v{selector.version} are kept"
-        raise CommandError(NOT_FOUND, what, hint=f"cube job versions {selector.job}")
-    if not tasks and not follow:
-        raise CommandError(
-            NOT_FOUND, f"no output: no task of {name} has run yet", hint=f"cube why {selector.job}"
-        )
+    if not tasks and not failed and not since:
+        _check_may_have_no_tasks(name, selector, follow)
     is_single_task = selector.task_id is not None or (selector.slot is not None and version is None)
     printer = _Printer(settings, timestamps, not (no_prefix or is_single_task), raw)
-    if is_single_task and not follow and not printer.changes_lines:
+    has_failures = failed or (bool(since) and selector.task_id is None)
+    if is_single_task and not (follow or has_failures or printer.changes_lines):
         # The output needs no merging or formatting, so copy it directly, which is faster.
         newest = max(reversed(tasks), key=lambda task: task.created_at or "")
         streams = (stream,) if stream else ()
@@ -111,14 +118,27 @@ def logs(
         sys.stdout.buffer.flush()
         return
     filters = {"stream": stream or "", "since": since}
-    if selector.task_id is not None:
+    if selector.task_id is not None and not failed:
         filters["tail"] = "all" if all_ else str(tail)
         batches = client.task_log_lines(selector.task_id, follow=follow, **filters)
     else:
         filters |= {"tail": "all", "task_tail": "" if all_ else str(tail)}
         filters |= _task_filters(selector, tasks)
+        filters |= {"failed": "only", "failure": selector.task_id or ""} if failed else {}
         batches = client.job_log_lines(selector.job, follow=follow, **filters)
     _print(batches, printer, follow)
+    if failed and not printer.has_printed:
+        note(f"no failed attempts of {name} were found")
+
+
+def _check_may_have_no_tasks(name: str, selector: Wanted, follow: bool) -> None:
+    job, version = selector.job, selector.version
+    if version is not None:
+        hint = f"cube job versions {job}\ncube logs {name} --version {version} --failed"
+        raise CommandError(NOT_FOUND, f"no tasks of {job} v{version} are kept", hint=hint)
+    if not follow:
+        what = f"no output: no task of {name} has run yet"
+        raise CommandError(NOT_FOUND, what, hint=f"cube why {job}")
 
 
 def _parse_selector(client: Client, name: str) -> Wanted:
@@ -198,6 +218,7 @@ class _Printer:
         self._prefixed = prefixed
         self._colors: dict[str, str] = {}
         self._width = 0
+        self.has_printed = False
 
     @property
     def changes_lines(self) -> bool:
@@ -206,6 +227,7 @@ class _Printer:
     def show(self, lines: list[LogLine]) -> None:
         write = sys.stdout.buffer.write
         source, start = None, b""
+        self.has_printed |= bool(lines)
         for line in lines:
             text = f"-- cube: {line.text} --" if line.stream == "cube" else line.text
             if self._json:

@@ -21,16 +21,22 @@ from cube.cli.output import (
     table,
     terminal_width,
 )
+from cube.client.client import Client
+from cube.client.errors import ApiProblem
 from cube.model.parsing.addresses import join_address
+from cube.model.units import plural
 from cube.model.views.jobs import JobView
 from cube.model.views.tasks import TaskChanged, TaskView
 
 LOOPBACK = "127.0.0.1"
+FAILURES_SHOWN_MAX = 20
 
 
 @command("ps")
 @click.argument("job", required=False, metavar="[JOB]")
-@click.option("-a", "--all", "all_", is_flag=True, help="Include all finished tasks.")
+@click.option(
+    "-a", "--all", "all_", is_flag=True, help="Include finished tasks, and a job's failed attempts."
+)
 @click.option("--node", metavar="NODE", default="", help="Only tasks on this node.")
 @click.option("--state", metavar="STATE", default="", help="Only running, pending, failed … tasks.")
 def ps(settings: Settings, job: str | None, all_: bool, node: str, state: str) -> None:
@@ -51,6 +57,35 @@ def ps(settings: Settings, job: str | None, all_: bool, node: str, state: str) -
         note(_tally(job_view))
     elif not shown:
         note("no tasks. next: cube run FILE" if not job else f"no tasks. next: cube why {job}")
+    if job_view is not None and all_ and state in ("", "failed"):
+        _print_failures(client, job_view.name, node)
+    elif all_ and shown and not job:
+        note("to list the failed attempts of a job too: cube ps JOB --all")
+
+
+def _print_failures(client: Client, job: str, node: str) -> None:
+    """Print the job's newest failed attempts, but of a crash loop only the first few."""
+    try:
+        found = client.failures(job)
+    except ApiProblem as problem:
+        if problem.code == "no_route":  # the agent is of an older release
+            return
+        raise
+    node = node and client.node(node).name
+    items = [item for item in found.items if node in ("", item.node)]
+    shown = [item for item in items if not item.repeat or item is items[-1]][-FAILURES_SHOWN_MAX:]
+    rows = [
+        [one.task, one.node, f"v{one.version}", str(one.attempt), age(one.at), clean(one.message)]
+        for one in shown
+    ]
+    if rows:
+        out()
+        table(["FAILED", "NODE", "VERSION", "ATTEMPT", "AGO", "MESSAGE"], rows, below="MESSAGE")
+        count = plural(found.total, "failed attempt")
+        note(f"{count} of {job} kept. next: cube logs {job} --failed")
+    for name, why in found.missing.items():
+        if node in ("", name):
+            note(clean(f"note: {name}: {why}; any failed attempts on it are missing"))
 
 
 def _tally(job: JobView) -> str:

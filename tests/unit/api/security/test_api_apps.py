@@ -72,7 +72,12 @@ async def test_app_token_cannot_read_jobs_of_another_application() -> None:
                 assert response.status != 500, path
                 assert (response.status == 403) is (route.app_role is None), path
         await api.get("/v1/jobs/shop", 200, **headers)
-        for path in ("/v1/jobs/bank", "/v1/jobs/bank/logs", "/v1/tasks/bank.web.0/logs"):
+        for path in (
+            "/v1/jobs/bank",
+            "/v1/jobs/bank/logs",
+            "/v1/jobs/bank/failures",
+            "/v1/tasks/bank.web.0/logs",
+        ):
             async with api.client.get(path, headers=headers) as response:
                 assert response.status == 404, path
 

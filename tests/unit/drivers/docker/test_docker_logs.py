@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from cube.drivers.docker.engine import connection as connections
 from cube.drivers.docker.output import batch_of
-from cube.drivers.last_lines import last_lines
+from cube.model.last_lines import last_lines
 from cube.model.launch import LogChunk
 
 STREAMS = {"stdout": 1, "stderr": 2}

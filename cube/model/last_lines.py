@@ -1,4 +1,4 @@
-"""Find the last lines of a task's output, for drivers that store it in chunks."""
+"""Find the last lines of a task's output when it is stored in chunks."""
 
 from __future__ import annotations
 
