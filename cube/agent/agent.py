@@ -24,6 +24,7 @@ from cube.agent.listening import ApiServer
 from cube.agent.metrics import NodeTelemetry
 from cube.agent.network import NodeNetworking
 from cube.agent.node import Loops, Node
+from cube.agent.notifications import keep_notifying
 from cube.agent.peers import PeerRequestHandler
 from cube.agent.real_dependencies import RealOutside, make_access, make_log, make_outside
 from cube.agent.registry import RegistryPort
@@ -48,6 +49,7 @@ from cube.model.encoding.saved_state import encode_head
 from cube.model.errors import Unavailable
 from cube.model.ids import ClusterId
 from cube.model.security.trust import JoinToken
+from cube.notify.adapters.sender import ProcessSender
 from cube.ports.driver import Driver
 from cube.ports.remote import RemoteNodes
 from cube.raft.log import PySyncObjLog
@@ -84,6 +86,7 @@ class Agent:
         self._remote = HttpPeers(node_tls, clock=base.time, state=self._states.digests)
         self._joining = Joining(base, self._remote)
         self._registry = RegistryPort(config)
+        self._sender = ProcessSender(base.values.kept)
         self._config_listeners: list[Callable[[Config], None]] = [
             self._host.adopt,
             self._images.adopt,
@@ -178,6 +181,7 @@ class Agent:
             measures=self._measuring.measures,
             note=self._measuring.writes.note,
             diagnose=diagnose,
+            sender=self._sender,
         )
         app = make_app(api)
         tls = None if base.config.insecure else base.trust.tls.api_server
@@ -233,6 +237,8 @@ class Agent:
             _ = group.create_task(self._exit_when_removed(node), name="removal")
             _ = group.create_task(self._networking.run(node), name="network")
             _ = group.create_task(base.trust.renewal().run(), name="certificate")
+            notifying = functools.partial(keep_notifying, base, self._sender)
+            _ = group.create_task(node.supervisor.keep_running("notify", notifying), name="notify")
             await node.run(
                 lambda: self._joining.initialize_cluster(
                     node.proposer, self._networking.initial_settings

@@ -30,8 +30,10 @@ from cube.model.diagnostics.path_faults import path_warnings
 from cube.model.diagnostics.unbound_tasks import unbound_warnings
 from cube.model.diagnostics.volume_backups import backup_warnings
 from cube.model.errors import Unavailable
+from cube.model.findings import Topic
 from cube.model.ids import CommandId, NodeId
 from cube.model.levels import versions
+from cube.model.notifications import failing_targets
 from cube.model.security.audit import AuditNote
 from cube.model.volume_claims import lost_volume_warnings
 from cube.network.core.egress import without_egress
@@ -109,6 +111,15 @@ def ahead_of_leader(status: LogStatus, members: Sequence[MemberView]) -> list[st
         and member.stats is not None
         and member.stats.applied_index > status.commit_index
     ]
+
+
+def _rotation_warning(state: ClusterState) -> str:
+    rotation = state.trust.rotation
+    if rotation is None:
+        return ""
+    lagging = behind(state.nodes.values(), rotation)
+    waits = f", waiting for {', '.join(node.name for node in lagging)}" if lagging else ""
+    return f"the cluster's CA is being replaced{waits}; cube cluster rotate-ca shows the progress"
 
 
 def _versions_of(nodes: Mapping[NodeId, Node]) -> str:
@@ -237,49 +248,43 @@ class ClusterView:
         await self.node.voter_loop.remove_vote(node_id)
 
     def warnings(self) -> tuple[str, ...]:
-        node = self.node
-        status = node.log.status()
-        messages = [f"this node cannot write its log: {status.fault}"] if status.fault else []
-        if node.voter_loop.why:
-            messages.append(node.voter_loop.why)
-        # Any node can see that the cluster has only one voter, but only the leader knows the
-        # reason.
-        elif len(status.voters) == 1:
-            messages.append(ONE_VOTER)
-        brake = self._brake.of(self._feed.state.nodes)
-        if brake is not None:
-            messages.append(brake)
-        full = self._full.of(self._feed.state.nodes)
-        if full:
-            messages.append(full)
-        messages += restarts(self._feed.state, node.leader_clock.now_ms())
-        messages += self._replicas.of(self._feed.state.nodes)
-        messages += self._lost_volumes.of(self._feed.state.volumes)
-        messages += backup_warnings(self._feed.state, node.leader_clock.now_ms())
-        messages += silent_drivers(self._feed.state)
-        messages += without_egress(self._feed.state) or path_warnings(self._feed.state)
-        messages += unbound_warnings(self._feed.state)
-        rotation = self._feed.state.trust.rotation
-        if rotation is not None:
-            lagging = behind(self._feed.state.nodes.values(), rotation)
-            waits = f", waiting for {', '.join(node.name for node in lagging)}" if lagging else ""
-            messages.append(
-                f"the cluster's CA is being replaced{waits}; cube cluster rotate-ca shows the progress"
-            )
-        members = node.members()
+        return tuple(text for texts in self.warnings_by_topic().values() for text in texts)
+
+    def warnings_by_topic(self) -> dict[Topic, list[str]]:
+        """Return the warnings of `cube status`, in the order in which they are shown."""
+        node, state = self.node, self._feed.state
+        status, members, now_ms = node.log.status(), node.members(), node.leader_clock.now_ms()
         clocks = wrong_clocks(
             (member.name, member.stats.clock_off_ms)
             for member in members
             if member.state == "alive" and member.stats is not None
         )
-        messages += [clocks] if clocks else []
-        mixed = self._versions.of(self._feed.state.nodes)
-        messages += [mixed] if mixed else []
-        messages += failing(members)
-        messages += failed_backups(members)
-        messages += lineage_warnings(status.lineage, members)
-        messages += ahead_of_leader(status, members)
-        return tuple(messages)
+        found: dict[Topic, Sequence[str | None]] = {
+            Topic.LOG: [status.fault and f"this node cannot write its log: {status.fault}"],
+            # Any node can see that the cluster has only one voter, but only the leader knows the
+            # reason.
+            Topic.VOTERS: [node.voter_loop.why or (ONE_VOTER if len(status.voters) == 1 else "")],
+            Topic.MASS_FAILURE: [self._brake.of(state.nodes)],
+            Topic.IMAGE_SPACE: [self._full.of(state.nodes)],
+            Topic.RESTARTS: restarts(state, now_ms),
+            Topic.STATE_COPIES: self._replicas.of(state.nodes),
+            Topic.LOST_VOLUMES: self._lost_volumes.of(state.volumes),
+            Topic.VOLUME_BACKUPS: backup_warnings(state, now_ms),
+            Topic.DRIVERS: silent_drivers(state),
+            Topic.NETWORK: without_egress(state) or path_warnings(state),
+            Topic.PORTS: unbound_warnings(state),
+            Topic.CA_ROTATION: [_rotation_warning(state)],
+            Topic.CLOCKS: [clocks],
+            Topic.RELEASES: [self._versions.of(state.nodes)],
+            Topic.AGENTS: failing(members),
+            Topic.CLUSTER_BACKUPS: failed_backups(members),
+            Topic.HISTORY: [
+                *lineage_warnings(status.lineage, members),
+                *ahead_of_leader(status, members),
+            ],
+            Topic.NOTIFICATIONS: failing_targets(state.notifications),
+        }
+        return {topic: [text for text in texts if text] for topic, texts in found.items()}
 
     def node_id(self) -> NodeId:
         return self._node_id

@@ -45,6 +45,7 @@ from cube.ports.blobs import ClusterBlobs
 from cube.ports.clock import Clock
 from cube.ports.cluster import Cluster, Peers, Proposed, SealSecret, TokenIssuer
 from cube.ports.diagnosis import Diagnosis
+from cube.ports.notify import Sender
 from cube.ports.volumes import LocalVolumes
 
 JSON = "application/json"
@@ -199,11 +200,9 @@ class Api:
         measures: RecordedMetrics | None = None,
         note: Callable[[AuditNote], bool] = lambda _: True,
         diagnose: Callable[[], Diagnosis] = Diagnosis,
+        sender: Sender | None = None,
     ) -> None:
-        """Create the shared objects.
-
-        `new_id` must return a new random string each time. Without `access`, no token is needed.
-        """
+        """`new_id` must return a new random string each time. Without `access`, no token is needed."""
         self.access = access = access or Access()
         self.blobs = blobs  # None if this node stores no images
         self.volumes = volumes  # None if this node has no container engine
@@ -248,6 +247,7 @@ class Api:
         self.note = note  # audits a write that bypasses the log; False if it was only counted
         self.sign_ins = SignInCodes()
         self.diagnose = diagnose
+        self.sender = sender
         # tasks that serve streams; cancelled at shutdown
         self.long_requests: set[asyncio.Task[object]] = set()
         self._request_prefix = new_id()[:8]

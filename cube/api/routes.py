@@ -22,6 +22,7 @@ from cube.api.handlers import (
     node_debug,
     node_gc,
     nodes,
+    notifications,
     secrets_and_configs,
     services,
     sign_in,
@@ -272,6 +273,22 @@ _TRUST = (
     ),
 )  # fmt: skip
 
+_NOTIFICATIONS = (
+    _route("GET", "/v1/attention", _VIEWER, _READ, notifications.show_attention),
+    _route("GET", "/v1/notifications", _OPERATOR, _PAGE, notifications.list_targets),
+    _route(
+        "POST",
+        "/v1/notifications",
+        _OPERATOR,
+        _WRITE,
+        notifications.add_target,
+        body=notifications.TargetBody,
+        statuses=(201,),
+    ),
+    _route("DELETE", "/v1/notifications/{name}", _OPERATOR, _WRITE, notifications.remove_target),
+    _route("POST", "/v1/notifications/{name}/test", _OPERATOR, _WRITE, notifications.test_target),
+)
+
 
 def _stored_routes(kind: StoredKind) -> tuple[Route, ...]:
     # Any user who can run a job can read that job's secrets, so requiring a role higher than
@@ -369,6 +386,7 @@ ROUTES: tuple[Route, ...] = (
     *_NODES,
     *_VOLUME_DATA,
     *_TRUST,
+    *_NOTIFICATIONS,
     *_STORED,
     *_IMAGES,
     *_PEERS,

@@ -54,6 +54,7 @@ _COMMANDS = {
     "GET /v1/configs lists them": "cube config ls",
     "GET /v1/images lists them": "cube image ls",
     "GET /v1/tokens lists them": "cube token ls",
+    "GET /v1/notifications lists them": "cube notify ls",
     "nothing was changed; try again": "the same command in a few seconds (cube status shows the quorum)",
 }
 

@@ -247,6 +247,15 @@ EXAMPLES: dict[str, str] = {
         """,
     "config versions": "cube config versions app.toml",
     "config rm": "cube config rm app.toml",
+    "notify": "cube notify ls",
+    "notify add": """
+        cube notify add phone ntfys://ntfy.sh/shop-7f3a9c
+        cube notify add hook jsons://hooks.example.com/cube  # a plain webhook
+        cube notify add alive https://hc-ping.com/UUID --heartbeat
+        """,
+    "notify ls": "cube notify ls",
+    "notify test": "cube notify test phone",
+    "notify rm": "cube notify rm phone",
     "app": "cube app grant shop site=shop.example.com",
     "app ls": "cube app ls",
     "app grant": "cube app grant shop site=shop.example.com port=8080",

@@ -43,6 +43,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "task": ("tasks.task", "Tasks: show, restart, stop, signal."),
     "service": ("service", "Services: ls, resolve."),
     "events": ("events", "Show recent events; with -f, follow new ones."),
+    "notify": ("notify", "Messages about problems: add, ls, test, rm."),
     "raft": ("cluster.raft", "The replicated log: members, transfer, snapshot."),
     "secret": ("secret_and_config", "Secrets of jobs: set, ls, show, rm."),
     "config": ("secret_and_config", "Configs of jobs: set, ls, show, versions, rm."),

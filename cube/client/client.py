@@ -17,6 +17,7 @@ import msgspec
 from cube.client.base import JSON, TOML, given
 from cube.client.errors import ApiProblem
 from cube.client.logs import read_log_lines
+from cube.client.notifications import NotificationClient
 from cube.client.streams import StreamedEvent, read_events, read_output
 from cube.client.transport import Request, random_key
 from cube.client.volumes import VolumeClient
@@ -59,7 +60,7 @@ if TYPE_CHECKING:
     from cube.model.sessions import ExecOrder
 
 
-class Client(VolumeClient):
+class Client(NotificationClient, VolumeClient):
     # Cluster operations
 
     def status(self) -> StatusView:

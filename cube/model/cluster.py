@@ -25,6 +25,7 @@ from cube.model.network.addressing import Mesh, NetworkSettings
 from cube.model.network.certificates import CertificateSettings, Challenge, SiteCertificate
 from cube.model.network.ingress import IngressSettings
 from cube.model.network.service_names import NamedPort, NoAddress, service_in, split
+from cube.model.notifications import NO_NOTIFICATIONS, Notifications
 from cube.model.outcome import Outcome
 from cube.model.resources import NOTHING, Resources
 from cube.model.security.apps import App
@@ -384,6 +385,7 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     # the cluster's own image repositories, keyed by name
     repositories: immutables.Map[str, Repository] = immutables.Map()
     apps: dict[str, App] = {}  # apps, keyed and sorted by name
+    notifications: Notifications = NO_NOTIFICATIONS
     outcomes: immutables.Map[CommandId, RememberedOutcome] = immutables.Map()
     outcome_first: int = 0  # sequence number of the oldest remembered outcome
     outcome_next: int = 0

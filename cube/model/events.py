@@ -24,6 +24,7 @@ class ClusterEvent(msgspec.Struct, frozen=True, tag="cluster", tag_field="topic"
     # token_removed | gossip_key_installed | gossip_key_used | gossip_key_removed | ca_rotation_begun |
     # ca_rotation_reseal | ca_rotation_certify | ca_rotation_due | ca_rotated | image_pushed |
     # image_removed | time_corrected | repository_check_done | repository_check_failed |
+    # notify_added | notify_removed |
     # volume_KIND_STEP, such as volume_move_done (see model.storage.operations)
     kind: str
     name: str = ""

@@ -5,7 +5,7 @@ The agent implements these interfaces, and tests replace them with fakes.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
@@ -25,6 +25,7 @@ from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation
 from cube.model.encoding.saved_state import SavedHeader
 from cube.model.events import Event
+from cube.model.findings import Topic
 from cube.model.ids import CommandId, NodeId
 from cube.model.launch import LogChunk, TaskStats
 from cube.model.outcome import Outcome
@@ -175,6 +176,10 @@ class Cluster(Protocol):
 
     def warnings(self) -> tuple[str, ...]:
         """Return warnings for the operator about the cluster problems that this node can detect."""
+        ...
+
+    def warnings_by_topic(self) -> Mapping[Topic, Sequence[str]]:
+        """Return the same warnings as warnings(), grouped by what they are about."""
         ...
 
     def node_id(self) -> NodeId:

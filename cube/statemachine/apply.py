@@ -42,6 +42,7 @@ from cube.statemachine.handlers import (
     levels,
     network,
     nodes,
+    notifications,
     one_offs,
     plans,
     proxy_job,
@@ -120,7 +121,19 @@ def _shortened(rejection: Rejected) -> Rejected:
 
 
 _ClusterCommand = (
-    c.AutoscaleGroup | c.InitCluster | c.ChangeSettings | c.RaiseLevel | c.StartRebalance | c.Noop
+    c.AutoscaleGroup
+    | c.InitCluster
+    | c.ChangeSettings
+    | c.RaiseLevel
+    | c.StartRebalance
+    | c.Noop
+    | c.StoreVersion
+    | c.RemoveStored
+    | c.AdvanceCertificate
+    | c.ForgetCertificates
+    | c.NotifyCommand
+    | c.PushImage
+    | c.RemoveImage
 )
 
 
@@ -196,20 +209,22 @@ def _dispatch(draft: Draft, body: c.Body) -> Outcome:
             return trust.change_gossip_keys(draft, body)
         case c.BeginCaRotation() | c.ResealSecrets() | c.EndRotationPhase():
             return rotation.rotate(draft, body)
-        case c.StoreVersion():
-            return stored.store(draft, body)
-        case c.RemoveStored():
-            return stored.remove(draft, body)
-        case c.AdvanceCertificate() | c.ForgetCertificates():
-            return certificates.change(draft, body)
-        case c.PushImage() | c.RemoveImage():
-            return repositories.change(draft, body)
         case _:
             return _dispatch_cluster_command(draft, body)
 
 
 def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
     match body:
+        case c.StoreVersion():
+            return stored.store(draft, body)
+        case c.RemoveStored():
+            return stored.remove(draft, body)
+        case c.AdvanceCertificate() | c.ForgetCertificates():
+            return certificates.change(draft, body)
+        case c.AddNotifyTarget() | c.RemoveNotifyTarget() | c.RecordFindings() | c.RecordDelivery():
+            return notifications.change(draft, body)
+        case c.PushImage() | c.RemoveImage():
+            return repositories.change(draft, body)
         case c.InitCluster():
             return _init(draft, body)
         case c.ChangeSettings():

@@ -49,6 +49,7 @@ class Draft:
         self.trust = state.trust
         self.apps = state.apps
         self.storage = state.storage
+        self.notifications = state.notifications
         self.specs_bytes = state.specs_bytes
         self.specs_bytes_max = state.specs_bytes_max
         self._nodes = MapDraft(state.nodes)
@@ -468,6 +469,7 @@ class Draft:
             trust=self.trust,
             apps=self.apps,
             storage=self.storage,
+            notifications=self.notifications,
             specs_bytes=self.specs_bytes,
             specs_bytes_max=self.specs_bytes_max,
             index=self.index,

@@ -31,6 +31,7 @@ from cube.model.images.repository import Repository
 from cube.model.levels import LEVEL, too_old
 from cube.model.lifecycle import UNINDEXED, TaskState
 from cube.model.network.certificates import Challenge, SiteCertificate
+from cube.model.notifications import NO_NOTIFICATIONS, Notifications
 from cube.model.resources import NOTHING, Resources
 from cube.model.security.apps import App
 from cube.model.security.trust import NO_TRUST, TrustState
@@ -58,6 +59,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     trust: TrustState = NO_TRUST
     apps: dict[str, App] = {}
     storage: Storage = NO_STORAGE
+    notifications: Notifications = NO_NOTIFICATIONS
     specs_bytes_max: int = 0
     index: int
     term: int
@@ -110,6 +112,7 @@ def dump_slices(
         "trust": state.trust,
         "apps": state.apps,
         "storage": state.storage,
+        "notifications": state.notifications,
         "specs_bytes_max": state.specs_bytes_max,
         "index": state.index,
         "term": state.term,
@@ -193,6 +196,7 @@ def load(data: bytes) -> ClusterState:
         trust=snapshot.trust,
         apps=snapshot.apps,
         storage=snapshot.storage,
+        notifications=snapshot.notifications,
         specs_bytes_max=snapshot.specs_bytes_max,
         specs_bytes=sum(growth((), job.versions) for job in snapshot.jobs),
         index=snapshot.index,

@@ -31,10 +31,10 @@ LIBRARIES = (
 )
 # Cube's runtime dependencies, including transitive ones.
 PACKAGES = (
-    "acme aiohappyeyeballs aiohttp aiosignal attrs certifi cffi charset-normalizer click "
+    "acme aiohappyeyeballs aiohttp aiosignal apprise attrs certifi cffi charset-normalizer click "
     "cronsim cryptography docker frozenlist google-crc32c google-re2 h11 idna immutables josepy "
-    "msgspec multidict numpy prometheus-client propcache psutil pyopenssl pyrfc3339 pysyncobj pyyaml "
-    "requests typing_extensions tzdata urllib3 wsproto yarl"
+    "markdown msgspec multidict numpy oauthlib prometheus-client propcache psutil pyopenssl pyrfc3339 "
+    "pysyncobj pyyaml requests requests-oauthlib typing_extensions tzdata urllib3 wsproto yarl"
 )
 _WHEEL = re.compile(
     r"-(cp311-cp311|cp3\d+-abi3|py3-none|py2\.py3-none)-(any|.*manylinux.*x86_64)\.whl$"

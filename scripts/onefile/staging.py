@@ -33,7 +33,7 @@ BUNDLED_MODULES = ("unpacked.py", "newer_glibc.py")
 _LEFT_OUT = re.compile(
     rf"""^(?:
       {LIB}/(?:test|idlelib|tkinter|turtledemo|turtle|lib2to3|ensurepip|pydoc_data|distutils|venv|unittest|
-        sqlite3|curses|dbm|xml|xmlrpc|__phello__|site-packages|config-[^/]*|cffi|pycparser)(?:/|\.py$)
+        sqlite3|curses|dbm|xmlrpc|__phello__|site-packages|config-[^/]*|cffi|pycparser)(?:/|\.py$)
     | {LIB}/lib-dynload/(?:_test|xx|_xx|_tkinter|_curses|_ctypes_test|readline|_sqlite3|nis|ossaudiodev|spwd
         |_crypt|audioop|_dbm|_gdbm|_uuid|_bz2|_lzma|pyexpat|_elementtree)
     | {LIB}/numpy/(?:f2py|testing|random|fft|polynomial|ma|distutils|doc|ctypeslib|_core/include|_core/lib)/
@@ -180,6 +180,10 @@ def _patch(path: str, data: bytes) -> bytes:
     if path == f"{LIB}/numpy/__init__.py":
         assert data.count(b"\n    _sanity_check()\n") == 1
         return data.replace(b"\n    _sanity_check()\n", b"\n")
+    # Apprise finds its services by listing .py files, but the build has only .pyc files.
+    if path == f"{LIB}/apprise/manager.py":
+        assert data.count(rb"[a-z0-9_]+)(\.py)?$") == 1
+        return data.replace(rb"[a-z0-9_]+)(\.py)?$", rb"[a-z0-9_]+)(\.pyc)?$")
     if not data.startswith(elf.MAGIC):
         return data
     if path.startswith(f"{LIB}/numpy/"):

@@ -65,14 +65,7 @@ TEXTS = [
     # The number of HTML elements created for one line is limited.
     ("\x1b[31mx\x1b[0my" * 1000, [("x", "ansi-red"), ("y", "")] * 25 + [("xy" * 975, "")]),
 ]
-LEADERLESS = {
-    "status": {
-        "quorum": False, "warnings": [],
-        "voters": [{"name": f"n{at}", "responding": at == 1} for at in (1, 2, 3)],
-    },
-    "nodes": [{"name": f"n{at}", "status": "ready"} for at in (1, 2, 3)],
-    "jobs": [], "tasks": [], "rollouts": [],
-}  # fmt: skip
+LEADERLESS = {"items": [{"code": "no_quorum", "detail": "not responding: n2, n3"}]}
 
 
 async def test_dashboard_formats_events_and_diffs_and_ansi_text_and_warnings(
@@ -103,4 +96,4 @@ async def test_dashboard_formats_events_and_diffs_and_ansi_text_and_warnings(
             assert [(piece["text"], piece["look"]) for piece in found] == wanted_pieces
 
         [[leaderless]] = await _call(page, "lib/attention.js", "attention", [LEADERLESS])
-        assert "Not responding: n2 and n3. " in leaderless["detail"]
+        assert (leaderless["look"], leaderless["detail"]) == ("bad", "Not responding: n2, n3.")

@@ -134,7 +134,7 @@ NAMES = {
     "jobs": "shop", "deployments": "shop", "tasks": "shop.web.0", "nodes": "n1",
     "services": "shop.web.http",
     "secrets": "db-password", "configs": "motd", "images": "shop/web", "volumes": "data",
-    "volume-operations": "abc123",
+    "volume-operations": "abc123", "notifications": "ops",
 }  # fmt: skip
 
 

@@ -80,6 +80,8 @@ def test_single_file_runs_processes_and_containers_on_host_without_python(
         assert log.read_text().count("hello.web.") > 3, log.read_text()
         assert host.run("cube ps hello").count("healthy") == 3
         assert host.run("cube exec hello.web.1 -- echo hi there") == "hi there\n"
+        host.run("cube notify add hook json://127.0.0.1:9")
+        assert "the connection failed" in host.run("cube notify test hook 2>&1", code=1)
         host.run("cube run --detach --name box --image busybox:latest -- sleep 100000")
         wait_for("a container runs", lambda: "running" in host.run("cube ps box"))
         host.run("kill -INT $(cat /tmp/pid)")

@@ -18,6 +18,7 @@ from cube.model.diagnostics.dry_run import DryRun
 from cube.model.diagnostics.explain import Explanation
 from cube.model.diagnostics.node_gc import Cleaned, Waste
 from cube.model.errors import CubeError, DriverFailed, Unavailable
+from cube.model.findings import Topic
 from cube.model.ids import CommandId, NodeId
 from cube.model.launch import END_OF_PAST, LogChunk, TaskStats
 from cube.model.lifecycle import NodeStatus
@@ -178,6 +179,9 @@ class FakeCluster:
 
     def warnings(self) -> tuple[str, ...]:
         return self.warning_messages
+
+    def warnings_by_topic(self) -> dict[Topic, tuple[str, ...]]:
+        return {Topic.AGENTS: self.warning_messages}
 
     def node_id(self) -> NodeId:
         return self.id

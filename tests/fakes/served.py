@@ -26,6 +26,7 @@ from tests.fakes.clock import FakeClock
 from tests.fakes.cluster import FakeCluster, FakeLocalTasks, FakeNodeGc, FakePeers
 from tests.fakes.document import FAULTS, check_response
 from tests.fakes.keys import keyring, stored_values
+from tests.fakes.sender import FakeSender
 from tests.support.builders import Machine, World
 
 SETTINGS = ApiSettings(
@@ -139,6 +140,7 @@ async def served(
         clock=clock,
         new_id=lambda: f"{node}-id-{next(numbers)}",
         blobs=blobs,
+        sender=FakeSender(),
     )
     app = make_app(api)
     app[FAULTS] = []

@@ -12,6 +12,7 @@ from cube.model.autoscaling import Autoscale, ScaleDecision, ScaleReason
 from cube.model.cluster import ClusterState, NodeFacts
 from cube.model.cron_runs import RunStatus, run_id
 from cube.model.deployment import DeploymentAction
+from cube.model.findings import Finding, FindingCode
 from cube.model.ids import ClusterId, CommandId, JobId, NodeId, TaskId
 from cube.model.images.repository import Blob, PushedImage
 from cube.model.job import (
@@ -31,6 +32,7 @@ from cube.model.levels import LEVEL
 from cube.model.lifecycle import Health, NodeStatus, TaskState
 from cube.model.network.addressing import Mesh, MeshKind, NetworkSettings
 from cube.model.network.certificates import CertificateSettings, CertificateStage, SiteCertificate
+from cube.model.notifications import SendError, SendFailure
 from cube.model.resources import Resources
 from cube.model.restarts import AnnounceRestart
 from cube.model.security.apps import AppAction, ChangeApp
@@ -240,6 +242,7 @@ def trust_bodies() -> st.SearchStrategy[c.Body]:
             st.tuples(st.sampled_from(["job=web", "secret=s", "allow=process", "job=", "x"])),
         ),
         st.builds(c.RemoveToken, ids),
+        notify_bodies(),
         st.builds(RevokeTokens, st.tuples(ids)),
         st.builds(c.KeepTokenKey, ids, st.sampled_from([b"", b"k" * 32, b"x" * 32])),
         st.builds(c.InstallGossipKey, keys),
@@ -285,6 +288,19 @@ TRUST = c.InitTrust(
     GossipKey("aaaaaaaa", b"sealed"),
     TokenRecord(id="bbbbbbbb", hash=b"b" * 32, role=TokenRole.OPERATOR),
 )
+
+
+def notify_bodies() -> st.SearchStrategy[c.Body]:
+    names = st.sampled_from(["ops", "mail", "No"])
+    url = c.OwnSecret("notify/ops", bytes(60), 10, bytes(32))
+    found = st.builds(Finding, st.sampled_from(FindingCode), st.just("n1"))
+    failures = st.none() | st.builds(SendFailure, st.sampled_from(SendError))
+    return st.one_of(
+        st.builds(c.AddNotifyTarget, names, st.just(url), st.just("json"), st.booleans()),
+        st.builds(c.RemoveNotifyTarget, names),
+        st.builds(c.RecordFindings, st.tuples(found), st.tuples(found.map(lambda one: one.key))),
+        st.builds(c.RecordDelivery, names, st.integers(-1, 3), failures),
+    )
 
 
 def secret_s(value: bytes) -> c.StoreVersion:

@@ -30,6 +30,7 @@ HEAD /v2/{name}/manifests/{reference}
 GET /v2/{name}/blobs/{digest}
 HEAD /v2/{name}/blobs/{digest}
 GET /v1/status
+GET /v1/attention
 GET /v1/apps
 GET /v1/cluster/ca
 GET /v1/events
@@ -139,6 +140,10 @@ POST /v1/volumes/{volume}/restore
 POST /v1/volume-operations/{operation}/cancel
 POST /v1/nodes/{node}/gc
 POST /v1/apps/{name}
+GET /v1/notifications
+POST /v1/notifications
+DELETE /v1/notifications/{name}
+POST /v1/notifications/{name}/test
 GET /v1/tokens
 POST /v1/tokens
 GET /v1/tokens/{name}

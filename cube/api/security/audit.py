@@ -58,6 +58,9 @@ ACTIONS: Mapping[tuple[str, str], str] = {
     ("POST", "/v1/volume-operations/{operation}/cancel"): "cancel volume operation",
     ("POST", "/v1/nodes/{node}/gc"): "clean up node",
     ("POST", "/v1/apps/{name}"): "change application",
+    ("POST", "/v1/notifications"): "add notification target",
+    ("DELETE", "/v1/notifications/{name}"): "remove notification target",
+    ("POST", "/v1/notifications/{name}/test"): "test notification target",
     ("POST", "/v1/tokens"): "create token",
     ("DELETE", "/v1/tokens/{name}"): "remove token",
     ("POST", "/v1/sign-in/codes"): "sign in to the dashboard",
@@ -135,7 +138,7 @@ def with_command(note: AuditNote, body: c.Body) -> AuditNote:
     match body:
         case c.SubmitJob():
             return replace(note, target=body.spec.name)
-        case c.StoreVersion():
+        case c.StoreVersion() | c.AddNotifyTarget():
             return replace(note, target=body.name)
         case c.CreateToken() | c.RemoveToken() | c.RemoveJoinToken():
             return replace(note, target=body.id[:ID_CHARS])

@@ -8,7 +8,7 @@ from cube.cli.exits import clean
 from cube.client.client import Client
 from cube.model.network.certificates import ACCOUNT, ORDER
 from cube.model.storage.repository import BACKUP_SECRETS
-from cube.model.storage.stored_values import CERT
+from cube.model.storage.stored_values import CERT, NOTIFY
 from cube.model.units import listed
 from cube.model.views.stored import StoredView
 
@@ -72,6 +72,10 @@ def next_steps(secrets: Sequence[StoredView], *, replaces_certificates: bool) ->
             "  the cluster's state and keys are not backed up until you run both of these:",
             "  cube secret set backup/password; cube cluster settings volume_repository=NEW_ADDRESS",
         ]
+    if urls := [secret.name for secret in secrets if secret.name.startswith(NOTIFY)]:
+        lines.append(
+            f"revoke these URLs, and replace them with cube notify rm and add: {_names(urls)}"
+        )
     return [
         *lines,
         "each node keeps its node.key, and a copy of that file still gives full access:",

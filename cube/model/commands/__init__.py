@@ -37,6 +37,13 @@ from cube.model.commands.jobs import (
     SubmitJob,
     TriggerJob,
 )
+from cube.model.commands.notifications import (
+    AddNotifyTarget,
+    NotifyCommand,
+    RecordDelivery,
+    RecordFindings,
+    RemoveNotifyTarget,
+)
 from cube.model.commands.scheduling import (
     PLACEMENTS_MAX,
     REPORTS_MAX,
@@ -92,6 +99,7 @@ from cube.model.storage.volumes import RelocateVolume
 __all__ = [
     "PLACEMENTS_MAX",
     "REPORTS_MAX",
+    "AddNotifyTarget",
     "AdvanceCertificate",
     "ApplyPlan",
     "AutoscaleGroup",
@@ -113,16 +121,20 @@ __all__ = [
     "KeepTokenKey",
     "Noop",
     "NoteExec",
+    "NotifyCommand",
     "OwnSecret",
     "PlannedStop",
     "PurgeJob",
     "PushImage",
     "RaiseLevel",
+    "RecordDelivery",
+    "RecordFindings",
     "RegisterNode",
     "RemoveGossipKey",
     "RemoveImage",
     "RemoveJoinToken",
     "RemoveNode",
+    "RemoveNotifyTarget",
     "RemoveStored",
     "RemoveToken",
     "ReportTasks",
@@ -213,6 +225,10 @@ Body = (
     | RemoveStored
     | AdvanceCertificate
     | ForgetCertificates
+    | AddNotifyTarget
+    | RemoveNotifyTarget
+    | RecordFindings
+    | RecordDelivery
     | PushImage
     | RemoveImage
     | ChangeApp

@@ -109,7 +109,7 @@ def backup_warnings(state: ClusterState, now_ms: int) -> list[str]:
         oldest_ms = min(volume.data.backup.at_ms for volume in late if volume.data.backup)
         age = format_duration(now_ms - oldest_ms)
         warnings.append(f"{_subject(late)} overdue for a backup, after {age}; see cube volume ls")
-    return warnings + _repository_warnings(state)
+    return warnings + repository_warnings(state)
 
 
 def _subject(volumes: list[WatchedVolume]) -> str:
@@ -134,7 +134,8 @@ def _failure(volume: WatchedVolume, now_ms: int) -> str:
     )
 
 
-def _repository_warnings(state: ClusterState) -> list[str]:
+def repository_warnings(state: ClusterState) -> list[str]:
+    """Return the warnings that concern the backup repository as a whole."""
     warnings = []
     if is_repository_exposed(state):
         warnings.append(

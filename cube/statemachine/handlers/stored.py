@@ -26,6 +26,7 @@ from cube.model.storage.stored_values import (
     MANUAL,
     NAME_ACCEPTED,
     NAMES_MAX,
+    NOTIFY,
     SEALED_BYTES_MAX,
     STORE_BYTES_MAX,
     VERSIONS_KEPT,
@@ -67,6 +68,8 @@ def refusal(draft: Draft, spec: JobSpec) -> Rejected | None:
     refs = list(refs_of(spec))
     if draft.level >= BACKUPS and any(ref.name in BACKUP_SECRETS for ref in refs):
         return Rejected(RejectReason.REFUSED, "no job may use the secrets of the backup repository")
+    if draft.notifications.targets and any(ref.name.startswith(NOTIFY) for ref in refs):
+        return Rejected(RejectReason.REFUSED, "no job may use the URL of a notification target")
     missing = [ref for ref in refs if draft.stored(ref.key) is None]
     if missing:
         what = ", ".join(f"no {ref}" for ref in missing[:MESSAGE_NAMES_MAX])
@@ -278,6 +281,11 @@ def remove(draft: Draft, body: c.RemoveStored) -> Outcome:
     existing = draft.stored(ref.key)
     if existing is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no {ref}")
+    if ref.name.startswith(NOTIFY):
+        command = f"cube notify rm {ref.name.removeprefix(NOTIFY)}"
+        return Rejected(
+            RejectReason.REFUSED, f"{ref} belongs to a notification target; run {command}"
+        )
     if rejection := _admit_backup_secret(draft, ref):
         return rejection
     users = sorted({shown_job(draft, name) for name in users_of(draft, ref.key)})

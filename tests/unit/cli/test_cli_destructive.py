@@ -53,6 +53,7 @@ ASKS = {
     "login": "{url} --context other",
     "node drain": "n1 --detach",
     "node rm": "n2",
+    "notify rm": "ops",
     "raft snapshot save": "existing",
     "rm": "shop --detach",
     "rollback": "vault --detach",
@@ -71,10 +72,10 @@ DOES_NOT_ASK = {
         image show, job convert, job init,
         job ls, job runs, job show, job validate, job versions, logs, node, node ls, node show, plan, ps,
         raft members, raft snapshot inspect, secret ls, secret show, service ls, service resolve, status,
-        task show, token ls, top, ui, version, volume history, volume ls, why""",
+        notify ls, task show, token ls, top, ui, version, volume history, volume ls, why""",
     "it only adds, and refuses to overwrite": """
         agent, agent install, cluster join-token, cluster new-secret, debug bundle, dev, job trigger,
-        token create, volume backup""",
+        notify add, notify test, token create, volume backup""",
     "it refuses a directory that has data, or with --force moves the data aside": """
         cluster restore, raft snapshot restore""",
     # `secret set` asks before it replaces the password of the backup repository.
@@ -98,6 +99,7 @@ DESTRUCTIVE_ROUTES = {
     "DELETE /v1/jobs/{job}": "rm",
     "DELETE /v1/nodes/{node}": "node rm",
     "DELETE /v1/nodes/{node}/volumes/{name}": "volume rm",
+    "DELETE /v1/notifications/{name}": "notify rm",
     "DELETE /v1/secrets/{name}": "secret rm",
     "DELETE /v1/tokens/{name}": "token rm",
     "DELETE /tasks/{task}": "rm",
@@ -116,7 +118,7 @@ DESTRUCTIVE_ROUTES = {
 # Routes used by the commands in DOES_NOT_ASK.
 HARMLESS_ROUTES = """
     DELETE /v1/cluster/join-tokens/{name}, DELETE /v1/tasks/{task}, POST /v1/cluster/join-tokens,
-    POST /v1/apps/{name},
+    POST /v1/apps/{name}, POST /v1/notifications, POST /v1/notifications/{name}/test,
     POST /v1/cluster/rotate-keys, POST /v1/configs, POST /v1/deployments/{deployment}/fail,
     POST /v1/deployments/{deployment}/pause, POST /v1/deployments/{deployment}/promote,
     POST /v1/deployments/{deployment}/resume, POST /v1/jobs/plan, POST /v1/jobs/validate,
@@ -221,6 +223,7 @@ async def scene(tmp_path: Path) -> AsyncIterator[Scene]:
         for kind in ("secret", "config"):
             await cube(api, kind, "set", "unused", stdin="value")
         await cube(api, "secret", "set", "password", stdin="old")
+        await cube(api, "notify add ops json://host")
         world.submit(job_spec("vault", web={"env": {"PASSWORD": {"secret": "password"}}}))
         await cube(api, "secret", "set", "password", stdin="rotated")
         yield Scene(api, tmp_path)

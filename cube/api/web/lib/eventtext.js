@@ -21,9 +21,10 @@ const CLUSTER = {
   join_token_created: "A join token was created", join_token_rotated: "The join token was renewed", join_token_used: "A join token was used", join_token_removed: "A join token was removed",
   token_created: "An API token was created", token_removed: "An API token was removed", ca_rotation_due: "A theft was reported, so the certificates will be replaced again", ca_rotation_begun: "New certificates are being issued", ca_rotated: "All nodes have new certificates",
   image_pushed: "An image was pushed", image_removed: "An image was removed", time_corrected: "The cluster's time was corrected",
+  notify_added: "A notification target was added", notify_removed: "A notification target was removed",
   repository_check_done: "The backups passed their weekly check", repository_check_failed: "The backups failed their weekly check",
 };
-const NAMED = new Set(["image_pushed", "image_removed"]);
+const NAMED = new Set(["image_pushed", "image_removed", "notify_added", "notify_removed"]);
 
 function ofTask(event) {
   const to = `tasks/${event.task}`;

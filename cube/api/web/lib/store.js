@@ -17,6 +17,7 @@ const ASKED_MAX = 40; // above this, fetch whole jobs instead of single tasks, o
 
 export const link = signal({ state: "loading" }); // loading | live | stale | failed | signed-out
 export const status = signal(null);
+export const problems = signal({ items: [], more: 0 });
 export const nodes = signal([]);
 export const jobs = signal([]);
 export const deployments = signal([]);
@@ -51,10 +52,13 @@ const byName = (a, b) => (a.name < b.name ? -1 : 1);
 // Yield to the browser, so that long work does not block it.
 const breath = () => new Promise((done) => setTimeout(done));
 
+// A busy node may decline to look for problems, which is no reason to discard the rest of a read.
+const readProblems = () => api.get("/v1/attention").catch(() => problems.value);
+
 // Return a function that applies the result, so that the caller can discard it if the user has signed out.
 async function readAll() {
-  const [state, nodeList, jobList, taskList, rolloutList, serviceList] = await Promise.all([
-    api.get("/v1/status"), items("/v1/nodes"), items("/v1/jobs"), items("/v1/tasks"), items("/v1/deployments?latest=1"), items("/v1/services"),
+  const [state, nodeList, jobList, taskList, rolloutList, serviceList, problemList] = await Promise.all([
+    api.get("/v1/status"), items("/v1/nodes"), items("/v1/jobs"), items("/v1/tasks"), items("/v1/deployments?latest=1"), items("/v1/services"), readProblems(),
   ]);
   const placed = withTasks(NO_TASKS, taskList);
   await breath();
@@ -62,6 +66,7 @@ async function readAll() {
     if (status.value?.cluster_id !== state.cluster_id) forget();
     know(nodeList);
     status.value = state;
+    problems.value = problemList;
     nodes.value = nodeList.sort(byNumber);
     jobs.value = jobList.sort(byName);
     services.value = Map.groupBy(serviceList, (one) => one.job);
@@ -138,18 +143,22 @@ async function onTrouble(problem) {
 // Fetch an object, or return null if it no longer exists.
 const orNull = (path) => api.get(path).catch((problem) => (problem.status === 404 ? null : Promise.reject(problem)));
 
+// In a large cluster, problems are fetched only on each poll, because the node examines every job to find them.
+const tasksAreFew = () => allTasks.value.length <= PAGE;
+
 async function readHints(found) {
   const { tasks: hinted, jobs: named, topics } = found;
   const isRound = topics.has("node") || topics.has("cluster") || performance.now() - roundAt > ROUND_MS - BATCH_MS;
   if (isRound) roundAt = performance.now();
   const isFew = named.size <= ASKED_MAX;
-  const [state, jobList, serviceList, nodeList, rolloutList, changes] = await Promise.all([
+  const [state, jobList, serviceList, nodeList, rolloutList, changes, problemList] = await Promise.all([
     api.get("/v1/status"),
     isFew ? Promise.all([...named].map((name) => orNull(`/v1/jobs/${name}`))) : items("/v1/jobs"),
     isFew ? Promise.all([...named].map((name) => items(`/v1/services?job=${name}`))) : items("/v1/services"),
     isRound ? items("/v1/nodes").then((all) => all.sort(byNumber)) : nodes.value,
     topics.has("deployment") || topics.has("job") ? items("/v1/deployments?latest=1") : deployments.value,
     hinted.size > ASKED_MAX ? wholeJobs(new Set([...hinted.values()].map((event) => event.job))) : oneByOne(hinted.keys()),
+    isRound || tasksAreFew() ? readProblems() : problems.value,
   ]);
   if (state.cluster_id !== status.value?.cluster_id) {
     found.all = true; // a different cluster now uses this address
@@ -161,6 +170,7 @@ async function readHints(found) {
   return () => {
     know(nodeList);
     status.value = state;
+    problems.value = problemList;
     nodes.value = nodeList;
     if (named.size) services.value = new Map([...[...services.value].filter(([name]) => isKept(name)), ...Map.groupBy(serviceList.flat(), (one) => one.job)]);
     if (named.size) jobs.value = [...jobs.value.filter((job) => isKept(job.name)), ...freshJobs].sort(byName);
@@ -207,6 +217,7 @@ export function signOut(why = "") {
   if (hasToken()) keepToken(""); // a tab without a token goes on waiting for another tab's
   batch(() => {
     status.value = null;
+    problems.value = { items: [], more: 0 };
     link.value = { state: "signed-out", why };
   });
 }

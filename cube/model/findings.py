@@ -1,0 +1,161 @@
+"""The problems that need an operator's attention, and their wording.
+
+cube.api.attention finds them. The dashboard and notifications both show them through `describe`.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import assert_never
+
+import msgspec
+
+DETAIL_CHARS_MAX = 500
+
+
+class FindingCode(enum.StrEnum):
+    """The kind of a finding, most urgent first. Each comment names the finding's subject."""
+
+    NO_QUORUM = "no_quorum"  # the node that has no contact with a leader
+    NODE_DOWN = "node_down"  # the node
+    NODE_SILENT = "node_silent"  # the node
+    DISK_FULL = "disk_full"  # the node
+    TASKS_FAILING = "tasks_failing"  # the job
+    JOB_FAILED = "job_failed"  # the job
+    ROLLOUT_FAILED = "rollout_failed"  # the job; `number` is the version
+    RUN_FAILED = "run_failed"  # the cron job; `number` is the run
+    TASKS_UNPLACED = "tasks_unplaced"  # the job
+    TASKS_UNHEALTHY = "tasks_unhealthy"  # the job
+    TASKS_WAITING = "tasks_waiting"  # the job
+    BACKUP_FAILED = "backup_failed"  # the volume
+    BACKUP_LATE = "backup_late"  # the volume
+    CERTIFICATE = "certificate"  # the host name
+    WARNING = "warning"  # the Topic of a warning in `cube status`
+    AWAITS_PROMOTION = "awaits_promotion"  # the job; `number` is the version
+
+
+class Topic(enum.StrEnum):
+    """What a warning in `cube status` is about."""
+
+    LOG = "log"
+    VOTERS = "voters"
+    MASS_FAILURE = "mass_failure"
+    IMAGE_SPACE = "image_space"
+    RESTARTS = "restarts"
+    STATE_COPIES = "state_copies"
+    LOST_VOLUMES = "lost_volumes"
+    VOLUME_BACKUPS = "volume_backups"
+    DRIVERS = "drivers"
+    NETWORK = "network"
+    PORTS = "ports"
+    CA_ROTATION = "ca_rotation"
+    CLOCKS = "clocks"
+    RELEASES = "releases"
+    AGENTS = "agents"
+    CLUSTER_BACKUPS = "cluster_backups"
+    HISTORY = "history"
+    NOTIFICATIONS = "notifications"
+
+
+class Finding(msgspec.Struct, frozen=True):
+    """One problem.
+
+    `name` is the task if exactly one task is affected, or the job that serves a host name. `number`
+    counts tasks unless FindingCode says otherwise. `detail` quotes the cause as it was reported.
+    `is_implied` means that a node's failure explains the problem, so it needs no message of its own.
+    """
+
+    code: FindingCode
+    subject: str
+    name: str = ""
+    number: int = 0
+    detail: str = ""
+    is_implied: bool = False
+
+    @property
+    def key(self) -> str:
+        """Return an id that stays the same while the problem lasts, even if it gets worse."""
+        version = f".v{self.number}" if self.code is FindingCode.ROLLOUT_FAILED else ""
+        return f"{_FAMILIES.get(self.code, self.code.value)}/{self.subject}{version}"
+
+
+_FAMILIES = {
+    FindingCode.NODE_DOWN: "node",
+    FindingCode.NODE_SILENT: "node",
+    FindingCode.TASKS_FAILING: "failing",
+    FindingCode.JOB_FAILED: "failing",
+    FindingCode.TASKS_UNPLACED: "pending",
+    FindingCode.TASKS_WAITING: "pending",
+    FindingCode.BACKUP_FAILED: "backup",
+    FindingCode.BACKUP_LATE: "backup",
+}
+_TASK_VERBS = {
+    FindingCode.TASKS_FAILING: ("keeps failing", "keep failing"),
+    FindingCode.TASKS_UNPLACED: ("cannot be placed", "cannot be placed"),
+    FindingCode.TASKS_UNHEALTHY: ("is unhealthy", "are unhealthy"),
+    FindingCode.TASKS_WAITING: ("is waiting to start", "are waiting to start"),
+}
+
+
+class Description(msgspec.Struct, frozen=True):
+    """What happened, why, the command that helps, and the dashboard's page for it."""
+
+    summary: str
+    detail: str
+    command: str
+    page: str
+
+
+def describe(finding: Finding) -> Description:
+    """Put a finding into words."""
+    subject, number, detail = finding.subject, finding.number, finding.detail
+    node = f"cube node show {subject}", f"nodes/{subject}"
+    job = f"cube why {subject}", f"jobs/{subject}"
+    match finding.code:
+        case FindingCode.NO_QUORUM:
+            silent = f"not responding: {detail}; start their agents again; " if detail else ""
+            why = f"{silent}running tasks keep running, but nothing can be changed or replaced"
+            return Description(f"no quorum, as seen from {subject}", why, "cube status", "cluster")
+        case FindingCode.NODE_DOWN:
+            why = "its tasks are placed on other nodes, except those with a volume on it"
+            return Description(f"{subject} is down", why, *node)
+        case FindingCode.NODE_SILENT:
+            why = detail or "if it stays silent, its tasks are placed on other nodes"
+            return Description(f"{subject} is not responding", why, *node)
+        case FindingCode.DISK_FULL:
+            summary = f"the disk of {subject} is nearly full"
+            return Description(summary, detail, f"cube node gc {subject}", node[1])
+        case (
+            FindingCode.TASKS_FAILING
+            | FindingCode.TASKS_UNPLACED
+            | FindingCode.TASKS_UNHEALTHY
+            | FindingCode.TASKS_WAITING
+        ):
+            one, many = _TASK_VERBS[finding.code]
+            who = f"{finding.name} {one}" if number == 1 else f"{number} tasks of {subject} {many}"
+            if finding.code is FindingCode.TASKS_UNHEALTHY:
+                return Description(who, detail, f"cube logs {finding.name or subject}", job[1])
+            return Description(who, detail, *job)
+        case FindingCode.JOB_FAILED:
+            return Description(f"{subject} failed", detail, *job)
+        case FindingCode.ROLLOUT_FAILED:
+            logs = f"cube logs {subject} --version {number}"
+            return Description(f"{subject} v{number} failed", detail, logs, job[1])
+        case FindingCode.RUN_FAILED:
+            summary = f"run {number} of {subject} failed"
+            return Description(summary, detail, f"cube logs {subject}", job[1])
+        case FindingCode.BACKUP_FAILED | FindingCode.BACKUP_LATE:
+            state = "is late" if finding.code is FindingCode.BACKUP_LATE else "failed"
+            summary = f"the backup of volume {subject} {state}"
+            return Description(summary, detail, f"cube volume backup {subject}", "volumes")
+        case FindingCode.CERTIFICATE:
+            summary = f"no new certificate for {subject}"
+            return Description(summary, detail, f"cube why {finding.name}", f"jobs/{finding.name}")
+        case FindingCode.WARNING:
+            summary, _, rest = detail.partition("; ")
+            return Description(summary, rest, "cube status", "cluster")
+        case FindingCode.AWAITS_PROMOTION:
+            promote = f"cube deployment promote {subject}.v{number}"
+            return Description(f"{subject} v{number} awaits promotion", detail, promote, job[1])
+        case _:
+            assert_never(finding.code)

@@ -1,0 +1,54 @@
+"""Views of the problems that need attention, and of notification targets."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class FindingView(msgspec.Struct, frozen=True, kw_only=True):
+    """A problem. `key` stays the same while it lasts, and `page` is a path in the dashboard."""
+
+    key: str
+    code: str
+    subject: str
+    summary: str
+    detail: str
+    command: str
+    page: str
+
+
+class AttentionView(msgspec.Struct, frozen=True):
+    """The most urgent problems, and the number of those that are left out."""
+
+    items: tuple[FindingView, ...]
+    more: int
+
+
+class NotifyTargetView(msgspec.Struct, frozen=True, kw_only=True):
+    """A notification target, without its URL.
+
+    `waiting` counts the messages that are not delivered yet, and `dropped` those that never will be.
+    """
+
+    name: str
+    service: str
+    heartbeat: bool
+    failing: bool
+    waiting: int
+    dropped: int
+    sent_at: str | None
+    failed_at: str | None
+    failure: str | None
+
+
+class NotifyTargetChanged(msgspec.Struct, frozen=True):
+    name: str
+    index: int
+
+
+class NotifyTestView(msgspec.Struct, frozen=True):
+    """The result of a test message that `node` sent. `failure` is None if it was accepted."""
+
+    name: str
+    node: str
+    failure: str | None

@@ -1,0 +1,82 @@
+"""Tests of the real sender, with Apprise, against a real HTTP server and a real SMTP server."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import sys
+
+import pytest
+
+from cube.model.notifications import SendError, SendFailure
+from cube.notify.adapters.sender import TIMEOUT_S, ProcessSender
+from cube.ports.notify import Message
+from tests.support.ports import free_ports
+from tests.support.receivers import mail_server, mail_url, webhook
+
+MESSAGE = Message("[shop] n2 is down", "n2 is down\n  try: cube node show n2", "failure")
+
+
+def sender_to(url: str, timeout_s: float = TIMEOUT_S) -> ProcessSender:
+    return ProcessSender({"notify/ops": url.encode()}.get, timeout_s)
+
+
+async def test_webhook_receives_the_message_and_its_refusal_is_reported() -> None:
+    with webhook() as inbox:
+        sender = sender_to(f"json://127.0.0.1:{inbox.port}/hook")
+        assert await sender.send("ops", MESSAGE) is None
+        assert inbox.messages == [(MESSAGE.title, MESSAGE.body)]
+        inbox.refusal = 403
+        assert await sender.send("ops", MESSAGE) == SendFailure(SendError.REJECTED, 403)
+
+
+async def test_mail_server_receives_the_message_and_its_refusal_is_reported() -> None:
+    with mail_server() as inbox:
+        sender = sender_to(mail_url(inbox))
+        assert await sender.send("ops", MESSAGE) is None
+        [(title, body)] = inbox.messages
+        assert title == MESSAGE.title and "try: cube node show n2" in body
+        inbox.refusal = 554
+        assert await sender.send("ops", MESSAGE) == SendFailure(SendError.REJECTED, 554)
+
+
+async def test_closed_port_and_silent_server_are_told_apart() -> None:
+    closed = f"127.0.0.1:{free_ports(1)[0]}"
+    unreachable = SendFailure(SendError.UNREACHABLE)
+    assert await sender_to(f"json://{closed}").send("ops", MESSAGE) == unreachable
+    assert await sender_to(f"http://{closed}").ping("ops") == unreachable
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        sender = sender_to(f"json://127.0.0.1:{silent.getsockname()[1]}", 0.2)
+        assert await sender.send("ops", MESSAGE) == SendFailure(SendError.TIMEOUT)
+
+
+async def test_heartbeat_requests_the_url() -> None:
+    with webhook() as inbox:
+        sender = sender_to(f"http://127.0.0.1:{inbox.port}/alive")
+        assert (await sender.ping("ops"), inbox.pings) == (None, ["/alive"])
+        inbox.refusal = 404
+        assert await sender.ping("ops") == SendFailure(SendError.REJECTED, 404)
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "syslog://",
+        "DBUS://",
+        "discord://1234567890/abcdefghijklmnop?template=/etc/passwd",
+        "mailto://u:p@example.com?pgp%70rv=/etc/passwd",
+        "fcm://project/device?keyfile=/etc/passwd",
+    ],
+)
+async def test_url_that_uses_the_nodes_files_or_desktop_is_refused(url: str) -> None:
+    assert await sender_to(url).check(url) == SendFailure(SendError.LOCAL)
+
+
+@pytest.mark.parametrize("url", ["nix://host", "tgram://", "file:///etc/passwd"])
+async def test_unknown_or_incomplete_url_is_refused(url: str) -> None:
+    assert await sender_to(url).check(url) == SendFailure(SendError.INVALID)
+
+
+def test_agent_does_not_import_apprise() -> None:
+    code = "import sys, cube.agent.agent; sys.exit('apprise' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True)

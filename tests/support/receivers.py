@@ -1,0 +1,85 @@
+"""A real HTTP server and a real SMTP server that keep the messages they receive."""
+
+from __future__ import annotations
+
+import contextlib
+import email
+import email.policy
+import json
+import threading
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+from aiosmtpd.controller import Controller
+
+from tests.support.ports import free_ports
+
+
+@dataclass
+class Inbox:
+    """The (title, body) pairs that a server accepted. It refuses messages with `refusal`, if set."""
+
+    port: int = 0
+    refusal: int = 0
+    messages: list[tuple[str, str]] = field(default_factory=list)
+    pings: list[str] = field(default_factory=list)
+
+    @property
+    def titles(self) -> list[str]:
+        """Return the titles without the cluster's name."""
+        return [title.partition("] ")[2] for title, _ in self.messages]
+
+
+@contextlib.contextmanager
+def webhook() -> Iterator[Inbox]:
+    inbox = Inbox()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            sent = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            refusal = inbox.refusal
+            if not refusal:
+                inbox.messages.append((sent["title"], sent["message"]))
+            self.send_response(refusal or 200)
+            self.end_headers()
+
+        def do_GET(self) -> None:
+            inbox.pings.append(self.path)
+            self.send_response(inbox.refusal or 200)
+            self.end_headers()
+
+        def log_message(self, *_: object) -> None: ...
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        inbox.port = server.server_port
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+        try:
+            yield inbox
+        finally:
+            server.shutdown()
+
+
+@contextlib.contextmanager
+def mail_server() -> Iterator[Inbox]:
+    inbox = Inbox(free_ports(1)[0])
+
+    class Handler:
+        async def handle_DATA(self, _server: object, _session: object, envelope: Any) -> str:
+            if inbox.refusal:
+                return f"{inbox.refusal} no"
+            mail: Any = email.message_from_bytes(envelope.content, policy=email.policy.default)
+            inbox.messages.append((str(mail["Subject"]), mail.get_body(("plain",)).get_content()))
+            return "250 OK"
+
+    controller = Controller(Handler(), hostname="127.0.0.1", port=inbox.port, ready_timeout=30)
+    controller.start()
+    try:
+        yield inbox
+    finally:
+        controller.stop()
+
+
+def mail_url(inbox: Inbox) -> str:
+    return f"mailto://127.0.0.1:{inbox.port}?from=cube@example.com&to=ops@example.com"

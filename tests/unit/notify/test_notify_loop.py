@@ -1,0 +1,155 @@
+"""Tests of what is sent and when, with the real rules, state machine and scheduler."""
+
+from __future__ import annotations
+
+import asyncio
+
+from cube.api.attention import findings
+from cube.api.slots import SlotsOfJobs
+from cube.model import commands as c
+from cube.model.cluster import ClusterState
+from cube.model.findings import Finding, FindingCode
+from cube.model.lifecycle import NodeStatus
+from cube.model.notifications import ATTEMPTS_MAX, NOTICES_MAX, SendError, SendFailure
+from cube.model.outcome import Done
+from cube.notify.notify_loop import NotifyLoop
+from cube.scheduler.why.explain import explain
+from cube.statemachine import snapshot
+from tests.fakes.cluster import FakeCluster
+from tests.fakes.scheduler_cluster import Cluster
+from tests.fakes.sender import FakeSender
+from tests.support.builders import job_spec
+
+REFUSED = SendFailure(SendError.REJECTED, 500)
+
+
+def find(state: ClusterState, now_ms: int) -> list[Finding]:
+    return findings(state, now_ms, {}, SlotsOfJobs(), lambda s, job: explain(s, now_ms, job))
+
+
+class Rig:
+    """Three nodes that run the loop in virtual time. The rig is also their clock."""
+
+    def __init__(self, *targets: str) -> None:
+        self.world = Cluster("n1", "n2", "n3")
+        self.sender = FakeSender()
+        self.views = [FakeCluster(self.world, name) for name in ("n1", "n2", "n3")]
+        self.loops = [NotifyLoop(view, find, self.sender, self) for view in self.views]
+        for name in targets:
+            self.add(name)
+
+    def add(self, name: str) -> None:
+        url = c.OwnSecret(f"notify/{name}", bytes(60), 10, bytes(32))
+        assert self.world.do(c.AddNotifyTarget(name, url, "json", name == "alive")) == Done()
+
+    def now_ms(self) -> int:
+        return self.world.now_ms
+
+    def monotonic_ms(self) -> int:
+        return self.world.now_ms
+
+    def elect(self, leader: str | None) -> None:
+        for view in self.views:
+            view.leader = leader
+
+    async def wait(self, seconds: int) -> None:
+        for _ in range(seconds // 2):
+            self.world.now_ms += 2_000
+            async with asyncio.TaskGroup() as group:
+                for loop in self.loops:
+                    await loop.tick(group)
+
+    def titles(self, target: str = "ops") -> list[str]:
+        return [one.title.partition("] ")[2] for to, one in self.sender.sent if to == target]
+
+
+async def test_dead_node_causes_one_message_and_none_for_its_tasks() -> None:
+    rig = Rig("ops")
+    rig.world.submit(job_spec(web={"count": 3, "placement": {"max_per_node": 1}}))
+    rig.world.roll()
+    rig.world.down("n3")
+    rig.world.settle()
+    await rig.wait(1_000)
+    assert rig.titles() == ["n3 is down"]
+    rig.world.down("n3", NodeStatus.READY)
+    rig.world.settle()
+    await rig.wait(60)
+    assert rig.titles() == ["n3 is down", "resolved: n3 is down"]
+
+
+async def test_node_that_flaps_for_an_hour_causes_few_messages() -> None:
+    rig = Rig("ops")
+    for _ in range(60):
+        rig.world.down("n3")
+        await rig.wait(20)
+        rig.world.down("n3", NodeStatus.READY)
+        await rig.wait(40)
+    await rig.wait(60)
+    assert rig.titles() == ["n3 is down", "resolved: n3 is down"] * 2
+
+
+async def test_new_leader_delivers_what_the_old_one_could_not_and_repeats_nothing() -> None:
+    rig = Rig("ops", "mail")
+    rig.sender.failures["mail"] = REFUSED
+    rig.world.down("n3")
+    await rig.wait(2)
+    rig.world.down("n3", NodeStatus.READY)
+    rig.world.state = snapshot.load(snapshot.dump(rig.world.state))
+    rig.elect("n2")
+    rig.sender.failures.clear()
+    await rig.wait(60)
+    assert rig.titles("ops") == rig.titles("mail") == ["n3 is down", "resolved: n3 is down"]
+
+
+async def test_failing_target_is_retried_a_bounded_number_of_times() -> None:
+    rig = Rig("ops")
+    rig.sender.failures["ops"] = REFUSED
+    rig.world.down("n3")
+    await rig.wait(6_000)
+    target = rig.world.state.notifications.targets["ops"]
+    assert len(rig.sender.attempts) == ATTEMPTS_MAX
+    assert (target.dropped, target.failure) == (1, REFUSED)
+
+
+async def test_replaced_target_does_not_inherit_the_pause_between_retries() -> None:
+    rig = Rig("ops")
+    rig.sender.failures["ops"] = REFUSED
+    rig.world.down("n3")
+    await rig.wait(400)
+    rig.world.do(c.RemoveNotifyTarget("ops"))
+    rig.add("ops")
+    rig.sender.failures.clear()
+    await rig.wait(4)
+    assert rig.titles() == ["n3 is down"]
+
+
+async def test_one_survivor_reports_a_lost_quorum_but_not_an_election() -> None:
+    rig = Rig("ops")
+    rig.elect(None)
+    await rig.wait(4)
+    rig.elect("n2")
+    await rig.wait(20)
+    assert rig.titles() == []
+    rig.elect(None)
+    await rig.wait(100)
+    rig.elect("n3")
+    await rig.wait(20)
+    assert rig.titles() == ["no quorum, as seen from n1", "resolved: no quorum, as seen from n1"]
+
+
+async def test_heartbeat_is_sent_every_minute_but_only_with_a_quorum() -> None:
+    rig = Rig("alive")
+    before = rig.world.state.index
+    await rig.wait(570)
+    assert (len(rig.sender.attempts), rig.world.state.index) == (10, before + 1)
+    rig.elect(None)
+    await rig.wait(200)
+    assert len(rig.sender.attempts) == 10
+
+
+def test_state_keeps_a_bounded_number_of_notices_and_counts_the_lost_ones() -> None:
+    rig = Rig("ops")
+    for number in range(NOTICES_MAX + 3):
+        rig.world.do(c.RecordFindings((Finding(FindingCode.JOB_FAILED, f"job{number}"),)))
+    known = rig.world.state.notifications
+    assert (len(known.notices), known.targets["ops"].dropped) == (NOTICES_MAX, 3)
