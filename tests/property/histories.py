@@ -524,6 +524,7 @@ def bodies() -> st.SearchStrategy[c.Body]:
         st.builds(c.RestartJob, NAMES, expected, st.booleans()),
         st.builds(c.SteerDeployment, NAMES, st.integers(1, 3), st.sampled_from(DeploymentAction)),
         *(st.builds(kind, NAMES) for kind in (c.StopJob, c.StartJob, c.DeleteJob, c.TriggerJob)),
+        st.builds(c.PurgeJob, NAMES, st.integers(0, 2)),
         st.builds(c.StopTask, task_ids()),
         st.builds(c.RestartTask, task_ids()),
         notes(),

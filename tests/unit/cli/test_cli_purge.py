@@ -16,7 +16,7 @@ from cube.model import commands as c
 from cube.model.belongings import Kept, belongings
 from cube.model.errors import DriverFailed
 from cube.model.ids import JobId
-from cube.model.job import JobSpec
+from cube.model.job import JobSpec, JobType
 from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Rejected
 from cube.model.security.apps import AppAction, ChangeApp
@@ -196,3 +196,24 @@ def test_external_volume_does_not_stop_a_compose_file_on_an_older_cluster() -> N
     spec = shop_spec()
     assert for_level(spec, 3)[0].volumes == {}
     assert msgspec.to_builtins(for_level(spec, 4)[0].volumes)["shop_old"]["external"]
+
+
+@pytest.mark.parametrize(("format_", "kept"), [("compose", Kept.EXTERNAL), ("", None)])
+def test_volume_without_the_projects_prefix_is_external_only_in_a_compose_file(
+    format_: str, kept: Kept | None
+) -> None:
+    world = World()
+    world.do(c.SubmitJob(blog(volume="posts"), JobId("blog-id"), format=format_))
+    world.assign("blog", "web", [0], "n1")
+    assert [item.kept for item in belongings(world.state, "blog")] == [kept]
+    world.do(c.DeleteJob("blog"))
+    assert [item.kept for item in belongings(world.state, "blog")] == [kept]
+
+
+def test_volumes_of_a_system_job_are_found_on_the_nodes_where_it_ran() -> None:
+    world = World()
+    world.submit(msgspec.structs.replace(blog(volume="posts"), type=JobType.SYSTEM))
+    assert [item.kept for item in belongings(world.state, "blog")] == [Kept.NODE_UNKNOWN]
+    world.assign("blog", "web", [0], "n2")
+    found = [(item.node_id, item.kept) for item in belongings(world.state, "blog")]
+    assert found == [(world.state.node_names["n2"], None)]

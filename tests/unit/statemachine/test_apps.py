@@ -37,7 +37,10 @@ SHOP_DB = (s.MountSpec(s.MountType.VOLUME, "/d", "shop_db"),)
 # second set affects only the job itself.
 FIELDS: dict[Any, tuple[str, str]] = {
     s.JobSpec: ("name groups priority", "type meta cron volumes"),
-    s.VolumeOptions: ("", "backup_ms keep_daily keep_weekly keep_monthly pause_max_ms before move"),
+    s.VolumeOptions: (
+        "",
+        "backup_ms keep_daily keep_weekly keep_monthly pause_max_ms before external move",
+    ),
     s.GroupSpec: (
         "driver image env depends_on ports mounts docker networks ingress env_services user ulimits",
         """count command entrypoint working_dir stop_signal stop_timeout_ms shutdown_delay_ms
@@ -71,7 +74,7 @@ FIELDS: dict[Any, tuple[str, str]] = {
     s.Placement: ("", "policy spread_over max_per_node constraints affinities"),
 }
 FOR_APPS = """SubmitJob ScaleJob RestartJob RollBackJob SteerDeployment StopJob StartJob TriggerJob
-    StartOneOff
+    StartOneOff PurgeJob
     DeleteJob RestartTask StopTask NoteExec StoreVersion RemoveStored PushImage RemoveImage Noop"""
 NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTime RegisterNode
     SetNodeStatus AnnounceRestart SetEligibility SetDrain SetLabels RemoveNode RelocateVolume ApplyPlan

@@ -64,6 +64,7 @@ def test_deployer_cannot_run_any_command_on_the_proxy_job() -> None:
         c.StopJob(INGRESS_JOB),
         c.StartJob(INGRESS_JOB),
         c.DeleteJob(INGRESS_JOB),
+        c.PurgeJob(INGRESS_JOB, 1),
         c.StopTask(task.id),
         c.RestartTask(task.id),
         c.RemoveImage("team/caddy", "2"),

@@ -1,4 +1,4 @@
-// The dialog that removes a job, and optionally purges what only that job uses, as `cube rm --purge` does.
+// The dialog that removes a job, and optionally purges what only that job uses, as `cube rm JOB --purge` does.
 import { api } from "../lib/api.js";
 import { html } from "../lib/html.js";
 import { go } from "../lib/router.js";
