@@ -161,7 +161,11 @@ def is_locked(text: str) -> bool:
 
 def lacks_ssh_error(text: str) -> bool:
     """Return True if restic could not start an SFTP session, but did not print ssh's reason."""
-    return "unable to start the sftp session" in text and "subprocess ssh:" not in text
+    if "unable to start the sftp session" not in text:
+        return False
+    if "subprocess ssh: @@@" in text:  # the reason comes after a long banner, which can be cut off
+        return "Host key verification failed" not in text
+    return "subprocess ssh:" not in text
 
 
 def is_permanent_error(line: str) -> bool:

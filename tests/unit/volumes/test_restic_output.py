@@ -138,3 +138,9 @@ def test_failed_sftp_session_without_a_message_from_ssh_is_recognised() -> None:
     assert output.lacks_ssh_error(failure)
     assert not output.lacks_ssh_error(f"subprocess ssh: Host key verification failed.\n{failure}")
     assert not output.lacks_ssh_error("Fatal: wrong password or no key found")
+
+
+def test_truncated_warning_about_a_changed_host_key_lacks_the_reason() -> None:
+    text = "subprocess ssh: @@@@@@@@\nFatal: unable to start the sftp session, error: EOF"
+    assert output.lacks_ssh_error(text)
+    assert not output.lacks_ssh_error(f"subprocess ssh: Host key verification failed.\n{text}")
