@@ -23,7 +23,7 @@ KEEPALIVE_S = 60.0  # idle connection timeout; clients reconnect transparently
 # Each forwarded request or stream holds one connection to another node, and ApiSettings already
 # limits how many there are. A lower limit here could make a request wait until another user's `logs
 # -f` ends.
-NODE_CONNECTIONS_MAX = 768 + 1_024
+NODE_CONNECTIONS_MAX = 1_024 + 1_024
 
 
 def make_app(api: Api) -> web.Application:

@@ -32,6 +32,7 @@ from cube.api.security.app_scope import role_for_apps, view_for
 from cube.api.security.auth import Access, Identity, Role, check_node, recheck_access, share_of
 from cube.api.security.browsers import NodePages
 from cube.api.security.sign_in_codes import SignInCodes
+from cube.api.security.tunnel_audit import RecentTunnels
 from cube.api.slots import JobSlots, SlotsOfJobs, slots_of_job_fast
 from cube.model.cluster import ClusterState, Job
 from cube.model.commands import Body
@@ -214,10 +215,7 @@ class Api:
         self.sent_blobs: deque[tuple[str, str]] = deque(maxlen=SENT_BLOBS_MAX)
         self.diff_ids: dict[str, str] = {}  # maps each layer's digest to its diff id
         self.image_check_lock = asyncio.Lock()  # serializes the image checks in registry.app_images
-        self.cluster = cluster
-        self.peers = peers
-        self.tokens = tokens
-        self.seal = seal
+        self.cluster, self.peers, self.tokens, self.seal = cluster, peers, tokens, seal
         self.settings = settings = settings or ApiSettings()
         self.clock = clock
         self.host_clock = host_clock or clock  # the clock that timestamps task output
@@ -246,6 +244,7 @@ class Api:
         self.measures = measures or RecordedMetrics()
         self.note = note  # audits a write that bypasses the log; False if it was only counted
         self.sign_ins = SignInCodes()
+        self.tunnels = RecentTunnels()
         self.diagnose = diagnose
         self.sender = sender
         # tasks that serve streams; cancelled at shutdown

@@ -32,7 +32,7 @@ from cube.api.handlers import (
 from cube.api.handlers.cluster import cluster, join_tokens, keys, raft_snapshot, settings
 from cube.api.handlers.jobs import deployments, failures, jobs, plans, purge, rebalance, runs, tags
 from cube.api.handlers.storage import operations, snapshots, space
-from cube.api.handlers.tasks import exec_sessions, one_offs, stats, tasks
+from cube.api.handlers.tasks import exec_sessions, one_offs, stats, tasks, tunnels
 from cube.api.limits.shares import Lane
 from cube.api.logs import job_logs, task_logs
 from cube.api.openapi.handler import document_of
@@ -178,6 +178,10 @@ _TASKS = (
     _route(
         "GET", "/v1/tasks/{task}/exec", _OPERATOR, _STREAM, exec_sessions.open_exec, lane=Lane.EXEC,
         statuses=(101,), media=_BYTES,
+    ),
+    _route(
+        "GET", "/v1/tasks/{task}/ports/{port}", _OPERATOR, _STREAM, tunnels.forward_port, "dry_run",
+        lane=Lane.TUNNELS, statuses=(101,), media=_BYTES,
     ),
 )  # fmt: skip
 

@@ -72,6 +72,10 @@ EXAMPLES: dict[str, str] = {
         cube exec shop/web -- ls -l /etc  # in any healthy task of the group
         cube exec shop.web.0 -- sh -c 'cat > /tmp/notes' < notes.txt
         """,
+    "port-forward": """
+        cube port-forward shop/db 15432:5432  # then: psql -h localhost -p 15432
+        cube port-forward shop/web 8000 0:9090  # two ports; 0 picks a free one
+        """,
     "cp": """
         cube cp shop.web.0:/etc/hostname .  # out of a task
         cube cp notes.txt shop.web.0:/tmp/  # into it

@@ -28,6 +28,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "logs": ("tasks.logs", "Print the output of tasks."),
     "exec": ("tasks.exec:exec_command", "Run a command in a task."),
     "cp": ("tasks.cp", "Copy files out of a task or into it."),
+    "port-forward": ("tasks.port_forward:port_forward", "Reach a task's port from this machine."),
     "top": ("tasks.top", "Show what nodes and tasks use, live."),
     "why": ("tasks.why", "Explain why a job or task is not running."),
     "scale": ("jobs.job", "Change how many tasks a group has."),

@@ -57,6 +57,7 @@ from cube.model.views.why import WhyView
 if TYPE_CHECKING:
     from cube.client.conversation import ExecSession
     from cube.client.registry import ClusterRegistry
+    from cube.client.tunnel import Tunnel
     from cube.model.sessions import ExecOrder
 
 
@@ -435,6 +436,14 @@ class Client(NotificationClient, VolumeClient):
         from cube.client.conversation import connect
 
         return connect(self._transport, _task(task, "/exec"), order)
+
+    def tunnel(self, task: str, port: str, *, is_dry_run: bool = False) -> Tunnel:
+        """Connect to a port of a task or of JOB.GROUP. The caller must close the tunnel."""
+        from cube.client.conversation import upgrade
+        from cube.client.tunnel import Tunnel
+
+        path = _task(task, f"/ports/{quote(port, safe='')}")
+        return Tunnel(*upgrade(self._transport, path, {"dry_run": "1"} if is_dry_run else {}))
 
     # Node operations
 

@@ -216,6 +216,15 @@ def connect(transport: Transport, path: str, order: ExecOrder) -> ExecSession:
 
     May raise ApiProblem, NoAgent or BadAnswer.
     """
+    conversation = ExecSession(*upgrade(transport, path, {}))
+    conversation.send_message(order)
+    return conversation
+
+
+def upgrade(
+    transport: Transport, path: str, query: dict[str, str]
+) -> tuple[http.client.HTTPConnection, http.client.HTTPResponse]:
+    """Open a WebSocket to the first agent that responds. May raise ApiProblem, NoAgent or BadAnswer."""
     nonce = generate_nonce()
     headers = {
         "Connection": "Upgrade",
@@ -223,14 +232,12 @@ def connect(transport: Transport, path: str, order: ExecOrder) -> ExecSession:
         "Sec-WebSocket-Version": "13",
         "Sec-WebSocket-Key": nonce.decode(),
     }
-    connection, response = transport.open_stream(Request("GET", path, {}, None, headers), None)
+    connection, response = transport.open_stream(Request("GET", path, query, None, headers), None)
     accepted = response.getheader("Sec-WebSocket-Accept", "")
     if response.status != 101 or accepted != generate_accept_token(nonce).decode():
         connection.close()
         raise BadAnswer("what answers there does not speak WebSocket")
-    conversation = ExecSession(connection, response)
-    conversation.send_message(order)
-    return conversation
+    return connection, response
 
 
 def _write_all(fd: int, data: bytes) -> None:

@@ -37,6 +37,7 @@ from cube.ports.failures import LocalFailures
 from cube.ports.log import LogPosition, LogStatus, Progress
 from cube.ports.node_gc import NodeGc
 from cube.ports.session import Session
+from cube.ports.task_sockets import Endpoint
 from cube.ports.trust import EnrolGrant, EnrolRefusal, EnrolRequest
 from cube.statemachine.divergence import Judged, StateDigest
 
@@ -316,6 +317,14 @@ class LocalTasks(Protocol):
         """Open an exec session in the task, log the session immediately and report it to the cluster.
 
         Raise DriverFailed on failure, for example with the code "too_many_sessions".
+        """
+        ...
+
+    async def connect(self, task: Task, port: int) -> Endpoint:
+        """Return an endpoint that is connected to a TCP port of the task.
+
+        It never leads to another program of the host. Raise DriverFailed on failure, for example
+        with the code "port_closed".
         """
         ...
 

@@ -22,6 +22,7 @@ from cube.ports.cluster import CheckAnswer, PastStats
 from cube.ports.driver import Driver
 from cube.ports.images import ImageStore
 from cube.ports.session import Session
+from cube.ports.task_sockets import Endpoint, TaskSockets
 from cube.ports.volumes import VolumeStore
 from cube.worker.attachments import Attachments
 from cube.worker.checks import CheckAnswers
@@ -35,6 +36,10 @@ SESSIONS_MAX = 32
 # threads, so that tasks can still start. A remote engine takes a second per request.
 STATS_REQUESTS_MAX = 4
 CPU_SAMPLES_TIMEOUT_S = 2.0  # the leader waits a second longer
+# Maximum number of concurrent lookups of a task's port, which leaves most of the drivers' threads
+# free during a burst of forwarded connections.
+LOOKUPS_MAX = 2
+CONNECT_TIMEOUT_S = 2.5  # shorter than the time for which a forwarding node waits
 ARGV_CHARS_MAX = 500  # maximum length of a command in the node's log
 
 
@@ -66,6 +71,7 @@ class DriverTasks:
         self._stats_limits = defaultdict[str, asyncio.Semaphore](
             lambda: asyncio.Semaphore(STATS_REQUESTS_MAX)
         )
+        self._lookups = asyncio.Semaphore(LOOKUPS_MAX)
         self._sessions = 0  # number of open exec sessions
         self._closing: set[asyncio.Task[None]] = set()
         self._session_number = 0
@@ -183,6 +189,31 @@ class DriverTasks:
             self._sessions -= 1
             duration_ms = self._clock.monotonic_ms() - started_ms
             log.info("exec_ended session=%d actor=%s lasted_ms=%d", number, actor, duration_ms)
+
+    async def connect(self, task: Task, port: int) -> Endpoint:
+        driver = self._driver(task)
+        if not isinstance(driver, TaskSockets):
+            why = f"the {task.driver} driver cannot forward ports"
+            raise DriverFailed("no_driver", why, transient=False)
+        async with self._lookups:
+            endpoints = await driver.endpoints(task.id, task.attempt, port)
+        why = f"{task.name} does not listen on port {port}"
+        try:
+            for endpoint in endpoints:
+                try:
+                    async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                        await endpoint.connect(port)
+                except TimeoutError:
+                    why = f"{task.name} does not respond on port {port}"
+                except OSError:
+                    continue
+                else:
+                    endpoints.remove(endpoint)
+                    return endpoint
+        finally:
+            for unused in endpoints:
+                unused.close()
+        raise DriverFailed("port_closed", why, transient=False)
 
     async def image_digest(self, image: str, secret: str, *, is_anonymous: bool = False) -> str:
         for name in sorted(self._drivers):

@@ -130,7 +130,7 @@ CONTAINERS = {
 JOB_OPERATIONS = ("POST /v1/jobs", "POST /v1/jobs/validate", "POST /v1/jobs/plan")
 # Names of existing resources, keyed by the preceding URL path segment. Random names are tried too.
 NAMES = {
-    "apps": "fuzzed",
+    "apps": "fuzzed", "ports": "80",
     "jobs": "shop", "deployments": "shop", "tasks": "shop.web.0", "nodes": "n1",
     "services": "shop.web.http",
     "secrets": "db-password", "configs": "motd", "images": "shop/web", "volumes": "data",

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 
+from cube.drivers.listeners import SocketEndpoint
 from cube.manager.dry_run import Foreseeable, dry_run
 from cube.model import commands as c
 from cube.model.autoscaling import CpuSample
@@ -343,6 +344,14 @@ class FakeLocalTasks:
             yield session
         finally:
             await session.close()
+
+    async def connect(self, task: Task, port: int) -> SocketEndpoint:
+        """Connect to that port of the loopback address."""
+        if self.failure is not None:
+            raise self.failure
+        endpoint = SocketEndpoint("127.0.0.1")
+        await endpoint.connect(port)
+        return endpoint
 
 
 class FakePeers:

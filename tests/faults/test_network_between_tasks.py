@@ -9,6 +9,7 @@ import contextlib
 import json
 import shutil
 import socket
+import sys
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -111,6 +112,29 @@ def test_service_is_reachable_at_the_address_given_in_an_environment_variable(
         )
         cluster.cube("exec", "shop.web.0", "--", "sh", "-c", "nc -w 5 ${DB%:*} ${DB#*:} </dev/null")
         assert {task["id"]: task["attempt"] for task in cluster.tasks("web")} == before
+
+
+FORWARD = """
+exec 3< <(exec "$0" -m cube port-forward names/db 18080:8080)
+trap "kill $!" EXIT
+read -r <&3 && curl -sSf --noproxy '*' http://127.0.0.1:18080/passwd
+"""
+
+
+def test_unpublished_port_in_the_task_network_is_forwarded_through_every_host(
+    tmp_path: Path,
+) -> None:
+    file = tmp_path / "names.toml"
+    file.write_text(ADDRESSES.format(job="names").partition("[groups.api]")[0])
+    with networked(2) as cluster:
+        cluster.cube("run", str(file))
+        for agent in cluster.agents:
+            operator = (
+                f"CUBE_ADDR={agent.address}",
+                f"CUBE_DATA_DIR={cluster.agents[0].directory}",
+            )
+            command = ("env", *operator, "bash", "-c", FORWARD, sys.executable)
+            assert cluster.run(agent.number, *command).startswith("root:")
 
 
 def test_container_that_shares_the_network_of_another_service_can_resolve_names() -> None:

@@ -128,6 +128,7 @@ POST /v1/rebalance
 GET /v1/gossip
 GET /v1/tasks/{task}/exec
 POST /v1/jobs/{job}/tasks
+GET /v1/tasks/{task}/ports/{port}
 GET /v1/nodes/{node}/debug
 DELETE /v1/nodes/{node}
 PUT /v1/nodes/{node}/drain

@@ -23,6 +23,7 @@ class Lane(enum.StrEnum):
     TAILS = "requests for many last lines"
     HOPS = "log connections to other nodes"
     EXEC = "exec sessions"
+    TUNNELS = "forwarded connections"
     SAVES = "snapshots"
     IMAGES = "image transfers"
 

@@ -49,6 +49,7 @@ PATHS: Mapping[str, tuple[str, Schema]] = {
     "volume": ("Name of a volume; `NAME@NODE` if several nodes have one.", _example("shop_db")),
     "operation": ("Id of a move, backup or restore.", _example("3fa9c1d27b")),
     "node": ("Name or id of a node, or the first characters of its id.", _example("n1")),
+    "port": ("Number or name of a TCP port of the task.", _example("5432")),
     "service": ("Name of a service: `JOB.GROUP.PORT`.", _example("shop.web.http")),
     "task": (
         "Name of a task (the newest in its slot), its id, or the first characters of that.",
@@ -118,6 +119,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
         {"type": "string", "default": "api", "examples": ["files shop"]},
     ),
     "prefix": ("Only jobs whose names begin like this.", _TEXT),
+    "dry_run": ("1: choose the task and the port, but do not connect.", _FLAG),
     "compromised": ("1: remove the node even if it is up or may still run tasks.", _FLAG),
     "retired": (
         "1: instead, the volumes of removed jobs, and those that no version mounts.",

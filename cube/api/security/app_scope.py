@@ -24,8 +24,12 @@ K = TypeVar("K")
 V = TypeVar("V")
 Outer = TypeVar("Outer")
 
-EXEC = "GET /v1/tasks/{task}/exec"
-ONE_OFF = "POST /v1/jobs/{job}/tasks"
+# Operators' routes that a deployer may use within its application.
+_INTO_TASKS = (
+    "GET /v1/tasks/{task}/exec",
+    "GET /v1/tasks/{task}/ports/{port}",
+    "POST /v1/jobs/{job}/tasks",
+)
 # All other routes are rejected. Other nodes do not filter forwarded reads. Therefore, add a route
 # here only if it looks up its objects in `Call.state` before forwarding the request or calling a
 # driver.
@@ -54,7 +58,7 @@ _OPEN_TO_APPS = """
     DELETE /v2/{name}/manifests/{reference}, GET /v2/{name}/blobs/{digest}, HEAD /v2/{name}/blobs/{digest},
     POST /v2/{name}/blobs/uploads/, GET /v2/{name}/blobs/uploads/{upload},
     PATCH /v2/{name}/blobs/uploads/{upload}, PUT /v2/{name}/blobs/uploads/{upload},
-    DELETE /v2/{name}/blobs/uploads/{upload}
+    DELETE /v2/{name}/blobs/uploads/{upload}, GET /v1/tasks/{task}/ports/{port}
 """
 APP_ROUTES = frozenset(route.strip() for route in _OPEN_TO_APPS.split(","))
 
@@ -64,7 +68,7 @@ def role_for_apps(method: str, path: str, role: Role) -> Role | None:
     route = f"{method} {path}"
     if route not in APP_ROUTES:
         return None
-    return Role.DEPLOYER if route in (EXEC, ONE_OFF) else role
+    return Role.DEPLOYER if route in _INTO_TASKS else role
 
 
 def view_for(state: ClusterState, app: str) -> ClusterState:

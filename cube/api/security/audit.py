@@ -129,7 +129,7 @@ def note_of(request: web.Request, here: str) -> AuditNote:
         target=_short(_target(request.match_info))[: ID_CHARS if _names_token(request) else None],
         remote=_short(request.remote or ""),
         node_id=here,
-        request_id=_request_id(),
+        request_id=request_id(),
     )
 
 
@@ -189,7 +189,7 @@ def _names_token(request: web.Request) -> bool:
     return request.path.startswith(_TOKEN_PATHS)
 
 
-def _request_id() -> str:
+def request_id() -> str:
     context = REQUEST.get()
     return "" if context is None else context.request_id
 

@@ -18,6 +18,7 @@ import msgspec
 from cube.drivers.docker import attach, containers, image_store, mesh, networks
 from cube.drivers.docker.confinement import Confinement, Identities
 from cube.drivers.docker.containers import Attachable
+from cube.drivers.docker.endpoints import endpoints
 from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.engine.failures import engine_down
 from cube.drivers.docker.engine.settings import DockerSettings, OwnRegistry
@@ -57,6 +58,7 @@ from cube.model.security import privileges
 from cube.model.sessions import ExecOrder
 from cube.ports.clock import Clock
 from cube.ports.session import Session
+from cube.ports.task_sockets import Endpoint
 
 __all__ = ["DockerDriver", "DockerSettings"]
 
@@ -448,6 +450,9 @@ class DockerDriver:
             if session is not None:
                 return session
         return await open_session(self._engine, self._labels, task_id, attempt, order)
+
+    async def endpoints(self, task_id: TaskId, attempt: int, port: int) -> list[Endpoint]:
+        return await self._engine.call(lambda c: endpoints(c, self._labels, task_id, attempt, port))
 
     async def publisher_of(self, port: int, protocol: Protocol) -> str:
         """Describe the container that publishes a port. See cube.ports.host_ports.PortPublisher."""

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import msgspec
 
+from cube.drivers.listeners import own_endpoints
 from cube.drivers.process.accounts import Accounts
 from cube.drivers.process.cgroups import Cgroups
 from cube.drivers.process.host import (
@@ -34,11 +35,12 @@ from cube.drivers.process.records import (
 )
 from cube.drivers.process.usage import usage
 from cube.drivers.process.users import ROOT
-from cube.drivers.process.wire import VERSION, write_new, write_over
+from cube.drivers.process.wire import VERSION, Order, read_all, unpack, write_new, write_over
 from cube.host.trees import remove_tree, unfinished_removals
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.launch import Observation, RunState, TaskStats
 from cube.ports.clock import Clock
+from cube.ports.task_sockets import Endpoint
 
 LOG = logging.getLogger(__name__)
 
@@ -139,6 +141,28 @@ class Attempts:
         if claim is None or claim.boot_id != self._boot_id:
             return False
         return is_process(claim.supervisor_pid, claim.supervisor_start_time)
+
+    def order(self, identity: Identity) -> Order | None:
+        """Return the order in the memory of the attempt's supervisor, or None if that has exited."""
+        known = self.read(identity)
+        if known is None or known.claim is None:
+            return None
+        try:
+            fd = os.open(f"/proc/{known.claim.supervisor_pid}/fd/0", os.O_RDONLY | os.O_NONBLOCK)
+            try:
+                # check again, in case the pid was reused before the file was opened
+                return unpack(read_all(fd)) if self.is_supervised(known) else None
+            finally:
+                os.close(fd)
+        except OSError:
+            return None
+
+    def endpoints(self, identity: Identity, port: int) -> list[Endpoint]:
+        """Return the endpoint at which one of the attempt's processes listens on the port, if any."""
+        known = self.read(identity)
+        if known is None or known.claim is None or not self.is_supervised(known):
+            return []
+        return own_endpoints(known.claim.supervisor_pid, port)  # it adopts the task's orphans
 
     def observation(self, identity: Identity, attempt: Attempt | None) -> Observation:
         task_id, number = identity

@@ -39,7 +39,7 @@ from cube.drivers.process.starting import (
     spawn_supervisor,
 )
 from cube.drivers.process.users import ROOT
-from cube.drivers.process.wire import Order, first, read_all, unpack
+from cube.drivers.process.wire import Order, first
 from cube.drivers.task_files import TaskFiles
 from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
@@ -58,6 +58,7 @@ from cube.model.sessions import ExecOrder
 from cube.model.units import format_size
 from cube.ports.clock import Clock
 from cube.ports.session import Session
+from cube.ports.task_sockets import Endpoint
 
 LOG = logging.getLogger(__name__)
 
@@ -545,6 +546,11 @@ class ProcessDriver:
             self._end_sessions(identity)
         return session
 
+    @host_errors
+    async def endpoints(self, task_id: TaskId, attempt: int, port: int) -> list[Endpoint]:
+        await self._order_of((task_id, attempt))  # fails unless the attempt is running
+        return await asyncio.to_thread(self._attempts.endpoints, (task_id, attempt), port)
+
     def _end_sessions(self, identity: Identity) -> None:
         """Kill the attempt's exec sessions.
 
@@ -557,21 +563,10 @@ class ProcessDriver:
     async def _order_of(self, identity: Identity) -> Order:
         """Return the command specification of a running attempt, read from its supervisor's memory."""
         observation = await self.inspect(*identity)
-        known = self._attempts.read(identity)
-        if observation.state is RunState.RUNNING and known is not None and known.claim is not None:
-            try:
-                fd = os.open(
-                    f"/proc/{known.claim.supervisor_pid}/fd/0", os.O_RDONLY | os.O_NONBLOCK
-                )
-                try:
-                    # check again, in case the pid was reused before the file was opened
-                    if self._attempts.is_supervised(known):
-                        return unpack(read_all(fd))
-                finally:
-                    os.close(fd)
-            except OSError:
-                pass  # the supervisor has just exited
-        raise permanent("not_running", f"attempt {identity[1]} of {identity[0]} does not run")
+        order = self._attempts.order(identity) if observation.state is RunState.RUNNING else None
+        if order is None:
+            raise permanent("not_running", f"attempt {identity[1]} of {identity[0]} does not run")
+        return order
 
     async def give_up(self) -> None:
         """Remove this node's cgroups when the node is retired. All of its tasks must have exited."""

@@ -89,6 +89,7 @@ DOES_NOT_ASK = {
         cluster join-token rm, cluster settings, context use, deployment pause, deployment resume,
         node cordon, node label, node uncordon, node undrain, raft transfer, start""",
     "it removes only caches and keys that Cube replaces by itself": "cluster rotate-keys, node gc",
+    "it only relays the connections of other programs": "port-forward",
     "the user names the program that it runs": "exec, task run",
 }
 # The API never asks for confirmation, so each destructive route is mapped to the CLI command that

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine
 
 import aiohttp
 import msgspec
@@ -18,15 +17,14 @@ from aiohttp import WSMsgType, web
 
 from cube.api import forwarding
 from cube.api.call import Call
-from cube.api.errors import PROBLEM_HEADER, Problem, decode_problem_header, problem_of
-from cube.api.limits.connection_guard import guard_of
+from cube.api.errors import Problem, problem_of
 from cube.api.security.browsers import EXEC_PROTOCOL, protocols_of
 from cube.api.streams import access_problem, client_is_gone, is_still_authorised
+from cube.api.websockets import CLOSE_TIMEOUT_S, Socket, accept, connect, receive, until_one_ends
 from cube.model.cluster import Node
 from cube.model.errors import CubeError
 from cube.model.lifecycle import Desired, NodeStatus
 from cube.model.sessions import (
-    MESSAGE_BYTES_MAX,
     STREAM_BYTES,
     ExecCaller,
     ExecOrder,
@@ -35,10 +33,6 @@ from cube.model.sessions import (
 )
 from cube.model.task import Task
 from cube.ports.session import Session
-from cube.sockets import enlarge_receive_buffer, keep_alive
-
-CLOSE_TIMEOUT_S = 2.0  # how long to wait for the peer to complete the closing handshake
-Socket = web.WebSocketResponse | aiohttp.ClientWebSocketResponse
 
 _ORDER = msgspec.json.Decoder(ExecOrder)
 _FROM_COMMAND = msgspec.json.Decoder(FromCommand)
@@ -66,13 +60,14 @@ async def open_exec(call: Call) -> web.StreamResponse:
         task = forwarding.find_live_task(call, call.path("task"))
         call.job = task.job
         node = forwarding.other_node(call, task)
-        upstream = None if node is None else await _connect(call, task, node)
+        path = f"/v1/tasks/{task.id}/exec"
+        upstream = None if node is None else await connect(call, node, path)
     except (Problem, CubeError) as error:
         if not offered:
             raise
         # Browsers hide the response to a failed handshake from the page, so send the error over the
         # socket.
-        socket = await _accept(call)
+        socket = await accept(call, EXEC_PROTOCOL)
         await _send_problem(
             call, socket, error if isinstance(error, Problem) else problem_of(error)
         )
@@ -80,8 +75,8 @@ async def open_exec(call: Call) -> web.StreamResponse:
         return socket
     if node is not None and upstream is not None:
         return await _forward(call, node, upstream)
-    socket = await _accept(call)
-    await _until_one_ends(
+    socket = await accept(call, EXEC_PROTOCOL)
+    await until_one_ends(
         lambda: client_is_gone(call) or not is_still_authorised(call),
         call,
         _serve(call, task, socket),
@@ -105,36 +100,6 @@ async def _close(call: Call, socket: web.WebSocketResponse, *, has_ended: bool =
         await socket.close()
 
 
-async def _accept(call: Call) -> web.WebSocketResponse:
-    socket = web.WebSocketResponse(
-        timeout=CLOSE_TIMEOUT_S,
-        max_msg_size=MESSAGE_BYTES_MAX,
-        compress=False,
-        autoping=False,  # see _receive()
-        protocols=(EXEC_PROTOCOL,),
-    )
-    await socket.prepare(call.request)
-    if (guard := guard_of(call.request)) is not None:
-        guard.on_upgraded()
-    keep_alive(call.request.transport)
-    enlarge_receive_buffer(call.request.transport)
-    return socket
-
-
-async def _receive(socket: Socket) -> aiohttp.WSMessage:
-    """Return the next message other than a ping or pong, and answer pings.
-
-    aiohttp does not suspend while messages are buffered, so a flood would block the event loop.
-    """
-    while True:
-        await asyncio.sleep(0)
-        message = await socket.receive()
-        if message.type is WSMsgType.PING:
-            await socket.pong(message.data)
-        elif message.type is not WSMsgType.PONG:
-            return message
-
-
 async def _serve(call: Call, task: Task, socket: web.WebSocketResponse) -> None:
     """Run the exec session until either side finishes. Send any error as the final message."""
     try:
@@ -143,7 +108,7 @@ async def _serve(call: Call, task: Task, socket: web.WebSocketResponse) -> None:
             return
         async with call.api.cluster.local_tasks.exec(task, order, _caller(call)) as session:
             await _send(socket, FromCommand(started=True))
-            await _until_one_ends(
+            await until_one_ends(
                 lambda: False,
                 call,
                 _pump_input(socket, session),
@@ -178,7 +143,7 @@ async def _read_order(call: Call, socket: web.WebSocketResponse) -> ExecOrder | 
     """
     try:
         async with asyncio.timeout(call.api.settings.body_timeout_ms / 1000):
-            message = await _receive(socket)
+            message = await receive(socket)
     except TimeoutError:
         raise Problem(
             "body_timeout",
@@ -205,7 +170,7 @@ async def _read_order(call: Call, socket: web.WebSocketResponse) -> ExecOrder | 
 async def _pump_input(socket: Socket, session: Session) -> None:
     """Pass the client's input to the command until the client disconnects. May raise Problem."""
     while True:
-        message = await _receive(socket)
+        message = await receive(socket)
         match message.type:
             case WSMsgType.BINARY:
                 await session.write(message.data)
@@ -248,33 +213,11 @@ async def _send_problem(call: Call, socket: Socket, problem: Problem) -> None:
         await _send(socket, FromCommand(problem=view))
 
 
-async def _connect(call: Call, task: Task, node: Node) -> aiohttp.ClientWebSocketResponse:
-    """Open a WebSocket to the exec route on the task's node. May raise Problem."""
-    url = forwarding.url(call, node, f"/v1/tasks/{task.id}/exec")
-    connecting = forwarding.session(call).ws_connect(
-        url,
-        params={"min_index": str(call.state.index)},
-        headers=await forwarding.headers(call, node, "GET", url),
-        timeout=aiohttp.ClientWSTimeout(ws_close=CLOSE_TIMEOUT_S),
-        max_msg_size=MESSAGE_BYTES_MAX,
-    )
-    try:
-        async with asyncio.timeout(
-            (call.api.settings.connect_timeout_ms + call.api.settings.min_index_timeout_ms) / 1000
-        ):
-            return await connecting
-    except aiohttp.WSServerHandshakeError as error:
-        header = error.headers.get(PROBLEM_HEADER, "") if error.headers is not None else ""
-        raise decode_problem_header(header) or forwarding.unreachable(node, error) from None
-    except (aiohttp.ClientError, TimeoutError) as error:
-        raise forwarding.unreachable(node, error) from None
-
-
 async def _forward(
     call: Call, node: Node, upstream: aiohttp.ClientWebSocketResponse
 ) -> web.StreamResponse:
     async with upstream:
-        socket = await _accept(call)
+        socket = await accept(call, EXEC_PROTOCOL)
 
         def is_gone() -> bool:
             now = call.api.cluster.state().nodes.get(node.id)
@@ -282,9 +225,8 @@ async def _forward(
             return is_down or client_is_gone(call) or not is_still_authorised(call)
 
         with contextlib.suppress(ConnectionError):
-            keep_alive(upstream.get_extra_info("socket"))
             back = _Relay(upstream, socket)
-            await _until_one_ends(is_gone, call, _Relay(socket, upstream).run(), back.run())
+            await until_one_ends(is_gone, call, _Relay(socket, upstream).run(), back.run())
         await _close(call, socket, has_ended=back.has_ended)
     return socket
 
@@ -301,7 +243,7 @@ class _Relay:
 
     async def run(self) -> None:
         while True:
-            message = await _receive(self._source)
+            message = await receive(self._source)
             if message.type is WSMsgType.BINARY:
                 await self._sink.send_bytes(message.data)
             elif message.type is WSMsgType.TEXT:
@@ -317,27 +259,3 @@ def _is_last(text: str) -> bool:
     except msgspec.MsgspecError:  # relay unknown messages without validating them
         return False
     return control.ended or control.problem is not None
-
-
-async def _until_one_ends(
-    is_gone: Callable[[], bool], call: Call, *coroutines: Coroutine[object, object, None]
-) -> None:
-    """Run the coroutines until one finishes or `is_gone` returns True, then cancel the rest.
-
-    Polling `is_gone` is necessary because a blocked writer does not notice a disconnected reader.
-    An exception from a coroutine is re-raised.
-    """
-    tasks = {asyncio.create_task(work) for work in coroutines}
-    poll_s = call.api.settings.stream_poll_ms / 1000
-    done: set[asyncio.Task[None]] = set()
-    try:
-        while not done and not is_gone():
-            done, _ = await asyncio.wait(tasks, timeout=poll_s, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
-        failed = [task.exception() for task in tasks if not task.cancelled()]
-    for error in failed:
-        if error is not None:
-            raise error

@@ -55,7 +55,7 @@ const quoted = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
 // Return an example command for the node that served the page. WebSocket operations cannot use curl.
 export function curl(one, origin) {
-  if (one.answers[0].status === "101") return "cube exec shop.web.0 -- ls";
+  if (one.answers[0].status === "101") return one.path.includes("/ports/") ? "cube port-forward shop/db 15432:5432" : "cube exec shop.web.0 -- ls";
   const path = one.path.replace(/{(\w+)}/g, (_, name) => one.parameters.find((told) => told.name === name).schema.examples[0]);
   const words = one.answers[0].media === "text/event-stream" ? ["curl -N"] : ["curl"];
   if (origin.startsWith("https:")) words.push("--cacert ca.crt");

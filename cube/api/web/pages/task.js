@@ -11,6 +11,7 @@ import { cores, plural, size, time } from "../lib/text.js";
 import { ask } from "../parts/confirm.js";
 import { Age, Facts, Mark, NodeLink, Panel } from "../parts/widgets.js";
 import { Chart } from "../parts/chart.js";
+import { Forward } from "../parts/forward.js";
 import { Logs } from "../parts/logs.js";
 import { TerminalPanel } from "../parts/terminal.js";
 import { Missing } from "./missing.js";
@@ -47,6 +48,7 @@ function Known({ task, name }) {
   const restart = () => ask({ title: `Restart ${name}`, text: "It ends and starts again on the same node.", button: "Restart", done: `${name} restarts.`, command: `cube task restart ${name}`, run: () => api.post(`/v1/tasks/${task.id}/restart`) });
   const stop = () => ask({ title: `Stop ${name}`, text: "This one-off command ends, and does not run again.", button: "Stop", done: `${name} is stopping.`, command: `cube task stop ${name}`, run: () => api.remove(`/v1/tasks/${task.id}`) });
   const look = lookOf(task);
+  const first = Object.values(task.ports).find((port) => port.protocol !== "udp");
   const ports = Object.entries(task.ports).map(([port, { host, target }]) => html`<div><a href="http://${task.address}:${host}/" target="_blank" rel="noreferrer">${task.address}:${host}</a> <span class="soft">→ ${target} ${port}</span></div>`);
   return html`
     <header class="title">
@@ -61,7 +63,7 @@ function Known({ task, name }) {
       <div>
         ${checks.length > 0 && html`<${Checks} checks=${checks} />`}
         <${History} task=${task} />
-        <${Panel} title="Details" id="details"><div class="body"><${Facts} rows=${[["Image", task.image && html`<code>${task.image}</code>`], ["Address", ports.length > 0 && ports], [task.driver === "docker" ? "Container" : "Process", html`<code>${task.handle}</code>`], ["Task ID", html`<code>${task.id}</code>`], ["Exit code", task.exit_code], ["Driver", task.driver]]} /></div><//>
+        <${Panel} title="Details" id="details"><div class="body"><${Facts} rows=${[["Image", task.image && html`<code>${task.image}</code>`], ["Address", ports.length > 0 && ports], ["Connect", task.state === "running" && html`<${Forward} name=${name} port=${first?.target || first?.host} />`], [task.driver === "docker" ? "Container" : "Process", html`<code>${task.handle}</code>`], ["Task ID", html`<code>${task.id}</code>`], ["Exit code", task.exit_code], ["Driver", task.driver]]} /></div><//>
       </div>
     </div>`;
 }

@@ -29,7 +29,11 @@ CLOSED_TO_APPS = """GET /metrics, GET /v1/rebalance, GET /v1/nodes/{node}/stats,
 def test_every_viewer_and_deployer_route_explicitly_allows_or_denies_app_tokens() -> None:
     routes = {f"{r.method} {r.path}" for r in ROUTES if r.role in (Role.VIEWER, Role.DEPLOYER)}
     assert routes - APP_ROUTES == {one.strip() for one in CLOSED_TO_APPS.split(",")}
-    assert APP_ROUTES - routes == {"GET /v1/tasks/{task}/exec", "POST /v1/jobs/{job}/tasks"}
+    assert APP_ROUTES - routes == {
+        "GET /v1/tasks/{task}/exec",
+        "GET /v1/tasks/{task}/ports/{port}",
+        "POST /v1/jobs/{job}/tasks",
+    }
 
 
 async def test_app_token_runs_valid_one_offs_only_in_its_own_jobs() -> None:

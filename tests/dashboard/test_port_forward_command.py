@@ -1,0 +1,25 @@
+"""Tests that the dashboard shows the command that forwards a port."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from playwright.async_api import expect
+
+from tests.dashboard import sample
+from tests.dashboard.test_dashboard import open_dashboard
+
+pytestmark = [pytest.mark.root]
+
+
+async def test_services_and_tasks_show_how_to_reach_them(tmp_path: Path) -> None:
+    world = sample.Sample({"office": 1})
+    world.run("shop", db={"ports": {"sql": {"target": 5432}}})
+    world.settle(60)
+    async with open_dashboard(world, tmp_path) as (api, browser):
+        for path, name in (("services", "shop/db"), ("tasks/shop.db.0", "shop.db.0")):
+            page = await browser.open(f"http://{api.address}/ui/{path}")
+            await expect(page.locator("main")).to_contain_text(
+                f"cube port-forward {name} 15432:5432"
+            )
