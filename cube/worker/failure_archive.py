@@ -66,6 +66,9 @@ class FailureArchive:
         job = self._states.state.jobs.get(failure.job_id)
         if job is None or self._store is None or not self.limits.keeps_any:
             return
+        # A one-off command that fails is no crash, and what was typed into it may be private.
+        if job.one_off is not None:
+            return
         if self._waiting.full():
             _log.warning("failure_not_kept id=%s too many are waiting", failure.id)
             return
@@ -113,6 +116,9 @@ class FailureArchive:
         )
 
     async def of_job(self, job_id: JobId) -> list[Failure]:
+        # The state can show a failure before it has been copied.
+        if copies := [copied.wait() for copied in self._copies.values()]:
+            await within(COPY_WAIT_S, asyncio.gather(*copies))
         found = (failure for failure in (await self._load()).values() if failure.job_id == job_id)
         return sorted(found, key=lambda failure: (failure.at_ms, failure.attempt))
 

@@ -118,7 +118,7 @@ class World:
             drivers=names,
             leased_from_ms=self.leased_from_ms,
         )
-        archive = FailureArchive(
+        archive = self.archive = FailureArchive(
             store=self.failures,
             limits=retention_of(GcSection()),
             drivers=drivers,

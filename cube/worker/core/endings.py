@@ -24,7 +24,7 @@ from cube.model.lifecycle import (
     VANISHED,
     TaskState,
 )
-from cube.model.reasons import StopReason, gave_up, restarting
+from cube.model.reasons import StopReason, TaskReason, gave_up, restarting
 from cube.model.units import format_duration, format_size
 from cube.worker.core.holds import HOLD, is_on_hold
 from cube.worker.core.local_task import Cause, LocalTask, Phase, first_health
@@ -34,6 +34,7 @@ from cube.worker.core.step import StepContext
 # The meaning of these exit codes in shells and in the container's init process. Other programs may
 # use them differently.
 _SHELL_CODES = {126: "a command that cannot be executed?", 127: "command not found?"}
+_FAILING_CHECKS = (TaskReason.UNHEALTHY, TaskReason.CHECK_FAILING)
 STOPPED = "stopped"
 SIGNAL_EXIT_BASE = 128  # a process killed by signal N has exit code 128 + N
 # highest signal number, so exit codes 193 to 255 are set by the program and do not indicate a
@@ -95,6 +96,10 @@ def _is_planned(reason: StopReason) -> bool:
 def stop_on_request(local: LocalTask, step: StepContext) -> None:
     """Begin stopping a task that should no longer run, skipping any unnecessary phases."""
     is_serving = local.phase is Phase.RUNNING
+    view = local.view
+    # A failed rollout stops such a task, which never exits by itself.
+    if is_serving and local.task is not None and view.reason in _FAILING_CHECKS:
+        step.note_failure(local, local.attempt, Cause(view.reason, view.message))
     local.end = TaskState.COMPLETED
     local.cause = None
     if not local.may_run:

@@ -17,7 +17,7 @@ from cube.model.launch import LogChunk
 from cube.model.lifecycle import TaskState
 from cube.worker.adapters.failure_files import FailureFiles
 from tests.fakes.failures import failure
-from tests.fakes.worker_world import NODE, World, in_world
+from tests.fakes.worker_world import NODE, PORTS, World, in_world, tcp_check
 from tests.support.virtual_time import VirtualClock
 
 DAY_MS = 86_400_000
@@ -68,6 +68,49 @@ def test_requested_restarts_stops_and_completions_are_not_kept() -> None:
         world.stop(web)
         await world.until(lambda: world.task(web).released and world.task(batch).released)
         assert kept(world) == []
+
+    in_world(scenario)
+
+
+def test_task_that_is_stopped_while_its_check_fails_is_kept() -> None:
+    async def scenario(world: World) -> None:
+        world.prober.bad.add(20_000)
+        [task_id] = world.run(
+            ports=PORTS, host_ports=(20_000,), checks=(tcp_check(),), env={"FAKE_STDERR": "no db\n"}
+        )
+        await world.until(lambda: "refused" in world.task(task_id).message)
+        world.stop(task_id, "update")
+        await world.until(lambda: world.task(task_id).released)
+        assert kept(world) == [(1, "check c: tcp :80 → refused", b"no db\n")]
+
+    in_world(scenario)
+
+
+def test_failed_one_off_command_is_not_kept() -> None:
+    async def scenario(world: World) -> None:
+        world.run()
+        task_id = TaskId("00000000000000aa")
+        world.states.do(c.StartOneOff(job="web", group="g", slot=0, node_id=NODE, task_id=task_id))
+        await world.until_state(task_id, TaskState.RUNNING)
+        world.host.end(NODE, task_id, 3, VirtualClock().now_ms())
+        await world.until(lambda: world.task(task_id).released)
+        assert kept(world) == []
+
+    in_world(scenario)
+
+
+def test_failure_is_listed_as_soon_as_the_state_shows_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario(world: World) -> None:
+        save = world.failures.save
+
+        async def slowly(one: Failure, output: list[LogChunk]) -> None:
+            await asyncio.sleep(0.5)
+            await save(one, output)
+
+        monkeypatch.setattr(world.failures, "save", slowly)
+        [task_id] = world.run()
+        await crash(world, task_id, 1)
+        assert len(await world.archive.of_job(world.task(task_id).job_id)) == 1
 
     in_world(scenario)
 
