@@ -54,6 +54,7 @@ from cube.worker.driver_facts import DriverFacts
 from cube.worker.failure_archive import FailureArchive
 from cube.worker.lease_keeper import LeaseKeeper
 from cube.worker.local_tasks import DriverTasks
+from cube.worker.node_gc import GarbageCollector
 from cube.worker.orphans import Orphans
 from cube.worker.worker_loop import WorkerLoop
 
@@ -120,17 +121,7 @@ class Node:
         # Local task services
         self._driver_facts = DriverFacts(outside.drivers, outside.host.mark_low_disk)
         self.failures = self._make_failure_archive()
-        self.node_gc = make_node_gc(
-            config=config.gc,
-            node_id=self.id,
-            disk=outside.disk,
-            clock=outside.clock,
-            feed=self._feed,
-            drivers=outside.drivers,
-            facts=self._driver_facts,
-            failures=self.failures,
-            disk_space=outside.host.disk_space,
-        )
+        self.node_gc = self._make_node_gc()
         self.local_tasks = DriverTasks(
             outside.drivers, outside.clock, measuring.execs.note, outside.values.login
         )
@@ -236,6 +227,19 @@ class Node:
             known_addresses=self._voters_http,
             on_obstacle=self._on_no_log_source,
             on_removed=self.removed.set,
+        )
+
+    def _make_node_gc(self) -> GarbageCollector:
+        return make_node_gc(
+            config=self._config.gc,
+            node_id=self.id,
+            disk=self._outside.disk,
+            clock=self._outside.clock,
+            feed=self._feed,
+            drivers=self._outside.drivers,
+            facts=self._driver_facts,
+            failures=self.failures,
+            disk_space=self._outside.host.disk_space,
         )
 
     def _make_failure_archive(self) -> FailureArchive:

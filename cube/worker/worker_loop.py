@@ -135,8 +135,7 @@ class WorkerLoop:
         self._last_queued: tuple[list[Task], bool, Storage] | None = None
         self._settled_holds: frozenset[str] = frozenset()
         self._holds_changed = asyncio.Event()
-        # The queue holds at most one result for each instruction in progress (one per task and one
-        # per health check), one view of the cluster state, and HINTS_MAX change notifications.
+        # holds at most one result per task and per check, one view of the state, and HINTS_MAX hints
         self._inputs: asyncio.Queue[i.Input] = asyncio.Queue()
         # the newest assignments, which replace any older assignments read from the queue
         self._newest: i.Assignments | None = None
