@@ -34,7 +34,8 @@ ROUND_MS = 5_000
 INITIALIZATION_MS = 300_000
 UNPLACED_MS = 15_000  # how long slots that never had a task may hold up a rollout
 # Limits the log entries for decisions that change nothing, if the load hovers at a threshold.
-RECORD_INTERVAL_MS = 15_000
+# It also spares users a note about missing figures while added tasks warm up.
+RECORD_INTERVAL_MS = 22_000
 
 
 class Load(msgspec.Struct, frozen=True, kw_only=True):
