@@ -85,8 +85,8 @@ async def test_deploy_rollback_and_restart_keep_the_count_within_the_new_limits(
 @virtual
 async def test_automatic_rollback_keeps_the_count() -> None:
     cluster = await at_six()
-    cluster.submit(spec(command=("broken",)))
-    assert set(await cluster.run(60, 2_900)) == {6}
+    cluster.submit(spec(7, 10, command=("broken",)))
+    assert set(await cluster.run(60, 2_900)) == {7}
     assert cluster.deployment().rolls_back == 2
 
 
