@@ -150,3 +150,9 @@ def test_container_has_the_groups_surroundings_and_never_outlives_its_client(
     wait_until_gone(cluster, job)
     ours = {"label": f"cube.job={job}"}
     wait_for("only db is left", lambda: len(engine.containers(all=True, filters=ours)) == 1)
+
+    name = cluster.cube("task", "run", "--detach", web, "--", *WAITS).stdout.strip()
+    engine.stop(wait_for("it runs", lambda: node.get(f"/v1/tasks/{name}")["handle"]))
+    wait_for("it is not restarted", lambda: node.get(f"/v1/tasks/{name}")["state"] == "failed")
+    cluster.cube("rm", job, "--yes")
+    wait_for("no container is left", lambda: not engine.containers(all=True, filters=ours))
