@@ -457,6 +457,18 @@ def notes() -> st.SearchStrategy[c.Body]:
 
 
 @cache  # cached because strategies are slow to construct
+def one_offs() -> st.SearchStrategy[c.Body]:
+    return st.builds(
+        c.StartOneOff,
+        job=NAMES,
+        group=GROUPS,
+        slot=st.integers(0, 1),
+        node_id=NODES,
+        task_id=st.sampled_from([TaskId(digit * 16) for digit in "123"]),
+        is_attached=st.booleans(),
+    )
+
+
 def bodies() -> st.SearchStrategy[c.Body]:
     term = st.integers(1, 2)
     reports = st.builds(
@@ -527,7 +539,7 @@ def bodies() -> st.SearchStrategy[c.Body]:
         st.builds(c.PurgeJob, NAMES, st.integers(0, 2)),
         st.builds(c.StopTask, task_ids()),
         st.builds(c.RestartTask, task_ids()),
-        notes(),
+        notes() | one_offs(),
         st.builds(c.RegisterNode, node_facts()),
         st.builds(c.SetNodeStatus, term, NODES, st.sampled_from(NodeStatus), st.just("")),
         st.builds(AnnounceRestart, NODES, st.sampled_from([0, 1_000, 60_000])),
