@@ -17,6 +17,7 @@ from cube.model.autoscaling import ScaleDecision, ScaleReason
 from cube.model.errors import Unavailable
 from cube.model.launch import LogChunk
 from cube.model.lifecycle import Health, TaskState
+from cube.model.notifications import SendError, SendFailure
 from cube.model.security.trust import ApiToken, TokenRole, format_api_token, secret_hash
 from tests.dashboard import sample
 from tests.dashboard.browser import DashboardBrowser, launch_browser
@@ -232,3 +233,12 @@ async def test_job_page_explains_autoscaling_and_offers_no_fixed_count(tmp_path:
         await expect(scaling).to_contain_text(message)
         await expect(page.locator("section", has=page.locator("#events"))).to_contain_text(message)
         assert await page.get_by_role("button", name="Scale…").count() == 0
+
+
+async def test_cluster_page_shows_why_a_notification_target_is_failing(tmp_path: Path) -> None:
+    world = sample.calm()
+    world.do(c.AddNotifyTarget("ops", c.OwnSecret("notify/ops", bytes(60), 10, bytes(32)), "json"))
+    world.do(c.RecordDelivery("ops", failure=SendFailure(SendError.REJECTED, 403)))
+    async with open_dashboard(world, tmp_path) as (api, browser):
+        page = await browser.open(f"http://{api.address}/ui/cluster")
+        await expect(page.locator("tr", has_text="failing")).to_contain_text("status 403")
