@@ -43,6 +43,7 @@ PATHS: Mapping[str, tuple[str, Schema]] = {
     "apps.name": ("Name of an application.", _example("shop")),
     "configs.name": ("Name of a config.", _example("nginx.conf")),
     "join-tokens.name": ("Id of a join token.", _example("4c142de5")),
+    "notifications.name": ("Name of a notification target.", _example("phone")),
     "secrets.name": ("Name of a secret.", _example("db-password")),
     "tokens.name": ("Id of an API token.", _example("f9c96930")),
     "volumes.name": ("Name of a volume.", _example("data")),
