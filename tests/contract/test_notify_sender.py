@@ -72,7 +72,16 @@ async def test_url_that_uses_the_nodes_files_or_desktop_is_refused(url: str) -> 
     assert await sender_to(url).check(url) == SendFailure(SendError.LOCAL)
 
 
-@pytest.mark.parametrize("url", ["nix://host", "tgram://", "file:///etc/passwd"])
+@pytest.mark.parametrize(
+    "url",
+    [
+        "nix://host",
+        "tgram://",
+        "file:///etc/passwd",
+        "json://host:65536",
+        "mailto://u:p@example.com:99999",
+    ],
+)
 async def test_unknown_or_incomplete_url_is_refused(url: str) -> None:
     assert await sender_to(url).check(url) == SendFailure(SendError.INVALID)
 

@@ -20,6 +20,7 @@ import apprise
 import msgspec
 
 from cube.model.notifications import SendError, SendFailure
+from cube.model.parsing.addresses import PORT_MAX
 from cube.ports.notify import Message
 
 LIFETIME_S = 60  # ends the process if its agent dies before it can enforce a timeout
@@ -82,6 +83,8 @@ def _send(url: str, message: Message | None) -> SendFailure | None:
         return SendFailure(SendError.LOCAL)
     sender = apprise.Apprise()
     if service is None or not service.enabled or not sender.add(service):
+        return SendFailure(SendError.INVALID)
+    if not 0 <= (service.port or 0) <= PORT_MAX:  # Apprise accepts any number
         return SendFailure(SendError.INVALID)
     if message is None:
         return None
