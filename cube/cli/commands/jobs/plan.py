@@ -254,7 +254,7 @@ def _format_value(path: str, value: object) -> str:
         elif key in DURATION_KEYS:
             text = exact_duration(round(value * 1000))
         else:
-            text = f"{value:g}"
+            text = f"{value:.15g}"
     else:
         text = json.dumps(value)
     text = _DIGEST_TAIL.sub(r"\1", clean(text.replace("\n", " ")))

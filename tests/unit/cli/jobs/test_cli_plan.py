@@ -160,3 +160,11 @@ async def test_plan_command_previews_draining_or_losing_a_node(tmp_path: Path) -
         code, out, _ = await cube(api, "plan", "lose", "n1", "-o", "json")
         assert (code, json.loads(out[0])["fits"]) == (3, False)
         assert (await cube(api, "plan", "drain", "n7"))[0] == 4
+
+
+async def test_plan_shows_a_large_integer_in_full(tmp_path: Path) -> None:
+    file = Path(shop(tmp_path))
+    file.write_text(file.read_text() + "pids = 4194304\n")
+    async with served() as api:
+        _, out, _ = await cube(api, "plan", str(file))
+    assert ["+", "groups.web.resources.pids", "4194304"] in [line.split() for line in out]
