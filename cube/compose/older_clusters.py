@@ -29,6 +29,8 @@ def for_level(spec: JobSpec, level: int) -> tuple[JobSpec, tuple[str, ...]]:
         only_external = VolumeOptions(external=True)
         volumes = {name: one for name, one in spec.volumes.items() if one != only_external}
         spec = replace(spec, volumes=volumes)
+    if level < SINCE["JobSpec.external"]:
+        spec = replace(spec, external=())
     spec, warnings = _without_new_sites(spec, level)
     groups = spec.groups
     for feature, remove, effect in _REMOVALS:

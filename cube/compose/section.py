@@ -78,6 +78,7 @@ class Reading:
         # maps each volume name to the name that older releases used
         self.former_volumes: dict[str, str] = {}
         self.external_volumes: set[str] = set()
+        self.external_values: set[StoredRef] = set()
         # maps each path in the job to its path in the compose file
         self.origins: dict[str, str] = {}
         self.job: dict[str, object] = {}

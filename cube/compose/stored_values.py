@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from cube.compose.preparation import ValueToStore
 from cube.compose.section import ComposeSection, Reading, storage_name
 from cube.model.parsing.tree_reader import join, shown
-from cube.model.storage.stored_values import StoredKind, StoredRef
+from cube.model.storage.stored_values import NAME, StoredKind, StoredRef
 from cube.model.units import format_size
 
 # keys that can supply a value, in the order in which error messages list them
@@ -38,13 +38,16 @@ def stored_names(root: ComposeSection, kind: StoredKind, project: str) -> dict[s
         if (mode := root.reading.inputs.file_modes.get(str(file))) is not None:
             root.reading.stored_modes[kind.value, name] = mode
         names[name] = given or (name if is_external else storage_name(f"{project}_{name}"))
+        if is_external:
+            root.reading.external_values.add(StoredRef(kind, names[name]))
     return names
 
 
 def read_values(root: ComposeSection, kind: StoredKind, names: Mapping[str, str]) -> None:
     """Add the secrets and configs that tasks mount to `reading.to_store`.
 
-    Secrets and configs that no task mounts are skipped.
+    External ones are added to the job's `external` instead. Secrets and configs that no task mounts
+    are skipped.
     """
     reading = root.reading
     used = {
@@ -59,11 +62,15 @@ def read_values(root: ComposeSection, kind: StoredKind, names: Mapping[str, str]
         if stored_name not in used or not isinstance(inner, dict):
             continue
         path = join(f"{kind}s", name)
+        ref = StoredRef(kind, stored_name)
+        # An invalid name is reported once, for the mount.
+        if ref in reading.external_values and NAME.fullmatch(stored_name):
+            known = reading.get(("external",))
+            keys = {ref.key, *(known if isinstance(known, list) else ())}
+            reading.put(("external",), sorted(keys), f"{path}.external")
         for key in SOURCES:
             if inner.get(key) is not None:
-                _read_value(
-                    reading, f"{path}.{key}", StoredRef(kind, stored_name), key, str(inner[key])
-                )
+                _read_value(reading, f"{path}.{key}", ref, key, str(inner[key]))
                 break
 
 

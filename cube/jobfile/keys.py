@@ -71,6 +71,8 @@ from cube.model.network import service_names
 from cube.model.network.addressing import ALIASES_MAX, NETWORKS_MAX
 from cube.model.network.ingress import INGRESS_MAX
 from cube.model.storage import stored_values
+from cube.model.storage.stored_values import NAME as STORED_NAME
+from cube.model.storage.stored_values import NAMES_MAX
 
 NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 NAME_ACCEPTED = "accepted: a-z, 0-9 and -, 1 to 63 characters, no - at either end"
@@ -85,6 +87,7 @@ TIMEZONE_CHARS_MAX = 64
 ENV_SECRET = Text(stored_values.NAME, stored_values.NAME_ACCEPTED, required=True)
 ENV_SERVICE = Text(service_names.NAME, service_names.NAME_ACCEPTED)
 
+_STORED_KEY = re.compile(f"(secret|config)/{STORED_NAME.pattern}")
 _DEPENDENCY = re.compile(rf"({NAME.pattern}/)?{NAME.pattern}")
 _NETWORK = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 _LABEL = r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
@@ -394,6 +397,14 @@ JOB = Section(
         type=TEXT_MAPPING,
         help="Free-form metadata about the job. Cube only displays it.",
         example='{ team = "web" }',
+    ),
+    Key(
+        "external",
+        type=Texts(2 * NAMES_MAX, _STORED_KEY, 'write "secret/NAME" or "config/NAME"'),
+        after="meta",
+        applies=lambda job: job.external,
+        help="The secrets and configs that the job does not own. They are kept when it is purged.",
+        example='["secret/smtp"]',
     ),
     Key("cron", type=Subtable(CRON), applies=lambda job: job.cron is not None),
     Key("groups", type=NamedSubtables(GROUP, NAME, required=True), after="cron"),

@@ -87,6 +87,18 @@ def external_volumes(job: Job) -> set[str]:
     return names
 
 
+def _is_external(job: Job, ref: StoredRef) -> bool:
+    """Return True if any version of the job does not own the secret or config.
+
+    As with volumes, a compose job owns only those that are named after the project.
+    """
+    is_foreign = not _is_prefixed(job.name, ref.name.replace(".", "-"))
+    return any(
+        ref.key in entry.spec.external or (is_foreign and entry.format == "compose")
+        for entry in job.versions
+    )
+
+
 def _mounted(spec: JobSpec) -> set[str]:
     mounts = (mount for group in spec.groups.values() for mount in group.mounts)
     return {mount.source for mount in mounts if mount.type is MountType.VOLUME}
@@ -96,7 +108,7 @@ def _is_prefixed(job: str, name: str) -> bool:
     return has_prefix(job, NameKind.VOLUME.of(name.replace("_", "-")))
 
 
-def _is_from_project(job: str, name: str) -> bool:
+def is_from_project(job: str, name: str) -> bool:
     """Return True for a name that a compose file gives. No job's name has either separator."""
     return name.startswith((f"{job}_", f"{job}."))
 
@@ -141,8 +153,10 @@ class _Survey:
                 if stored.ref in certificates and stored.is_user_provided:
                     yield msgspec.structs.replace(item, kept=Kept.RESERVED)
             elif item.key in self.names:
+                if any(_is_external(job, stored.ref) for job in self.own):
+                    item = msgspec.structs.replace(item, kept=Kept.EXTERNAL)
                 yield self._judge(item, item.key, self.users.get(item.key))
-            elif _is_from_project(self.job, stored.name) and self._is_apps(item.key):
+            elif is_from_project(self.job, stored.name) and self._is_apps(item.key):
                 if stored.newest.origin != FROM_FILES:
                     item = msgspec.structs.replace(item, kept=Kept.UNPROVEN)
                 yield self._judge(item, item.key, self.users.get(item.key))
@@ -179,7 +193,7 @@ class _Survey:
             if record.job != self.job:
                 holders.setdefault(record.name, set()).add(record.job)
         copies = sorted(state.storage.set_aside, key=lambda copy: copy.reference)
-        names = {*places, *(one.name for one in copies if _is_from_project(self.job, one.name))}
+        names = {*places, *(one.name for one in copies if is_from_project(self.job, one.name))}
         paths = {
             path for spec in self.specs for g in spec.groups.values() for path in written_by(g)
         }

@@ -499,6 +499,7 @@ class JobSpec(msgspec.Struct, frozen=True, weakref=True):
     meta: dict[str, str] = {}
     cron: CronSpec | None = None
     volumes: dict[str, VolumeOptions] = {}  # by volume name; other volumes have the defaults
+    external: tuple[str, ...] = ()  # the secrets and configs that a purge keeps, as KIND/NAME
 
     def is_everywhere(self, group: GroupSpec) -> bool:
         """Return True if the group runs one task per suitable node instead of `count` tasks."""

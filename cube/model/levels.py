@@ -84,6 +84,7 @@ SINCE: dict[str, int] = {
     "PortSpec.count": 4,
     "GroupSpec.internal": 4,
     "PurgeJob": 4,
+    "JobSpec.external": 4,
     "Volume.is_external": 4,
     "RelocateVolume": 3,
     "RevokeTokens": 4,

@@ -18,7 +18,7 @@ from cube.jobfile.read import parse_tree
 from cube.model.errors import BadConfig
 from tests.documented.pages import Block
 
-JOB_KEYS = frozenset({"name", "type", "priority", "meta", "cron", "groups", "volumes"})
+JOB_KEYS = frozenset({"name", "type", "priority", "meta", "cron", "groups", "volumes", "external"})
 CONFIG_KEYS = frozenset(path.partition(".")[0] for path in SECTIONS)
 LANGUAGES = ("toml", "yaml", "yml", "json")
 # These errors are ignored in a partial example, because the rest of the file would supply the

@@ -68,6 +68,7 @@ _HOOK = {
 CONTAINERS = {
     "name": "containers",
     "type": "service",
+    "external": ["secret/db-password"],
     "groups": {
         "db": {
             "image": "busybox",

@@ -283,6 +283,7 @@ def delete(draft: Draft, body: c.DeleteJob) -> Outcome:
         return _missing(body.job)
     draft.put_job(msgspec.structs.replace(job, deleted=True, stopped=True), "deleted")
     mark_external(draft, job)
+    stored.disown_external(draft, job)
     retire(draft, draft.volumes_under(job.id))
     runs.forget_all(draft, job)
     one_offs.forget_all(draft, job)

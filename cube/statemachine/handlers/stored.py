@@ -11,6 +11,7 @@ from __future__ import annotations
 import msgspec
 
 from cube.model import commands as c
+from cube.model.belongings import is_from_project
 from cube.model.cluster import Job
 from cube.model.events import ConfigEvent, SecretEvent
 from cube.model.job import JobSpec, JobType
@@ -131,10 +132,7 @@ def store(draft: Draft, body: c.StoreVersion) -> Outcome:
         # The value was set manually, but the job's files now contain the same value, so update its
         # origin.
         if origin == FROM_FILES != existing.newest.origin:
-            newest = msgspec.structs.replace(existing.newest, origin=origin)
-            draft.put_stored(
-                msgspec.structs.replace(existing, versions=(*existing.versions[:-1], newest))
-            )
+            _set_origin(draft, existing, origin)
         return StoredAccepted(body.kind, body.name, current_version, changed=False)
     if body.kind is StoredKind.SECRET and not rotation.is_sealed_with_valid_key(
         draft.trust, body.data
@@ -362,3 +360,19 @@ def store_managed_secret(draft: Draft, body: c.OwnSecret) -> Rejected | None:
         return Rejected(RejectReason.LIMIT, over)
     draft.put_stored(after)
     return None
+
+
+def disown_external(draft: Draft, job: Job) -> None:
+    """Mark the job's external values that once came with its files as set manually.
+
+    After the job is removed, a purge has only the name and origin of a value to go by.
+    """
+    for key in job.spec.external:
+        found = draft.stored(key)
+        if found and found.newest.origin == FROM_FILES and is_from_project(job.name, found.name):
+            _set_origin(draft, found, MANUAL)
+
+
+def _set_origin(draft: Draft, stored: Stored, origin: str) -> None:
+    newest = msgspec.structs.replace(stored.newest, origin=origin)
+    draft.put_stored(msgspec.structs.replace(stored, versions=(*stored.versions[:-1], newest)))

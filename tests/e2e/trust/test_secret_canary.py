@@ -207,7 +207,8 @@ def test_secret_values_are_hidden_in_the_failures_of_hooks_and_mounts(
         "hook": base | {"docker": {"post_start": leak, "new_privileges": True}},
         "mount": base | {"mounts": [share]},
     }
-    node.call("POST", "/v1/jobs", {"name": "app", "type": "service", "groups": groups})
+    job = {"name": "app", "type": "service", "groups": groups, "external": ["secret/db"]}
+    node.call("POST", "/v1/jobs", job)
     wait_for("the hook has failed", lambda: b"code 1: a (hidden)" in node.read("/v1/tasks"))
     wait_for("the mount has failed", lambda: b"port=1(hidden)" in node.read("/v1/tasks"))
     wait_for("the task runs", lambda: node.get("/v1/tasks/app.g.0")["state"] == "running")

@@ -21,7 +21,7 @@ from cube.model.lifecycle import NodeStatus
 from cube.model.outcome import Rejected
 from cube.model.security.apps import AppAction, ChangeApp
 from cube.model.security.trust import TokenRole, secret_hash
-from cube.model.storage.stored_values import StoredKind
+from cube.model.storage.stored_values import FINGERPRINT_BYTES, StoredKind
 from tests.fakes.served import Served, served
 from tests.support.builders import TERM, Machine, World, job_spec
 from tests.support.command_line import cube
@@ -35,16 +35,21 @@ services:
   db:
     image: shop/web:1
     volumes: ["data:/data", "shop_old:/old", {type: bind, source: /srv/uploads, target: /up}]
-    configs: [shop_settings, motd]
+    configs: [shop_settings, shop_motd]
 volumes: {data: {}, shop_old: {external: true}}
-configs: {shop_settings: {external: true}, motd: {external: true}}
+configs: {shop_settings: {external: true}, shop_motd: {external: true}}
 """
 
 
-def shop_spec() -> JobSpec:
-    composed = parse_compose(SHOP)
+def composed_spec(text: bytes) -> JobSpec:
+    composed = parse_compose(text)
     assert isinstance(composed, Composed)
     return composed.spec
+
+
+def shop_spec() -> JobSpec:
+    """Return the job as if its configs had come with its files, which the parser cannot read here."""
+    return msgspec.structs.replace(composed_spec(SHOP), external=())
 
 
 def with_shop(world: Machine) -> None:
@@ -52,7 +57,7 @@ def with_shop(world: Machine) -> None:
     push(world, ONE, "1")
     push(world, TWO, "2")
     world.do(c.StoreVersion(StoredKind.CONFIG, "shop_settings", b"a", 1, except_job="shop"))
-    world.do(c.StoreVersion(StoredKind.CONFIG, "motd", b"a", 1))
+    world.do(c.StoreVersion(StoredKind.CONFIG, "shop_motd", b"a", 1))
     world.do(c.SubmitJob(shop_spec(), JobId("shop-id"), format="compose"))
     (task,) = world.assign("shop", "db", [0], "n1")
     world.do(c.StopJob("shop"))
@@ -83,7 +88,12 @@ async def test_purge_asks_and_then_removes_all_but_external_volumes_and_paths(ap
     before = left(api)
     code, _, err = await cube(api, "rm shop --purge")
     assert (code, left(api)) == (2, before)
-    for name in ("volume shop_data on n1", "config motd", "image shop/web:1", "image shop/web:2"):
+    for name in (
+        "volume shop_data on n1",
+        "config shop_motd",
+        "image shop/web:1",
+        "image shop/web:2",
+    ):
         assert err.index("deleted permanently") < err.index(name) < err.index("these stay")
     assert (await cube(api, "rm shop --purge --yes --detach"))[0] == 2
 
@@ -101,7 +111,7 @@ async def test_purge_keeps_what_an_old_version_of_a_stopped_job_uses(
     api: Served, monkeypatch: pytest.MonkeyPatch, is_late: bool
 ) -> None:
     def use(*_: object, **__: object) -> None:
-        api.world.submit(blog("shop/web:1", volume="shop_data", config="motd"))
+        api.world.submit(blog("shop/web:1", volume="shop_data", config="shop_motd"))
         api.world.submit(blog())
         api.world.submit(blog("httpd"))
         api.world.do(c.StopJob("blog"))
@@ -114,13 +124,13 @@ async def test_purge_keeps_what_an_old_version_of_a_stopped_job_uses(
     assert code == 0
     assert left(api) - {"shop/web:2"} == {
         "blog",
-        "config/motd",
+        "config/shop_motd",
         "shop/web:1",
         "shop_data",
         "shop_old",
     }
     assert "volume shop_data on n1: also used by blog" in err
-    assert "deleted config motd" not in err
+    assert "deleted config shop_motd" not in err
 
 
 async def test_purge_changes_nothing_if_the_job_was_deployed_during_the_question(
@@ -135,10 +145,15 @@ async def test_purge_changes_nothing_if_the_job_was_deployed_during_the_question
 
 async def test_plain_removal_names_what_stays_and_a_purge_can_follow(api: Served) -> None:
     _, _, err = await cube(api, "rm shop --yes")
-    for name in ("volume shop_data on n1", "config motd", "image shop/web:1", "path /srv/uploads"):
+    for name in (
+        "volume shop_data on n1",
+        "config shop_motd",
+        "image shop/web:1",
+        "path /srv/uploads",
+    ):
         assert name in err
     _, _, err = await cube(api, "rm shop --purge --yes")
-    assert left(api) == {"config/motd", "shop/web:1", "shop/web:2", "shop_old"}
+    assert left(api) == {"config/shop_motd", "shop/web:1", "shop/web:2", "shop_old"}
     assert "image shop/web:1: only its name" in err
 
 
@@ -175,7 +190,7 @@ async def test_app_token_purges_only_names_that_its_application_owns_alone() -> 
         with_shop(world)
         world.submit(blog(volume="shop_old"))
         world.do(c.CreateToken("0000000a", secret_hash(SECRET), TokenRole.DEPLOYER, app="shop"))
-        grants = ("config=motd", "allow=bind", "volume=shop_old")
+        grants = ("config=shop_motd", "allow=bind", "volume=shop_old")
         world.do(ChangeApp("shop", AppAction.GRANT, grants))
         owned = ("job=shop", "config=shop_settings", "image=shop/web", "volume=shop_data")
         assert not isinstance(world.do(ChangeApp("shop", AppAction.ASSIGN, owned)), Rejected)
@@ -185,16 +200,16 @@ async def test_app_token_purges_only_names_that_its_application_owns_alone() -> 
         assert "only an operator" in text and "blog" not in text and "bank" not in text
         await api.get("/v1/jobs/blog/belongings", 404, **headers)
         await api.problem("POST", "/v1/jobs/blog/purge", 403, json={"version": 1}, headers=headers)
-        keys = ["config=motd", "config=shop_settings", f"image=shop/web@{ONE}"]
+        keys = ["config=shop_motd", "config=shop_settings", f"image=shop/web@{ONE}"]
         body = {"version": 1, "keys": keys}
         async with api.client.post("/v1/jobs/shop/purge", json=body, headers=headers) as response:
             assert (await response.json())["kept"] == [keys[0], keys[2]]
-        assert left(api) == {"blog", "config/motd", "shop/web:1", "shop/web:2"}
+        assert left(api) == {"blog", "config/shop_motd", "shop/web:1", "shop/web:2"}
 
 
-def test_external_volume_does_not_stop_a_compose_file_on_an_older_cluster() -> None:
-    spec = shop_spec()
-    assert for_level(spec, 3)[0].volumes == {}
+def test_external_names_do_not_stop_a_compose_file_on_an_older_cluster() -> None:
+    spec = composed_spec(SHOP)
+    assert (for_level(spec, 3)[0].volumes, for_level(spec, 3)[0].external) == ({}, ())
     assert msgspec.to_builtins(for_level(spec, 4)[0].volumes)["shop_old"]["external"]
 
 
@@ -217,3 +232,45 @@ def test_volumes_of_a_system_job_are_found_on_the_nodes_where_it_ran() -> None:
     world.assign("blog", "web", [0], "n2")
     found = [(item.node_id, item.kept) for item in belongings(world.state, "blog")]
     assert found == [(world.state.node_names["n2"], None)]
+
+
+@pytest.mark.parametrize("kind", StoredKind)
+@pytest.mark.parametrize("origin", ["", "blog"], ids=["set manually", "once in the project"])
+@pytest.mark.parametrize(
+    ("key", "definition", "name"),
+    [
+        ("key", "{external: true}", "key"),
+        ("blog_key", "{external: true}", "blog_key"),
+        ("key", "{external: true, name: blog_key}", "blog_key"),
+        ("key", "{external: {name: blog_key}}", "blog_key"),
+    ],
+)
+@pytest.mark.parametrize("is_removed_first", [False, True])
+def test_purge_keeps_an_external_secret_or_config(
+    kind: StoredKind, origin: str, key: str, definition: str, name: str, is_removed_first: bool
+) -> None:
+    world = World()
+    is_secret = kind is StoredKind.SECRET
+    data, fingerprint = (b"sealed:a", bytes(FINGERPRINT_BYTES)) if is_secret else (b"a", b"")
+    world.do(c.StoreVersion(kind, name, data, 1, fingerprint, except_job=origin))
+    text = f"""
+        name: blog
+        services: {{web: {{image: nginx, {kind}s: [{key}]}}}}
+        {kind}s: {{{key}: {definition}}}
+    """
+    world.do(c.SubmitJob(composed_spec(text.encode()), JobId("blog-id"), format="compose"))
+    assert [item.kept for item in belongings(world.state, "blog")] == [Kept.EXTERNAL]
+    if is_removed_first:
+        world.do(c.DeleteJob("blog"))
+    world.do(c.PurgeJob("blog", 0 if is_removed_first else 1, (f"{kind}={name}",)))
+    assert (list(world.state.job_names), list(world.state.stored)) == ([], [f"{kind}/{name}"])
+
+
+@pytest.mark.parametrize(("format_", "kept"), [("compose", Kept.EXTERNAL), ("", None)])
+def test_config_without_the_projects_prefix_is_external_only_in_a_compose_file(
+    format_: str, kept: Kept | None
+) -> None:
+    world = World()
+    world.do(c.StoreVersion(StoredKind.CONFIG, "motd", b"a", 1))
+    world.do(c.SubmitJob(blog(config="motd"), JobId("blog-id"), format=format_))
+    assert [item.kept for item in belongings(world.state, "blog")] == [kept]

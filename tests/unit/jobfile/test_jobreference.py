@@ -21,6 +21,7 @@ from cube.model.security.privileges import ALLOW_WORDS, PROCESS_ALLOW_WORDS
 WITH_ALL = """
 name = "shop"
 type = "cron"
+external = ["secret/d"]
 cron.schedule = "0 0 * * *"
 [groups.web]
 image = "nginx"

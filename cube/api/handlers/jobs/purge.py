@@ -78,7 +78,8 @@ def _why_kept(call: Call, state: ClusterState, item: Belonging, node: str) -> st
         case Kept.OTHER_APP:
             return "it is shared, or belongs to another application"
         case Kept.EXTERNAL:
-            return "it is external, or not named after the project; `cube volume rm` deletes it"
+            command = f"cube {item.kind.value} rm"
+            return f"it is external, or not named after the project; `{command}` deletes it"
         case Kept.RESERVED if item.kind is Kind.IMAGE:
             return "it is the image of the cluster's proxy"
         case Kept.RESERVED:
