@@ -455,14 +455,18 @@ def tasks_gone(client: Client, job: str, desired: str = "") -> bool:
     desired state are considered. Passing "remove" selects the tasks of a removed job and excludes
     those of a new job with the same name.
     """
+    return all(task.state in ENDED or task.node_id is None for task in _tasks(client, job, desired))
+
+
+def lost_tasks(client: Client, job: str, desired: str = "") -> list[TaskView]:
+    """Return the tasks that `tasks_gone` counts as ended although their nodes have not said so."""
+    return [task for task in _tasks(client, job, desired) if task.state == "lost"]
+
+
+def _tasks(client: Client, job: str, desired: str) -> list[TaskView]:
     try:
-        tasks = client.tasks(job)
+        return [task for task in client.tasks(job) if desired in ("", task.desired)]
     except ApiProblem as problem:
         if problem.status == 404:
-            return True
+            return []
         raise
-    return all(
-        task.state in ENDED or task.node_id is None
-        for task in tasks
-        if not desired or task.desired == desired
-    )

@@ -274,3 +274,17 @@ def test_config_without_the_projects_prefix_is_external_only_in_a_compose_file(
     world.do(c.StoreVersion(StoredKind.CONFIG, "motd", b"a", 1))
     world.do(c.SubmitJob(blog(config="motd"), JobId("blog-id"), format=format_))
     assert [item.kept for item in belongings(world.state, "blog")] == [kept]
+
+
+@pytest.mark.parametrize("command", ["stop blog", "rm blog --yes", "rm blog --purge --yes"])
+async def test_task_on_a_dead_node_is_not_reported_as_stopped(command: str) -> None:
+    world = World()
+    world.submit(blog())
+    (task,) = world.assign("blog", "web", [0], "n2")
+    world.report(task, "running")
+    world.do(c.SetNodeStatus(TERM, world.state.node_names["n2"], NodeStatus.DOWN))
+    async with served(world) as api:
+        code, _, err = await cube(api, command)
+    assert code == 0
+    assert "all tasks of blog have stopped" not in err
+    assert "blog.web.0 on n2" in err

@@ -31,15 +31,16 @@ from cube.cli.output import (
     table,
     until,
 )
-from cube.cli.waiting.rollout import tasks_gone, wait_until
+from cube.cli.waiting.rollout import lost_tasks, tasks_gone, wait_until
 from cube.cli.waiting.watching import retry_during_outages
 from cube.client.client import Client
-from cube.model.units import plural, whole_number
+from cube.model.units import listed, plural, whole_number
 from cube.model.views.jobs import JobVersionView, JobView
 from cube.model.views.nodes import DriverView
 
 QUIET_S = 2.0  # print a message if a wait takes longer than this
 # extra time added to stop_timeout, to allow for Docker Engine delays and unresponsive nodes
+LOST_NAMED_MAX = 3
 STOP_WAIT_S = 60.0
 
 
@@ -140,7 +141,11 @@ def _wait_until_stopped(settings: Settings, job: JobView, desired: str = "") -> 
             f"timed out: some tasks of {job.name} have not stopped",
             hint=f"cube ps {job.name}",
         )
-    note(f"all tasks of {job.name} have stopped")
+    if lost := lost_tasks(settings.client, job.name, desired):
+        names = listed([f"{task.name} on {task.node_name}" for task in lost], LOST_NAMED_MAX)
+        note(f"{names} may still be running; a lost task is stopped when its node is back")
+    else:
+        note(f"all tasks of {job.name} have stopped")
 
 
 @command("start", waits=True)
