@@ -14,11 +14,11 @@ import msgspec
 from cube.model.cluster import ClusterState, Job
 from cube.model.ids import NodeId
 from cube.model.images.references import digest_in
-from cube.model.images.repository import Repository, split_own
+from cube.model.images.repository import split_own
 from cube.model.job import JobSpec, MountType
 from cube.model.lifecycle import NodeStatus
 from cube.model.security.app_names import names_in
-from cube.model.security.apps import NameKind, has_prefix, owner_of, split_name
+from cube.model.security.apps import NameKind, has_prefix, owners, split_name
 from cube.model.storage.stored_values import CERT, FROM_FILES, StoredKind, StoredRef, is_reserved
 from cube.model.storage.volumes import Volume, volumes_of, written_by
 
@@ -118,7 +118,11 @@ class _Survey:
 
     def __init__(self, state: ClusterState, job: str) -> None:
         self.state, self.job = state, job
-        self.app = owner_of(state.apps, NameKind.JOB.of(job))
+        self.owners = owners(state.apps)
+        self.app = self.owners.get(NameKind.JOB.of(job), "")
+        self.shared = {
+            name for app, record in state.apps.items() if app != self.app for name in record.granted
+        }
         self.own = [one for one in state.jobs.values() if one.name == job and not one.deleted]
         self.others = [one for one in state.jobs.values() if one.name != job and not one.deleted]
         self.specs = [entry.spec for one in self.own for entry in one.versions]
@@ -131,16 +135,13 @@ class _Survey:
 
     def _is_apps(self, name: str) -> bool:
         """Return True if the name and the job have the same application, or both have none."""
-        return owner_of(self.state.apps, name) == self.app
+        return self.owners.get(name, "") == self.app
 
     def _judge(self, item: Belonging, name: str, users: set[str] | None) -> Belonging:
         """Return the item, marked as kept if another job or application has a claim to `name`."""
         if users:
             return msgspec.structs.replace(item, kept=Kept.USED, users=tuple(sorted(users)))
-        is_granted = any(
-            name in record.granted for app, record in self.state.apps.items() if app != self.app
-        )
-        if is_granted or not self._is_apps(name):
+        if name in self.shared or not self._is_apps(name):
             return msgspec.structs.replace(item, kept=Kept.OTHER_APP)
         return item
 
@@ -163,12 +164,14 @@ class _Survey:
 
     def images(self) -> Iterator[Belonging]:
         proxy = split_own(self.state.settings.ingress.source)
+        by_job = _image_users(self.state, self.own)
+        by_others = _image_users(self.state, self.others)
         for _, repository in sorted(self.state.repositories.items()):
             name = NameKind.IMAGE.of(repository.name)
             is_alone = has_prefix(self.job, name) and name not in self.users
             if name not in self.names and not (is_alone and self._is_apps(name)):
                 continue
-            own, others = _image_users(repository, self.own), _image_users(repository, self.others)
+            own, others = by_job.get(repository.name, {}), by_others.get(repository.name, {})
             for image in repository.versions():
                 item = Belonging(Kind.IMAGE, f"{repository.name}@{image.digest}")
                 if proxy is not None and proxy[0] == repository.name:
@@ -238,15 +241,15 @@ class _Survey:
         return Kept.NODE_DOWN if node.status is NodeStatus.DOWN else None
 
 
-def _image_users(repository: Repository, jobs: Sequence[Job]) -> dict[str, set[str]]:
-    """Map digests to the jobs that have pinned them or name one of their tags in `repository`."""
-    users: dict[str, set[str]] = {}
+def _image_users(state: ClusterState, jobs: Sequence[Job]) -> dict[str, dict[str, set[str]]]:
+    """Map each repository's digests to the jobs that have pinned them or name one of their tags."""
+    users: dict[str, dict[str, set[str]]] = {}
     for job in jobs:
         for entry in job.versions:
             for group in entry.spec.groups.values():
                 own = split_own(group.image)
-                if own is not None and own[0] == repository.name:
+                if own is not None and (repository := state.repositories.get(own[0])):
                     pinned = entry.digests.get(group.image) or digest_in(group.image)
                     for digest in {pinned, repository.tags.get(own[1], "")} - {""}:
-                        users.setdefault(digest, set()).add(job.name)
+                        users.setdefault(own[0], {}).setdefault(digest, set()).add(job.name)
     return users

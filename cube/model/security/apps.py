@@ -109,6 +109,11 @@ def owner_of(apps: dict[str, App], name: str) -> str:
     return next((app for app, record in apps.items() if name in record.owned), "")
 
 
+def owners(apps: dict[str, App]) -> dict[str, str]:
+    """Map each owned name to its application. For many names, this is faster than owner_of()."""
+    return {name: app for app, record in apps.items() for name in record.owned}
+
+
 def split_name(name: str) -> tuple[NameKind, str]:
     """Split a valid `KIND=VALUE` name into its kind and value."""
     kind, _, value = name.partition("=")

@@ -23,13 +23,16 @@ def purge(draft: Draft, body: c.PurgeJob) -> Outcome:
         )
     outcomes = [] if job is None else [jobs.delete(draft, c.DeleteJob(body.job))]
     confirmed = set(body.keys)
+    images: dict[str, list[str]] = {}
     for item in stored_belongings(draft.base, body.job):
         if item.kept is not None or item.key not in confirmed:
             continue
         if item.kind is Kind.IMAGE:
             repository, _, digest = item.name.partition("@")
-            outcomes.append(repositories.change(draft, c.RemoveImage(repository, digest)))
+            images.setdefault(repository, []).append(digest)
         else:
             kind = StoredKind(item.kind.value)
             outcomes.append(stored.remove(draft, c.RemoveStored(kind, item.name)))
+    if images and (outcome := repositories.remove_unused(draft, images)).changed:
+        outcomes.append(outcome)
     return Done(changed=any(isinstance(outcome, Done) for outcome in outcomes))

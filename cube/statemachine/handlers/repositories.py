@@ -7,7 +7,7 @@ keeps only the newest few.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
 
@@ -174,13 +174,36 @@ def _remove(draft: Draft, body: c.RemoveImage) -> Outcome:
     if whole is not None:
         of = _names(repository, whole)[0]
         return Rejected(RejectReason.REFUSED, f"{display_name} is part of {of}; remove that")
-    after = _without_images(repository, [image], needed)
-    if after.images:
-        draft.repositories[after.name] = after
-    else:
-        draft.repositories.discard(after.name)
+    _put(draft, _without_images(repository, [image], needed))
     announce(draft, "image_removed", name)
     return Done()
+
+
+def remove_unused(draft: Draft, digests: Mapping[str, Collection[str]]) -> Done:
+    """Remove the images with these digests, by repository, except those that are still needed.
+
+    The jobs are read only once, because this runs on the Raft thread for thousands of images.
+    """
+    found = [one for one in map(draft.repositories.get, sorted(digests)) if one is not None]
+    users, is_changed = _users_by_repository(draft, found), False
+    for repository in found:
+        needed = users[repository.name]
+        doomed = set(digests[repository.name]).difference(needed)
+        staying = (image for image in repository.images if image.digest not in doomed)
+        doomed -= {blob.digest for image in staying for blob in image.blobs}
+        if removed := [image for image in repository.images if image.digest in doomed]:
+            _put(draft, _without_images(repository, removed, needed))
+            is_changed = True
+        for image in removed:
+            announce(draft, "image_removed", f"{repository.name}@{image.digest}")
+    return Done(changed=is_changed)
+
+
+def _put(draft: Draft, repository: Repository) -> None:
+    if repository.images:
+        draft.repositories[repository.name] = repository
+    else:
+        draft.repositories.discard(repository.name)
 
 
 def _is_part(image: PushedImage, whole: PushedImage) -> bool:
@@ -204,13 +227,19 @@ def _format_users(users: dict[str, list[int]]) -> str:
 
 def _users(draft: Draft, repository: Repository) -> dict[str, dict[str, list[int]]]:
     """Return a mapping from each image digest in the repository to the job versions using it."""
-    digests = {image.digest for image in repository.images}
-    users: dict[str, dict[str, list[int]]] = {}
+    return _users_by_repository(draft, [repository])[repository.name]
+
+
+def _users_by_repository(
+    draft: Draft, repositories: Sequence[Repository]
+) -> dict[str, dict[str, dict[str, list[int]]]]:
+    digests = {image.digest for repository in repositories for image in repository.images}
+    users: dict[str, dict[str, dict[str, list[int]]]] = {one.name: {} for one in repositories}
     for job in draft.jobs_with_images():
         for entry in job.versions:
             for name, digest in entry.own_images(digests):
-                if name == repository.name:
-                    versions = users.setdefault(digest, {}).setdefault(job.name, [])
+                if name in users:
+                    versions = users[name].setdefault(digest, {}).setdefault(job.name, [])
                     if entry.version not in versions:
                         versions.append(entry.version)
     return users

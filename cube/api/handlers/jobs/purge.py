@@ -42,7 +42,11 @@ async def list_belongings(call: Call) -> Reply[BelongingsView]:
     # An application's view of the state hides the other jobs that use its names.
     name, state, app = call.path("job"), call.api.cluster.state(), call.identity.app
     is_visible = not app or owner_of(state.apps, NameKind.JOB.of(name)) == app
-    found = await call.in_thread(lambda: belongings(state, name)) if is_visible else []
+
+    def views() -> tuple[BelongingView, ...]:
+        return tuple(_view(call, state, item) for item in belongings(state, name))
+
+    found = await call.in_thread(views) if is_visible else ()
     job = state.job_named(name) if is_visible else None
     if job is None and not found:
         job = find_job(call.state, name)
@@ -50,7 +54,7 @@ async def list_belongings(call: Call) -> Reply[BelongingsView]:
         BelongingsView(
             name=name,
             version=0 if job is None else job.version,
-            items=tuple(_view(call, state, item) for item in found),
+            items=found,
             index=state.index,
         )
     )
