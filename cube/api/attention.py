@@ -22,7 +22,7 @@ from cube.model.diagnostics.volume_backups import (
 from cube.model.diagnostics.volume_failures import describe_failure
 from cube.model.diagnostics.wording import reworded
 from cube.model.findings import DETAIL_CHARS_MAX, Finding, FindingCode, Topic
-from cube.model.ids import NodeId
+from cube.model.ids import JobId, NodeId
 from cube.model.job import JobType
 from cube.model.launch import DISK_FACT, DISK_SHORT
 from cube.model.lifecycle import Desired, Health, NodeStatus, TaskState
@@ -43,9 +43,12 @@ from cube.sites.core.certified_names import names_of
 
 # jobs whose empty slots are explained; each explanation examines every node
 EXPLAINED_JOBS_MAX = 10
+EMPTY_SLOTS_MAX = 50  # a job with more is trimmed before it is examined
 
 Explain = Callable[[ClusterState, str], list[Explanation]]
 Warnings = Mapping[Topic, Sequence[str]]
+# the number of slots that were cut off after a slot, by its job, group and number
+_Omitted = Mapping[tuple[JobId, str, int], int]
 
 _URGENCY = {code: rank for rank, code in enumerate(FindingCode)}
 
@@ -99,10 +102,36 @@ def _of_nodes(state: ClusterState) -> Iterator[Finding]:
             yield Finding(FindingCode.DISK_FULL, node.name, detail=why, is_implied=is_implied)
 
 
+def _trimmed(state: ClusterState) -> tuple[ClusterState, _Omitted]:
+    """Return the state with only the first of the empty slots at the end of each large group.
+
+    A job file of three lines can ask for 100,000 tasks, and listing their slots would block the
+    leader's event loop. The slot that is kept stands for the others.
+    """
+    jobs, omitted = state.jobs, {}
+    for job in state.jobs.values():
+        wanted = sum(group.count for group in job.spec.groups.values())
+        if job.stopped or wanted - len(state.ids_of_job(job.id)) <= EMPTY_SLOTS_MAX:
+            continue
+        ends: dict[str, int] = {}
+        for task in state.tasks_of_job(job.id):
+            ends[task.group] = max(ends.get(task.group, 0), task.slot + 1)
+        groups = dict(job.spec.groups)
+        for name, group in job.spec.groups.items():
+            kept = ends.get(name, 0)
+            if group.count > kept + 1 and not job.spec.is_everywhere(group):
+                groups[name] = replace(group, count=kept + 1)
+                omitted[job.id, name, kept] = group.count - kept - 1
+        newest = replace(job.versions[-1], spec=replace(job.spec, groups=groups))
+        jobs = jobs.set(job.id, replace(job, versions=(*job.versions[:-1], newest)))
+    return (replace(state, jobs=jobs) if omitted else state), omitted
+
+
 def _of_jobs(
     state: ClusterState, now_ms: int, slots: SlotsOfJobs, explain: Explain
 ) -> Iterator[Finding]:
     explained = 0
+    state, omitted = _trimmed(state)
     for job in slots.ordered(state):
         if job.deleted or job.stopped or job.one_off is not None:
             continue
@@ -127,7 +156,7 @@ def _of_jobs(
         if empty := [row for row in rows if isinstance(row, Unplaced)]:
             explained += 1
             why = explain(state, job.name) if explained <= EXPLAINED_JOBS_MAX else []
-            yield from _of_empty_slots(state, job, empty, by_slot, why)
+            yield from _of_empty_slots(state, job, empty, by_slot, why, omitted)
 
 
 def _of_runs(job: Job) -> Iterator[Finding]:
@@ -222,6 +251,7 @@ def _of_empty_slots(
     empty: Sequence[Unplaced],
     by_slot: Mapping[tuple[str, int], list[Task]],
     explanations: Sequence[Explanation],
+    omitted: _Omitted,
 ) -> Iterator[Finding]:
     by_place = {(one.group, slot): one for one in reversed(explanations) for slot in one.slots}
     bereft = {place for place, tasks in by_slot.items() if _is_absent(state, tasks[-1].node_id)}
@@ -247,7 +277,10 @@ def _of_empty_slots(
     rows = unplaced or rows
     why = by_place.get((rows[0].group, rows[0].slot))
     detail = "" if why is None else why.summary.split(" cannot be placed: ", 1)[-1]
-    yield replace(_about(code, job, [row.name for row in rows], detail), is_implied=not own)
+    found = _about(code, job, [row.name for row in rows], detail)
+    if more := sum(omitted.get((job.id, row.group, row.slot), 0) for row in rows):
+        found = replace(found, name="", number=found.number + more)
+    yield replace(found, is_implied=not own)
 
 
 def _of_backups(state: ClusterState, now_ms: int) -> Iterator[Finding]:

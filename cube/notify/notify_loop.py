@@ -14,6 +14,7 @@ from cube.model.commands import Body, RecordDelivery
 from cube.model.errors import OutcomeUnknown, Unavailable
 from cube.model.findings import Finding
 from cube.model.notifications import ATTEMPTS_MAX, NotifyTarget, SendFailure
+from cube.model.security.apps import owners
 from cube.notify.core.damping import Damper
 from cube.notify.core.messages import compose
 from cube.notify.core.quorum import QuorumWatch, is_reporter, lost_quorum
@@ -103,7 +104,8 @@ class NotifyLoop:
         if began_ms < self._search_due_ms or all(t.is_heartbeat for t in known.targets.values()):
             return
         now_ms = max(state.now_ms, self._clock.now_ms())
-        change = self._damper.step(known, self._find(state, now_ms), now_ms, began_ms)
+        found = self._find(state, now_ms)
+        change = self._damper.step(known, found, now_ms, began_ms, owners(state.apps))
         took_ms = self._clock.monotonic_ms() - began_ms
         self._search_due_ms = began_ms + min(took_ms * REST_FACTOR, REST_MS_MAX)
         if change is not None:

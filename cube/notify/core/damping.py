@@ -6,11 +6,13 @@ returns must stay away longer each time before it counts as over, so flapping ca
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 
 from cube.model.commands import RecordFindings
 from cube.model.findings import Finding, FindingCode, Topic
 from cube.model.notifications import CHANGES_MAX, OPEN_MAX, Notice, Notifications
+from cube.model.security.apps import NameKind
 
 # how long a problem must last before it is announced; codes that are missing are never announced
 DELAYS_MS = {
@@ -40,6 +42,9 @@ CLEAR_MS_MAX = 1_800_000
 FLAP_WINDOW_MS = 6 * 3_600_000
 # After this many notices within BURST_MS, only a node's failure is announced without waiting.
 BURST_NOTICES, BURST_MS = 10, 600_000
+# The shares of OPEN_MAX for the problems of all jobs, and of one application's jobs. Without them, a
+# deployer could silence every other message by submitting jobs that fail.
+JOBS_OPEN_MAX, APP_OPEN_MAX = 150, 50
 
 
 def clear_after_ms(key: str, notices: Sequence[Notice], now_ms: int) -> int:
@@ -63,9 +68,17 @@ class Damper:
         self._absent_since_ms: dict[str, int] = {}
 
     def step(
-        self, known: Notifications, found: Sequence[Finding], now_ms: int, monotonic_ms: int
+        self,
+        known: Notifications,
+        found: Sequence[Finding],
+        now_ms: int,
+        monotonic_ms: int,
+        owners: Mapping[str, str],
     ) -> RecordFindings | None:
-        """Return the changes that are due, or None. `now_ms` is cluster time."""
+        """Return the changes that are due, or None.
+
+        `now_ms` is cluster time, and `owners` maps names to their applications.
+        """
         keys = {finding.key for finding in found}
         wanted = [finding for finding in found if _is_announced(finding)]
         present = self._present_since_ms = {
@@ -81,16 +94,60 @@ class Damper:
             for key, since_ms in absent.items()
             if monotonic_ms - since_ms >= clear_after_ms(key, known.notices, now_ms)
         ][:CHANGES_MAX]
-        opened = [
+        due = [
             one
             for one in wanted
             if one.key not in known.open and monotonic_ms - present[one.key] >= DELAYS_MS[one.code]
-        ][: min(CHANGES_MAX, OPEN_MAX - len(known.open) + len(closed))]
+        ]
+        room = min(CHANGES_MAX, OPEN_MAX - len(known.open) + len(closed))
+        opened = _admitted(due, known.open.values(), room, owners)
         recent = sum(0 <= now_ms - notice.at_ms < BURST_MS for notice in known.notices)
         is_urgent = any(one.code is FindingCode.NODE_DOWN for one in opened)
         if not (opened or closed) or (recent >= BURST_NOTICES and not is_urgent):
             return None
         return RecordFindings(tuple(opened), tuple(closed))
+
+
+def _admitted(
+    due: Sequence[Finding], announced: Iterable[Finding], room: int, owners: Mapping[str, str]
+) -> list[Finding]:
+    """Return up to `room` of the due findings, in their order.
+
+    The cluster's own problems are chosen first, and then those of the quietest applications.
+    """
+    apps = (_app_of(one, owners) for one in announced)
+    held = Counter(app for app in apps if app is not None)
+    candidates = [(one.key, _app_of(one, owners)) for one in due]
+    candidates.sort(key=lambda one: -1 if one[1] is None else held[one[1]])
+    keys: set[str] = set()
+    for key, app in candidates:
+        if len(keys) >= room:
+            break
+        if app is not None:
+            if held.total() >= JOBS_OPEN_MAX or (app and held[app] >= APP_OPEN_MAX):
+                continue
+            held[app] += 1
+        keys.add(key)
+    return [one for one in due if one.key in keys]
+
+
+def _app_of(finding: Finding, owners: Mapping[str, str]) -> str | None:
+    """Return the application (or "") whose job has the problem, or None if no job has it."""
+    match finding.code:
+        case (
+            FindingCode.NO_QUORUM
+            | FindingCode.NODE_DOWN
+            | FindingCode.NODE_SILENT
+            | FindingCode.DISK_FULL
+            | FindingCode.WARNING
+        ):
+            return None
+        case FindingCode.BACKUP_FAILED | FindingCode.BACKUP_LATE:
+            return owners.get(NameKind.VOLUME.of(finding.subject), "")
+        case FindingCode.CERTIFICATE:
+            return owners.get(NameKind.JOB.of(finding.name), "")
+        case _:
+            return owners.get(NameKind.JOB.of(finding.subject), "")
 
 
 def _is_announced(finding: Finding) -> bool:

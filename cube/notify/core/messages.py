@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import re
 from collections.abc import Sequence
 
 from cube.model.findings import Finding, describe
@@ -11,6 +12,9 @@ from cube.ports.notify import Message
 
 ITEMS_MAX = 20  # problems that one message describes
 TITLE_CHARS_MAX = 150
+# The first character of a mention or a disguised link in a chat. Apprise passes these on to some
+# services even in plain text, and a task chooses the output of its health check.
+_MARKUP = re.compile(r"@(?!sha256:)|<(?=[!@#]|\w+:)|\](?=\s*\()")
 
 
 def compose(cluster: str, notices: Sequence[Notice]) -> Message:
@@ -28,7 +32,13 @@ def compose(cluster: str, notices: Sequence[Notice]) -> Message:
     first, is_over = min(latest.values(), key=lambda item: item[1])
     more = f" (and {len(latest) - 1} more)" if len(latest) > 1 else ""
     title = f"[{cluster}] {_headline(first, is_over)[:TITLE_CHARS_MAX]}{more}"
-    return Message(title, "\n\n".join(paragraphs), "success" if is_over else "failure")
+    body = "\n\n".join(paragraphs)
+    return Message(_defused(title), _defused(body), "success" if is_over else "failure")
+
+
+def _defused(text: str) -> str:
+    """Break up mentions and disguised links with a character that is not displayed."""
+    return _MARKUP.sub("\\g<0>\N{ZERO WIDTH SPACE}", text)
 
 
 def _headline(finding: Finding, is_over: bool) -> str:

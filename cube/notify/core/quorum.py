@@ -46,7 +46,7 @@ class QuorumWatch:
     def step(self, lost: Finding | None, now_ms: int, monotonic_ms: int, *, reports: bool) -> None:
         """Add a notice to `known` if one is due."""
         known = self.known
-        change = self._damper.step(known, [] if lost is None else [lost], now_ms, monotonic_ms)
+        change = self._damper.step(known, [] if lost is None else [lost], now_ms, monotonic_ms, {})
         if change is None or (change.opened and not reports):
             return
         closed = tuple(known.open[key] for key in change.closed)
