@@ -469,22 +469,8 @@ def one_offs() -> st.SearchStrategy[c.Body]:
     )
 
 
-def bodies() -> st.SearchStrategy[c.Body]:
-    term = st.integers(1, 2)
-    reports = st.builds(
-        c.TaskReport,
-        task_ids(),
-        st.integers(0, 3),
-        st.sampled_from(TaskState),
-        st.sampled_from(Health),
-        st.just("handle"),
-        st.sampled_from([None, 0, 137]),
-        st.booleans(),
-        st.just("reason"),
-        st.text(max_size=5),
-        st.booleans(),
-    )
-    plans = st.builds(
+def scheduler_plans(term: st.SearchStrategy[int]) -> st.SearchStrategy[c.Body]:
+    return st.builds(
         lambda t, seed, placing, stops, updates, reaps, ends, steps: c.ApplyPlan(
             t,
             f"s{seed}",
@@ -505,6 +491,24 @@ def bodies() -> st.SearchStrategy[c.Body]:
         st.lists(run_ends(), max_size=2),
         st.lists(run_steps(), max_size=2),
     )
+
+
+def bodies() -> st.SearchStrategy[c.Body]:
+    term = st.integers(1, 2)
+    reports = st.builds(
+        c.TaskReport,
+        task_ids(),
+        st.integers(0, 3),
+        st.sampled_from(TaskState),
+        st.sampled_from(Health),
+        st.just("handle"),
+        st.sampled_from([None, 0, 137]),
+        st.booleans(),
+        st.just("reason"),
+        st.text(max_size=5),
+        st.booleans(),
+    )
+    plans = scheduler_plans(term)
     expected = st.none() | st.integers(0, 2)
     return st.one_of(
         plans,

@@ -243,6 +243,9 @@ async def test_leadership_is_transferred_to_named_voter(cluster: Cluster) -> Non
     await cluster.found(3)
     addresses = cluster.addresses
     for number in (2, 1, 0, 2):
+        # A transfer is refused until the new leader has connected to the voter.
+        await cluster.leader().propose(b"x", PROPOSE_MS)
+        await cluster.agree()
         await cluster.leader().transfer_leadership(PROPOSE_MS, addresses[number])
         await until(lambda: bool(cluster.leaders()))
         assert cluster.leader_number() == number
