@@ -32,6 +32,7 @@ WIKI_TOML = 'name = "wiki"\ntype = "service"\n[groups.db]\ndriver = "docker"\nim
 async def test_file_is_deployed_after_its_plan_and_the_job_can_be_purged(tmp_path: Path) -> None:
     world = sample.calm()
     world.do(c.StoreVersion(StoredKind.CONFIG, "wiki_motd", b"hi", 2))
+    world.do(c.StoreVersion(StoredKind.CONFIG, "wiki_old", b"hi", 2, except_job="wiki"))
     async with open_dashboard(world, tmp_path) as (api, browser):
         page = await browser.open(f"http://{api.address}/ui/jobs")
         text, plan = (
@@ -77,15 +78,15 @@ async def test_file_is_deployed_after_its_plan_and_the_job_can_be_purged(tmp_pat
         await page.get_by_role("button", name="Remove…").click()
         await expect(page.get_by_label("These stay")).to_contain_text("volume wiki_data on off-1")
         await page.get_by_label("Also delete").check()
-        await expect(page.get_by_label("Deleted permanently")).to_contain_text("config wiki_motd")
-        await expect(page.get_by_label("These stay")).to_contain_text("it is external")
+        await expect(page.get_by_label("Deleted permanently")).to_contain_text("config wiki_old")
+        await expect(page.get_by_label("These stay")).to_contain_text("wiki_motd: it is external")
         await page.get_by_role("button", name="Remove wiki").click()
         await expect(page.get_by_role("status")).to_contain_text("once its tasks have stopped")
         assert "wiki_data" in api.local_tasks.volumes
         world.report(task, "completed", released=True)
         await expect(page.get_by_role("status")).to_contain_text("wiki was removed.")
         assert list(api.local_tasks.volumes) == ["old"]
-        assert "config/wiki_motd" not in world.state.stored
+        assert list(world.state.stored) == ["config/wiki_motd"]
 
 
 async def test_new_tab_gets_the_token_only_from_an_open_tab_of_the_same_origin(
