@@ -288,3 +288,11 @@ async def test_task_on_a_dead_node_is_not_reported_as_stopped(command: str) -> N
     assert code == 0
     assert "all tasks of blog have stopped" not in err
     assert "blog.web.0 on n2" in err
+
+
+async def test_volume_that_the_node_does_not_own_is_not_reported_as_deleted(api: Served) -> None:
+    del api.local_tasks.volumes["shop_data"]
+    code, out, err = await cube(api, "rm shop --purge --yes -o json")
+    assert code == 0
+    assert "shop_data" not in [item["name"] for item in json.loads(out)["removed"]]
+    assert "volume shop_data on n1: it does not exist, or this cluster did not create it" in err

@@ -19,6 +19,7 @@ from cube.model.views.belongings import BelongingsView, BelongingView
 from cube.model.views.jobs import JobView
 
 RELEASE_WAIT_S = 20.0  # how long a node may take to remove the containers of ended tasks
+_NOT_FOUND = "it does not exist, or this cluster did not create it"
 
 
 def belongings_of(client: Client, job: str) -> Sequence[BelongingView]:
@@ -121,8 +122,7 @@ def _delete_volume(client: Client, job: str, item: BelongingView) -> tuple[str, 
         try:
             client.remove_volume(item.node, item.name)
         except ApiProblem as problem:
-            if problem.status != 404:
-                result = problem.detail, True
+            result = (_NOT_FOUND, False) if problem.status == 404 else (problem.detail, True)
             return problem.code != "refused"
         return True
 
