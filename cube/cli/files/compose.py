@@ -90,7 +90,8 @@ def read_compose(
                 mounted[path] = files_at(directory / path)
     except BadConfig as bad:
         problems = "\n".join(str(error) for error in bad.errors)
-        over = "".join(f", and over it {file}," for file, _ in named[1:])
+        others = " and ".join(str(file) for file, _ in named[1:])
+        over = f", and over it {others}," if others else ""
         raise CommandError(USAGE, f"{first}{over} has errors", problems, HINT) from None
     raise AssertionError(f"{first} includes files endlessly")
 

@@ -162,6 +162,11 @@ def test_compose_files_are_merged_in_command_line_order(tmp_path: Path) -> None:
         "error: compose.yaml, and over it compose.override.yaml, has errors\n"
         "  why: compose.override.yaml: services.web.use_api_socket: tasks get no access to the engine"
     )
+    (tmp_path / "third.yaml").write_text("services: {}\n")
+    bad = cube_alone("run", *named, "-f", "third.yaml", cwd=tmp_path).err
+    assert bad.startswith(
+        "error: compose.yaml, and over it compose.override.yaml and third.yaml, has errors\n"
+    )
 
 
 def test_include_extends_and_profiles_keys_in_a_compose_file_are_resolved(tmp_path: Path) -> None:
