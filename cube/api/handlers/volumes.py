@@ -30,7 +30,7 @@ from cube.model.storage.operations import (
     VolumeData,
     is_operation_claim,
 )
-from cube.model.storage.volumes import RelocateVolume, Volume
+from cube.model.storage.volumes import RelocateVolume, Volume, volumes_of
 from cube.model.views.answers import Page
 from cube.model.views.volumes import (
     NodeVolumes,
@@ -96,6 +96,7 @@ def _view(state: ClusterState, volume: Volume, backup_interval: float) -> Volume
             task.name
             for task in tasks
             if (task.group, task.slot, task.ended) == (volume.group, volume.slot, False)
+            and ((group := state.group_of(task)) is None or volume.name in volumes_of(group))
         ),
         created_at=rfc3339(volume.created_at_ms),
         lost=bool(volume.lost_with),

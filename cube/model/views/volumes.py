@@ -31,8 +31,8 @@ class BackupView(msgspec.Struct, frozen=True, kw_only=True):
 class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     """A slot's volume and the node that holds it.
 
-    `tasks` lists the slot's tasks that have not ended. `lost` is true if the node was removed, in
-    which case the slot waits until the volume is recovered or restored.
+    `tasks` lists the slot's tasks that mount the volume and have not ended. `lost` is true if the
+    node was removed, in which case the slot waits until the volume is recovered or restored.
 
     `backup` is the last successful backup, and `backup_failure` is set if the last attempt failed.
     `backup_interval` is 0 if the volume is not backed up automatically. It is always 0 for a host

@@ -54,6 +54,17 @@ async def test_volumes_are_listed_with_the_replica_that_owns_them_and_the_tasks_
         assert again["items"][0]["tasks"] == []
 
 
+async def test_volume_is_not_listed_as_used_by_a_task_that_no_longer_mounts_it() -> None:
+    async with served() as api:
+        api.world.submit(job_spec("shop", db=DB))
+        (old,) = api.world.assign("shop", "db", [0], "n1")
+        api.world.report(old, TaskState.FAILED, released=True)
+        api.world.submit(job_spec("shop", db=DB | {"mounts": []}))
+        api.world.assign("shop", "db", [0], "n1")
+        page: Json = await api.get("/v1/volumes")
+        assert [(one["name"], one["tasks"]) for one in page["items"]] == [("data", [])]
+
+
 @pytest.mark.parametrize("is_behind", [False, True])
 async def test_volume_that_belongs_to_an_existing_job_cannot_be_removed(is_behind: bool) -> None:
     """The removal must be rejected even if the node that handles the request has not seen the job yet."""
