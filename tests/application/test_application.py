@@ -6,32 +6,29 @@ The application consists of Django, PostgreSQL, Redis, a background worker and n
 from __future__ import annotations
 
 import contextlib
-import http.client
 import json
-import os
-import shutil
-import signal
-import subprocess
-import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.application.base_images import DJANGO, HERE, NGINX, POSTGRES, REDIS, import_image
-from tests.e2e.harness import ROOT, wait_for
-from tests.faults.networked import Networked, empty_hosts, networked
+from tests.application.team import (
+    COMMAND_TIMEOUT_S,
+    HOSTS,
+    PRODUCTION_PORT,
+    STAGING_PORT,
+    Team,
+    import_public_images,
+    new_team,
+)
+from tests.e2e.harness import wait_for
+from tests.faults.networked import empty_hosts
 from tests.faults.networks import CLIENTS
 from tests.support.s3 import CREDENTIALS, PASSWORD, S3Server, s3_server
 
 pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(1200)]
 
-HOSTS = (1, 2, 3)
-PRODUCTION_PORT, STAGING_PORT = 8080, 8081
 FILES = ("-f", "compose.yaml", "-f", "compose.cube.yaml")
-COMMAND_TIMEOUT_S = 420
 FAILING_MIGRATION = """
 from django.db import migrations
 
@@ -41,94 +38,10 @@ class Migration(migrations.Migration):
 """
 
 
-@dataclass
-class Team:
-    """A simulated developer with a checkout on the first host, plus clients outside the cluster."""
-
-    cluster: Networked
-    checkout: Path
-
-    def cube(self, *args: str, code: int = 0, stdin: str = "", **variables: str) -> str:
-        """Run a cube command without a terminal, and return its combined stdout and stderr."""
-        first = self.cluster.agents[0]
-        where = {"CUBE_ADDR": first.address, "CUBE_DATA_DIR": str(first.directory)}
-        done = subprocess.run(
-            self.cluster.network.wrap(1, [sys.executable, "-m", "cube", *args]),
-            cwd=self.checkout,
-            env={**os.environ, "PYTHONPATH": str(ROOT), **where, **variables},
-            input=stdin,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            timeout=COMMAND_TIMEOUT_S,
-            check=False,
-        )
-        print(f"$ cube {' '.join(args)}\n{done.stdout}")
-        assert done.returncode == code
-        return done.stdout
-
-    def request(self, port: int, method: str, path: str) -> tuple[int, str]:
-        network = self.cluster.network
-        connection = http.client.HTTPConnection("notes.example.com")
-        connection.sock = network.dial(network.address(2), port, 30)
-        with contextlib.closing(connection):
-            connection.request(method, path)
-            response = connection.getresponse()
-            return response.status, response.read().decode()
-
-    def responds(self) -> bool:
-        """Return True if the production application can read its database."""
-        try:
-            return self.request(PRODUCTION_PORT, "GET", "/notes")[0] == 200
-        except (OSError, http.client.HTTPException):
-            return False
-
-    def get_json(self, port: int, path: str) -> Any:
-        status, body = self.request(port, "GET", path)
-        assert status == 200, body
-        return json.loads(body)
-
-    def tasks(self, group: str) -> list[dict[str, Any]]:
-        """Return all tasks of a group in the production job, including those that have ended."""
-        items = json.loads(self.cube("ps", "notes", "--all", "-o", "json"))["items"]
-        return [task for task in items if task["group"] == group]
-
-    @contextlib.contextmanager
-    def load(self) -> Iterator[dict[str, Any]]:
-        """Continuously write notes to the test application through every host while in the context.
-
-        On exit, the yielded dict holds the load report.
-        """
-        urls = [f"http://{self.cluster.network.address(host)}:{PRODUCTION_PORT}" for host in HOSTS]
-        with self.cluster.network.outside():
-            clients = subprocess.Popen(
-                [sys.executable, HERE / "load", "--seconds=1200", "--pause=0.5", *urls],
-                stdout=subprocess.PIPE,
-            )
-        report: dict[str, Any] = {}
-        try:
-            yield report
-        finally:
-            clients.send_signal(signal.SIGINT)
-            report.update(json.loads(clients.communicate(timeout=COMMAND_TIMEOUT_S)[0]))
-            print(report)
-
-
 @pytest.fixture
 def team(tmp_path: Path) -> Iterator[Team]:
-    if not shutil.which("apt-get") or not shutil.which("docker"):
-        pytest.skip("needs apt-get and docker's command line")
-    with networked(len(HOSTS)) as cluster:
-        # The other hosts receive this base image as part of the built images.
-        import_image(cluster.network.engine(1), DJANGO)
-        import_public_images(cluster)
-        yield Team(cluster, shutil.copytree(HERE / "notes", tmp_path / "notes"))
-
-
-def import_public_images(cluster: Networked) -> None:
-    for host in HOSTS:
-        for name in (POSTGRES, REDIS, NGINX):
-            import_image(cluster.network.engine(host), name)
+    with new_team(tmp_path) as made:
+        yield made
 
 
 def test_application_loses_no_writes_during_rollout_rollback_or_deployment_to_staging(

@@ -33,7 +33,7 @@ class Inbox:
 
 
 @contextlib.contextmanager
-def webhook() -> Iterator[Inbox]:
+def webhook(host: str = "127.0.0.1") -> Iterator[Inbox]:
     inbox = Inbox()
 
     class Handler(BaseHTTPRequestHandler):
@@ -52,7 +52,7 @@ def webhook() -> Iterator[Inbox]:
 
         def log_message(self, *_: object) -> None: ...
 
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+    with ThreadingHTTPServer((host, 0), Handler) as server:
         inbox.port = server.server_port
         threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         try:

@@ -20,8 +20,10 @@ from tests.e2e.harness import TestCluster
 
 pytestmark = [pytest.mark.e2e, pytest.mark.docker]
 
-# The examples on this page need tokens, so test_api_document.py runs them.
-TESTED_ELSEWHERE = {"docs/api.md"}
+TESTED_ELSEWHERE = {
+    "docs/api.md",  # needs tokens; see tests/e2e/test_api_document.py
+    "docs/production.md",  # needs a real application; see tests/application/test_production.py
+}
 PAGES = {
     name: page
     for name, page in pages().items()
