@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import json
 import re
 import socket
 import threading
@@ -56,7 +57,11 @@ def port_forward(settings: Settings, name: str, texts: tuple[str, ...]) -> int:
             listeners = _listen(local, name, ports.remote)
             for listener in listeners:
                 remote_ports[stack.enter_context(listener)] = ports.remote
-            lines.append(f"forwarding 127.0.0.1:{listeners[0].getsockname()[1]} to {task}:{number}")
+            address = f"127.0.0.1:{listeners[0].getsockname()[1]}"
+            if settings.output == "json":
+                lines.append(json.dumps({"address": address, "task": task, "port": number}))
+            else:
+                lines.append(f"forwarding {address} to {task}:{number}")
         settings.remember()  # learn the other nodes now, while this one responds
         out("\n".join(lines))
         progress = _Progress(task)
