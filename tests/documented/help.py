@@ -22,7 +22,7 @@ NOT_RUN = {
     "cube cluster restore": "starts a cluster of its own",
     "cube cluster rotate-ca": "needs a cluster with certificates",
     "cube raft snapshot restore": "starts a cluster of its own",
-    "cube exec shop.web.0  #": "needs a terminal",
+    "cube exec shop.web.0   ": "needs a terminal",
     "cube port-forward": "runs until it is interrupted, and has tests of its own",
     "cube login": "needs another host",
     "cube context use": "needs a login",

@@ -79,6 +79,7 @@ async def _communicate(request: bytes) -> bytes:
         stdout=PIPE,
         stderr=DEVNULL,  # a traceback could quote the URL
         env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+        cwd="/",  # Apprise cannot be imported if the working directory has been deleted
         start_new_session=True,
     )
     try:
