@@ -477,9 +477,7 @@ class Call:
         The status of a large job that has changed is computed on a thread.
         """
         slots, state = self.api.slots, self.state
-        size = len(state.ids_of_job(job.id)) + sum(
-            group.count for group in job.spec.groups.values()
-        )
+        size = len(state.ids_of_job(job.id))
         if size > INLINE_SLOTS_MAX and slots.known(state, job) is None:
             return slots.keep(
                 state, job, await self.in_thread(lambda: slots_of_job_fast(state, job))

@@ -102,9 +102,12 @@ def find_task(state: ClusterState, slots: SlotsOfJobs, reference: str) -> Task |
     if unfinished:
         return unfinished[-1]
     if job is not None:
+        slot = whole_number(reference.rpartition(".")[2])
         for run in (job, *state.runs_of(job)):
-            for _, row in slots.of(state, run).rows:
-                if isinstance(row, Unplaced) and row.name == reference:
+            for group, numbers in slots.of(state, run).unplaced():
+                if slot is None or slot not in numbers:
+                    continue
+                if (row := Unplaced(run, group, slot)).name == reference:
                     return row
     if tasks:
         return tasks[-1]

@@ -5,8 +5,11 @@ Every desired slot is running, pending, failed or completed, so a group's counts
 
 from __future__ import annotations
 
+import bisect
 import enum
-from collections.abc import Iterable
+import heapq
+from collections.abc import Callable, Iterable, Iterator
+from itertools import pairwise
 from typing import assert_never
 
 import immutables
@@ -71,6 +74,27 @@ def place_of(task: Task) -> Place:
     return (task.job, task.job_id, task.group, task.slot, task.created_at_ms, task.id)
 
 
+class UnusedSlots(msgspec.Struct, frozen=True):
+    """The desired slots of a group that have no task, live or finished, as ascending ranges.
+
+    A job file of three lines can ask for 100,000 tasks, so these slots are listed only on demand.
+    """
+
+    job: Job
+    group: str
+    ranges: tuple[range, ...]
+
+    def row(self, slot: int) -> Unplaced:
+        return Unplaced(self.job, self.group, slot)
+
+    def rows_after(self, after: Place | None) -> Iterator[tuple[Place, Unplaced]]:
+        for numbers in self.ranges:
+            start = 0
+            if after is not None:
+                start = bisect.bisect_right(numbers, after, key=lambda slot: self.row(slot).place)
+            yield from ((row.place, row) for row in map(self.row, numbers[start:]))
+
+
 class Tally(msgspec.Struct, frozen=True):
     """The slot counts of one group.
 
@@ -93,9 +117,37 @@ class JobSummary(msgspec.Struct, frozen=True):
 
 
 class JobSlots(JobSummary, frozen=True):
-    """A job's summary together with `rows`, the sorted list of its tasks and unplaced slots."""
+    """A job's summary together with its tasks and unplaced slots.
 
-    rows: tuple[tuple[Place, Task | Unplaced], ...]
+    `listed` holds the sorted rows of the tasks and of the unplaced slots that are not in `unused`.
+    """
+
+    listed: tuple[tuple[Place, Task | Unplaced], ...]
+    unused: tuple[UnusedSlots, ...] = ()
+
+    @property
+    def rows(self) -> tuple[tuple[Place, Task | Unplaced], ...]:
+        """Return all rows in order. This is slow if the job has a huge count."""
+        return tuple(self.rows_after(None))
+
+    def rows_after(
+        self, after: Place | None, takes: Callable[[Unplaced], bool] = lambda _: True
+    ) -> Iterable[tuple[Place, Task | Unplaced]]:
+        """Return the rows after a position in order, creating those of unused slots on demand.
+
+        A group's unused slots are left out if `takes` rejects the first of them.
+        """
+        listed = self.listed
+        if after is not None:
+            listed = listed[bisect.bisect_right(listed, after, key=lambda row: row[0]) :]
+        unused = [one.rows_after(after) for one in self.unused if takes(one.row(one.ranges[0][0]))]
+        return heapq.merge(listed, *unused, key=lambda row: row[0]) if unused else listed
+
+    def unplaced(self) -> list[tuple[str, range]]:
+        """Return the numbers of all unplaced slots, with their groups."""
+        rows = (row for _, row in self.listed if isinstance(row, Unplaced))
+        found = [(row.group, range(row.slot, row.slot + 1)) for row in rows]
+        return found + [(one.group, numbers) for one in self.unused for numbers in one.ranges]
 
 
 class SlotsOfJobs:
@@ -182,9 +234,12 @@ def slots_of_job(state: ClusterState, job: Job) -> JobSlots:
     tasks = state.tasks_of_job(job.id)
     rows: list[tuple[Place, Task | Unplaced]] = [(place_of(task), task) for task in tasks]
     tallies: dict[str, Tally] = {}
+    unused: list[UnusedSlots] = []
     for group in job.spec.groups:
         group_tasks = [task for task in tasks if task.group == group]
-        tallies[group], unplaced = tally_group(state, job, group, group_tasks)
+        tallies[group], unplaced, ranges = tally_group(state, job, group, group_tasks)
+        if ranges:
+            unused.append(UnusedSlots(job, group, ranges))
         rows.extend((row.place, row) for row in unplaced)
     rows.sort(key=lambda row: row[0])
     given_up = [group for group, tally in tallies.items() if tally.given_up]
@@ -197,7 +252,8 @@ def slots_of_job(state: ClusterState, job: Job) -> JobSlots:
     return JobSlots(
         groups={group: tally.counts for group, tally in tallies.items()},
         status=job_status(job, tallies.values(), orphans),
-        rows=tuple(rows),
+        listed=tuple(rows),
+        unused=tuple(unused),
     )
 
 
@@ -283,8 +339,11 @@ def _cron_status(job: Job, cron: CronState) -> JobStatus:
 
 def tally_group(
     state: ClusterState, job: Job, group: str, tasks: list[Task]
-) -> tuple[Tally, list[Unplaced]]:
-    """Count a group's slots and list the unplaced ones. Each slot's `tasks` must be oldest first."""
+) -> tuple[Tally, list[Unplaced], tuple[range, ...]]:
+    """Return a group's counts, its unplaced slots that had tasks, and its unused slots.
+
+    Each slot's `tasks` must be oldest first.
+    """
     spec = job.spec.groups[group]
     by_slot: dict[int, list[Task]] = {}
     for task in tasks:
@@ -294,11 +353,12 @@ def tally_group(
         any(task.state is TaskState.RUNNING for task in found) for found in by_slot.values()
     )
     if job.stopped or job.deleted:
-        return Tally(GroupCounts(count=spec.count, running=running), active=active), []
+        return Tally(GroupCounts(count=spec.count, running=running), active=active), [], ()
     found = dict.fromkeys(SlotState, 0)
     unplaced: list[Unplaced] = []
     healthy = given_up = troubled = out_of_memory = 0
-    wanted = _wanted_slots(state, job, spec, by_slot)
+    wanted, unused = _wanted_slots(state, job, spec, by_slot)
+    unused_count = sum(map(len, unused))
     for slot, slot_tasks in wanted:
         slot_state, is_over = state_of_slot(state, job, spec, slot_tasks)
         found[slot_state] += 1
@@ -312,29 +372,31 @@ def tally_group(
         if slot_state is SlotState.PENDING and not is_placed and slot is not None:
             unplaced.append(Unplaced(job, group, slot))
     counts = GroupCounts(
-        count=len(wanted),
+        count=len(wanted) + unused_count,
         running=running,
         healthy=healthy,
-        pending=found[SlotState.PENDING],
+        pending=found[SlotState.PENDING] + unused_count,
         failed=found[SlotState.FAILED],
         completed=found[SlotState.COMPLETED],
         out_of_memory=out_of_memory,
     )
-    return Tally(counts, given_up, troubled, active), unplaced
+    return Tally(counts, given_up, troubled, active), unplaced, unused
 
 
 def _wanted_slots(
     state: ClusterState, job: Job, spec: GroupSpec, by_slot: dict[int, list[Task]]
-) -> list[tuple[int | None, list[Task]]]:
-    """Return (slot number, tasks) for each desired slot of the group.
+) -> tuple[list[tuple[int | None, list[Task]]], tuple[range, ...]]:
+    """Return (slot number, tasks) for the group's desired slots, and ranges for the unused ones.
 
     In a group that runs on every node, the number is None for a node that has no task yet.
     """
     if job.spec.is_everywhere(spec):
-        return _slots_everywhere(state, spec, by_slot)
+        return _slots_everywhere(state, spec, by_slot), ()
     if job.spec.type is JobType.CRON:  # a cron job's runs are separate jobs
-        return []
-    return [(slot, by_slot.get(slot, [])) for slot in range(spec.count)]
+        return [], ()
+    used = sorted(slot for slot in by_slot if slot < spec.count)
+    gaps = (range(low + 1, high) for low, high in pairwise([-1, *used, spec.count]))
+    return [(slot, by_slot[slot]) for slot in used], tuple(filter(None, gaps))
 
 
 def _slots_everywhere(

@@ -7,6 +7,8 @@ of five numbers.
 
 from __future__ import annotations
 
+from itertools import islice
+
 from aiohttp import web
 
 from cube.api.bodies import check_media_type, read_body, read_empty_body, tree_of
@@ -25,6 +27,9 @@ from cube.model.parsing.tree_text import json_tree
 from cube.model.task import Task
 
 Json = dict[str, object]
+
+# The list has no pages, so it shows only this many of a job's slots that never had a task.
+UNUSED_SLOTS_MAX = 100
 
 
 async def add_book_task(call: Call) -> Reply[Json]:
@@ -101,7 +106,10 @@ def _rows(state: ClusterState, job: Job) -> list[Json]:
     """Return a row for the newest task in each slot, or a placeholder if the slot has no task."""
     newest: dict[tuple[str, int], Task | Unplaced] = {}
     for run in (job, *state.runs_of(job)):
-        for _, row in slots_of_job_fast(state, run).rows:
+        slots = slots_of_job_fast(state, run)
+        unused = (row for one in slots.unused for row in one.rows_after(None))
+        rows = [*slots.listed, *islice(unused, UNUSED_SLOTS_MAX)]
+        for _, row in sorted(rows, key=lambda row: row[0]):
             newest[(row.group, row.slot)] = row
     return [_row(job, row) for row in newest.values()] or [_row(job, None)]
 

@@ -14,7 +14,7 @@ from prometheus_client.registry import Collector, CollectorRegistry
 
 from cube.api.call import Call
 from cube.api.handlers.jobs.jobs import summaries
-from cube.api.slots import JobSummary, Unplaced
+from cube.api.slots import JobSummary
 from cube.api.state_metrics import METRICS, MetricInputs, Samples, samples_of
 from cube.model.cluster import Job
 from cube.model.diagnostics.explain import Explanation, ExplanationKind, Obstacle
@@ -116,15 +116,16 @@ async def _pending(call: Call, found: Sequence[tuple[Job, JobSummary]]) -> dict[
         job for job, summary in found if any(group.pending for group in summary.groups.values())
     ]
     for number, job in enumerate(waiting):
-        rows = (await call.slots_of(job)).rows
-        left = {(row.group, row.slot) for _, row in rows if isinstance(row, Unplaced)}
-        if left and number < EXPLAINED_MAX:
+        unplaced = (await call.slots_of(job)).unplaced()
+        counts[OTHER] += sum(len(numbers) for _, numbers in unplaced)
+        if unplaced and number < EXPLAINED_MAX:
+            left = {(group, slot) for group, numbers in unplaced for slot in numbers}
             for explanation in call.api.cluster.explain(call.state, job.name):
                 explained = left & {(explanation.group, slot) for slot in explanation.slots}
                 counts[_reason(explanation)] += len(explained)
+                counts[OTHER] -= len(explained)
                 left -= explained
             await asyncio.sleep(0)
-        counts[OTHER] += len(left)
     return counts
 
 

@@ -124,9 +124,7 @@ async def _rows(
         yield _sorted_rows(found, after)
         return
     for job in _jobs(call, wanted.job, after):
-        rows = (await call.slots_of(job)).rows
-        start = 0 if after is None else bisect.bisect_right(rows, after, key=lambda row: row[0])
-        yield rows[start:]
+        yield (await call.slots_of(job)).rows_after(after, wanted.takes)
 
 
 def _sorted_rows(tasks: list[Task], after: Place | None) -> Iterator[tuple[Place, Row]]:
