@@ -190,3 +190,19 @@ async def test_redirect_does_not_limit_the_urls_of_another_site_on_its_host(
     assert await caddy.proxy.load(caddy.document(other, site)) == ""
     found = await ask(caddy.ports[1], f"GET /blog/{'a' * 8000}", "Status", "Got-Cube-Url")
     assert found == {"Status": "200", "Got-Cube-Url": None}
+
+
+@pytest.mark.parametrize(
+    "connection", ["X-Real-Ip", "close, x-real-ip, X-Forwarded-Prefix", "x-real-x-real-ipip"]
+)
+async def test_client_cannot_remove_the_proxys_headers_by_naming_them_in_connection(
+    caddy: CaddyProcess, backends: list[str], connection: str
+) -> None:
+    site = Site("shop.org", "", "shop", "web", (backends[0],), False, translate([STRIP]) or ())
+    assert await caddy.proxy.load(caddy.document(site)) == ""
+    async with (
+        aiohttp.ClientSession(headers={"Host": "shop.org", "Connection": connection}) as client,
+        client.get(f"https://127.0.0.1:{caddy.ports[1]}/api/a", **TO_SHOP) as answer,
+    ):
+        assert answer.headers.get("Got-X-Real-Ip") == "127.0.0.1"
+        assert answer.headers.get("Got-X-Forwarded-Prefix") == "/api"

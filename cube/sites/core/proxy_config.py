@@ -307,6 +307,11 @@ def _untrusted_client_route(trusted_proxies: Sequence[str]) -> dict[str, object]
     changes = {
         "set": {"X-Real-Ip": ["{http.request.remote.host}"]},
         "delete": list(_PROXY_ONLY_HEADERS),
+        # `reverse_proxy` drops the headers that Connection names, even those that earlier handlers
+        # have set. The replacement is not empty, so that the remaining text cannot form a name.
+        "replace": {
+            "Connection": [{"search_regexp": "(?i)x-(real-ip|forwarded-)", "replace": "_"}]
+        },
     }
     route: dict[str, object] = {"handle": [{"handler": "headers", "request": changes}]}
     if trusted_proxies:
