@@ -117,6 +117,8 @@ def _settle(draft: Draft, job: Job) -> Job:
         # node must have at least one.
         if group.everywhere:
             slots = {task.slot for task in live if task.group == name} or {0}
+        elif group.count > len(serving):
+            return job  # decided without listing the slots, because the count can be huge
         else:
             slots = set(range(group.count))
         wanted.update((name, slot) for slot in slots)
