@@ -35,7 +35,7 @@ class FindingCode(enum.StrEnum):
 
 
 class Topic(enum.StrEnum):
-    """What a warning in `cube status` is about."""
+    """The subject of a warning in `cube status`."""
 
     LOG = "log"
     VOTERS = "voters"
@@ -98,7 +98,7 @@ _TASK_VERBS = {
 
 
 class Description(msgspec.Struct, frozen=True):
-    """What happened, why, the command that helps, and the dashboard's page for it."""
+    """A problem's summary and cause, with a suggested command and a dashboard page."""
 
     summary: str
     detail: str

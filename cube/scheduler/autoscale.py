@@ -39,7 +39,7 @@ RECORD_INTERVAL_MS = 22_000
 
 
 class Load(msgspec.Struct, frozen=True, kw_only=True):
-    """What one round has found out about a group.
+    """A group's load, as measured in one autoscaling round.
 
     - `used_milli`: the CPU use of each slot that has a figure.
     - `serving`: the slots that have a serving task, in ascending order.

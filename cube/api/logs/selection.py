@@ -18,7 +18,7 @@ _FINAL_STATUSES = (JobStatus.COMPLETED, JobStatus.FAILED, JobStatus.STOPPED)
 
 
 class Failed(enum.StrEnum):
-    """Whether a stream has the output that nodes keep of failed attempts."""
+    """The treatment of failed attempts' retained output in a log stream."""
 
     OMIT = "omit"
     INCLUDE = "include"

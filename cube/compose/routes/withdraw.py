@@ -15,7 +15,7 @@ Sites = Mapping[str, str]  # maps sites to reasons, or to job names
 
 
 class SiteRights(msgspec.Struct, frozen=True):
-    """What decides which sites a job may have. The state machine enforces the same rules.
+    """The owners and grants that limit a job's sites. The state machine enforces the same rules.
 
     `owners` maps the cluster's sites to their jobs. `app` is the job's application, if it has one.
     """
