@@ -31,7 +31,8 @@ from cube.model.resources import NOTHING, Resources
 from cube.model.security.apps import App
 from cube.model.security.rotation import NO_KEY_FACTS, NodeKeyFacts
 from cube.model.security.trust import NO_TRUST, TrustState
-from cube.model.storage.operations import NO_STORAGE, Storage, VolumeSettings
+from cube.model.storage.operations import VolumeSettings
+from cube.model.storage.state import NO_STORAGE, Storage
 from cube.model.storage.stored_values import Stored, refs_in_tasks
 from cube.model.storage.volumes import Volume, volume_key
 from cube.model.tally import JobTally, tally_of

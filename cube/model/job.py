@@ -474,7 +474,7 @@ class CronSpec(msgspec.Struct, frozen=True):
 
 
 class VolumeOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The backup and move options for one of a job's named volumes."""
+    """The backup, move and standby options for one of a job's named volumes."""
 
     backup_ms: int = 24 * 3_600_000  # interval between backups; 0 turns them off
     keep_daily: int = 7
@@ -484,6 +484,10 @@ class VolumeOptions(msgspec.Struct, frozen=True, kw_only=True):
     before: tuple[str, ...] = ()  # a command that runs in the task before each backup
     move: bool = True  # if False, a drain leaves the volume on its node
     external: bool = False  # if True, a purge of the job keeps the volume
+    # The interval between the standby's rounds. 0 turns it off, and None uses the cluster's setting.
+    standby_ms: int | None = None
+    max_loss_ms: int = 0  # fail over automatically if at most this much is lost; 0 means never
+    failover_after_ms: int = 120_000  # how long the node must be silent for an automatic failover
 
 
 class JobSpec(msgspec.Struct, frozen=True, weakref=True):

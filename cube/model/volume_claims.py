@@ -11,12 +11,12 @@ from cube.model.storage.operations import (
     ORIGINAL_SUFFIX,
     STAGING_PREFIX,
     StartVolumeOperation,
-    Storage,
     VolumeData,
     engine_name,
     is_operation_claim,
     written_names,
 )
+from cube.model.storage.state import Storage
 from cube.model.storage.volumes import Volume, retired_id, volumes_of
 from cube.model.units import listed
 

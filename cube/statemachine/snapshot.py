@@ -35,7 +35,7 @@ from cube.model.notifications import NO_NOTIFICATIONS, Notifications
 from cube.model.resources import NOTHING, Resources
 from cube.model.security.apps import App
 from cube.model.security.trust import NO_TRUST, TrustState
-from cube.model.storage.operations import NO_STORAGE, Storage
+from cube.model.storage.state import NO_STORAGE, Storage
 from cube.model.storage.stored_values import Stored
 from cube.model.storage.volumes import Volume, written_by
 from cube.model.task import Task

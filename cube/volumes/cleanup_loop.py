@@ -11,7 +11,8 @@ from cube.cluster.proposer import Propose
 from cube.cluster.state_feed import States
 from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
 from cube.model.ids import NodeId
-from cube.model.storage.operations import ForgetVolumeCopy, Storage
+from cube.model.storage.operations import ForgetVolumeCopy
+from cube.model.storage.state import Storage
 from cube.ports.clock import Clock
 from cube.ports.volumes import VolumeDisk
 from cube.volumes.core.leftovers import Leftover, leftovers

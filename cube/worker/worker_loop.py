@@ -21,7 +21,8 @@ from cube.model.ids import NodeId, TaskId
 from cube.model.job import CheckType, JobType
 from cube.model.launch import LaunchCopy, Observation
 from cube.model.security.apps import NameKind, owner_of
-from cube.model.storage.operations import OperationKind, OperationStep, Storage
+from cube.model.storage.operations import OperationKind, OperationStep
+from cube.model.storage.state import Storage
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 from cube.ports.clock import Clock

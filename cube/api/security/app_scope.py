@@ -17,7 +17,8 @@ from cube.model import events as e
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId, TaskId
 from cube.model.security.apps import App, NameKind
-from cube.model.storage.operations import Storage, data_key
+from cube.model.storage.operations import data_key
+from cube.model.storage.state import Storage
 from cube.model.task_ids import TaskIdSet
 
 K = TypeVar("K")

@@ -11,6 +11,7 @@ _VERBS = {
     OperationKind.MOVE: "move",
     OperationKind.BACKUP: "back up",
     OperationKind.RESTORE: "restore",
+    OperationKind.FAILOVER: "fail over",
 }
 _UNFIT = {
     Obstacle.NOT_READY.value: "takes no new tasks",

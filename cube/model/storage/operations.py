@@ -38,10 +38,11 @@ class OperationKind(enum.StrEnum):
     MOVE = "move"
     BACKUP = "backup"
     RESTORE = "restore"
+    FAILOVER = "failover"  # make the standby's last good copy current (see standbys.py)
 
 
 class OperationStep(enum.StrEnum):
-    """The progress of a move, backup or restore. Only moves have the HOLDING step."""
+    """The progress of an operation. Only moves and failovers have the HOLDING step."""
 
     COPYING = "copying"  # the data is being copied while the volumes' tasks keep running
     HOLDING = "holding"  # the source node keeps the tasks stopped while the last changes are copied
@@ -58,6 +59,7 @@ class FailureCode(enum.StrEnum):
     CANCELLED = "cancelled"
     NODE_DOWN = "node_down"  # the name of the node that went down
     INTERRUPTED = "interrupted"  # the name of the node whose agent restarted
+    NODE_RETURNED = "node_returned"  # the name of the node that came back during a failover
     JOB_CHANGED = "job_changed"  # no detail; the job's tasks now mount different volumes
     TARGET_UNFIT = "target_unfit"  # the explain.Obstacle code that rules out the target node
     BATCH_RUNNING = "batch_running"  # the name of the task that a move would interrupt
@@ -98,6 +100,7 @@ class VolumeSettings(msgspec.Struct, frozen=True, kw_only=True):
     bandwidth_bytes_per_s: int = 0  # limit for each transfer; 0 means no limit
     # True if Cube generated the repository's password and nobody has confirmed saving it elsewhere
     is_password_unsaved: bool = False
+    standby_ms: int = 0  # the default of VolumeOptions.standby_ms; 0 means no standby
 
     @property
     def identity(self) -> tuple[str, str]:
@@ -177,6 +180,7 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
     becomes the suffix of the new Docker volumes' names. A restore reads `snapshot`. If `as_name` is
     set, `names` has one entry, which is restored to a new volume of that name while the original is
     left unchanged. `for_drain` marks a move that was started by draining the source node.
+    `is_automatic` marks a failover that the leader started because of `max_loss`.
     """
 
     id: str
@@ -187,6 +191,7 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
     snapshot: str = ""
     as_name: str = ""
     for_drain: bool = False
+    is_automatic: bool = False
 
 
 class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
@@ -202,6 +207,9 @@ class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
     failure: VolumeFailure | None = None
     source_name: str = ""
     target_name: str = ""
+    # For a failover at HOLDING or later; see the fields of standbys.Failover.
+    last_seen_ms: int = 0
+    stopped_by_ms: int = 0
 
     @property
     def id(self) -> str:
@@ -293,45 +301,6 @@ class RepositoryClaim(msgspec.Struct, frozen=True, kw_only=True):
     repository: str
     node_id: NodeId
     at_ms: int
-
-
-class Storage(msgspec.Struct, frozen=True, kw_only=True):
-    """The part of the cluster state that describes the data in volumes."""
-
-    data: dict[str, VolumeData] = {}  # by data_key, sorted
-    operations: tuple[VolumeOperation, ...] = ()  # oldest first
-    set_aside: tuple[SetAsideCopy, ...] = ()  # oldest first
-    check: RepositoryCheck | None = None
-    claim: RepositoryClaim | None = None
-    # The repositories that Cube initialised with a new password since the cluster's keys were last
-    # stolen, oldest first. None if the keys have never been stolen.
-    safe_repository_ids: tuple[str, ...] | None = None
-
-    def data_of(self, node_id: NodeId, name: str) -> VolumeData:
-        stored = self.data.get(data_key(node_id, name))
-        return stored or VolumeData(node_id=node_id, name=name, series=node_id)
-
-    def copies(self) -> list[VolumeData | SetAsideCopy]:
-        """Return the records of the current Docker volumes, then those of the set-aside ones."""
-        return [*self.data.values(), *self.set_aside]
-
-    def operation(self, id_: str) -> VolumeOperation | None:
-        return next((operation for operation in self.operations if operation.id == id_), None)
-
-    def active(self) -> list[VolumeOperation]:
-        return [operation for operation in self.operations if operation.is_active]
-
-    def held_names(self, node_id: NodeId) -> frozenset[str]:
-        """Return the node's volumes whose tasks must stay stopped for the final pass of a move."""
-        return frozenset(
-            name
-            for operation in self.operations
-            if operation.step is OperationStep.HOLDING and operation.request.source == node_id
-            for name in operation.request.names
-        )
-
-
-NO_STORAGE = Storage()
 
 
 def data_key(node_id: NodeId, name: str) -> str:

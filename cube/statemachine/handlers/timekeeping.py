@@ -33,10 +33,10 @@ from cube.model.storage.operations import (
     RepositoryCheck,
     RepositoryClaim,
     SetAsideCopy,
-    Storage,
     VolumeData,
     VolumeOperation,
 )
+from cube.model.storage.state import Storage
 from cube.model.storage.stored_values import Stored, StoredVersion
 from cube.model.storage.volumes import Volume
 from cube.model.task import HistoryEntry, Task

@@ -16,7 +16,7 @@ from cube.model.network.certificates import Challenge, SiteCertificate
 from cube.model.outcome import Done, Rejected
 from cube.model.restarts import AnnounceRestart
 from cube.model.security.trust import GossipKey, TokenRecord, TokenRole, TrustState
-from cube.model.storage.operations import Storage
+from cube.model.storage.state import Storage
 from cube.model.storage.stored_values import Stored
 from cube.model.storage.volumes import Volume
 from cube.model.task import Task

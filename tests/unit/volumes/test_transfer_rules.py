@@ -12,9 +12,9 @@ from cube.model.storage.operations import (
     OperationKind,
     OperationStep,
     StartVolumeOperation,
-    Storage,
     VolumeOperation,
 )
+from cube.model.storage.state import Storage
 from cube.volumes.core.transfer import STOP_MARGIN_MS, served_move, stop_limit_ms
 from cube.volumes.core.transfer_scripts import ScriptResult, has_copied, result_of
 from tests.support.builders import Machine, group, job

@@ -1,0 +1,151 @@
+"""The replicated records of standby copies, and of the failovers that make them current.
+
+A *standby* is a copy of a volume set on another node, which is refreshed in *rounds*. That node has
+two Docker volumes for each volume of the set. One holds the last good copy. A round writes only to
+the other, the *spare*, and a single log entry then swaps their roles. A broken round therefore
+never harms the last good copy.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from cube.model.ids import NodeId
+from cube.model.storage.operations import VolumeFailure, engine_name
+
+STANDBYS_MAX = 1_000
+DISCARDED_MAX = 10_000  # beyond this, the oldest records are dropped, but their data stays on disk
+ACKNOWLEDGED_FAILOVERS_MAX = 50
+INTERVAL_MS_MIN = 10_000
+MISSED_ROUNDS_MAX = 3  # a standby that has missed this many rounds is reported as late
+REPLACE_AFTER_MS = 600_000  # how long a standby may be down or failing before another is chosen
+
+
+class StandbyCopy(msgspec.Struct, frozen=True, kw_only=True):
+    """A complete, flushed copy of a volume set. It has every write that was made before `at_ms`."""
+
+    node_id: NodeId
+    copy_id: str  # the suffix of the Docker volumes' names
+    at_ms: int
+    size_bytes: int = 0
+    sent_bytes: int = 0
+    freeze_ms: int = 0
+
+
+class Standby(msgspec.Struct, frozen=True, kw_only=True):
+    """The standby of the volumes `names`, which are on the node `source`.
+
+    - `id`: random, and new whenever `target` or the set's current copies change.
+    - `source_copy_ids`: VolumeData.copy_id of each volume. The standby ends when they change.
+    - `round`: the number of the last recorded round, whether or not it succeeded.
+    - `copy`: the last good copy. After `target` has changed, it stays on the previous
+      target until the new one has completed a round.
+    - `failure`: why the last round failed, or None if it succeeded.
+    """
+
+    id: str
+    source: NodeId
+    target: NodeId
+    names: tuple[str, ...]
+    source_copy_ids: tuple[str, ...]
+    assigned_at_ms: int = 0
+    round: int = 0
+    copy: StandbyCopy | None = None
+    failure: VolumeFailure | None = None
+    failures: int = 0  # consecutive failed rounds
+
+    @property
+    def copy_ids(self) -> tuple[str, str]:
+        """Return the suffixes of the two Docker volumes that `target` has for each volume."""
+        return f"{self.id}-a", f"{self.id}-b"
+
+    @property
+    def spare_id(self) -> str:
+        """Return the suffix of the Docker volumes that the next round writes to."""
+        first, second = self.copy_ids
+        return second if self.copy is not None and self.copy.copy_id == first else first
+
+
+class DiscardedCopy(msgspec.Struct, frozen=True, kw_only=True):
+    """A Docker volume of a standby that has ended. Its node deletes it (see ForgetVolumeCopy)."""
+
+    node_id: NodeId
+    name: str
+    copy_id: str
+
+    @property
+    def engine_name(self) -> str:
+        return engine_name(self.name, self.copy_id)
+
+
+class Failover(msgspec.Struct, frozen=True, kw_only=True):
+    """A finished failover, which gave up the writes made after `good_until_ms`.
+
+    `id` is the operation's id. `last_seen_ms` is no earlier than the old node's last heartbeat.
+    `stopped_by_ms` is when its tasks had certainly stopped, or 0 if one of them had no lease.
+    """
+
+    id: str
+    names: tuple[str, ...]
+    source: NodeId
+    target: NodeId
+    source_name: str
+    target_name: str
+    at_ms: int
+    good_until_ms: int
+    last_seen_ms: int
+    stopped_by_ms: int = 0
+    is_automatic: bool = False
+    is_acknowledged: bool = False
+
+
+class AssignStandby(msgspec.Struct, frozen=True, kw_only=True, tag="standby_assign"):
+    """A command to give a volume set a standby on `target`, or to move its standby there."""
+
+    id: str
+    source: NodeId
+    target: NodeId
+    names: tuple[str, ...]
+
+
+class EndStandby(msgspec.Struct, frozen=True, tag="standby_end"):
+    """A command to end a standby that is no longer wanted, and to discard its copies."""
+
+    id: str
+
+
+class RecordStandbyRound(msgspec.Struct, frozen=True, kw_only=True, tag="standby_round"):
+    """A command to record a round's result. It is rejected unless `round` is Standby.round + 1.
+
+    `copy` must name the spare. `age_ms` is the monotonic time from before the freeze until this
+    command was made; it limits `copy.at_ms` if a node's clock is ahead.
+
+    With neither `copy` nor `failure`, only the number advances. A node sends such a command before
+    its first round, so that a delayed command of an earlier agent cannot swap the copies while this
+    agent is writing to the spare.
+    """
+
+    id: str
+    round: int
+    copy: StandbyCopy | None = None
+    age_ms: int = 0
+    failure: VolumeFailure | None = None
+
+
+class FenceFailover(msgspec.Struct, frozen=True, kw_only=True, tag="failover_fence"):
+    """The leader's command to advance a failover to HOLDING, because the old leases have ended.
+
+    `silent_ms` is a lower bound on the time since the old node's last heartbeat. The leader
+    proposes this command in order with the leases that it grants (LeaderLoop.lease), so the old
+    node cannot get another lease without also learning that its tasks are held.
+    """
+
+    term: int
+    id: str
+    silent_ms: int
+
+
+class AcknowledgeFailover(msgspec.Struct, frozen=True, tag="failover_ack"):
+    """A command to record that an operator has seen a failover's loss."""
+
+    id: str

@@ -1,0 +1,67 @@
+"""The part of the cluster state that describes the data in volumes."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cube.model.ids import NodeId
+from cube.model.storage.operations import (
+    OperationStep,
+    RepositoryCheck,
+    RepositoryClaim,
+    SetAsideCopy,
+    VolumeData,
+    VolumeOperation,
+    data_key,
+)
+from cube.model.storage.standbys import DiscardedCopy, Failover, Standby
+
+
+class Storage(msgspec.Struct, frozen=True, kw_only=True):
+    """The copies of volumes, the operations on them, and the status of the backup repository."""
+
+    data: dict[str, VolumeData] = {}  # by data_key, sorted
+    operations: tuple[VolumeOperation, ...] = ()  # oldest first
+    set_aside: tuple[SetAsideCopy, ...] = ()  # oldest first
+    check: RepositoryCheck | None = None
+    claim: RepositoryClaim | None = None
+    # The repositories that Cube initialised with a new password since the cluster's keys were last
+    # stolen, oldest first. None if the keys have never been stolen.
+    safe_repository_ids: tuple[str, ...] | None = None
+    standbys: tuple[Standby, ...] = ()
+    discarded: tuple[DiscardedCopy, ...] = ()  # oldest first
+    failovers: tuple[Failover, ...] = ()  # oldest first
+
+    def data_of(self, node_id: NodeId, name: str) -> VolumeData:
+        stored = self.data.get(data_key(node_id, name))
+        return stored or VolumeData(node_id=node_id, name=name, series=node_id)
+
+    def copies(self) -> list[VolumeData | SetAsideCopy]:
+        """Return the records of the current Docker volumes, then those of the set-aside ones."""
+        return [*self.data.values(), *self.set_aside]
+
+    def operation(self, id_: str) -> VolumeOperation | None:
+        return next((operation for operation in self.operations if operation.id == id_), None)
+
+    def standby(self, id_: str) -> Standby | None:
+        return next((standby for standby in self.standbys if standby.id == id_), None)
+
+    def standby_of(self, node_id: NodeId, name: str) -> Standby | None:
+        """Return the standby of the named volume on this node, if it has one."""
+        found = (one for one in self.standbys if one.source == node_id and name in one.names)
+        return next(found, None)
+
+    def active(self) -> list[VolumeOperation]:
+        return [operation for operation in self.operations if operation.is_active]
+
+    def held_names(self, node_id: NodeId) -> frozenset[str]:
+        """Return the node's volumes whose tasks must stay stopped for the final pass of a move."""
+        return frozenset(
+            name
+            for operation in self.operations
+            if operation.step is OperationStep.HOLDING and operation.request.source == node_id
+            for name in operation.request.names
+        )
+
+
+NO_STORAGE = Storage()
