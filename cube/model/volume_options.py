@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from cube.model.cluster import ClusterState, Job
-from cube.model.job import VolumeOptions
+from cube.model.job import DriverName, VolumeOptions
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 from cube.model.volume_sets import VolumeSet, jobs_of_set, tasks_of_set
@@ -17,11 +19,23 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
     The most conservative value wins: the shortest interval, the longest retention and the shortest
     pause. Backups are off only if they are off for every volume. `before` is always empty, because
     each command belongs to one task; see `before_commands`.
+
+    `standby_ms` is never None: it is 0 if the set gets no standby. `max_loss_ms` is 0 unless every
+    job in the set has accepted a loss, and the longest `failover_after_ms` applies.
     """
-    by_job = [_options_in(job, volume_set) for job in jobs_of_set(state, volume_set)]
+    jobs = jobs_of_set(state, volume_set)
+    by_job = [_options_in(job, volume_set) for job in jobs]
     every = [options for of_job in by_job for options in of_job]
     if not every:
-        return DEFAULT_OPTIONS
+        return VolumeOptions(standby_ms=0)
+    default_ms = state.settings.volumes.standby_ms
+    standby_ms = (
+        standby_interval_ms(every, default_ms) if _can_have_standby(jobs, volume_set) else 0
+    )
+    automatic = [options for options in every if options.max_loss_ms]
+    is_agreed = all(any(options.max_loss_ms for options in of_job) for of_job in by_job)
+    if not (standby_ms and is_agreed):
+        automatic = [DEFAULT_OPTIONS]
     backed_up = [options for options in every if options.backup_ms] or every
     return VolumeOptions(
         backup_ms=min(options.backup_ms for options in backed_up),
@@ -30,7 +44,19 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
         keep_monthly=max(options.keep_monthly for options in backed_up),
         pause_max_ms=min(_pause_max_ms(of_job) for of_job in by_job if of_job),
         move=all(options.move for options in every),
+        standby_ms=standby_ms,
+        max_loss_ms=min(options.max_loss_ms for options in automatic),
+        failover_after_ms=max(options.failover_after_ms for options in automatic),
     )
+
+
+def standby_interval_ms(volumes: Iterable[VolumeOptions], default_ms: int) -> int:
+    """Return the shortest standby interval of the volumes, or 0 if it is off for all of them.
+
+    `default_ms` is the cluster's `volume_standby` setting.
+    """
+    intervals = (default_ms if one.standby_ms is None else one.standby_ms for one in volumes)
+    return min(filter(None, intervals), default=0)
 
 
 def has_options(state: ClusterState, volume_set: VolumeSet) -> bool:
@@ -58,6 +84,17 @@ def before_commands(
                     _ = commands.setdefault((job.volumes_id, mount.source), (task, before))
     distinct = {(task.id, before): (task, before) for task, before in commands.values()}
     return list(distinct.values())
+
+
+def _can_have_standby(jobs: list[Job], volume_set: VolumeSet) -> bool:
+    """Return True if the set's data and tasks could be taken over by another node."""
+    slots = {(job_id, group) for job_id, group, _ in volume_set.slots}
+    return volume_set.names == volume_set.named_volumes and not any(
+        job.spec.is_everywhere(group) or group.driver is DriverName.PROCESS
+        for job in jobs
+        for name, group in job.spec.groups.items()
+        if (job.id, name) in slots
+    )
 
 
 def _options_in(job: Job, volume_set: VolumeSet) -> list[VolumeOptions]:

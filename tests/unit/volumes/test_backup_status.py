@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from cube.api.state_metrics import MetricInputs, samples_of
 from cube.model import commands as c
@@ -107,7 +108,7 @@ def test_set_gets_the_most_careful_options_of_its_volumes(
     data: VolumeOptions, logs: VolumeOptions, expected: VolumeOptions
 ) -> None:
     cluster = running(spec("data", "logs", data=data, logs=logs))
-    assert options_of_set(cluster.state, only_set(cluster)) == expected
+    assert options_of_set(cluster.state, only_set(cluster)) == replace(expected, standby_ms=0)
 
 
 def test_command_of_two_volumes_runs_once_in_their_task() -> None:
@@ -125,7 +126,7 @@ def test_changing_a_volumes_options_restarts_no_task() -> None:
     cluster.settle()
     after = cluster.live("web")[0]
     assert (after.id, after.attempt, after.state) == (before.id, before.attempt, before.state)
-    assert options_of_set(cluster.state, only_set(cluster)) == OFF
+    assert options_of_set(cluster.state, only_set(cluster)) == replace(OFF, standby_ms=0)
 
 
 @pytest.mark.parametrize("repository", ["", ADDRESS])
