@@ -27,6 +27,8 @@ tests/support/builders.py builds the jobs, groups and nodes that the fakes work 
   ----------                                ---
   the replicated log                        FakeLog                     log.py
   a node's volumes and backups, for the API FakeLocalVolumes            local_volumes.py
+  a node's Docker volumes                   FakeVolumeDisk              standbys.py
+  a standby's transfer                      FakeStandbyTransfer         standbys.py
   a node's failed attempts                  FakeFailures                failures.py
   datagrams                                 MemoryNet                   memory_net.py
   datagram encryption                       PlainSeal                   plain_seal.py

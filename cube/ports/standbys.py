@@ -1,0 +1,39 @@
+"""The interface for filling the copies of a standby on its target node."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+import msgspec
+
+
+class RoundResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The figures of a successful round. `size_bytes` is 0 if the volumes hold nothing."""
+
+    size_bytes: int = 0
+    sent_bytes: int = 0
+    freeze_ms: int = 0
+
+
+class StandbyTransfer(Protocol):
+    """The receiving end of one standby, which pulls the volumes from the source node.
+
+    A round calls prepare() and then fill() with the same `copy_id`, whose Docker volumes must exist.
+    It writes to no other volumes. Both methods raise only VolumeFailed, give up if the source stalls,
+    and have stopped writing when they raise or are cancelled. The next round may follow any failure.
+    """
+
+    async def prepare(self, copy_id: str) -> None:
+        """Check the free space on both nodes, and do the work that needs no freeze."""
+        ...
+
+    async def fill(self, copy_id: str) -> RoundResult:
+        """Make the copy identical to the source's volumes at one instant, and flush it to disk.
+
+        That instant is later than the start of this call.
+        """
+        ...
+
+    async def close(self) -> None:
+        """Release the connection, the helper containers and the source's staging copy."""
+        ...

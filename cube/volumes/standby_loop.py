@@ -1,0 +1,278 @@
+"""Refresh the standbys whose target is this node. See cube.model.storage.standbys.
+
+A round writes only to the spare. A proposal whose outcome is unknown could still turn the spare into
+the good copy, so the loop writes only while the standby's latest round is one that it saw accepted.
+Otherwise it first records an empty round, which makes all earlier proposals invalid.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, field
+from typing import cast
+
+from cube.asyncutil.timeouts import within
+from cube.asyncutil.turns import Turns
+from cube.cluster.proposer import Propose
+from cube.cluster.state_feed import States
+from cube.model.cluster import ClusterState
+from cube.model.commands import Body
+from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable, VolumeFailed
+from cube.model.ids import NodeId
+from cube.model.outcome import Done
+from cube.model.storage.operations import DETAIL_CHARS_MAX, VolumeFailure, engine_name
+from cube.model.storage.standbys import RecordStandbyRound, Standby, StandbyCopy
+from cube.model.volume_options import options_of_set
+from cube.model.volume_sets import tasks_of_set
+from cube.ports.clock import Clock
+from cube.ports.standbys import StandbyTransfer
+from cube.ports.volumes import VolumeDisk
+from cube.volumes.core import standby_rounds as rounds
+from cube.volumes.core.moves import app_of_volume
+from cube.volumes.moves import PULL_TIMEOUT_S, PullImage
+
+POLL_S = 2.0  # how often a waiting standby rereads its options, or retries an empty round
+IMAGE_POLL_S = 5.0
+PULL_RETRY_MS = 60_000
+PULL_AGAIN_MS = 3_600_000  # an image that no container uses may have been pruned
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass
+class _Pace:
+    """The timing of one standby's rounds. It outlives the interruptions of its rounds."""
+
+    ended_ms: int | None = None  # monotonic
+    took_ms: int = 0
+    # One future for each call of refresh(). It is cancelled if no round can be expected.
+    requests: list[asyncio.Future[None]] = field(default_factory=list)
+    wake: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class StandbyLoop:
+    """A loop that runs the rounds of each standby in an asyncio task, and pulls its tasks' images.
+
+    `clock` gives cluster time. `disk` and `transfer` return the adapters, and may raise VolumeFailed.
+    """
+
+    def __init__(
+        self,
+        *,
+        node_id: NodeId,
+        states: States,
+        caught_up: asyncio.Event,
+        clock: Clock,
+        propose: Propose,
+        disk: Callable[[], VolumeDisk],
+        transfer: Callable[[Standby], StandbyTransfer],
+        pull_image: PullImage,
+    ) -> None:
+        self._node_id, self._states, self._caught_up = node_id, states, caught_up
+        self._clock, self._propose = clock, propose
+        self._disk, self._transfer, self._pull_image = disk, transfer, pull_image
+        self._turns = Turns(
+            recent_max=rounds.RECENT_ROUNDS_MAX, total_max=rounds.ROUNDS_MAX, turn_s=rounds.TURN_S
+        )
+        self._pulling = asyncio.Semaphore(rounds.RECENT_ROUNDS_MAX)
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._stopping: set[str] = set()  # the ids of the tasks that have been cancelled
+        self._paces: dict[str, _Pace] = {}
+        self._read: list[str] = []  # the copy id of each open reading() block
+
+    def is_running(self, standby_id: str) -> bool:
+        """Return True while this node's rounds may still use the standby's Docker volumes."""
+        return standby_id in self._tasks and not self._tasks[standby_id].done()
+
+    @contextlib.asynccontextmanager
+    async def reading(self, standby_id: str) -> AsyncIterator[StandbyCopy | None]:
+        """Yield the standby's good copy if it is on this node, and keep rounds from writing to it.
+
+        At most one more round completes during the block, so a long block makes the standby late.
+        """
+        standby = self._states.state.storage.standby(standby_id)
+        if standby is None or standby.copy is None or standby.copy.node_id != self._node_id:
+            yield None
+            return
+        self._read.append(standby.copy.copy_id)
+        try:
+            yield standby.copy
+        finally:
+            self._read.remove(standby.copy.copy_id)
+
+    async def refresh(self, standby_id: str) -> bool:
+        """Run a round as soon as possible. Return True if one began after this call and succeeded.
+
+        Return False at once if the standby is failing, or if its rounds are not running here.
+        """
+        standby = self._states.state.storage.standby(standby_id)
+        if standby is None or standby.failure is not None or not self.is_running(standby_id):
+            return False
+        pace, request = self._paces[standby_id], asyncio.get_running_loop().create_future()
+        pace.requests.append(request)
+        pace.wake.set()
+        ended = [request, self._tasks[standby_id]]
+        await asyncio.wait(ended, return_when=asyncio.FIRST_COMPLETED)
+        return request.done() and not request.cancelled()
+
+    async def run(self) -> None:
+        await self._caught_up.wait()
+        async with asyncio.TaskGroup() as group:
+            while True:
+                state = self._states.state
+                self._reconcile(state, group)
+                if self._stopping:
+                    await within(POLL_S, self._states.changed(state.index))
+                else:
+                    await self._states.changed(state.index)
+
+    def _reconcile(self, state: ClusterState, group: asyncio.TaskGroup) -> None:
+        own = [one for one in state.storage.standbys if one.target == self._node_id]
+        wanted = [one.id for one in own if rounds.may_run(state, one)]
+        self._tasks = {id_: task for id_, task in self._tasks.items() if not task.done()}
+        self._stopping.intersection_update(self._tasks)
+        self._paces = {one.id: self._paces.get(one.id) or _Pace() for one in own}
+        for id_, task in self._tasks.items():
+            if id_ not in wanted and id_ not in self._stopping:
+                self._stopping.add(id_)
+                task.cancel()
+        for id_ in wanted:
+            if id_ not in self._tasks:  # a cancelled task must stop writing first
+                work = self._keep_fresh(id_, self._paces[id_])
+                self._tasks[id_] = group.create_task(work, name=f"standby-{id_}")
+
+    async def _keep_fresh(self, id_: str, pace: _Pace) -> None:
+        async with asyncio.TaskGroup() as group, contextlib.AsyncExitStack() as stack:
+            group.create_task(self._keep_images(id_))
+            transfer: StandbyTransfer | None = None
+
+            def connect(standby: Standby) -> StandbyTransfer:
+                nonlocal transfer
+                if transfer is None:
+                    transfer = self._transfer(standby)
+                    stack.push_async_callback(transfer.close)
+                return transfer
+
+            accepted = None  # the number of the last round that this task saw accepted
+            while True:
+                pace.wake.clear()
+                standby = self._states.state.storage.standby(id_)
+                wait_s = None if standby is None else self._wait_s(standby, pace)
+                if standby is None or wait_s is None:
+                    _answer(pace.requests, is_done=False)
+                    if transfer is not None:  # its containers would block the volumes' deletion
+                        await transfer.close()
+                    await asyncio.sleep(POLL_S)
+                elif wait_s > 0:
+                    await within(min(wait_s, POLL_S), pace.wake.wait())
+                elif standby.round == accepted:
+                    accepted = await self._run_round(standby, pace, connect)
+                else:
+                    accepted = await self._record(
+                        RecordStandbyRound(id=id_, round=standby.round + 1)
+                    )
+                    if accepted is None:
+                        await asyncio.sleep(POLL_S)
+
+    def _wait_s(self, standby: Standby, pace: _Pace) -> float | None:
+        """Return the time until the next round, or None if no round is wanted."""
+        state = self._states.state
+        if (volume_set := rounds.copied_set(state, standby)) is None:
+            return None
+        if standby.spare_id in self._read:
+            return POLL_S
+        if pace.ended_ms is None or pace.requests:
+            return 0
+        options = options_of_set(state, volume_set)
+        gap_ms = rounds.round_gap_ms(
+            standby,
+            interval_ms=options.standby_ms or 0,
+            pause_max_ms=options.pause_max_ms,
+            took_ms=pace.took_ms,
+        )
+        return (pace.ended_ms + gap_ms - self._clock.monotonic_ms()) / 1000
+
+    async def _run_round(
+        self, standby: Standby, pace: _Pace, connect: Callable[[Standby], StandbyTransfer]
+    ) -> int | None:
+        """Fill the spare and record the result. Return the round's number if it was accepted."""
+        number, began_ms = standby.round + 1, self._clock.monotonic_ms()
+        requests, pace.requests = pace.requests, []
+        try:
+            async with self._turns.take():
+                record = await self._fill(standby, connect(standby))
+        except VolumeFailed as error:
+            failure = VolumeFailure(error.failure.code, error.failure.detail[:DETAIL_CHARS_MAX])
+            if failure != standby.failure:
+                _log.warning("standby_round_failed id=%s cause=%r", standby.id, str(error))
+            record = RecordStandbyRound(id=standby.id, round=number, failure=failure)
+        accepted = await self._record(record)
+        pace.ended_ms = self._clock.monotonic_ms()
+        pace.took_ms = pace.ended_ms - began_ms
+        _answer(requests, is_done=accepted is not None and record.copy is not None)
+        if record.failure is not None:
+            _answer(pace.requests, is_done=False)
+        return accepted
+
+    async def _fill(self, standby: Standby, transfer: StandbyTransfer) -> RecordStandbyRound:
+        # If the good copy was deleted by hand, it must stay missing, or it would pass for empty.
+        copy_id = standby.spare_id
+        for name in standby.names:
+            app = app_of_volume(self._states.state, name)
+            await self._disk().create(engine_name(name, copy_id), app)
+        await transfer.prepare(copy_id)
+        at_ms, began_ms = self._clock.now_ms(), self._clock.monotonic_ms()
+        result = await transfer.fill(copy_id)
+        copy = StandbyCopy(
+            node_id=self._node_id,
+            copy_id=copy_id,
+            at_ms=at_ms,
+            size_bytes=result.size_bytes,
+            sent_bytes=result.sent_bytes,
+            freeze_ms=result.freeze_ms,
+        )
+        age_ms = self._clock.monotonic_ms() - began_ms
+        return RecordStandbyRound(id=standby.id, round=standby.round + 1, copy=copy, age_ms=age_ms)
+
+    async def _record(self, record: RecordStandbyRound) -> int | None:
+        """Propose the record. Return its number if it is known to have been accepted."""
+        try:
+            proposed = await self._propose(cast("Body", record), actor=f"node:{self._node_id}")
+        except (Unavailable, OutcomeUnknown) as error:
+            _log.debug("standby_round_unrecorded id=%s cause=%s", record.id, error)
+            return None
+        return record.round if isinstance(proposed.outcome, Done) else None
+
+    async def _keep_images(self, id_: str) -> None:
+        """Pull the images of the set's tasks, so that a failover does not have to wait for them."""
+        due_ms: dict[tuple[str, str, int], int] = {}
+        while True:
+            state = self._states.state
+            standby = state.storage.standby(id_)
+            volume_set = None if standby is None else rounds.copied_set(state, standby)
+            found = [] if volume_set is None else tasks_of_set(state, volume_set)
+            tasks = {(task.job_id, task.group, task.version): task for task in found if task.live}
+            due_ms = {key: due_ms.get(key, self._clock.monotonic_ms()) for key in tasks}
+            for key, task in tasks.items():
+                if due_ms[key] > self._clock.monotonic_ms():
+                    continue
+                try:
+                    async with self._pulling, asyncio.timeout(PULL_TIMEOUT_S):
+                        await self._pull_image(state, task)
+                except (DriverFailed, TimeoutError) as error:
+                    _log.info("standby_image_not_pulled task=%s cause=%r", task.name, str(error))
+                    due_ms[key] = self._clock.monotonic_ms() + PULL_RETRY_MS
+                else:
+                    due_ms[key] = self._clock.monotonic_ms() + PULL_AGAIN_MS
+            await asyncio.sleep(IMAGE_POLL_S)
+
+
+def _answer(requests: list[asyncio.Future[None]], *, is_done: bool) -> None:
+    while requests:
+        if is_done:
+            requests.pop().set_result(None)
+        else:
+            requests.pop().cancel()

@@ -1,0 +1,85 @@
+"""Fakes of a node's Docker volumes and of a standby's transfer, which keep files in memory."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field
+
+from cube.model.errors import VolumeFailed
+from cube.model.storage.operations import FailureCode, engine_name
+from cube.model.storage.standbys import Standby
+from cube.ports.standbys import RoundResult
+from cube.ports.volumes import VolumeUsage
+
+Files = dict[str, bytes]  # by path
+TORN: Files = {"torn": b"a round was writing here"}
+
+
+@dataclass
+class FakeVolumeDisk:
+    """A fake VolumeDisk. `volumes` holds the files of each volume, by Docker name."""
+
+    volumes: dict[str, Files] = field(default_factory=dict)
+    free: int = 10 << 30
+
+    async def names(self) -> list[str]:
+        return sorted(self.volumes)
+
+    async def usage(self, name: str) -> VolumeUsage | None:
+        files = self.volumes.get(name)
+        return None if files is None else VolumeUsage(sum(map(len, files.values())), len(files))
+
+    async def free_bytes(self) -> int:
+        return self.free
+
+    async def create(self, name: str, app: str = "") -> None:
+        self.volumes.setdefault(name, {})
+
+    async def remove(self, name: str) -> None:
+        self.volumes.pop(name, None)
+
+    async def is_in_use(self, name: str) -> bool:
+        return False
+
+
+@dataclass
+class FakeStandbyTransfer:
+    """A fake StandbyTransfer between two fake disks.
+
+    The copy holds TORN for `fill_s` during each round. If `failure` is set, fill() then raises it.
+    """
+
+    standby: Standby
+    source: FakeVolumeDisk
+    target: FakeVolumeDisk
+    fill_s: float = 0.0
+    freeze_ms: int = 1
+    failure: VolumeFailed | None = None
+    is_open: bool = False
+
+    async def prepare(self, copy_id: str) -> None:
+        self._read(copy_id)
+        self.is_open = True
+
+    async def fill(self, copy_id: str) -> RoundResult:
+        found = self._read(copy_id)
+        self.target.volumes.update({name: dict(TORN) for name in found})
+        await asyncio.sleep(self.fill_s)
+        if self.failure is not None:
+            raise self.failure
+        self.target.volumes.update(found)
+        size_bytes = sum(len(data) for files in found.values() for data in files.values())
+        return RoundResult(size_bytes=size_bytes, sent_bytes=size_bytes, freeze_ms=self.freeze_ms)
+
+    async def close(self) -> None:
+        self.is_open = False
+
+    def _read(self, copy_id: str) -> dict[str, Files]:
+        """Return the source's files, by the Docker name that they get on the target."""
+        found = {}
+        for name, source_id in zip(self.standby.names, self.standby.source_copy_ids, strict=True):
+            files = self.source.volumes.get(engine_name(name, source_id))
+            if files is None or engine_name(name, copy_id) not in self.target.volumes:
+                raise VolumeFailed(FailureCode.NO_DATA, name)
+            found[engine_name(name, copy_id)] = dict(files)
+        return found
