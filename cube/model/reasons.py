@@ -37,6 +37,7 @@ class StopReason(enum.StrEnum):
     PARTNER_MOVED = "partner_moved"
     VOLUME_MOVED = "volume_moved"
     VOLUME_RESTORED = "volume_restored"
+    VOLUME_FAILED_OVER = "volume_failed_over"
     NOT_ELIGIBLE = "not_eligible"
     GROUP_REMOVED = "group_removed"
     TASK_STOPPED = "task_stopped"  # a user stopped the task
@@ -138,3 +139,7 @@ def with_exit_code(message: str, exit_code: int | None, reason: str) -> str:
 def cause_in(message: str) -> str:
     """Strip the restart details from a task's message and return the original cause."""
     return _RESTART_SUFFIX.sub("", message.removeprefix(_RESTARTED))
+
+
+# The reasons after which a slot's earlier failures no longer count, because it has other data.
+DATA_REPLACED = (StopReason.VOLUME_RESTORED, StopReason.VOLUME_FAILED_OVER)

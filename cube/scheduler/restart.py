@@ -18,7 +18,7 @@ from cube.model.diagnostics.refusals import PORT_TAKEN, TRANSIENT
 from cube.model.ids import NodeId
 from cube.model.job import GroupSpec, JobType, RestartCondition
 from cube.model.lifecycle import PARTITIONED, UNHEALTHY, Desired, NodeStatus, TaskState
-from cube.model.reasons import StopReason
+from cube.model.reasons import DATA_REPLACED, StopReason
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 from cube.scheduler import filters
@@ -143,7 +143,7 @@ def slot_history(
             return SlotHistory(Next.DONE, last=last)
         return SlotHistory(Next.PLACE, last=last)  # earlier failures belong to a different version
     match last.state:
-        case _ if last.stop_reason is StopReason.VOLUME_RESTORED:
+        case _ if last.stop_reason in DATA_REPLACED:
             return SlotHistory(Next.PLACE, last=last)  # earlier failures belong to other data
         case TaskState.LOST:
             return _after_loss(last, nodes.get(last.node_id), now_ms)

@@ -27,6 +27,13 @@ from cube.model.storage.operations import (
     RecordRepositoryCheck,
     StartVolumeOperation,
 )
+from cube.model.storage.standbys import (
+    AcknowledgeFailover,
+    AssignStandby,
+    EndStandby,
+    FenceFailover,
+    RecordStandbyRound,
+)
 from cube.model.storage.volumes import RelocateVolume
 from cube.model.units import format_size
 from cube.statemachine.actors import announce, announce_leader
@@ -37,6 +44,7 @@ from cube.statemachine.handlers import (
     backup_repository,
     certificates,
     deployments,
+    failovers,
     jobs,
     join_tokens,
     levels,
@@ -50,6 +58,7 @@ from cube.statemachine.handlers import (
     repositories,
     rotation,
     runs,
+    standbys,
     stored,
     tasks,
     timekeeping,
@@ -134,6 +143,11 @@ _ClusterCommand = (
     | c.NotifyCommand
     | c.PushImage
     | c.RemoveImage
+    | AssignStandby
+    | EndStandby
+    | RecordStandbyRound
+    | FenceFailover
+    | AcknowledgeFailover
 )
 
 
@@ -225,6 +239,10 @@ def _dispatch_cluster_command(draft: Draft, body: _ClusterCommand) -> Outcome:
             return notifications.change(draft, body)
         case c.PushImage() | c.RemoveImage():
             return repositories.change(draft, body)
+        case AssignStandby() | EndStandby() | RecordStandbyRound():
+            return standbys.change(draft, body)
+        case FenceFailover() | AcknowledgeFailover():
+            return failovers.change(draft, body)
         case c.InitCluster():
             return _init(draft, body)
         case c.ChangeSettings():

@@ -11,6 +11,7 @@ from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.storage.operations import (
     FailureCode,
+    OperationKind,
     OperationStep,
     StartVolumeOperation,
     VolumeFailure,
@@ -127,6 +128,7 @@ class HoldWatchdog:
                 operation.request
                 for operation in state.storage.operations
                 if operation.step is OperationStep.HOLDING
+                and operation.request.kind is OperationKind.MOVE
                 and operation.request.source == self._node_id
             ]
             idle = [request for request in holding if not self._is_serving(request.id)]

@@ -94,6 +94,13 @@ from cube.model.storage.operations import (
     RecordRepositoryCheck,
     StartVolumeOperation,
 )
+from cube.model.storage.standbys import (
+    AcknowledgeFailover,
+    AssignStandby,
+    EndStandby,
+    FenceFailover,
+    RecordStandbyRound,
+)
 from cube.model.storage.volumes import RelocateVolume
 
 __all__ = [
@@ -186,6 +193,11 @@ Body = (
     | StartVolumeOperation
     | AdvanceVolumeOperation
     | ForgetVolumeCopy
+    | AssignStandby
+    | EndStandby
+    | RecordStandbyRound
+    | FenceFailover
+    | AcknowledgeFailover
     | ClaimRepository
     | RecordNewRepository
     | RecordRepositoryCheck

@@ -27,6 +27,11 @@ _TEXTS = {
     FailureCode.CANCELLED: ("it was cancelled", "{again}"),
     FailureCode.NODE_DOWN: ("node {detail} went down", "cube node show {detail}\n{again}"),
     FailureCode.INTERRUPTED: ("the agent on {detail} restarted", "{again}"),
+    FailureCode.NODE_RETURNED: ("node {detail} came back, so nothing was lost", "cube volume ls"),
+    FailureCode.NEEDS_CONSENT: (
+        "more than max_loss could be lost, or an old task could still be running",
+        "{again}",
+    ),
     FailureCode.JOB_CHANGED: ("the job changed, and its tasks now use other volumes", "{again}"),
     FailureCode.TARGET_UNFIT: ("{node} {detail}", "cube node show {node}"),
     FailureCode.BATCH_RUNNING: ("{detail} is using the volume and has not finished", "{again}"),

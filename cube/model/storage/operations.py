@@ -8,6 +8,7 @@ copy has its own Docker name, so a task cannot start on an outdated or unfinishe
 from __future__ import annotations
 
 import enum
+import re
 
 import msgspec
 
@@ -18,6 +19,7 @@ COPY_SEPARATOR = ".cube-"  # a move or restore creates a Docker volume named NAM
 ORIGINAL_SUFFIX = f"{COPY_SEPARATOR}original"
 # The names of a backup's temporary Docker volumes begin with this prefix and the node's id.
 STAGING_PREFIX = "cube-staging-"
+ID_PATTERN = re.compile(r"[a-z0-9]{6,32}")  # the id of an operation or a standby
 ACTIVE_OPERATIONS_MAX = 100
 OWNER_BACKUPS_MAX = 2  # running backups of one application, or of a job without one, on a node
 # The limits on running backups in the whole cluster. They leave room for moves and restores, and
@@ -25,7 +27,8 @@ OWNER_BACKUPS_MAX = 2  # running backups of one application, or of a job without
 ACTIVE_BACKUPS_MAX = 80
 OWNER_ACTIVE_BACKUPS_MAX = 20
 FINISHED_OPERATIONS_MAX = 50  # applies separately to backups, which any deployer can start
-SET_ASIDE_MAX = 10_000  # beyond this, the oldest records are dropped, but their data stays on disk
+# Beyond this, the oldest records are dropped, except those of failovers. Their data stays on disk.
+SET_ASIDE_MAX = 10_000
 # maximum number of volumes that were restored under a new name but never mounted
 UNASSIGNED_MAX = 1_000
 SAFE_REPOSITORIES_MAX = 100  # the oldest ids are dropped first, and then count as exposed
@@ -60,6 +63,8 @@ class FailureCode(enum.StrEnum):
     NODE_DOWN = "node_down"  # the name of the node that went down
     INTERRUPTED = "interrupted"  # the name of the node whose agent restarted
     NODE_RETURNED = "node_returned"  # the name of the node that came back during a failover
+    # no detail; an automatic failover could lose more than max_loss, or an old task may still run
+    NEEDS_CONSENT = "needs_consent"
     JOB_CHANGED = "job_changed"  # no detail; the job's tasks now mount different volumes
     TARGET_UNFIT = "target_unfit"  # the explain.Obstacle code that rules out the target node
     BATCH_RUNNING = "batch_running"  # the name of the task that a move would interrupt
@@ -242,7 +247,7 @@ class AdvanceVolumeOperation(msgspec.Struct, frozen=True, tag="volume_step"):
 
 
 class ForgetVolumeCopy(msgspec.Struct, frozen=True, tag="volume_forget"):
-    """A command to drop the record of a set-aside Docker volume that has been deleted."""
+    """A command to drop the record of a set-aside or discarded Docker volume after its deletion."""
 
     node_id: NodeId
     engine_name: str

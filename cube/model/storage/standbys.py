@@ -16,13 +16,19 @@ from cube.model.storage.operations import VolumeFailure, engine_name
 STANDBYS_MAX = 1_000
 DISCARDED_MAX = 10_000  # beyond this, the oldest records are dropped, but their data stays on disk
 ACKNOWLEDGED_FAILOVERS_MAX = 50
+FAILOVERS_MAX = (
+    2_000  # no failover starts beyond this, because unacknowledged ones are never dropped
+)
 INTERVAL_MS_MIN = 10_000
 MISSED_ROUNDS_MAX = 3  # a standby that has missed this many rounds is reported as late
 REPLACE_AFTER_MS = 600_000  # how long a standby may be down or failing before another is chosen
 
 
 class StandbyCopy(msgspec.Struct, frozen=True, kw_only=True):
-    """A complete, flushed copy of a volume set. It has every write that was made before `at_ms`."""
+    """A complete, flushed copy of the volumes `names`. It has every write made before `at_ms`.
+
+    The state machine sets `names`. After a job has added a volume, they are only a part of the set.
+    """
 
     node_id: NodeId
     copy_id: str  # the suffix of the Docker volumes' names
@@ -30,13 +36,15 @@ class StandbyCopy(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int = 0
     sent_bytes: int = 0
     freeze_ms: int = 0
+    names: tuple[str, ...] = ()
 
 
 class Standby(msgspec.Struct, frozen=True, kw_only=True):
     """The standby of the volumes `names`, which are on the node `source`.
 
-    - `id`: random, and new whenever `target` or the set's current copies change.
-    - `source_copy_ids`: VolumeData.copy_id of each volume. The standby ends when they change.
+    - `id`: random, and new with each AssignStandby.
+    - `source_copy_ids`: VolumeData.copy_id of each volume. A volume leaves `names` when its id
+      changes or the volume is removed, and the standby ends with its last volume.
     - `round`: the number of the last recorded round, whether or not it succeeded.
     - `copy`: the last good copy. After `target` has changed, it stays on the previous
       target until the new one has completed a round.
@@ -65,6 +73,18 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
         first, second = self.copy_ids
         return second if self.copy is not None and self.copy.copy_id == first else first
 
+    @property
+    def has_own_copy(self) -> bool:
+        """Return True if a round has succeeded since the standby was assigned to `target`."""
+        return self.copy is not None and self.copy.copy_id in self.copy_ids
+
+    def docker_volumes(self) -> list[tuple[NodeId, str, str]]:
+        """Return the node, volume name and copy id of each Docker volume that the standby may have."""
+        found = [(self.target, name, copy_id) for name in self.names for copy_id in self.copy_ids]
+        if self.copy is not None and not self.has_own_copy:
+            found += [(self.copy.node_id, name, self.copy.copy_id) for name in self.copy.names]
+        return found
+
 
 class DiscardedCopy(msgspec.Struct, frozen=True, kw_only=True):
     """A Docker volume of a standby that has ended. Its node deletes it (see ForgetVolumeCopy)."""
@@ -82,7 +102,8 @@ class Failover(msgspec.Struct, frozen=True, kw_only=True):
     """A finished failover, which gave up the writes made after `good_until_ms`.
 
     `id` is the operation's id. `last_seen_ms` is no earlier than the old node's last heartbeat.
-    `stopped_by_ms` is when its tasks had certainly stopped, or 0 if one of them had no lease.
+    `stopped_by_ms` is when its tasks had certainly stopped, or 0 if one of them had no lease
+    or the node had been removed. `series` has the VolumeData.series of each volume.
     """
 
     id: str
@@ -97,6 +118,7 @@ class Failover(msgspec.Struct, frozen=True, kw_only=True):
     stopped_by_ms: int = 0
     is_automatic: bool = False
     is_acknowledged: bool = False
+    series: tuple[str, ...] = ()
 
 
 class AssignStandby(msgspec.Struct, frozen=True, kw_only=True, tag="standby_assign"):

@@ -6,6 +6,7 @@ import msgspec
 
 from cube.model.ids import NodeId
 from cube.model.storage.operations import (
+    OperationKind,
     OperationStep,
     RepositoryCheck,
     RepositoryClaim,
@@ -51,11 +52,20 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
         found = (one for one in self.standbys if one.source == node_id and name in one.names)
         return next(found, None)
 
+    def failover_of(self, standby: Standby) -> VolumeOperation | None:
+        """Return the active failover of one of the standby's volumes, if there is one."""
+        for operation in self.active():
+            request = operation.request
+            is_failover = (request.kind, request.source) == (OperationKind.FAILOVER, standby.source)
+            if is_failover and not set(request.names).isdisjoint(standby.names):
+                return operation
+        return None
+
     def active(self) -> list[VolumeOperation]:
         return [operation for operation in self.operations if operation.is_active]
 
     def held_names(self, node_id: NodeId) -> frozenset[str]:
-        """Return the node's volumes whose tasks must stay stopped for the final pass of a move."""
+        """Return the node's volumes whose tasks must stay stopped for a move or a failover."""
         return frozenset(
             name
             for operation in self.operations

@@ -374,6 +374,8 @@ def _describe_stop_reason(reason: StopReason, text: str) -> str:
             return "its volume has moved"
         case StopReason.VOLUME_RESTORED:
             return "its volume was restored"
+        case StopReason.VOLUME_FAILED_OVER:
+            return "its volume has failed over"
         case StopReason.NOT_ELIGIBLE:
             return "its node no longer fits"
         case StopReason.GROUP_REMOVED:

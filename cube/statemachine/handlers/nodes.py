@@ -21,7 +21,11 @@ from cube.statemachine.handlers.network import node_number
 from cube.statemachine.handlers.node_address import change_address
 from cube.statemachine.handlers.tasks import lose
 from cube.statemachine.handlers.trust import ban
-from cube.statemachine.handlers.volume_operations import cancel_drain_moves, fail_operations_of
+from cube.statemachine.handlers.volume_operations import (
+    cancel_drain_moves,
+    fail_failovers_from,
+    fail_operations_of,
+)
 from cube.statemachine.handlers.volumes import mark_volumes_lost, prune_copies
 
 NODES_MAX = 10_000  # maximum number of nodes per cluster; the scheduler is benchmarked at this size
@@ -139,6 +143,8 @@ def set_status(draft: Draft, body: c.SetNodeStatus) -> Outcome:
         for task in draft.tasks_of_node(node.id):
             if not task.ended:
                 lose(draft, task, f"node_{body.status}")
+    else:
+        fail_failovers_from(draft, node)
     return Done()
 
 

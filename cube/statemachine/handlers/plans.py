@@ -17,7 +17,7 @@ from cube.model.outcome import (
     Rejected,
     RejectReason,
 )
-from cube.model.reasons import StopReason
+from cube.model.reasons import DATA_REPLACED, StopReason
 from cube.model.resources import Resources
 from cube.model.task import HistoryEntry, Task, TaskPort
 from cube.statemachine.draft import Draft
@@ -267,7 +267,7 @@ def _reschedules(before: list[Task], counts_on: bool) -> int:
     if not ended:
         return 0
     newest = max(ended, key=lambda task: (task.created_at_ms, task.id))
-    if newest.stop_reason is StopReason.VOLUME_RESTORED:
+    if newest.stop_reason in DATA_REPLACED:
         return 0
     if counts_on and newest.state is TaskState.REJECTED:
         return newest.reschedules

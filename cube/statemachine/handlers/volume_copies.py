@@ -8,13 +8,18 @@ empty one.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection
 
 import msgspec
 
 from cube.model.ids import NodeId
-from cube.model.storage.operations import VolumeData, data_key
-from cube.model.storage.volumes import Volume
+from cube.model.storage.operations import (
+    SET_ASIDE_MAX,
+    OperationKind,
+    SetAsideCopy,
+    VolumeData,
+    data_key,
+)
 from cube.model.volume_claims import everywhere_claims
 from cube.statemachine.draft import Draft
 
@@ -42,6 +47,16 @@ def put_placeholder(draft: Draft, node_id: NodeId, name: str, unique: str) -> No
     put_data(draft, VolumeData(node_id=node_id, name=name, series=series, copy_id=copy_id))
 
 
+def set_aside(draft: Draft, copy: SetAsideCopy) -> None:
+    copies = [*draft.storage.set_aside, copy]
+    if len(copies) > SET_ASIDE_MAX:
+        # The writes that a failover gave up exist nowhere else, so their record is never dropped.
+        others = (one for one in copies if one.replaced_by is not OperationKind.FAILOVER)
+        if oldest := next(others, None):
+            copies.remove(oldest)
+    draft.storage = msgspec.structs.replace(draft.storage, set_aside=tuple(copies))
+
+
 def hand_over(draft: Draft, name: str, source: NodeId, target: NodeId) -> None:
     """Reassign a Docker volume from `source` to `target`, for example after a host rejoins."""
     data = msgspec.structs.replace(draft.storage.data_of(source, name), node_id=target)
@@ -63,24 +78,23 @@ def keep_moved_copies(draft: Draft, name: str) -> None:
         draft.storage = msgspec.structs.replace(draft.storage, set_aside=copies)
 
 
-def prune(draft: Draft, volumes: Iterable[Volume]) -> None:
-    """Drop the unneeded records of Docker volumes. `volumes` must hold every Volume record.
+def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:
+    """Drop the unneeded records of Docker volumes.
 
-    A record is kept if a Volume refers to it, if it describes data on a node's disk, or if it is a
-    placeholder that is still needed.
+    `recorded` holds the node and name of every Volume record. A record is kept if a Volume refers
+    to it, if it describes data on a node's disk, or if it is a placeholder that is still needed.
     """
     storage = draft.storage
     if not storage.data and not storage.set_aside:
         return
-    recorded = {(volume.node_id, volume.name) for volume in volumes}
-    set_aside = tuple(copy for copy in storage.set_aside if draft.node(copy.node_id) is not None)
+    aside = tuple(copy for copy in storage.set_aside if draft.node(copy.node_id) is not None)
     in_use = {
         key: data
         for key, data in storage.data.items()
         if (data.node_id, data.name) in recorded
         or (data.must_exist and draft.node(data.node_id) is not None)
     }
-    hidden = {(copy.node_id, copy.name) for copy in set_aside if not copy.copy_id}
+    hidden = {(copy.node_id, copy.name) for copy in aside if not copy.copy_id}
     series = {(data.series, data.name) for data in in_use.values()}
     mounted = everywhere_claims(draft.base)
 
@@ -92,5 +106,5 @@ def prune(draft: Draft, volumes: Iterable[Volume]) -> None:
     kept = {
         key: one for key, one in storage.data.items() if key in in_use or is_needed_placeholder(one)
     }
-    if (len(kept), len(set_aside)) != (len(storage.data), len(storage.set_aside)):
-        draft.storage = msgspec.structs.replace(storage, data=kept, set_aside=set_aside)
+    if (len(kept), len(aside)) != (len(storage.data), len(storage.set_aside)):
+        draft.storage = msgspec.structs.replace(storage, data=kept, set_aside=aside)

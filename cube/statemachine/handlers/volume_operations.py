@@ -1,4 +1,4 @@
-"""Start, advance and finish moves, backups and restores. See cube.model.storage.operations."""
+"""Start, advance and finish moves, backups, restores and failovers (model.storage.operations)."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Node
 from cube.model.diagnostics.explain import Obstacle
+from cube.model.failovers import is_gone, unacknowledged_failover, usable_copy
 from cube.model.ids import NodeId
 from cube.model.job import JobType
 from cube.model.lifecycle import Desired, NodeStatus, TaskState
@@ -20,6 +21,7 @@ from cube.model.storage.operations import (
     COPY_SEPARATOR,
     DETAIL_CHARS_MAX,
     FINISHED_OPERATIONS_MAX,
+    ID_PATTERN,
     OWNER_ACTIVE_BACKUPS_MAX,
     OWNER_BACKUPS_MAX,
     SET_ASIDE_MAX,
@@ -38,6 +40,7 @@ from cube.model.storage.operations import (
     VolumeOperation,
     written_names,
 )
+from cube.model.storage.standbys import FAILOVERS_MAX, Failover
 from cube.model.storage.volumes import volumes_of
 from cube.model.volume_claims import node_name, records_named, unassigned_copies
 from cube.model.volume_sets import (
@@ -56,12 +59,17 @@ from cube.statemachine.handlers.volume_copies import (
     keep_moved_copies,
     put_data,
     put_placeholder,
+    set_aside,
 )
 from cube.statemachine.handlers.volumes import prune_copies
 
-_ID = re.compile(r"[a-z0-9]{6,32}")
 # The same rule as for volume names in job files.
 _NAME = re.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{1,127}")
+_STOP_REASONS = {
+    OperationKind.MOVE: StopReason.VOLUME_MOVED,
+    OperationKind.RESTORE: StopReason.VOLUME_RESTORED,
+    OperationKind.FAILOVER: StopReason.VOLUME_FAILED_OVER,
+}
 
 
 def change(
@@ -111,11 +119,34 @@ def refusal(state: ClusterState, request: StartVolumeOperation) -> Rejected | No
         )
     if request.as_name and len(unassigned_copies(state)) >= UNASSIGNED_MAX:
         return Rejected(RejectReason.LIMIT, f"{UNASSIGNED_MAX} restored volumes belong to no job")
+    if request.kind is OperationKind.FAILOVER and (
+        problem := _failover_obstacle(state, request, volume_set)
+    ):
+        return Rejected(RejectReason.REFUSED, problem)
     if problem := _conflict(state, request) or _obstacle(state, request, volume_set):
         return Rejected(RejectReason.REFUSED, problem)
     if request.kind is OperationKind.BACKUP and (problem := _backup_limit(state, volume_set)):
         return Rejected(RejectReason.LIMIT, problem)
     return None
+
+
+def _failover_obstacle(
+    state: ClusterState, request: StartVolumeOperation, volume_set: VolumeSet
+) -> str:
+    """Describe why the volume set cannot fail over to the target node, or return ""."""
+    if not is_gone(state, request.source):
+        return f"node {state.name_of_node(request.source)} is not down"
+    copy = usable_copy(state, volume_set)
+    if copy is None or copy.node_id != request.target:
+        target = state.name_of_node(request.target)
+        return f"node {target} has no standby copy of {', '.join(volume_set.names)}"
+    if request.is_automatic and unacknowledged_failover(state, volume_set):
+        return "an earlier failover has not been acknowledged"
+    if len(state.storage.failovers) >= FAILOVERS_MAX:
+        return "too many earlier failovers have not been acknowledged"
+    if sum(one.replaced_by is request.kind for one in state.storage.set_aside) >= SET_ASIDE_MAX:
+        return f"earlier failovers have set aside {SET_ASIDE_MAX} volumes; remove some of them"
+    return ""
 
 
 def _backup_limit(state: ClusterState, volume_set: VolumeSet) -> str:
@@ -144,7 +175,7 @@ def displaced_backups(state: ClusterState, request: StartVolumeOperation) -> lis
 
 
 def _malformed(request: StartVolumeOperation) -> str:
-    if not _ID.fullmatch(request.id) or not request.names:
+    if not ID_PATTERN.fullmatch(request.id) or not request.names:
         return "an operation needs an id and at least one volume"
     if len(set(request.names)) < len(request.names):
         return "a volume is named twice"
@@ -159,6 +190,8 @@ def _malformed(request: StartVolumeOperation) -> str:
         return "a volume's name has 2 to 128 letters, digits, dots, dashes and underscores"
     if request.as_name.startswith(STAGING_PREFIX):
         return f"names that begin with {STAGING_PREFIX} are reserved for Cube's copies of volumes"
+    if request.is_automatic and request.kind is not OperationKind.FAILOVER:
+        return "only a failover is automatic"
     if request.kind is OperationKind.BACKUP and request.source != request.target:
         return "a backup runs on the node that has the volume"
     if request.kind is OperationKind.MOVE and request.source == request.target:
@@ -169,7 +202,8 @@ def _malformed(request: StartVolumeOperation) -> str:
 def _conflict(state: ClusterState, request: StartVolumeOperation) -> str:
     """Describe the operation that has the same id or is using one of the volumes, if any."""
     copies = state.storage.copies()
-    if state.storage.operation(request.id) or any(one.copy_id == request.id for one in copies):
+    used = [*(one.copy_id for one in copies), *(one.id for one in state.storage.failovers)]
+    if state.storage.operation(request.id) or request.id in used:
         return f"operation {request.id} already exists"
     wanted = [(request.source, name) for name in request.names]
     wanted += [(request.target, name) for name in written_names(request)]
@@ -214,7 +248,7 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
 
 
 def _needed_nodes(request: StartVolumeOperation) -> tuple[NodeId, ...]:
-    """Return the nodes that must stay up. A restore does not need the volume's current node."""
+    """Return the nodes that must stay up. Only a move needs the volume's current node too."""
     if request.kind is OperationKind.MOVE:
         return request.source, request.target
     return (request.target,)
@@ -278,15 +312,15 @@ def _advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
         fail(draft, operation, body.failure)
     elif request.kind is OperationKind.BACKUP:
         _record_backup(draft, request, backup=body.backup)
-        _set_step(draft, operation, OperationStep.DONE)
-    elif failure := _late_failure(draft.base, request):
+        set_step(draft, operation, OperationStep.DONE)
+    elif failure := late_failure(draft.base, request):
         fail(draft, operation, failure)
     else:
         if body.step is OperationStep.DONE:
-            _switch(draft, request)
+            _switch(draft, operation)
             if body.backup is not None and not request.as_name:
                 _record_backup(draft, request, backup=body.backup)
-        _set_step(draft, operation, body.step)
+        set_step(draft, operation, body.step)
     prune_copies(draft)
     return Done()
 
@@ -302,11 +336,16 @@ def _may_follow(operation: VolumeOperation, body: AdvanceVolumeOperation) -> boo
         return False
     if kind is OperationKind.MOVE and operation.step is OperationStep.COPYING:
         return body.step is OperationStep.HOLDING
+    if kind is OperationKind.FAILOVER and operation.step is OperationStep.COPYING:
+        return False  # only the leader knows when the leases have ended (FenceFailover)
     return body.step is OperationStep.DONE
 
 
-def _late_failure(state: ClusterState, request: StartVolumeOperation) -> VolumeFailure | None:
-    """Return a failure if the cluster has changed so that a running move or restore cannot finish."""
+def late_failure(state: ClusterState, request: StartVolumeOperation) -> VolumeFailure | None:
+    """Return a failure if the cluster has changed so that the operation cannot finish."""
+    is_failover = request.kind is OperationKind.FAILOVER
+    if is_failover and not is_gone(state, request.source):
+        return VolumeFailure(FailureCode.NODE_RETURNED, state.name_of_node(request.source))
     written = written_names(request)
     if name := _taken_name(state, request) or _mounted_everywhere(state, written):
         return VolumeFailure(FailureCode.NAME_TAKEN, name)
@@ -315,6 +354,8 @@ def _late_failure(state: ClusterState, request: StartVolumeOperation) -> VolumeF
     volume_set = set_of(state, request.source, request.names[0])
     if volume_set is None or not _matches(request, volume_set):
         return VolumeFailure(FailureCode.JOB_CHANGED)
+    if is_failover and usable_copy(state, volume_set) is None:
+        return VolumeFailure(FailureCode.NO_DATA, request.names[0])
     target = state.nodes[request.target]
     if not target.accepts_tasks:
         return VolumeFailure(FailureCode.TARGET_UNFIT, Obstacle.NOT_READY.value)
@@ -338,37 +379,63 @@ def _shortage(state: ClusterState, volume_set: VolumeSet, target: Node) -> Obsta
     return None
 
 
-def _switch(draft: Draft, request: StartVolumeOperation) -> None:
+def _switch(draft: Draft, operation: VolumeOperation) -> None:
     """Switch to the newly filled Docker volumes, and replace the tasks that used the old ones."""
+    request = operation.request
     if request.as_name:
         series = f"{request.target}.{request.id}"
         new = VolumeData(node_id=request.target, name=request.as_name, series=series)
         put_data(draft, msgspec.structs.replace(new, copy_id=request.id, must_exist=True))
         return
-    for name in request.names:
-        _replace_copy(draft, request, name)
     volume_set = set_of(draft.base, request.source, request.names[0])
-    assert volume_set is not None, "checked by _late_failure"
+    assert volume_set is not None, "checked by late_failure"
+    copy_id = request.id
+    if request.kind is OperationKind.FAILOVER:
+        copy = usable_copy(draft.base, volume_set)
+        assert copy is not None, "checked by late_failure"
+        copy_id = copy.copy_id
+        _record_failover(draft, operation, copy.at_ms)
+    for name in request.names:
+        _replace_copy(draft, request, name, copy_id)
     for record in volume_set.records:
         draft.put_volume(msgspec.structs.replace(record, node_id=request.target, lost_with=""))
-    is_move = request.kind is OperationKind.MOVE
-    reason = StopReason.VOLUME_MOVED if is_move else StopReason.VOLUME_RESTORED
+    reason = _STOP_REASONS[request.kind]
     for task in tasks_of_set(draft.base, volume_set):
         # A lost task would otherwise resume when its node returns.
         if not task.ended or task.state is TaskState.LOST:
             set_desired(draft, task, Desired.STOP, reason)
-    if not is_move:
-        _revive_slots(draft, volume_set)
+    if request.kind is not OperationKind.MOVE:
+        _revive_slots(draft, volume_set, reason)
     for job in jobs_of_set(draft.base, volume_set):
         runs = () if job.cron is None else [draft.job(run.job_id) for run in job.cron.active]
         for changed in filter(None, (job, *runs)):  # the event also wakes the scheduler
             draft.put_job(changed, reason.value)
 
 
-def _revive_slots(draft: Draft, volume_set: VolumeSet) -> None:
+def _record_failover(draft: Draft, operation: VolumeOperation, good_until_ms: int) -> None:
+    request = operation.request
+    failover = Failover(
+        id=request.id,
+        names=request.names,
+        series=tuple(draft.storage.data_of(request.source, name).series for name in request.names),
+        source=request.source,
+        target=request.target,
+        source_name=operation.source_name,
+        target_name=operation.target_name,
+        at_ms=draft.now_ms,
+        good_until_ms=good_until_ms,
+        last_seen_ms=operation.last_seen_ms,
+        stopped_by_ms=operation.stopped_by_ms,
+        is_automatic=request.is_automatic,
+    )
+    failovers = (*draft.storage.failovers, failover)
+    draft.storage = msgspec.structs.replace(draft.storage, failovers=failovers)
+
+
+def _revive_slots(draft: Draft, volume_set: VolumeSet, reason: StopReason) -> None:
     """Make the scheduler immediately replace the ended task in each of the set's service slots.
 
-    The task may have failed because of bad data, which the restore has now replaced.
+    The task may have failed because of bad data, which has now been replaced.
     """
     for job_id, name, slot in volume_set.slots:
         job = draft.job(job_id)
@@ -378,12 +445,11 @@ def _revive_slots(draft: Draft, volume_set: VolumeSet) -> None:
         tasks = [task for task in draft.tasks_of_group(job_id, name) if task.slot == slot]
         last = max(tasks, key=lambda task: task.fence, default=None)
         if last is not None and last.ended and last.desired is Desired.RUN:
-            reason = StopReason.VOLUME_RESTORED
             stopped = msgspec.structs.replace(last, desired=Desired.STOP, desired_reason=reason)
             draft.put_task(stopped, "desired")
 
 
-def _replace_copy(draft: Draft, request: StartVolumeOperation, name: str) -> None:
+def _replace_copy(draft: Draft, request: StartVolumeOperation, name: str, copy_id: str) -> None:
     old = draft.storage.data_of(request.source, name)
     if request.kind is OperationKind.RESTORE:
         keep_moved_copies(draft, name)
@@ -392,7 +458,7 @@ def _replace_copy(draft: Draft, request: StartVolumeOperation, name: str) -> Non
         put_placeholder(draft, request.source, name, request.id)
     put_data(
         draft,
-        msgspec.structs.replace(old, node_id=request.target, copy_id=request.id, must_exist=True),
+        msgspec.structs.replace(old, node_id=request.target, copy_id=copy_id, must_exist=True),
     )
     aside = SetAsideCopy(
         node_id=request.source,
@@ -401,8 +467,7 @@ def _replace_copy(draft: Draft, request: StartVolumeOperation, name: str) -> Non
         replaced_by=request.kind,
         at_ms=draft.now_ms,
     )
-    copies = (*draft.storage.set_aside, aside)[-SET_ASIDE_MAX:]
-    draft.storage = msgspec.structs.replace(draft.storage, set_aside=copies)
+    set_aside(draft, aside)
 
 
 def fail_operations_of(draft: Draft, node: Node) -> None:
@@ -410,6 +475,13 @@ def fail_operations_of(draft: Draft, node: Node) -> None:
     for operation in draft.storage.active():
         if node.id in _needed_nodes(operation.request):
             fail(draft, operation, VolumeFailure(FailureCode.NODE_DOWN, node.name))
+
+
+def fail_failovers_from(draft: Draft, node: Node) -> None:
+    """Abandon the failovers away from a node that has returned, so that no writes are lost."""
+    for operation in draft.storage.active():
+        if (operation.request.kind, operation.request.source) == (OperationKind.FAILOVER, node.id):
+            fail(draft, operation, VolumeFailure(FailureCode.NODE_RETURNED, node.name))
 
 
 def cancel_drain_moves(draft: Draft, node: Node) -> None:
@@ -432,7 +504,7 @@ def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> No
         if failure.code is FailureCode.REPOSITORY_GONE and failure != previous:
             drop_backups(draft)
         _record_backup(draft, request, failure=failure)
-    _set_step(draft, msgspec.structs.replace(operation, failure=failure), OperationStep.FAILED)
+    set_step(draft, msgspec.structs.replace(operation, failure=failure), OperationStep.FAILED)
 
 
 def _record_backup(
@@ -455,18 +527,18 @@ def _record_backup(
 
 
 def _forget(draft: Draft, body: ForgetVolumeCopy) -> Outcome:
-    before = draft.storage.set_aside
-    kept = tuple(
-        copy
-        for copy in before
-        if (copy.node_id, copy.engine_name) != (body.node_id, body.engine_name)
+    before, deleted = draft.storage, (body.node_id, body.engine_name)
+    draft.storage = msgspec.structs.replace(
+        before,
+        set_aside=tuple(c for c in before.set_aside if (c.node_id, c.engine_name) != deleted),
+        discarded=tuple(c for c in before.discarded if (c.node_id, c.engine_name) != deleted),
     )
-    draft.storage = msgspec.structs.replace(draft.storage, set_aside=kept)
+    is_changed = draft.storage != before
     prune_copies(draft)
-    return Done(changed=len(kept) != len(before))
+    return Done(changed=is_changed)
 
 
-def _set_step(draft: Draft, operation: VolumeOperation, step: OperationStep) -> None:
+def set_step(draft: Draft, operation: VolumeOperation, step: OperationStep) -> None:
     _put(draft, msgspec.structs.replace(operation, step=step, step_at_ms=draft.now_ms))
 
 

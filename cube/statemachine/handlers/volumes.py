@@ -20,6 +20,7 @@ from cube.model.levels import BACKUPS, KEPT_DATA, PURGE
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.security.apps import App, NameKind
 from cube.model.storage.operations import data_key
+from cube.model.storage.state import NO_STORAGE
 from cube.model.storage.volumes import (
     RelocateVolume,
     Volume,
@@ -29,7 +30,7 @@ from cube.model.storage.volumes import (
     volumes_of,
 )
 from cube.statemachine.draft import Draft
-from cube.statemachine.handlers import volume_copies
+from cube.statemachine.handlers import standbys, volume_copies
 
 # maximum number of records kept for volumes that no job uses any more
 RETIRED_MAX = 10_000
@@ -185,7 +186,11 @@ def _every_record(draft: Draft) -> Iterator[Volume]:
 
 def prune_copies(draft: Draft) -> None:
     """Drop the unneeded records of Docker volumes. Do not call this after retiring a volume."""
-    volume_copies.prune(draft, _every_record(draft))
+    if draft.storage == NO_STORAGE:
+        return
+    recorded = {(volume.node_id, volume.name) for volume in _every_record(draft)}
+    standbys.prune(draft, recorded)
+    volume_copies.prune(draft, recorded)
 
 
 def mark_volumes_lost(draft: Draft, node: Node) -> None:

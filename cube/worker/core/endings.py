@@ -81,6 +81,7 @@ def _is_planned(reason: StopReason) -> bool:
             | StopReason.PARTNER_MOVED
             | StopReason.VOLUME_MOVED
             | StopReason.VOLUME_RESTORED
+            | StopReason.VOLUME_FAILED_OVER
             | StopReason.TASK_STOPPED
             | StopReason.JOB_STOPPED
             | StopReason.JOB_DELETED

@@ -83,7 +83,8 @@ NOT_FOR_APPS = """InitCluster ChangeSettings RaiseLevel StartRebalance CorrectTi
     EndRotationPhase AdvanceCertificate ForgetCertificates ChangeApp RevokeTokens AutoscaleGroup
     StartVolumeOperation AdvanceVolumeOperation ForgetVolumeCopy ClaimRepository
     RecordNewRepository AddNotifyTarget RemoveNotifyTarget RecordFindings RecordDelivery
-    RecordRepositoryCheck"""
+    RecordRepositoryCheck AssignStandby EndStandby RecordStandbyRound FenceFailover
+    AcknowledgeFailover"""
 
 
 def submit(name: str, **changes: Any) -> c.SubmitJob:

@@ -1,0 +1,58 @@
+"""The conditions for a failover that both the state machine and the leader check."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cube.model.cluster import ClusterState
+from cube.model.ids import NodeId
+from cube.model.leases import wait_ms
+from cube.model.lifecycle import NodeStatus
+from cube.model.storage.standbys import Failover, StandbyCopy
+from cube.model.volume_sets import VolumeSet, tasks_of_set
+
+
+class SetLeases(msgspec.Struct, frozen=True):
+    """The leases of a volume set's tasks.
+
+    `wait_ms` is how long the node must be silent until all leased tasks have certainly stopped.
+    `unleased` names a task that has no lease and may therefore run on, or is empty.
+    """
+
+    wait_ms: int = 0
+    unleased: str = ""
+
+
+def leases_of_set(state: ClusterState, volume_set: VolumeSet) -> SetLeases:
+    waits = [
+        (task.name, wait_ms(state.jobs[task.job_id], task))
+        for task in tasks_of_set(state, volume_set)
+    ]
+    return SetLeases(
+        max((needed_ms or 0 for _, needed_ms in waits), default=0),
+        min((name for name, needed_ms in waits if needed_ms is None), default=""),
+    )
+
+
+def is_gone(state: ClusterState, node_id: NodeId) -> bool:
+    """Return True if the node is down, has left or was removed, so that its sets may fail over."""
+    node = state.nodes.get(node_id)
+    return node is None or node.status in (NodeStatus.DOWN, NodeStatus.LEFT)
+
+
+def usable_copy(state: ClusterState, volume_set: VolumeSet) -> StandbyCopy | None:
+    """Return the standby's last good copy, provided that it has every volume of the set."""
+    standby = state.storage.standby_of(volume_set.node_id, volume_set.names[0])
+    copy = None if standby is None else standby.copy
+    return copy if copy is not None and set(volume_set.names) <= set(copy.names) else None
+
+
+def unacknowledged_failover(state: ClusterState, volume_set: VolumeSet) -> Failover | None:
+    """Return an earlier failover of one of the set's volumes that nobody has acknowledged."""
+    storage = state.storage
+    own = {(name, storage.data_of(volume_set.node_id, name).series) for name in volume_set.names}
+    for failover in storage.failovers:
+        volumes = zip(failover.names, failover.series, strict=False)
+        if not failover.is_acknowledged and not own.isdisjoint(volumes):
+            return failover
+    return None

@@ -1,0 +1,92 @@
+"""Fence and acknowledge failovers. They start and finish like other operations (volume_operations)."""
+
+from __future__ import annotations
+
+import msgspec
+
+from cube.model.cluster import ClusterState
+from cube.model.failovers import leases_of_set, usable_copy
+from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.storage.operations import (
+    FailureCode,
+    OperationKind,
+    OperationStep,
+    VolumeFailure,
+)
+from cube.model.storage.standbys import (
+    ACKNOWLEDGED_FAILOVERS_MAX,
+    AcknowledgeFailover,
+    FenceFailover,
+)
+from cube.model.volume_options import options_of_set
+from cube.model.volume_sets import VolumeSet, set_of
+from cube.statemachine.actors import announce
+from cube.statemachine.draft import Draft
+from cube.statemachine.handlers.volume_operations import fail, late_failure, set_step
+
+
+def change(draft: Draft, body: FenceFailover | AcknowledgeFailover) -> Outcome:
+    return _fence(draft, body) if isinstance(body, FenceFailover) else _acknowledge(draft, body)
+
+
+def _fence(draft: Draft, body: FenceFailover) -> Outcome:
+    if body.term != draft.term:
+        return Rejected(RejectReason.STALE_TERM, f"made in term {body.term}, not {draft.term}")
+    operation = draft.storage.operation(body.id)
+    if operation is None or operation.request.kind is not OperationKind.FAILOVER:
+        return Rejected(RejectReason.NOT_FOUND, f"there is no failover {body.id}")
+    if operation.step is not OperationStep.COPYING:
+        return Done(changed=False)
+    state, request = draft.base, operation.request
+    if failure := late_failure(state, request):
+        fail(draft, operation, failure)
+        return Done()
+    volume_set = set_of(state, request.source, request.names[0])
+    assert volume_set is not None, "checked by late_failure"
+    leases = leases_of_set(state, volume_set)
+    if body.silent_ms < leases.wait_ms:
+        return Rejected(RejectReason.REFUSED, "a lease of the old node may not have ended")
+    # The entry was stamped after the silence was measured, so this is never too early.
+    last_seen_ms = max(0, draft.now_ms - body.silent_ms)
+    stopped_by_ms = last_seen_ms + leases.wait_ms if leases.wait_ms else draft.now_ms
+    if leases.unleased or request.source not in state.nodes:
+        stopped_by_ms = 0  # the records of a removed node's tasks are gone, leased or not
+    if request.is_automatic and not _is_allowed(state, volume_set, last_seen_ms, stopped_by_ms):
+        fail(draft, operation, VolumeFailure(FailureCode.NEEDS_CONSENT))
+        return Done()
+    fenced = msgspec.structs.replace(
+        operation, last_seen_ms=last_seen_ms, stopped_by_ms=stopped_by_ms
+    )
+    set_step(draft, fenced, OperationStep.HOLDING)
+    return Done()
+
+
+def _is_allowed(
+    state: ClusterState, volume_set: VolumeSet, last_seen_ms: int, stopped_by_ms: int
+) -> bool:
+    """Return True if the old tasks have certainly stopped, and the loss is within `max_loss`."""
+    copy, max_loss_ms = (
+        usable_copy(state, volume_set),
+        options_of_set(state, volume_set).max_loss_ms,
+    )
+    if copy is None or not max_loss_ms or not stopped_by_ms:
+        return False
+    return last_seen_ms - copy.at_ms <= max_loss_ms
+
+
+def _acknowledge(draft: Draft, body: AcknowledgeFailover) -> Outcome:
+    failover = next((one for one in draft.storage.failovers if one.id == body.id), None)
+    if failover is None:
+        return Rejected(RejectReason.NOT_FOUND, f"there is no failover {body.id}")
+    if failover.is_acknowledged:
+        return Done(changed=False)
+    earlier = [one.id for one in draft.storage.failovers if one.is_acknowledged]
+    dropped = earlier[: -(ACKNOWLEDGED_FAILOVERS_MAX - 1)]
+    kept = tuple(
+        msgspec.structs.replace(one, is_acknowledged=True) if one is failover else one
+        for one in draft.storage.failovers
+        if one.id not in dropped
+    )
+    draft.storage = msgspec.structs.replace(draft.storage, failovers=kept)
+    announce(draft, "volume_failover_acknowledged", ", ".join(failover.names))
+    return Done()

@@ -1,0 +1,243 @@
+"""Assign and end standbys, and record their rounds. See cube.model.storage.standbys.
+
+Every change goes through _store, which discards exactly those Docker volumes that the standbys no
+longer refer to and that have become neither current nor set aside.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+import msgspec
+
+from cube.model.ids import NodeId
+from cube.model.lifecycle import NodeStatus
+from cube.model.outcome import Done, Outcome, Rejected, RejectReason
+from cube.model.storage.operations import (
+    DETAIL_CHARS_MAX,
+    ID_PATTERN,
+    OperationKind,
+    SetAsideCopy,
+    VolumeFailure,
+)
+from cube.model.storage.standbys import (
+    DISCARDED_MAX,
+    STANDBYS_MAX,
+    AssignStandby,
+    DiscardedCopy,
+    EndStandby,
+    RecordStandbyRound,
+    Standby,
+    StandbyCopy,
+)
+from cube.model.volume_sets import set_of
+from cube.statemachine.actors import announce
+from cube.statemachine.draft import Draft
+from cube.statemachine.handlers.volume_copies import set_aside
+
+
+def change(draft: Draft, body: AssignStandby | EndStandby | RecordStandbyRound) -> Outcome:
+    if isinstance(body, AssignStandby):
+        return _assign(draft, body)
+    standby = draft.storage.standby(body.id)
+    if standby is None:
+        return Rejected(RejectReason.NOT_FOUND, f"there is no standby {body.id}")
+    return _end(draft, standby) if isinstance(body, EndStandby) else _record(draft, standby, body)
+
+
+def _assign(draft: Draft, body: AssignStandby) -> Outcome:
+    if rejection := _refusal(draft, body):
+        return rejection
+    names = set(body.names)
+    others: list[Standby | None] = []
+    copies: list[StandbyCopy] = []
+    for old in draft.storage.standbys:
+        is_replaced = old.source == body.source and not names.isdisjoint(old.names)
+        others.append(_narrowed(old, set(old.names) - names) if is_replaced else old)
+        if is_replaced and (part := _narrowed(old, names)) and part.copy is not None:
+            copies.append(part.copy)
+    kept = [one for one in others if one is not None]
+    if len(kept) >= STANDBYS_MAX:
+        return Rejected(RejectReason.LIMIT, f"the cluster has {STANDBYS_MAX} standbys, its limit")
+    standby = Standby(
+        id=body.id,
+        source=body.source,
+        target=body.target,
+        names=body.names,
+        source_copy_ids=tuple(
+            draft.storage.data_of(body.source, name).copy_id for name in body.names
+        ),
+        assigned_at_ms=draft.now_ms,
+        # Copies of sets that have been joined are of different instants, so only one can be kept.
+        copy=max(copies, key=lambda copy: (len(copy.names), copy.at_ms), default=None),
+    )
+    _store(draft, [*kept, standby])
+    _announce(draft, standby, "assigned", f"on {draft.base.name_of_node(body.target)}")
+    return Done()
+
+
+def _refusal(draft: Draft, body: AssignStandby) -> Rejected | None:
+    if not ID_PATTERN.fullmatch(body.id) or not body.names or body.source == body.target:
+        return Rejected(RejectReason.INVALID, "a standby needs an id, a volume and another node")
+    if draft.node(body.target) is None:
+        return Rejected(RejectReason.NOT_FOUND, f"there is no node {body.target}")
+    if rejection := _refusal_without_source(draft, body.source):
+        return rejection
+    volume_set = set_of(draft.base, body.source, body.names[0])
+    if volume_set is None or not body.names == volume_set.names == volume_set.named_volumes:
+        return Rejected(RejectReason.REFUSED, "a standby must have exactly the volumes of one set")
+    storage = draft.storage
+    used = [one.copy_id for one in (*storage.copies(), *_docker_volumes(storage.standbys))]
+    used += [one.copy_id for one in storage.discarded]
+    if any(copy_id.startswith(f"{body.id}-") for copy_id in used):
+        return Rejected(RejectReason.REFUSED, f"standby {body.id} already exists")
+    return None
+
+
+def _is_ready(draft: Draft, node_id: NodeId) -> bool:
+    node = draft.node(node_id)
+    return node is not None and node.status is NodeStatus.READY
+
+
+def _refusal_without_source(draft: Draft, source: NodeId) -> Rejected | None:
+    """Reject a change while the standby's copy may be the newest data that can be reached."""
+    if _is_ready(draft, source):
+        return None
+    return Rejected(RejectReason.REFUSED, f"node {draft.base.name_of_node(source)} is not ready")
+
+
+def _end(draft: Draft, standby: Standby) -> Outcome:
+    if rejection := _refusal_without_source(draft, standby.source):
+        return rejection
+    _store(draft, [one for one in draft.storage.standbys if one is not standby])
+    _announce(draft, standby, "ended")
+    return Done()
+
+
+def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome:
+    if rejection := _round_refusal(draft, standby, body):
+        return rejection
+    after = msgspec.structs.replace(standby, round=body.round)
+    if body.failure is not None:
+        failure = VolumeFailure(body.failure.code, body.failure.detail[:DETAIL_CHARS_MAX])
+        after = msgspec.structs.replace(after, failure=failure, failures=standby.failures + 1)
+        if standby.failure is None:
+            _announce(draft, standby, "failed", failure.code.value)
+    elif body.copy is not None:
+        at_ms = max(0, min(body.copy.at_ms, draft.now_ms - body.age_ms))
+        copy = msgspec.structs.replace(body.copy, at_ms=at_ms, names=standby.names)
+        after = msgspec.structs.replace(after, copy=copy, failure=None, failures=0)
+        if standby.failure is not None or not standby.has_own_copy:
+            _announce(draft, standby, "ready", f"on {draft.base.name_of_node(standby.target)}")
+    standbys = tuple(after if one is standby else one for one in draft.storage.standbys)
+    if standby.has_own_copy:  # the usual round, which cannot discard anything
+        draft.storage = msgspec.structs.replace(draft.storage, standbys=standbys)
+    else:
+        _store(draft, standbys)
+    return Done()
+
+
+def _round_refusal(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Rejected | None:
+    copy = body.copy
+    if body.age_ms < 0 or (copy is not None and body.failure is not None):
+        return Rejected(RejectReason.INVALID, "a round has a copy and its age, or a failure")
+    if body.round != standby.round + 1:
+        return Rejected(RejectReason.REFUSED, f"the next round is {standby.round + 1}")
+    if copy is not None and (copy.node_id, copy.copy_id) != (standby.target, standby.spare_id):
+        return Rejected(RejectReason.REFUSED, "a round must fill the standby's spare")
+    if draft.storage.failover_of(standby) is not None:
+        return Rejected(RejectReason.REFUSED, "a failover is in progress")
+    return None
+
+
+def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:
+    """Remove from the standbys the volumes that were replaced or removed, and the removed nodes.
+
+    `recorded` holds the node and name of every Volume record. If a volume is replaced while its
+    node is not ready, the last good copy may be its newest data, and is therefore set aside.
+    """
+    storage = draft.storage
+    standbys = []
+    for standby in storage.standbys:
+        unchanged = {
+            name
+            for name, copy_id in zip(standby.names, standby.source_copy_ids, strict=True)
+            if (standby.source, name) in recorded
+            and storage.data_of(standby.source, name).copy_id == copy_id
+        }
+        if standby.copy is not None and not _is_ready(draft, standby.source):
+            _set_aside(draft, standby.copy, unchanged)
+        if kept := _on_remaining_nodes(draft, _narrowed(standby, unchanged)):
+            standbys.append(kept)
+        else:
+            _announce(draft, standby, "ended")
+    is_stale = any(draft.node(one.node_id) is None for one in storage.discarded)
+    if is_stale or tuple(standbys) != storage.standbys:
+        _store(draft, standbys)
+
+
+def _set_aside(draft: Draft, copy: StandbyCopy, unchanged: Collection[str]) -> None:
+    for name in copy.names:
+        is_current = draft.storage.data_of(copy.node_id, name).copy_id == copy.copy_id
+        if name not in unchanged and not is_current:
+            aside = SetAsideCopy(
+                node_id=copy.node_id,
+                name=name,
+                copy_id=copy.copy_id,
+                replaced_by=OperationKind.RESTORE,
+                at_ms=copy.at_ms,
+            )
+            set_aside(draft, aside)
+
+
+def _narrowed(standby: Standby, names: Collection[str]) -> Standby | None:
+    """Return the standby with only those of its volumes that are in `names`, or None if none is."""
+    pairs = zip(standby.names, standby.source_copy_ids, strict=True)
+    kept = {name: copy_id for name, copy_id in pairs if name in names}
+    if not kept:
+        return None
+    copy = standby.copy
+    if copy is not None:
+        copied = tuple(name for name in copy.names if name in kept)
+        copy = msgspec.structs.replace(copy, names=copied) if copied else None
+    return msgspec.structs.replace(
+        standby, names=tuple(kept), source_copy_ids=tuple(kept.values()), copy=copy
+    )
+
+
+def _on_remaining_nodes(draft: Draft, standby: Standby | None) -> Standby | None:
+    """Return the standby without its references to a removed target, or None if nothing remains."""
+    if standby is None:
+        return None
+    copy = standby.copy if standby.copy and draft.node(standby.copy.node_id) else None
+    if draft.node(standby.target) is not None:
+        return msgspec.structs.replace(standby, copy=copy)
+    return None if copy is None else msgspec.structs.replace(standby, target=copy.node_id)
+
+
+def _docker_volumes(standbys: Iterable[Standby]) -> list[DiscardedCopy]:
+    return [
+        DiscardedCopy(node_id=node_id, name=name, copy_id=copy_id)
+        for standby in standbys
+        for node_id, name, copy_id in standby.docker_volumes()
+    ]
+
+
+def _store(draft: Draft, standbys: Collection[Standby]) -> None:
+    storage = draft.storage
+    needed = {
+        (one.node_id, one.name, one.copy_id)
+        for one in (*storage.copies(), *_docker_volumes(standbys))
+    }
+    discarded = tuple(
+        one
+        for one in (*storage.discarded, *_docker_volumes(storage.standbys))
+        if (one.node_id, one.name, one.copy_id) not in needed and draft.node(one.node_id)
+    )
+    draft.storage = msgspec.structs.replace(
+        storage, standbys=tuple(standbys), discarded=discarded[-DISCARDED_MAX:]
+    )
+
+
+def _announce(draft: Draft, standby: Standby, what: str, detail: str = "") -> None:
+    announce(draft, f"volume_standby_{what}", ", ".join(standby.names), detail)
