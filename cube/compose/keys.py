@@ -484,7 +484,10 @@ SECTIONS: dict[str, dict[str, Key]] = {
         "external": _honoured("the volume's name as it is, without the project's in front"),
         "labels": _noted(_NO_LABELS),
         "name": _honoured("the volume's name, as it is"),
-        "x-cube": _honoured("backup, keep, pause_max, before and move, as in a job file's volumes"),
+        "x-cube": _honoured(
+            "backup, keep, pause_max, before, move, standby, max_loss and failover_after, as in a "
+            "job file's volumes"
+        ),
     },
     "secret": {key: rule for key, rule in _FILE_SOURCE.items() if key != "content"},
     "config": {

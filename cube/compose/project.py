@@ -416,7 +416,7 @@ def _read_volume_options(root: ComposeSection, volumes: dict[str, str]) -> None:
                 reading.put(("volumes", volumes[name], "external"), True, f"{path}.external")
             _merge_x_cube(reading, ("volumes", volumes[name]), x_cube, f"{path}.x-cube")
         elif x_cube and name in reading.driver_mounts:
-            problem = "Cube neither backs up nor moves a volume with driver_opts"
+            problem = "Cube does not back up, move or copy a volume with driver_opts"
             reading.errors.add(f"{path}.x-cube", problem, "leave it out")
         elif x_cube:
             reading.note(f"{path}.x-cube", "has no effect: no active service mounts the volume")

@@ -178,8 +178,6 @@ def _check_conflicts(table: Table, group: GroupSpec, job_type: JobType) -> None:
                 "conflicts with everywhere = true: each node has a volume of its own",
                 "leave shared out",
             )
-    if table.has("lost_after") and not group.is_leased and table.ok("on_partition"):
-        table.error("lost_after", 'requires on_partition = "stop"', "add it, or leave this out")
     if group.one_shot and job_type is not JobType.SERVICE:
         table.error("one_shot", f"has no effect in a job of type {job_type.value}", "leave it out")
     elif group.one_shot and group.restart.policy is RestartCondition.ALWAYS:

@@ -225,7 +225,7 @@ GROUP = Section(
         type=Choice(OnPartition),
         help="What a node does with the task when it loses contact with the leader: `keep` it "
         "running, or `stop` it after `lost_after`.",
-        default_note="`keep`; `stop` with `at_most_one`",
+        default_note="`keep`; `stop` with `at_most_one` or a volume's `max_loss`",
     ),
     Key(
         "lost_after",
@@ -233,7 +233,7 @@ GROUP = Section(
         type=Duration(LOST_AFTER_MS_MIN),
         help="How long the node waits for the leader before it stops the task.",
         example='"30s"',
-        default_note="`30s`",
+        default_note="`30s`; with `max_loss`, `failover_after` minus `stop_timeout`, from 10s to 30s",
         needs='on_partition = "stop"',
     ),
     Key(

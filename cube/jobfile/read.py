@@ -10,6 +10,7 @@ import msgspec
 from cube.jobfile.group import read_group
 from cube.jobfile.keys import CRON, JOB, NAME, NAME_ACCEPTED, TIMEZONE_CHARS_MAX
 from cube.jobfile.middlewares import check_proxy_load
+from cube.jobfile.standbys import with_leases
 from cube.jobfile.volumes import read_volumes
 from cube.model.errors import BadConfig
 from cube.model.job import (
@@ -82,17 +83,18 @@ def read_job(root: Table) -> JobSpec:
     """Parse a job, recording every error in `root`."""
     name = JOB.read(root, "name")
     type_ = JOB.read(root, "type")
+    tables: dict[str, Table] = {}
     fields = JOB.read_all(
         root,
         name=name,
         type=type_,
         meta=lambda: _meta(root.table("meta")),
         cron=lambda: _cron(root, type_),
-        groups=lambda: _groups(root, type_, name),
+        groups=lambda: _groups(root, type_, name, tables),
         volumes={},
     )
     fields["volumes"] = read_volumes(root.table("volumes"), fields["groups"])
-    job = JobSpec(**fields)
+    job = with_leases(JobSpec(**fields), tables, root.errors)
     for group_name, group in job.groups.items():
         if job.cron is not None and job.cron.overlap is Overlap.ALLOW and group.at_most_one:
             root.errors.add(
@@ -198,10 +200,12 @@ def _is_timezone(name: str) -> bool:
     return True
 
 
-def _groups(root: Table, type_: JobType, job: str) -> dict[str, GroupSpec]:
+def _groups(
+    root: Table, type_: JobType, job: str, tables: dict[str, Table]
+) -> dict[str, GroupSpec]:
+    """Parse the job's groups, and add the table of each to `tables`."""
     table = root.table("groups")
     groups: dict[str, GroupSpec] = {}
-    tables: dict[str, Table] = {}
     for name, tree in table.entries(GROUPS_MAX, "groups"):
         if not NAME.fullmatch(name):
             table.error(name, "is not a name for a group", NAME_ACCEPTED)

@@ -1,4 +1,4 @@
-"""Declare and parse [volumes.NAME], the backup and move options of a volume."""
+"""Declare and parse [volumes.NAME], the backup, move and standby options of a volume."""
 
 from __future__ import annotations
 
@@ -10,6 +10,13 @@ from cube.jobfile.section import Key, Section
 from cube.jobfile.values import Boolean, Custom, Duration, Integer, Schema, Texts, nullable
 from cube.model.job import ARGV_BYTES_MAX, ARGV_MAX, GroupSpec, MountType, VolumeOptions
 from cube.model.parsing.tree_reader import Table
+from cube.model.standby_rules import (
+    FAILOVER_AFTER_MS_MAX,
+    FAILOVER_AFTER_MS_MIN,
+    INTERVAL_MS_MAX,
+    MAX_LOSS_MS_MAX,
+)
+from cube.model.storage.standbys import INTERVAL_MS_MIN
 from cube.model.units import format_duration
 
 VOLUME_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{1,127}")
@@ -19,11 +26,24 @@ OFF = "off"
 BACKUP_MS_MIN = 15 * 60_000
 PAUSE_MS_MAX = 10 * 60_000
 _KEEP = {"daily": Integer(1, 366), "weekly": Integer(0, 260), "monthly": Integer(0, 120)}
-_SYNONYMS = {"schedule": "backup", "interval": "backup", "retention": "keep", "command": "before"}
+_SYNONYMS = {
+    "schedule": "backup",
+    "interval": "backup",
+    "retention": "keep",
+    "command": "before",
+    "replica": "standby",
+    "rpo": "max_loss",
+}
+_LIMITS_MS = {
+    "pause_max": PAUSE_MS_MAX,
+    "standby": INTERVAL_MS_MAX,
+    "max_loss": MAX_LOSS_MS_MAX,
+    "failover_after": FAILOVER_AFTER_MS_MAX,
+}
 
 
 class _Interval(Duration):
-    """A duration or "off". The model stores "off" as 0."""
+    """A duration or "off". The model stores "off" as 0, and an unset value as None."""
 
     def read(self, table: Table, name: str, default: Any) -> Any:
         value = table.raw(name)
@@ -31,7 +51,12 @@ class _Interval(Duration):
         return 0 if value == OFF or value is False else super().read(table, name, default)
 
     def render(self, value: Any) -> object:
+        if value is None:
+            return None
         return super().render(value) if value else OFF
+
+    def literal(self, value: Any) -> object:
+        return None if value is None else super().literal(value)
 
     def schema(self) -> Schema:
         schema = super().schema()
@@ -78,8 +103,8 @@ VOLUME = Section(
         "pause_max",
         field="pause_max_ms",
         type=Duration(1),
-        help="A backup that would freeze the tasks for longer than this fails instead. At most "
-        f"{format_duration(PAUSE_MS_MAX)}.",
+        help="A backup or standby round that would freeze the tasks for longer than this fails "
+        f"instead. At most {format_duration(PAUSE_MS_MAX)}.",
     ),
     Key(
         "before",
@@ -96,10 +121,41 @@ VOLUME = Section(
     ),
     Key("move", type=Boolean(), help="`false` leaves the volume on a node that is being drained."),
     Key("external", type=Boolean(), help="`true` keeps the volume when the job is purged."),
+    Key(
+        "standby",
+        field="standby_ms",
+        type=_Interval(INTERVAL_MS_MIN),
+        help="The time between copies to another host, from which the volume can be failed over. "
+        f"At most {format_duration(INTERVAL_MS_MAX)}.",
+        example='"1m"',
+        default_note="the cluster's `volume_standby`",
+    ),
+    Key(
+        "max_loss",
+        field="max_loss_ms",
+        type=Duration(INTERVAL_MS_MIN),
+        nullable=True,
+        help="Fail over without asking if the standby's copy is at most this far behind. The "
+        "volume's tasks then stop when their node has no leader for `lost_after`. From the "
+        f"standby's interval to {format_duration(MAX_LOSS_MS_MAX)}.",
+        example='"5m"',
+    ),
+    Key(
+        "failover_after",
+        field="failover_after_ms",
+        type=Duration(FAILOVER_AFTER_MS_MIN),
+        applies=lambda options: options.max_loss_ms,
+        help="How long the volume's node must be silent before an automatic failover. At most "
+        f"{format_duration(FAILOVER_AFTER_MS_MAX)}.",
+        needs='max_loss = "5m"',
+    ),
     defaults=VolumeOptions(),
     intro="Options for the named volume `X`, which a group must mount. Changing them restarts no "
-    "task. Volumes that are backed up together get the shortest interval and the longest retention "
-    "of any of them, so their backups stop only if all of them are `off`.",
+    "task, unless its `on_partition` or `lost_after` changes as a result. Volumes that are copied "
+    "together get the shortest intervals and the longest retention of any of them, so their backups "
+    "or their standby stop only if all of them are `off`. They also fail over together, with the "
+    "smallest `max_loss` and the longest `failover_after`, but only if every job that uses them "
+    "sets `max_loss`.",
 )
 
 
@@ -128,8 +184,12 @@ def _options(table: Table) -> VolumeOptions:
     }
     keep.close()
     options = VolumeOptions(**VOLUME.read_all(table, keep=0) | counts)
-    if options.pause_max_ms > PAUSE_MS_MAX:
-        table.error("pause_max", f"must be at most {format_duration(PAUSE_MS_MAX)}")
+    for key, limit_ms in _LIMITS_MS.items():
+        if (VOLUME.keys[key].value_in(options) or 0) > limit_ms:
+            table.error(key, f"must be at most {format_duration(limit_ms)}")
+    if table.has("failover_after") and not table.has("max_loss"):
+        hint = "without max_loss, Cube fails over only when you run cube volume failover"
+        table.error("failover_after", "requires max_loss", hint)
     if options.before and not options.before[0]:
         table.error("before", "must begin with a program")
     table.close(_SYNONYMS)

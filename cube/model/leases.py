@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 
 from cube.model.cluster import Job, Node
 from cube.model.ids import JobId
+from cube.model.job import GroupSpec
 from cube.model.task import Task
 from cube.model.units import format_duration
 
@@ -30,11 +31,16 @@ def wait_ms(job: Job, task: Task) -> int | None:
     task_group = job.group_of(task)
     if task_group is None or not task_group.is_leased:
         return None
-    lease_ms = max(
-        group.lost_after_ms + group.stop_timeout_ms
+    return max(
+        stopped_within_ms(group)
         for version in job.versions
         if (group := version.spec.groups.get(task.group)) is not None and group.is_leased
     )
+
+
+def stopped_within_ms(group: GroupSpec) -> int:
+    """Return the time from a node's last contact until a leased task of this group has stopped."""
+    lease_ms = group.lost_after_ms + group.stop_timeout_ms
     return lease_ms + lease_ms * CLOCK_DRIFT_PER_MILLE // 1000 + LATENESS_MS
 
 

@@ -21,6 +21,7 @@ from cube.model.job import (
     RestartCondition,
     RestartPolicy,
 )
+from cube.model.standby_rules import groups_needing_lease
 
 ONE_OFFS_ACTIVE_MAX = 10  # per job
 # The output of finished detached commands is kept this long, for this many commands per job.
@@ -59,7 +60,8 @@ def one_off_spec(
         entrypoint=entrypoint or group.entrypoint,
         docker=docker,
         restart=RestartPolicy(RestartCondition.NEVER),
-        on_partition=OnPartition.KEEP,
+        # An automatic failover must be able to rely on every writer having stopped.
+        on_partition=OnPartition.STOP if name in groups_needing_lease(spec) else OnPartition.KEEP,
         at_most_one=False,
         one_shot=False,
         everywhere=False,

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from cube.model.cluster import ClusterState, Job
-from cube.model.job import DriverName, VolumeOptions
+from cube.model.job import VolumeOptions
+from cube.model.security.apps import NameKind, owner_of
+from cube.model.standby_rules import standby_interval_ms
 from cube.model.storage.volumes import volumes_of
 from cube.model.task import Task
 from cube.model.volume_sets import VolumeSet, jobs_of_set, tasks_of_set
@@ -28,10 +30,7 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
     every = [options for of_job in by_job for options in of_job]
     if not every:
         return VolumeOptions(standby_ms=0)
-    default_ms = state.settings.volumes.standby_ms
-    standby_ms = (
-        standby_interval_ms(every, default_ms) if _can_have_standby(jobs, volume_set) else 0
-    )
+    standby_ms = _standby_ms(state, jobs, volume_set)
     automatic = [options for options in every if options.max_loss_ms]
     is_agreed = all(any(options.max_loss_ms for options in of_job) for of_job in by_job)
     if not (standby_ms and is_agreed):
@@ -48,15 +47,6 @@ def options_of_set(state: ClusterState, volume_set: VolumeSet) -> VolumeOptions:
         max_loss_ms=min(options.max_loss_ms for options in automatic),
         failover_after_ms=max(options.failover_after_ms for options in automatic),
     )
-
-
-def standby_interval_ms(volumes: Iterable[VolumeOptions], default_ms: int) -> int:
-    """Return the shortest standby interval of the volumes, or 0 if it is off for all of them.
-
-    `default_ms` is the cluster's `volume_standby` setting.
-    """
-    intervals = (default_ms if one.standby_ms is None else one.standby_ms for one in volumes)
-    return min(filter(None, intervals), default=0)
 
 
 def has_options(state: ClusterState, volume_set: VolumeSet) -> bool:
@@ -86,15 +76,24 @@ def before_commands(
     return list(distinct.values())
 
 
-def _can_have_standby(jobs: list[Job], volume_set: VolumeSet) -> bool:
-    """Return True if the set's data and tasks could be taken over by another node."""
-    slots = {(job_id, group) for job_id, group, _ in volume_set.slots}
-    return volume_set.names == volume_set.named_volumes and not any(
-        job.spec.is_everywhere(group) or group.driver is DriverName.PROCESS
-        for job in jobs
-        for name, group in job.spec.groups.items()
-        if (job.id, name) in slots
-    )
+def borrowed_volumes(state: ClusterState, job: str, names: Iterable[str]) -> list[str]:
+    """Return the volumes among `names` that the job's application may use but does not own."""
+    app = owner_of(state.apps, NameKind.JOB.of(job))
+    granted = state.apps[app].granted if app else ()
+    return [name for name in names if NameKind.VOLUME.of(name) in granted]
+
+
+def _standby_ms(state: ClusterState, jobs: list[Job], volume_set: VolumeSet) -> int:
+    """Return the interval of the set's standby, or 0 if it has none.
+
+    Every round freezes the set's tasks, so a job that borrows a volume has no say while a job of the
+    volume's owner is in the set.
+    """
+    if volume_set.names != volume_set.named_volumes:
+        return 0  # another node could not take over a host directory
+    owners = [job for job in jobs if not borrowed_volumes(state, job.name, volume_set.names)]
+    every = [options for job in owners or jobs for options in _options_in(job, volume_set)]
+    return standby_interval_ms(every, state.settings.volumes.standby_ms)
 
 
 def _options_in(job: Job, volume_set: VolumeSet) -> list[VolumeOptions]:

@@ -58,6 +58,7 @@ from cube.statemachine.handlers import (
     repositories,
     rotation,
     runs,
+    standby_options,
     standbys,
     stored,
     tasks,
@@ -299,6 +300,8 @@ def _change_settings(draft: Draft, body: c.ChangeSettings) -> Outcome:
     known = draft.settings.network.range
     if known and settings.network.range != known:
         return Rejected(RejectReason.REFUSED, f"the network's range is {known}, and never changes")
+    if refusal := standby_options.setting_refusal(draft.base, settings.volumes.standby_ms):
+        return refusal
     if settings.certificates != draft.settings.certificates:
         certificates.reset_failures(draft)
     if settings.volumes.identity != draft.settings.volumes.identity:

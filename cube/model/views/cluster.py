@@ -156,6 +156,7 @@ class SettingsView(msgspec.Struct, frozen=True):
     volume_password_saved: bool = True
     # comma-separated networks of the load balancers whose X-Forwarded-* headers sites accept
     ingress_trusted_proxies: str = ""
+    volume_standby: str = "off"  # the default time between a volume's copies to another host
 
 
 class SettingsChanged(msgspec.Struct, frozen=True):

@@ -19,6 +19,7 @@ from cube.statemachine.handlers import (
     one_offs,
     runs,
     sites,
+    standby_options,
     stored,
 )
 from cube.statemachine.handlers.autoscaling import with_current_counts
@@ -37,6 +38,7 @@ def submit(draft: Draft, body: c.SubmitJob) -> Outcome:
         stored.refusal(draft, body.spec)
         or network.refusal(draft, body.spec)
         or sites.refusal(draft, body.spec)
+        or standby_options.job_refusal(draft, job, body.spec)
     )
     if refusal is not None:
         return refusal
@@ -105,6 +107,7 @@ def _new_version(
         cycles.refusal(draft, spec)
         or network.refusal(draft, spec)
         or sites.refusal(draft, spec)
+        or standby_options.job_refusal(draft, job, spec)
         or moved_volumes(job, spec, deployments.last_stable(job))
     )
     if refusal is not None:

@@ -15,6 +15,7 @@ from cube.jobfile.reference import default_of, type_of
 from cube.jobfile.render import render
 from cube.jobfile.section import REQUIRED
 from cube.jobfile.skeleton import skeleton
+from cube.jobfile.volumes import VOLUME
 from cube.model.job import DriverName, GroupSpec, JobSpec, VolumeOptions
 from cube.model.security.privileges import ALLOW_WORDS, PROCESS_ALLOW_WORDS
 
@@ -74,6 +75,7 @@ def test_job_file_reference_documents_exactly_the_keys_in_the_model() -> None:
     model = set(keys_of_the_model(render(parse_toml(WITH_ALL.encode()))))
     autoscaled = b'name = "a"\ntype = "service"\ngroups.b = { image = "c", autoscale.max = 2 }'
     model |= set(keys_of_the_model(render(parse_toml(autoscaled))))
+    model |= {("volumes.X", key) for key in VOLUME.render(VolumeOptions(max_loss_ms=60_000))}
     sections = {("", "cron"), ("", "groups"), ("", "volumes")} | {("groups.X", name) for name in (
         "resources", "ports", "mounts", "checks", "restart", "reschedule", "update", "placement", "docker",
     )}  # fmt: skip

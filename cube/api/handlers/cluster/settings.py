@@ -10,7 +10,7 @@ import msgspec
 
 from cube.api.bodies import Duration, read_json, within
 from cube.api.call import Call, Reply
-from cube.api.errors import Problem, invalid
+from cube.api.errors import Problem, invalid, refused
 from cube.model import commands
 from cube.model.cluster import (
     FINISHED_FOR_MS_MIN,
@@ -27,6 +27,7 @@ from cube.model.network.addressing import RANGES, NetworkSettings, Transport
 from cube.model.network.certificates import CA_CHARS_MAX, LETS_ENCRYPT, OFF, CertificateSettings
 from cube.model.network.ingress import TRUSTED_PROXIES_MAX, IngressSettings
 from cube.model.outcome import Done
+from cube.model.standby_rules import INTERVAL_MS_MAX
 from cube.model.storage.operations import FailureCode, OperationKind, VolumeSettings
 from cube.model.storage.repository import (
     BANDWIDTH_BYTES_PER_S_MIN,
@@ -34,6 +35,7 @@ from cube.model.storage.repository import (
     PASSWORD_SECRET,
     address_error,
 )
+from cube.model.storage.standbys import INTERVAL_MS_MIN
 from cube.model.storage.stored_values import StoredKind, StoredRef
 from cube.model.units import (
     exact_duration,
@@ -43,6 +45,7 @@ from cube.model.units import (
     parse_size_bytes,
 )
 from cube.model.views.cluster import SettingsChanged, SettingsView
+from cube.statemachine.handlers.standby_options import setting_refusal
 
 # values of the `level` setting; `hold` keeps the cluster at its current feature level
 AUTO, HOLD = "auto", "hold"
@@ -80,6 +83,7 @@ class SettingsBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     volume_repository: str | None = None
     volume_bandwidth: str | int | None = None
     volume_password_saved: bool | None = None
+    volume_standby: Duration | None = None
 
 
 async def show_settings(call: Call) -> Reply[SettingsView]:
@@ -95,7 +99,9 @@ async def change_settings(call: Call) -> Reply[SettingsChanged]:
     if body.volume_repository not in (None, "", OFF):
         await call.catch_up()  # the secrets may have just been set through another node
         # The check may initialise the repository, so nothing may be rejected after it.
-        _ = _command(call.state.settings, body)
+        volumes = _command(call.state.settings, body).volumes
+        if volumes and (refusal := setting_refusal(call.state, volumes.standby_ms)):
+            raise refused(refusal)
         repository_id = await _check_repository(call, str(body.volume_repository))
     # Related settings are written together, so catch up with the log first to avoid overwriting
     # other users' changes.
@@ -243,7 +249,19 @@ def _volumes(
     if body.volume_password_saved is not None:
         is_unsaved = not body.volume_password_saved
         changed = msgspec.structs.replace(changed, is_password_unsaved=is_unsaved)
+    if body.volume_standby is not None:
+        changed = msgspec.structs.replace(changed, standby_ms=_standby_ms(body.volume_standby))
     return None if changed == current else changed
+
+
+def _standby_ms(value: str | float) -> int:
+    if value == OFF:
+        return 0
+    standby_ms = _duration_ms("volume_standby", value) or 0
+    if not INTERVAL_MS_MIN <= standby_ms <= INTERVAL_MS_MAX:
+        least, most = map(format_duration, (INTERVAL_MS_MIN, INTERVAL_MS_MAX))
+        raise invalid("volume_standby", f"must be between {least} and {most}, or {OFF}")
+    return standby_ms
 
 
 def _hold_level(level: str | None) -> bool | None:
@@ -283,4 +301,5 @@ def _view(state: ClusterState) -> SettingsView:
         exact_size(settings.volumes.bandwidth_bytes_per_s),
         not settings.volumes.is_password_unsaved,
         ",".join(settings.ingress.trusted_proxies),
+        exact_duration(settings.volumes.standby_ms) if settings.volumes.standby_ms else OFF,
     )

@@ -50,7 +50,7 @@ from cube.model.views.why import WhyView
 from cube.model.volume_claims import volume_names_of
 from cube.network.core import service_address
 from cube.ports.cluster import Proposed
-from cube.scheduler import dependencies, ports
+from cube.scheduler import dependencies, ports, standby_warnings
 from cube.sites.core import proxy_job
 from cube.sites.core.proxy_config import owners as site_owners
 
@@ -247,6 +247,7 @@ def _job_of(
         *warnings(spec),
         *dependencies.warnings(state, spec),
         *ports.warnings(state, spec),
+        *standby_warnings.warnings(state, spec),
         *proxy_job.warnings(state, spec),
         *service_address.warnings(state, spec),
         *images.warnings(state, spec),

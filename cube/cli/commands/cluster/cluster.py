@@ -68,7 +68,8 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
     Volumes: volume_repository=ADDRESS enables backups to a restic repository, using the credentials
     in the secret backup/credentials (off disables backups). volume_bandwidth=SIZE limits each
     transfer to SIZE per second (0 means no limit). volume_password_saved=on confirms that you have
-    saved the generated password elsewhere.
+    saved the generated password elsewhere. volume_standby=DURATION copies every volume to another
+    host at that interval, unless its job sets standby (off disables this).
 
     Upgrades: level=auto enables a release's new features once every node has run that release for
     10 minutes. After that, nodes cannot be downgraded. level=hold postpones this step.
@@ -103,6 +104,7 @@ def cluster_settings(settings: Settings, changes: tuple[str, ...]) -> None:
         ["volume_repository", shown.volume_repository or "-"],
         ["volume_bandwidth", shown.volume_bandwidth],
         ["volume_password_saved", "on" if shown.volume_password_saved else "off"],
+        ["volume_standby", shown.volume_standby],
         ["level", f"{shown.level} ({shown.feature_level})"],
     ]
     table(["SETTING", "VALUE"], rows)
@@ -131,6 +133,7 @@ _EXAMPLES = (
     "volume_repository=s3:https://s3.example.com/bucket",
     "volume_bandwidth=50M",
     "volume_password_saved=on",
+    "volume_standby=1m",
     "level=auto",
 )
 _KEYS = tuple(example.partition("=")[0] for example in _EXAMPLES)
@@ -148,7 +151,7 @@ def _setting(assignment: str) -> tuple[str, str | bool | int]:
     number = whole_number(value, NUMBER_CHARS_MAX)
     if key == "finished_per_slot" and number is None:
         raise CommandError(USAGE, f"{key} must be a number, not {value or 'nothing'}")
-    if key.startswith("finished_") and number is not None:
+    if key.startswith(("finished_", "volume_standby")) and number is not None:
         return key, number
     if key not in ("preemption", "rebalance", "network", "volume_password_saved"):
         return key, value

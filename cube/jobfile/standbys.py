@@ -1,0 +1,81 @@
+"""Check a job's standby options against its groups, and add the leases that `max_loss` implies."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from cube.model.job import GroupSpec, JobSpec, MountType, OnPartition
+from cube.model.parsing.tree_reader import Errors, Table, join
+from cube.model.standby_rules import DeclaredSet, standby_sets
+from cube.model.storage.standbys import INTERVAL_MS_MIN
+from cube.model.units import exact_duration
+
+# The range of the default lease. A shorter one would stop the database during a slow election, and
+# a longer one would add too much to the loss.
+LOST_AFTER_MS_LOW, LOST_AFTER_MS_HIGH = 10_000, 30_000
+
+
+def with_leases(job: JobSpec, tables: Mapping[str, Table], errors: Errors) -> JobSpec:
+    """Return the job with a lease for each group in a set that has `max_loss`.
+
+    `tables` holds the table of each group. Errors are recorded in `errors`.
+    """
+    groups = dict(job.groups)
+    for declared in standby_sets(job):
+        _check_coverage(job, declared, errors)
+        _check_interval(declared, errors)
+        for name in declared.groups if declared.automatic else ():
+            groups[name] = _leased(groups[name], tables[name], declared)
+    for name, table in tables.items():
+        if table.has("lost_after") and not groups[name].is_leased and table.ok("on_partition"):
+            table.error("lost_after", 'requires on_partition = "stop"', "add it, or leave this out")
+    return replace(job, groups=groups)
+
+
+def _leased(group: GroupSpec, table: Table, declared: DeclaredSet) -> GroupSpec:
+    if table.has("on_partition") and table.ok("on_partition") and not group.is_leased:
+        table.error(
+            "on_partition",
+            f'conflicts with max_loss of volume {min(declared.automatic)}, which needs "stop": a '
+            "task that keeps running unseen would be a second writer",
+            "leave it out",
+        )
+    if not table.has("lost_after"):
+        after_ms = max(options.failover_after_ms for options in declared.automatic.values())
+        lost_after_ms = max(LOST_AFTER_MS_LOW, after_ms - group.stop_timeout_ms)
+        group = replace(group, lost_after_ms=min(lost_after_ms, LOST_AFTER_MS_HIGH))
+    return replace(group, on_partition=OnPartition.STOP)
+
+
+def _check_coverage(job: JobSpec, declared: DeclaredSet, errors: Errors) -> None:
+    """Record an error if another node could not take over the whole set."""
+    name = declared.requested[0]
+    path = _path(name, "standby" if declared.volumes[name].standby_ms else "max_loss")
+    for group_name in declared.groups:
+        group = job.groups[group_name]
+        if job.is_everywhere(group):
+            problem = (
+                f"cannot cover group {group_name}, which has a task and a volume on every node"
+            )
+            errors.add(path, problem, "leave it out")
+        for mount in group.mounts:
+            if mount.is_sticky and mount.type is not MountType.VOLUME:
+                problem = f"cannot cover {mount.source}, which group {group_name} keeps on its host"
+                errors.add(path, problem, "use a named volume instead")
+
+
+def _check_interval(declared: DeclaredSet, errors: Errors) -> None:
+    """Record an error for each `max_loss` that no `volume_standby` setting could satisfy."""
+    interval_ms = declared.interval_ms(INTERVAL_MS_MIN)
+    for name, options in declared.automatic.items():
+        if options.standby_ms == 0:
+            errors.add(_path(name, "max_loss"), 'conflicts with standby = "off"', "leave one out")
+        elif options.max_loss_ms < (own_ms := options.standby_ms or interval_ms):
+            problem = f"must be at least the standby's interval, {exact_duration(own_ms)}"
+            errors.add(_path(name, "max_loss"), problem, "raise it, or shorten standby")
+
+
+def _path(volume: str, key: str) -> str:
+    return join(join("volumes", volume), key)

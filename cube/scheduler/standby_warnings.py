@@ -1,0 +1,85 @@
+"""Tell the user what a job's standby options will cost, and when they cannot take effect."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from cube.model.cluster import ClusterState
+from cube.model.job import JobSpec
+from cube.model.leases import stopped_within_ms
+from cube.model.parsing.tree_reader import join
+from cube.model.standby_rules import DeclaredSet, has_two_hosts, standby_sets
+from cube.model.units import exact_duration, listed
+from cube.model.volume_claims import NAMES_SHOWN_MAX, records_named
+from cube.model.volume_options import borrowed_volumes
+from cube.scheduler.filters import is_suitable_for
+
+
+def warnings(state: ClusterState, spec: JobSpec) -> list[str]:
+    """Return `path: message` lines about the job's `standby` and `max_loss` keys."""
+    messages = []
+    for declared in standby_sets(spec):
+        path = join("volumes", declared.requested[0])
+        messages += [f"{path}.standby: {line}" for line in _about_standby(state, spec, declared)]
+        if automatic := declared.automatic:
+            path = join("volumes", min(automatic, key=lambda name: automatic[name].max_loss_ms))
+            messages += [f"{path}.max_loss: {line}" for line in _about_loss(state, spec, declared)]
+    return messages
+
+
+def _about_standby(state: ClusterState, spec: JobSpec, declared: DeclaredSet) -> Iterator[str]:
+    suitable = (
+        node
+        for node in state.nodes.values()
+        if all(is_suitable_for(spec.groups[name], node) for name in declared.groups)
+    )
+    if not has_two_hosts(suitable):
+        groups = listed(declared.groups, NAMES_SHOWN_MAX)
+        yield f"no second host can run {groups}, so there is no standby until one can"
+    if borrowed := borrowed_volumes(state, spec.name, declared.volumes):
+        yield f"volume {borrowed[0]} is only granted to this application, so its owner's jobs decide"
+
+
+def _about_loss(state: ClusterState, spec: JobSpec, declared: DeclaredSet) -> Iterator[str]:
+    max_loss_ms = min(options.max_loss_ms for options in declared.automatic.values())
+    groups = [spec.groups[name] for name in declared.groups]
+    lost_after = exact_duration(min(group.lost_after_ms for group in groups))
+    yield (
+        f"tasks of {listed(declared.groups, NAMES_SHOWN_MAX)} stop when their node is cut off, or "
+        f"the cluster has no leader, for {lost_after} (lost_after)"
+    )
+    for other in _other_users(state, spec, declared):
+        shared = [
+            one
+            for one in standby_sets(other)
+            if one.automatic and not one.volumes.keys().isdisjoint(declared.volumes)
+        ]
+        groups += [other.groups[name] for one in shared for name in one.groups]
+        if not shared:
+            yield f"job {other.name} has no max_loss, so a volume that it shares fails over only manually"
+    slowest = max(groups, key=stopped_within_ms)
+    bound_ms = -(-(max_loss_ms + stopped_within_ms(slowest)) // 1000) * 1000  # rounded up
+    terms = {
+        "max_loss": max_loss_ms,
+        "lost_after": slowest.lost_after_ms,
+        "stop_timeout": slowest.stop_timeout_ms,
+    }
+    terms["margin"] = bound_ms - sum(terms.values())
+    yield (
+        f"an automatic failover of {listed(list(declared.volumes), NAMES_SHOWN_MAX)} gives up at "
+        f"most {exact_duration(bound_ms)} of writes "
+        f"({' + '.join(f'{key} {exact_duration(ms)}' for key, ms in terms.items())})"
+    )
+    interval_ms = declared.interval_ms(state.settings.volumes.standby_ms)
+    if interval_ms <= max_loss_ms < 2 * interval_ms:
+        yield (
+            f"with a copy every {exact_duration(interval_ms)}, one slow round is enough to make Cube "
+            f"ask instead; allow at least {exact_duration(2 * interval_ms)}"
+        )
+
+
+def _other_users(state: ClusterState, spec: JobSpec, declared: DeclaredSet) -> list[JobSpec]:
+    """Return the other jobs that have a volume with the name of one in the set."""
+    ids = {record.job_id for name in declared.volumes for record in records_named(state, name)}
+    jobs = (state.jobs[id_] for id_ in sorted(ids) if id_ in state.jobs)
+    return [job.spec for job in jobs if job.name != spec.name]

@@ -1,0 +1,67 @@
+"""Reject jobs and settings whose standby options the cluster cannot honour."""
+
+from __future__ import annotations
+
+from cube.model.cluster import ClusterState, Job
+from cube.model.job import JobSpec
+from cube.model.outcome import Rejected, RejectReason
+from cube.model.standby_rules import (
+    groups_needing_lease,
+    has_two_hosts,
+    standby_sets,
+    unmet_max_loss,
+)
+from cube.model.units import exact_duration
+from cube.statemachine.draft import Draft
+
+_ONE_HOST = "needs a second host that runs Docker; add one with `cube cluster join-token`"
+
+
+def job_refusal(draft: Draft, job: Job | None, spec: JobSpec) -> Rejected | None:
+    """Return why `spec` cannot become the newest version of `job`, or None if it can.
+
+    Only a new request for a standby needs a second host, so that the job can still be updated after
+    that host is lost.
+    """
+    for name in sorted(groups_needing_lease(spec)):
+        if not spec.groups[name].is_leased:
+            problem = f'groups.{name}.on_partition: must be "stop", because a volume has max_loss'
+            return Rejected(RejectReason.INVALID, problem)
+    if unmet := unmet_max_loss(spec, draft.settings.volumes.standby_ms):
+        name, interval_ms = unmet
+        problem = (
+            f"is below the standby's interval of {exact_duration(interval_ms)}; raise it, or give "
+            "the volume a shorter standby"
+            if interval_ms
+            else 'needs a standby; add standby = "10s" to the volume, or set volume_standby for the '
+            "cluster"
+        )
+        return Rejected(RejectReason.REFUSED, f"volumes.{name}.max_loss: {problem}")
+    added = _requested(spec) - (set() if job is None else _requested(job.spec))
+    if added and not has_two_hosts(draft.every_node()):
+        return Rejected(RejectReason.REFUSED, f"volumes.{min(added)}.standby: {_ONE_HOST}")
+    return None
+
+
+def setting_refusal(state: ClusterState, standby_ms: int) -> Rejected | None:
+    """Return why `volume_standby` cannot become `standby_ms`, or None if it can."""
+    current_ms = state.settings.volumes.standby_ms
+    if standby_ms == current_ms:
+        return None
+    if not current_ms and not has_two_hosts(state.nodes.values()):
+        return Rejected(RejectReason.REFUSED, f"volume_standby: {_ONE_HOST}")
+    for job in sorted(state.jobs.values(), key=lambda job: job.name):
+        if job.listed and (unmet := unmet_max_loss(job.spec, standby_ms)):
+            name = unmet[0]
+            max_loss = exact_duration(job.spec.volumes[name].max_loss_ms)
+            return Rejected(
+                RejectReason.REFUSED,
+                f"volume_standby: volume {name} of job {job.name} needs a standby at least every "
+                f"{max_loss}, its max_loss; first give that volume its own standby, or remove its "
+                "max_loss",
+            )
+    return None
+
+
+def _requested(spec: JobSpec) -> set[str]:
+    return {name for declared in standby_sets(spec) for name in declared.requested}
