@@ -21,6 +21,7 @@ from cube.ports.volumes import CopyProgress, VolumeDisk, VolumeSnapshot, VolumeU
 from cube.volumes.adapters.transfer_sockets import TransferTls
 from cube.volumes.adapters.transfers import Transfers
 from cube.volumes.core.owners import access_failure
+from cube.volumes.failovers import FailoverRunner
 from cube.volumes.moves import MoveRunner
 from cube.volumes.node_loops import VolumeLoops
 from cube.volumes.operation_loop import OperationLoop, Runner
@@ -129,12 +130,18 @@ class NodeVolumes:
         }
 
     def _runners(self, node: Node, outside: Outside) -> dict[OperationKind, Runner]:
+        pull_image = functools.partial(prefetch_image, node.id, outside.drivers, outside.values)
         move = MoveRunner(
             disk=lambda: self.disk,
             transfer=self.transfers.receive,
-            pull_image=functools.partial(prefetch_image, node.id, outside.drivers, outside.values),
+            pull_image=pull_image,
         )
-        return {OperationKind.MOVE: move, **self.backups.runners(outside)}
+        failover = FailoverRunner(disk=lambda: self.disk, pull_image=pull_image)
+        return {
+            OperationKind.MOVE: move,
+            OperationKind.FAILOVER: failover,
+            **self.backups.runners(outside),
+        }
 
     async def close(self) -> None:
         await self.transfers.close()

@@ -25,6 +25,7 @@ from cube.model.outcome import PlanApplied, Rejected
 from cube.ports.clock import Clock
 from cube.ports.cluster import Proposed
 from cube.ports.log import Log, LogStatus, RaftRole
+from cube.scheduler import failovers
 from cube.scheduler.cron import jobs_that_ran_early
 from cube.scheduler.liveness import Liveness
 from cube.scheduler.plan import Scheduler
@@ -47,6 +48,7 @@ NODE_CHECK_MS_MAX = 1_000
 LEASE_MS = 800
 # limits lease renewals to five log entries per second, regardless of the number of nodes
 LEASE_COALESCE_MS = 200
+FAILOVER_STEPS_MAX = 10  # for each liveness check, so that planning is not held up for long
 REFUSED_PAUSE_MS = 100  # delay before replanning after a rejected plan
 # A plan of this size takes longer to commit and apply than to compute, so the next plan is computed
 # in the meantime.
@@ -244,6 +246,7 @@ class LeaderLoop:
             now_ms = self._clock.monotonic_ms()
             if now_ms >= next_check_ms:
                 took_ms = await self._check_nodes(self._liveness, term)
+                took_ms += await self._advance_failovers(term)
                 next_check_ms = now_ms + max(
                     TICK_MS, min(NODE_CHECK_RATIO * took_ms, NODE_CHECK_MS_MAX)
                 )
@@ -341,6 +344,24 @@ class LeaderLoop:
         if level is not None:
             _log.info("level raised_to=%d", level)
             await self._try_propose(RaiseLevel(level))
+        return took_ms
+
+    async def _advance_failovers(self, term: int) -> int:
+        """Start and fence the failovers that are due. Return how long deciding took, in ms."""
+        took_ms = 0
+        for _ in range(FAILOVER_STEPS_MAX):
+            storage = self._feed.state.storage
+            if not (storage.standbys or storage.active()) or not self._leads(term):
+                break
+            # Like a plan, a fence must be in the log before the next lease is confirmed.
+            async with self._planning:
+                state, started_ms = self._feed.state, self._clock.monotonic_ms()
+                now_ms, silent_ms = self._leader_clock.now_ms(), self._silent_ms(state)
+                step = failovers.next_step(state, now_ms, term, self._new_seed(), silent_ms)
+                took_ms += self._clock.monotonic_ms() - started_ms
+                proposed = None if step is None else await self._try_propose(step)
+            if proposed is None or isinstance(proposed.outcome, Rejected):
+                break
         return took_ms
 
     async def _plan(self, planner: _Planner) -> tuple[bool, int | None]:

@@ -10,6 +10,7 @@ from cube.model.cluster import ClusterState, Job
 from cube.model.ids import JobId, NodeId
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import OperationKind, VolumeOperation
+from cube.model.storage.standbys import OWNER_STANDBYS_MAX, STANDBYS_MAX
 from cube.model.storage.volumes import Volume, volumes_of
 from cube.model.task import Task
 
@@ -120,8 +121,35 @@ def owners_of_set(state: ClusterState, volume_set: VolumeSet) -> set[str]:
 
     A job that belongs to no application is listed as `job=NAME`.
     """
-    jobs = {NameKind.JOB.of(record.job) for record in volume_set.records}
-    return {owner_of(state.apps, job) or job for job in jobs}
+    return {_owner_of_record(state, record) for record in volume_set.records}
+
+
+def _owner_of_record(state: ClusterState, record: Volume) -> str:
+    job = NameKind.JOB.of(record.job)
+    return owner_of(state.apps, job) or job
+
+
+def standby_limit(state: ClusterState, volume_set: VolumeSet) -> str:
+    """Describe the limit that a new standby for the volume set would exceed, or return ""."""
+    others = [
+        (one.source, one.names[0])
+        for one in state.storage.standbys
+        if one.source != volume_set.node_id or not set(one.names) <= set(volume_set.names)
+    ]
+    if len(others) >= STANDBYS_MAX:
+        return f"the cluster has {STANDBYS_MAX} standbys"
+    if len(others) < OWNER_STANDBYS_MAX:
+        return ""
+    owners = owners_of_set(state, volume_set)
+    own = {
+        (record.node_id, record.name)
+        for records in state.volumes.values()
+        for record in records.values()
+        if _owner_of_record(state, record) in owners
+    }
+    if len(own.intersection(others)) >= OWNER_STANDBYS_MAX:
+        return f"its job or application has {OWNER_STANDBYS_MAX} standbys"
+    return ""
 
 
 def active_backups(state: ClusterState, node_id: NodeId) -> list[tuple[VolumeOperation, VolumeSet]]:

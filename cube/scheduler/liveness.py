@@ -35,6 +35,7 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import BRAKED, REVIVED, GossipStatus, NodeStatus
 from cube.model.units import format_duration, listed
 
+NODE_GRACE_MS = 5_000  # the default of `node_grace`
 HEARTBEATS_MISSING_MAX = 2  # number of missed heartbeats after which a node is considered suspect
 GOSSIP_LAG_MS = 10_000  # after this long, uninterrupted heartbeats override gossip
 # This delay gives an operator time to free disk space. Kubernetes waits just as long before
@@ -93,7 +94,7 @@ def _down(nodes: Mapping[NodeId, Node]) -> list[NodeId]:
 class Liveness:
     """A tracker of node heartbeats during one leadership term."""
 
-    def __init__(self, node_grace_ms: int = 5000) -> None:
+    def __init__(self, node_grace_ms: int = NODE_GRACE_MS) -> None:
         self._grace_ms = node_grace_ms
         self._heartbeat_ms = 1000
         self._since_ms = 0

@@ -8,7 +8,7 @@ placed on the target node afterwards.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 
 import immutables
 import msgspec
@@ -52,7 +52,7 @@ def move_obstacles(
     found = list(_accepting(state, node, now_ms))
     needed = NOTHING
     counts: Counter[tuple[JobId, str]] = Counter()
-    for job, name, group in _slots(state, volume_set):
+    for job, name, group in slots_in_use(state, volume_set):
         context = filters.Context(state, group, now_ms)
         if not _needs_task(job, group):
             empty = msgspec.structs.replace(state, reserved=immutables.Map())
@@ -74,14 +74,18 @@ def move_obstacles(
 
 
 def best_target(
-    state: ClusterState, volume_set: VolumeSet, now_ms: int, avoid: Sequence[NodeId] = ()
+    state: ClusterState,
+    volume_set: VolumeSet,
+    now_ms: int,
+    avoid: Sequence[NodeId] = (),
+    excluded: Container[NodeId] = (),
 ) -> Node | None:
     """Return the best node to move the volume set to, or None if no node can run its tasks.
 
     Prefer the nodes that occur least often in `avoid`. Then, like the scheduler, prefer nodes that
     match the groups' affinities and run few of their tasks, and finally the least utilised node.
     """
-    slots = list(_slots(state, volume_set))
+    slots = list(slots_in_use(state, volume_set))
 
     def cost(node: Node) -> tuple[int, int, float, str]:
         points = 0
@@ -98,7 +102,7 @@ def best_target(
     others = [
         node
         for node in state.nodes.values()
-        if node.accepts_tasks and node.id != volume_set.node_id
+        if node.accepts_tasks and node.id != volume_set.node_id and node.id not in excluded
     ]
     others.sort(key=cost)
     return next((n for n in others if not move_obstacles(state, volume_set, n, now_ms)), None)
@@ -125,7 +129,9 @@ def _needs_task(job: Job, group: GroupSpec) -> bool:
     return not job.stopped and not _ends_by_itself(job, group)
 
 
-def _slots(state: ClusterState, volume_set: VolumeSet) -> Iterator[tuple[Job, str, GroupSpec]]:
+def slots_in_use(
+    state: ClusterState, volume_set: VolumeSet
+) -> Iterator[tuple[Job, str, GroupSpec]]:
     """Yield (job, group name, group) for each task slot in the volume set.
 
     Slots whose job or group was deleted, or that were removed by scaling down, are skipped.
@@ -147,10 +153,11 @@ def _reserved(state: ClusterState, volume_set: VolumeSet, node_id: NodeId) -> Re
     reserved = state.reserved.get(node_id, NOTHING)
     for operation in state.storage.active():
         request = operation.request
-        if request.kind is OperationKind.MOVE and request.target == node_id:
+        is_arriving = request.kind in (OperationKind.MOVE, OperationKind.FAILOVER)
+        if is_arriving and request.target == node_id:
             other = set_of(state, request.source, request.names[0])
             if other is not None and other != volume_set:
-                for job, _, group in _slots(state, other):
+                for job, _, group in slots_in_use(state, other):
                     reserved += group.resources if _needs_task(job, group) else NOTHING
     return reserved
 

@@ -5,7 +5,6 @@ The draining node proposes the moves itself, one at a time (cube.volumes.drain_l
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator
 
 import msgspec
@@ -21,6 +20,7 @@ from cube.model.storage.operations import (
     OperationStep,
     StartVolumeOperation,
     VolumeOperation,
+    id_from_seed,
 )
 from cube.model.volume_sets import VolumeSet, jobs_of_set, sets_on, tasks_of_set
 from cube.scheduler.move_targets import best_target, running_batch_task
@@ -117,7 +117,7 @@ def _move_of(
     if target is None:
         return None
     request = StartVolumeOperation(
-        id=hashlib.blake2b(seed.encode(), digest_size=6).hexdigest(),
+        id=id_from_seed(seed),
         kind=OperationKind.MOVE,
         names=volume_set.names,
         source=volume_set.node_id,

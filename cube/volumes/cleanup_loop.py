@@ -1,4 +1,4 @@
-"""Delete the Docker volumes that failed operations and finished moves have left on this node."""
+"""Delete the Docker volumes that failed operations, moves and standbys have left on this node."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from cube.ports.volumes import VolumeDisk
 from cube.volumes.core.leftovers import Leftover, leftovers
 
 CHECK_INTERVAL_S = 60.0  # also the pause before a failed deletion is tried again
+FIRST_RETRY_S = 5.0  # a standby's helper containers may need a moment to release its volumes
 RUNNER_POLL_INTERVAL_S = 0.5  # how often to check whether a cancelled operation has stopped
 
 _log = logging.getLogger(__name__)
@@ -54,13 +55,15 @@ class CleanupLoop:
         await self._caught_up.wait()
         while True:
             storage = self._states.state.storage
+            failing = set(self._failing)
             is_waiting = await self._clean()
-            pause_s = RUNNER_POLL_INTERVAL_S if is_waiting else CHECK_INTERVAL_S
+            pause_s = CHECK_INTERVAL_S if self._failing <= failing else FIRST_RETRY_S
+            pause_s = RUNNER_POLL_INTERVAL_S if is_waiting else pause_s
             await within(pause_s, self._storage_changed(storage))
 
     async def _storage_changed(self, storage: Storage) -> None:
         state = self._states.state
-        while state.storage is storage:
+        while state.storage.differs_only_in_standbys(storage):
             state = await self._states.changed(state.index)
 
     def _leftovers(self) -> list[Leftover]:

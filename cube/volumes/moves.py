@@ -9,6 +9,7 @@ from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
 from cube.model.ids import NodeId
+from cube.model.lifecycle import TaskState
 from cube.model.storage.operations import (
     FailureCode,
     OperationKind,
@@ -54,7 +55,7 @@ class MoveRunner:
         volume_set = _checked_set(operation.state, request)
         disk, transfer = self._disk(), self._transfer(request)
         await _check_space(disk, transfer)
-        await self._pull_images(operation.state, volume_set)
+        await pull_images(self._pull_image, operation.state, volume_set)
         for name in request.names:
             app = moves.app_of_volume(operation.state, name)
             await disk.create(engine_name(name, request.id), app)
@@ -65,28 +66,40 @@ class MoveRunner:
         await operation.hold()
         await transfer.copy_final(operation.report)
 
-    async def _pull_images(self, state: ClusterState, volume_set: VolumeSet) -> None:
-        try:
-            async with asyncio.timeout(PULL_TIMEOUT_S):
-                for task in tasks_of_set(state, volume_set):
-                    if task.live:
-                        await self._pull_image(state, task)
-        except DriverFailed as error:
-            raise VolumeFailed(FailureCode.IMAGE, error.message) from error
-        except TimeoutError:
-            raise VolumeFailed(FailureCode.IMAGE, "the pull took too long") from None
+
+async def pull_images(pull_image: PullImage, state: ClusterState, volume_set: VolumeSet) -> None:
+    """Pull the images of the set's tasks that are to be replaced here. May raise VolumeFailed."""
+    try:
+        async with asyncio.timeout(PULL_TIMEOUT_S):
+            for task in tasks_of_set(state, volume_set):
+                if task.live or task.state is TaskState.LOST:
+                    await pull_image(state, task)
+    except DriverFailed as error:
+        raise VolumeFailed(FailureCode.IMAGE, error.message) from error
+    except TimeoutError:
+        raise VolumeFailed(FailureCode.IMAGE, "the pull took too long") from None
+
+
+def find_set(state: ClusterState, request: StartVolumeOperation) -> VolumeSet:
+    """Return the operation's volume set. Raise VolumeFailed if it or the target node is gone."""
+    volume_set = set_of(state, request.source, request.names[0])
+    if volume_set is None or request.target not in state.nodes:
+        raise VolumeFailed(FailureCode.JOB_CHANGED)
+    return volume_set
+
+
+def check_target(state: ClusterState, volume_set: VolumeSet, request: StartVolumeOperation) -> None:
+    """Raise VolumeFailed if the operation's target node cannot run the set's tasks."""
+    if reasons := move_obstacles(state, volume_set, state.nodes[request.target], state.now_ms):
+        raise VolumeFailed(FailureCode.TARGET_UNFIT, str(reasons[0].code))
 
 
 def _checked_set(state: ClusterState, request: StartVolumeOperation) -> VolumeSet:
     """Return the volume set to move. Raise VolumeFailed if its tasks cannot move right now."""
-    volume_set = set_of(state, request.source, request.names[0])
-    target = state.nodes.get(request.target)
-    if volume_set is None or target is None:
-        raise VolumeFailed(FailureCode.JOB_CHANGED)
+    volume_set = find_set(state, request)
     if task := running_batch_task(state, volume_set):
         raise VolumeFailed(FailureCode.BATCH_RUNNING, task.name)
-    if reasons := move_obstacles(state, volume_set, target, state.now_ms):
-        raise VolumeFailed(FailureCode.TARGET_UNFIT, str(reasons[0].code))
+    check_target(state, volume_set, request)
     return volume_set
 
 

@@ -11,6 +11,7 @@ from cube.model.ids import NodeId
 from cube.model.storage.operations import OperationKind
 from cube.ports.clock import Clock
 from cube.ports.volumes import VolumeDisk
+from cube.volumes.assignment_loop import AssignmentLoop
 from cube.volumes.cleanup_loop import CleanupLoop
 from cube.volumes.drain_loop import DrainLoop
 from cube.volumes.moves import HoldWatchdog
@@ -51,6 +52,14 @@ class VolumeLoops:
             propose=propose,
             new_seed=new_seed,
         )
+        self._assignment = AssignmentLoop(
+            node_id=node_id,
+            states=states,
+            caught_up=caught_up,
+            clock=clock,
+            propose=propose,
+            new_seed=new_seed,
+        )
         self._cleanup = CleanupLoop(
             node_id=node_id,
             states=states,
@@ -66,5 +75,6 @@ class VolumeLoops:
             "volume operations": self.operations.run,
             "volume holds": self._watchdog.run,
             "volume drain": self._drain.run,
+            "standby assignment": self._assignment.run,
             "volume clean-up": self._cleanup.run,
         }

@@ -79,10 +79,19 @@ class RunningOperation:
         if not await self._steps.advance(body):
             raise VolumeFailed(FailureCode.CANCELLED)
 
+    async def wait_until_fenced(self) -> None:
+        """Wait until the leader has advanced a failover to HOLDING. The loop cancels a failed one."""
+        while True:
+            operation = self.state.storage.operation(self.request.id)
+            if operation is not None and operation.step is OperationStep.HOLDING:
+                return
+            await self._states.changed(self.state.index)
+
 
 # A function that does an operation's work. When it returns, the loop proposes DONE, with the record
 # that a backup returns. When it raises VolumeFailed, the loop proposes FAILED. It is cancelled if
-# the operation ends in another way, and is never called twice for one operation.
+# the operation ends in another way, and is never called twice for one operation, except for a
+# failover after a restart.
 Runner = Callable[[RunningOperation], Awaitable[BackupRecord | None]]
 
 
@@ -90,7 +99,8 @@ class OperationLoop:
     """A loop that starts and cancels moves, backups and restores as the state changes.
 
     Operations do not survive a restart of the loop. On startup, it fails any that are in progress,
-    including moves away from this node. `caught_up` is StateFeed.caught_up.
+    including moves away from this node. Only failovers continue, because they copy nothing.
+    `caught_up` is StateFeed.caught_up.
     """
 
     def __init__(
@@ -124,7 +134,7 @@ class OperationLoop:
             tasks = {
                 request.id: group.create_task(self._fail_interrupted(request))
                 for request in _active(state).values()
-                if self._needs_this_node(request)
+                if self._was_interrupted(request)
             }
             while True:
                 active = _active(state)
@@ -135,7 +145,9 @@ class OperationLoop:
                         tasks[id_] = group.create_task(self._run(request), name=f"volume-{id_}")
                 state = await self._states.changed(state.index)
 
-    def _needs_this_node(self, request: StartVolumeOperation) -> bool:
+    def _was_interrupted(self, request: StartVolumeOperation) -> bool:
+        if request.kind is OperationKind.FAILOVER:
+            return False
         is_source = request.kind is OperationKind.MOVE and request.source == self._node_id
         return is_source or request.target == self._node_id
 

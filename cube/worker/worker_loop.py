@@ -244,7 +244,7 @@ class WorkerLoop:
         if (
             last_queued is None
             or is_caught_up != last_queued[1]
-            or state.storage is not last_queued[2]
+            or not state.storage.differs_only_in_standbys(last_queued[2])
             or not are_same(tasks, last_queued[0])
         ):
             self._last_queued = (tasks, is_caught_up, state.storage)

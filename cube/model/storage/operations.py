@@ -8,6 +8,7 @@ copy has its own Docker name, so a task cannot start on an outdated or unfinishe
 from __future__ import annotations
 
 import enum
+import hashlib
 import re
 
 import msgspec
@@ -306,6 +307,11 @@ class RepositoryClaim(msgspec.Struct, frozen=True, kw_only=True):
     repository: str
     node_id: NodeId
     at_ms: int
+
+
+def id_from_seed(seed: str) -> str:
+    """Return an id for an operation or a standby, derived from a random string."""
+    return hashlib.blake2b(seed.encode(), digest_size=6).hexdigest()
 
 
 def data_key(node_id: NodeId, name: str) -> str:

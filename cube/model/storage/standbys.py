@@ -14,11 +14,13 @@ from cube.model.ids import NodeId
 from cube.model.storage.operations import VolumeFailure, engine_name
 
 STANDBYS_MAX = 1_000
+OWNER_STANDBYS_MAX = 200  # of one application, or of a job without one
 DISCARDED_MAX = 10_000  # beyond this, the oldest records are dropped, but their data stays on disk
 ACKNOWLEDGED_FAILOVERS_MAX = 50
 FAILOVERS_MAX = (
     2_000  # no failover starts beyond this, because unacknowledged ones are never dropped
 )
+FAILOVER_ATTEMPTS_MAX = 5  # automatic ones; a successful round resets the count
 INTERVAL_MS_MIN = 10_000
 MISSED_ROUNDS_MAX = 3  # a standby that has missed this many rounds is reported as late
 REPLACE_AFTER_MS = 600_000  # how long a standby may be down or failing before another is chosen
@@ -61,6 +63,7 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
     copy: StandbyCopy | None = None
     failure: VolumeFailure | None = None
     failures: int = 0  # consecutive failed rounds
+    failed_failovers: int = 0  # see FAILOVER_ATTEMPTS_MAX
 
     @property
     def copy_ids(self) -> tuple[str, str]:

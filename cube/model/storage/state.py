@@ -61,6 +61,14 @@ class Storage(msgspec.Struct, frozen=True, kw_only=True):
                 return operation
         return None
 
+    def differs_only_in_standbys(self, other: Storage) -> bool:
+        """Return True if the other records are the same objects, as they are after most rounds."""
+        return self is other or all(
+            getattr(self, name) is getattr(other, name)
+            for name in self.__struct_fields__
+            if name != "standbys"
+        )
+
     def active(self) -> list[VolumeOperation]:
         return [operation for operation in self.operations if operation.is_active]
 

@@ -16,13 +16,15 @@ from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.storage.operations import (
     DETAIL_CHARS_MAX,
     ID_PATTERN,
+    FailureCode,
     OperationKind,
     SetAsideCopy,
+    StartVolumeOperation,
     VolumeFailure,
 )
 from cube.model.storage.standbys import (
     DISCARDED_MAX,
-    STANDBYS_MAX,
+    FAILOVER_ATTEMPTS_MAX,
     AssignStandby,
     DiscardedCopy,
     EndStandby,
@@ -30,7 +32,7 @@ from cube.model.storage.standbys import (
     Standby,
     StandbyCopy,
 )
-from cube.model.volume_sets import set_of
+from cube.model.volume_sets import set_of, standby_limit
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
 from cube.statemachine.handlers.volume_copies import set_aside
@@ -56,9 +58,6 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
         others.append(_narrowed(old, set(old.names) - names) if is_replaced else old)
         if is_replaced and (part := _narrowed(old, names)) and part.copy is not None:
             copies.append(part.copy)
-    kept = [one for one in others if one is not None]
-    if len(kept) >= STANDBYS_MAX:
-        return Rejected(RejectReason.LIMIT, f"the cluster has {STANDBYS_MAX} standbys, its limit")
     standby = Standby(
         id=body.id,
         source=body.source,
@@ -71,7 +70,7 @@ def _assign(draft: Draft, body: AssignStandby) -> Outcome:
         # Copies of sets that have been joined are of different instants, so only one can be kept.
         copy=max(copies, key=lambda copy: (len(copy.names), copy.at_ms), default=None),
     )
-    _store(draft, [*kept, standby])
+    _store(draft, [*filter(None, others), standby])
     _announce(draft, standby, "assigned", f"on {draft.base.name_of_node(body.target)}")
     return Done()
 
@@ -86,6 +85,8 @@ def _refusal(draft: Draft, body: AssignStandby) -> Rejected | None:
     volume_set = set_of(draft.base, body.source, body.names[0])
     if volume_set is None or not body.names == volume_set.names == volume_set.named_volumes:
         return Rejected(RejectReason.REFUSED, "a standby must have exactly the volumes of one set")
+    if problem := standby_limit(draft.base, volume_set):
+        return Rejected(RejectReason.LIMIT, problem)
     storage = draft.storage
     used = [one.copy_id for one in (*storage.copies(), *_docker_volumes(storage.standbys))]
     used += [one.copy_id for one in storage.discarded]
@@ -126,7 +127,9 @@ def _record(draft: Draft, standby: Standby, body: RecordStandbyRound) -> Outcome
     elif body.copy is not None:
         at_ms = max(0, min(body.copy.at_ms, draft.now_ms - body.age_ms))
         copy = msgspec.structs.replace(body.copy, at_ms=at_ms, names=standby.names)
-        after = msgspec.structs.replace(after, copy=copy, failure=None, failures=0)
+        after = msgspec.structs.replace(
+            after, copy=copy, failure=None, failures=0, failed_failovers=0
+        )
         if standby.failure is not None or not standby.has_own_copy:
             _announce(draft, standby, "ready", f"on {draft.base.name_of_node(standby.target)}")
     standbys = tuple(after if one is standby else one for one in draft.storage.standbys)
@@ -148,6 +151,16 @@ def _round_refusal(draft: Draft, standby: Standby, body: RecordStandbyRound) -> 
     if draft.storage.failover_of(standby) is not None:
         return Rejected(RejectReason.REFUSED, "a failover is in progress")
     return None
+
+
+def count_failed_failover(draft: Draft, request: StartVolumeOperation, code: FailureCode) -> None:
+    """Count a failed attempt to fail over. Some failures rule out further automatic attempts."""
+    standby = draft.storage.standby_of(request.source, request.names[0])
+    is_final = code in (FailureCode.CANCELLED, FailureCode.NEEDS_CONSENT)
+    if standby is not None and (is_final or request.is_automatic):
+        count = FAILOVER_ATTEMPTS_MAX if is_final else standby.failed_failovers + 1
+        after = msgspec.structs.replace(standby, failed_failovers=count)
+        _store(draft, [after if one is standby else one for one in draft.storage.standbys])
 
 
 def prune(draft: Draft, recorded: Collection[tuple[NodeId, str]]) -> None:

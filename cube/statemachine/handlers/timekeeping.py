@@ -36,6 +36,7 @@ from cube.model.storage.operations import (
     VolumeData,
     VolumeOperation,
 )
+from cube.model.storage.standbys import Failover, Standby, StandbyCopy
 from cube.model.storage.state import Storage
 from cube.model.storage.stored_values import Stored, StoredVersion
 from cube.model.storage.volumes import Volume
@@ -49,6 +50,7 @@ STAMPS: dict[type, tuple[str, ...]] = {
     BackupRecord: ("at_ms",),
     CaRotation: ("begun_at_ms",),
     Deployment: ("created_at_ms", "status_at_ms", "clock_at_ms"),
+    Failover: ("at_ms",),
     HistoryEntry: ("at_ms",),
     Job: ("created_at_ms", "modified_at_ms"),
     JobVersion: ("created_at_ms",),
@@ -61,6 +63,7 @@ STAMPS: dict[type, tuple[str, ...]] = {
     SetAsideCopy: ("at_ms",),
     SiteCertificate: ("since_ms",),
     ScaleDecision: ("at_ms",),
+    Standby: ("assigned_at_ms",),
     Stored: ("created_at_ms",),
     StoredVersion: ("created_at_ms",),
     Task: ("created_at_ms", "health_at_ms", "started_at_ms", "finished_at_ms", "state_at_ms"),
@@ -77,18 +80,30 @@ DUE: dict[type, tuple[str, ...]] = {
     Run: ("scheduled_at_ms",),
     SiteCertificate: ("retry_at_ms",),
 }
+# Fields that hold an upper bound on a past time. They are computed, so they may lie inside a jump.
+UPPER_BOUNDS: dict[type, tuple[str, ...]] = {
+    Failover: ("last_seen_ms", "stopped_by_ms"),
+    VolumeOperation: ("last_seen_ms", "stopped_by_ms"),
+}
+# Fields that promise that a copy has all earlier writes. They always move back, because the search
+# for the jump is a guess, and a copy must never look newer than it is.
+LOWER_BOUNDS: dict[type, tuple[str, ...]] = {Failover: ("good_until_ms",), StandbyCopy: ("at_ms",)}
 # Fields whose nested values contain timestamps or deadlines.
 PARTS: dict[type, tuple[str, ...]] = {
     CronState: ("runs",),
     Job: ("versions", "deployments", "cron"),
     Repository: ("images",),
-    Storage: ("data", "operations", "set_aside", "check", "claim"),
+    Standby: ("copy",),
+    Storage: ("data", "operations", "set_aside", "check", "claim", "standbys", "failovers"),
     Stored: ("versions",),
     Task: ("history",),
     TrustState: ("tokens", "join_tokens", "rotation"),
     VolumeData: ("backup",),
 }
-_TIMES = {kind: (*STAMPS.get(kind, ()), *DUE.get(kind, ())) for kind in {*STAMPS, *DUE}}
+_TIMES = {
+    kind: (*STAMPS.get(kind, ()), *DUE.get(kind, ()), *UPPER_BOUNDS.get(kind, ()))
+    for kind in {*STAMPS, *DUE}
+}
 _EXPIRING = (JoinTokenRecord, TokenRecord)
 
 
@@ -233,6 +248,8 @@ class _TimeShift:
             at_ms = getattr(value, name)
             if at_ms is not None and at_ms > self._jump_ms:
                 changes[name] = self.time(at_ms)
+        for name in LOWER_BOUNDS.get(kind, ()):
+            changes[name] = max(0, getattr(value, name) - self._ahead_ms)
         if kind in _EXPIRING and "created_at_ms" in changes and value.expires_at_ms is not None:
             by_ms = value.created_at_ms - changes["created_at_ms"]
             changes["expires_at_ms"] = value.expires_at_ms - by_ms

@@ -53,6 +53,7 @@ from cube.model.volume_sets import (
 )
 from cube.statemachine.actors import announce
 from cube.statemachine.draft import Draft
+from cube.statemachine.handlers.standbys import count_failed_failover
 from cube.statemachine.handlers.tasks import set_desired
 from cube.statemachine.handlers.volume_copies import (
     drop_backups,
@@ -504,6 +505,8 @@ def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> No
         if failure.code is FailureCode.REPOSITORY_GONE and failure != previous:
             drop_backups(draft)
         _record_backup(draft, request, failure=failure)
+    elif request.kind is OperationKind.FAILOVER:
+        count_failed_failover(draft, request, failure.code)
     set_step(draft, msgspec.structs.replace(operation, failure=failure), OperationStep.FAILED)
 
 

@@ -9,6 +9,7 @@ from cube.model.ids import NodeId
 from cube.model.lifecycle import NodeStatus
 from cube.model.storage.operations import (
     MOVED_COPY_KEEP_MS,
+    OperationKind,
     OperationStep,
     SetAsideCopy,
     engine_name,
@@ -20,7 +21,8 @@ from cube.model.volume_claims import records_named
 class Leftover(msgspec.Struct, frozen=True):
     """A Docker volume to delete.
 
-    `operation_id` is the failed operation that created it, or empty for a moved volume's old data.
+    `operation_id` is the failed operation that created it, or empty if the volume has a record
+    that must be forgotten afterwards.
     """
 
     engine_name: str
@@ -30,12 +32,14 @@ class Leftover(msgspec.Struct, frozen=True):
 def leftovers(state: ClusterState, node_id: NodeId, now_ms: int) -> list[Leftover]:
     """Return the node's Docker volumes to delete.
 
-    These are the volumes left by failed operations and the expired copies left by moves.
+    These are the volumes left by failed operations, the expired copies left by moves, and the
+    discarded copies of standbys.
     """
     found = [
         Leftover(engine_name(name, operation.id), operation.id)
         for operation in state.storage.operations
         if operation.step is OperationStep.FAILED and operation.request.target == node_id
+        if operation.request.kind is not OperationKind.FAILOVER  # it creates nothing
         for name in written_names(operation.request)
         if state.storage.data_of(node_id, name).copy_id != operation.id
     ]
@@ -47,6 +51,10 @@ def leftovers(state: ClusterState, node_id: NodeId, now_ms: int) -> list[Leftove
         and copy.at_ms + MOVED_COPY_KEEP_MS <= now_ms
         and not _is_needed(state, copy)
     ]
+    if discarded := [copy for copy in state.storage.discarded if copy.node_id == node_id]:
+        # The state machine discards none of these, but a deletion cannot be undone.
+        kept = {copy.engine_name for copy in state.storage.copies()}
+        found += [Leftover(copy.engine_name) for copy in discarded if copy.engine_name not in kept]
     return found
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.security.apps import NameKind, owner_of
-from cube.model.storage.operations import FailureCode, VolumeFailure
+from cube.model.storage.operations import COPY_SEPARATOR, FailureCode, VolumeFailure
 from cube.model.storage.volumes import Volume
 from cube.ports.volumes import VolumeSnapshot
 from cube.volumes.core.moves import app_of_volume
@@ -37,14 +37,21 @@ def access_failure(
         record
         for of_job in state.volumes.values()
         for record in of_job.values()
-        if record.node_id == node_id
-        and engine_name.startswith(record.name)
-        and state.storage.data_of(node_id, record.name).engine_name == engine_name
+        if engine_name.startswith(record.name) and _is_copy_of(state, record, node_id, engine_name)
     ]
     accepted = {_required_app(state, record) for record in records}
     if not accepted or "" in accepted or (is_own and app_label in accepted):
         return None
     return VolumeFailure(FailureCode.NOT_ASSIGNED, records[0].name)
+
+
+def _is_copy_of(state: ClusterState, record: Volume, node_id: NodeId, name: str) -> bool:
+    """Return True if the node's Docker volume is the volume's current copy or one of its standby's."""
+    if record.node_id == node_id:
+        return state.storage.data_of(node_id, record.name).engine_name == name
+    standby = state.storage.standby_of(record.node_id, record.name)
+    copy_id = name.removeprefix(record.name + COPY_SEPARATOR)
+    return standby is not None and (node_id, record.name, copy_id) in standby.docker_volumes()
 
 
 def _required_app(state: ClusterState, record: Volume) -> str:

@@ -22,7 +22,7 @@ from cube.model.storage.volumes import Volume
 from cube.model.task import Task
 from cube.scheduler.cron import jobs_that_ran_early
 from cube.scheduler.plan import Scheduler
-from cube.statemachine.handlers.timekeeping import DUE, STAMPS, has_deadlines
+from cube.statemachine.handlers.timekeeping import DUE, LOWER_BOUNDS, STAMPS, has_deadlines
 from cube.statemachine.snapshot import digest, dump, load
 from tests.fakes.cron_cluster import HOUR_MS, MINUTE_MS, Crontab, nightly
 from tests.support import builders
@@ -203,12 +203,12 @@ def test_time_correction_is_ignored_if_it_is_small_or_from_another_raft_term() -
 
 
 def test_time_correction_covers_every_timestamp_field_in_the_state() -> None:
-    """A time correction shifts only the fields listed in STAMPS and DUE in
+    """A time correction shifts only the fields listed in the tables of
     cube.statemachine.handlers.timekeeping. Every new timestamp field must be added to one of them.
     """
     listed = {
         (kind.__name__, name)
-        for at in (STAMPS, DUE)
+        for at in (STAMPS, DUE, LOWER_BOUNDS)
         for kind, names in at.items()
         for name in names
     }

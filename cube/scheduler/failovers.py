@@ -1,0 +1,160 @@
+"""Decide whether and when a volume set fails over by itself, and when a failover may be fenced.
+
+The leader acts on these decisions, and `cube why` and `cube status` report them.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator, Mapping
+
+import msgspec
+
+from cube.model.backoff import doubling_ms
+from cube.model.cluster import ClusterState
+from cube.model.failovers import is_gone, leases_of_set, unacknowledged_failover, usable_copy
+from cube.model.ids import NodeId
+from cube.model.storage.operations import (
+    OperationKind,
+    OperationStep,
+    StartVolumeOperation,
+    id_from_seed,
+)
+from cube.model.storage.standbys import FAILOVER_ATTEMPTS_MAX, FenceFailover
+from cube.model.volume_options import options_of_set
+from cube.model.volume_sets import VolumeSet, set_of, sets_on
+from cube.scheduler.liveness import NODE_GRACE_MS
+from cube.scheduler.move_targets import move_obstacles, slots_in_use
+from cube.statemachine.handlers.volume_operations import refusal
+
+# Delay before a failed automatic failover is tried again. It doubles with each failure.
+RETRY_MS = 5_000
+RETRY_MAX_MS = 60_000
+
+
+class Blocker(enum.StrEnum):
+    """The reason why a volume set does not fail over by itself.
+
+    The comments describe what Outlook.detail holds.
+    """
+
+    IN_PROGRESS = "in_progress"  # the id of the failover that has already started
+    NO_MAX_LOSS = "no_max_loss"
+    NO_COPY = "no_copy"  # no standby copy has all of the set's volumes
+    NODE_REMOVED = "node_removed"  # nothing is known about its tasks any more
+    NOT_NEEDED = "not_needed"  # the set's jobs are stopped or scaled down
+    NO_LEASE = "no_lease"  # the name of the task that could still be running
+    UNACKNOWLEDGED = "unacknowledged"  # the id of the earlier failover
+    TOO_OLD = "too_old"  # the copy is more than max_loss behind
+    GAVE_UP = "gave_up"  # a failover was cancelled, needed consent, or failed too often
+    TARGET_UNFIT = "target_unfit"  # why the copy's node cannot run the tasks
+    NODE_UP = "node_up"  # nothing else is in the way, but the set's node is not down
+    REFUSED = "refused"  # the state machine's reason, such as a restore in progress
+
+
+class Outlook(msgspec.Struct, frozen=True):
+    """A prediction of an automatic failover. Without a `blocker`, it starts at `at_ms`."""
+
+    blocker: Blocker | None = None
+    detail: str = ""
+    at_ms: int = 0
+
+
+def failover_outlook(
+    state: ClusterState, volume_set: VolumeSet, now_ms: int, silent_ms: int | None = None
+) -> Outlook:
+    """Return when the volume set will fail over if its node stays silent, or why it will not.
+
+    `silent_ms` is the leader's lower bound on the node's silence. Other callers omit it, and get an
+    estimate. The fence checks the loss again without any estimate, and records a refusal in the
+    state, so that all nodes then report it.
+    """
+    storage, options = state.storage, options_of_set(state, volume_set)
+    standby = storage.standby_of(volume_set.node_id, volume_set.names[0])
+    if standby is not None and (running := storage.failover_of(standby)):
+        return Outlook(Blocker.IN_PROGRESS, running.id)
+    if not options.max_loss_ms:
+        return Outlook(Blocker.NO_MAX_LOSS)
+    if standby is None or (copy := usable_copy(state, volume_set)) is None:
+        return Outlook(Blocker.NO_COPY)
+    if (node := state.nodes.get(volume_set.node_id)) is None:
+        return Outlook(Blocker.NODE_REMOVED)
+    if all(job.stopped for job, _, _ in slots_in_use(state, volume_set)):
+        return Outlook(Blocker.NOT_NEEDED)
+    if (leases := leases_of_set(state, volume_set)).unleased:
+        return Outlook(Blocker.NO_LEASE, leases.unleased)
+    if earlier := unacknowledged_failover(state, volume_set):
+        return Outlook(Blocker.UNACKNOWLEDGED, earlier.id)
+    is_down = is_gone(state, node.id)
+    estimate_ms = node.status_at_ms - NODE_GRACE_MS if is_down else now_ms
+    last_seen_ms = estimate_ms if silent_ms is None else now_ms - silent_ms
+    if min(estimate_ms, last_seen_ms) - copy.at_ms > options.max_loss_ms:
+        return Outlook(Blocker.TOO_OLD)
+    if standby.failed_failovers >= FAILOVER_ATTEMPTS_MAX:
+        return Outlook(Blocker.GAVE_UP)
+    if reasons := move_obstacles(state, volume_set, state.nodes[copy.node_id], now_ms):
+        return Outlook(Blocker.TARGET_UNFIT, reasons[0].message)
+    if not is_down:
+        return Outlook(Blocker.NODE_UP)
+    if rejection := refusal(state, _request(volume_set, copy.node_id, seed="")):
+        return Outlook(Blocker.REFUSED, rejection.message)
+    due_ms = last_seen_ms + max(options.failover_after_ms, leases.wait_ms)
+    return Outlook(at_ms=max(due_ms, _retry_at_ms(state, volume_set, standby.failed_failovers)))
+
+
+def next_step(
+    state: ClusterState, now_ms: int, term: int, seed: str, silent_ms: Mapping[NodeId, int]
+) -> FenceFailover | StartVolumeOperation | None:
+    """Return the command with which the leader fences or starts a failover now, or None.
+
+    `silent_ms` is Liveness.silent_ms. `seed` determines a new failover's id.
+    """
+    if fence := next(_fences(state, term, silent_ms), None):
+        return fence
+    for node_id in sorted(
+        {one.source for one in state.storage.standbys if one.source in silent_ms}
+    ):
+        for volume_set in sets_on(state, node_id):
+            if (copy := usable_copy(state, volume_set)) is None:
+                continue
+            outlook = failover_outlook(state, volume_set, now_ms, silent_ms[node_id])
+            if outlook.blocker is None and outlook.at_ms <= now_ms:
+                return _request(volume_set, copy.node_id, seed)
+    return None
+
+
+def _fences(
+    state: ClusterState, term: int, silent_ms: Mapping[NodeId, int]
+) -> Iterator[FenceFailover]:
+    for operation in state.storage.operations:
+        request = operation.request
+        if (request.kind, operation.step) == (OperationKind.FAILOVER, OperationStep.COPYING):
+            # If the node is back or the set has changed, the fence makes the failover fail.
+            volume_set = set_of(state, request.source, request.names[0])
+            needed_ms = 0 if volume_set is None else leases_of_set(state, volume_set).wait_ms
+            node_silent_ms = silent_ms.get(request.source, 0)
+            if node_silent_ms >= needed_ms:
+                yield FenceFailover(term=term, id=request.id, silent_ms=node_silent_ms)
+
+
+def _request(volume_set: VolumeSet, target: NodeId, seed: str) -> StartVolumeOperation:
+    return StartVolumeOperation(
+        id=id_from_seed(seed),
+        kind=OperationKind.FAILOVER,
+        names=volume_set.names,
+        source=volume_set.node_id,
+        target=target,
+        is_automatic=True,
+    )
+
+
+def _retry_at_ms(state: ClusterState, volume_set: VolumeSet, failures: int) -> int:
+    ended_ms = [
+        operation.step_at_ms
+        for operation in state.storage.operations
+        if operation.request.kind is OperationKind.FAILOVER
+        and operation.uses(volume_set.node_id, volume_set.names[0])
+    ]
+    if not failures or not ended_ms:
+        return 0
+    return max(ended_ms) + doubling_ms(failures, RETRY_MS, RETRY_MAX_MS)

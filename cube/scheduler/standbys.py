@@ -1,0 +1,125 @@
+"""Choose the node for each volume set's standby, and decide when to replace or end a standby.
+
+A set's own node proposes these changes (cube.volumes.assignment_loop), so nothing changes while
+that node is down. A new target does not endanger the last good copy, which is kept until the new
+target has one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from cube.model.cluster import ClusterState, Node
+from cube.model.diagnostics.explain import Obstacle
+from cube.model.ids import NodeId
+from cube.model.levels import usable
+from cube.model.lifecycle import NodeStatus
+from cube.model.storage.operations import FailureCode, OperationKind, id_from_seed
+from cube.model.storage.standbys import (
+    MISSED_ROUNDS_MAX,
+    REPLACE_AFTER_MS,
+    AssignStandby,
+    EndStandby,
+    Standby,
+)
+from cube.model.volume_claims import everywhere_claims
+from cube.model.volume_options import has_options, options_of_set
+from cube.model.volume_sets import VolumeSet, sets_on, standby_limit
+from cube.scheduler.move_targets import best_target, move_obstacles
+
+# Rounds that fail for these reasons would fail on any target.
+_SOURCE_FAULTS = (
+    FailureCode.FREEZE_TOO_LONG,
+    FailureCode.UNSTEADY,
+    FailureCode.NO_DATA,
+    FailureCode.FOREIGN,
+    FailureCode.NOT_ASSIGNED,
+)
+# These usually pass by themselves, so the target has REPLACE_AFTER_MS to recover.
+_PASSING = (Obstacle.NOT_READY, Obstacle.DRIVER)
+
+
+def next_change(
+    state: ClusterState, node_id: NodeId, now_ms: int, seed: str
+) -> AssignStandby | EndStandby | None:
+    """Return a change to the standbys of the node's volume sets, or None if none is needed.
+
+    `seed` determines a new standby's id.
+    """
+    node = state.nodes.get(node_id)
+    if node is None or node.status is not NodeStatus.READY:
+        return None
+    changes = _changes(state, node_id, now_ms, seed)
+    return next((one for one in changes if not isinstance(usable(state, one), str)), None)
+
+
+def _changes(
+    state: ClusterState, node_id: NodeId, now_ms: int, seed: str
+) -> Iterator[AssignStandby | EndStandby]:
+    unwanted, wanted = [], set()
+    for volume_set in sets_on(state, node_id):
+        standby = _standby_of(state, volume_set)
+        if not options_of_set(state, volume_set).standby_ms:
+            # A volume that no job mounts any more keeps its copy until the volume is removed.
+            if standby is not None and has_options(state, volume_set):
+                unwanted.append(standby.id)
+            continue
+        if standby is not None:
+            wanted.add(standby.id)
+        target = standby_target(state, volume_set, now_ms)
+        if target is None or _is_being_replaced(state, volume_set):
+            continue
+        is_assigned = standby and (standby.target, standby.names) == (target.id, volume_set.names)
+        if not is_assigned and not standby_limit(state, volume_set):
+            yield AssignStandby(
+                id=id_from_seed(seed), source=node_id, target=target.id, names=volume_set.names
+            )
+    yield from (EndStandby(id_) for id_ in unwanted if id_ not in wanted)
+
+
+def standby_target(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> Node | None:
+    """Return the node that should have the set's standby, or None if no other host can have it.
+
+    A poor target is kept if there is no better one.
+    """
+    standby = _standby_of(state, volume_set)
+    present = None if standby is None else state.nodes.get(standby.target)
+    if standby is not None and present and _is_good(state, volume_set, standby, present, now_ms):
+        return present
+    source = state.nodes.get(volume_set.node_id)
+    if source is None or not everywhere_claims(state).keys().isdisjoint(volume_set.names):
+        return present  # a group on every node has its own volume of that name there
+    excluded = {
+        node.id
+        for node in state.nodes.values()
+        if node is present or node.facts.advertise == source.facts.advertise
+    }
+    return best_target(state, volume_set, now_ms, excluded=excluded) or present
+
+
+def _standby_of(state: ClusterState, volume_set: VolumeSet) -> Standby | None:
+    found = (state.storage.standby_of(volume_set.node_id, name) for name in volume_set.names)
+    return next(filter(None, found), None)
+
+
+def _is_good(
+    state: ClusterState, volume_set: VolumeSet, standby: Standby, target: Node, now_ms: int
+) -> bool:
+    if target.status is not NodeStatus.READY and now_ms - target.status_at_ms >= REPLACE_AFTER_MS:
+        return False
+    failure = standby.failure
+    if failure and failure.code not in _SOURCE_FAULTS and standby.failures >= MISSED_ROUNDS_MAX:
+        interval_ms = options_of_set(state, volume_set).standby_ms or 0
+        due_ms = 0 if standby.copy is None else standby.copy.at_ms + interval_ms
+        if now_ms - max(due_ms, standby.assigned_at_ms) >= REPLACE_AFTER_MS:
+            return False
+    return all(one.code in _PASSING for one in move_obstacles(state, volume_set, target, now_ms))
+
+
+def _is_being_replaced(state: ClusterState, volume_set: VolumeSet) -> bool:
+    return any(
+        operation.uses(volume_set.node_id, name)
+        for operation in state.storage.active()
+        if operation.request.kind is not OperationKind.BACKUP
+        for name in volume_set.names
+    )

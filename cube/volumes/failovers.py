@@ -1,0 +1,40 @@
+"""Run a failover on its target node, which has the standby's copy. See DESIGN.md."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from cube.model.errors import VolumeFailed
+from cube.model.failovers import usable_copy
+from cube.model.storage.operations import FailureCode, engine_name
+from cube.ports.volumes import VolumeDisk
+from cube.volumes.moves import PullImage, check_target, find_set, pull_images
+from cube.volumes.operation_loop import RunningOperation
+
+
+class FailoverRunner:
+    """The runner that makes sure that the tasks can start here, before any writes are given up.
+
+    It changes no data, so it can begin again after a restart. `disk` may raise VolumeFailed.
+    """
+
+    def __init__(self, *, disk: Callable[[], VolumeDisk], pull_image: PullImage) -> None:
+        self._disk = disk
+        self._pull_image = pull_image
+
+    async def __call__(self, operation: RunningOperation) -> None:
+        await self._check(operation)
+        volume_set = find_set(operation.state, operation.request)
+        await pull_images(self._pull_image, operation.state, volume_set)
+        await operation.wait_until_fenced()
+        await self._check(operation)  # the wait may have taken minutes
+
+    async def _check(self, operation: RunningOperation) -> None:
+        present = await self._disk().names()
+        state, request = operation.state, operation.request
+        volume_set = find_set(state, request)
+        copy = usable_copy(state, volume_set)
+        for name in request.names:
+            if copy is None or engine_name(name, copy.copy_id) not in present:
+                raise VolumeFailed(FailureCode.NO_DATA, name)
+        check_target(state, volume_set, request)
