@@ -70,6 +70,7 @@ def make_drivers(
             pids_max=docker.pids_max,
             log_file_bytes=config.logs.file_size_bytes,
             log_files=config.logs.files,
+            data_dir=config.node.data_dir,
         )
         drivers["docker"] = DockerDriver(
             cluster_id,

@@ -21,7 +21,7 @@ from cube.cluster.adapters.udp import UdpDatagrams
 from cube.cluster.leader_clock import LeaderClock
 from cube.cluster.member_addresses import MemberAddresses
 from cube.drivers.process.lease import FILE as LEASE_FILE
-from cube.drivers.process.lease import read_lease, write_lease
+from cube.drivers.process.lease import Suspensions, read_lease, write_lease
 from cube.host import entropy
 from cube.model.ids import ClusterId
 from cube.model.parsing.addresses import join_address
@@ -124,7 +124,7 @@ def make_outside(
         backups=_backup_files(base),
         failures=FailureFiles(base.data_dir),
         leased_from_ms=read_lease(lease_file),
-        write_lease=functools.partial(write_lease, lease_file),
+        write_lease=functools.partial(write_lease, lease_file, suspensions=Suspensions()),
         new_id=entropy.short_id,
         rng=entropy.new_rng(),
         load_scheduler=load_numpy,

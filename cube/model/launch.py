@@ -6,9 +6,11 @@ import enum
 
 import msgspec
 
+from cube.model.errors import DriverFailed
 from cube.model.ids import ClusterId, NodeId, TaskId
 from cube.model.job import DockerOptions, MountSpec, Protocol, Ulimit
 from cube.model.lifecycle import Health
+from cube.model.reasons import TaskReason
 from cube.model.storage.stored_values import StoredRef
 
 
@@ -52,6 +54,22 @@ class LaunchLease(msgspec.Struct, frozen=True):
 
     from_ms: int
     lost_after_ms: int
+
+
+class LeasedAttempt(msgspec.Struct, frozen=True):
+    """The terms on which an attempt is stopped when its lease expires. See ports.leases."""
+
+    handle: str
+    lost_after_ms: int
+    stop_signal: str
+    stop_timeout_ms: int
+    has_hooks: bool  # True if pre_stop hooks may use the first half of the timeout
+
+
+def lease_expired() -> DriverFailed:
+    """Return the error for a start that took longer than the lease that allowed it."""
+    message = "this node's lease expired before the task could start"
+    return DriverFailed(TaskReason.NO_LEASE, message, transient=True)
 
 
 class LaunchValue(msgspec.Struct, frozen=True):
@@ -137,7 +155,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
     working_dir: str = ""
     stop_signal: str = "SIGTERM"
     stop_timeout_ms: int = 10_000
-    lease: LaunchLease | None = None  # some drivers enforce the lease even if the agent is dead
+    lease: LaunchLease | None = None  # drivers enforce the lease even if the agent is dead
     cpu_milli: int = 0  # reserved CPU, applied as a CPU share
     cpu_max_milli: int = 0  # hard limit on CPU usage
     memory_bytes: int = 0  # reserved memory
@@ -164,6 +182,16 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True):
         Always pass the result's `engine_name` to the engine, never `volume` itself.
         """
         return self.volume_copies.get(volume) or LaunchCopy(volume)
+
+    def is_outdated(self, now_ms: int) -> bool:
+        """Return True if the leader may have replaced the task since the worker chose to start it.
+
+        A later renewal does not help, because it may come with a state that forbids the start.
+        """
+        lease = self.lease
+        if lease is None:
+            return False
+        return now_ms >= lease.from_ms + lease.lost_after_ms + self.stop_timeout_ms
 
     def __repr__(self) -> str:
         return f"Launch({self.task_name} attempt {self.attempt}, {self.task_id})"

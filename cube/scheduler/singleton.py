@@ -15,8 +15,9 @@ safety margin only has to cover clock drift and delays, not elections.
 
 Times are monotonic, because setting the wall clock forward must not end a wait.
 
-The guarantee does not hold if a container's agent is dead, the container engine hangs, or a
-supervisor or host was suspended. Tasks receive CUBE_FENCE to protect themselves in those cases.
+If the agent is dead, a process is stopped by its supervisor, and a container by its guard
+(drivers/docker/leases). docs/disasters.md lists the cases in which the guarantee does not hold, such
+as a paused virtual machine. Tasks receive CUBE_FENCE to protect themselves in those cases.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.ids import NodeId
-from cube.model.job import DriverName, GroupSpec
+from cube.model.job import GroupSpec
 from cube.model.leases import silence_ms, wait_ms
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.task import Task
@@ -159,8 +160,6 @@ def _held_by(
     if left_ms <= 0:
         return None
     detail = f"{unconfirmed}: unheard, it stops there within {format_duration(needed_ms)}"
-    if task.driver == DriverName.DOCKER:
-        detail += ", unless the agent there is dead and the container is not (see CUBE_FENCE)"
     return LeaseWait(now_ms + left_ms, detail)
 
 

@@ -38,8 +38,8 @@ class LeaseKeeper:
             try:
                 await asyncio.to_thread(self._write, sent_ms)
             except OSError as error:
-                # Log the error and continue. Only the task supervisors read the file, and they
-                # stop their tasks when the lease in it expires.
+                # Log the error and continue. Supervisors stop their processes when the lease in
+                # the file expires. The guards of containers also get renewals through the worker.
                 if not self._is_failing:
                     _log.error("lease_not_written cause=%s", error)
                 self._is_failing = True

@@ -19,7 +19,7 @@ from cube.model.derived import are_same
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable
 from cube.model.ids import NodeId, TaskId
 from cube.model.job import CheckType, JobType
-from cube.model.launch import LaunchCopy, Observation
+from cube.model.launch import LaunchCopy, Observation, lease_expired
 from cube.model.security.apps import NameKind, owner_of
 from cube.model.storage.operations import OperationKind, OperationStep
 from cube.model.storage.state import Storage
@@ -28,6 +28,7 @@ from cube.model.task import Task
 from cube.ports.clock import Clock
 from cube.ports.driver import Driver
 from cube.ports.host_ports import HostPorts
+from cube.ports.leases import LeaseEnforcer
 from cube.ports.prober import Prober
 from cube.trust.stored_values import StoredValues
 from cube.worker.attachments import Attachments
@@ -35,6 +36,7 @@ from cube.worker.checks import named, reconsider, run_check
 from cube.worker.core import inputs as i
 from cube.worker.core import instructions as do
 from cube.worker.core.launch import with_app_limits
+from cube.worker.core.lease import leased_attempts
 from cube.worker.core.machine import Worker
 from cube.worker.failure_archive import FailureArchive
 from cube.worker.hooks import run_post_start, stop_after_hooks
@@ -119,6 +121,7 @@ class WorkerLoop:
         self._worker = worker
         self._node_id = node_id
         self._drivers = drivers
+        self._enforcers = {n: one for n, one in drivers.items() if isinstance(one, LeaseEnforcer)}
         self._prober = prober
         self._clock = clock
         self._states = states
@@ -272,6 +275,9 @@ class WorkerLoop:
         wanted, self.wants_lease = self.wants_lease, self._worker.wants_lease
         if self.wants_lease and not wanted:
             self.on_lease_wanted()
+        for name, driver in self._enforcers.items():
+            attempts = leased_attempts(self._worker.tasks.values(), name)
+            driver.enforce_leases(self._worker.leased_from_ms, attempts)
 
     # Moves of volumes
 
@@ -499,6 +505,8 @@ class WorkerLoop:
         if instruction.test_ports:
             await self._port_tests.check(launch, instruction.driver)
         launch = await self._networks.ready(launch)
+        if launch.is_outdated(self._clock.monotonic_ms()):
+            raise lease_expired()
         try:
             return await self.attachments.start(driver, self._values.complete(launch))
         except DriverFailed as failure:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import time
 import typing
+from collections.abc import Callable
 
 import docker.errors
 import msgspec
@@ -213,11 +214,12 @@ def start(
     *,
     is_first: bool,
     session: Attachable | None = None,
+    before_start: Callable[[Launch, str], None] = lambda _launch, _container_id: None,
 ) -> Observation:
     """Start the attempt unless it has already been started, and return its state.
 
     `is_first` means that the task has no containers on this node yet. In that case, starting takes
-    only three requests to the engine.
+    only three requests to the engine. `before_start` may refuse the start by raising DriverFailed.
     """
     older = [] if is_first else _earlier_attempts(client, node_labels, launch)
     if launch.clears_image_labels:
@@ -231,6 +233,11 @@ def start(
         session.connect(container_id, client.api_version)
     if status == "created":
         _retire(client, older)
+        try:
+            before_start(launch, container_id)
+        except DriverFailed:
+            delete(client, container_id)
+            raise
         _start_created(client, container_id, launch)
     return observe(client, node_labels, launch.task_id, launch.attempt)
 

@@ -27,7 +27,8 @@ from cube.drivers.docker.exec import Prepared, execute, kill_leftovers, left_ove
 from cube.drivers.docker.exit_causes import ExitTracker
 from cube.drivers.docker.health import ContainerStatus, container_status
 from cube.drivers.docker.images import Images
-from cube.drivers.docker.labels import Found, NodeLabels, Raw, gone, network_names
+from cube.drivers.docker.labels import Found, NodeLabels, gone, network_names
+from cube.drivers.docker.leases.guards import Guards
 from cube.drivers.docker.output import LogRequest, read_output
 from cube.drivers.docker.parent_cgroup import ParentGroup, start_below
 from cube.drivers.docker.reaping import reap
@@ -109,7 +110,9 @@ class DockerDriver:
         self._maybe_engine: Engine | None = None
         self._maybe_images: Images | None = None
         self._events: EventStream | None = None
-        self._ends = ExitTracker(lambda: self._engine, clock.now_ms)
+        self._guards = Guards(settings.data_dir)
+        self.enforce_leases = self._guards.enforce  # see cube.ports.leases.LeaseEnforcer
+        self._ends = ExitTracker(lambda: self._engine, clock.now_ms, self._guards.has_stopped)
         self._stops = ContainerStopper(self._labels, self._ends, self.inspect, clock)
         self._revived = RevivedContainers(lambda: self._engine)
         self._parent_group = ParentGroup(lambda: self._engine)
@@ -136,8 +139,7 @@ class DockerDriver:
         self._is_listening = asyncio.Event()
         self._on_pulled: Callable[[ImagePulled], None] = lambda _: None
         self._file_mounts = FileMounts(self._labels, self._files)
-        self._making_mesh = asyncio.Lock()
-        self._meshes_made = 0
+        self._mesh = mesh.MeshMaker()
 
     def permit(self, allow: tuple[str, ...]) -> None:
         """Set the privileges that tasks may request. Tasks that have already started are unaffected."""
@@ -150,6 +152,7 @@ class DockerDriver:
         assert self._maybe_engine is None, "opened twice"
         self._on_change = on_change
         engine = self._maybe_engine = Engine(self._settings, self._on_answer)
+        self._guards.open(engine.where)
         self._maybe_images = Images(engine, self._settings, self._registry)
         self._maybe_images.on_pulled = lambda pulled: self._on_pulled(pulled)
         self._observer = asyncio.create_task(self._observe(), name="docker observer")
@@ -167,6 +170,7 @@ class DockerDriver:
             if task is not None:
                 task.cancel()
                 await asyncio.wait({task})
+        await self._guards.close()
         await self._networks.close()
         await self._revived.close()
         await self._confinement.close()
@@ -199,6 +203,7 @@ class DockerDriver:
         tasks = {item.task_id for item in seen}
         self._ends.keep(self._attempts.keys())
         self._files.sweep(lambda task_id: task_id in tasks or task_id in self._locks)
+        self._guards.sweep(lambda task_id: task_id in self._attempts or task_id in self._locks)
         return seen
 
     async def _inspect_all(self, found: list[Found]) -> list[Observation]:
@@ -305,11 +310,15 @@ class DockerDriver:
         parent = self._parent_group.name(facts)
 
         def start(client: Client, endpoint: mesh.Endpoint) -> Observation:
-            def start_with(request: Raw) -> Observation:
-                return containers.start(
-                    client, self._labels, launch, request, is_first=is_first, session=session
-                )
-
+            start_with = partial(
+                containers.start,
+                client,
+                self._labels,
+                launch,
+                is_first=is_first,
+                session=session,
+                before_start=self._guards.before_start,
+            )
             log_driver = facts["log_driver"]
             config = container_config(launch, self._labels, self._settings, log_driver, endpoint)
             seen = start_below(parent, config | {"Image": image}, start_with)
@@ -331,24 +340,12 @@ class DockerDriver:
             await self._images.ensure(launch)
             return True
         if code == "network_missing" and launch.network is not None and launch.network.address:
-            await self._make_mesh(partial(mesh.make, launch=launch, network=launch.network))
+            await self._mesh.make(self._engine, launch, launch.network)
             return True
         if code == "network_missing" and network_names(launch):
             await self._engine.call(partial(networks.make, launch=launch))
             return True
         return False
-
-    async def _make_mesh(self, make: Callable[[Client], None]) -> None:
-        """Create the Docker network that attaches containers to the cluster's own network.
-
-        Concurrent callers share a single operation, because a second operation would mistake the
-        half-created network for a broken one.
-        """
-        generation = self._meshes_made
-        async with self._making_mesh:
-            if generation == self._meshes_made:
-                await self._engine.call(make)
-                self._meshes_made += 1
 
     async def inspect(self, task_id: TaskId, attempt: int) -> Observation:
         observe = partial(
@@ -387,6 +384,7 @@ class DockerDriver:
                 self._rescan_soon()
                 raise
             self._files.remove(task_id)
+            self._guards.release(task_id)
             self._confinement.forget(task_id)
             self._networks.sweep_soon()
             if not keep_logs:

@@ -27,6 +27,7 @@ from cube.drivers.docker.labels import (
     container_name,
     time_ns,
 )
+from cube.drivers.process.lease import NO_LEADER
 from cube.model.errors import DriverFailed
 from cube.model.ids import TaskId
 from cube.model.launch import Observation, RunState
@@ -107,7 +108,13 @@ class EventHistory(msgspec.Struct, frozen=True):
 class ExitTracker:
     """A tracker that records why a node's containers exited. Use it from a single event loop."""
 
-    def __init__(self, engine: Callable[[], Engine], now_ms: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        engine: Callable[[], Engine],
+        now_ms: Callable[[], int],
+        stopped_by_guard: Callable[[Observation], bool] = lambda _: False,
+    ) -> None:
+        self._stopped_by_guard = stopped_by_guard
         self._engine, self._now_ms = engine, now_ms
         self._known: dict[TaskId, End] = {}
         # when the event stream connected; None while it is disconnected
@@ -193,7 +200,8 @@ class ExitTracker:
             return msgspec.structs.replace(seen, oom_kills=ooms) if ooms else seen
         if seen.state is not RunState.EXITED:
             return seen
-        return msgspec.structs.replace(seen, interrupted=await self._exit_cause(seen))
+        cause = NO_LEADER if self._stopped_by_guard(seen) else await self._exit_cause(seen)
+        return msgspec.structs.replace(seen, interrupted=cause)
 
     async def _exit_cause(self, observation: Observation) -> str:
         """Return the external cause of an exit, or "" if the task or this agent caused the exit.

@@ -8,13 +8,15 @@ keep working while the engine is down.
 
 from __future__ import annotations
 
+import asyncio
 import logging
+from functools import partial
 
 import docker.errors
 import msgspec
 from docker.types import IPAMConfig, IPAMPool
 
-from cube.drivers.docker.engine.engine import Client
+from cube.drivers.docker.engine.engine import Client, Engine
 from cube.drivers.docker.labels import LABEL_CLUSTER, LABEL_NETWORK
 from cube.model.launch import Launch, LaunchFile, LaunchNetwork, LaunchValue
 from cube.model.security.privileges import capability
@@ -119,3 +121,22 @@ class Endpoint(msgspec.Struct, frozen=True):
         }
         fields = {key: value for key, value in optional.items() if value}
         return {network.parent: {"IPAMConfig": {"IPv4Address": network.address}, **fields}}
+
+
+class MeshMaker:
+    """A helper that creates the Docker network that attaches containers to the cluster's network.
+
+    Concurrent callers share a single operation, because a second operation would mistake the
+    half-created network for a broken one.
+    """
+
+    def __init__(self) -> None:
+        self._making = asyncio.Lock()
+        self._made = 0
+
+    async def make(self, engine: Engine, launch: Launch, network: LaunchNetwork) -> None:
+        generation = self._made
+        async with self._making:
+            if generation == self._made:
+                await engine.call(partial(make, launch=launch, network=network))
+                self._made += 1

@@ -19,12 +19,14 @@ PACKAGE_ROOT = str(Path(cube.__file__).parent.parent)
 SIGNALS_TO_RESET = tuple(sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
 
 
-def spawn(order: bytes, out: int, err: int, label: str, stdin: int | None = None) -> int:
+def spawn(
+    order: bytes, out: int, err: int, label: str, stdin: int | None = None, code: str = BOOTSTRAP
+) -> int:
     """Spawn a supervisor in a new POSIX session and return its pid.
 
     The caller must reap the child with a ProcessWatch. The child inherits only four descriptors:
     the launch order (0), `out` (1), `err` (2) and `stdin` (3). `label` appears in the host's
-    process list.
+    process list. `code` selects a program other than the supervisor.
     """
     order_fd = os.memfd_create("cube-order")
     stdin_actions = [] if stdin is None else [(os.POSIX_SPAWN_DUP2, stdin, STDIN_FD)]
@@ -32,7 +34,7 @@ def spawn(order: bytes, out: int, err: int, label: str, stdin: int | None = None
         _write_all(order_fd, order)
         return os.posix_spawn(
             sys.executable,
-            [sys.executable, "-I", "-S", "-c", BOOTSTRAP, PACKAGE_ROOT, label],
+            [sys.executable, "-I", "-S", "-c", code, PACKAGE_ROOT, label],
             {},
             file_actions=[
                 (os.POSIX_SPAWN_DUP2, order_fd, 0),

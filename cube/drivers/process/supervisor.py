@@ -45,7 +45,7 @@ from cube.drivers.process.host import (
     start_time,
     task_pids,
 )
-from cube.drivers.process.lease import LeaseWatch
+from cube.drivers.process.lease import NO_LEADER, LeaseWatch, monotonic_ms
 from cube.drivers.process.output import StreamFiles
 from cube.drivers.process.wire import (
     READ_BYTES,
@@ -135,7 +135,7 @@ class Supervisor:
     def _interruption(self) -> str:
         """Describe the external event that is stopping the command, or return "" if there is none."""
         if self._lease is not None and self._lease.is_stopping:
-            return "its node had no contact with a leader"
+            return NO_LEADER
         is_shut_down = monotonic_ms() - self._last_sigterm_ms < SHUTDOWN_MS
         return "its host was shut down" if is_shut_down else ""
 
@@ -393,10 +393,6 @@ class Supervisor:
         with ignoring(BrokenPipeError):
             os.write(1, status)
         os.dup2(2, 1)
-
-
-def monotonic_ms() -> int:
-    return time.monotonic_ns() // 1_000_000
 
 
 def close_from(lowest: int) -> None:

@@ -21,12 +21,6 @@ _TOP_LEVEL_DOMAINS = frozenset(
 )
 _GROUP: tuple[tuple[str, Callable[[GroupSpec], bool], str], ...] = (
     (
-        "on_partition",
-        lambda g: g.is_leased and g.driver is DriverName.DOCKER,
-        "a container whose node is cut off stops only while the node's agent runs: let what it writes "
-        "to refuse a smaller CUBE_FENCE than it has seen",
-    ),
-    (
         "update.order",
         lambda g: g.update.order is UpdateOrder.START_FIRST and g.forbids_overlap,
         "updates stop the old task first: with a fixed host port, a volume, another group's network or "

@@ -9,9 +9,35 @@ stop that begins late gets a shorter timeout.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
+from cube.model.ids import TaskId
+from cube.model.launch import LeasedAttempt
 from cube.worker.core.local_task import LocalTask, Phase
 
 _MAY_BE_RUNNING = frozenset({Phase.STARTING, Phase.RUNNING})
+_STARTED = frozenset({Phase.RUNNING, Phase.WITHDRAWING, Phase.FAILING, Phase.STOPPING})
+
+
+def leased_attempts(tasks: Iterable[LocalTask], driver: str) -> dict[TaskId, LeasedAttempt | None]:
+    """Return the terms of a driver's running attempts. See cube.ports.leases.LeaseEnforcer."""
+    return {
+        local.id: _terms(local) if local.group.is_leased else None
+        for local in tasks
+        if local.driver == driver and local.phase in _STARTED
+        if local.may_run and local.has_template and local.view.handle
+    }
+
+
+def _terms(local: LocalTask) -> LeasedAttempt:
+    group = local.group
+    return LeasedAttempt(
+        local.view.handle,
+        group.lost_after_ms,
+        group.stop_signal,
+        group.stop_timeout_ms,
+        bool(group.docker.pre_stop),
+    )
 
 
 class Lease:
@@ -29,13 +55,16 @@ class Lease:
     def extend(self, sent_ms: int) -> None:
         self.from_ms = sent_ms if self.from_ms is None else max(self.from_ms, sent_ms)
 
-    def end_ms(self, local: LocalTask) -> int | None:
-        """Return when the task's lease expires, or None if it needs no lease."""
-        if not local.group.is_leased:
-            return None
+    @property
+    def start_ms(self) -> int:
+        """Return the time from which the lease of a running task is measured."""
         from_ms = self.boot_ms if self.from_ms is None else self.from_ms
         assert from_ms is not None
-        return from_ms + local.group.lost_after_ms
+        return from_ms
+
+    def end_ms(self, local: LocalTask) -> int | None:
+        """Return when the task's lease expires, or None if it needs no lease."""
+        return self.start_ms + local.group.lost_after_ms if local.group.is_leased else None
 
     def may_start(self, local: LocalTask, now_ms: int) -> bool:
         end_ms = self.end_ms(local)

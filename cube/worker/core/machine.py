@@ -128,6 +128,11 @@ class Worker:
         )
 
     @property
+    def leased_from_ms(self) -> int:
+        """Return when the lease of the running tasks began. Call step() first."""
+        return self._context.lease.start_ms
+
+    @property
     def settled_holds(self) -> frozenset[str]:
         """Return the ids of the moves whose holds have taken effect.
 
@@ -144,7 +149,7 @@ class Worker:
 
     @property
     def tasks(self) -> dict[TaskId, LocalTask]:
-        """Return the worker's task records, for tests and debugging. Do not modify them."""
+        """Return the worker's task records. Do not modify them."""
         return self._tasks
 
     def _handle_input(self, item: i.Input) -> None:

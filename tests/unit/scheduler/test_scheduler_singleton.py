@@ -9,7 +9,7 @@ import pytest
 from cube.model import commands as c
 from cube.model.diagnostics.explain import Explanation
 from cube.model.ids import NodeId
-from cube.model.job import DriverName, OnPartition
+from cube.model.job import OnPartition
 from cube.model.leases import CLOCK_DRIFT_PER_MILLE, LATENESS_MS, wait_ms
 from cube.model.lifecycle import NodeStatus, TaskState
 from cube.model.task import Task
@@ -17,7 +17,7 @@ from cube.scheduler.liveness import Liveness
 from cube.scheduler.singleton import leased_slots
 from cube.scheduler.why.explain import explain
 from tests.fakes.scheduler_cluster import Cluster, web
-from tests.support.builders import facts, group, job
+from tests.support.builders import group, job
 
 STOP = OnPartition.STOP
 # 30 s of lost_after plus 10 s of stop_timeout, plus the safety margin.
@@ -168,21 +168,8 @@ def test_explanation_names_the_lost_task_and_the_remaining_waiting_time() -> Non
     assert why.kind == "waiting"
     assert why.summary.startswith("1 task lost; replacements start within 30s: ")
     assert lost.id in why.summary
-    assert "CUBE_FENCE" not in why.summary
     [reason] = why.reasons
     assert (reason.code, reason.have) == ("on_partition", "30s")
-
-
-def test_explanation_warns_that_docker_tasks_can_outlive_their_agent() -> None:
-    cluster = ClusterWithLiveness()
-    for name in ("a", "b"):
-        cluster.do(c.RegisterNode(facts(name)))
-    cluster.submit(
-        job("web", {"g": group(at_most_one=True, driver=DriverName.DOCKER, image="i", command=())})
-    )
-    cluster.settle()
-    cluster.down(cluster.where("web")[0])
-    assert "CUBE_FENCE" in cluster.why()[0].summary
 
 
 def test_node_silence_is_measured_from_the_last_heartbeat_or_the_start_of_leadership() -> None:

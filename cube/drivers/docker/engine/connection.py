@@ -246,19 +246,28 @@ async def connect(engine: Engine) -> Connection:
         raise engine_down(f"the Docker Engine at {engine.address}: {reason}") from None
 
 
-async def _open(where: dict[str, Any]) -> Connection:
-    """Connect to the engine. `where` holds the Docker SDK's `base_url` and `tls` arguments."""
-    url = docker.utils.parse_host(where.get("base_url"), tls=bool(where.get("tls")))
+def engine_url(where: Mapping[str, Any]) -> str:
+    """Return the path of the engine's socket, or else its HTTP or HTTPS URL.
+
+    `where` holds the Docker SDK's `base_url` and `tls` arguments.
+    """
+    url: str = docker.utils.parse_host(where.get("base_url"), tls=bool(where.get("tls")))
     scheme, _, rest = url.partition("://")
-    async with asyncio.timeout(CONNECT_S):
-        if scheme == "http+unix":
-            path = "/" + urllib.parse.unquote(rest).lstrip("/")
-            return Connection(*await asyncio.open_unix_connection(path))
-        if scheme in ("http", "https"):
-            return await _open_tcp(url, _context(where) if scheme == "https" else None)
+    if scheme == "http+unix":
+        return "/" + urllib.parse.unquote(rest).lstrip("/")
+    if scheme in ("http", "https"):
+        return url
     raise DriverFailed(
         "not_supported", f"unsupported address of an engine: {scheme}://", transient=False
     )
+
+
+async def _open(where: dict[str, Any]) -> Connection:
+    url = engine_url(where)
+    async with asyncio.timeout(CONNECT_S):
+        if url.startswith("/"):
+            return Connection(*await asyncio.open_unix_connection(url))
+        return await _open_tcp(url, _context(where) if url.startswith("https:") else None)
 
 
 async def _open_tcp(url: str, tls: ssl.SSLContext | None) -> Connection:

@@ -31,6 +31,7 @@ class DockerSettings(msgspec.Struct, frozen=True, kw_only=True):
     pool_size: int = 8
     log_file_bytes: int = 10 << 20  # maximum size of each container log file
     log_files: int = 2
+    data_dir: str = ""  # holds the lease file; without it, leased containers cannot start
 
 
 @dataclass(frozen=True)

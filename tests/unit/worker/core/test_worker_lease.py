@@ -12,6 +12,7 @@ from cube.model.ids import TaskId
 from cube.model.job import OnPartition, RestartPolicy
 from cube.model.launch import LaunchLease, RunState
 from cube.model.lifecycle import NodeStatus, TaskState
+from cube.model.resources import Resources
 from tests.fakes.worker_world import NODE, World, history, in_world
 from tests.support.virtual_time import VirtualClock
 
@@ -222,5 +223,22 @@ def test_task_that_needs_no_lease_keeps_running_without_a_leader() -> None:
         world.leader = False
         await world.pass_ms(3_600_000)
         assert is_running(world, task)
+
+    in_world(scenario)
+
+
+def test_start_that_was_queued_beyond_its_lease_is_dropped_even_after_a_renewal() -> None:
+    async def scenario(world: World) -> None:
+        slow = {"FAKE_START_BLOCK_MS": "20000"}
+        world.run("slow", count=8, resources=Resources(1, 1, 0), env=slow)  # takes all slots
+        await world.pass_ms(1_000)
+        world.lease()
+        task = leased(world)
+        await world.until_state(task, TaskState.STARTING)
+        await world.pass_ms(17_000)
+        world.stop(task)
+        world.lease()
+        await world.until(lambda: world.task(task).released)
+        assert world.starts(task) == 0
 
     in_world(scenario)

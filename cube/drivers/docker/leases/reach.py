@@ -1,0 +1,125 @@
+"""The two ways in which a guard reaches its container: through the kernel, and through the engine.
+
+The kernel needs no working engine, but only a privileged process on the engine's host may use it.
+Guards import this module, so it uses only the standard library (see guard.py).
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+
+from cube.drivers.process.host import is_dead, read_text, stat_of
+from cube.drivers.process.wire import READ_BYTES, Order, first, ignoring
+
+REQUEST_TIMEOUT_S = 30.0
+RESPONSE_BYTES_MAX = 4 << 20
+GONE = "gone"  # the status of a container that the engine does not know
+NO_ENGINE = "no engine"  # the status of any container while nothing listens at the engine's address
+
+
+def _is_member(pid: int, container: str) -> bool:
+    return container in read_text(f"/proc/{pid}/cgroup")
+
+
+def processes_of(container: str) -> list[int]:
+    """Return the pids of the container's live processes on this host, oldest first."""
+    try:
+        pids = [int(name) for name in os.listdir("/proc") if name.isdigit()]
+    except OSError:
+        return []
+    stats = ((pid, stat_of(pid)) for pid in pids if _is_member(pid, container))
+    # A zombie's other threads may still be running.
+    found = [
+        (stat[3], pid)
+        for pid, stat in stats
+        if stat
+        and (not is_dead(stat[0]) or "Threads:\t1\n" not in read_text(f"/proc/{pid}/status"))
+    ]
+    return [pid for _, pid in sorted(found)]
+
+
+def signal_process(pid: int, container: str, number: int) -> bool:
+    """Signal one of the container's processes. Return False if that is impossible."""
+    with ignoring(OSError):
+        fd = os.pidfd_open(pid)
+        try:
+            # Check after opening the pidfd, so that a reused pid is detected.
+            if _is_member(pid, container):
+                signal.pidfd_send_signal(fd, number)
+                return True
+        finally:
+            os.close(fd)
+    return False
+
+
+def _value_of(key: str, json: bytes) -> str:
+    """Return the first string value with this key. Quotes inside strings are escaped, so never match."""
+    return json.partition(f'"{key}":"'.encode())[2].partition(b'"')[0].decode(errors="replace")
+
+
+class EngineClient:
+    """A minimal, blocking client for one container. The Docker SDK would triple a guard's memory."""
+
+    def __init__(self, order: Order) -> None:
+        self._host, self._port = first(order, "engine_host"), first(order, "engine_port")
+        self._socket = first(order, "engine_path")  # for a remote engine, the prefix of its URLs
+        self._path = f"{self._socket if self._port else ''}/containers/{first(order, 'container')}"
+        self.stop_signal = "SIGTERM"  # the container's own, once status() has succeeded
+        self._tls = None
+        if "tls_verify" in order:
+            import ssl  # imported lazily, because few engines need it
+
+            from cube.tls import client_context
+
+            self._tls = client_context(first(order, "tls_ca") or None)
+            if not first(order, "tls_verify"):
+                self._tls.check_hostname, self._tls.verify_mode = False, ssl.CERT_NONE
+            if "tls_cert" in order:
+                self._tls.load_cert_chain(first(order, "tls_cert"), first(order, "tls_key"))
+
+    def status(self) -> str:
+        """Return the container's status, GONE, NO_ENGINE, or "" if the engine does not tell."""
+        try:
+            response = self._request("GET", "/json")
+        except (FileNotFoundError, ConnectionRefusedError):
+            return NO_ENGINE
+        except OSError:
+            return ""
+        if response.split(b" ", 2)[1:2] == [b"404"]:
+            return GONE
+        name = _value_of("StopSignal", response)
+        if name.replace("+", "").replace("-", "").isalnum():
+            self.stop_signal = name.replace("+", "%2B")
+        return _value_of("Status", response.partition(b'"State":{')[2])
+
+    def send(self, method: str, action: str) -> None:
+        """Send a request about the container, and ignore its outcome."""
+        with ignoring(OSError):
+            self._request(method, action)
+
+    def _request(self, method: str, action: str) -> bytes:
+        with self._connect() as connection:
+            head = f"{method} {self._path}{action} HTTP/1.0\r\nHost: docker\r\nContent-Length: 0"
+            connection.sendall(f"{head}\r\n\r\n".encode())
+            response = b""
+            while len(response) < RESPONSE_BYTES_MAX and (part := connection.recv(READ_BYTES)):
+                response += part
+            return response
+
+    def _connect(self) -> socket.socket:
+        if self._port:
+            connection = socket.create_connection((self._host, int(self._port)), REQUEST_TIMEOUT_S)
+        else:
+            connection = socket.socket(socket.AF_UNIX)
+        try:
+            if not self._port:
+                connection.settimeout(REQUEST_TIMEOUT_S)
+                connection.connect(self._socket)
+            if self._tls is not None:
+                return self._tls.wrap_socket(connection, server_hostname=self._host)
+        except OSError:
+            connection.close()
+            raise
+        return connection

@@ -1,0 +1,105 @@
+"""Tests that an at_most_one container is gone before its replacement starts, without its agent.
+
+All hosts share one kernel, so the start and exit of their containers can be compared directly.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import select
+import signal
+from collections.abc import Iterator
+
+import docker
+import pytest
+
+from tests.e2e.harness import Json
+from tests.faults.cluster import Agent
+from tests.faults.networked import Networked, networked
+
+pytestmark = [pytest.mark.e2e, pytest.mark.root, pytest.mark.docker, pytest.mark.timeout(600)]
+
+NODES = 3
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Networked]:
+    # Nodes are marked down long before their tasks stop, so only the lease delays a replacement.
+    with networked(NODES, CUBE_CLUSTER_NODE_GRACE="3s") as made:
+        yield made
+
+
+def deploy(cluster: Networked, name: str, lost_after: str) -> tuple[Json, Agent]:
+    """Start a container that ignores its stop signal. Return its task and its node."""
+    avoided = {"attribute": "node.name", "operator": "!=", "value": cluster.leader().name}
+    group = {
+        "image": "busybox",
+        "command": ["sh", "-c", "trap '' TERM; while :; do sleep 1; done"],
+        "at_most_one": True,
+        "lost_after": lost_after,
+        "stop_timeout": "2s",
+        "placement": {"constraints": [avoided]},
+    }
+    cluster.leader().call("POST", "/v1/jobs", {"name": name, "groups": {name: group}})
+    [task] = cluster.wait_for("it runs", lambda: cluster.tasks(name))
+    return task, next(agent for agent in cluster.agents if agent.name == task["node_name"])
+
+
+@contextlib.contextmanager
+def exit_of(cluster: Networked, agent: Agent, task: Json) -> Iterator[int]:
+    """Yield a descriptor that becomes readable when the task's container has exited."""
+    with contextlib.closing(docker.APIClient(cluster.network.engine(agent.number))) as client:
+        pidfd = os.pidfd_open(client.inspect_container(task["handle"])["State"]["Pid"])
+    try:
+        yield pidfd
+    finally:
+        os.close(pidfd)
+
+
+@pytest.mark.parametrize("fault", ["killed", "frozen"])
+def test_container_has_exited_when_its_replacement_is_placed(
+    cluster: Networked, fault: str
+) -> None:
+    task, node = deploy(cluster, fault, "5s")
+    leader = cluster.leader()
+
+    def is_replaced() -> bool:
+        tasks = (leader.try_get(f"/v1/tasks?job={fault}") or {"items": []})["items"]
+        return any(one["fence"] > task["fence"] for one in tasks)
+
+    with exit_of(cluster, node, task) as exited:
+        if fault == "killed":
+            node.kill()
+        else:
+            node.signal(signal.SIGSTOP)
+        try:
+            cluster.wait_for("it is replaced", is_replaced)
+            assert select.select([exited], [], [], 0)[0], "the old container still runs"
+        finally:
+            if fault == "killed":
+                cluster.start(node)
+            else:
+                node.signal(signal.SIGCONT)
+    cluster.wait_for("all are ready again", lambda: cluster.all_ready(NODES))
+    cluster.wait_for("its guard is released", lambda: not any(node.directory.glob("guards/*")))
+    leader.call("DELETE", f"/v1/jobs/{fault}")
+    cluster.check_logs()
+
+
+def test_container_keeps_running_when_its_agent_restarts_within_the_lease(
+    cluster: Networked,
+) -> None:
+    task, node = deploy(cluster, "kept", "5m")
+    record = node.directory / "guards" / task["id"]
+    before = record.read_bytes()
+    with exit_of(cluster, node, task) as exited:
+        node.terminate()
+        cluster.wait_ready(cluster.start(node))
+        cluster.wait_for("it has a new guard", lambda: record.read_bytes() != before)
+        cluster.wait_for("all are ready again", lambda: cluster.all_ready(NODES))
+        assert not select.select([exited], [], [], 0)[0]
+    assert [one["handle"] for one in cluster.tasks("kept")] == [task["handle"]]
+    cluster.leader().call("DELETE", "/v1/jobs/kept")
+    cluster.wait_for("its guard is released", lambda: not record.exists())
+    cluster.check_logs()
