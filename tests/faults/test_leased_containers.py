@@ -41,7 +41,9 @@ def deploy(cluster: Networked, name: str, lost_after: str) -> tuple[Json, Agent]
         "stop_timeout": "2s",
         "placement": {"constraints": [avoided]},
     }
-    cluster.leader().call("POST", "/v1/jobs", {"name": name, "groups": {name: group}})
+    cluster.leader().call(
+        "POST", "/v1/jobs", {"name": name, "type": "service", "groups": {name: group}}
+    )
     [task] = cluster.wait_for("it runs", lambda: cluster.tasks(name))
     return task, next(agent for agent in cluster.agents if agent.name == task["node_name"])
 

@@ -107,6 +107,12 @@ async def expiring(rig: DockerRig, launch: Launch, before: Callable[[str], objec
     return pid
 
 
+def deny_signals(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make new guards depend on the engine, like those of an agent that is not root."""
+    deny = "import os; os.pidfd_open = lambda pid: os.open('/nowhere', 0); "
+    monkeypatch.setattr(guard, "BOOTSTRAP", deny + guard.BOOTSTRAP)
+
+
 def is_dead(pid: int) -> bool:
     with contextlib.suppress(OSError):
         return "State:\tZ" in Path(f"/proc/{pid}/status").read_text()
@@ -132,8 +138,7 @@ async def test_paused_container_is_stopped_when_its_lease_expires_without_an_age
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     if not is_privileged:
-        deny = "import os; os.pidfd_open = lambda pid: os.open('/nowhere', 0); "
-        monkeypatch.setattr(guard, "BOOTSTRAP", deny + guard.BOOTSTRAP)
+        deny_signals(monkeypatch)
     launch = leased(rig, script, monotonic_ms())
     await expiring(rig, launch, rig.client.pause)
     await assert_lease_stop(rig, launch, exit_code)
@@ -154,6 +159,20 @@ async def test_container_is_killed_while_the_engine_hangs(
         pid = await expiring(rig, launch, lambda _: stack.enter_context(engine.hung()))
         await wait(rig, lambda: is_dead(pid))
     await assert_lease_stop(rig, launch, 137)
+
+
+async def test_unprivileged_guard_kills_container_when_the_engine_is_back(
+    rig: DockerRig, engine: PrivateEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deny_signals(monkeypatch)
+    launch = leased(rig, IGNORES, monotonic_ms())
+    try:
+        pid = await expiring(rig, launch, lambda _: engine.signal(signal.SIGKILL))
+        record = Path(rig.settings.data_dir, "guards", launch.task_id)
+        await wait(rig, lambda: b"stage=stopped" in record.read_bytes())
+    finally:
+        engine.start()
+    await wait(rig, lambda: is_dead(pid))
 
 
 async def test_container_of_an_earlier_release_gets_a_guard(rig: DockerRig) -> None:
@@ -226,7 +245,7 @@ async def test_next_agent_stops_container_if_agent_and_guard_were_both_killed(
     await assert_lease_stop(rig, launch, 137)
 
 
-async def test_start_that_the_engine_carries_out_late_does_not_survive(
+async def test_container_that_has_not_started_is_deleted_when_its_lease_expires(
     rig: DockerRig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     launch = leased(rig, IGNORES, monotonic_ms() + 3_000, LOST_AFTER_MS)
@@ -235,6 +254,23 @@ async def test_start_that_the_engine_carries_out_late_does_not_survive(
     await rig.kill_agent()
     await wait(rig, lambda: not guards_of(launch.task_id))
     assert rig.containers() == [], "a late request could still start it"
+
+
+async def test_start_that_a_hung_engine_carries_out_after_the_lease_does_not_survive(
+    rig: DockerRig, engine: PrivateEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    launch = leased(rig, IGNORES, monotonic_ms() + 3_000, LOST_AFTER_MS)
+    record = tmp_path / "guards" / launch.task_id
+    with contextlib.ExitStack() as stack:
+        monkeypatch.setattr(
+            "cube.drivers.docker.networks.join", lambda *_: stack.enter_context(engine.hung())
+        )
+        starting = asyncio.create_task(rig.driver.start(launch))
+        await wait(rig, lambda: record.exists() and b"stage=expired" in record.read_bytes())
+        write_lease(str(tmp_path / lease.FILE), monotonic_ms() + HOUR_MS)
+    await asyncio.gather(starting, return_exceptions=True)
+    await wait(rig, lambda: not guards_of(launch.task_id))
+    assert [one["State"] for one in rig.containers()] in ([], ["exited"])
 
 
 async def test_container_does_not_start_without_a_guard(

@@ -12,10 +12,18 @@ from pathlib import Path
 import pytest
 
 from cube.drivers.docker.driver import DockerSettings
+from cube.drivers.process.lease import monotonic_ms
 from cube.model.errors import DriverFailed
 from cube.model.launch import RunState
 from cube.model.sessions import ExecOrder, FileOrder
 from cube.ports.session import Session
+from tests.contract.docker.test_docker_leases import (
+    OBEYS,
+    assert_lease_stop,
+    deny_signals,
+    expiring,
+    leased,
+)
 from tests.contract.docker_rig import TRAP_SIGTERM, WAIT_FOREVER, DockerRig, run, shell
 from tests.contract.driver_cases import new_task_id, read, text, until
 from tests.contract.private_engine import PrivateEngine, private_engine
@@ -52,14 +60,16 @@ def remote(
 
 
 @pytest.fixture
-async def rig(remote: Remote, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[DockerRig]:
+async def rig(
+    remote: Remote, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> AsyncIterator[DockerRig]:
     """Yield a test harness whose driver connects over TCP.
 
     The client that the harness uses to inspect the engine connects over the Unix socket.
     """
     for name, value in remote.environment.items():
         monkeypatch.setenv(name, value)
-    rig = DockerRig(remote.engine.host, DockerSettings(host=None))
+    rig = DockerRig(remote.engine.host, DockerSettings(host=None, data_dir=str(tmp_path)))
     await rig.open()
     yield rig
     await rig.close()
@@ -97,6 +107,15 @@ async def test_start_exec_and_stop_work_on_remote_engine(rig: DockerRig) -> None
     ended = await rig.driver.stop(launch.task_id, 1, "SIGTERM", 30_000)
     assert ended.exit_code == 0
     assert text(await read(rig, launch.task_id)) == "hello\n"
+
+
+async def test_guard_stops_a_leased_container_through_the_remote_engine(
+    rig: DockerRig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deny_signals(monkeypatch)
+    launch = leased(rig, OBEYS, monotonic_ms())
+    await expiring(rig, launch, lambda _: None)
+    await assert_lease_stop(rig, launch, 7)
 
 
 async def test_remote_exec_reads_input_until_eof(rig: DockerRig) -> None:

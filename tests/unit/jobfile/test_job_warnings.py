@@ -32,10 +32,10 @@ def test_default_job_settings_produce_no_warnings(name: str) -> None:
     [
         ("priority = 60\n" + GROUP, []),
         (GROUP.replace("service", "cron") + '[cron]\nschedule = "* * * * *"', []),
-        (GROUP + "at_most_one = true", ["groups.g.on_partition"]),
+        (GROUP + "at_most_one = true", []),
         (GROUP + 'ports.x.target = 80\ningress = "a.org"', []),
         (GROUP + "ports.x = { target = 80, publish = 80 }\nupdate.order = 'start-first'", []),
-        (GROUP + 'on_partition = "stop"', ["groups.g.on_partition"]),
+        (GROUP + 'on_partition = "stop"', []),
         (
             GROUP + 'update.order = "start-first"\nports.http = { host = 80, target = 80 }',
             ["groups.g.update.order"],
