@@ -14,6 +14,7 @@ from cube.model.errors import OutcomeUnknown, Unavailable, VolumeFailed
 from cube.model.launch import ExecResult
 from cube.model.outcome import Done
 from cube.model.storage.operations import (
+    BackupRecord,
     ClaimRepository,
     FailureCode,
     OperationKind,
@@ -26,7 +27,8 @@ from cube.ports.volume_backups import Staging
 from cube.ports.volumes import VolumeDisk, VolumeSnapshot
 from cube.volumes import backup_runners
 from cube.volumes.backup_schedule_loop import BackupScheduleLoop
-from cube.volumes.operation_loop import Runner
+from cube.volumes.operation_loop import Runner, RunningOperation
+from cube.volumes.standby_loop import StandbyLoop
 
 if TYPE_CHECKING:
     from cube.volumes.adapters.restic import Restic
@@ -48,6 +50,7 @@ class NodeBackups:
         self._disk = disk
         self._creating = asyncio.Lock()
         self._preparing: set[str] = set()  # ids of the backups that are running a `before` command
+        self.standbys: StandbyLoop | None = None  # None until the loops have started
 
     def repository(self, address: str = "") -> Restic:
         """Return a restic client that uses the password and credentials stored in the cluster.
@@ -96,10 +99,19 @@ class NodeBackups:
             finally:
                 self._preparing.discard(id_)
 
+        async def back_up(operation: RunningOperation) -> BackupRecord:
+            request, repository, staging = operation.request, self.repository(), self._staging
+            if not request.uses_standby:
+                before = partial(execute, request.id)
+                return await backup_runners.back_up(operation, repository, staging, before)
+            if self.standbys is None:
+                raise VolumeFailed(FailureCode.NO_DATA, request.names[0])
+            return await backup_runners.back_up_standby(
+                operation, repository, staging, self.standbys
+            )
+
         return {
-            OperationKind.BACKUP: lambda operation: backup_runners.back_up(
-                operation, self.repository(), self._staging, partial(execute, operation.request.id)
-            ),
+            OperationKind.BACKUP: back_up,
             OperationKind.RESTORE: lambda operation: backup_runners.restore(
                 operation, self.repository(), self._disk()
             ),

@@ -61,7 +61,8 @@ def _is_used_by(
         used |= {storage.data_of(node_id, one).engine_name for one in request.names}
     if node_id == request.target:
         used |= {engine_name(one, request.id) for one in written_names(request)}
-    return name in used or (bool(used) and name.startswith(f"{STAGING_PREFIX}{node_id}-"))
+    is_involved = node_id in (request.source, request.target)
+    return name in used or (is_involved and name.startswith(f"{STAGING_PREFIX}{node_id}-"))
 
 
 def reference_of(state: ClusterState, node_id: NodeId, name: str) -> str:

@@ -70,6 +70,13 @@ class VolumeDisk(Protocol):
         """Create an empty volume for this cluster and the application, unless it exists."""
         ...
 
+    async def copy(self, source: str, target: str) -> None:
+        """Copy a volume that nothing writes to into an empty one, with reflinks if possible.
+
+        The copy is not flushed to disk.
+        """
+        ...
+
     async def remove(self, name: str) -> None:
         """Delete a volume and its data, if it exists. Raise VolumeFailed if it is in use."""
         ...

@@ -15,6 +15,7 @@ import msgspec
 
 from cube.model.cluster import ClusterState, Job, Node
 from cube.model.diagnostics.explain import Obstacle, Reason
+from cube.model.failovers import usable_copy
 from cube.model.ids import JobId, NodeId
 from cube.model.job import GroupSpec, JobType
 from cube.model.resources import NOTHING, Resources
@@ -82,12 +83,14 @@ def best_target(
 ) -> Node | None:
     """Return the best node to move the volume set to, or None if no node can run its tasks.
 
-    Prefer the nodes that occur least often in `avoid`. Then, like the scheduler, prefer nodes that
-    match the groups' affinities and run few of their tasks, and finally the least utilised node.
+    Prefer the nodes that occur least often in `avoid`, and then the node that has the standby's copy.
+    Then, like the scheduler, prefer nodes that match the groups' affinities and run few of their
+    tasks, and finally the least utilised node.
     """
     slots = list(slots_in_use(state, volume_set))
+    copy = usable_copy(state, volume_set)
 
-    def cost(node: Node) -> tuple[int, int, float, str]:
+    def cost(node: Node) -> tuple[int, bool, int, float, str]:
         points = 0
         for job, name, group in slots:
             points += score.SAME_GROUP_POINTS * _count_on(state, node.id, job.id, name)
@@ -97,7 +100,8 @@ def best_target(
             score.share(used.cpu_milli, capacity.cpu_milli),
             score.share(used.memory_bytes, capacity.memory_bytes),
         )
-        return avoid.count(node.id), points, utilisation, node.name
+        lacks_copy = copy is None or copy.node_id != node.id
+        return avoid.count(node.id), lacks_copy, points, utilisation, node.name
 
     others = [
         node

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
+
+import msgspec
 
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
@@ -12,15 +16,17 @@ from cube.model.storage.operations import BackupRecord, FailureCode, engine_name
 from cube.model.task import Task
 from cube.model.volume_options import before_commands, options_of_set
 from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
-from cube.ports.volume_backups import BackupRepository, Staging
-from cube.ports.volumes import VolumeDisk
+from cube.ports.volume_backups import BackupRepository, StagedCopy, Staging
+from cube.ports.volumes import OnProgress, VolumeDisk
 from cube.volumes.core.backup_schedule import series_of
 from cube.volumes.core.moves import app_of_volume, space_needed_bytes
 from cube.volumes.core.restic_output import app_tags, retention_tag, size_tags, volume_tags
 from cube.volumes.core.retention import retention_of
 from cube.volumes.operation_loop import RunningOperation
+from cube.volumes.standby_loop import StandbyLoop
 
 BEFORE_TIMEOUT_MS = 3_600_000
+ROUND_TIMEOUT_S = 1_800.0  # how long a backup waits for the standby's round
 
 Execute = Callable[[Task, tuple[str, ...], int], Awaitable[ExecResult]]
 
@@ -37,10 +43,54 @@ async def back_up(
     tasks = [task.id for task in tasks_of_set(state, volume_set)]
     options, volumes = options_of_set(state, volume_set), _current_copies(state, volume_set)
     async with staging.copy(volumes, tasks, options.pause_max_ms) as copy:
-        tags = volume_tags(series_of(state, volume_set)) + size_tags(copy.sizes)
-        tags += app_tags({name: app_of_volume(state, name) for name in volumes})
-        tags.append(retention_tag(retention_of(options)))
-        snapshot = await repository.back_up(copy.volumes, tags, copy.at_ms, operation.report)
+        return await _upload(state, volume_set, copy, repository, operation.report)
+
+
+async def back_up_standby(
+    operation: RunningOperation,
+    repository: BackupRepository,
+    staging: Staging,
+    standbys: StandbyLoop,
+) -> BackupRecord:
+    """Store a new round of the standby on this node in the repository.
+
+    restic reads a local copy of that round, so that later rounds need not wait for the upload.
+    """
+    await repository.ensure()
+    state, volume_set = operation.state, _set_of(operation)
+    missing = VolumeFailed(FailureCode.NO_DATA, volume_set.names[0])
+    standby = state.storage.standby_of(volume_set.node_id, volume_set.names[0])
+    if standby is None or not await _refresh(standbys, standby.id):
+        raise missing
+    async with contextlib.AsyncExitStack() as stack:
+        async with standbys.reading(standby.id) as good:
+            if good is None or good.names != volume_set.names:
+                raise missing
+            volumes = {name: engine_name(name, good.copy_id) for name in good.names}
+            pause_max_ms = options_of_set(state, volume_set).pause_max_ms
+            staged = await stack.enter_async_context(staging.copy(volumes, [], pause_max_ms))
+        copy = msgspec.structs.replace(staged, at_ms=good.at_ms, freeze_ms=good.freeze_ms)
+        return await _upload(state, volume_set, copy, repository, operation.report)
+
+
+async def _refresh(standbys: StandbyLoop, id_: str) -> bool:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(ROUND_TIMEOUT_S):
+            return await standbys.refresh(id_)
+    return False
+
+
+async def _upload(
+    state: ClusterState,
+    volume_set: VolumeSet,
+    copy: StagedCopy,
+    repository: BackupRepository,
+    on_progress: OnProgress,
+) -> BackupRecord:
+    tags = volume_tags(series_of(state, volume_set)) + size_tags(copy.sizes)
+    tags += app_tags({name: app_of_volume(state, name) for name in volume_set.named_volumes})
+    tags.append(retention_tag(retention_of(options_of_set(state, volume_set))))
+    snapshot = await repository.back_up(copy.volumes, tags, copy.at_ms, on_progress)
     return BackupRecord(
         snapshot=snapshot,
         at_ms=copy.at_ms,

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 
 from cube.cluster.state_feed import States
 from cube.model.cluster import ClusterState
 from cube.model.errors import DriverFailed, VolumeFailed
+from cube.model.failovers import usable_copy
 from cube.model.ids import NodeId
 from cube.model.lifecycle import TaskState
 from cube.model.storage.operations import (
@@ -18,6 +20,7 @@ from cube.model.storage.operations import (
     VolumeFailure,
     engine_name,
 )
+from cube.model.storage.standbys import StandbyCopy
 from cube.model.task import Task
 from cube.model.volume_sets import VolumeSet, set_of, tasks_of_set
 from cube.ports.clock import Clock
@@ -31,6 +34,8 @@ HOLD_CHECK_INTERVAL_S = 1.0
 
 # A function that makes a task's image available on this node. It raises DriverFailed.
 PullImage = Callable[[ClusterState, Task], Awaitable[None]]
+
+_log = logging.getLogger(__name__)
 
 
 class MoveRunner:
@@ -59,6 +64,7 @@ class MoveRunner:
         for name in request.names:
             app = moves.app_of_volume(operation.state, name)
             await disk.create(engine_name(name, request.id), app)
+        await _seed(disk, usable_copy(operation.state, volume_set), request)
         changed_bytes: list[int] = []
         while moves.needs_another_pass(changed_bytes):
             changed_bytes.append(await transfer.copy_live(operation.report))
@@ -101,6 +107,20 @@ def _checked_set(state: ClusterState, request: StartVolumeOperation) -> VolumeSe
         raise VolumeFailed(FailureCode.BATCH_RUNNING, task.name)
     check_target(state, volume_set, request)
     return volume_set
+
+
+async def _seed(disk: VolumeDisk, copy: StandbyCopy | None, request: StartVolumeOperation) -> None:
+    """Fill the new volumes from the standby's copy if it is on this node, to save transfers.
+
+    The first pass compares the contents of every file, so it also repairs an incomplete seed.
+    """
+    if copy is None or copy.node_id != request.target:
+        return
+    for name in request.names:
+        try:
+            await disk.copy(engine_name(name, copy.copy_id), engine_name(name, request.id))
+        except VolumeFailed as error:
+            _log.warning("volume_not_seeded id=%s cause=%r", request.id, str(error))
 
 
 async def _check_space(disk: VolumeDisk, transfer: VolumeTransfer) -> None:

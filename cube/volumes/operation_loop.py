@@ -138,7 +138,8 @@ class OperationLoop:
             }
             while True:
                 active = _active(state)
-                for id_ in sorted(tasks.keys() - active.keys()):
+                needed = {id_ for id_, one in active.items() if self._needs_this_node(one)}
+                for id_ in sorted(tasks.keys() - needed):
                     tasks.pop(id_).cancel()
                 for id_, request in active.items():
                     if request.target == self._node_id and id_ not in tasks:
@@ -153,7 +154,14 @@ class OperationLoop:
 
     async def _fail_interrupted(self, request: StartVolumeOperation) -> None:
         name = self._states.state.name_of_node(self._node_id)
-        await self._steps.fail(request.id, VolumeFailure(FailureCode.INTERRUPTED, name))
+        await self._give_up(request, VolumeFailure(FailureCode.INTERRUPTED, name))
+
+    async def _give_up(self, request: StartVolumeOperation, failure: VolumeFailure) -> None:
+        if request.uses_standby:
+            _log.warning("standby_backup_handed_back id=%s code=%s", request.id, failure.code.value)
+            await self._steps.advance(AdvanceVolumeOperation(request.id, OperationStep.COPYING))
+        else:
+            await self._steps.fail(request.id, failure)
 
     async def _run(self, request: StartVolumeOperation) -> None:
         _log.info("volume_operation_started id=%s kind=%s", request.id, request.kind.value)
@@ -166,7 +174,7 @@ class OperationLoop:
             done = AdvanceVolumeOperation(request.id, OperationStep.DONE, backup=backup)
             await self._steps.advance(done)
         except VolumeFailed as error:
-            await self._steps.fail(request.id, error.failure)
+            await self._give_up(request, error.failure)
         finally:
             del self._running[request.id]
 

@@ -35,6 +35,12 @@ class FakeVolumeDisk:
     async def create(self, name: str, app: str = "") -> None:
         self.volumes.setdefault(name, {})
 
+    async def copy(self, source: str, target: str) -> None:
+        for name in (source, target):
+            if name not in self.volumes:
+                raise VolumeFailed(FailureCode.NO_DATA, name)
+        self.volumes[target] = dict(self.volumes[source])
+
     async def remove(self, name: str) -> None:
         self.volumes.pop(name, None)
 

@@ -175,6 +175,12 @@ class Disk:
     async def create(self, name: str, app: str = "") -> None:
         (await self._engine()).setdefault(name, Data())
 
+    async def copy(self, source: str, target: str) -> None:
+        volumes = await self._engine()
+        if source not in volumes:
+            raise VolumeFailed(FailureCode.NO_DATA, source)
+        volumes[target] = dataclasses.replace(volumes[source], is_whole=False)  # not flushed
+
     async def remove(self, name: str) -> None:
         if await self.is_in_use(name):
             self._volumes.cluster.fail(f"{self._host.name} deletes {name}, which is in use")

@@ -108,7 +108,7 @@ QUERIES: Mapping[str, tuple[str, Schema]] = {
     "job": ("Only of this job.", _TEXT),
     "latest": ("1: only the newest of each job.", _FLAG),
     "node": ("Only tasks on this node.", _TEXT),
-    "move.node": ("The node to move the volume to. Required.", _example("n2")),
+    "move.node": ("The node to move the volume to. Default: its standby's.", _example("n2")),
     "restore.node": ("The node to restore the volume on.", _TEXT),
     "as_name": ("Restore into a new volume with this name.", _TEXT),
     "at": ("Use the newest backup that is not after this time (RFC 3339).", _TEXT),

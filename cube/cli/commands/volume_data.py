@@ -48,7 +48,7 @@ def _volumes(names: tuple[str, ...]) -> str:
 
 @command("move", waits=True)
 @_volume_argument
-@click.argument("node", metavar="NODE")
+@click.argument("node", metavar="[NODE]", default="", required=False)
 @click.option("--dry-run", is_flag=True, help="Show what would happen, and change nothing.")
 def volume_move(settings: Settings, name: str, node: str, dry_run: bool) -> None:
     """Move a volume and its tasks to another node.
@@ -57,19 +57,22 @@ def volume_move(settings: Settings, name: str, node: str, dry_run: bool) -> None
     copied, and the tasks start on NODE. Volumes used by the same tasks move together. If the move
     fails, the tasks keep running where they were. Use VOLUME@NODE if several nodes have a volume of
     that name.
+
+    NODE defaults to the node of the volume's standby, which needs only the changes, or else to the
+    most suitable node.
     """
     client = settings.client
-    with _explaining(f"cannot move volume {name} to {node}"):
+    with _explaining(f"cannot move volume {name}{node and f' to {node}'}"):
         plan = client.plan_move(name, node)
         for warning in plan.warnings:
             note(f"warning: {warning}")
         if dry_run:
             print_json_result(settings, plan)
             if settings.output != "json":
-                _print_move_plan(plan, f"cube volume move {name} {node}")
+                _print_move_plan(plan, f"cube volume move {name} {node or plan.target}")
             return
         with starting("move", name):
-            operation = client.move_volume(name, node)
+            operation = client.move_volume(name, node or plan.target)
     size = "" if plan.size_bytes is None else f" ({format_size(plan.size_bytes)})"
     note(f"moving {_volumes(plan.volumes)}{size} from {plan.source} to {plan.target}")
     wait_for(settings, operation, plan.tasks)
@@ -99,11 +102,12 @@ def _print_move_plan(plan: MovePlan, apply_command: str) -> None:
 def volume_backup(settings: Settings, name: str) -> None:
     """Back up a volume now, together with the other volumes of its tasks.
 
-    The tasks are frozen briefly, so that the backup captures a single point in time.
+    The tasks are frozen briefly, so that the backup captures a single point in time. If the volume
+    has a standby, its node makes the backup.
     """
     with _explaining(f"cannot back up volume {name}"), starting("backup", name):
         operation = settings.client.back_up_volume(name)
-    note(f"backing up {_volumes(operation.volumes)} on {operation.source}")
+    note(f"backing up {_volumes(operation.volumes)} on {operation.target}")
     wait_for(settings, operation)
     backed_up = f"backed up {_volumes(operation.volumes)}"
     settings.report.done(backed_up)

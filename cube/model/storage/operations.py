@@ -182,11 +182,12 @@ class SetAsideCopy(msgspec.Struct, frozen=True, kw_only=True):
 class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volume_start"):
     """A command to move, back up or restore the volumes in `names`, which are on the node `source`.
 
-    The node `target` does the work; for a backup, it is the same as `source`. `id` is random and
-    becomes the suffix of the new Docker volumes' names. A restore reads `snapshot`. If `as_name` is
-    set, `names` has one entry, which is restored to a new volume of that name while the original is
-    left unchanged. `for_drain` marks a move that was started by draining the source node.
-    `is_automatic` marks a failover that the leader started because of `max_loss`.
+    The node `target` does the work. For a backup, it must equal `source`, but the state machine may
+    replace it with the node of the volumes' standby. `id` is random and becomes the suffix of the
+    new Docker volumes' names. A restore reads `snapshot`. If `as_name` is set, `names` has one
+    entry, which is restored to a new volume of that name while the original is left unchanged.
+    `for_drain` marks a move that was started by draining the source node. `is_automatic` marks a
+    failover that the leader started because of `max_loss`.
     """
 
     id: str
@@ -198,6 +199,11 @@ class StartVolumeOperation(msgspec.Struct, frozen=True, kw_only=True, tag="volum
     as_name: str = ""
     for_drain: bool = False
     is_automatic: bool = False
+
+    @property
+    def uses_standby(self) -> bool:
+        """Return True for a backup that is being made from the standby's copy."""
+        return self.kind is OperationKind.BACKUP and self.target != self.source
 
 
 class VolumeOperation(msgspec.Struct, frozen=True, kw_only=True):
@@ -239,6 +245,9 @@ class AdvanceVolumeOperation(msgspec.Struct, frozen=True, tag="volume_step"):
     The FAILED step requires `failure`. For the DONE step, a backup must set `backup`, and a restore
     may set it to the backup that it read. If the step is no longer possible, the operation fails
     instead, so callers should check the state afterwards.
+
+    The COPYING step hands a backup from the standby's node back to the volumes' own node. Unlike a
+    failure, it does no harm if it is repeated after that node has taken over.
     """
 
     id: str

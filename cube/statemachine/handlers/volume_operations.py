@@ -15,6 +15,7 @@ from cube.model.lifecycle import Desired, NodeStatus, TaskState
 from cube.model.outcome import Done, Outcome, Rejected, RejectReason
 from cube.model.reasons import StopReason
 from cube.model.resources import NOTHING
+from cube.model.standby_backups import backup_node
 from cube.model.storage.operations import (
     ACTIVE_BACKUPS_MAX,
     ACTIVE_OPERATIONS_MAX,
@@ -91,6 +92,10 @@ def _start(draft: Draft, request: StartVolumeOperation) -> Outcome:
         return rejection
     for backup in displaced_backups(draft.base, request):
         fail(draft, backup, VolumeFailure(FailureCode.CANCELLED))
+    volume_set = set_of(draft.base, request.source, request.names[0])
+    if request.kind is OperationKind.BACKUP and volume_set is not None:
+        target = backup_node(draft.base, volume_set, draft.now_ms)
+        request = msgspec.structs.replace(request, target=target)
     operation = VolumeOperation(
         request=request,
         started_at_ms=draft.now_ms,
@@ -194,7 +199,7 @@ def _malformed(request: StartVolumeOperation) -> str:
     if request.is_automatic and request.kind is not OperationKind.FAILOVER:
         return "only a failover is automatic"
     if request.kind is OperationKind.BACKUP and request.source != request.target:
-        return "a backup runs on the node that has the volume"
+        return "a backup is requested on the node that has the volume"
     if request.kind is OperationKind.MOVE and request.source == request.target:
         return f"volume {request.names[0]} is already on that node"
     return ""
@@ -249,8 +254,11 @@ def _obstacle(state: ClusterState, request: StartVolumeOperation, volume_set: Vo
 
 
 def _needed_nodes(request: StartVolumeOperation) -> tuple[NodeId, ...]:
-    """Return the nodes that must stay up. Only a move needs the volume's current node too."""
-    if request.kind is OperationKind.MOVE:
+    """Return the nodes that must stay up.
+
+    A backup on a standby's node needs the volume's own node too, or it would delay a failover.
+    """
+    if request.kind in (OperationKind.MOVE, OperationKind.BACKUP):
         return request.source, request.target
     return (request.target,)
 
@@ -301,6 +309,9 @@ def _advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
     operation = draft.storage.operation(body.id)
     if operation is None:
         return Rejected(RejectReason.NOT_FOUND, f"there is no volume operation {body.id}")
+    if operation.step is body.step is OperationStep.COPYING and operation.request.uses_standby:
+        _hand_back(draft, operation)
+        return Done()
     if operation.step is body.step:
         return Done(changed=False)
     if not _may_follow(operation, body):
@@ -324,6 +335,13 @@ def _advance(draft: Draft, body: AdvanceVolumeOperation) -> Outcome:
         set_step(draft, operation, body.step)
     prune_copies(draft)
     return Done()
+
+
+def _hand_back(draft: Draft, operation: VolumeOperation) -> None:
+    """Let the volumes' own node make the backup that the standby's node could not make."""
+    request = msgspec.structs.replace(operation.request, target=operation.request.source)
+    back = msgspec.structs.replace(operation, request=request, target_name=operation.source_name)
+    set_step(draft, back, OperationStep.COPYING)
 
 
 def _may_follow(operation: VolumeOperation, body: AdvanceVolumeOperation) -> bool:
@@ -474,7 +492,9 @@ def _replace_copy(draft: Draft, request: StartVolumeOperation, name: str, copy_i
 def fail_operations_of(draft: Draft, node: Node) -> None:
     """Fail the operations that cannot continue now that the node is down or removed."""
     for operation in draft.storage.active():
-        if node.id in _needed_nodes(operation.request):
+        if operation.request.uses_standby and node.id == operation.request.target:
+            _hand_back(draft, operation)
+        elif node.id in _needed_nodes(operation.request):
             fail(draft, operation, VolumeFailure(FailureCode.NODE_DOWN, node.name))
 
 
@@ -499,7 +519,7 @@ def fail(draft: Draft, operation: VolumeOperation, failure: VolumeFailure) -> No
     failure = VolumeFailure(failure.code, failure.detail[:DETAIL_CHARS_MAX])
     request = operation.request
     if request.kind is OperationKind.BACKUP:
-        previous = draft.storage.data_of(request.target, request.names[0]).backup_failure
+        previous = draft.storage.data_of(request.source, request.names[0]).backup_failure
         # If only this node cannot find the repository, its repeated failures must not keep
         # invalidating the other nodes' backups.
         if failure.code is FailureCode.REPOSITORY_GONE and failure != previous:
@@ -517,8 +537,9 @@ def _record_backup(
     backup: BackupRecord | None = None,
     failure: VolumeFailure | None = None,
 ) -> None:
+    node_id = request.source if request.kind is OperationKind.BACKUP else request.target
     for name in request.names:
-        data = draft.storage.data_of(request.target, name)
+        data = draft.storage.data_of(node_id, name)
         data = msgspec.structs.replace(
             data,
             backup=backup or data.backup,

@@ -16,6 +16,7 @@ from cube.ports.volumes import VolumeUsage
 from cube.volumes.adapters.toolbox import SCRATCH, VOLUMES, Tool, Toolbox, ToolMount, is_tool
 
 MEASURE_TIMEOUT_S = 600.0
+COPY_TIMEOUT_S = 12 * 3600.0
 REMOVE_TIMEOUT_MS = 600_000  # the engine responds after it has deleted every file
 # du prints a total even if it fails because a task deleted a file in the meantime.
 MEASURE = 'du -sx --block-size=1 "$0"; du -sx --inodes "$0"'
@@ -56,6 +57,17 @@ class EngineVolumeDisk:
         volume = await self._toolbox.call(lambda client: client.create_volume(name, labels=labels))
         if (volume.get("Labels") or {}).get(LABEL_CLUSTER) != self._toolbox.cluster_id:
             raise VolumeFailed(FailureCode.NAME_TAKEN, name)
+
+    async def copy(self, source: str, target: str) -> None:
+        tool = Tool(
+            argv=("cp", "-aT", "--reflink=auto", f"{VOLUMES}/source", f"{VOLUMES}/target"),
+            mounts=(ToolMount(source, "source"), ToolMount(target, "target", is_writable=True)),
+        )
+        result = await self._toolbox.run(tool, timeout_s=COPY_TIMEOUT_S)
+        if result.exit_code and b"No space left on device" in result.stderr:
+            raise VolumeFailed(FailureCode.NO_SPACE)
+        if result.exit_code:
+            raise VolumeFailed(FailureCode.TRANSFER, result.message)
 
     async def remove(self, name: str) -> None:
         await self._toolbox.remove_leftovers()

@@ -54,10 +54,11 @@ PROGRESS_TIMEOUT_S = 1.0  # after this time, an operation is shown without its p
 class MoveBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A request to move a volume to `node`.
 
-    Other volumes that the same tasks use are moved with it.
+    `node` defaults to the node of the volume's standby, or else to the most suitable node. Other
+    volumes that the same tasks use are moved with it.
     """
 
-    node: str
+    node: str = ""
 
 
 class RestoreBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -74,9 +75,8 @@ class RestoreBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 async def plan_move(call: Call) -> Reply[MovePlan]:
     """Show what moving a volume to another node would do. Nothing is changed."""
-    if not call.query.get("node"):
-        raise Problem("bad_parameter", "node is required")
-    _, plan = await plans.plan_move(call, _new_id(call), call.path("volume"), call.query["node"])
+    node = call.query.get("node", "")
+    _, plan = await plans.plan_move(call, _new_id(call), call.path("volume"), node)
     return call.json(plan)
 
 

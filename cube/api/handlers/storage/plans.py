@@ -67,7 +67,11 @@ async def plan_move(
     """Return the command that starts a move, and its effect. Raise Problem if it cannot succeed."""
     state = call.state
     data, volume_set = find_volume(state, reference)
-    target, source = find_node(state, node), state.nodes.get(data.node_id)
+    target = find_node(state, node) if node else best_target(state, volume_set, state.now_ms)
+    if target is None:
+        hint = f"cube volume move {reference} NODE --dry-run    (shows what NODE lacks)"
+        raise Problem("refused", "no other node can run its tasks", hint=hint)
+    source = state.nodes.get(data.node_id)
     if source is None or source.may_be_removed:
         own = node_name(state, data.node_id, data.name)
         raise Problem(

@@ -1,0 +1,31 @@
+"""Choose the node that makes a volume set's backup."""
+
+from __future__ import annotations
+
+from cube.model.cluster import ClusterState
+from cube.model.ids import NodeId
+from cube.model.lifecycle import NodeStatus
+from cube.model.storage.standbys import MISSED_ROUNDS_MAX
+from cube.model.volume_options import before_commands, options_of_set
+from cube.model.volume_sets import VolumeSet
+
+
+def backup_node(state: ClusterState, volume_set: VolumeSet, now_ms: int) -> NodeId:
+    """Return the node of the set's standby if that is up to date, or else the set's own node.
+
+    A `before` command can only run on the set's own node.
+    """
+    standby = state.storage.standby_of(volume_set.node_id, volume_set.names[0])
+    if standby is None or standby.copy is None or before_commands(state, volume_set):
+        return volume_set.node_id
+    node = state.nodes.get(standby.target)
+    late_ms = MISSED_ROUNDS_MAX * (options_of_set(state, volume_set).standby_ms or 0)
+    is_usable = (
+        node is not None
+        and node.status is NodeStatus.READY
+        and standby.failure is None
+        and standby.has_own_copy
+        and standby.copy.names == volume_set.names
+        and now_ms - standby.copy.at_ms < late_ms
+    )
+    return standby.target if is_usable else volume_set.node_id
