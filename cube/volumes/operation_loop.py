@@ -147,8 +147,9 @@ class OperationLoop:
                 state = await self._states.changed(state.index)
 
     def _was_interrupted(self, request: StartVolumeOperation) -> bool:
-        if request.kind is OperationKind.FAILOVER:
-            return False
+        return request.kind is not OperationKind.FAILOVER and self._needs_this_node(request)
+
+    def _needs_this_node(self, request: StartVolumeOperation) -> bool:
         is_source = request.kind is OperationKind.MOVE and request.source == self._node_id
         return is_source or request.target == self._node_id
 
