@@ -23,7 +23,6 @@ from cube.model.storage.operations import (
 from cube.model.storage.repository import CREDENTIALS_SECRET, PASSWORD_SECRET, restic_environment
 from cube.model.storage.stored_values import StoredKind, StoredRef, StoredVersion
 from cube.model.task import Task
-from cube.ports.volume_backups import Staging
 from cube.ports.volumes import VolumeDisk, VolumeSnapshot
 from cube.volumes import backup_runners
 from cube.volumes.backup_schedule_loop import BackupScheduleLoop
@@ -32,6 +31,7 @@ from cube.volumes.standby_loop import StandbyLoop
 
 if TYPE_CHECKING:
     from cube.volumes.adapters.restic import Restic
+    from cube.volumes.adapters.staging import EngineStaging
     from cube.volumes.adapters.toolbox import Toolbox
 
 FROZEN_FILE = "frozen-containers"  # the file in the data directory that lists the frozen containers
@@ -100,7 +100,7 @@ class NodeBackups:
                 self._preparing.discard(id_)
 
         async def back_up(operation: RunningOperation) -> BackupRecord:
-            request, repository, staging = operation.request, self.repository(), self._staging
+            request, repository, staging = operation.request, self.repository(), self.staging
             if not request.uses_standby:
                 before = partial(execute, request.id)
                 return await backup_runners.back_up(operation, repository, staging, before)
@@ -138,7 +138,7 @@ class NodeBackups:
         }
 
     @cached_property
-    def _staging(self) -> Staging:
+    def staging(self) -> EngineStaging:
         base, toolbox = self._base, self._toolbox()
         from cube.volumes.adapters.freezer import Freezer
         from cube.volumes.adapters.staging import EngineStaging
@@ -154,7 +154,7 @@ class NodeBackups:
     async def _recover(self) -> None:
         while True:
             try:
-                await self._staging.recover()
+                await self.staging.recover()
             except VolumeFailed:
                 await asyncio.sleep(RECOVERY_RETRY_S)
             else:

@@ -25,6 +25,7 @@ from cube.volumes.failovers import FailoverRunner
 from cube.volumes.moves import MoveRunner
 from cube.volumes.node_loops import VolumeLoops
 from cube.volumes.operation_loop import OperationLoop, Runner
+from cube.volumes.standby_loop import StandbyLoop
 from cube.worker.image_prefetch import prefetch_image
 
 if TYPE_CHECKING:
@@ -41,12 +42,14 @@ class NodeVolumes:
         self._base = base
         self._toolbox: Toolbox | None = None
         self.operations: OperationLoop | None = None  # None until the loops have started
+        self.standbys: StandbyLoop | None = None
         self.backups = NodeBackups(base, lambda: self.toolbox, lambda: self.disk)
         self.transfers = Transfers(
             node_id=base.node_id,
             states=base.feed,
             tls=_transfer_tls(base),
             toolbox=lambda: self.toolbox,
+            staging=lambda: self.backups.staging,
         )
 
     @property
@@ -109,6 +112,16 @@ class NodeVolumes:
         """Return the background loops for volumes. A node without Docker has none."""
         if not self.has_docker:
             return {}
+        self.standbys = StandbyLoop(
+            node_id=node.id,
+            states=outside.feed,
+            caught_up=outside.feed.caught_up,
+            clock=outside.time,
+            propose=node.proposer.propose,
+            disk=lambda: self.disk,
+            transfer=self.transfers.receive_standby,
+            pull_image=functools.partial(prefetch_image, node.id, outside.drivers, outside.values),
+        )
         loops = VolumeLoops(
             node_id=node.id,
             states=outside.feed,
@@ -123,6 +136,7 @@ class NodeVolumes:
         self.transfers.wait_until_held = node.wait_until_held
         self.operations = loops.operations
         by_name = {**loops.by_name(), **self.backups.loops(node, outside)}
+        by_name["volume standby rounds"] = self.standbys.run
         keep_running = node.supervisor.keep_running
         return {
             "volume tools": self._remove_leftovers(),

@@ -23,7 +23,7 @@ from cube.model.commands import Body
 from cube.model.errors import DriverFailed, OutcomeUnknown, Unavailable, VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.outcome import Done
-from cube.model.storage.operations import DETAIL_CHARS_MAX, VolumeFailure, engine_name
+from cube.model.storage.operations import DETAIL_CHARS_MAX, FailureCode, VolumeFailure, engine_name
 from cube.model.storage.standbys import RecordStandbyRound, Standby, StandbyCopy
 from cube.model.volume_options import options_of_set
 from cube.model.volume_sets import tasks_of_set
@@ -226,6 +226,8 @@ class StandbyLoop:
         await transfer.prepare(copy_id)
         at_ms, began_ms = self._clock.now_ms(), self._clock.monotonic_ms()
         result = await transfer.fill(copy_id)
+        if not result.size_bytes and standby.copy is not None and standby.copy.size_bytes:
+            raise VolumeFailed(FailureCode.NO_DATA, standby.names[0])  # the home has lost its data
         copy = StandbyCopy(
             node_id=self._node_id,
             copy_id=copy_id,

@@ -520,9 +520,9 @@ class WorkerLoop:
     async def _probe(self, probe: do.Probe) -> None:
         async with self._app_slot(probe), self._http_slot(probe):
             started_ms = self._clock.monotonic_ms()
-            driver, was_backing_up = self._drivers[probe.driver], self._is_backing_up()
+            driver, may_be_frozen = self._drivers[probe.driver], self._may_freeze(probe)
             result = await run_check(probe, driver, self._prober)
-            if result.is_healthy is False and (was_backing_up or self._is_backing_up()):
+            if result.is_healthy is False and (may_be_frozen or self._may_freeze(probe)):
                 result = await reconsider(probe, result, driver, self._prober)
         if not result.is_healthy:
             message = self._hide(probe.task_id, result.message)
@@ -530,9 +530,8 @@ class WorkerLoop:
         self.on_checked(probe, result, self._clock.monotonic_ms() - started_ms)
         self._inputs.put_nowait(named(probe, result))
 
-    def _is_backing_up(self) -> bool:
-        requests = (operation.request for operation in self._states.state.storage.active())
-        return any((OperationKind.BACKUP, self._node_id) == (r.kind, r.source) for r in requests)
+    def _may_freeze(self, probe: do.Probe) -> bool:
+        return may_freeze(self._states.state, self._node_id, probe.task_id)
 
     async def _report(self, report: do.Report) -> None:
         for item in report.reports:

@@ -1,9 +1,9 @@
-"""The guard process, which freezes containers for a backup and thaws them even if the agent dies.
+"""The guard process, which freezes containers for a copy and thaws them even if the agent dies.
 
 One process does both, so that a freeze request can never arrive after the thaw. The guard reads an
 Order from standard input and prints READY. When it receives another line, it freezes the containers
 and prints FROZEN. It thaws them when a third line arrives, the input ends or the time limit
-expires. Finally, it prints the outcome, such as IN_TIME.
+expires. Finally, it prints the outcome, such as IN_TIME, and waits for the next Order.
 """
 
 from __future__ import annotations
@@ -145,10 +145,13 @@ def _write_line(line: bytes) -> None:
 def guard(order: Order, wait_for_start: Callable[[], bytes]) -> None:
     """Freeze and then thaw the containers. Do nothing if `wait_for_start` returns b"" (EOF)."""
     where = {"base_url": order.host} if order.host else dict(docker.utils.kwargs_from_env())
-    client = connect(where, REQUEST_TIMEOUT_S)
-    _write_line(READY)
-    if not wait_for_start():
-        return
+    with contextlib.closing(connect(where, REQUEST_TIMEOUT_S)) as client:
+        _write_line(READY)
+        if wait_for_start():
+            _freeze_and_thaw(client, order)
+
+
+def _freeze_and_thaw(client: docker.APIClient, order: Order) -> None:
     deadline_s = time.monotonic() + order.limit_ms / 1000
     release = threading.Event()
     frozen: dict[str, Future[bool]] = {container: Future() for container in order.containers}
@@ -166,8 +169,9 @@ def main() -> None:
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # never exit while containers are still paused
     with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as lines:
-        if line := lines.readline():
-            guard(msgspec.json.decode(line, type=Order), lines.readline)
+        while line := lines.readline():
+            if line.strip():  # the request for a thaw is an empty line
+                guard(msgspec.json.decode(line, type=Order), lines.readline)
 
 
 if __name__ == "__main__":

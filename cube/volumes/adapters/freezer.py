@@ -50,6 +50,20 @@ class Freezer:
         self._toolbox = toolbox
         self._journal = journal
         self._lock = asyncio.Lock()
+        self._keepers = 0
+        self._idle_guard: Process | None = None
+
+    @contextlib.asynccontextmanager
+    async def keeping_guard(self) -> AsyncIterator[None]:
+        """Reuse the guard process for the freezes during the block, because it is slow to start."""
+        self._keepers += 1
+        try:
+            yield
+        finally:
+            self._keepers -= 1
+            if not self._keepers and (guard := self._idle_guard) is not None:
+                self._idle_guard = None
+                await _stop(guard)
 
     async def thaw_leftovers(self) -> None:
         async with self._lock:
@@ -85,23 +99,27 @@ class Freezer:
                 _check(await _exchange(guard, b"\n"), freeze_guard.IN_TIME, too_long)
                 freeze.duration_ms = round((time.monotonic() - began_s) * 1000)
                 self._journal.unlink(missing_ok=True)
+                self._idle_guard = guard if self._keepers else None
             if after != {id_: ("paused", started) for id_, (_, started) in users.items()}:
                 raise VolumeFailed(FailureCode.UNSTEADY)
 
     async def _start_guard(
         self, stack: contextlib.AsyncExitStack, containers: tuple[str, ...], limit_ms: int
     ) -> Process:
+        guard, self._idle_guard = self._idle_guard, None
         try:
             # The journal needs no fsync, because no container is frozen after a reboot.
             self._journal.write_text("\n".join(containers))
-            guard = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-P", "-m", freeze_guard.__name__),
-                stdin=PIPE,
-                stdout=PIPE,
-                env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-                start_new_session=True,
-            )
+            if guard is None or guard.returncode is not None:
+                guard = await asyncio.create_subprocess_exec(
+                    *(sys.executable, "-P", "-m", freeze_guard.__name__),
+                    stdin=PIPE,
+                    stdout=PIPE,
+                    env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+                    start_new_session=True,
+                )
         except OSError as error:
+            self._idle_guard = guard
             detail = f"cannot start the guard of the freeze: {error.strerror}"
             raise VolumeFailed(FailureCode.ENGINE, detail) from None
         stack.push_async_callback(self._end_guard, guard)
@@ -113,10 +131,9 @@ class Freezer:
         return guard
 
     async def _end_guard(self, guard: Process) -> None:
-        assert guard.stdin is not None
-        guard.stdin.close()
-        await within(GUARD_TIMEOUT_S, guard.wait())
-        await self._thaw_listed()
+        if guard is not self._idle_guard:
+            await _stop(guard)
+            await self._thaw_listed()
 
     async def _thaw_listed(self) -> None:
         try:
@@ -142,6 +159,12 @@ class Freezer:
                     state = client.inspect_container(listed["Id"])["State"]
                     users[listed["Id"]] = (state["Status"], state["StartedAt"])
         return users
+
+
+async def _stop(guard: Process) -> None:
+    assert guard.stdin is not None
+    guard.stdin.close()
+    await within(GUARD_TIMEOUT_S, guard.wait())
 
 
 async def _exchange(guard: Process, line: bytes, extra_ms: int = 0) -> bytes:

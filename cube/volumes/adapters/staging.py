@@ -1,4 +1,4 @@
-"""Make a point-in-time copy of a volume set in temporary Docker volumes on the same node."""
+"""Make point-in-time copies of a volume set in temporary Docker volumes on the same node."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
+from dataclasses import dataclass, field
 
 from cube.host import entropy
 from cube.model.errors import VolumeFailed
@@ -15,65 +16,124 @@ from cube.ports.clock import Clock
 from cube.ports.volume_backups import StagedCopy
 from cube.ports.volumes import VolumeDisk
 from cube.volumes.adapters.freezer import Freezer
-from cube.volumes.adapters.toolbox import Tool, Toolbox, ToolMount, ToolResult
-from cube.volumes.core.changed_files import list_changes_script
-from cube.volumes.core.moves import space_needed_bytes
+from cube.volumes.adapters.tool_shell import ToolShell, numbers_of, open_shell, output_of
+from cube.volumes.adapters.toolbox import VOLUMES, Toolbox, ToolMount, ToolResult
+from cube.volumes.core import staging_scripts as scripts
+from cube.volumes.core.moves import copy_limit_s, space_needed_bytes
+from cube.volumes.core.standby_rounds import thawed_ms_min
 
 log = logging.getLogger(__name__)
 
 ROUNDS_MAX = 3
 ROUND_PAUSE_S = 2.0  # lets a task that is starting or stopping settle
-COPY_TIMEOUT_S = 12 * 3600.0
-# With reflinks, every file is cloned while the tasks are frozen. With more files than this, copying
-# only the changed ones is faster.
-CLONED_FILES_MAX = 20_000
-CHANGED_EXIT_CODE = 100
 
-# The scripts see the volumes in /volumes and their copies in /staging, and keep lists of files in
-# /notes/all. This one prints "clone" if reflinks can be used, or else the volumes' size.
-_SURVEY = f"""
-cd /volumes && echo probe >/notes/all/probe || exit
-if [ "$(stat -c %d -- /notes/all * | sort -u | wc -l)" = 1 ] &&
-    set -- /staging/* && cp --reflink=always /notes/all/probe "$1" 2>/dev/null && rm "$1/probe" &&
-    [ "$(find . -printf x | wc -c)" -le {CLONED_FILES_MAX} ]
-then echo clone
-else du -s --block-size=1 . 2>/dev/null | cut -f1
-fi
-"""
-_RSYNC = "rsync -aHAXS --numeric-ids --delete --whole-file --modify-window=-1 -- * /staging/"
-# Delete the staged files that have changed, so that rsync copies them again whatever their times.
-_UPDATE = f"""
-cd /staging && xargs -0 -r rm -rf -- </notes/all/changed && cd /volumes || exit
-{_RSYNC}
-"""
-# Copy the volumes while the tasks run. rsync exits with 23 or 24 if files change while it reads them.
-_PRECOPY = f"""
-{list_changes_script("/notes/all", is_final=False)}
-{_UPDATE}
-code=$?
-[ $code = 23 ] || [ $code = 24 ] || exit $code
-"""
-_COPY_CHANGES = list_changes_script("/notes/all", is_final=True) + _UPDATE
-_BEFORE_CLONE = "find /staging -mindepth 2 -delete && sync -f /volumes/*"
-_CLONE = "cp -a --reflink=always -- * /staging/"
-# Run the command in $1, and fail if anything changed meanwhile. This detects a writer that was not
-# frozen, such as a container that came and went, or a process on the host.
-_UNCHANGED = rf"""
-cd /volumes || exit
-stamps() {{ find . -printf '%i %C@ %p\0' 2>&1 | md5sum; }}
-before=$(stamps)
-sh -c "$1"
-code=$?
-[ "$(stamps)" = "$before" ] || exit {CHANGED_EXIT_CODE}
-exit $code
-"""
-# restic may restore a sparse file in full, so print both sizes of each copy.
-_SIZES = """
-cd /staging || exit
-for name; do
-    du -s --block-size=1 -- "$name" && du -s --block-size=1 --apparent-size -- "$name" || exit
-done
-"""
+
+@dataclass
+class _Shared:
+    """The things that all stages on a node have in common."""
+
+    freezer: Freezer
+    clock: Clock
+    promised_bytes: int = 0  # the free space that running passes count on
+    # The monotonic time until which recently frozen volumes should be left alone, by Docker name.
+    rest_until_ms: dict[str, int] = field(default_factory=dict)
+
+
+class Stage:
+    """A staging copy that can be brought up to date repeatedly. See EngineStaging.open.
+
+    `copies` maps volume names to the Docker names of their copies, which `shell` sees in /staging.
+    Do not use a stage again after one of its methods has raised.
+    """
+
+    def __init__(
+        self, shared: _Shared, shell: ToolShell, volumes: Mapping[str, str], copies: dict[str, str]
+    ) -> None:
+        self._shared, self._volumes = shared, volumes
+        self.shell, self.copies = shell, copies
+        self._size_bytes = 0
+        self._can_clone: bool | None = None
+
+    async def run(self, script: str, *arguments: str) -> ToolResult:
+        return await self.shell.run(script, *arguments, timeout_s=copy_limit_s(self._size_bytes))
+
+    async def measure(self, directory: str = VOLUMES) -> int:
+        """Return the disk usage of the volumes or of their copies, or 0 if they are empty."""
+        (self._size_bytes,) = numbers_of(await self.run(scripts.SIZE, directory), 1)
+        return self._size_bytes
+
+    async def rest(self) -> None:
+        """Wait until the tasks have run long enough to make up for their last freeze."""
+        shared = self._shared
+        now_ms = shared.clock.monotonic_ms()
+        until_ms = max(shared.rest_until_ms.get(one, now_ms) for one in self._volumes.values())
+        await asyncio.sleep((until_ms - now_ms) / 1000)
+
+    async def copy_live(self) -> None:
+        """Copy the changes while the tasks run. Call measure() first."""
+        if self._can_clone is None:
+            self._can_clone = (await self.run(scripts.CAN_CLONE)).exit_code == 0
+        output_of(await self._pass(scripts.BEGIN_LIVE, scripts.COPY_LIVE))
+        if self._can_clone:
+            output_of(await self.run(scripts.BEFORE_CLONE))
+
+    async def copy_frozen(
+        self, tasks: Sequence[TaskId], pause_max_ms: int, *, rests: bool = False
+    ) -> tuple[int, int]:
+        """Copy the remaining changes in a freeze, and return its time and its duration, in ms.
+
+        Call copy_live() first. If a task starts or stops meanwhile, try again, after rest() if
+        `rests` is True.
+        """
+        for round_ in range(ROUNDS_MAX):
+            if round_:
+                await asyncio.sleep(round_ * ROUND_PAUSE_S)
+                if rests:
+                    await self.rest()
+                await self.copy_live()
+            try:
+                return await self._freeze_and_copy(tasks, pause_max_ms)
+            except VolumeFailed as error:
+                if error.failure.code is not FailureCode.UNSTEADY:
+                    raise
+                log.info("freeze_discarded volumes=%s", ",".join(self._volumes))
+        raise VolumeFailed(FailureCode.UNSTEADY)
+
+    async def _freeze_and_copy(self, tasks: Sequence[TaskId], pause_max_ms: int) -> tuple[int, int]:
+        shared, began_ms = self._shared, None
+        try:
+            async with shared.freezer.frozen(self._volumes.values(), tasks, pause_max_ms) as freeze:
+                at_ms, began_ms = shared.clock.now_ms(), shared.clock.monotonic_ms()
+                result = await self._pass(scripts.BEGIN_FINAL, scripts.COPY_FINAL)
+                is_unchanged = (await self.run(scripts.UNCHANGED)).exit_code == 0
+        finally:
+            if began_ms is not None:
+                now_ms = shared.clock.monotonic_ms()
+                resting = {name: ms for name, ms in shared.rest_until_ms.items() if ms > now_ms}
+                until_ms = now_ms + thawed_ms_min(now_ms - began_ms)
+                shared.rest_until_ms = resting | dict.fromkeys(self._volumes.values(), until_ms)
+        if not is_unchanged:
+            raise VolumeFailed(FailureCode.UNSTEADY)
+        output_of(result)
+        if name := output_of(await self.run(scripts.DELETED)):
+            raise VolumeFailed(FailureCode.NO_DATA, name.decode())
+        return at_ms, freeze.duration_ms
+
+    async def _pass(self, begin: str, copy: str) -> ToolResult:
+        """Run `begin`, and then `copy` if that leaves enough free space for the volumes to grow."""
+        if (begun := await self.run(begin)).exit_code:
+            return begun
+        changed_bytes, free_bytes = numbers_of(begun, 2)
+        shared, taken_bytes = self._shared, 0 if self._can_clone else changed_bytes
+        spare_bytes = space_needed_bytes(self._size_bytes) - self._size_bytes
+        needed_bytes = taken_bytes + (space_needed_bytes(0) if self._can_clone else spare_bytes)
+        if needed_bytes > (free_bytes := max(0, free_bytes - shared.promised_bytes)):
+            raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
+        shared.promised_bytes += taken_bytes
+        try:
+            return await self.run(copy)
+        finally:
+            shared.promised_bytes -= taken_bytes
 
 
 class EngineStaging:
@@ -84,14 +144,13 @@ class EngineStaging:
     ) -> None:
         self._toolbox = toolbox
         self._disk = disk
-        self._freezer = freezer
-        self._clock = clock
+        self._shared = _Shared(freezer, clock)
         self._prefix = f"{STAGING_PREFIX}{node_id}-"
         self._in_use: set[str] = set()
-        self._turn = asyncio.Lock()  # concurrent backups would count on the same free space
+        self._turn = asyncio.Lock()  # backups wait for each other rather than compete for space
 
     async def recover(self) -> None:
-        await self._freezer.thaw_leftovers()
+        await self._shared.freezer.thaw_leftovers()
         for name in await self._disk.names():
             if name.startswith(self._prefix) and name not in self._in_use:
                 await self._disk.remove(name)
@@ -100,26 +159,52 @@ class EngineStaging:
     async def copy(
         self, volumes: Mapping[str, str], tasks: Sequence[TaskId], pause_max_ms: int
     ) -> AsyncIterator[StagedCopy]:
-        notes = f"{self._prefix}{entropy.short_id()}"
-        copies = {name: f"{notes}-{number}" for number, name in enumerate(volumes)}
+        async with self._temporary(volumes) as (notes, copies):
+            async with self._turn, self._stage(volumes, notes, copies) as stage:
+                await stage.measure()
+                await stage.copy_live()
+                at_ms, freeze_ms = await stage.copy_frozen(tasks, pause_max_ms)
+                found = numbers_of(await stage.run(scripts.COPY_SIZES, *volumes), 2 * len(volumes))
+            sizes = dict(zip(volumes, map(max, found[::2], found[1::2]), strict=True))
+            yield StagedCopy(volumes=copies, sizes=sizes, at_ms=at_ms, freeze_ms=freeze_ms)
+
+    @contextlib.asynccontextmanager
+    async def open(self, volumes: Mapping[str, str]) -> AsyncIterator[Stage]:
+        """Yield an empty stage, which is deleted when the block ends.
+
+        `volumes` maps volume names to Docker names.
+        """
+        async with (
+            self._temporary(volumes) as (notes, copies),
+            self._stage(volumes, notes, copies) as stage,
+        ):
+            yield stage
+
+    @contextlib.asynccontextmanager
+    async def _stage(
+        self, volumes: Mapping[str, str], notes: str, copies: dict[str, str]
+    ) -> AsyncIterator[Stage]:
         mounts = (
             *(ToolMount(engine_name, name) for name, engine_name in volumes.items()),
-            *(ToolMount(copy, name, True, "/staging") for name, copy in copies.items()),
+            *(ToolMount(copy, name, True, scripts.STAGING) for name, copy in copies.items()),
             ToolMount(notes, "all", True, "/notes"),
         )
+        async with self._shared.freezer.keeping_guard(), open_shell(self._toolbox, mounts) as shell:
+            yield Stage(self._shared, shell, volumes, copies)
+
+    @contextlib.asynccontextmanager
+    async def _temporary(
+        self, volumes: Mapping[str, str]
+    ) -> AsyncIterator[tuple[str, dict[str, str]]]:
+        """Create Docker volumes for the notes and for the copies, and yield their names."""
+        notes = f"{self._prefix}{entropy.short_id()}"
+        copies = {name: f"{notes}-{number}" for number, name in enumerate(volumes)}
         temporary = [notes, *copies.values()]
         self._in_use.update(temporary)
         try:
-            async with self._turn:
-                for name in temporary:
-                    await self._disk.create(name)
-                at_ms, freeze_ms = await self._fill(mounts, volumes, tasks, pause_max_ms)
-            numbers = (await self._run(_tool(mounts, _SIZES, *volumes))).split()[::2]
-            sizes = {
-                name: max(map(int, numbers[2 * number : 2 * number + 2]))
-                for number, name in enumerate(volumes)
-            }
-            yield StagedCopy(volumes=copies, sizes=sizes, at_ms=at_ms, freeze_ms=freeze_ms)
+            for name in temporary:
+                await self._disk.create(name)
+            yield notes, copies
         finally:
             self._in_use.difference_update(temporary)
             try:
@@ -127,55 +212,3 @@ class EngineStaging:
                     await self._disk.remove(name)
             except VolumeFailed as error:  # `recover` retries the removal
                 log.warning("staging_not_removed volume=%s reason=%r", notes, str(error))
-
-    async def _fill(
-        self,
-        mounts: tuple[ToolMount, ...],
-        volumes: Mapping[str, str],
-        tasks: Sequence[TaskId],
-        pause_max_ms: int,
-    ) -> tuple[int, int]:
-        """Fill the temporary volumes. Return the time and the duration of the freeze, in ms."""
-        survey = (await self._run(_tool(mounts, _SURVEY))).strip()
-        can_clone = survey == b"clone"
-        if not can_clone:
-            needed_bytes = space_needed_bytes(int(survey) if survey.isdigit() else 0)
-            if needed_bytes > (free_bytes := await self._disk.free_bytes()):
-                raise VolumeFailed(FailureCode.NO_SPACE, f"{needed_bytes} {free_bytes}")
-        live, last = (_BEFORE_CLONE, _CLONE) if can_clone else (_PRECOPY, _COPY_CHANGES)
-        for round_ in range(ROUNDS_MAX):
-            await asyncio.sleep(round_ * ROUND_PAUSE_S)
-            await self._run(_tool(mounts, live))
-            try:
-                async with self._toolbox.prepare(_tool(mounts, _UNCHANGED, last)) as prepared:
-                    async with self._freezer.frozen(
-                        volumes.values(), tasks, pause_max_ms
-                    ) as freeze:
-                        at_ms = self._clock.now_ms()
-                        result = await prepared.run(timeout_s=COPY_TIMEOUT_S)
-                    _check(result)
-                    return at_ms, freeze.duration_ms
-            except VolumeFailed as error:
-                if error.failure.code is not FailureCode.UNSTEADY:
-                    raise
-                log.info("backup_round_discarded volumes=%s", ",".join(volumes))
-        raise VolumeFailed(FailureCode.UNSTEADY)
-
-    async def _run(self, tool: Tool) -> bytes:
-        result = await self._toolbox.run(tool, timeout_s=COPY_TIMEOUT_S)
-        _check(result)
-        return result.stdout
-
-
-def _tool(mounts: tuple[ToolMount, ...], script: str, *arguments: str) -> Tool:
-    argv = ("sh", "-c", script, "staging", *arguments)
-    return Tool(argv=argv, mounts=mounts, programs=("rsync", "md5sum"))
-
-
-def _check(result: ToolResult) -> None:
-    if result.exit_code == CHANGED_EXIT_CODE:
-        raise VolumeFailed(FailureCode.UNSTEADY)
-    if result.exit_code and b"No space left on device" in result.stderr:
-        raise VolumeFailed(FailureCode.NO_SPACE)
-    if result.exit_code:
-        raise VolumeFailed(FailureCode.TRANSFER, result.message)

@@ -51,7 +51,7 @@ class _Kind(enum.IntEnum):
 
 
 class Link:
-    """One end of a move's connection, for use on the event loop. It owns the non-blocking socket.
+    """One end of a transfer's connection, for use on the event loop. It owns the non-blocking socket.
 
     Once the link has failed, receive() and relay() raise VolumeFailed.
     """
@@ -76,6 +76,10 @@ class Link:
     def received_bytes(self) -> int:
         """Return the number of bytes that the peer's rsync processes have sent so far."""
         return self._pump.received_bytes
+
+    @property
+    def is_broken(self) -> bool:
+        return self._failure is not None
 
     def send(self, message: msgspec.Struct) -> None:
         self._order(partial(self._pump.put, _Kind.MESSAGE, msgspec.json.encode(message)))

@@ -1,4 +1,4 @@
-"""Serve the volumes of a move to its target node. See cube.volumes.core.transfer."""
+"""Serve volumes to the target node of a move or standby. See cube.volumes.core.transfer."""
 
 from __future__ import annotations
 
@@ -10,22 +10,25 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from cube.asyncutil.timeouts import within
+from cube.asyncutil.turns import Turns
 from cube.cluster.state_feed import States
-from cube.drivers.docker.engine.frames import Frames
 from cube.model.cluster import ClusterState
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.storage.operations import FailureCode, OperationStep, StartVolumeOperation
+from cube.model.storage.standbys import Standby
 from cube.model.units import format_duration
 from cube.ports.volumes import VolumeDisk
-from cube.volumes.adapters.toolbox import AttachedTool, Tool, Toolbox, ToolMount
-from cube.volumes.adapters.transfer_link import STDERR_BYTES_MAX, Link
+from cube.volumes.adapters.staging import EngineStaging
+from cube.volumes.adapters.standby_source import StandbySession
+from cube.volumes.adapters.tool_shell import ToolShell, open_shell, output_of
+from cube.volumes.adapters.toolbox import AttachedTool, Toolbox, ToolMount
+from cube.volumes.adapters.transfer_link import Link
 from cube.volumes.core import transfer as t
 from cube.volumes.core.transfer_scripts import note_script, result_of, send_script
 
 HELLO_TIMEOUT_S = 10.0  # includes the time for this node's state to catch up with the target's
 NOTE_TIMEOUT_S = 600.0
-NOTE_OUTPUT_BYTES_MAX = 1 << 20
 IN_USE_POLL_S = 0.1
 
 _log = logging.getLogger(__name__)
@@ -33,7 +36,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, kw_only=True)
 class TransferSource:
-    """The server that sends this node's volumes to the target nodes of moves.
+    """The server that sends this node's volumes to the target nodes of moves and standbys.
 
     `served` holds one operation id for each request that is being handled.
     """
@@ -44,36 +47,44 @@ class TransferSource:
     disk: VolumeDisk
     wait_until_held: Callable[[str], Awaitable[None]]
     served: list[str]
+    staging: Callable[[], EngineStaging]
+    turns: Turns  # limits the standbys' local copying
 
     async def serve(self, connection: socket.socket, caller: NodeId | None) -> None:
-        """Serve a connection until it or its move ends. `caller` is the peer's certified node id."""
+        """Serve a connection until it or its purpose ends. `caller` is the peer's certified node id."""
         async with contextlib.AsyncExitStack() as stack:
             link = Link(connection)
             stack.callback(link.close)
             try:
-                request = await self._greet(link, caller)
-                await _first_of(
-                    _Session(self, link, request, stack).run(),
-                    link.broken(),
-                    self._fail_when_ended(request),
-                )
+                purpose = await self._greet(link, caller)
+                if isinstance(purpose, Standby):
+                    session = StandbySession(
+                        purpose, link, states=self.states, toolbox=self.toolbox, turns=self.turns
+                    ).run(self.staging(), stack)
+                else:
+                    session = _Session(self, link, purpose, stack).run()
+                await _first_of(session, link.broken(), self._fail_when_ended(purpose))
             except VolumeFailed as error:
                 _log.debug("volume_transfer_ended caller=%s cause=%s", caller, error)
                 await link.fail(error.failure)
 
-    async def _greet(self, link: Link, caller: NodeId | None) -> StartVolumeOperation:
+    async def _greet(self, link: Link, caller: NodeId | None) -> StartVolumeOperation | Standby:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(HELLO_TIMEOUT_S):
                 hello: t.Hello = await link.receive(t.Hello)
-                id_ = hello.operation_id
-                await until(self.states, lambda state: state.storage.operation(id_) is not None)
-                state = self.states.state
-                if request := t.served_move(state, id_, self.node_id, caller or hello.node_id):
-                    return request
-        raise VolumeFailed(FailureCode.TRANSFER, "the source knows of no such move to this node")
+                id_, target = hello.operation_id, caller or hello.node_id
 
-    async def _fail_when_ended(self, request: StartVolumeOperation) -> None:
-        await until_ended(self.states, request)
+                def is_known(state: ClusterState) -> bool:
+                    return bool(state.storage.operation(id_) or state.storage.standby(id_))
+
+                await until(self.states, is_known)
+                if purpose := _served(self.states.state, id_, self.node_id, target):
+                    return purpose
+        detail = "the source knows of no such move or standby for this node"
+        raise VolumeFailed(FailureCode.TRANSFER, detail)
+
+    async def _fail_when_ended(self, purpose: StartVolumeOperation | Standby) -> None:
+        await until_ended(self.states, purpose)
         raise VolumeFailed(FailureCode.CANCELLED)
 
 
@@ -98,25 +109,25 @@ class _Session:
 
     async def run(self) -> None:
         mounts = tuple(ToolMount(found, name) for name, found in self._engine_names.items())
-        tool = await self._stack.enter_async_context(self._source.toolbox.attach(idle_tool(mounts)))
+        shell = await self._stack.enter_async_context(open_shell(self._source.toolbox, mounts))
         reply = t.Reply()
         while True:
             self._link.send(reply)
             request = await self._link.receive(t.Request)
             self._source.served.append(self._request.id)
             try:
-                reply = await self._answer(tool, request)
+                reply = await self._answer(shell, request)
             finally:
                 self._source.served.remove(self._request.id)
 
-    async def _answer(self, tool: AttachedTool, request: t.Request) -> t.Reply:
+    async def _answer(self, shell: ToolShell, request: t.Request) -> t.Reply:
         match request:
             case t.Measure():
                 return await self._measure()
             case t.BeginPass(is_final):
-                return await self._begin(tool, is_final=is_final)
+                return await self._begin(shell, is_final=is_final)
             case t.Send(only_changed):
-                return await self._send(tool, only_changed=only_changed)
+                return await self._send(shell.tool, only_changed=only_changed)
             case t.EndPass() if self._is_holding() and not await self._is_in_use():
                 return t.Reply()
             case _:
@@ -131,14 +142,13 @@ class _Session:
             usage[name] = found
         return t.Reply(usage=usage)
 
-    async def _begin(self, tool: AttachedTool, *, is_final: bool) -> t.Reply:
+    async def _begin(self, shell: ToolShell, *, is_final: bool) -> t.Reply:
         if is_final:
             limit_ms = t.stop_limit_ms(self._source.states.state, self._request)
             if not await within(limit_ms / 1000, self._until_stopped()):
                 detail = f"the volume was still in use after {format_duration(limit_ms)}"
                 raise VolumeFailed(FailureCode.TRANSFER, detail)
-        async with self._source.toolbox.execute(tool, *note_script(is_final=is_final)) as streams:
-            sums = await _output_of(streams)
+        sums = output_of(await shell.run(note_script(is_final=is_final), timeout_s=NOTE_TIMEOUT_S))
         return t.Reply(has_changes=bool(sums), changed_bytes=sum(map(int, sums.split())))
 
     async def _send(self, tool: AttachedTool, *, only_changed: bool) -> t.Reply:
@@ -161,19 +171,20 @@ class _Session:
         return any([await self._source.disk.is_in_use(one) for one in self._engine_names.values()])
 
 
-def idle_tool(mounts: tuple[ToolMount, ...]) -> Tool:
-    """Return an idle helper container that has rsync, and exits when the agent disconnects."""
-    return Tool(argv=("cat",), programs=("rsync",), mounts=mounts)
-
-
 async def until(states: States, is_true: Callable[[ClusterState], bool]) -> None:
     """Wait until the condition holds for this node's state."""
     while not is_true(states.state):
         await states.changed(states.state.index)
 
 
-async def until_ended(states: States, move: StartVolumeOperation) -> None:
-    await until(states, lambda state: not t.served_move(state, move.id, move.source, move.target))
+async def until_ended(states: States, purpose: StartVolumeOperation | Standby) -> None:
+    await until(states, lambda state: not _served(state, purpose.id, purpose.source, purpose.target))
+
+
+def _served(
+    state: ClusterState, id_: str, source: NodeId, target: NodeId
+) -> StartVolumeOperation | Standby | None:
+    return t.served_move(state, id_, source, target) or t.served_standby(state, id_, source, target)
 
 
 async def _first_of(*works: Awaitable[None]) -> None:
@@ -186,22 +197,3 @@ async def _first_of(*works: Awaitable[None]) -> None:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
     next(task for task in tasks if task in done).result()
-
-
-async def _output_of(streams: socket.socket) -> bytes:
-    """Return the standard output of a script. Raise VolumeFailed unless it succeeds."""
-    loop, frames, stdout, stderr = asyncio.get_running_loop(), Frames(), b"", b""
-    try:
-        async with asyncio.timeout(NOTE_TIMEOUT_S):
-            while data := await loop.sock_recv(streams, STDERR_BYTES_MAX):
-                for stream, piece in frames.feed(data):
-                    if stream == "stdout":
-                        stdout = (stdout + piece)[:NOTE_OUTPUT_BYTES_MAX]
-                    else:
-                        stderr = (stderr + piece)[-STDERR_BYTES_MAX:]
-    except (OSError, ValueError) as error:
-        detail = f"cannot list the files: {str(error) or 'timed out'}"
-        raise VolumeFailed(FailureCode.ENGINE, detail) from error
-    if (result := result_of(stderr)).exit_code != 0:
-        raise VolumeFailed(FailureCode.TRANSFER, f"cannot list the files: {result.message}")
-    return stdout

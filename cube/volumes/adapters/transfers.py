@@ -1,4 +1,4 @@
-"""Keep track of the volume transfers that a node sends and receives during moves.
+"""Keep track of the volume transfers that a node sends and receives for moves and standbys.
 
 The modules that do the copying are imported on first use, because they load the Docker SDK.
 """
@@ -11,17 +11,23 @@ import socket
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING
 
+from cube.asyncutil.turns import Turns
 from cube.cluster.state_feed import States
 from cube.model.errors import VolumeFailed
 from cube.model.ids import NodeId
 from cube.model.storage.operations import ACTIVE_OPERATIONS_MAX, StartVolumeOperation
+from cube.model.storage.standbys import STANDBYS_MAX, Standby
+from cube.ports.standbys import StandbyTransfer
 from cube.ports.volumes import VolumeTransfer
 from cube.volumes.adapters.transfer_sockets import TransferTls, accept
+from cube.volumes.core.standby_rounds import RECENT_ROUNDS_MAX, ROUNDS_MAX, TURN_S
 
 if TYPE_CHECKING:
+    from cube.volumes.adapters.staging import EngineStaging
     from cube.volumes.adapters.toolbox import Toolbox
 
-TASKS_MAX = ACTIVE_OPERATIONS_MAX  # with this many open transfers, a node accepts no more
+# With this many open transfers, a node accepts no more.
+TASKS_MAX = ACTIVE_OPERATIONS_MAX + STANDBYS_MAX
 
 _log = logging.getLogger(__name__)
 
@@ -29,8 +35,8 @@ _log = logging.getLogger(__name__)
 class Transfers:
     """A node's incoming and outgoing volume transfers.
 
-    `tls` is None in an insecure cluster. `toolbox` may raise VolumeFailed. The node sends no
-    volumes until `wait_until_held` is set to WorkerLoop.wait_until_held.
+    `tls` is None in an insecure cluster. `toolbox` and `staging` may raise VolumeFailed. The node
+    sends no volumes until `wait_until_held` is set to WorkerLoop.wait_until_held.
     """
 
     def __init__(
@@ -40,8 +46,11 @@ class Transfers:
         states: States,
         tls: TransferTls | None,
         toolbox: Callable[[], Toolbox],
+        staging: Callable[[], EngineStaging],
     ) -> None:
         self._node_id, self._states, self._tls, self._toolbox = node_id, states, tls, toolbox
+        self._staging = staging
+        self._turns = Turns(recent_max=RECENT_ROUNDS_MAX, total_max=ROUNDS_MAX, turn_s=TURN_S)
         self._tasks: set[asyncio.Task[None]] = set()
         self._served: list[str] = []
         self.wait_until_held: Callable[[str], Awaitable[None]] | None = None
@@ -54,6 +63,13 @@ class Transfers:
         return RsyncTransfer(
             request, states=self._states, toolbox=toolbox, tls=self._tls, spawn=self._spawn
         )
+
+    def receive_standby(self, standby: Standby) -> StandbyTransfer:
+        """Return the receiving end of a standby on this node. May raise VolumeFailed."""
+        toolbox = self._toolbox()
+        from cube.volumes.adapters.standby_target import RsyncStandbyTransfer
+
+        return RsyncStandbyTransfer(standby, states=self._states, toolbox=toolbox, tls=self._tls)
 
     def is_serving(self, operation_id: str) -> bool:
         """Return True while this node is handling a request from the move's target node."""
@@ -80,6 +96,8 @@ class Transfers:
             disk=EngineVolumeDisk(toolbox),
             wait_until_held=self.wait_until_held,
             served=self._served,
+            staging=self._staging,
+            turns=self._turns,
         )
         self._spawn(source.serve(connection, caller))
 

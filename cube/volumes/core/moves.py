@@ -18,11 +18,18 @@ SHRINK_PERCENT = 75  # a pass got shorter if it is at most this share of the pre
 # How long the source node keeps its tasks stopped without a request from the target node. This
 # includes the time in which the target flushes its disk and proposes the last step.
 HOLD_IDLE_MS = 120_000
+COPY_LIMIT_S_MIN = 1_800.0
+SLOWEST_DISK_BYTES_PER_S = 1 << 20
 
 
 def space_needed_bytes(size_bytes: int) -> int:
     """Return the free space that a node needs to receive volumes of this size."""
     return size_bytes + max(size_bytes * SPARE_PERCENT // 100, SPARE_BYTES_MIN)
+
+
+def copy_limit_s(size_bytes: int) -> float:
+    """Return how long one step of a local copy of this size may take before it counts as stuck."""
+    return COPY_LIMIT_S_MIN + size_bytes / SLOWEST_DISK_BYTES_PER_S
 
 
 def needs_another_pass(changed_bytes: Sequence[int]) -> bool:

@@ -1,8 +1,9 @@
-"""The messages between the two nodes of a move, and the rules for what the source may send.
+"""The messages between the two nodes of a move or standby, and the rules for what the source may send.
 
 The target sends Hello and then one request at a time. The source answers each with a Reply, or ends
 the connection with a VolumeFailure. A copy pass consists of four requests: BeginPass, a Send for
-the changed files, a Send for everything else, and EndPass.
+the changed files, a Send for everything else, and EndPass. A standby's round consists of Measure,
+a live BeginPass, Freeze, and the two Sends, which read the source's staging copy.
 """
 
 from __future__ import annotations
@@ -12,8 +13,10 @@ import msgspec
 from cube.model.cluster import ClusterState
 from cube.model.ids import NodeId
 from cube.model.storage.operations import OperationKind, StartVolumeOperation
+from cube.model.storage.standbys import Standby
 from cube.model.storage.volumes import volumes_of
 from cube.ports.volumes import VolumeUsage
+from cube.volumes.core.standby_rounds import may_run
 
 # The first byte of a transfer's connection to the API's port. It can begin neither HTTP nor TLS.
 FIRST_BYTE = b"\xcb"
@@ -25,7 +28,7 @@ STOP_MARGIN_MS = 30_000
 class Hello(msgspec.Struct, frozen=True, tag="hello"):
     """The target node's first request. `node_id` is trusted only in a cluster without TLS."""
 
-    operation_id: str
+    operation_id: str  # or the id of a standby
     node_id: NodeId
 
 
@@ -49,7 +52,13 @@ class EndPass(msgspec.Struct, frozen=True, tag="end"):
     """A request to confirm that no task has started since the final pass began."""
 
 
-Request = Hello | Measure | BeginPass | Send | EndPass
+class Freeze(msgspec.Struct, frozen=True, tag="freeze"):
+    """A request to update the staging copy in a freeze, and to list what a standby's copy lacks."""
+
+    copy_id: str
+
+
+Request = Hello | Measure | BeginPass | Send | EndPass | Freeze
 
 
 class Reply(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,6 +68,8 @@ class Reply(msgspec.Struct, frozen=True, kw_only=True):
     has_changes: bool = False
     changed_bytes: int = 0
     errors: str = ""
+    size_bytes: int = 0  # of all volumes of a standby
+    freeze_ms: int = 0
 
 
 def served_move(
@@ -71,6 +82,14 @@ def served_move(
     request = operation.request
     is_move = request.kind is OperationKind.MOVE
     return request if is_move and (request.source, request.target) == (source, caller) else None
+
+
+def served_standby(state: ClusterState, id_: str, source: NodeId, caller: NodeId) -> Standby | None:
+    """Return the standby with this id if `caller` may copy it from `source` now, or else None."""
+    standby = state.storage.standby(id_)
+    if standby is None or (standby.source, standby.target) != (source, caller):
+        return None
+    return standby if may_run(state, standby) else None
 
 
 def stop_limit_ms(state: ClusterState, request: StartVolumeOperation) -> int:

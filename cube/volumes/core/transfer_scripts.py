@@ -12,6 +12,7 @@ import msgspec
 
 from cube.model.storage.operations import DETAIL_CHARS_MAX
 from cube.volumes.core.changed_files import list_changes_script
+from cube.volumes.core.staging_scripts import STAGING
 
 Argv = tuple[str, ...]
 
@@ -95,12 +96,20 @@ class ScriptResult(msgspec.Struct, frozen=True):
         return text[:DETAIL_CHARS_MAX] or ending
 
 
-def note_script(*, is_final: bool) -> Argv:
-    """Return the command with which the source node lists the files that a pass must copy."""
-    return _script(list_changes_script(_NOTES, is_final=is_final) + _SUM_SIZES)
+def note_script(*, is_final: bool) -> str:
+    """Return the script with which the source node lists the files that a pass must copy."""
+    return list_changes_script(_NOTES, is_final=is_final) + _SUM_SIZES
 
 
-def send_script(names: tuple[str, ...], *, only_changed: bool, limit_bytes_per_s: int) -> Argv:
+def note_staged_script(directory: str) -> str:
+    """Return the counterpart of note_script for a staging copy, with its notes in `directory`."""
+    listing = list_changes_script(directory, is_final=False, root=STAGING, may_be_mapped=False)
+    return f"{listing}mv changed {CHANGED} || exit{_SUM_SIZES}"
+
+
+def send_script(
+    names: tuple[str, ...], *, only_changed: bool, limit_bytes_per_s: int, root: str = "/volumes"
+) -> Argv:
     """Return the source's counterpart of receive_script. A limit of 0 means no limit."""
     # With --inplace, the sender does not refer to blocks that the receiver has already overwritten.
     options = ["-@-1", "--numeric-ids", "--inplace"]
@@ -108,8 +117,8 @@ def send_script(names: tuple[str, ...], *, only_changed: bool, limit_bytes_per_s
         options.append(f"--bwlimit={max(1, limit_bytes_per_s // 1024)}")
     if only_changed:
         options += [f"--files-from={CHANGED}", *_LISTED]
-        return _script(_SEND, "lHogDtpAXdRSI", *options, ".", "/volumes/")
-    return _script(_SEND, "lHogDtpAXrS", *options, ".", *(f"/volumes/{name}" for name in names))
+        return _script(_SEND, "lHogDtpAXdRSI", *options, ".", f"{root}/")
+    return _script(_SEND, "lHogDtpAXrS", *options, ".", *(f"{root}/{name}" for name in names))
 
 
 def receive_script(names: tuple[str, ...], *, only_changed: bool) -> Argv:

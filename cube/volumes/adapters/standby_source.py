@@ -1,0 +1,87 @@
+"""Serve the rounds of a standby to its target node. See cube.volumes.core.transfer."""
+
+from __future__ import annotations
+
+import contextlib
+
+from cube.asyncutil.turns import Turns
+from cube.cluster.state_feed import States
+from cube.model.errors import VolumeFailed
+from cube.model.storage.operations import FailureCode, engine_name
+from cube.model.storage.standbys import Standby
+from cube.model.volume_options import options_of_set
+from cube.model.volume_sets import VolumeSet, tasks_of_set
+from cube.volumes.adapters.staging import EngineStaging, Stage
+from cube.volumes.adapters.tool_shell import output_of
+from cube.volumes.adapters.toolbox import Toolbox
+from cube.volumes.adapters.transfer_link import Link
+from cube.volumes.core import transfer as t
+from cube.volumes.core.staging_scripts import NOTES, STAGING
+from cube.volumes.core.standby_rounds import copied_set
+from cube.volumes.core.transfer_scripts import note_staged_script, result_of, send_script
+
+
+class StandbySession:
+    """The source node's side of one standby's connection.
+
+    The staging copy and the lists of changed files last as long as the connection. Any failure ends
+    it, so a list never describes a round that broke off, and the next connection compares every file.
+    """
+
+    def __init__(
+        self, standby: Standby, link: Link, *, states: States, toolbox: Toolbox, turns: Turns
+    ) -> None:
+        self._standby, self._link = standby, link
+        self._states, self._toolbox, self._turns = states, toolbox, turns
+
+    async def run(self, staging: EngineStaging, stack: contextlib.AsyncExitStack) -> None:
+        """Answer requests until cancelled. `stack` removes the staging copy."""
+        standby = self._standby
+        self._volume_set()
+        pairs = zip(standby.names, standby.source_copy_ids, strict=True)
+        volumes = {name: engine_name(name, copy_id) for name, copy_id in pairs}
+        stage = await stack.enter_async_context(staging.open(volumes))
+        reply = t.Reply()
+        while True:
+            self._link.send(reply)
+            reply = await self._answer(stage, await self._link.receive(t.Request))
+
+    async def _answer(self, stage: Stage, request: t.Request) -> t.Reply:
+        self._volume_set()
+        match request:
+            case t.Measure():
+                return t.Reply(size_bytes=await stage.measure())
+            case t.BeginPass(is_final=False):
+                await stage.rest()
+                async with self._turns.take():
+                    await stage.copy_live()
+                return t.Reply()
+            case t.Freeze(copy_id) if copy_id in self._standby.copy_ids:
+                return await self._freeze(stage, self._standby.copy_ids.index(copy_id))
+            case t.Send(only_changed):
+                return await self._send(stage, only_changed=only_changed)
+            case _:
+                raise VolumeFailed(FailureCode.TRANSFER, "invalid request for a standby")
+
+    async def _freeze(self, stage: Stage, copy_number: int) -> t.Reply:
+        state, volume_set = self._states.state, self._volume_set()
+        tasks = [task.id for task in tasks_of_set(state, volume_set)]
+        pause_max_ms = options_of_set(state, volume_set).pause_max_ms
+        _, freeze_ms = await stage.copy_frozen(tasks, pause_max_ms, rests=True)
+        # Each of the target's two copies has missed other rounds, so each has its own notes.
+        sums = output_of(await stage.run(note_staged_script(f"{NOTES}/{copy_number}")))
+        size_bytes = await stage.measure(STAGING)
+        return t.Reply(has_changes=bool(sums), size_bytes=size_bytes, freeze_ms=freeze_ms)
+
+    async def _send(self, stage: Stage, *, only_changed: bool) -> t.Reply:
+        limit = self._states.state.settings.volumes.bandwidth_bytes_per_s
+        argv = send_script(
+            self._standby.names, only_changed=only_changed, limit_bytes_per_s=limit, root=STAGING
+        )
+        async with self._toolbox.execute(stage.shell.tool, *argv) as streams:
+            return t.Reply(errors=result_of(await self._link.relay(streams)).errors)
+
+    def _volume_set(self) -> VolumeSet:
+        if (volume_set := copied_set(self._states.state, self._standby)) is None:
+            raise VolumeFailed(FailureCode.JOB_CHANGED)
+        return volume_set

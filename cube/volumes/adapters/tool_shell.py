@@ -1,0 +1,85 @@
+"""Run one shell script after another in a helper container.
+
+A script starts within milliseconds, whereas a new container or `docker exec` costs far more
+processor time than most of these scripts do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shlex
+from collections.abc import AsyncIterator
+
+from cube.drivers.docker.engine.frames import Frames
+from cube.model.errors import VolumeFailed
+from cube.model.storage.operations import FailureCode
+from cube.volumes.adapters.toolbox import (
+    STDERR_BYTES_MAX,
+    STDOUT_BYTES_MAX,
+    AttachedTool,
+    Tool,
+    Toolbox,
+    ToolMount,
+    ToolResult,
+)
+
+# Everything in the container is killed when the agent's connection closes or the shell dies.
+_SHELL = "{ cat; kill -KILL -1; } | { sh; kill -KILL -1; }"
+# Print the script's output, exit code and error output, each followed by a null byte.
+_RUN = rf"""
+{{}} </dev/null 2>/tmp/errors
+printf '\0%d\0' $?; tr -d '\0' </tmp/errors | head -c {STDERR_BYTES_MAX}; printf '\0'
+"""
+
+
+class ToolShell:
+    """A shell in the helper container `tool`. Do not use it again after run() has raised."""
+
+    def __init__(self, tool: AttachedTool) -> None:
+        self.tool = tool
+        self._frames = Frames()
+
+    async def run(self, script: str, *arguments: str, timeout_s: float) -> ToolResult:
+        """Run a script, which must not print null bytes. A non-zero exit code is not an error."""
+        loop, output = asyncio.get_running_loop(), b""
+        command = _RUN.format(shlex.join(("sh", "-c", script, "script", *arguments)))
+        try:
+            async with asyncio.timeout(timeout_s):
+                await loop.sock_sendall(self.tool.socket, command.encode())
+                while output.count(b"\0") < 3:
+                    data = await loop.sock_recv(self.tool.socket, STDERR_BYTES_MAX)
+                    if not data or len(output) > STDOUT_BYTES_MAX:
+                        raise VolumeFailed(FailureCode.ENGINE, "a helper container has stopped")
+                    pieces = self._frames.feed(data)
+                    output += b"".join(piece for stream, piece in pieces if stream == "stdout")
+            stdout, exit_code, stderr, _ = output.split(b"\0")
+            return ToolResult(int(exit_code), stdout, stderr)
+        except (OSError, ValueError) as error:
+            detail = f"a helper container failed: {str(error) or 'timed out'}"
+            raise VolumeFailed(FailureCode.ENGINE, detail) from error
+
+
+@contextlib.asynccontextmanager
+async def open_shell(toolbox: Toolbox, mounts: tuple[ToolMount, ...]) -> AsyncIterator[ToolShell]:
+    """Start a helper container that has rsync, and kill it when the block ends."""
+    tool = Tool(argv=("sh", "-c", _SHELL), mounts=mounts, programs=("rsync", "md5sum"))
+    async with toolbox.attach(tool) as attached:
+        yield ToolShell(attached)
+
+
+def output_of(result: ToolResult) -> bytes:
+    """Return the output of a script that copies files. Raise VolumeFailed unless it succeeded."""
+    if result.exit_code and b"No space left on device" in result.stderr:
+        raise VolumeFailed(FailureCode.NO_SPACE)
+    if result.exit_code:
+        raise VolumeFailed(FailureCode.TRANSFER, result.message)
+    return result.stdout
+
+
+def numbers_of(result: ToolResult, count: int) -> list[int]:
+    """Return the `count` numbers that a script printed, or raise VolumeFailed."""
+    words = output_of(result).split()
+    if len(words) != count or not all(word.isdigit() for word in words):
+        raise VolumeFailed(FailureCode.TRANSFER, f"cannot measure the volumes: {result.message}")
+    return [int(word) for word in words]
